@@ -74,7 +74,7 @@ pub struct FaultInjectionSite {
     pub subsystem: Subsystem,
     /// The kind of fault that the site injects.
     pub effect: FaultKind,
-    /// The source file that declares the site. Only used in reports.
+    /// The source file that declares this fault injection site. Only used in reports.
     pub file: &'static str,
     /// The source line that declares the site.
     pub line: u32,
@@ -85,7 +85,7 @@ inventory::collect!(FaultInjectionSite);
 /// The kind of fault that a site injects when it fires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FaultKind {
-    /// The call fails immediately.
+    /// The call at the fault injection site fails immediately.
     Failure,
     /// A call, its response or a background task is delayed.
     Delay,

@@ -46,7 +46,8 @@ macro_rules! log_debug {
 
 pub use crate::{log_debug as debug, log_error as error, log_info as info, log_warn as warn};
 
-/// Returns the part of a module's path that follows `matrixkv::` in its target.
+/// Converts a module path into the part of its log target that follows `matrixkv::`. This strips the prefix
+/// `matrixkv_`, or `matrixkv_core::` for a module of the core crate.
 const fn strip_crate_name(path: &[u8]) -> &[u8] {
     match path.split_at(b"matrixkv_".len()).1 {
         [b'c', b'o', b'r', b'e', b':', b':', module @ ..] => module,

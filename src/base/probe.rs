@@ -74,17 +74,17 @@ pub struct Probe {
     pub line: u32,
 }
 
-/// A subsystem that groups probes and fault injection sites. A simulator scenario lists areas, and injects its faults
-/// when a probe in one of them is hit.
+/// A part of the system, by which coverage probes and fault injection sites are grouped. A simulator scenario lists
+/// subsystems, and injects its faults when a probe in one of them is hit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subsystem {
-    /// Fencing, which decides which nodes and data directories a cluster accepts.
+    /// Fencing, which keeps removed nodes and stale copies of data directories out of the cluster.
     Fencing,
     /// Backups, exports and restores.
     Backups,
     /// The Rust client.
     Client,
-    /// A store's ready cycles, commits and disk syncs.
+    /// The subsystem that runs a store's ready cycles, commits their write batches and syncs them to disk.
     Commits,
     /// Consistent snapshots across several shards.
     ConsistentSnapshots,
@@ -102,7 +102,7 @@ pub enum Subsystem {
     Bootstrap,
     /// Adding, removing and destroying replicas.
     Membership,
-    /// Throttling, and offloading work from the driver loop.
+    /// Handling overload: throttling requests, and moving work out of a store's event loop.
     Overload,
     /// Prophet's requests and scheduling.
     Prophet,
@@ -136,7 +136,7 @@ pub enum Subsystem {
     Users,
     /// Watches of ordinary keys, as opposed to those of the etcd layer.
     Watches,
-    /// Applying writes to a shard's state machine.
+    /// The code that applies client writes to a shard's state machine.
     Writes,
 }
 

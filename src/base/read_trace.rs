@@ -30,7 +30,8 @@ pub struct KeyState {
     pub is_locked: bool,
 }
 
-/// A report of the rows that a store saw when it acted on them. The simulator checks it against its model.
+/// A report of the rows that a store saw while it served a read or scanned a shard. The simulator compares the report
+/// with its own model of the stored data.
 #[derive(Clone, Debug)]
 pub enum ReadTrace {
     /// A read of the given key range, at the given position in the shard's log, found exactly these rows.
@@ -38,14 +39,15 @@ pub enum ReadTrace {
     /// While scanning its shard after an election, a leader found a TTL or a lock at this key. A
     /// [`ReadTrace::TtlScanStep`] follows.
     TtlOrLockFound(Bytes),
-    /// A leader finished one step of its scan for TTLs and locks. The step covered a prefix of `remaining`, or all of
-    /// it.
+    /// A shard's leader finished one step of the scan with which it finds the keys that have a TTL or a lock. The step
+    /// covered the beginning of the key range `remaining`, or all of it.
     TtlScanStep {
-        /// The shard, epoch and applied index at which the scan step ran.
+        /// The shard, its epoch and the replica's applied index at the time of this step of the TTL scan.
         as_of: ReadPosition,
         /// The term of the leader.
         term: u64,
-        /// The range that remained to be scanned before this step.
+        /// The part of the shard's key range that the leader's scan for TTLs and locks had not covered before this
+        /// step.
         remaining: KeyRange,
         /// Whether the leader considers its scan of the shard's rows complete, meaning that it has found all keys with
         /// a TTL or a lock.

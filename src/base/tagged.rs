@@ -11,7 +11,7 @@
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Implements [`Tagged`] for a struct. The invocation must list every field, so a new field does not compile until it
+/// Implements [`HasTaggedFields`] for a struct. The invocation must list every field, so a new field does not compile until it
 /// is declared as tagged or untagged.
 ///
 /// ```text
@@ -100,7 +100,8 @@ impl EncodedFields {
 /// An error in decoding tagged fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadField {
-    /// The tag is unknown to this build, and is even, so it may not be skipped.
+    /// This build does not know the field's tag, and the tag is an even number. An even tag marks a field that a reader
+    /// must understand, whereas a field with an odd tag may be skipped.
     #[error("the field with the tag {0} needs a newer build")]
     Unknown(u32),
     /// The bytes of the field with this tag are not a valid value of its type.

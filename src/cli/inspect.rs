@@ -94,7 +94,8 @@ fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<InspectionR
     // Check that the store file exists before taking the lock, so that no lock file is created in a directory that does
     // not belong to a node.
     ensure!(path.is_file(), "{} holds no node's data: there is no store.redb in it", dir.display());
-    // Quarantined files need no lock, since no node uses them.
+    // Lock the data directory only to inspect the live store file. Quarantined files need no lock, since no node uses
+    // them.
     let is_in_use = path.ends_with("store.redb");
     let _lock = is_in_use.then(|| disk.lock(&dir.join("LOCK"))).transpose().map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => anyhow!("{} is in use by a node; stop it first", dir.display()),

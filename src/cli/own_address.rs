@@ -39,9 +39,10 @@ pub async fn address_warning(config: &Config) -> Option<String> {
     // Warn if this node is not a Prophet member although it runs on the machine of one of the configured peers. Skip
     // the check if the node's own host name did not resolve in time, since its machine is then unknown.
     if is_store && !own.is_empty() {
-        // A peer is on this machine if it resolves to an address of this node's own name. If that name resolves only to
-        // loopback, any other address of this machine counts too. It does not count otherwise, because a node with its
-        // own distinct address may be a deliberate second node on the machine of a Prophet member.
+        // A peer is on this machine if it resolves to one of the addresses of this node's own host name. If that host
+        // name resolves only to loopback, a peer at any other address of this machine counts too. Otherwise the
+        // machine's other addresses are ignored, because a node with its own distinct address may be a deliberate
+        // second node on the machine of a Prophet member.
         let is_local = |ip: &IpAddr| !ip.is_loopback() && std::net::UdpSocket::bind((*ip, 0)).is_ok();
         let is_own = |ip: &IpAddr| own.contains(ip) || own.iter().all(IpAddr::is_loopback) && is_local(ip);
         if let Some((peer, _)) = peers.iter().zip(&found).find(|(_, ips)| ips.iter().any(is_own)) {

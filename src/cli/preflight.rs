@@ -47,7 +47,8 @@ pub async fn preflight(config: &Config) -> PreflightReport {
 }
 
 impl PreflightReport {
-    /// Records a failure as a warning, because it may be specific to this machine, user or moment.
+    /// Records `error`, which would make a node fail to start, as only a warning, because it may be specific to this
+    /// machine, user or moment.
     fn warn_of_startup_failure(&mut self, error: String) {
         self.warnings.push(format!("a start on this machine would currently fail: {error}"));
     }

@@ -104,7 +104,7 @@ pub(super) struct BatchQueue(Mutex<BatchQueueState>);
 struct BatchQueueState {
     /// The queued requests, keyed by arrival order.
     queued_parts: BTreeMap<u64, QueuedRequest>,
-    /// Number of requests queued so far, which is also the latest request's key in `parts`.
+    /// The number of requests queued so far, which is also the latest request's key in `queued_parts`.
     enqueued_count: u64,
     /// Whether a task has been spawned that will send the queued requests.
     has_send_task: bool,
@@ -122,7 +122,7 @@ pub(super) struct QueuedRequestHandle<'a> {
 
 impl BatchQueue {
     /// Queues `part`, a single request, to be sent in a batch. If the returned flag is `true`, no sender task is
-    /// pending, and the caller must spawn one that [takes](Self::take) the queued requests and sends them.
+    /// pending, and the caller must spawn one that [takes](Self::take_next_batch) the queued requests and sends them.
     pub fn push(&self, part: BatchedRequest, timeout: Duration) -> (QueuedRequestHandle<'_>, bool) {
         let (caller, outcome) = oneshot::channel();
         let mut state = self.state();

@@ -211,8 +211,9 @@ pub(super) async fn read_full_response(response: Response<Incoming>) -> Result<R
     Ok(Response::from_parts(head, body.map_err(|error| RequestError::Lost(error.to_string()))?.to_bytes()))
 }
 
-/// Classifies a hyper error as not sent or lost, and adds the chain of causes that hyper's own message omits.
-/// `PermissionDenied` counts as not sent: it means that the server rejected the handshake, and so read no request.
+/// Converts a hyper error into `NotSent` if the request cannot have reached the server, and into `Lost` otherwise. Adds
+/// the chain of causes that hyper's own message omits. `PermissionDenied` counts as not sent: it means that the server
+/// rejected the handshake, and so read no request.
 fn classify_send_error(error: &hyper::Error) -> RequestError {
     let causes = || successors(Some(error as &(dyn Error + 'static)), |error| (*error).source());
     let message = causes().map(ToString::to_string).collect::<Vec<_>>().join(": ");

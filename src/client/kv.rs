@@ -291,7 +291,8 @@ impl<E: Env> Client<E> {
     }
 }
 
-/// Converts the response to a write into whether its condition held.
+/// Interprets the HTTP response to a write request. Returns true if the write took effect, and false if its condition
+/// did not hold.
 fn write_result(response: Result<Answer, RequestError>) -> Result<bool, Failure> {
     match response {
         Ok(Answer { status: 200, .. }) => Ok(true),

@@ -61,8 +61,8 @@ pub struct Lock {
     holder: Bytes,
     token: u64,
     lost: Signal,
-    /// Checks the lock's deadline against the clock. `lost` alone is not enough, because the renewal task may not have
-    /// run for a long time.
+    /// Returns whether the lock is still valid according to the clock. The `lost` signal alone is not enough, because
+    /// the renewal task that raises it may not have run for a long time.
     is_before_deadline: Box<dyn Fn() -> bool + Send + Sync>,
     release: oneshot::Sender<ReleaseResultSender>,
 }
@@ -142,8 +142,8 @@ impl<E: Env> Client<E> {
                 return Ok(lock);
             }
             let Some(changes) = &mut watch else {
-                // Try the lock again after opening the watch. Otherwise a release just before the watch began would be
-                // missed.
+                // Watch the lock's key, and then try to acquire the lock once more before waiting. Otherwise a release
+                // just before the watch began would be missed.
                 watch = Client { retries: None, ..self.clone() }.watch(Keys::one(key), Start::Now).await.ok();
                 if watch.is_none() {
                     self.nodes.env.sleep(LOCK_RETRY_DELAY).await;

@@ -73,7 +73,8 @@ struct NodeClientState {
     unavailable_at: Option<Instant>,
     /// The earliest time for the next readiness check.
     next_readiness_check: Instant,
-    /// The time before which no batches are sent to the node.
+    /// Until this time, the client sends each request to this node on its own, instead of combining requests into
+    /// batches.
     batching_disabled_until: Instant,
     /// The name that the node reported in its latest route hint, and the time of that response.
     reported_node_id: Option<(NodeIdHash, Instant)>,
@@ -83,8 +84,8 @@ struct NodeClientState {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum NodePriority {
     Serving,
-    /// The node reported at this time that it is unavailable. The oldest report sorts first, so such nodes are tried in
-    /// rotation.
+    /// The node has responded that it is unavailable, at the given time. Among such nodes, the one with the oldest
+    /// response is tried first, so they are tried in rotation.
     Unavailable(Instant),
     /// The node has been unresponsive since this time. Among unresponsive nodes, the one that stopped responding most
     /// recently is tried first, because it may only be waiting for an election.
@@ -173,7 +174,7 @@ impl NodeClient {
         }
     }
 
-    /// Sends a request that [can be batched](BatchPart::is_batchable). The request joins a batch only if others are in
+    /// Sends a request that [can be batched](BatchedRequest::is_batchable). The request joins a batch only if others are in
     /// flight, so a single caller pays nothing for batching.
     pub async fn send_batchable(
         self: &Arc<Self>,

@@ -55,7 +55,7 @@ pub(super) struct RetryPolicy {
 /// Counters of retried requests, by the outcome of the preceding attempt.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RetryCounts {
-    /// Retries after an attempt that had no effect.
+    /// The number of retries that followed an attempt which is known to have had no effect.
     pub after_refusal: u64,
     /// Retries after an attempt with an unknown outcome.
     pub after_unknown_outcome: u64,
@@ -180,8 +180,9 @@ impl RetryPolicy {
             } else {
                 self.counts().after_refusal += 1;
             }
-            // Bound the retry of a write that may have happened. With a long timeout, it could otherwise wait for a
-            // connection until the shard has forgotten the first attempt.
+            // If an earlier attempt of the write may have taken effect, limit how long this retry may take. With a long
+            // timeout, it could otherwise wait for a connection until the shard has forgotten the earlier attempt, and
+            // could no longer detect the duplicate.
             result = match attempts.may_have_happened() {
                 true => within(env, RETRY_PERIOD_MAX.max(self.retry_period) - spent, try_once())
                     .await

@@ -33,7 +33,8 @@ impl NodeIdHash {
 pub struct RouteHint {
     /// The node that sent the response.
     pub node: NodeIdHash,
-    /// A range that contains the request's key, and its leader. `None` unless another node is known to lead it.
+    /// A key range that contains the request's key, and the node that leads that range. `None` if the responding node
+    /// is the leader itself, or knows no leader.
     pub remote_leader: Option<(KeyRange, NodeIdHash)>,
 }
 

@@ -34,8 +34,8 @@ struct SessionPoolState {
     /// expire when concurrency drops.
     idle_session_slots: Vec<usize>,
     last_sequence_number: u64,
-    /// Microseconds added to this machine's clock to derive sequence numbers. Raised when a shard rejects a number as
-    /// stale.
+    /// The sequence numbers of writes are derived from this machine's clock, in microseconds, plus this offset. The
+    /// offset is raised when a shard rejects a sequence number as stale.
     clock_offset_micros: u64,
 }
 

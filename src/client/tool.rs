@@ -126,7 +126,8 @@ impl ToolClient {
         self.retries.write(&self.nodes, request, classify).await
     }
 
-    /// Sends a `POST` that cannot use a session. It is retried only after attempts that certainly had no effect.
+    /// Sends a `POST` request that the server cannot deduplicate through a client session. To avoid executing it twice,
+    /// it is retried only after attempts that certainly had no effect.
     pub async fn command(&self, path: &str, body: &[u8]) -> Result<Answer, Failure> {
         let request = Request { method: "POST", body, ..Request::get(path) };
         planted!(RestoreWithoutSession, return self.send_read_with_retries(request).await);

@@ -78,8 +78,8 @@ impl<E: Env> Transaction<'_, E> {
 }
 
 impl ReadWriteSet {
-    /// Returns the value of a key that this run has already written or read. `Some(None)` means that the key does not
-    /// exist.
+    /// Returns the value of `key` if the current attempt of the transaction has already written or read it.
+    /// `Some(None)` means that the key does not exist.
     fn cached_value(&self, key: &[u8]) -> Option<Option<Bytes>> {
         let read = || self.reads.get(key).map(|found| found.as_ref().map(|found| found.value.clone()));
         self.writes.get(key).map(|(value, _)| value.clone()).or_else(read)

@@ -65,7 +65,8 @@ pub enum Event {
         version: u64,
         /// The key's remaining TTL at the time of the event, if it has one.
         lifetime: Option<Duration>,
-        /// Whether the event comes from a listing instead of a change.
+        /// True if the watch reports this key while listing the keys that already exist, and false if the key has just
+        /// changed.
         is_listed: bool,
     },
     /// A client deleted this key.
@@ -175,7 +176,8 @@ impl Watch {
         lock(&self.position).token().expect("the first event has a token")
     }
 
-    /// Returns the token like [`Self::token`], but only if it is short enough to encode after every event.
+    /// Returns the watch's resume token like [`Self::token`], or `None` if the token is too long to be encoded after
+    /// every event.
     #[doc(hidden)]
     pub fn short_token(&self) -> Option<String> {
         lock(&self.position).decoded_token().filter(|token| token.fits_in_event_id()).map(api::Token::encode)

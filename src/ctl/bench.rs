@@ -70,7 +70,7 @@ struct BenchResults {
     write_latencies: Mutex<Vec<LatencySample>>,
     read_latencies: Mutex<Vec<LatencySample>>,
     failures: Mutex<Vec<Failure>>,
-    /// Set when a client fails, to stop the others.
+    /// Set when one of the benchmark's clients fails, so that the other clients stop too.
     is_aborted: AtomicBool,
 }
 
@@ -175,7 +175,8 @@ impl BenchClient {
 
     /// Writes `value` to `key`, or reads `key` if `value` is `None`.
     async fn put_or_get(&self, key: &str, value: Option<&str>) -> Result<(), Failure> {
-        // Setting `key` allows the client to batch this request with others.
+        // The request below names its key in the `key` field as well as in the path, which allows the client to batch
+        // it with other requests.
         let path = key_path(key.as_bytes());
         let get = tool::Request { key: Some(key.as_bytes()), ..tool::Request::get(&path) };
         let response = match value {

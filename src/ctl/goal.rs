@@ -1,4 +1,5 @@
-//! The intended effects of administrative commands, and checks for whether the cluster has reached them.
+//! Goals for `ctl`'s administrative commands. A goal is the cluster state that a command is meant to bring about, and
+//! `ctl` checks it to tell whether the command has taken effect.
 
 use std::{fmt, time::Duration};
 

@@ -75,7 +75,8 @@ pub(super) async fn lock(env: &Platform, client: &Client<Platform>, options: Loc
     let grace = options.ttl / SIGTERM_GRACE_TTL_DIVISOR;
     let released = tokio::select! {
         biased;
-        // Limit the wait for the unlock: the lock's key expires by itself within about this time.
+        // Give up on unlocking after a timeout. Waiting longer is pointless, because the lock's key expires by itself
+        // at about that time.
         released = within(env, if was_held { options.ttl } else { grace }, lock.unlock()) => released,
         Some(_) = signals.next() => None,
     };

@@ -40,7 +40,8 @@ pub fn configure_allocator(memory_max: u64) {
 fn purge_allocator_near_limit(memory_max: u64) {
     loop {
         thread::sleep(RSS_CHECK_INTERVAL);
-        // Leave a quarter of the limit as headroom for growth until the next check.
+        // Make the allocator release its free memory already at three quarters of the memory limit, because the process
+        // may keep growing until the next check.
         if resident_bytes() > memory_max / 4 * 3 {
             mimalloc::collect(true);
         }

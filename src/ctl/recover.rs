@@ -154,7 +154,8 @@ impl AdminClient<'_> {
         exit_status
     }
 
-    /// Fetches the preview of giving up `wanted`, which the node computes from all remaining nodes.
+    /// Fetches a preview of the recovery that would follow if the stores named in `wanted` were declared lost. The
+    /// responding node computes it by querying all remaining nodes.
     async fn fetch_recovery_preview(&self, wanted: &[String]) -> Result<Recovery> {
         let lost = wanted.iter().map(|name| format!("lost={}", utf8_percent_encode(name, NON_ALPHANUMERIC)));
         let path = format!("/recovery?{}", lost.collect::<Vec<_>>().join("&"));
@@ -182,8 +183,9 @@ impl AdminClient<'_> {
         }
     }
 
-    /// Tells Prophet to give up the `lost` stores, and retries until it has accepted. First reports `lost_nodes`: if
-    /// Prophet lost its own quorum with them, that makes a surviving member continue alone.
+    /// Tells Prophet that the `lost` stores are permanently lost, and retries until it has accepted that. Before that,
+    /// reports `lost_nodes` as lost. If Prophet's own raft group lost its quorum with those nodes, that report makes a
+    /// surviving member rebuild the group as its only member.
     async fn declare_stores_lost(&self, lost: &[StoreRef], lost_nodes: Lost) -> Result<()> {
         let mut commands = vec![("/prophet", json(lost_nodes), None)];
         commands.extend(lost.iter().map(|store| ("/operators", json(Admin::GiveUp { store: store.id }), Some(store))));
@@ -209,7 +211,8 @@ impl AdminClient<'_> {
             }
             print_retry_reason_if_new(message, &mut reported);
             self.env.sleep(CLUSTER_POLL_INTERVAL).await;
-            // Start over, since Prophet's leader may have lost its quorum in the meantime. The commands are idempotent.
+            // Send all commands again from the first one, since Prophet's leader may have lost its quorum in the
+            // meantime. That is safe because the commands are idempotent.
             next = 0;
         }
         lost.iter().for_each(|store| print_line!("{store} is given up"));

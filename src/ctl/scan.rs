@@ -272,7 +272,8 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
     // since it includes the next key.
     let is_limited = !all && (out::is_json() || stdout().is_terminal());
     let mut rows_left = limit.unwrap_or(if is_limited { DEFAULT_ROW_LIMIT } else { u64::MAX });
-    // A program expects a single JSON object, which includes the start of the next page.
+    // With JSON output, print only one page unless all rows were requested. The program that reads the output expects a
+    // single JSON object, which tells it where the next page starts.
     let is_one_page = out::is_json() && !all;
     while rows_left > 0 && !pages.is_done() {
         let read = if is_one_page {

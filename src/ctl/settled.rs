@@ -33,7 +33,7 @@ const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Two disks count as equal if their capacities differ by at most the capacity divided by this value.
 const CAPACITY_TOLERANCE_DIVISOR: u64 = 50;
 
-/// The conditions that a cluster must meet to count as settled.
+/// The conditions that `ctl settled` waits for: the cluster is fully replicated and balanced, and no replica is moving.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SettledClusterCriteria {
     /// The required number of voters per shard, or `None` to use the cluster's setting.
@@ -44,7 +44,8 @@ pub(super) struct SettledClusterCriteria {
     pub tolerance_percent: f64,
     /// The length of the quiet period, during which nothing may move.
     pub quiet_period: Duration,
-    /// How long to wait for the start of the period in which nothing moves.
+    /// How long to wait for the cluster to settle. The `quiet_period`, in which no replica may move, has to begin
+    /// within this time.
     pub timeout: Duration,
 }
 
@@ -186,7 +187,8 @@ struct PlacementSettings {
     location_labels: Vec<String>,
     avoid_leaders: Vec<String>,
     prefer_leaders: Vec<(String, String)>,
-    /// The values of `high-space-ratio` and `low-space-ratio`.
+    /// The values of the settings `high-space-ratio` and `low-space-ratio`, which are the thresholds of disk usage that
+    /// affect where replicas are placed.
     disk_usage_thresholds: Vec<f64>,
 }
 
@@ -272,7 +274,8 @@ fn why_unbalanced(
     let check = |group: &[&Store], counts: &BTreeMap<u64, f64>, what: &str| {
         let count = |store: &&Store| counts.get(&store.store_id).copied().unwrap_or_default();
         let average = group.iter().map(count).sum::<f64>() / group.len() as f64;
-        // Always tolerate a difference of one.
+        // Tolerate a store's count differing from the average by one, even if that is more than `tolerance_percent` of
+        // the average.
         let off = group
             .iter()
             .find(|store| (count(store) - average).abs() > (average * tolerance_percent / 100.0).max(1.0))?;

@@ -120,7 +120,8 @@ pub(super) fn render_can_stop(status: Status, node: &str) -> RenderedOutput {
     }
 }
 
-/// Returns the notices about zones. These block nothing, but matter to an administrator who is removing nodes.
+/// Returns the notices in `status` about how replicas are spread over availability zones. They do not prevent any
+/// operation, but matter to an administrator who is removing nodes.
 pub(super) fn zone_notices(status: &Status) -> impl Iterator<Item = String> {
     let notices = status.problems.iter().filter(|problem| problem.is(ProblemCode::Zones));
     notices.map(|problem| format!("NOTICE: {}", printable(&problem.what)))

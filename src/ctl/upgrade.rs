@@ -1,4 +1,5 @@
-//! `ctl upgrade`: shows the versions of all nodes, or finalizes an upgrade that the nodes hold open.
+//! `ctl upgrade`: shows the versions of all nodes, or finalizes an upgrade for which the nodes are holding back the
+//! cluster version (`hold-upgrade`).
 
 use std::time::Duration;
 

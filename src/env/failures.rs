@@ -55,7 +55,8 @@ impl FailureTable {
         self.record(now, channel, address, reason);
     }
 
-    /// Records a successful connection to `node`. This clears the failure, unless `node` is known to be the wrong peer.
+    /// Records a successful connection to `node` at `address`. This clears any connection failure recorded for that
+    /// address, unless the failure was that `node` is not the node expected there.
     pub fn record_connected(&mut self, channel: Channel, address: &str, node: NodeToken) {
         self.clear_if(channel, address, |failure| failure.unexpected_node != Some(node));
     }

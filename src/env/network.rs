@@ -65,16 +65,17 @@ pub struct SharedIdentity {
     /// The number of the last durable write batch, for each engine file in the data directory.
     durable_batch_counters: Vec<Arc<AtomicU64>>,
     /// Recent write batches that this node does not announce to its peers yet, see
-    /// [`Self::withhold_last_batch_from_peers`]. Each outgoing envelope carries the node's count of durable batches. While
+    /// [`Self::omit_batch_from_announced_count`]. Each outgoing envelope carries the node's count of durable batches. While
     /// the real count equals this range's `end`, envelopes carry its `start` instead.
     unannounced_write_batches: Arc<Mutex<std::ops::Range<u64>>>,
     /// Whether this node locks out old builds. If so, it sends a handshake message that every build older than
-    /// [`matrixkv_base::types::ClusterVersion::OLDEST`] rejects.
+    /// [`matrixkv_base::types::ClusterVersion::OLDEST_SUPPORTED`] rejects.
     locks_out_old_builds: Arc<AtomicBool>,
 }
 
 impl SharedIdentity {
-    /// Creates a shared identity that tracks no durable batches.
+    /// Creates a shared node identity without any counters of durable write batches, which would otherwise tell peers
+    /// how far its data directory has advanced.
     pub fn new(identity: Identity) -> Self {
         Self::with_durable_batch_counters(identity, Vec::new())
     }
@@ -97,7 +98,7 @@ impl SharedIdentity {
 
     /// Returns the count of write batches that this node announces in its outgoing messages. Peers remember the count,
     /// and recognize a stale copy of this data directory by a lower one. It includes all durable batches, except the
-    /// latest ones if they were hidden with [`Self::withhold_last_batch_from_peers`].
+    /// latest ones if they were hidden with [`Self::omit_batch_from_announced_count`].
     pub fn announced_batch_count(&self) -> u64 {
         let batches = self.durable_batch_count();
         let hidden = self.unannounced_write_batches.lock().expect("lock poisoned");
@@ -152,7 +153,7 @@ pub struct ListenAddress {
 }
 
 impl ListenAddress {
-    /// Whether a channel at this address carries writes.
+    /// Returns whether any channel that is served at this address carries client writes or admin commands.
     pub fn accepts_write_requests(&self) -> bool {
         self.channels.iter().any(|channel| channel.carries_writes())
     }
@@ -232,7 +233,8 @@ pub enum PeerIdentityMatch {
     Unknown,
     /// The address is registered to a different node than the connected one. This counts as a [`LinkFailure`].
     UnexpectedNode {
-        /// A human-readable description of the mismatch.
+        /// A human-readable description of how the connected node differs from the node that is registered at the
+        /// address.
         reason: String,
         /// Whether the connected node has a new data directory and has not registered as a store yet.
         has_new_data_dir: bool,
@@ -255,7 +257,8 @@ pub struct LinkFailure {
 }
 
 impl LinkFailure {
-    /// Returns the addresses in `failures` at which a node with a new data directory is running.
+    /// Returns the addresses of those `failures` where the connection reached a node that runs with a new data
+    /// directory, instead of the expected one.
     pub fn addresses_with_new_data_dir(failures: &[LinkFailure]) -> Vec<String> {
         failures.iter().filter(|link| link.has_new_data_dir).map(|link| link.address.clone()).collect()
     }
@@ -265,7 +268,7 @@ impl LinkFailure {
 /// the highest call id is kept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SentWriteRequests {
-    /// The call ids of the most recent writes.
+    /// The RPC call ids of the most recent write requests that were sent on the connection.
     pub recent_call_ids: BTreeSet<CallId>,
     /// The highest call id that has been evicted from `recent`. Any write whose id is at most this one may have been
     /// sent on the connection.
@@ -273,7 +276,7 @@ pub struct SentWriteRequests {
 }
 
 impl SentWriteRequests {
-    /// Returns whether the write `call` may have been sent on the connection.
+    /// Returns whether the write request with the id `call` may have been sent on the connection.
     pub fn may_contain(&self, call: CallId) -> bool {
         call <= self.highest_evicted_call_id || self.recent_call_ids.contains(&call)
     }
@@ -310,8 +313,8 @@ pub enum NetworkEvent {
         channel: Channel,
         /// The address that was dialled.
         address: String,
-        /// The writes that were sent on the connection. Any other write is still queued, or is reported by a separate
-        /// event.
+        /// The write requests that were sent on the lost connection. Any other write request is still queued for
+        /// sending, or is reported by a separate event.
         writes: SentWriteRequests,
     },
     /// An outbound connection was lost and reconnecting failed, so the peer's process has probably exited. This event

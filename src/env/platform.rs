@@ -28,7 +28,7 @@ pub trait Network: Send + Sync {
         false
     }
 
-    /// Returns when the first certificate in this node's chain expires, as the time since the Unix epoch, or `None`
+    /// Returns the earliest expiry of any certificate in this node's chain, as the time since the Unix epoch, or `None`
     /// without TLS.
     fn certificate_expiry(&self) -> Option<Duration> {
         None
@@ -121,7 +121,7 @@ impl Platform {
         W: FnOnce() -> T + Send + 'static,
     {
         let (sender, mut result) = oneshot::channel();
-        // Sending fails only if the caller no longer waits for the result.
+        // Ignore an error from sending the result: it only means that the caller has stopped waiting for it.
         let job = self.0.executor.run_blocking(pool, Box::new(move || drop(sender.send(work()))));
         async move {
             job.await;

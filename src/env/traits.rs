@@ -34,14 +34,15 @@ pub trait Clock: Send + Sync {
     fn sleep(&self, duration: Duration) -> Task;
 }
 
-/// The threads on which a blocking job may run.
+/// Selects the thread on which a blocking job runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlockingPool {
-    /// A thread of its own, for work that may sync or take long.
+    /// The job gets a thread to itself. Used for jobs that may sync a file or take a long time.
     General,
     /// A bounded pool for many short reads, in which a job may wait behind other reads.
     Reads,
-    /// The caller's thread, for short work that does not sync. Waking another thread would take longer than the work.
+    /// Run the work directly on the caller's thread. Meant for short work that does not sync to disk, for which waking
+    /// another thread would take longer than the work itself.
     Inline,
 }
 
@@ -135,7 +136,8 @@ pub trait Simulator: Send + Sync {
     /// Returns a future that resolves when a CPU would have finished `work`.
     fn simulate_cpu_work(&self, work: CpuWork) -> BoxFuture<'_, ()>;
 
-    /// Shows the simulator a message for `address`, before the transport queues it.
+    /// Notifies the simulator that the node is sending the message `body` to `address`. Called before the transport
+    /// queues the message.
     fn on_send(&self, address: &str, body: &Body);
 
     /// Returns the events that a node receives in place of `events`, with some messages lost, delayed or duplicated.

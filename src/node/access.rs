@@ -113,7 +113,8 @@ impl AccessControl {
         }
     }
 
-    /// Attaches the node's status and its wall clock.
+    /// Returns this access control with the node's status, from which it learns why the node has not joined its cluster
+    /// yet, and with a function that reads the wall clock.
     pub(crate) fn with_status_and_clock(
         self,
         status: Arc<NodeStatus>,

@@ -21,7 +21,7 @@ const OPEN_WEB_CONSOLES_MAX: usize = 64;
 pub struct ClientResourcePools {
     /// Bytes of request bodies, held until the requests are in the raft log.
     pub request_body_bytes: Pool,
-    /// Extra bytes for short requests, used when large ones have exhausted `requests`.
+    /// A reserve of extra bytes for short request bodies, used when large ones have exhausted `request_body_bytes`.
     pub short_request_reserve_bytes: Pool,
     /// Bytes of responses, held until their clients have read them.
     pub response_bytes: Pool,
@@ -93,7 +93,7 @@ impl Pool {
         self.capacity
     }
 
-    /// Returns whether all units are reserved.
+    /// Returns whether the pool's whole capacity (in bytes or permits) is reserved.
     pub fn is_exhausted(&self) -> bool {
         self.free_permits.available_permits() == 0
     }
@@ -104,7 +104,8 @@ impl Pool {
         self.free_permits.available_permits() >= count + self.capacity / 2
     }
 
-    /// Returns whether a quarter of the pool would stay free after taking `count`, or the pool is entirely unused.
+    /// Returns whether a quarter of the pool's capacity would stay free after reserving `count` more units. Also true
+    /// if nothing is reserved at the moment.
     pub fn would_stay_quarter_free(&self, count: usize) -> bool {
         self.free_permits.available_permits() >= self.capacity.min(count + self.capacity / 4)
     }

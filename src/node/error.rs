@@ -26,7 +26,7 @@ pub enum Cause {
     Invalid,
     /// The request's sequence number in its client session is stale: a shard may already have executed it.
     StaleSequenceNumber {
-        /// The lowest sequence number that the shard would have executed.
+        /// The lowest sequence number that the shard would still accept from the client's session.
         next: u64,
     },
     /// The `Idempotency-Key` was already used for a different request on this key.
@@ -115,7 +115,7 @@ impl Error {
     pub fn refused(store: StoreId, refusal: &Refusal) -> Error {
         use RefusalCause as Refused;
         let cause = match refusal.cause {
-            // The client is at fault, so the message does not mention the store.
+            // The request itself is invalid, so leave the store out of the error message.
             Refused::Invalid => return Error::invalid(refusal.text.as_str()),
             Refused::OutdatedSequenceNumber(StaleSequenceNumber { next }) => {
                 return Error::new(Cause::StaleSequenceNumber { next }, refusal.text.as_str());

@@ -16,14 +16,14 @@ pub trait Keyspaces: Send + Sync {
     /// Returns the statistics of the keyspaces as far as this node knows them, without querying other nodes.
     fn local_report(&self) -> Vec<Keyspace>;
 
-    /// Waits until the keyspaces are repaired after a restore. An admin tool must not write before then, or the repair
-    /// would mistake its rows for restored ones.
+    /// Waits until the etcd keyspaces have been repaired after a restore of the cluster from volume snapshots. An admin
+    /// tool must not write to a keyspace before then, or the repair would mistake the tool's rows for restored ones.
     fn wait_for_post_restore_repair(&self) -> BoxFuture<'_, Result<(), Error>>;
 
     /// Returns whether `key` and `value` are a valid row of a keyspace, which proves that the range is reserved.
     fn is_keyspace_row(&self, key: &[u8], value: &[u8]) -> bool;
 
-    /// Extends an admin tool's transaction on an etcd keyspace, so that writes which the etcd layer still has in flight
-    /// for that keyspace fail instead of overwriting the tool's.
+    /// Adds fencing to `program`, an admin tool's transaction on an etcd keyspace. Any writes that the etcd layer still
+    /// has in flight for that keyspace then fail, instead of overwriting what the tool has written.
     fn with_etcd_write_fence(&self, program: Program) -> Program;
 }

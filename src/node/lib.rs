@@ -17,7 +17,7 @@
 //!    rejects the request if too many are in flight.
 //! 3. **Authorize.** `Gateway::execute` checks that the user may write the key, and measures the request. The gateway's
 //!    router is private, so the HTTP and Redis handlers cannot skip these steps.
-//! 4. **Route.** `Router::send_within` runs the retry loop. Each attempt looks up the key's shard and its leader in the
+//! 4. **Route.** `Router::send_with_time_limits` runs the retry loop. Each attempt looks up the key's shard and its leader in the
 //!    `RouteCache`, and builds a `DataRequest` with the shard's epoch.
 //! 5. **Send.** `Rpc::call_until` registers a call id, passes the request to the `Transport`, and waits. If A
 //!    were the leader, the request would take an in-process channel instead.
@@ -93,7 +93,7 @@ pub struct NodeOptions {
     pub config: Config,
     /// `--addr`: the address of the HTTP API.
     pub http_address: String,
-    /// The newest cluster version that the node supports: [`ClusterVersion::BUILD`], or an older one in a simulation.
+    /// The newest cluster version that the node supports: [`ClusterVersion::NEWEST_SUPPORTED`], or an older one in a simulation.
     pub newest_supported_version: ClusterVersion,
 }
 

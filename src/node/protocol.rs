@@ -29,7 +29,8 @@ pub trait Protocol: Send + Sync {
     fn start(&self, node: &NodeHandles) -> Arc<dyn Service>;
 }
 
-/// One protocol on one running node.
+/// A running instance of one protocol, such as HTTP, Redis or etcd, on a node. It serves that protocol's port, and
+/// handles its requests from other nodes.
 pub trait Service: Send + Sync {
     /// Returns the task that serves `port` and does the protocol's background work, until the node stops.
     fn serve(self: Arc<Self>, port: Option<Port>, context: PortContext) -> Task;

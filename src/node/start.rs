@@ -116,7 +116,7 @@ async fn run_until_exit(
     let disk_state = node.disk_state.clone();
     let (report_failure, failure) = oneshot::channel();
     let (report_end, mut ended) = mpsc::channel(1);
-    // The `DataDirKeeper` gets its own task because its I/O may hang on a stalled disk, and this task must still be
+    // The `DataDirLifecycleDriver` gets its own task because its I/O may hang on a stalled disk, and this task must still be
     // able to exit the node.
     let keeper_task = keeper.run(context.clone(), disk_state.clone(), failure);
     context.env.spawn("keep the data folder", async move { drop(report_end.try_send(keeper_task.await)) });
@@ -138,7 +138,8 @@ async fn run_until_exit(
             node.context.status().begin_shutdown();
             if !delay.is_zero() {
                 log::info!(?delay, "stopping after shutdown-delay; /ready fails from now on");
-                // Cut the delay short on a fatal error, because a failed node serves no clients.
+                // Keep serving for `shutdown-delay`, but stop waiting if a fatal error occurs, because a failed node
+                // serves no clients anyway.
                 within(&node.context.env, delay, failed.recv()).await;
                 delayed.raise();
             }
@@ -155,7 +156,7 @@ struct Node {
     store: StoreMailbox,
     prophet: ProphetMailbox,
     disk_state: Arc<DiskState>,
-    /// Receives a message once the client APIs have responded to their last request.
+    /// Receives a message during shutdown, once the client APIs have responded to all requests that were in flight.
     clients_drained: mpsc::Receiver<()>,
     /// Prophet's members and leader, if this node is a member.
     discovered_members: watch::Receiver<DiscoveredMembers>,
@@ -173,8 +174,8 @@ impl Node {
         fatal: mpsc::Sender<NodeError>,
     ) -> Result<Node, NodeError> {
         let NodeOptions { mut config, http_address, newest_supported_version: build } = options;
-        // A member stays a member until it is explicitly removed. Otherwise shortening `peers` could cost Prophet its
-        // quorum.
+        // A node that is a Prophet member stays one until it is explicitly removed, whatever its configuration says.
+        // Otherwise removing hosts from the `peers` setting could cost Prophet its quorum.
         config.prophet.prophet_node |= matches!(data_dir.node_record.membership, ProphetMembership::Member(_));
         stale_copy::raise_incarnation_if_configured(&env, &config, &mut data_dir).await?;
         let identity = data_dir.identity();
@@ -365,8 +366,9 @@ impl Node {
         log::info!("stopping");
         probe!(Upgrades, self.store.pending_count() > 0, "a node shuts down gracefully while requests wait");
         let handed_over = async {
-            // Request the transfers even if this node leads nothing, so that it accepts no new leadership. Repeat the
-            // request, because a leader may find no recently responsive follower, and a transfer may fail.
+            // Ask Prophet and the store to transfer their leaderships away. Do so even if this node leads nothing,
+            // because the request also keeps it from accepting new leaderships. Repeat the request, because a leader
+            // may find no recently responsive follower, and a transfer may fail.
             loop {
                 self.prophet.send(prophet::Input::RetryLeaderTransfer);
                 self.store.send(store::Input::RetryLeaderTransfers);
@@ -396,7 +398,7 @@ impl Node {
     }
 }
 
-/// Runs the startup checks, and raises `may_start` once they pass: the node has decided which addresses it may dial, no
+/// Runs the startup checks, and raises `startup_checks_passed` once they pass: the node has decided which addresses it may dial, no
 /// restore is pending, and no peer has reported that the data directory is a stale copy.
 async fn run_startup_checks(
     context: Arc<Context>,
@@ -416,7 +418,7 @@ async fn run_startup_checks(
         restore::wait_for_pending_restore(&context).await
     };
     if let Err(error) = prepared.await {
-        // Leak `may_start`, because dropping it would signal the store to start, and the store could then start before
+        // Leak `startup_checks_passed`, because dropping it would signal the store to start, and the store could then start before
         // the node has exited with this error.
         std::mem::forget(may_start);
         return Err(error);
@@ -500,7 +502,8 @@ fn serve_ports(
     context.env.spawn("clients", async move {
         accepting.await;
         join_all(for_clients).await;
-        // The receiver is gone if the shutdown has timed out.
+        // Report that the client ports have finished. Ignore an error, which only means that the shutdown has timed out
+        // and no longer waits for this.
         let _ = done.send(()).await;
     });
     drained

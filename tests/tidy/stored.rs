@@ -48,7 +48,7 @@ fn magic_values_stay_in_the_frozen_folder() {
     assert!(wrong.is_empty(), "{wrong:#?}: give the type a field, see the recipes in CONTRIBUTING.md");
 }
 
-/// Code that can name no version below `OLDEST` can have no gate for one.
+/// Code that can name no version below `OLDEST_SUPPORTED` can have no gate for one.
 #[test]
 fn only_migrate_names_an_old_version() {
     let is_within =

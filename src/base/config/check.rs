@@ -196,8 +196,8 @@ fn check_hosts(config: &Config) -> Result<(), InvalidSetting> {
         let valid = format!("{is_listed}, since peers {} this host", if is_listed { "names" } else { "does not name" });
         return Err(("prophet.prophet-node", (!is_listed).to_string(), valid));
     }
-    // `external-etcd` and `join` must list all other peers. A peer that this node never contacts could already have a
-    // cluster, and this node would bootstrap a second one.
+    // The settings `external-etcd` and `join` must have a URL for every other host in `peers`. This node would never
+    // contact an omitted host, so it could bootstrap a second cluster although that host already has one.
     let others = config.peers.len() - usize::from(is_listed);
     let lists = [
         ("prophet.external-etcd", &config.prophet.external_etcd),

@@ -13,7 +13,7 @@ pub struct InvalidValue(pub String);
 /// The reason why a configuration was rejected. At this point the node has not opened any files or ports.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The file does not exist.
+    /// The configuration file does not exist.
     #[error("{file}: there is no such file. {}", missing_file_hint(file))]
     Missing {
         /// The name of the configuration file.
@@ -138,7 +138,7 @@ impl ConfigError {
 pub struct OverruledSetting {
     /// The setting's name.
     pub key: &'static str,
-    /// The value in this node's file.
+    /// The value of the setting in this node's configuration file, which the cluster's value overrules.
     pub local_value: String,
     /// The cluster's value.
     pub cluster_value: String,

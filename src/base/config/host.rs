@@ -31,7 +31,8 @@ pub const IMAGE_DATA_DIR: &str = "/data/matrixkv";
 /// The wildcard host, which binds all IPv6 and IPv4 interfaces.
 pub(super) const ALL_INTERFACES: &str = "[::]";
 
-/// The circumstances of a node's start that affect which defaults are derived.
+/// Facts about how the node was started, such as whether it has a configuration file. They determine the defaults of
+/// settings that are not set explicitly.
 #[derive(Clone, Copy, Default)]
 pub(super) struct NodeStartupFacts {
     /// Whether the node starts without a configuration file.

@@ -201,7 +201,7 @@ configuration! {
         /// Whether `client-cert-auth` is set explicitly, in which case a token in the secret file does not turn it off.
         is_client_cert_auth_given: bool;
         /// The SHA-256 hash of the first administrator's token, from the secret file. See
-        /// [`SecurityConfig::set_first_admin`].
+        /// [`SecurityConfig::set_first_admin_token_hash`].
         first_admin: Option<[u8; 32]>;
     }
 

@@ -1,4 +1,4 @@
-//! The types of configuration values. Each [`Kind`] parses and validates a value, and describes the valid values for
+//! The types of configuration values. Each [`SettingType`] parses and validates a value, and describes the valid values for
 //! errors and for the reference.
 
 use std::collections::BTreeSet;
@@ -110,7 +110,8 @@ impl SettingType {
         if let Some(setting) = text.parse::<Value>().ok().and_then(|value| self.parse_toml_value(&value)) {
             return Some(setting);
         }
-        // An env file may leave shell quotes around the value.
+        // Strip any surrounding quotes. A value that comes from a file of environment variables may still have its
+        // shell quotes.
         let unquoted = |quote| text.strip_prefix(quote)?.strip_suffix(quote);
         let text = unquoted('"').or_else(|| unquoted('\'')).unwrap_or(text);
         let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());

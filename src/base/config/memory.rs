@@ -38,8 +38,8 @@ impl Limits {
         usize::try_from(self.memory_budget_bytes() / 4).unwrap_or(usize::MAX)
     }
 
-    /// Returns the budget in bytes for the pending requests of a store. Each request is also copied into the raft
-    /// entry, the log and the row.
+    /// Returns the memory budget in bytes for the pending requests of a store. It is a small share of the node's
+    /// memory, because each request is also copied into a raft entry, the raft log and the written row.
     pub fn requests_bytes_max(&self) -> usize {
         usize::try_from(self.memory_budget_bytes() / 12).unwrap_or(usize::MAX)
     }
@@ -61,7 +61,8 @@ impl Limits {
         usize::try_from(self.backup_history_bytes.min(self.memory_budget_bytes() / 32)).unwrap_or(usize::MAX)
     }
 
-    /// Returns the size in bytes of the page caches of `store.redb` and of the copy that a compaction writes.
+    /// Returns the size in bytes of redb's page cache for `store.redb`. The same size applies to the new copy of that
+    /// file which is written when the file is compacted.
     pub fn page_cache_bytes(&self) -> usize {
         usize::try_from((self.memory_budget_bytes() / 4).max(PAGE_CACHE_BYTES_MIN).min(PAGE_CACHE_BYTES_MAX.get()))
             .unwrap_or(usize::MAX)
@@ -78,8 +79,9 @@ impl Limits {
             .min(usize::try_from(by_reserve.min(self.memory_budget_bytes() / 32)).unwrap_or(usize::MAX))
     }
 
-    /// Returns the budget in bytes for deferred rows. These are flushed rows that wait in memory until enough
-    /// neighbours have accumulated to make a page of `store.redb` worth writing.
+    /// Returns the memory budget in bytes for deferred rows, which have been flushed but not yet merged into the
+    /// B-tree. They wait in memory until enough rows with nearby keys have accumulated to make a page of `store.redb`
+    /// worth writing.
     pub fn deferred_rows_bytes_max(&self) -> usize {
         usize::try_from(self.memory_budget_bytes() / 8)
             .unwrap_or(usize::MAX)

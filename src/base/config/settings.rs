@@ -18,7 +18,8 @@ use crate::text::lookalike_hint;
 pub(super) enum Origin {
     /// The value was set explicitly by the named file, environment variable or flag.
     Explicit(String),
-    /// The value was derived from the named key, or from the environment in which the node runs.
+    /// The value was not set explicitly, but derived from another configuration key or from the environment in which
+    /// the node runs. The string names that source.
     Derived(&'static str),
     /// The value is the machine's hostname.
     Hostname,

@@ -45,7 +45,7 @@ pub struct LoadedConfig {
 /// The value of a key, and its source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourcedValue {
-    /// The key with its section.
+    /// The configuration key, including its section, such as `raft.tick-interval`.
     pub key: &'static str,
     /// The value as TOML, or a description if the value is determined at startup.
     pub value: String,
@@ -128,7 +128,8 @@ fn parse_and_set(
         value: format!("{text:?}"),
         valid,
     };
-    // An env file may have Windows line endings.
+    // Trim the value, because one from a file of environment variables with Windows line endings ends in a carriage
+    // return.
     let text = text.trim();
     if text.contains(char::REPLACEMENT_CHARACTER) {
         return Err(invalid_value("text in UTF-8".into()));

@@ -158,7 +158,7 @@ bugs! {
     FlushNoRemovals = "flush-without-removals",
     /// The first part of a multi-part flush marks the whole flush as complete.
     MarkFlushCompleteEarly = "mark-before-the-rows",
-    /// A flush starts before the WAL is synced.
+    /// The engine starts to flush a WAL segment to the data files before that segment is synced to disk.
     FlushTooSoon = "flush-before-sync",
     /// A WAL segment is reused before its batches have been flushed to redb.
     ReuseSegment = "reuse-segment-before-flush",
@@ -228,8 +228,8 @@ bugs! {
     VoteWithoutSync = "vote-without-sync",
     /// A follower read joins the ReadIndex round that is already in flight instead of waiting for the next one.
     JoinReadIndex = "join-read-index-under-way",
-    /// A replica that was once unreachable when its group quiesced is treated as unreachable whenever the group
-    /// quiesces.
+    /// A leader never forgets that a replica was unreachable when the raft group quiesced. Each later time that the
+    /// group quiesces, it treats that replica as unreachable again.
     StayUnreachableWhenQuiesced = "stay-absent-when-quiet",
     /// When computing the shard stats for a split, the leader counts the writes between the split's preparation and its
     /// scan of the rows twice.
@@ -359,7 +359,8 @@ bugs! {
     ConsistentSnapshotReadsLatest = "cut-from-newest",
     /// A scan combines pages that were read at different times without validating them.
     ScanSkipsPageValidation = "scan-joins-unchecked-parts",
-    /// The validation of a scanned range checks for changes, but not for locks.
+    /// When a scan checks that a key range which it has read is still unchanged, it looks for writes, but not for locks
+    /// of transactions.
     CheckIgnoresLocks = "scan-check-ignores-locks",
     /// A shard is frozen for a merge although its rows have changed since their size was checked against the limit for
     /// merges.
@@ -401,7 +402,8 @@ bugs! {
     SplitBeforeMergeIsConfirmed = "split-while-grown",
     /// A merge is confirmed once a majority of the replicas has applied it, instead of all of them.
     ConfirmMergeByMajority = "confirm-by-majority",
-    /// The confirmation of one merge is accepted for a later merge.
+    /// A delayed confirmation that all replicas have applied one merge is wrongly accepted for a later merge of the
+    /// same shard.
     ReuseMergeConfirmation = "confirm-any-version",
     /// Prophet merges shards across a boundary that an administrator created.
     MergePinned = "merge-pinned",
@@ -423,16 +425,19 @@ bugs! {
     RangeDeleteRemovesNewerValues = "sweep-newer",
     /// The new shard of a split does not inherit the pending range deletions.
     SplitLosesRangeTombstones = "split-loses-deleted",
-    /// A restarted replica treats its empty watch history as complete.
+    /// A replica loses its history of changes for watches in a restart, but treats the empty history as proof that
+    /// nothing has changed.
     TrustEmptyWatchHistory = "open-without-floor",
     /// A replica keeps its watch history after installing a snapshot, despite the gap.
     SnapshotKeepsWatchHistory = "snapshot-keeps-floor",
-    /// A watch history is still treated as complete after its oldest changes are evicted.
+    /// A replica's history of key changes, from which watches are served, still claims to be complete after its oldest
+    /// changes are evicted.
     TrustTrimmedWatchHistory = "trim-keeps-floor",
     /// After a split, the new shard's watch history claims to reach back as far as its parent's, but lacks the parent's
     /// changes.
     SplitLosesHistory = "split-loses-history",
-    /// After a merge, the watch history is treated as complete for the absorbed keys.
+    /// After a merge, the surviving shard treats its history of changes for watches as complete for the keys that it
+    /// took over, although it lacks their earlier changes.
     TrustWatchHistoryAfterMerge = "merge-without-floor",
     /// A merge invalidates the watch history of the left shard's own keys.
     MergeDiscardsWatchHistory = "merge-raises-floors",
@@ -528,7 +533,8 @@ bugs! {
     WitnessApplies = "witness-applies",
     /// A repair does not search a replica's unapplied entries for a copy of the corrupt value.
     MissCopyInLog = "miss-copy-in-log",
-    /// A follower with a full disk spends its last free space on a snapshot that is not nearly empty.
+    /// A follower with a full disk accepts a raft snapshot that uses up its last free space. It should accept only
+    /// snapshots that hold almost no data.
     SnapshotTakesLastSpace = "snapshot-takes-last-space",
     /// A store with a full disk assumes that a flush needs a quarter of its disk reserve, however small the flush would
     /// be.
@@ -599,8 +605,8 @@ bugs! {
     LoseValueOfLaggard = "lose-value-of-laggard",
     /// A node that is shutting down closes its connections while writes from other nodes are in flight.
     CloseConnectionsWithWritesInFlight = "leave-without-goodbye",
-    /// A node with an empty data directory passes the strict readiness check while shards still have voters on its old
-    /// store.
+    /// A node that restarted with an empty data directory reports that it has fully rejoined its cluster, although some
+    /// shards still have voters on the store that it had before.
     ReadyBeforeReplicasAreRebuilt = "ready-before-refill",
     /// The etcd layer's sequencer (the node that assigns a keyspace's revisions) commits without checking that the
     /// keyspace's head row, which records the current revision and sequencer, is unchanged.

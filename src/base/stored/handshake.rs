@@ -23,10 +23,12 @@ pub enum HandshakeMessage {
     Challenge {
         /// The remembered version of the receiver's data directory, or `None` if the sender has none.
         version: Option<DataDirVersion>,
-        /// Whether this challenge is the response to a call on which the receiver is still waiting.
+        /// Whether this challenge is sent as the response to an RPC of the receiver, so that the receiver is waiting
+        /// for it.
         is_awaited: bool,
     },
-    /// Sent instead of a challenge if the receiver's store was removed from the cluster or abandoned.
+    /// Tells the receiver that its store was removed from the cluster or abandoned. Sent instead of a `Challenge`,
+    /// which would ask it to prove that its data directory is not a stale copy.
     StoreRemoved,
     /// The reply to a [`Self::Challenge`]: the sender's data directory contains this version, so it is not a stale
     /// copy.
@@ -62,7 +64,7 @@ impl HandshakeMessage {
 /// directory.
 pub fn challenge_call_id(node: NodeToken) -> CallId {
     // Clear the two highest bits of the node token, so that the resulting call id never equals the reserved ids `CHALLENGE_RESPONSE_CALL_ID`
-    // or `REQUEST_CHALLENGE_CALL_ID`.
+    // or `ASK_FOR_CHALLENGE_CALL_ID`.
     CallId(CHALLENGE_CALL_ID_BIT | (node.0 & (u64::MAX >> 2)))
 }
 

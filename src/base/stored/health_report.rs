@@ -1,5 +1,6 @@
-//! The released encoding of a health report. A node's notes are stored in the list of unreachable addresses, under
-//! topic strings that are not valid addresses.
+//! The encoding of a health report that released builds can read. That encoding has no field for the report's notes
+//! (messages about the node's condition). Each note is therefore stored as an entry in the list of unreachable
+//! addresses, with a fixed string for its kind in place of the address.
 
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ const NOTE_WIRE_NAMES: [(SelfReportedCondition, &str); 12] = [
     (SelfReportedCondition::RestorePending, "a decided restore"),
 ];
 
-/// The fixed text of [`HealthNote::ProtectedMode`]. Released builds recognize the note only if it has exactly this
+/// The fixed text of [`SelfReportedCondition::ProtectedMode`]. Released builds recognize the note only if it has exactly this
 /// text.
 const PROTECTED_MODE: &str = "protected mode";
 

@@ -45,8 +45,9 @@ trait ReleasedEncoding: HasTaggedFields {
 
     fn to_encoded_form(&self, fields_follow: bool) -> Self::EncodedForm;
 
-    /// Converts from the released encoding. Returns the value without its tagged fields and whether any follow, or
-    /// `None` if no build writes such an encoding.
+    /// Converts `form`, the encoding that released builds use, into the in-memory value. Returns that value, whose
+    /// tagged fields (those added in later releases) are not set yet, and whether such fields follow in the input.
+    /// Returns `None` if no build writes such an encoding.
     fn from_encoded_form(form: Self::EncodedForm) -> Option<(Self, bool)>;
 }
 
@@ -65,7 +66,8 @@ macro_rules! encode_as_released {
 
         impl<'de> Deserialize<'de> for $type {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                // postcard writes no length for a tuple, so the second element may be absent.
+                // Decode a pair of the encoding that released builds use and the fields that were added since. postcard
+                // writes no length for a tuple, so the second element may be absent.
                 deserializer.deserialize_tuple(2, ReleasedEncodingVisitor(PhantomData))
             }
         }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{DataDirVersion, Incarnation, NodeToken};
 
-/// The reserved token under which [`SavedVersions::fence_reason`] is stored among the versions of the peers.
+/// The reserved token under which [`SavedFencingState::fence_reason`] is stored among the versions of the peers.
 const FENCE_REASON_RESERVED_TOKEN: NodeToken = NodeToken::NONE;
 
 type EncodedSavedFencingState = BTreeMap<NodeToken, DataDirVersion>;

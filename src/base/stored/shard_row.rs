@@ -31,7 +31,7 @@ pub struct ShardRow<First, Tail, Sessions, SessionTable, Replays, ReplayTable> {
     /// The shard rejects new primary locks of transactions whose number is at most this value, so that an aborted
     /// transaction cannot take its primary lock again.
     pub highest_rejected_txn_number: u64,
-    /// The shard's state for merges and range deletions.
+    /// The shard's bookkeeping for operations on whole key ranges: merges with its neighbours, and range deletions.
     pub range_state: Tail,
     pub client_sessions_summary: Sessions,
     pub client_sessions_in_transfer: SessionTable,

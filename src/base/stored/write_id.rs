@@ -25,17 +25,19 @@ const STORED_RESULTS_SENTINEL: [u8; 16] = [0xfe; 16];
 /// [scoped to a user](WriteId::scoped_to_user).
 const USER_SCOPED_SENTINEL: [u8; 16] = [0xfd; 16];
 /// A reserved value that is encoded in place of a write id's hash. It signals that an `Idempotency-Key` follows that
-/// [may be stored in an overflow row](WriteId::with_overflow_allowed) when the written key's own row holds too many
+/// [may be stored in an overflow row](WriteId::with_overflow_bucket_allowed) when the written key's own row holds too many
 /// ids.
 const OVERFLOW_ALLOWED_SENTINEL: [u8; 16] = [0xfc; 16];
-/// The sentinel hash that encodes [`RecentWrite::OverflowedToBucket`], the marker that a key has more write ids in overflow rows.
+/// The sentinel hash that encodes [`RecentWrite::IdInOverflowBucket`], the marker that a key has more write ids in overflow rows.
 const OVERFLOWED_SENTINEL: [u8; 16] = [0xfb; 16];
-/// The sentinel hash that introduces a write id with tagged fields.
+/// A reserved value that is encoded in place of a write id's hash. It signals that the encoded write id has tagged
+/// fields, which were added after the original encoding was released.
 const TAGGED_FIELDS_SENTINEL: [u8; 16] = [0xfa; 16];
 
 impl WriteId {
-    /// Creates a write id from `hash`, which is recorded in the written key's row. A few hash values serve as sentinels
-    /// in the stored encoding, and are replaced with zeros.
+    /// Creates a write id (the id by which retries of a write are deduplicated) from `hash`. The id is recorded in the
+    /// row of the written key. A few hash values are reserved as sentinels in the on-disk encoding, so such a `hash` is
+    /// replaced with zeros.
     pub(crate) fn from_hash(hash: [u8; 16]) -> WriteId {
         let is_reserved = [
             CLIENT_SESSION_SENTINEL,

@@ -6,10 +6,10 @@ use super::Instant;
 /// write that was committed before that read began.
 #[derive(Clone, Copy)]
 pub struct StalenessBound {
-    /// The replica's last linearizable read must have begun after this time.
+    /// The local replica may serve the read only if the last linearizable read that it served began after this time.
     pub last_read_required_after: Instant,
-    /// If the replica's last linearizable read began at or before this time, a new one is started in the background to
-    /// keep later reads fresh.
+    /// If the replica's last linearizable read began at or before this time, a new one is started in the background, so
+    /// that the replica stays fresh enough for later reads that allow stale results.
     pub last_read_preferred_after: Instant,
 }
 

@@ -81,7 +81,7 @@ pub struct Incarnation(pub u64);
 pub struct DataDirVersion {
     /// The incarnation (one run of the node, from start to exit) during which the data directory reached this version.
     pub incarnation: Incarnation,
-    /// The number of batches committed to all files of the data directory.
+    /// The total number of write batches that have been committed to the storage engines in the data directory.
     pub batch_count: u64,
 }
 

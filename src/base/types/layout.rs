@@ -19,9 +19,10 @@ pub fn newest_descriptors<'a>(all: impl IntoIterator<Item = &'a Shard>) -> Vec<&
 /// A partition of the key space into non-overlapping shards, and the gaps between them.
 #[derive(Debug)]
 pub struct KeySpaceLayout {
-    /// The shards, sorted by range. A stale descriptor is truncated at the first shard that was split off it.
+    /// The shard descriptors, sorted by key range. If a descriptor predates a split, its range is shortened to end
+    /// where the first shard that was split off from it begins.
     pub shards: Vec<Shard>,
-    /// The ranges that no descriptor covers, in ascending order.
+    /// The key ranges that belong to none of the known shards, in ascending order.
     pub gaps: Vec<KeyRange>,
 }
 

@@ -47,7 +47,9 @@ impl Order {
         }
     }
 
-    /// Returns the position from which a scan resumes exactly at `key`, inclusively.
+    /// Returns the range bound at which a scan in this order must resume so that `key` is the first key it reads. That
+    /// is `key` itself as the start of an ascending scan, and the successor of `key` as the exclusive end of a
+    /// descending one.
     pub fn scan_position_of<K: AsRef<[u8]> + From<Vec<u8>>>(self, key: K) -> K {
         match self {
             Order::Ascending => key,
@@ -55,7 +57,8 @@ impl Order {
         }
     }
 
-    /// Returns whether `key` is the first possible key that a scan of `range` reads.
+    /// Returns whether no key can precede `key` in a scan of `range` in this order. That is, `key` is the lowest
+    /// possible key of the range in an ascending scan, or the highest in a descending one.
     pub fn is_first_key_of(self, range: &KeyRange, key: &[u8]) -> bool {
         match self {
             Order::Ascending => range.start == key,
@@ -69,7 +72,8 @@ impl Order {
             Order::Ascending => KeyRange { start: position.to_vec(), ..range },
             Order::Descending => KeyRange { end: position.to_vec(), ..range },
         };
-        // In a descending scan an empty position lies before all keys, but as a range end it would mean unbounded.
+        // A descending scan that has reached the empty key has no keys left. This needs its own check, because an empty
+        // end key in `rest` would mean that the range is unbounded.
         let is_before_all = self == Order::Descending && position.is_empty();
         (rest.contains(&rest.start) && !is_before_all).then_some(rest)
     }

@@ -78,7 +78,8 @@ impl KeyRange {
         self.start <= inner.start && (self.end.is_empty() || !inner.end.is_empty() && inner.end <= self.end)
     }
 
-    /// Returns whether this range contains `end`, the exclusive end of another range, and thus extends past that range.
+    /// Returns whether this range continues beyond another range whose exclusive end key is `end`, that is, whether it
+    /// contains the key `end`. False if `end` is empty, which means unbounded.
     #[doc(hidden)]
     pub fn extends_past(&self, end: &[u8]) -> bool {
         !end.is_empty() && self.contains(end)

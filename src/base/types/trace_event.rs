@@ -146,7 +146,7 @@ pub enum TraceEvent {
         left: Shard,
         /// The descriptor of the new shard, which owns the keys from the split point on.
         right: Shard,
-        /// Whether the replica leads the old shard.
+        /// Whether the replica that applied the split is the leader of the shard that was split.
         is_leader: bool,
     },
     /// A replica was destroyed, leaving only a tombstone.
@@ -177,7 +177,7 @@ pub enum TraceEvent {
     StaleMessage {
         /// The shard that the message was addressed to.
         shard: ShardId,
-        /// Why the message was stale.
+        /// In which way the message was late, duplicated or early.
         kind: StaleMessageKind,
     },
     /// The counts of pending work in one component of a node. An idle, healthy node has none, so a count that persists
@@ -207,7 +207,7 @@ pub enum TraceEvent {
     Disk(DiskEvent),
     /// A replica's raft log is durable up to its last entry.
     LogPersisted {
-        /// The shard that the log belongs to.
+        /// The shard whose raft log was persisted.
         shard: ShardId,
         /// The replica that persisted the log.
         replica: ReplicaId,
@@ -298,7 +298,8 @@ pub enum TraceEvent {
         /// this version or a higher one reflects the command.
         stamp: u64,
     },
-    /// A node has persisted a [policy](crate::wire::Policy) from Prophet, which holds the users, settings and drains.
+    /// A node has persisted its copy of the cluster [policy](crate::wire::Policy), which it received from Prophet. The
+    /// policy consists of the users, the cluster settings and the list of stores that are being drained.
     PolicyPersisted {
         /// The version of the persisted users, settings and drains. A higher version never has older contents.
         stamp: u64,
@@ -313,7 +314,7 @@ pub enum TraceEvent {
         /// The stores that the node knows to have permanently left the cluster.
         gone: Vec<StoreId>,
     },
-    /// A committed command deleted all values in a range. The rows are removed later, with [`ChangeCause::RangeTombstoneSweep`].
+    /// A committed command deleted all values in a range. The rows are removed later, with [`RowChangeCause::RangeTombstoneSweep`].
     RangeDeleted {
         /// The shard that owns the range.
         shard: ShardId,
@@ -389,7 +390,8 @@ pub struct RowChange {
 pub enum DecisionKind {
     /// Prophet started an operator that repairs a shard.
     Repair,
-    /// Prophet started an operator other than a repair, or could not restart one.
+    /// Prophet started an operator for a purpose other than repair, such as balancing, or failed to restart an
+    /// operator.
     Move,
     /// An operator finished or was cancelled.
     OperatorEnd,
@@ -491,7 +493,8 @@ pub enum StaleMessageKind {
     OutdatedOperatorStep,
     /// A message from a removed replica. The sender is notified of its removal.
     Removed,
-    /// A message for a destroyed replica, or for one of its predecessors. It is dropped.
+    /// A message for a replica that this store has destroyed, or for an earlier replica of the same shard. It is
+    /// dropped.
     ForDestroyedReplica,
     /// A message for a replica that does not exist yet. It is buffered, up to a limit.
     ReplicaNotCreatedYet,

@@ -47,7 +47,7 @@ crate::tagged_fields!(User {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// May only access the keys that it was granted.
+    /// A user with this role may only access the keys under the prefixes that were granted to it.
     #[default]
     Client,
     /// May also read the cluster's state, which includes no values of keys.

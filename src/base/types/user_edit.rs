@@ -13,7 +13,7 @@ const OLD_TOKENS_MAX: usize = 8;
 /// A partial update of a user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UserEdit {
-    /// Replaces the user's token.
+    /// Gives the user a new access token. The earlier tokens expire after a grace period.
     Rotate {
         /// The SHA-256 hash of the new token.
         token_hash: [u8; 32],
@@ -61,8 +61,8 @@ pub enum UserEditError {
 }
 
 impl User {
-    /// Applies `edit` to the user's fields. Use [`Self::apply_edit`] to also preserve their order in the released row
-    /// format.
+    /// Returns this user with `edit` applied. Use [`Self::apply_edit`] instead if the user will be stored, since it
+    /// also keeps the user's grants in the order in which released builds store them.
     pub(crate) fn with_edit(mut self, edit: UserEdit) -> Result<User, UserEditError> {
         match edit {
             UserEdit::Rotate { token_hash, now, keep_old } => self.rotate(token_hash, now, keep_old)?,

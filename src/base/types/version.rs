@@ -26,11 +26,11 @@ impl ClusterVersion {
     pub const NEWEST_SUPPORTED: ClusterVersion = ClusterVersion::SAFE_DEFAULTS;
 }
 
-/// The upgrade instructions shown in errors about a cluster below [`ClusterVersion::OLDEST`].
+/// The upgrade instructions shown in errors about a cluster below [`ClusterVersion::OLDEST_SUPPORTED`].
 pub const OFFLINE_UPGRADE_ADVICE: &str = "stop all nodes, copy their data directories for a way back, and start all of them with this \
     build; see docs/upgrades.md";
 
-/// The error for a running cluster whose version is below [`ClusterVersion::OLDEST`].
+/// The error for a running cluster whose version is below [`ClusterVersion::OLDEST_SUPPORTED`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the cluster's version is below {}, that of release 0.1.7: {OFFLINE_UPGRADE_ADVICE}", ClusterVersion::OLDEST_SUPPORTED.0)]
 pub struct UnsupportedVersion;

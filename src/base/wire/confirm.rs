@@ -17,11 +17,11 @@ pub struct LeadershipCheckMessage {
     pub term: u64,
     /// Uniquely identifies the confirmation round: the current run of the requesting node, and its round counter.
     pub round_id: (Incarnation, u64),
-    /// The kind of request or response.
+    /// Which message of a leadership check for linearizable reads this is: the request, or one of its responses.
     pub kind: LeadershipCheckKind,
 }
 
-/// The kind of request or response in a [`Confirmation`].
+/// The kind of request or response in a [`LeadershipCheckMessage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeadershipCheckKind {
     /// From a leader, requests that a voter confirm that it is in the same term. From a voter, requests a read index

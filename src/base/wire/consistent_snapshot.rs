@@ -62,8 +62,8 @@ pub enum ConsistentSnapshotStep {
     /// after half of the duration. The flag is set if the requester is an administrator, for whom a store reserves the
     /// last of its limited snapshot slots.
     PauseWrites(Duration, bool),
-    /// Resumes writes, and confirms leadership of the shards whose logs have not changed since the view was pinned.
-    /// These shards become the store's parts of the snapshot.
+    /// Ends the store's write pause, and confirms that the store still leads the shards whose raft logs have not
+    /// changed since it pinned its read view. The store contributes these shards to the consistent snapshot.
     ResumeWrites,
     /// Requests the key ranges of the shards that the store contributes to the snapshot. The response to
     /// [`Self::ResumeWrites`] contains the same ranges.
@@ -123,7 +123,8 @@ pub enum ConsistentSnapshotStep {
     /// snapshot reuses the shared one's pinned read view, so writes need not be paused again. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     CopySharedSnapshot {
-        /// The shared snapshot to copy.
+        /// The id of the existing consistent snapshot, shared by the scans of all nodes, whose pinned read view the new
+        /// snapshot reuses.
         shared: ConsistentSnapshotId,
         /// Whether the requester is an administrator, for whom a store reserves the last of its limited snapshot slots.
         is_admin: bool,
@@ -172,7 +173,7 @@ pub enum ConsistentSnapshotReply {
     Lost(String),
     /// Response to [`ConsistentSnapshotStep::ListShardRevisions`].
     Revisions(StoreId, Incarnation, Vec<ShardViewRevision>),
-    /// Response to [`ConsistentSnapshotStep::ChangedKeys`].
+    /// Response to [`ConsistentSnapshotStep::ListChangedKeys`].
     ChangedKeys(ChangedKeys),
     /// Response to [`ConsistentSnapshotStep::AnnounceSharedSnapshot`]: how long to wait before retrying, or zero if the store
     /// is ready to pause.
@@ -186,7 +187,8 @@ pub enum ConsistentSnapshotReply {
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on, so an older build never receives this variant or
     /// [`Self::RevisionsWithTimes`].
     PageWithTimestamp(ConsistentSnapshotPage, u64),
-    /// Replaces [`Self::ListShardRevisions`] if some of the shards have a timestamp, and adds the times of those shards.
+    /// The response that lists the revisions of the store's shards, extended by their TTL clock readings. Sent instead
+    /// of [`Self::Revisions`] if some of the shards have a timestamp.
     RevisionsWithTimes(StoreId, Incarnation, Vec<ShardViewRevision>, Vec<ShardViewTime>),
 }
 
@@ -211,8 +213,8 @@ pub struct ShardViewRevision {
     /// The keys that are locked by a transaction. They can change without a new revision in this shard, because the
     /// transaction may commit through its primary lock in another shard.
     pub locked_keys: Vec<Bytes>,
-    /// If `locked` may be incomplete, the key from which [`ConsistentSnapshotStep::LockedKeys`] should look for further
-    /// locks.
+    /// Set if `locked_keys` may be incomplete. It is the key from which a [`ConsistentSnapshotStep::ListLockedKeys`]
+    /// request should continue the search for locks.
     pub more_locks_from: Option<Bytes>,
 }
 
@@ -220,7 +222,7 @@ pub struct ShardViewRevision {
 /// TTLs of keys that have not changed since an earlier snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardViewTime {
-    /// The shard that the times belong to.
+    /// The shard whose TTL clock was read.
     pub shard: ShardId,
     /// The time on the shard's replicated clock, which measures TTLs, at the moment of the snapshot, in milliseconds.
     pub shard_time_millis: u64,
@@ -246,7 +248,8 @@ pub struct ChangedKeys {
 pub struct ConsistentSnapshotPage {
     /// The rows, in scan order.
     pub rows: Vec<ConsistentSnapshotRow>,
-    /// The [position](Order) of the next page, which may lie in the next shard, or `None` at the end of the range.
+    /// The key at which the next page begins, or `None` at the end of the range. The key may lie in the next shard. See
+    /// [`Order`] for its meaning in a descending scan.
     pub next_page_cursor: Option<Bytes>,
     /// The end key of the shard, or empty for the last shard.
     pub end: Bytes,

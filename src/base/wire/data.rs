@@ -67,7 +67,7 @@ pub enum ScanDetail {
     Values,
     /// Keys only, returned as [`OpResult::Rows`] with empty values.
     Keys,
-    /// The number of keys, returned as [`OpResult::Counted`].
+    /// Only the number of keys in the scanned range, returned as [`OpResult::Counted`].
     Count,
     /// The stored size of the rows in bytes, returned as [`OpResult::Counted`] in place of the count. Does not wait for
     /// locks.
@@ -92,12 +92,14 @@ pub struct ValueWithTtl {
     pub value: Value,
     /// The remaining TTL in milliseconds, if the key has one.
     pub millis_left: Option<u64>,
-    /// The Unix time in milliseconds from which `millis_left` counts, as in [`ExportedPage::ttl_base_unix_millis`].
+    /// The Unix time in milliseconds at which the key's remaining TTL was `millis_left`. See
+    /// [`ExportedPage::ttl_base_unix_millis`].
     pub ttl_base_unix_millis: Option<u64>,
 }
 
 impl ValueWithTtl {
-    /// Encodes the struct as the value of a scanned row. The timestamp is omitted if the key has no TTL.
+    /// Encodes the value and its TTL into the bytes that a scan returns for the key. `ttl_base_unix_millis` is omitted
+    /// if the key has no TTL.
     pub fn into_row(self) -> Bytes {
         super::encode(&ValueWithTtl { ttl_base_unix_millis: self.millis_left.and(self.ttl_base_unix_millis), ..self })
             .into()
@@ -230,7 +232,8 @@ impl Op {
 pub struct PinnedViewId {
     /// The store that has pinned the read view.
     pub store: StoreId,
-    /// The run of the store's node in which the read view was pinned. A restart loses the view.
+    /// The incarnation of the store's node (which changes with each start) at the time when the read view was pinned.
+    /// The view does not survive a restart.
     pub incarnation: Incarnation,
     /// A counter that increases with each export since the node started.
     pub number: u64,
@@ -299,7 +302,8 @@ pub enum OpResult {
     Rows {
         /// The keys and values, in scan order.
         rows: Vec<(Bytes, Value)>,
-        /// The [position](Order) of the next page, or `None` at the end of the range.
+        /// The key at which the next page of the scan continues (its meaning depends on the [scan order](Order)), or
+        /// `None` at the end of the range.
         next: Option<Bytes>,
     },
     /// A page of a scan that only counts keys or bytes.

@@ -16,7 +16,7 @@ pub enum DiskRequest {
         shard: ShardId,
         /// The key of the corrupt value.
         key: Bytes,
-        /// The expected hash of the key and the row.
+        /// The hash that an intact copy must have, computed over the key and its row.
         hash: u64,
         /// The first bytes of the corrupt value's row, which contain its version.
         start: Bytes,
@@ -61,7 +61,7 @@ pub enum DiskReply {
     Hashes(Vec<ReplicaHashes>),
     /// The store's first [`LeaderlessReplica::PER_HEARTBEAT_MAX`] orphaned ranges (rows kept from former replicas), in key order.
     OrphanedRanges(Vec<LeaderlessReplica>),
-    /// Response to [`DiskRequest::Locks`].
+    /// Response to [`DiskRequest::ListLocks`].
     Locks(LockPage),
 }
 
@@ -89,7 +89,7 @@ pub enum Fullness {
     /// The disk has space for all writes.
     #[default]
     HasSpace,
-    /// Only the disk reserve is left, which is kept for deletions.
+    /// The only free space left is the reserve (`limits.disk-reserve`), which is kept for deletions.
     Full,
     /// The disk is so full that the store drops all incoming raft entries.
     DropsRaftEntries,
@@ -105,7 +105,7 @@ pub enum RepairState {
     Superseded,
     /// All replicas have responded, and none has an intact copy.
     Lost,
-    /// The value is lost, and an administrator has discarded it.
+    /// No replica has an intact copy of the value, and an administrator has asked to discard it.
     Discarded,
 }
 
@@ -132,7 +132,7 @@ pub struct DiskReport {
     pub is_quarantine_pending: bool,
     /// Whether the data directory contains corrupt files that were quarantined.
     pub has_quarantined_files: bool,
-    /// The progress of the scrub started by [`DiskRequest::Verify`], if there has been one since the node started.
+    /// The progress of the scrub started by [`DiskRequest::StartFullSpeedScrub`], if there has been one since the node started.
     pub verification: Option<VerificationProgress>,
 }
 

@@ -25,7 +25,7 @@ type Key<'a> = Cow<'a, Bytes>;
 type Value<'a> = Cow<'a, Bytes>;
 type Rows<'a> = Cow<'a, [(Bytes, Bytes)]>;
 
-/// A put or a delete: the two edits that can be expressed without the [`GeneralWrite`] form.
+/// The wire encoding of a put or a delete. Any other edit of a key needs the longer [`EncodedGeneralWrite`] encoding.
 #[derive(Serialize, Deserialize)]
 enum PutOrRemove<'a> {
     Put(Value<'a>),
@@ -36,7 +36,7 @@ enum PutOrRemove<'a> {
 #[derive(Serialize, Deserialize)]
 pub struct Set<'a>(Key<'a>, Value<'a>);
 
-/// The encoding of an unconditional delete.
+/// The wire encoding of a delete without a condition, which consists only of the key.
 #[derive(Serialize, Deserialize)]
 pub struct Delete<'a>(Key<'a>);
 
@@ -200,7 +200,7 @@ enum EncodedOp<'a> {
 }
 
 impl Op {
-    /// Returns the first cluster version in which all nodes can decode the operation, or [`ClusterVersion::OLDEST`] if
+    /// Returns the first cluster version in which all nodes can decode the operation, or [`ClusterVersion::OLDEST_SUPPORTED`] if
     /// that is later.
     #[inline]
     pub fn min_version(&self) -> ClusterVersion {
@@ -348,7 +348,8 @@ enum EncodedReply<'a> {
     WrittenWithVersion(ConditionalWriteResult),
     /// The version, the remaining TTL in milliseconds, and the value of a key that was read.
     FoundWithTtl(Option<(u64, Option<u64>, Value<'a>)>),
-    /// The result of a write, with the old value and the numeric result of the edit.
+    /// The result of a write: whether its condition held, the key's old value, and the number that the write produced,
+    /// such as the sum of an add.
     Updated(ConditionalWriteResult, Cow<'a, Option<Bytes>>, i64),
     ExportedWithTtls(EncodedExportPage<'a>, Cow<'a, [(usize, u64)]>),
     Txn(Cow<'a, TxnReply>),

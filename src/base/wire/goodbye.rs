@@ -6,6 +6,6 @@ use serde::{Deserialize, Serialize};
 /// effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShutdownNotice {
-    /// The sequence number of the last accepted envelope.
+    /// The sequence number of the last message that the stopping node accepted on this connection.
     pub last_accepted_seq: u64,
 }

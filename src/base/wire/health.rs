@@ -83,11 +83,11 @@ pub enum ProblemCode {
     Stopping,
     /// A data directory will not survive a restart.
     VolatileData,
-    /// Some peers belong to other clusters.
+    /// Some of the hosts in a node's `peers` setting belong to other clusters.
     OtherClusters,
     /// A setting or the configuration of a node is probably wrong.
     Configuration,
-    /// A node rejects public addresses because it has no certificates.
+    /// A node rejects connections from public IP addresses, because it has no TLS certificates.
     ProtectedMode,
     /// The replicas are not spread across zones as the labels require.
     Zones,

@@ -85,7 +85,7 @@ pub enum SelfReportedCondition {
 }
 
 impl SelfReportedCondition {
-    /// Returns an entry for [`HealthReport::notes`] with the message `text`.
+    /// Pairs this kind of note with the message `text`, to form an entry for [`HealthReport::notes`].
     pub fn with_message(self, text: &str) -> (SelfReportedCondition, String) {
         (self, text.into())
     }

@@ -54,8 +54,8 @@ pub enum Ttl {
     Millis(u64),
     /// The key expires at an absolute time specified by the client.
     ExpiresAt {
-        /// The time left until the requested expiry, in milliseconds. The key expires by this duration alone,
-        /// regardless of `expires_at_ms`.
+        /// The time left until the requested expiry, in milliseconds. Only this duration determines when the key
+        /// expires; the absolute time in `expires_at_ms` does not.
         millis: u64,
         /// The expiry that the client specified, as Unix time in milliseconds. Stored with the key only to be reported
         /// back to clients.
@@ -125,16 +125,16 @@ pub struct Write {
     pub ttl: Ttl,
     /// The id that deduplicates retries of the write, if any. Set by [`Write::with_deduplication_id`].
     pub id: Option<WriteId>,
-    /// The fields of [`Written`] that the sender needs.
+    /// Selects which fields of the write's result ([`WriteResult`]) the response must include.
     pub reply_detail: WriteReplyDetail,
 }
 
-/// Selects the fields of [`Written`] that are filled in. Each level includes the previous ones.
+/// Selects the fields of [`WriteResult`] that are filled in. Each level includes the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WriteReplyDetail {
-    /// Only whether the write was applied.
+    /// The write's result says only whether the write was applied.
     AppliedOnly,
-    /// Whether the write was applied, and also the key's version.
+    /// The write's result tells whether the write was applied, and also includes the key's version.
     Version,
     /// Also returns the numeric result of the edit, such as the sum of an addition.
     NumericResult,
@@ -182,7 +182,7 @@ pub struct FoundValue {
 pub struct WriteResult {
     /// Whether the condition held, and the version of the key.
     pub condition_result: ConditionalWriteResult,
-    /// The numeric result of the edit, as returned by [`Edit::apply`].
+    /// The number that [`Edit::apply`] returned for this write, such as the new value of an incremented counter.
     pub numeric_result: i64,
     /// The value before the write, if the key existed.
     pub old_value: Option<Value>,
@@ -192,7 +192,8 @@ pub struct WriteResult {
 }
 
 impl WriteResult {
-    /// The result of an unconditional write that returns no details. Also used as the result of a shard split.
+    /// The result of an unconditional write, which says only that the write was applied. A successful shard split
+    /// returns it too.
     pub const APPLIED: WriteResult = WriteResult {
         condition_result: ConditionalWriteResult { is_applied: true, version: None },
         numeric_result: 0,

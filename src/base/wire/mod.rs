@@ -4,7 +4,7 @@
 //! Invariants:
 //! - an envelope with a different version byte is rejected;
 //! - a response states whether a write took effect: [`DataReply::Refused`] means that it did not, and
-//!   [`DataReply::Unknown`] means that it may have.
+//!   [`DataReply::OutcomeUnknown`] means that it may have.
 
 mod absolute_ttl;
 mod activity;
@@ -183,7 +183,8 @@ pub enum Body {
     StoreAddresses(Box<StoreInfo>),
     /// How full the sending store's disk is. Sent on each change, and with each [`Self::StoreAlive`] while the disk is full.
     Fullness(Fullness),
-    /// Notifies a member of Prophet's group that it was removed and should rejoin, unlike [`Self::MemberRemoved`].
+    /// Notifies a member of Prophet's raft group that it was removed from the group, and that its node should join
+    /// again as a new member. After [`Self::MemberRemoved`], in contrast, the node does not rejoin.
     MemberReplaced(ReplicaId),
     /// A store-level heartbeat like [`Self::StoreAlive`] that also carries the sender's wall clock. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
@@ -391,7 +392,7 @@ pub enum Response {
     NoResponse,
     /// Response to [`Request::Inventory`].
     Inventory(Box<NodeInventory>),
-    /// Response to [`Request::Traffic`].
+    /// Response to [`Request::RequestCounters`].
     Traffic(Box<Traffic>),
     /// Response to [`Request::IsTxnActive`]: whether the node is still coordinating the transaction.
     IsTxnActive(bool),
@@ -413,7 +414,7 @@ pub enum Response {
     Etcd(EtcdMessage),
     /// Response to [`Request::Telemetry`].
     Telemetry(Box<TelemetryPage>),
-    /// Response to [`Request::Restore`].
+    /// Response to [`Request::GetRestoreState`].
     RestoreState(RestoreQueryReply),
     /// Response to [`Request::HasPolicyVersion`].
     HasPolicyVersion(bool),

@@ -28,7 +28,7 @@ pub struct StoreInfo {
     /// The `host:port` on which the store receives requests.
     pub client_address: String,
     /// The newest cluster version that the node's build supports. While `hold-upgrade` keeps a rollback possible, the
-    /// node reports an older version here, and the real one in [`Self::unreported_cluster_version`].
+    /// node reports an older version here, and the real one in [`Self::held_back_cluster_version`].
     pub supported_cluster_version: ClusterVersion,
     /// The cluster version of the store's data directory. A build that does not support this version refuses to open
     /// the directory.
@@ -52,7 +52,8 @@ pub struct StoreInfo {
     /// The newest cluster version that the node's build supports. Set only while `hold-upgrade` makes the node report
     /// an older version in `build`.
     pub held_back_cluster_version: Option<ClusterVersion>,
-    /// The cluster version up to which an administrator has allowed the upgrade to proceed, despite `hold-upgrade`.
+    /// The cluster version up to which an administrator has allowed the cluster to upgrade. It overrides the
+    /// `hold-upgrade` setting, which otherwise keeps the cluster at its old version.
     pub upgrade_target: Option<ClusterVersion>,
     /// The endpoint at which the node serves etcd clients.
     pub etcd_port: EtcdPort,
@@ -96,7 +97,7 @@ impl Default for StoreInfo {
     }
 }
 
-/// The endpoint at which a node serves etcd clients.
+/// Whether a node serves etcd clients, and at which URL.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum EtcdPort {
     /// The node has not reported its endpoint.

@@ -19,7 +19,7 @@ pub enum OpError {
         /// The maximum size of a value, in bytes.
         max: usize,
     },
-    /// The old value of an addition is not a decimal 64-bit integer.
+    /// The key's current value cannot be incremented or decremented, because it is not a decimal 64-bit integer.
     #[error("value is not an integer or out of range")]
     NotAnInteger,
     /// The sum of an addition does not fit into a 64-bit integer.
@@ -33,7 +33,7 @@ pub enum OpError {
     StepFailed {
         /// The position of the step in its branch, counted from 1.
         number: usize,
-        /// The error of that step.
+        /// The reason why the step of the transaction failed.
         reason: Box<OpError>,
     },
 }

@@ -13,8 +13,8 @@ pub const PROGRAM_KEYS_MAX: usize = 1024;
 /// Maximum number of keys in a Redis transaction, from [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on. No Redis
 /// command can have more arguments than this.
 pub const REDIS_TXN_KEYS_MAX: usize = 65_536;
-/// Limits the bytes that a program's steps may copy to this multiple of the maximum value size, or of 1 MiB if that is
-/// larger.
+/// Limits the total bytes that the steps of one program may copy. The limit is this factor times the maximum value
+/// size, or this factor times 1 MiB if that is larger.
 const COPY_LIMIT_VALUE_SIZE_MULTIPLE: u64 = 4;
 
 /// An if-then-else transaction, which takes effect atomically.
@@ -49,7 +49,7 @@ pub enum Step {
     Copy {
         /// The key that is read.
         from: Bytes,
-        /// The key that is written.
+        /// The destination key of the copy.
         to: Bytes,
     },
 }
@@ -80,7 +80,7 @@ impl KeyUse {
 pub enum Change {
     /// Sets the key's value and TTL.
     Put(#[serde(deserialize_with = "shared::deserialize_shared_bytes")] Bytes, Ttl),
-    /// Keeps the key's value, if it exists, but gives it a new version and applies the TTL.
+    /// Keeps the key's value, if the key exists, but gives the key a new version and the given TTL.
     KeepValue(Ttl),
     /// Deletes the key. This is also the net change if the transaction created the key and then deleted it.
     Remove,
@@ -97,7 +97,7 @@ impl Change {
         self
     }
 
-    /// Returns the size of the written value in bytes.
+    /// Returns the size in bytes of the value that this change puts, or zero if it puts none.
     pub fn written_value_bytes(&self) -> usize {
         if let Change::Put(value, _) = self { value.len() } else { 0 }
     }
@@ -137,11 +137,12 @@ pub struct KeyEvaluationState {
     pub current_value: Option<FoundValue>,
     /// The version that the key gets if the program writes it.
     pub next_version: u64,
-    /// The net change of the steps that have written the key so far.
+    /// The combined effect on this key of all transaction steps evaluated so far, or `None` if none of them has written
+    /// it.
     pub change: Option<Change>,
 }
 
-/// Returns the slot of `key`. The slots must be sorted by key, and must include `key`.
+/// Returns the evaluation state of `key` from `slots`, which must be sorted by key and must include `key`.
 fn key_state_mut<'a>(slots: &'a mut [KeyEvaluationState], key: &Bytes) -> &'a mut KeyEvaluationState {
     &mut slots[slots.binary_search_by(|slot| slot.key.cmp(key)).expect("key has no slot")]
 }
@@ -260,8 +261,8 @@ impl Program {
         WriteId::from_hash(xxh3_128(&encode(&(name, self))).to_be_bytes())
     }
 
-    /// Evaluates the program on `slots`, which must have one slot for each of [`Self::keys`]. After an error, the slots
-    /// must be discarded.
+    /// Evaluates the program on `slots`, which must hold the state of each key in [`Self::keys`], and records the
+    /// program's writes in them. After an error they may be partly modified, and must be discarded.
     pub fn evaluate(&self, slots: &mut [KeyEvaluationState], value_bytes_max: u64) -> Result<ProgramResult, OpError> {
         let conditions_held =
             self.conditions.iter().all(|(key, test)| test.holds(key_state_mut(slots, key).current_value.as_ref()));

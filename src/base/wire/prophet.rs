@@ -66,7 +66,8 @@ pub struct OrphanedKeysServedElsewhere {
 pub struct ShardRecoveryCommand {
     /// The shard of the surviving replica.
     pub shard: ShardId,
-    /// The surviving replica, or zero if no data is left, in which case the shards start empty.
+    /// The id of the surviving replica whose data the recovery uses. Zero if no replica has survived, in which case the
+    /// recovered shards start empty.
     pub replica: ReplicaId,
     /// The recovered shards. Each has a single new replica, on the store of the surviving one.
     pub new_shards: Vec<Shard>,
@@ -140,7 +141,7 @@ pub enum ProphetRequest {
     ContinueAlone(Vec<String>),
     /// Lists all users. The response omits them if the sender's list is current.
     Users {
-        /// The [`User::hash_all`] of the sender's list of users.
+        /// The hash of the list of users that the sender already has, as computed by [`User::hash_all`].
         known: Option<u64>,
     },
     /// Adds a user, or replaces the user with the same name.
@@ -152,7 +153,8 @@ pub enum ProphetRequest {
     /// Requests the current [`Policy`] (users, settings and drains). The response omits it if the sender's copy is
     /// current.
     Policy {
-        /// The version ([`Policy::stamp`]) of the sender's policy, or zero if it has none.
+        /// The version ([`Policy::stamp`]) of the sender's copy of the users, settings and drains, or zero if it has no
+        /// copy.
         known: u64,
     },
     /// Requests a Prophet member's copy of the cluster metadata, even if the member is not the leader. The response
@@ -262,14 +264,15 @@ pub enum ProphetReply {
         /// The quarantined replicas on live stores.
         quarantined: Vec<ReplicaId>,
     },
-    /// Response to [`ProphetRequest::SplitIds`]. The ids may be used for this split only.
+    /// Response to [`ProphetRequest::AllocateSplitIds`]. The ids may be used for this split only.
     SplitIds {
         /// The id of the new shard.
         shard: ShardId,
         /// The ids of the new shard's replicas.
         replicas: Vec<ReplicaId>,
     },
-    /// Response to [`ProphetRequest::Membership`]: the replicas that were removed.
+    /// Response to [`ProphetRequest::CheckShardMembership`]: those of the queried replicas that are no longer members of their
+    /// shards.
     RemovedReplicas(Vec<RemovalNotice>),
     /// Response to an administrator's command: Prophet has accepted the change and starts to carry it out.
     Accepted,
@@ -283,7 +286,8 @@ pub enum ProphetReply {
         recent: Vec<OperatorInfo>,
         /// Prophet's recent decisions about stores, newest first.
         decisions: Vec<SchedulingDecision>,
-        /// The number of operators that the current leader has started.
+        /// The number of operators (planned changes to a shard's replicas or leader) that Prophet's current leader has
+        /// started.
         total: u64,
     },
     /// Response to [`ProphetRequest::Explain`]: the explanation, as a list of sentences.
@@ -388,7 +392,8 @@ pub struct MembershipQuery {
     pub shard: ShardId,
     /// The id of the replica, or zero if the store cannot read it.
     pub replica: ReplicaId,
-    /// The newest membership version known to include the replica.
+    /// The highest `conf_ver` (the version of the shard's membership) at which the replica is known to have been a
+    /// member.
     pub conf_ver: u64,
 }
 
@@ -462,7 +467,7 @@ impl OperatorOutcome {
     }
 }
 
-/// A description of a decision that Prophet made about a store, for administrators.
+/// A record, shown to administrators, of Prophet's decision to change the state of a store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SchedulingDecision {
     /// A human-readable description of the decision: the store, its new state and the reason.

@@ -29,8 +29,8 @@ pub enum RangeOp {
         via: Bytes,
         /// The frozen shard to absorb.
         right: FrozenShard,
-        /// Whether the request only checks that all replicas of the left shard have applied the merge. `right` then has
-        /// no rows.
+        /// If true, the request merges nothing, and only asks whether all replicas of the left shard have applied the
+        /// merge. The field `right` then contains no rows.
         confirm_only: bool,
     },
     /// Makes all future key versions in a shard belong to this generation (the high bits of a version) or a later one.
@@ -116,7 +116,8 @@ impl RangeOp {
 /// The result of a [`RangeOp`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RangeReply {
-    /// A page of a listing, which contains all keys up to `next` or to the end of the range.
+    /// One page of the rows in a key range. It contains all keys before `next`, or up to the end of the range if `next`
+    /// is `None`.
     ListedRows {
         /// The rows, in ascending key order.
         rows: Vec<(Bytes, FoundValue)>,
@@ -153,8 +154,8 @@ pub enum RangeReply {
     },
     /// Response to [`RangeOp::CheckUnchanged`]. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     ChangeCheckResult {
-        /// Whether the keys are known to be unchanged. False if a transaction may be writing one of them, or if the
-        /// replica cannot determine it.
+        /// Whether the keys of the scanned page are known to be unchanged since the page's revision. False if a
+        /// transaction may be writing one of them, or if the replica cannot determine it.
         is_unchanged: bool,
     },
 }

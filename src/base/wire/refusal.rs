@@ -58,11 +58,12 @@ pub enum RefusalCause {
 /// Details of a rejected session sequence number, which the shard may already have executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StaleSequenceNumber {
-    /// The lowest sequence number that the shard would have accepted.
+    /// The lowest sequence number that the shard would have accepted for a write in this client session.
     pub next: u64,
 }
 
-/// Details of a write that was rejected because the key temporarily cannot record its `Idempotency-Key`.
+/// Details of a write that was rejected because the written key temporarily has no room to record another
+/// `Idempotency-Key`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BusyKey {
     /// The number of seconds until the key has room to record the write's `Idempotency-Key`.

@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Program, ProgramResult, StepResult, WriteId, decode, encode, encoded_bytes};
 
-/// The encoded results of a transaction, together with its keys.
+/// The results of a transaction's steps and the keys that it accessed, in encoded form. A shard stores them so that it
+/// can return the same results to a retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredTxnResults(Bytes);
 

@@ -23,7 +23,8 @@ pub enum RestoreQueryReply {
     NotWaiting(StoreId),
     /// The responding node is waiting for the same restore.
     WaitingForSameRestore(Box<RestoreReport>),
-    /// The responding store has already adopted this plan for the restore.
+    /// The responding store has already adopted a plan for this restore from volume snapshots. Holds the store's id and
+    /// that plan.
     PlanDecided(StoreId, Box<RestorePlan>),
     /// The responding store has already been started with this name in its `restored` setting, either in an earlier
     /// restore or at its very first start. A store ignores a name that it has used before, so it does not take part in
@@ -43,7 +44,7 @@ pub struct RestoreReport {
     pub prophet_member: Option<(MemberInfo, (u64, u64))>,
     /// The stores, cluster version, users and settings recorded in the data directory.
     pub cluster_knowledge: ClusterKnowledge,
-    /// A value that Prophet's id counter had reached, according to the data directory.
+    /// A lower bound for Prophet's id counter: the data directory shows that the counter had reached this value.
     pub last_allocated_id: u64,
     /// The stores that have queried this node, with their current addresses.
     pub querying_stores: Vec<StoreInfo>,

@@ -75,7 +75,8 @@ pub struct SnapshotAck {
 /// The progress of the replica that receives a raft snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotState {
-    /// All chunks before this index are durably staged.
+    /// The receiver has durably written all chunks before this index to its staging table, where they wait until the
+    /// snapshot is complete.
     ChunksStaged(u32),
     /// The snapshot is installed, or the replica already had all of its contents.
     Done,

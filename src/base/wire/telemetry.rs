@@ -10,7 +10,7 @@ use crate::types::{Incarnation, NodeToken, StoreId};
 /// Identifies one run of a node's process, from its start to its exit.
 pub type ProcessRunId = (NodeToken, Incarnation);
 
-/// The sequence number of the last telemetry record that a reader has, for each run of a node's process ([`RunId`]).
+/// The sequence number of the last telemetry record that a reader has, for each run of a node's process ([`ProcessRunId`]).
 pub type TelemetryCursor = BTreeMap<ProcessRunId, u64>;
 
 /// A page of the records that follow a [`TelemetryCursor`].

@@ -15,7 +15,7 @@ use super::{
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
 /// If more than this many steps of a transaction copy a whole value, the transaction may produce far more bytes than
-/// its request contains. See [`TxnOp::may_amplify_bytes`].
+/// its request contains. See [`TxnOp::may_copy_many_values`].
 const VALUE_COPY_STEPS_MAX: usize = 4;
 
 /// Identifies one attempt of a transaction, and the node that coordinates it.
@@ -101,7 +101,8 @@ pub struct CommittedKeyChange {
 }
 
 impl CommittedKeyChange {
-    /// Creates an effect that applies `change` and records nothing for retries.
+    /// Creates a committed write that applies `change` to a key with the reserved `version`, and records nothing with
+    /// which a retry could be detected.
     pub fn from_change(version: u64, change: Change) -> CommittedKeyChange {
         CommittedKeyChange { reserved_version: version, change: Some(change), retry_record: RetryRecord::NoRecord }
     }
@@ -127,8 +128,8 @@ pub struct LockRequest {
     /// Whether to wait for a key that is already locked. If set, the request locks the keys before that key, or waits
     /// if there are none. If not set, a conflict locks nothing.
     pub waits_on_conflict: bool,
-    /// The id that deduplicates retries of the transaction, and the key whose row records that id. If the row has the
-    /// id, an earlier attempt has already been executed.
+    /// The transaction's idempotency id, preceded by the key in whose row that id gets recorded. If that row already
+    /// contains the id, this request is a retry of a transaction that has been executed.
     pub write_id: Option<(Bytes, WriteId)>,
     /// Whether the transaction may write a value, in which case a store with a nearly full disk rejects the request.
     pub may_use_more_disk: bool,
@@ -156,12 +157,13 @@ pub enum TxnOp {
     /// one command. The transaction has already locked the other keys, and sends their observed state. The command is
     /// never retried, because a retry would evaluate the program again.
     Commit(LockOwner, Program, #[serde(deserialize_with = "shared::keys")] Vec<(Bytes, ObservedKey)>),
-    /// Applies effects and unlocks keys like [`TxnOp::Settle`], but for several transactions. The same key may occur
-    /// for more than one of them.
+    /// Applies the writes of committed transactions and unlocks their keys, like [`TxnOp::ApplyAndUnlock`] but for several
+    /// transactions in one command. The same key may occur for more than one of them.
     SettleMany(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, (TxnId, Option<CommittedKeyChange>))>),
-    /// Aborts an uncommitted transaction like [`TxnOp::Resolve`], and reports whether it had committed, even if its
-    /// primary lock is already gone. This works for commits by [`TxnOp::Decide`] and by a [`TxnOp::Commit`] [without
-    /// earlier locks](TxnOp::is_commit_without_locks). The number is a lower bound on the shard's revision after the commit.
+    /// Aborts a transaction that has not committed yet, like [`TxnOp::Resolve`], and reports whether it had committed.
+    /// The outcome is reported even if the transaction's primary lock is already gone, provided that it was committed
+    /// by [`TxnOp::CommitPrimary`], or by a [`TxnOp::Commit`] [without earlier locks](TxnOp::is_commit_without_locks). The
+    /// `u64` is a lower bound on the revision that the shard has after that commit.
     QueryOutcomeOrAbort(LockOwner, u64),
     /// Runs a program's steps in order, each as a separate write, if its conditions hold. Execution stops before a
     /// failing step, unless that is the first step, and the response has the results of the completed steps. The
@@ -172,15 +174,15 @@ pub enum TxnOp {
 }
 
 impl TxnOp {
-    /// Returns the first cluster version in which all nodes support the operation, or [`ClusterVersion::OLDEST`] if
+    /// Returns the first cluster version in which all nodes support the operation, or [`ClusterVersion::OLDEST_SUPPORTED`] if
     /// that is later.
     pub fn min_version(&self) -> ClusterVersion {
         match self {
             TxnOp::ReadWithUnixTime(_) => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::RunSteps(program) if !program.conditions.is_empty() => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::CommitPrimary(_, keys) if keys.len() > PROGRAM_KEYS_MAX + 1 => ClusterVersion::SAFE_DEFAULTS,
-            // A write id that includes the hash of its `Idempotency-Key` requires `SAFE_DEFAULTS`. The ids in `Decide`
-            // and `Settle` need no such check, since the transaction has already used the same id in `Lock`.
+            // A write id that includes the hash of its `Idempotency-Key` requires `SAFE_DEFAULTS`. The ids in `CommitPrimary`
+            // and `ApplyAndUnlock` need no such check, since the transaction has already used the same id in `Lock`.
             TxnOp::Run(_, Some(id)) | TxnOp::Lock(LockRequest { write_id: Some((_, id)), .. })
                 if id.has_idempotency_key_hash() =>
             {
@@ -262,7 +264,8 @@ impl TxnOp {
         values + self.keys().map(Bytes::len).sum::<usize>()
     }
 
-    /// Returns whether the operation may write or return far more bytes than the request and its rows contain.
+    /// Returns whether the operation may write or return far more bytes than the request and the rows that it reads
+    /// contain, such as by copying one large value many times.
     pub fn may_copy_many_values(&self) -> bool {
         match self {
             TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) => {
@@ -301,16 +304,16 @@ impl TxnOp {
 /// The result of a [`TxnOp`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnReply {
-    /// The program was evaluated, with this result.
+    /// The transaction's conditions and steps were evaluated, with this result.
     ProgramEvaluated(ProgramResult),
-    /// The states of the first requested keys, in request order. Later keys may be missing. For [`TxnOp::Lock`], these
-    /// are the keys that were locked.
+    /// The state of each requested key, in request order. The shard may handle only a prefix of the requested keys, so
+    /// the list may be shorter than the request. For [`TxnOp::Lock`], the listed keys are the ones that were locked.
     ObservedKeys(Vec<ObservedKey>),
     /// An earlier request with the same id was already executed, with this result. No key was locked.
     AlreadyExecuted(ConditionalWriteResult),
     /// The request had no effect, because another transaction holds a lock on one of the keys.
     Conflict,
-    /// The request had no effect, because its keys cannot be handled by a single command in this shard.
+    /// The request had no effect, because this shard cannot process all of its keys in a single raft command.
     NeedsMultipleRaftCommands,
     /// The request had no effect, because the shard rejects primary locks of transactions whose [`TxnId::number`] is at
     /// most this value. That keeps an aborted transaction from taking its primary lock again.
@@ -326,15 +329,18 @@ pub enum TxnReply {
     },
     /// The number of keys, from the start of the request, that were written and unlocked.
     KeysSettled(usize),
-    /// The transaction is committed, and these writes may not have been applied yet.
+    /// The transaction is committed. Holds the keys that it has locked, with their writes, which may not have been
+    /// applied yet.
     Committed(KeysToUnlock),
-    /// The primary lock does not exist and can no longer be created: the transaction has been aborted or has finished.
+    /// The transaction's primary lock does not exist and can no longer be created, because the transaction has been
+    /// aborted or has finished.
     NoPrimaryLock,
-    /// The program was evaluated and committed, and the coordinator must still write and unlock the previously locked
-    /// keys. A primary lock exists only if the transaction writes any of those keys.
+    /// The shard has evaluated the transaction's program (its conditions and steps), and committed the transaction. The
+    /// coordinator must still write and unlock the listed keys, which the transaction had locked in earlier requests. A
+    /// primary lock exists only if the transaction writes any of those keys.
     EvaluatedAndCommitted(ProgramResult, KeysToUnlock),
-    /// Whether the transaction has committed, or `None` if the leader no longer knows. The transaction cannot commit
-    /// after this response.
+    /// Whether the transaction has committed, or `None` if the shard's leader no longer remembers the outcome. A
+    /// transaction that has not committed by the time of this response can never commit.
     CommitStatus(Option<bool>),
     /// An earlier request with the same id was already executed, as with [`TxnReply::AlreadyExecuted`]. Contains whether
     /// its conditions held, and its stored results.

@@ -38,8 +38,8 @@ impl Body {
             Body::StoreAddresses(store) => is_valid_store(store),
             Body::RequestAddresses | Body::Fullness(_) | Body::MemberReplaced(_) => true,
             Body::ChunkAck(_) | Body::StoreAlive { .. } | Body::LeadershipChecks(_) | Body::MemberRemoved(_) => true,
-            // Limit the sender's wall clock, because the receiver computes a signed offset from it, which must not
-            // overflow.
+            // Reject an absurdly large wall-clock time. The receiver computes a signed clock offset from it, which must
+            // not overflow.
             Body::AliveWithWallClock { unix_millis, .. } => *unix_millis < 1 << 60,
             Body::Request { request, .. } => match request {
                 Request::Data(request) => is_valid_data_request(request),
@@ -185,7 +185,7 @@ fn is_valid_op(op: &Op) -> bool {
 }
 
 /// Validates a transaction operation. An operation may exceed the limit on its number of keys by one, to leave room for
-/// the key of the primary lock. That key must not be among the keys that a [`TxnOp::Decide`] writes and unlocks.
+/// the key of the primary lock. That key must not be among the keys that a [`TxnOp::CommitPrimary`] writes and unlocks.
 fn is_valid_txn_op(op: &TxnOp) -> bool {
     let are_keys_valid =
         |max: usize| op.keys().is_sorted_by(|a, b| a < b) && (1..=max + 1).contains(&op.keys().count());

@@ -25,7 +25,7 @@ pub struct WriteId {
     /// Whether the shard stores the transaction's results for retries. See [`Self::with_stored_results`].
     pub(crate) stores_txn_results: bool,
     /// Whether the id may be stored in an extra row when the written key's own row holds too many ids. See
-    /// [`Self::with_overflow_allowed`].
+    /// [`Self::with_overflow_bucket_allowed`].
     pub(crate) may_use_overflow_bucket: bool,
     /// A hash of the `Idempotency-Key` alone. See [`Self::with_idempotency_key`].
     pub(crate) idempotency_key_hash: Option<[u8; 8]>,
@@ -36,12 +36,13 @@ crate::tagged_fields!(WriteId { untagged: [request_hash, scope, stores_txn_resul
 /// The namespace within which a write id identifies retries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DeduplicationScope {
-    /// An `Idempotency-Key` that is not tied to a user.
+    /// The write id comes from an `Idempotency-Key` header, and matches retries regardless of which user sends them.
     #[default]
     AnyUser,
-    /// An `Idempotency-Key` of the user whose name has this hash.
+    /// The write is identified by an `Idempotency-Key` header, which is private to one user. Holds the hash of that
+    /// user's name.
     User(u64),
-    /// A sequence number in a client session.
+    /// The write is identified by its client session, and by its sequence number in that session.
     Session(SessionSequence),
 }
 
@@ -57,7 +58,8 @@ pub struct SessionSequence {
 }
 
 impl SessionSequence {
-    /// Creates the position of write `number` in the session named `session` of `user`.
+    /// Creates the identifier of the write with sequence number `number` in the client session that `user` has named
+    /// `session`.
     pub fn new(user: &str, session: &[u8], number: u64) -> SessionSequence {
         let session = NonZeroU64::new(xxh3_64(session)).unwrap_or(NonZeroU64::MIN);
         SessionSequence { user: xxh3_64(user.as_bytes()), session, number }
@@ -80,8 +82,9 @@ impl WriteId {
         WriteId { request_hash: hash, scope, ..WriteId::with_default_fields() }
     }
 
-    /// Returns this `Idempotency-Key` id scoped to `user`. A session id already has a user and is returned unchanged.
-    /// The hash stays the same, so that [`Self::is_same_write`] still matches an attempt without a user.
+    /// Returns this write id, which comes from an `Idempotency-Key` header, restricted to the requests of `user`. An id
+    /// from a client session already has a user and is returned unchanged. The id's hash stays the same, so that
+    /// [`Self::is_same_write`] still matches an attempt of the same write that was made without a user.
     pub fn scoped_to_user(self, user: &str) -> WriteId {
         match self.scope {
             DeduplicationScope::AnyUser => {
@@ -201,7 +204,8 @@ impl WriteId {
         if let DeduplicationScope::Session(sequence) = self.scope { Some(sequence) } else { None }
     }
 
-    /// Returns whether the id is recorded in the row of the written key. If so, even a delete leaves a row behind.
+    /// Returns whether this write id is recorded in the row of the written key, rather than in a client session. If so,
+    /// even a delete leaves a row behind, which holds the id.
     pub fn is_stored_in_key_row(self) -> bool {
         self.session_sequence().is_none()
     }

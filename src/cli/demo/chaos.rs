@@ -37,8 +37,8 @@ struct ExpectedValues {
 }
 
 impl ExpectedValues {
-    /// Returns whether a read may return `found`. Observing a write with an unknown outcome confirms it, so the key may
-    /// not revert afterwards.
+    /// Returns whether `found` is a valid result for a read of the key. If it is the value of a write whose outcome was
+    /// unknown, that write now counts as acknowledged, so later reads must not return the previous value.
     fn accept_read_value(&mut self, found: Option<u64>) -> bool {
         let unknown = self.unknown_outcome_values.iter().position(|value| Some(*value) == found);
         if let Some(unknown) = unknown {

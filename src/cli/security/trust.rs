@@ -1,4 +1,4 @@
-//! The address filter of a node without TLS.
+//! Decides which IP addresses may connect to a node that does not use TLS.
 
 use std::{
     collections::BTreeMap,

@@ -36,15 +36,15 @@ pub struct AbandonFilesPermit {
 #[derive(Debug)]
 pub struct QuarantineFilesPermit;
 
-/// The permission to delete the corruption marker `store.damaged`.
+/// The permission to delete the file `store.damaged`, which records that the node has found its data files corrupt.
 #[derive(Debug)]
 pub struct ClearMarkerPermit;
 
 /// The permission to delete quarantined files.
 #[derive(Debug)]
 pub struct RemoveQuarantinedFilesPermit {
-    /// The id of the cluster that has all data of the quarantined files. Files that belong to any other cluster must be
-    /// kept.
+    /// The id of the cluster that was found to have copies of all data in the quarantined files. Only quarantined files
+    /// that belong to this cluster may be deleted.
     pub cluster: ClusterId,
 }
 
@@ -55,29 +55,29 @@ pub struct UnquarantineFilesPermit {
     pub file_set_number: u32,
 }
 
-/// The next action that the node must perform on its data directory. An action completes with [`Event::ActionCompleted`] unless it
+/// The next action that the node must perform on its data directory. An action completes with [`LifecycleEvent::ActionCompleted`] unless it
 /// specifies another event.
 #[derive(Debug)]
 pub enum Action {
-    /// Open the engines. Completes with [`Event::EnginesOpened`] or [`Event::OpenFailed`].
+    /// Open the engines. Completes with [`LifecycleEvent::EnginesOpened`] or [`LifecycleEvent::OpenFailed`].
     OpenEngines,
-    /// Wait until the store is running.
+    /// Wait until this node's store has been opened and is running.
     AwaitStore,
-    /// Do nothing until a read fails, which is reported as [`Event::ReadFailed`].
+    /// Do nothing until a read fails, which is reported as [`LifecycleEvent::ReadFailed`].
     Idle,
     /// Wait for about [`POLL_INTERVAL`](super::POLL_INTERVAL). The delay is jittered, so that two nodes do not act in
     /// lockstep.
     WaitPollInterval,
     /// Wait for the given duration.
     Sleep(Duration),
-    /// Reread the data files, bypassing the engines. Completes with [`Event::Rechecked`].
+    /// Reread the data files, bypassing the engines. Completes with [`LifecycleEvent::DataFilesRechecked`].
     RecheckDataFiles {
         /// Whether a checksum mismatch fails the check. If false, only I/O errors do.
         counts_wrong_bytes: bool,
     },
-    /// Poll all nodes for their health. Completes with [`Event::Surveyed`].
+    /// Poll all nodes for their health. Completes with [`LifecycleEvent::ClusterHealthSurveyed`].
     SurveyClusterHealth,
-    /// Have all stores read all their data. Completes with [`Event::StoresVerified`].
+    /// Have all stores read all their data. Completes with [`LifecycleEvent::StoresVerified`].
     VerifyAllStores,
     /// Write the corruption marker to `store.damaged`.
     SaveMarker(CorruptionMarker),
@@ -89,7 +89,7 @@ pub enum Action {
     QuarantineFiles(FileChangePermit<QuarantineFilesPermit>),
     /// Delete the quarantined files.
     RemoveQuarantinedFiles(FileChangePermit<RemoveQuarantinedFilesPermit>),
-    /// Stop the node, which then exits or restarts as the [`Exit`] specifies.
+    /// Stop the node, which then exits or restarts as the [`NodeExitAction`] specifies.
     Exit(NodeExitAction),
 }
 
@@ -143,10 +143,10 @@ pub enum LifecycleEvent {
         /// The error as an entry for the [`CorruptionMarker`] file.
         line: FileFault,
     },
-    /// [`Action::Recheck`] has reread the data files. Carries the fault that it found, or `None` if the files are
+    /// [`Action::RecheckDataFiles`] has reread the data files. Carries the fault that it found, or `None` if the files are
     /// healthy.
     DataFilesRechecked(Option<ReadFault>),
-    /// The health poll of all nodes ([`Action::SurveyCluster`]) has finished with this result.
+    /// The health poll of all nodes ([`Action::SurveyClusterHealth`]) has finished with this result.
     ClusterHealthSurveyed(ClusterSurvey),
     /// [`Action::VerifyAllStores`] has finished. Carries the stores that read all their data and have no corruption left, or the
     /// reason why a store failed.

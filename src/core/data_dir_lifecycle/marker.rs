@@ -13,7 +13,7 @@ pub(super) const PERSISTENT_READ_ERROR_THRESHOLD: usize = 3;
 /// The maximum number of read errors that the corruption marker file keeps.
 const RECORDED_READ_ERRORS_MAX: usize = 256;
 /// After hitting a corrupt page, a node stops applying entries to the affected shard and to some neighbouring replicas
-/// ([`CorruptionMarker::neighbour_witness_count`]). The number of those neighbours grows by this factor with each
+/// ([`CorruptionMarker::adjacent_replicas_to_suspend`]). The number of those neighbours grows by this factor with each
 /// additional corrupt shard.
 const SUSPENDED_REPLICAS_GROWTH_FACTOR: usize = 8;
 

@@ -15,7 +15,7 @@
 //! any state of a running node ───▶ Corrupt      a read has failed in this run
 //! ```
 //!
-//! A node that may not abandon its files returns to `Suspect`, or restarts with the same files. So does a node whose
+//! A node that may not abandon its files returns to `CorruptionSuspected`, or restarts with the same files. So does a node whose
 //! read error may be transient. The store's and Prophet's files are treated as a unit, because the data directory has a
 //! single identity: corruption in either abandons both.
 //!
@@ -30,7 +30,7 @@
 //! - [`QuarantineFiles`] follows at the next start.
 //! - [`ClearMarker`] requires an error-free pass over the files that a running node reads, which are all except the
 //!   WALs.
-//! - [`RemoveQuarantined`] requires a healthy cluster or, if the disk is low on space, one that serves all keys and can
+//! - [`RemoveQuarantinedFiles`] requires a healthy cluster or, if the disk is low on space, one that serves all keys and can
 //!   spare this node. It also requires a verification, and that no shard has ever been recovered without its quorum,
 //!   because a recovery makes a cluster healthy by losing writes. Only files that carry this cluster's id are deleted.
 //!   Their rows are not compared with the cluster's, so an administrator who starts a quorum from stale copies of its
@@ -72,7 +72,8 @@ use crate::{
     types::{Instant, StoreId},
 };
 
-/// The interval at which a node polls the state of its files and its peers.
+/// The interval at which a node checks the state of its data files, and polls the other nodes, while it decides what to
+/// do with those files.
 pub const FILE_AND_PEER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum delay before repeating an expensive operation that reads all data of a store, such as a check for
 /// corruption.
@@ -114,7 +115,7 @@ pub enum DataDirState {
     Corrupt(ReadFault),
     /// The node waits for a read error to clear, and then restarts.
     Restarting,
-    /// The node is checking whether the cluster can do without its files, so that it can abandon them.
+    /// The node wants to abandon its corrupt data files, and is first checking whether the cluster can do without them.
     Leaving(AbandonFilesCause, RedundancyCheckPhase),
     /// The node has given up its corrupt files, and the next start quarantines them by renaming.
     Abandoned,
@@ -126,7 +127,7 @@ pub enum DataDirState {
     KeepingQuarantinedFiles,
 }
 
-/// The reason why a node wants to abandon its files.
+/// The reason why a node wants to give up its data files and restart empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AbandonFilesCause {
     /// The files cannot be opened because of I/O errors, so the node is not running.
@@ -135,7 +136,8 @@ pub enum AbandonFilesCause {
     CorruptionConfirmedByReread,
     /// A storage engine has failed since the node started.
     EngineFailed {
-        /// The remaining attempts to abandon the files before the node restarts.
+        /// How many more times the node checks whether it can safely abandon its data files, before it restarts
+        /// instead.
         attempts_left: usize,
     },
 }
@@ -143,12 +145,12 @@ pub enum AbandonFilesCause {
 /// The phases of checking that the other nodes have all of this node's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RedundancyCheckPhase {
-    /// The node waits before the next attempt.
+    /// The node waits before it checks again whether the other nodes have all of its data.
     WaitingToRetry,
     /// The node polls the health of the cluster. This cheap check comes first, so that the stores read all their data
     /// in the next phase only if the cluster looks healthy enough.
     SurveyingClusterHealth,
-    /// All stores read all their data to check it for corruption.
+    /// The node has asked every store to read all of its data and check it for corruption, and waits for the results.
     VerifyingAllStores,
     /// The node polls the health of the cluster a second time, because the cluster may have changed while the stores
     /// were checking their data for corruption.
@@ -189,7 +191,7 @@ pub struct DataDirLifecycle {
     reason_to_keep_files: Option<String>,
     /// The stores that read all their data in the last [`Action::VerifyAllStores`].
     verified_stores: BTreeSet<StoreId>,
-    /// When this node may next reread its own files ([`Action::Recheck`]).
+    /// When this node may next reread its own files ([`Action::RecheckDataFiles`]).
     file_recheck_schedule: RetrySchedule,
     /// The backoff that determines when this node may next ask all stores to check their data for corruption
     /// ([`Action::VerifyAllStores`]).
@@ -271,8 +273,8 @@ impl DataDirLifecycle {
         self.corruption_marker.as_ref()
     }
 
-    /// Returns the status that other nodes need to know about this data directory. The caller must publish it before
-    /// starting the action that the same step returned.
+    /// Returns the status that other nodes need to know about this data directory. After each step of this state
+    /// machine, the caller must publish the status before it starts the action that the step returned.
     pub fn report(&self) -> DataDirReport {
         DataDirReport {
             corrupt_file: self.corruption_marker.is_some().then(|| self.error_message.clone()),
@@ -377,7 +379,8 @@ impl DataDirLifecycle {
         if fault == ReadFault::Unreadable && runs < PERSISTENT_READ_ERROR_THRESHOLD {
             log::error!(error = self.error_message, "failed to read a data file; this node starts again to reread it");
             self.state = DataDirState::Restarting;
-            // Wait longer if the error has occurred before, to give it more time to clear.
+            // Wait before the restart, and the longer the more runs of the node have hit this read error, to give the
+            // error more time to clear.
             return Action::Sleep(FILE_AND_PEER_POLL_INTERVAL * (runs as u32 - 1));
         }
         log::error!(
@@ -484,7 +487,7 @@ impl DataDirLifecycle {
                 }
                 Err(reason) => reason,
             },
-            // From the `Confirming` phase on, this node's disk report tells other nodes that it is about to abandon its
+            // From the `RecheckingClusterHealth` phase on, this node's disk report tells other nodes that it is about to abandon its
             // files. It then polls the cluster once more, so if two nodes reach this phase together, the later poll
             // sees the other node's report, and its node backs off. A node whose files do not open sends no such
             // report, but the other nodes count it as down.

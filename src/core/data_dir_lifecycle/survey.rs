@@ -51,7 +51,7 @@ impl ClusterSurvey {
         }
     }
 
-    /// Returns an incomplete survey for a poll that reached no node, with the given `reason`.
+    /// Returns the result of a health poll that reached no node. It is marked as incomplete, with the given `reason`.
     pub fn incomplete(reason: String) -> ClusterSurvey {
         ClusterSurvey { incomplete_reason: Some(reason), ..ClusterSurvey::default() }
     }

@@ -25,8 +25,8 @@ pub struct UnquarantineEvidence {
 pub enum PeerResponse {
     /// The node does not respond.
     Unreachable,
-    /// The node does not respond, but the administrator has confirmed that this node knows of no recovery from quorum
-    /// loss.
+    /// The node does not respond, but the administrator has vouched that it is stopped and knows of no recovery from
+    /// quorum loss.
     Stopped,
     /// The node is running, but has not yet reported which [`DataDirVersion`] of the quarantined files it remembers.
     Pending,

@@ -26,7 +26,7 @@ enum SyncUrgency {
     None,
     /// The commit needs a sync, but the state machine need not wait for it, see [`Batch::defer_sync`].
     Deferred,
-    /// The changes must be durable before the state machine takes another input.
+    /// The batch must be synced to disk before the state machine handles its next input.
     Now,
 }
 
@@ -175,9 +175,9 @@ impl Batch {
         self.record_change(table, Key::with_new_row_flag(key, self.view.has_value_log()), Some(value));
     }
 
-    /// Declares that the following writes come from a command in the raft entry with this [`log_key`](super::log_key),
-    /// and that `bytes_to_entry_end` bytes of the entry follow the command. The WAL then stores a reference to a value found
-    /// in that command, instead of a second copy.
+    /// Declares that the following writes come from a command in the raft entry `entry`, given by its
+    /// [`log_key`](super::log_key). `bytes_after` is the number of bytes of that entry that follow the command. If a
+    /// written value is found in the command, the WAL then stores a reference to it instead of a second copy.
     pub fn set_source_raft_entry(&mut self, entry: [u8; 16], bytes_after: usize) {
         self.command_end_in_entry = self
             .view
@@ -187,7 +187,7 @@ impl Batch {
     }
 
     /// Narrows down where the values of the following writes are located within the raft command given to
-    /// [`Self::set_source_command`], so that the WAL can refer to them instead of storing a second copy. `later_bytes`
+    /// [`Self::set_source_raft_entry`], so that the WAL can refer to them instead of storing a second copy. `later_bytes`
     /// is the number of bytes of the command that follow the part with these values, and may be a slight underestimate.
     pub(crate) fn set_remaining_command_bytes(&mut self, later_bytes: usize) {
         self.remaining_command_bytes = later_bytes as u32;
@@ -212,7 +212,7 @@ impl Batch {
     /// Writes a row of [`Table::Data`] whose header has changed but whose value has not. The value is the last
     /// `value_bytes` bytes of `row`, and must equal the stored one. If the value is long, only the header is written,
     /// to a separate table. That makes reads of the row more expensive until the row next changes, for example through
-    /// [`Self::put_or_revert_header`].
+    /// [`Self::put_skipping_unchanged_value`].
     pub fn update_row_header(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
         if value_bytes < headers::SEPARATE_HEADER_VALUE_BYTES_MIN.get() || !self.view.has_current_format() {
             self.record_change(Table::Data, Key::new(key), Some(row));
@@ -228,8 +228,8 @@ impl Batch {
         self.may_have_separate_row_headers = true;
     }
 
-    /// Writes a row in which only the header has changed, like [`Self::put_header`], for a header that may stay
-    /// indefinitely, such as a new TTL.
+    /// Writes a row whose value is unchanged but whose header (its metadata) is new, like [`Self::update_row_header`]. Use
+    /// this method if the new header may stay indefinitely, as when it sets a new TTL.
     pub fn put_long_lived_header(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
         let stored = self.get_raw::<RowPreview>(Table::Data, key).ok().flatten();
         // Store the header separately only if both the old and the new header fit in the prefix that a value pointer
@@ -246,7 +246,7 @@ impl Batch {
         }
     }
 
-    /// Writes a row of [`Table::Data`]. If `row` merely undoes an earlier [`Self::put_header`], as releasing a lock
+    /// Writes a row of [`Table::Data`]. If `row` merely undoes an earlier [`Self::update_row_header`], as releasing a lock
     /// does, only the separately stored header is deleted, and the value is not rewritten.
     pub fn put_skipping_unchanged_value(&mut self, key: &[u8], row: Bytes) {
         if self.may_have_separate_row_header(key) && is_same_row(self.get_raw(Table::Data, key).ok().flatten(), key, &row) {
@@ -268,7 +268,8 @@ impl Batch {
         self.write(table, &key, None);
     }
 
-    /// Records a change, and returns the index of the row among the changes to its table.
+    /// Adds a put of `value` to the batch, or a delete if it is `None`. Returns the position of that row in the batch's
+    /// list of changes to `table`.
     fn record_change(&mut self, table: Table, key: Key, value: Option<Bytes>) -> usize {
         if table == Table::Data && self.may_have_separate_row_header(&key) {
             self.record_change(Table::Headers, Key::new(&key), None);
@@ -380,7 +381,8 @@ impl Batch {
         &self.changes
     }
 
-    /// Returns the changes, and the hints from which the WAL builds its [references](super::wal::references).
+    /// Returns the batch's row changes, and the positions of its long values in raft entries. The WAL stores
+    /// [references](super::wal::references) to those positions instead of a second copy of the values.
     pub(super) fn into_changes(self) -> (BatchChanges, RaftEntryReferences) {
         (self.changes, self.wal_reference_hints)
     }

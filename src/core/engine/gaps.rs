@@ -26,8 +26,8 @@ use crate::{
     types::{KeyRange, Order},
 };
 
-/// The number of consecutive hollow rows (deleted keys that only keep write ids) at which a scan reports their range,
-/// so that later scans seek past it. A seek costs about as much as reading this many rows.
+/// A scan that passes this many consecutive tombstone rows (deleted keys that only keep the ids of recent writes)
+/// reports their key range, so that later scans seek past it. A seek costs about as much as reading this many rows.
 const DELETED_ROWS_PER_GAP_MIN: Threshold<usize> = threshold!("gap-rows", 16);
 /// Maximum number of gaps (ranges of deleted keys that scans skip) that an engine keeps, and of newly reported gaps
 /// that wait to be added to the next view.
@@ -52,10 +52,11 @@ struct ObservedDeletedKeyRange(KeyRange, Weak<FlushedTables>);
 pub(super) struct DeletedKeyGaps {
     /// The ranges that contain only deleted keys, sorted by key. They do not overlap, and none is unbounded.
     known_gaps: Arc<Vec<Arc<DeletedKeyGap>>>,
-    /// The number of ranges of deleted keys that scans have reported, and that have been merged into `known` so far.
+    /// The number of ranges of deleted keys that scans have reported, and that have been merged into `known_gaps` so
+    /// far.
     merged_gap_report_count: u64,
-    /// Ranges of deleted keys that scans have reported, and that are not yet merged into `known`. All clones share this
-    /// list.
+    /// Ranges of deleted keys that scans have reported, and that are not yet merged into `known_gaps`. All clones share
+    /// this list.
     pending_gap_reports: Arc<Mutex<Vec<ObservedDeletedKeyRange>>>,
 }
 
@@ -191,8 +192,8 @@ pub(crate) struct DeletedKeyGapFinder<'a> {
     order: Order,
     /// The scan position just past the last row that had a value or a lock, or the position at which the scan began.
     scan_position: Vec<u8>,
-    /// The first key of the current stretch of hollow rows (tombstones of deleted keys). `last_tombstone_key` is the
-    /// latest key of the stretch, and `tombstone_rows` is its length.
+    /// The first key of the sequence of consecutive tombstone rows (deleted keys) that the scan is passing.
+    /// `last_tombstone_key` is the latest key of that sequence, and `tombstone_rows` is its number of rows.
     first_tombstone_key: Vec<u8>,
     last_tombstone_key: Vec<u8>,
     tombstone_rows: usize,
@@ -235,9 +236,10 @@ impl<'a> DeletedKeyGapFinder<'a> {
         }
     }
 
-    /// Reports the current stretch of deleted keys as a gap that later scans can skip, if it is long enough. The range
-    /// extends over the known gaps that this scan skipped just before the stretch. It does not extend over unused keys
-    /// at its ends, because a queue writes its new jobs there, and each job would split the gap.
+    /// Reports the consecutive deleted keys that this scan has just passed as a gap (a key range that later scans can
+    /// skip), if there are enough of them. The range is extended over the known gaps that the scan skipped just before
+    /// these keys. It is not extended over never-written keys at its ends: an application that uses the keys as a queue
+    /// writes its new items there, and each such write would split the gap.
     #[inline]
     fn report_gap_if_long(&mut self) {
         if std::mem::take(&mut self.tombstone_rows) < DELETED_ROWS_PER_GAP_MIN.get() {

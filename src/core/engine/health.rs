@@ -43,8 +43,8 @@ impl DiskHealth {
         self.recent_cache_miss_countdown.store(PREFETCHES_AFTER_CACHE_MISS, Ordering::Relaxed);
     }
 
-    /// Returns whether a page cache miss occurred recently, that is, within the last [`PREFETCHES_AFTER_CACHE_MISS`] calls of
-    /// this method.
+    /// Returns whether a page cache miss occurred recently. Each miss starts a countdown, so that this method returns
+    /// true for the next [`PREFETCHES_AFTER_CACHE_MISS`] calls.
     pub fn take_recent_cache_miss(&self) -> bool {
         self.recent_cache_miss_countdown
             .try_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(1))
@@ -75,7 +75,7 @@ pub const CORRUPT_VALUES_MAX: usize = 1 << 16;
 #[derive(Debug, Default)]
 pub struct CorruptValueList {
     values: Mutex<BTreeMap<u64, (Bytes, ValuePointer)>>,
-    /// Set when a corrupt value is added to `values`, and cleared when the node polls for new corruption.
+    /// Set when a corrupt value is added to this list, and cleared when the node next checks the list for new entries.
     pub has_new_entries: AtomicBool,
 }
 

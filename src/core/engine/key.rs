@@ -1,4 +1,4 @@
-//! The in-memory key of a changed row.
+//! The key type with which write batches and the memtable index their changed rows in memory.
 
 use std::{
     borrow::Borrow,
@@ -14,7 +14,8 @@ pub(super) fn end_bound(end: &[u8]) -> Bound<&[u8]> {
     if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) }
 }
 
-/// The key of a changed row. Only its bytes count for ordering, equality and hashing.
+/// The key of a row that has an unflushed change, with a flag that tells whether the row is new. Ordering, equality and
+/// hashing ignore the flag.
 #[derive(Clone, Debug)]
 pub struct Key {
     bytes: SortKey,

@@ -103,7 +103,7 @@ pub struct EngineOptions {
     /// budget reduces write amplification.
     pub sorted_run_bytes_max: usize,
     /// Whether opening the engine immediately writes the WAL's batches to redb, however long that takes. To limit the
-    /// disk space that this needs, at most `segment_rows` rows go into the B-tree. The rest go into a sorted run, to be
+    /// disk space that this needs, at most `rows_per_flush_max` rows go into the B-tree. The rest go into a sorted run, to be
     /// merged later. Rows of a kind that a sorted run cannot hold go into the B-tree even beyond that limit.
     pub checkpoint_on_open: bool,
 }
@@ -138,7 +138,7 @@ pub enum FlushLag {
     /// The flush is keeping up, or none is pending. Nothing is throttled.
     #[default]
     None,
-    /// The flush is behind, so leaders delay new writes.
+    /// The engine's flush is falling behind the commits, so the shard leaders on this store delay new client writes.
     Late,
     /// The flush is far behind, so followers also delay appends from leaders on other nodes.
     Overdue,

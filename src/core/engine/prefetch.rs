@@ -16,8 +16,9 @@ const CONCURRENT_VALUE_READS: usize = 64;
 /// Limit on the bytes that one prefetch of keys reads from the value log. The last value may exceed it.
 const PREFETCH_VALUE_BYTES_MAX: usize = 2 << 20;
 
-/// The highest flags byte (the first byte of a row) for which the row's header holds only a version and possibly a TTL.
-/// Such a header usually fits in the value pointer, so reading it needs no access to the value log.
+/// The highest value of a row's first byte (its flags) for which the row's header holds only a version and possibly a
+/// TTL. Such a short header usually fits into the prefix of the row that the B-tree keeps in its pointer to the value
+/// log, so reading the header needs no access to the value log.
 const SHORT_HEADER_FLAGS_MAX: u8 = 1;
 
 /// How much of a row a prefetch must load.
@@ -29,8 +30,9 @@ pub enum PrefetchDepth {
     WholeRow,
 }
 
-/// Loads the flushed rows of a view into the caches. Its methods block on the disk and discard what they read. A
-/// prefetcher holds no memtable layer, so any number of them can exist without slowing other reads.
+/// Loads the on-disk rows of a read view into the caches, so that later reads do not block. Its methods block on the
+/// disk and discard what they read. Unlike a view, a prefetcher keeps no part of the memtable alive, so any number of
+/// them can exist without slowing other reads.
 #[derive(Clone)]
 pub struct Prefetcher(Arc<FlushedTables>);
 
@@ -117,7 +119,7 @@ impl Prefetcher {
         self.prefetch_values(&pointers)
     }
 
-    /// Prefetches the pages that [`View::keys_with_metadata`](super::View::keys_with_metadata) reads to find the rows with a lock
+    /// Prefetches the pages that [`View::keys_with_row_metadata`](super::View::keys_with_row_metadata) reads to find the rows with a lock
     /// or a TTL in this range, and the headers of those rows.
     pub fn prefetch_lock_and_ttl_rows(&self, (start, end): (&[u8], &[u8]), rows_max: usize) -> Result<(), EngineError> {
         if !end.is_empty() && start >= end {

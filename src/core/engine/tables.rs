@@ -38,7 +38,8 @@ impl Table {
     /// All tables that a batch may change.
     pub(super) const WRITABLE_BY_BATCH: &[Table] = <Self as strum::VariantArray>::VARIANTS;
 
-    /// Returns whether this table's long values go to the value log, if the file has one.
+    /// Returns whether this table's long values are stored in the value log instead of the B-tree, provided that the
+    /// engine has a value log.
     pub(super) fn uses_value_log(self) -> bool {
         matches!(self, Table::Data | Table::Stage)
     }

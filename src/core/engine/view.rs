@@ -34,8 +34,8 @@ struct ViewInner {
     tables: Arc<FlushedTables>,
     /// The memtable layers on top of `tables`, oldest first.
     layers: Vec<Arc<Layer>>,
-    /// False if [`Table::Headers`] is empty, which is the common case. Reads and writes then skip a lookup in that
-    /// table.
+    /// Whether [`Table::Headers`], which stores changed row headers separately from their values, may have any rows. It
+    /// is usually empty, and reads and writes then skip a lookup in it.
     may_have_separate_row_headers: bool,
     deleted_ranges: DeletedKeyGaps,
 }
@@ -60,8 +60,8 @@ impl View {
         self.0.tables.has_latest_format
     }
 
-    /// Returns whether scans have reported ranges of deleted keys that this view does not know. A new view would let
-    /// scans skip them, even without a commit.
+    /// Returns whether scans have found ranges of deleted keys that are not yet in this view's list of ranges to skip.
+    /// If so, taking a new view makes later scans faster, even if nothing has been committed since.
     pub fn has_pending_gap_reports(&self) -> bool {
         self.0.deleted_ranges.has_pending_gap_reports()
     }
@@ -81,7 +81,8 @@ impl View {
         self.0.deleted_ranges.ranges_outside(order, start, end)
     }
 
-    /// Returns false if [`Table::Headers`] is known to be empty.
+    /// Returns whether any row may have a newer header that is stored apart from its value. False only if
+    /// [`Table::Headers`], which holds such headers, is known to be empty.
     pub(super) fn may_have_separate_row_headers(&self) -> bool {
         self.0.may_have_separate_row_headers
     }

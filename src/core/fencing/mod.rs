@@ -63,8 +63,9 @@ pub struct LocalDataDir {
     /// The data directory's versions, oldest first: one for each start of the node, with the number of batches stored
     /// by then. The last one belongs to the current run.
     pub version_history: Vec<DataDirVersion>,
-    /// The value of the setting `disown-incarnation`, with which an administrator overrides the check for stale copies.
-    /// Runs of the node up to this number may be missing from the data directory, even if a peer remembers them.
+    /// The value of the setting `disown-incarnation`, with which an administrator lets a node start from a data
+    /// directory that would be rejected as a stale copy. Each run of a node has an incarnation number. The directory
+    /// may lack the runs up to this number, even if a peer remembers them.
     pub disown_incarnation: u64,
 }
 
@@ -114,8 +115,8 @@ pub struct FencingDecision {
     pub is_admitted: bool,
     /// Handshake messages to send back over the connection on which the message arrived.
     pub replies: Vec<Body>,
-    /// The reason for ignoring the sender. Set only once, when the sender first appears in [`Fencing::ignored_stores`]
-    /// for that reason.
+    /// The reason why this node ignores the sender's messages. It is set only in the first decision after the sender
+    /// appears in [`Fencing::ignored_stores`] for that reason, and is `None` otherwise.
     pub newly_ignored: Option<IgnoreReason>,
 }
 
@@ -157,7 +158,8 @@ impl HandshakeVerdict {
 struct HandshakeState {
     store: StoreId,
     verdict: HandshakeVerdict,
-    /// The last version of its own data directory that the peer has proved it holds, in response to a challenge.
+    /// The latest version of the peer's data directory that the peer has proved to hold, by answering a challenge from
+    /// this node. The proof shows that the directory is not a stale copy from before that version.
     proven_data_dir_version: Option<DataDirVersion>,
     /// Since when the peer has been sending messages without completing the handshake. Reset after a long silence, and
     /// `None` once the handshake is complete.
@@ -191,8 +193,9 @@ impl HandshakeState {
     fn record_data_dir_rejection(&mut self, fence_reason: FenceReason) {
         if !self.has_peer_rejected_data_dir() {
             self.verdict = HandshakeVerdict::Rejects(fence_reason);
-            // The peer's objection to this node counts only once the peer has proved that its own data directory is not
-            // a stale copy. Reset the handshake rate limit, so that it is asked for that proof immediately.
+            // The peer has rejected this node's data directory. That counts only once the peer has proved that its own
+            // data directory is not a stale copy. Reset the handshake rate limit, so that the peer is asked for that
+            // proof immediately.
             self.last_handshake_at = None;
         }
     }
@@ -383,8 +386,9 @@ impl Fencing {
         (caller.node, caller.incarnation) == (self.local_data_dir.node, self.incarnation)
     }
 
-    /// Returns whether this node accepts the caller's data directory: its store was not removed or declared lost, and
-    /// its data directory has everything that this node remembers of it.
+    /// Returns whether this node accepts the data directory of `caller`, the sender of a message. It does if the
+    /// sender's store was not removed or declared lost, and the directory is not a stale copy: it must contain the
+    /// latest version of it that this node has seen.
     fn trusts(&self, caller: &Caller, status: &CallerStatus, peer: &HandshakeState) -> bool {
         self.is_self(caller) || !status.is_removed_or_lost && self.state.is_peer_data_dir_current(caller, peer.proven_data_dir_version)
     }

@@ -82,8 +82,9 @@ impl FencingState {
         }
     }
 
-    /// Records the caller's count of durable batches. Returns false, and records nothing, unless the remembered version
-    /// is from the caller's current run.
+    /// Records how many write batches the calling node has made durable in its data directory. Returns false, and
+    /// records nothing, unless the version that this node remembers for that directory is from the caller's current
+    /// process run.
     #[inline]
     pub fn record_peer_batch_count(&mut self, caller: &Caller) -> bool {
         let last =
@@ -93,8 +94,9 @@ impl FencingState {
         true
     }
 
-    /// Records the current version of the caller's data directory. The caller must have completed the handshake, and be
-    /// [trusted](Self::trusts).
+    /// Records the current version (incarnation and count of durable write batches) of the data directory of the peer
+    /// `caller`, so that a stale copy of that directory can be detected later. The peer must have completed the
+    /// handshake, and be [trusted](Self::is_peer_data_dir_current).
     pub fn record_data_dir_version(&mut self, caller: &Caller) {
         // Do not add an entry for a node that has no store id, because there is no limit on the number of such nodes.
         let is_kept = !caller.store.is_none() || self.last_data_dir_versions.contains_key(&caller.node);

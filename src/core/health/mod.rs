@@ -75,7 +75,7 @@ pub struct ObservedStore {
 pub enum ProphetLeaderStatus {
     /// The leader is active and repairs shards.
     Active {
-        /// The number of repairs in progress.
+        /// The number of replica repairs that Prophet is currently running.
         repairs: u64,
         /// The first shard that cannot be repaired now, with the reason.
         blocked: Option<(ShardId, String)>,
@@ -100,7 +100,8 @@ pub struct ObservedCluster {
     pub store_down_time_max: Duration,
 }
 
-/// The connection errors and problems that only a [`HealthPoll`] of all nodes reveals, and Prophet's heartbeats do not.
+/// The connection errors and other problems that were found by a [`HealthPoll`], which queries all nodes directly.
+/// Prophet cannot detect these from heartbeats.
 #[derive(Default)]
 struct HealthPollFindings {
     /// The connection error for each store that does not respond.
@@ -120,7 +121,7 @@ struct AffectedShards {
     count: usize,
     /// The first affected shard, which messages give as an example.
     example_shard: Option<ShardId>,
-    /// The stores on which these shards have a voter that is down or unhealthy.
+    /// The stores on which any of the affected shards has a voter that is down or unhealthy.
     stores_with_unhealthy_voters: BTreeSet<StoreId>,
 }
 
@@ -270,8 +271,8 @@ impl ObservedCluster {
         let is_declared_lost = |store| {
             !matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_)) && !self.stores.contains_key(store)
         };
-        // Check `stores_with_new_data_dir` too: without Prophet, a node with a new data directory cannot register as a store, so
-        // `successor` would not find it.
+        // A node with a new data directory normally registers as a new store, which `replacement_store` finds. It
+        // cannot register while Prophet is unavailable, so check `new_data_dirs` too.
         let has_new_data_dir =
             |store: &StoreId| self.replacement_store(*store).is_some() || new_data_dirs.contains(store);
         let procedure = self.recovery_docs_section();

@@ -6,7 +6,7 @@
 //!   its first byte ([`is_format6`]), and applies it as if the migration had run after that entry
 //!   (`Machine::apply_format6`);
 //! - format 6 kept the cluster settings in each node's configuration file. Each Prophet member starts with the settings
-//!   from its own file, and the row [`UNSYNCED_SETTINGS_KEY_PREFIX`] makes the first leader replicate its settings to the
+//!   from its own file, and the row [`UNSYNCED_SETTINGS_MARKER_PREFIX`] makes the first leader replicate its settings to the
 //!   others.
 //!
 //! postcard encodes a struct as its fields in order, so tuples stand in for the types of higher modules here. The
@@ -62,7 +62,7 @@ type Row = (Vec<u8>, Vec<u8>);
 /// The kind of data that an engine file in a data directory holds.
 #[derive(Clone, Debug)]
 pub enum FileKind {
-    /// A store's replicas and the node record.
+    /// The file holds a store's shard replicas, and the record of the node's identity.
     Store,
     /// A Prophet member's metadata, with the cluster settings that it starts with after the migration.
     Prophet(ClusterSettings),
@@ -289,8 +289,8 @@ impl<'a> Format6RowConverter<'a> {
                 Some(b'm') => encode(&decode::<MemberInfo>(old)?),
                 _ => encode(&decode::<Shard>(old)?),
             },
-            // An empty row in this table means that the garbage's key range is unknown. Such a row fails to decode
-            // here, and rows that fail to decode are copied unchanged.
+            // An empty row in [`Table::Garbage`] stands for rows to delete whose key range is unknown. Such a row fails
+            // to decode here, and rows that fail to decode are copied unchanged.
             (Table::Garbage, _) => encode(&decode::<KeyRange>(old)?),
             (Table::Group, _) => self.convert_group(decode(old)?)?,
             (Table::Install, _) => self.convert_snapshot_install(decode(old)?)?,

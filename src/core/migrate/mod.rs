@@ -1,4 +1,4 @@
-//! Migrates data written by releases below [`ClusterVersion::OLDEST`], after a full stop of the cluster. Apart from the
+//! Migrates data written by releases below [`ClusterVersion::OLDEST_SUPPORTED`], after a full stop of the cluster. Apart from the
 //! decoders of stored bytes, no other module knows about those versions.
 //!
 //! A migration contacts no other node, since a copy of a data directory must not contact the original cluster. The
@@ -62,7 +62,8 @@ pub fn is_pre_migration(version: ClusterVersion) -> bool {
     version < ClusterVersion::OLDEST_SUPPORTED
 }
 
-/// Returns the version that data at `version` have after the migration.
+/// Returns the cluster version that a data directory at `version` has after it is migrated: the oldest supported
+/// version, or `version` itself if that is newer.
 pub fn migrated_version(version: ClusterVersion) -> ClusterVersion {
     version.max(ClusterVersion::OLDEST_SUPPORTED)
 }
@@ -106,9 +107,9 @@ pub fn migrated_stores<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> V
     old.map(|store| StoreInfo { data_dir_version: ClusterVersion::OLDEST_SUPPORTED, ..store.clone() }).collect()
 }
 
-/// Returns whether, at the cluster version `version`, a change of the policy (users, settings and drains) advances
-/// Prophet's id counter. One Prophet member may have applied such a change with its old build while another applies it
-/// with this one, and both must end up with the same counter.
+/// Returns whether, at the cluster version `version`, a change to the users, the settings or the draining stores
+/// (together called the policy) advances Prophet's id counter. This depends on the cluster version rather than on the
+/// build, because members that run different builds apply the same change and must end up with the same counter.
 pub fn policy_changes_allocate_ids(version: ClusterVersion) -> bool {
     version >= POLICY_STAMP_CLUSTER_VERSION_MIN
 }

@@ -110,7 +110,8 @@ impl Prophet {
         self.change_users(ticket, &Command::RemoveUser(name))
     }
 
-    /// Proposes the first administrator if this member leads a cluster without users.
+    /// Proposes to create the first administrator, with the token from the secret file, if this member is Prophet's
+    /// leader and the cluster has no users yet.
     pub(super) fn add_first_admin(&mut self) {
         let Some(token_hash) = self.config.first_admin_token_hash else { return };
         let lacks_users = self.cluster_metadata().is_some_and(|meta| meta.users().is_empty()) && !self.is_migrating();

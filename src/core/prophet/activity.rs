@@ -69,8 +69,9 @@ impl ClusterRequestRates {
         rates
     }
 
-    /// Returns the fraction (0 to 0.5) of the shard's requests that fell on the less busy side of `candidate` since it
-    /// was chosen. Returns `None` until such requests are reported.
+    /// Returns the fraction (0 to 0.5) of the shard's requests that the less busy half would get if the shard were
+    /// split at `candidate`. Counts only requests made after that key was chosen, and returns `None` until a store has
+    /// reported some.
     pub fn lighter_side_load_fraction(&self, shard: ShardId, candidate: &SplitCandidate) -> Option<f64> {
         let mut left = 0.0_f64;
         let mut right = 0.0;
@@ -86,7 +87,8 @@ impl ClusterRequestRates {
     }
 }
 
-/// Returns the requests per second that one sample of the report represents.
+/// Returns how many requests per second each sampled key in a store's activity report stands for: the store's request
+/// rate divided by the number of samples.
 fn request_rate_per_sample(
     StoreActivityReport { measurement_period: window, request_count: requests, sampled_keys: samples, .. }: &StoreActivityReport,
 ) -> f64 {
@@ -99,7 +101,8 @@ pub(super) struct MergeTracker {
     /// The merges that Prophet has told shard leaders to perform. Each merge has an entry for both of its shards, which
     /// holds the id of the right-hand shard and the time when the merge was requested.
     pub requested_merges: BTreeMap<ShardId, (ShardId, Instant)>,
-    /// The merged shards that this leader has proposed to drop from the metadata, with the time of the proposal.
+    /// The shards that were merged into a neighbour, and that Prophet's leader has proposed to delete from the cluster
+    /// metadata. Each has the time of that proposal.
     pub proposed_shard_drops: BTreeMap<ShardId, Instant>,
     /// Shards that were dropped from the metadata as merged, but whose leader still sends heartbeats. Each has its key
     /// range and the time of its last heartbeat.

@@ -13,7 +13,7 @@ use crate::{
     wire::{AdminRequest, ProphetReply, ShardHeartbeat, ShardStep, StoreState},
 };
 
-/// Maximum number of shard ids that are tracked as allocated for recent splits.
+/// The maximum number of shard ids that Prophet's leader remembers having allocated for recent splits.
 const SPLIT_IDS_MAX: usize = 1024;
 
 impl Prophet {
@@ -64,8 +64,8 @@ impl Prophet {
             Ok(Some((store, state))) => {
                 self.record_decision(format!("an administrator sets {} to {}", self.store_name(store), state.name()));
                 if state == StoreState::Removed {
-                    // Cancel the store's operators: their learners may exist already, and must not be promoted before
-                    // the removal is applied.
+                    // Cancel the operators that involve this store. They may already have added learners on it, which
+                    // must not be promoted to voters while the store's removal waits to be applied.
                     let shards: Vec<_> =
                         self.leader_state.view().operators.involving(store).map(|(shard, _)| shard).collect();
                     planted!(PromoteOnRemovedStore, let shards = Vec::new());
@@ -109,8 +109,8 @@ impl Prophet {
             TransferLeader(shard, store) | RemoveReplica(shard, store) => self.is_being_added(shard, store),
             AddReplica(shard, store) => self.could_host_replica(shard, store),
             RemoveStore(store) => self.known_store_state(store) == Ok(StoreState::Draining),
-            // Never make the client retry `GiveUp`, which declares a store lost. The command was rejected because the
-            // store is alive, and a retry would succeed as soon as that store misses a few heartbeats.
+            // Never tell the client to retry `DeclareStoreLost`. The command was rejected because the store is alive,
+            // and a retry would wrongly succeed as soon as that store misses a few heartbeats.
             Drain(_) | Undrain(_) | DeclareStoreLost(_) | RemoveMember(_) => false,
         };
         if is_transient { ProphetReply::RetryLater(reason) } else { ProphetReply::Refused(reason) }

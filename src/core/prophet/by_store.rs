@@ -19,7 +19,8 @@ impl ShardsByStore {
         }
     }
 
-    /// Returns the number of (store, shard) pairs.
+    /// Returns the total number of shards listed under all stores. A shard counts once for each store that it is listed
+    /// under.
     pub fn len(&self) -> u64 {
         self.0.len() as u64
     }

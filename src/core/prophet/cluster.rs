@@ -34,7 +34,7 @@ const STUCK_STORE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How full a store's disk is, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SpaceLevel {
-    /// Usage is at most `high-space-ratio`.
+    /// The store's disk usage is at most `high-space-ratio`.
     Ample,
     /// The store's disk usage is above `high-space-ratio`, but at most `low-space-ratio`.
     Tight,
@@ -52,7 +52,8 @@ pub(super) enum LeaderPenalty {
     Slow,
     /// The store is listed in `avoid-leaders`.
     InAvoidLeadersList,
-    /// The store has a corrupt file. A read that hits a corrupt page would make the node exit.
+    /// The store has a corrupt data file, so it should not lead: a read that hits a corrupt page would make its node
+    /// exit.
     Corrupt,
     /// The store's free space is down to its `disk-reserve`, so it rejects writes.
     DiskFull,
@@ -170,8 +171,8 @@ impl Cluster<'_> {
         self.projected_space_level(store, |_, available| available)
     }
 
-    /// Returns the space level that the store would have after receiving its in-flight replicas and a new one of
-    /// `bytes`.
+    /// Returns how full the disk of `store` would be after it has received the replicas that are already being moved to
+    /// it, and one more replica of `bytes` bytes.
     pub(super) fn space_level_after_add(&self, store: StoreId, bytes: u64) -> SpaceLevel {
         self.projected_space_level(store, |report, available| {
             available.saturating_sub(required_disk_bytes(report, bytes))

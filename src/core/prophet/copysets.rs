@@ -17,7 +17,7 @@ impl SharedShardCounts {
         }
     }
 
-    /// Undoes [`Self::add`]. `shard` must have the same peers as when it was added.
+    /// Undoes [`Self::add_shard`]. `shard` must have the same peers as when it was added.
     pub fn remove_shard(&mut self, shard: &Shard) {
         for pair in store_pairs(shard) {
             let count = self.0.get_mut(&pair).expect("the shard was added with these peers");

@@ -74,8 +74,9 @@ impl Prophet {
         let goal = admin_operator.and_then(|operator| operator.steps.last().copied());
         if let Some(outcome) = view.operators.observe(heartbeat, self.now) {
             self.log_decision(DecisionKind::OperatorEnd, format!("{shard}: operator {}", outcome.text()));
-            // Replan an administrator's command whose operator was overtaken by another change to the shard. Prophet's
-            // own operators need no such step, because its checkers create them again.
+            // If an administrator's command could not finish because the shard changed in some other way first, plan
+            // new steps for it. Prophet's automatic operators need no such retry, because its periodic checks of the
+            // shard create them again.
             if outcome == OperatorOutcome::Overtaken
                 && let Some(goal) = goal
             {
@@ -310,7 +311,8 @@ impl Prophet {
         (0..scheduler::SCHEDULERS.len()).for_each(|nth| self.run_scheduler(nth));
     }
 
-    /// Starts operators until the `nth` scheduler finds no more, or a limit is reached.
+    /// Runs the scheduler at index `nth` of `SCHEDULERS` repeatedly, and starts each operator that it proposes. Stops
+    /// when the scheduler proposes none, or a limit on the number of operators is reached.
     fn run_scheduler(&mut self, nth: usize) {
         let (kind, schedule) = scheduler::SCHEDULERS[nth];
         let mut scan = std::mem::take(self.leader_state.get_mut().scheduler_scan_progress(nth));

@@ -29,7 +29,7 @@ pub enum Input {
     },
     /// A request from a store or a router.
     Request {
-        /// The handle for routing the response.
+        /// Identifies the pending request, so that the node can send the response to its sender.
         ticket: ReplyTicket,
         /// Identifies the sender's data directory. Taken from the connection handshake.
         node: NodeToken,
@@ -47,7 +47,8 @@ pub enum Input {
     AddressAnnouncement {
         /// The announcing member, with its current addresses.
         from: Box<MemberInfo>,
-        /// Whether another member forwarded the announcement.
+        /// Whether another Prophet member forwarded this address announcement, as opposed to the announcing member
+        /// sending it directly.
         is_forwarded: bool,
     },
     /// A notice from another member that the given replica was removed from the group.
@@ -80,7 +81,8 @@ pub enum Send {
     Raft {
         /// The recipient's peer address.
         address: String,
-        /// The sending member with its current addresses. `None` until the sender has its own metadata entry.
+        /// The Prophet member that sends the message, with its current addresses. `None` until that member appears in
+        /// its own copy of Prophet's metadata.
         from: Option<Box<MemberInfo>>,
         /// The raft message.
         message: RaftMessage,
@@ -104,7 +106,7 @@ pub enum Send {
     },
     /// Notifies a replica that it was replaced.
     MemberReplacedNotice {
-        /// The replaced replica's peer address.
+        /// The peer address of the Prophet member that was replaced, to which the notice is sent.
         address: String,
         /// The replaced replica's id.
         id: ReplicaId,
@@ -118,7 +120,7 @@ pub enum Send {
     },
     /// The response to a join request.
     JoinReply {
-        /// The sender of the request.
+        /// The handle that identifies the request, so that the response reaches its sender.
         ticket: ReplyTicket,
         /// The response body.
         reply: JoinReply,
@@ -130,8 +132,8 @@ pub enum Send {
 pub enum MemberExit {
     /// The member was permanently removed from the group.
     Removed,
-    /// The member was replaced by one with another data directory, or dropped when Prophet recovered from a quorum
-    /// loss. Its node rejoins under a new id.
+    /// This Prophet member was replaced by a member with another data directory, or was dropped from the group when
+    /// Prophet recovered from a quorum loss. Its node joins Prophet again under a new member id.
     Replaced,
     /// The node belongs to the given cluster, but is running a second, small cluster that was bootstrapped by mistake.
     BootstrappedSecondCluster(ClusterId),

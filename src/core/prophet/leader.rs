@@ -102,7 +102,8 @@ impl LeaderState {
         Some(first)
     }
 
-    /// Whether fewer than `count` ids are left and no reservation is in flight.
+    /// Returns whether the leader must reserve more ids from the replicated counter: fewer than `count` of its reserved
+    /// ids are unused, and it has not already proposed to reserve more.
     pub fn needs_ids(&self, count: u64) -> bool {
         self.reserved_ids.end - self.reserved_ids.start < count && !self.is_reserving_ids
     }

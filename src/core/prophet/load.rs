@@ -31,7 +31,7 @@ const SPLIT_SIDE_LOAD_FRACTION_MIN: f64 = 0.25;
 const TARGET_SOURCE_LOAD_RATIO_MAX: f64 = 0.8;
 
 /// Returns the key that divides the requests most evenly, or `None` if one side would get less than
-/// `SPLIT_HALF_LOAD_FRACTION_MIN` of `rate`.
+/// `SPLIT_SIDE_LOAD_FRACTION_MIN` of `rate`.
 fn median_split_key(keys: &BTreeMap<Bytes, f64>, rate: f64) -> Option<Bytes> {
     let smaller_halves = keys.iter().scan(0.0, |before: &mut f64, (key, key_rate)| {
         let smaller = before.min(rate - *before);
@@ -150,8 +150,8 @@ impl Prophet {
         }
     }
 
-    /// Returns the leader transfer that relieves the busiest store most. Only one runs at a time, because samples
-    /// reflect a move with a delay.
+    /// Returns the leader transfer that takes the most request load off the busiest store. Only one such transfer runs
+    /// at a time, because the stores' load samples reflect a transfer only after a delay.
     fn plan_hot_leader_transfer(&self) -> Option<(ShardId, OperatorDraft)> {
         let cluster = self
             .scheduling_view()

@@ -47,8 +47,8 @@ impl Prophet {
         within.filter_map(merged).collect()
     }
 
-    /// Whether a reported shard was merged away. If the metadata does not record that yet, also appends the shard to
-    /// `merged`.
+    /// Returns whether `shard`, which a store has reported, no longer exists because it was merged into another shard.
+    /// If Prophet's metadata does not record that merge yet, also appends the shard to `merged`.
     pub(super) fn detect_merged_away_shard(&mut self, shard: &Shard, merged: &mut Vec<MergedAwayShard>) -> bool {
         let Some(meta) = self.cluster_metadata() else { return false };
         if meta.start_key_of_dropped_shard(shard.id).is_some() {
@@ -117,8 +117,9 @@ impl Prophet {
         }
     }
 
-    /// Removes the shards that the metadata has dropped as merged from the leader's in-memory view. Called after
-    /// entries are applied, and covers drops that a previous leader proposed too.
+    /// Removes merged shards from the leader's in-memory view of the cluster, once they have been deleted from
+    /// Prophet's replicated metadata. This runs after raft entries are applied, so it also handles deletions that a
+    /// previous leader proposed.
     pub(super) fn forget_merged_shards(&mut self) {
         let Some(meta) = self.group.machine() else { return };
         let is_outdated = self.leader_state.view().shards.len() > meta.shards().len();
@@ -178,8 +179,8 @@ impl Prophet {
         }
     }
 
-    /// Returns the merges that `store` must start for the eligible `idle` shards that it leads. No shard takes part in
-    /// two merges at once.
+    /// Chooses which shards to merge, out of the shards that `store` leads and has reported as `idle`. Returns the
+    /// merge commands for that store. No shard takes part in two merges at once.
     pub(super) fn schedule_merges(&mut self, store: StoreId, idle: &[(ShardId, u64)]) -> Vec<SplitOrMergeCommand> {
         let now = self.now;
         let interval = self.shard_heartbeat_interval();

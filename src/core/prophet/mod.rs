@@ -83,12 +83,13 @@ const SCHEDULE_INTERVAL: Duration = Duration::from_millis(100);
 /// A request that is waiting for a proposal to be applied, or for a quorum to confirm the leadership.
 enum PendingRequest {
     Register(ReplyTicket),
-    /// A heartbeat from an unknown store. A rejected store exits, so the rejection waits until a quorum has confirmed
-    /// that this member still leads.
+    /// A heartbeat from a store that is not in this member's metadata. A store exits if its heartbeat is rejected, so
+    /// before rejecting it, this member has a quorum confirm that it is still the leader.
     UnknownStore(ReplyTicket, NodeToken, StoreHeartbeat, Vec<LeaderlessReplica>),
     PolicyRead(ReplyTicket, policy::PolicyQuery),
     Join(ReplyTicket, MemberInfo),
-    /// A reservation of more ids from the replicated counter.
+    /// A proposal that advances Prophet's replicated id counter, in order to reserve a block of ids for the leader to
+    /// allocate.
     ReserveIds,
     Admin(ReplyTicket),
     /// Adds, replaces or removes a user. The ticket is `None` when Prophet itself adds the first administrator.
@@ -144,10 +145,11 @@ impl Prophet {
         Group::<MetaMachine>::write_uninitialised(ShardId::METADATA, id, 0, batch);
     }
 
-    /// Erases the log of a member that was replaced. Must share a batch with [`Self::write_new_member_state`].
+    /// Erases the raft log of this node's Prophet member after the group has replaced that member. Must be written in
+    /// the same batch as [`Self::write_new_member_state`].
     ///
-    /// This is safe because a leader has readmitted the node, so another copy of the metadata exists. The first raft
-    /// snapshot replaces the metadata rows.
+    /// This is safe because Prophet's leader has admitted the node again, which shows that another copy of the cluster
+    /// metadata exists. The first raft snapshot replaces the metadata rows.
     pub fn erase_replaced_member_log(batch: &mut Batch) -> Result<(), EngineError> {
         Group::<MetaMachine>::erase_unopened(ShardId::METADATA, batch)
     }

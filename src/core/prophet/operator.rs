@@ -23,7 +23,8 @@ use crate::{
 /// Maximum number of finished operators kept for display.
 const RECENT_OPERATORS_MAX: usize = 256;
 
-/// Timeout for a step that needs only a quorum. After it, the operator is cancelled and the shard is checked again.
+/// The timeout for an operator step that finishes as soon as a quorum has accepted it, without waiting for a replica to
+/// catch up. After it, the operator is cancelled and the shard is checked again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The purpose of an operator, which determines the concurrency limit that applies to it.
@@ -214,7 +215,8 @@ impl Operators {
         self.shards_with_remaining_step(store, adds_learner)
     }
 
-    /// Returns the shards for which an operator has yet to remove the replica on `store`.
+    /// Returns the shards whose replica on `store` is about to be removed, because a running operator still has a step
+    /// that removes it.
     pub fn outgoing_shards(&self, store: StoreId) -> impl Iterator<Item = ShardId> {
         self.shards_with_remaining_step(
             store,

@@ -16,7 +16,8 @@ use crate::{
 pub(super) enum PolicyQuery {
     Settings,
     Users,
-    /// A read of the whole policy (users, settings and drains) by the node with the given data directory.
+    /// A node reads the users, the cluster settings and the list of draining stores together. Holds the token of that
+    /// node's data directory.
     FullPolicy(NodeToken),
 }
 

@@ -55,8 +55,9 @@ impl Prophet {
         self.propose_removal(Some(ticket), member, reason).err().map(|reason| ProphetReply::RetryLater(reason.0))
     }
 
-    /// Handles a join request from a new data directory at `peer_address` that has the name of the member `known`.
-    /// Proposes to remove the old member once it has been unresponsive long enough.
+    /// Handles a request to join Prophet from the node at `peer_address`, which has the same name as the existing
+    /// member `known` but a new data directory. Proposes to remove `known` once it has been unresponsive for long
+    /// enough.
     pub(super) fn replace_lost_member(&mut self, known: &MemberInfo, peer_address: &str) -> JoinReply {
         let silent = self.group.status().unresponsive_replicas;
         let silence = silent.iter().find(|(id, _)| *id == known.id).map_or(Duration::ZERO, |(_, silence)| *silence);

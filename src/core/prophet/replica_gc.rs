@@ -50,8 +50,8 @@ impl Prophet {
         served
     }
 
-    /// Returns the replicas in `queries` that a newer membership excludes and that are safe to destroy. Replicas of
-    /// unknown shards are never reported as removed.
+    /// Returns a removal notice for each replica in `queries` that is no longer a member of its shard according to a
+    /// newer membership, and that is safe to destroy. Replicas of unknown shards are never reported as removed.
     pub(super) fn removed_replicas(&self, node: NodeToken, queries: &[MembershipQuery]) -> Vec<RemovalNotice> {
         let store = self.cluster_metadata().and_then(|meta| meta.store_of(node)).map(|store| store.id);
         let report = store.and_then(|store| self.leader_state.view().stores.get(&store));

@@ -164,7 +164,8 @@ impl Prophet {
         }
         match self.check_node_access(meta, node) {
             JoinDecision::Allowed => {}
-            // `NotLeader` makes the node retry.
+            // Reply with `NotLeader` even though this member leads, because that reply makes the registering node
+            // retry.
             JoinDecision::RetryLater => return Some(ProphetReply::NotLeader(self.leader_rpc_address())),
             JoinDecision::Refused(reason) => return Some(ProphetReply::Refused(reason)),
         }
@@ -183,7 +184,8 @@ impl Prophet {
             return Some(ProphetReply::Refused(format!("the cluster has {STORES_MAX} stores, which is the maximum")));
         }
         let Some(state) = self.initial_store_state(&info) else {
-            // `NotLeader` makes the node retry.
+            // The store's initial state cannot be determined yet. Reply with `NotLeader` although this member is the
+            // leader, because that makes the node retry its registration.
             return Some(ProphetReply::NotLeader(self.leader_rpc_address()));
         };
         if state == StoreState::Draining {
@@ -220,7 +222,9 @@ impl Prophet {
         }
     }
 
-    /// Handles the heartbeat of a previously unknown store, after a quorum has confirmed the leadership.
+    /// Handles a heartbeat from a store that this Prophet leader did not know when the heartbeat arrived. Called after
+    /// a quorum has confirmed that this member still leads, so that the store is not rejected because of stale
+    /// metadata.
     pub(super) fn handle_unknown_store(
         &mut self,
         node: NodeToken,
@@ -283,7 +287,8 @@ impl Prophet {
         let id = info.id;
         let build = info.supported_cluster_version;
         self.detect_leaderless_merges(&heartbeat.leaderless_replicas);
-        // `deletable_orphaned_ranges` uses the store's previous heartbeat, so call it before recording the new one.
+        // Call `deletable_orphaned_ranges` before the new heartbeat is recorded, because it must see the store's
+        // previous heartbeat.
         let served = if orphaned_ranges.is_empty() { Vec::new() } else { self.deletable_orphaned_ranges(id) };
         if self.leader_state.view_mut().record_store_heartbeat(self.now, heartbeat) {
             // The store's quarantined replicas have changed. Check all shards immediately, so that those replicas are
@@ -369,8 +374,8 @@ impl Prophet {
         orders
     }
 
-    /// Whether `id` has been allocated: it is below the replicated counter, and not in this leader's unused
-    /// reservation.
+    /// Returns whether `id` has been handed out. That is the case if it is below the replicated id counter, and is not
+    /// among the ids that this leader has reserved from that counter but not used yet.
     pub(super) fn is_allocated(&self, id: u64) -> bool {
         let next = self.cluster_metadata().map_or(0, |meta| meta.next_id());
         let ids = self.leader_state.get().reserved_ids();

@@ -38,7 +38,9 @@ impl Prophet {
         self.propose_for_admin(ticket, &Command::SetSetting { key, value: proposed })
     }
 
-    /// After a migration from data format 6, replicates the first leader's settings as the cluster settings.
+    /// Proposes this leader's own settings as the settings of the whole cluster, if the members still use those of
+    /// their configuration files. That is the case after a migration from data format 6, which did not store cluster
+    /// settings.
     pub(super) fn replicate_migrated_settings(&mut self) {
         let Some(meta) = self.cluster_metadata().filter(|meta| meta.uses_config_file_settings()) else { return };
         self.propose(
@@ -68,7 +70,8 @@ impl Prophet {
         meta.settings().max_store_down_time.max(announced_interval.saturating_mul(HEARTBEATS_PER_DOWN_TIME_MIN))
     }
 
-    /// Returns the maximum time that a new leader waits for the first heartbeats.
+    /// Returns the maximum time that a newly elected Prophet leader waits for the first heartbeats of the stores and
+    /// shards.
     pub(super) fn warmup_timeout(&self) -> Duration {
         self.store_heartbeat_interval().max(self.shard_heartbeat_interval()) * 3
     }

@@ -35,7 +35,8 @@ impl Prophet {
         let is_preference_met =
             has_preference && cluster.usable_stores().any(|store| cluster.leader_penalty(store) == LeaderPenalty::None);
         let mut stores = Vec::new();
-        // Include all Up stores, not just live ones: a new leader gets latency reports long before heartbeats.
+        // Include all stores in the state Up, even those that have not sent a heartbeat yet. A new Prophet leader
+        // receives the stores' latency reports long before their heartbeats.
         for info in cluster.stores.values().filter(|info| info.state == StoreState::Up) {
             let preference = if settings.avoid_leaders.contains(&info.name) {
                 LeaderPreference::Avoided

@@ -126,8 +126,8 @@ impl SlowStoreDetector {
                     _ => cause.slow_delay_threshold(),
                 };
                 let limit = floor.max(median_delay * NodeCondition::SLOW_LATENCY_FACTOR);
-                // Hysteresis: halve the limit for a slow store, so that a latency near the limit does not cause
-                // flapping.
+                // Halve the latency limit for a store that is already marked slow. Without this hysteresis, a store
+                // whose latency is near the limit would flap between slow and normal.
                 let is_slow = self.suspects.get(store).is_some_and(|suspect| suspect.slow_since.is_some());
                 if delay(store) > if is_slow { limit / 2 } else { limit } {
                     found.entry(*store).or_insert((cause, (delay(store), median_delay)));
@@ -199,7 +199,8 @@ impl SlowStoreDetector {
     }
 }
 
-/// Returns the upper median of `delays` after dropping the longest one, or zero if there are none.
+/// Returns the median of `delays`, or zero if there are none. For an even count, this is the lower of the two middle
+/// values.
 fn median(delays: impl Iterator<Item = Duration>) -> Duration {
     let mut all: Vec<_> = delays.collect();
     all.sort_unstable();

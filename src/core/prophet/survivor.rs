@@ -22,7 +22,8 @@ use crate::{
 /// reaches the surviving one.
 const HEARTBEAT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The progress of a member that is forming a new single-member group.
+/// The progress of a Prophet member that is replacing Prophet's raft group with a new one in which it is the only
+/// member, after a quorum loss or a restore.
 pub(super) enum SoleMemberRecovery {
     /// Recovering from a quorum loss: the member applies its log, then merges in what the other nodes know.
     Recovering(ReplyTicket, Box<ClusterKnowledge>),
@@ -36,7 +37,7 @@ pub(super) enum SoleMemberRecovery {
 /// The stores that sent heartbeats to this member while it knew no leader. A recovery of Prophet after a quorum loss
 /// needs them, because possibly no other node knows these stores.
 pub(super) struct LeaderlessHeartbeatLog {
-    /// When this member started.
+    /// The time at which this Prophet member started running.
     member_started_at: Instant,
     /// Each store's last heartbeat, with its arrival time.
     stores: BTreeMap<StoreId, (StoreInfo, Instant)>,
@@ -149,8 +150,9 @@ impl Prophet {
         report.last_allocated_id = report.last_allocated_id.max(meta.next_id());
     }
 
-    /// Starts a member that was [opened idle](Self::open_without_campaign). `node` identifies its data directory, and `plan` is the
-    /// plan of that directory's last restore, if any.
+    /// Starts this Prophet member after it was [opened without starting an election](Self::open_without_campaign).
+    /// `node` identifies its data directory. `plan` is the plan of that directory's last restore from volume snapshots,
+    /// if any.
     pub fn resume_idle_member(&mut self, node: NodeToken, plan: Option<&RestorePlan>) {
         match plan.filter(|plan| self.replica().0 < plan.first_allocated_id()) {
             None => self.group.campaign_if_sole_voter(),

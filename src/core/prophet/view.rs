@@ -26,7 +26,8 @@ const REMOVED_REPLICA_RECLAIM_TIME: Duration = Duration::from_secs(15);
 pub struct StoreHeartbeatState {
     /// The store's own report of its addresses, labels and disk space.
     pub info: StoreInfo,
-    /// The store's quarantined replicas, sorted. The replica id is zero if the store cannot read it.
+    /// The store's replicas that were taken out of service as corrupt (quarantined), as sorted pairs of shard id and
+    /// replica id. The replica id is zero if the store cannot read it.
     pub quarantined_replicas: Vec<(ShardId, ReplicaId)>,
     /// The store's replicas that have data but know no leader, sorted.
     pub leaderless_replicas: Vec<LeaderlessReplica>,
@@ -48,11 +49,11 @@ pub struct StoreHeartbeatState {
     pub last_heartbeat_at: Instant,
     /// When the first heartbeat since the store's last restart arrived.
     pub(super) first_heartbeat_at: Instant,
-    /// Whether this heartbeat has been proposed for saving in the replicated metadata.
+    /// Whether Prophet has already proposed to save the store's last heartbeat in its replicated metadata.
     is_persisted: bool,
 }
 
-/// Space that a store is about to free.
+/// The disk space that Prophet expects a store to free soon.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReclaimableSpace {
     pub bytes: u64,
@@ -62,8 +63,8 @@ pub(super) struct ReclaimableSpace {
 }
 
 impl StoreHeartbeatState {
-    /// Returns the disk space that the store is still expected to free. Any growth of its free space, which a new
-    /// heartbeat reports as `available` bytes, counts as already freed.
+    /// Returns the disk space that the store is still expected to free. `available` is the free space in bytes that its
+    /// new heartbeat reports. Any increase since the previous heartbeat counts as already freed.
     fn remaining_reclaimable_space(&self, available: u64, now: Instant) -> ReclaimableSpace {
         let freed = available.saturating_sub(self.info.available_disk_bytes);
         let bytes =
@@ -79,7 +80,7 @@ pub struct StoreLoad {
     pub replicas: u64,
     /// The total size of the replicas' keys and values, in bytes.
     pub replica_bytes: u64,
-    /// The number of leaders.
+    /// The number of shards that the store leads.
     pub leaders: u64,
     /// The number of learners that have not caught up.
     pub pending_learners: u64,
@@ -267,7 +268,8 @@ impl ClusterView {
         }
     }
 
-    /// Returns the replica totals for `store`.
+    /// Returns the load of `store`: the number and total size of its replicas, and how many of them are leaders or
+    /// pending learners.
     pub fn store_load(&self, store: StoreId) -> StoreLoad {
         self.loads.get(&store).copied().unwrap_or_default()
     }
@@ -353,7 +355,7 @@ fn record_voter_moves(stores: &mut BTreeMap<StoreId, StoreHeartbeatState>, befor
     }
     for removed in before.voters().filter(|peer| after.peer(peer.replica).is_none()) {
         if let Some(report) = stores.get_mut(&removed.store) {
-            // Expect the removed replica's disk space to be reclaimed within `SPACE_RECLAIM_TIME`. Add one heartbeat
+            // Expect the removed replica's disk space to be reclaimed within `REMOVED_REPLICA_RECLAIM_TIME`. Add one heartbeat
             // interval, since the replica may have been removed that long after the store's last heartbeat.
             let until = report.last_heartbeat_at + report.info.heartbeat_interval().saturating_add(REMOVED_REPLICA_RECLAIM_TIME);
             report.reclaimable_space = ReclaimableSpace {

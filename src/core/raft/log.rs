@@ -34,11 +34,12 @@ pub(super) struct Log {
     conf_state: ConfState,
     truncated_index: u64,
     truncated_term: u64,
-    /// For each log entry after the index `truncated`: its term, and the byte offset in the log at which it ends.
+    /// For each log entry after `truncated_index`: its term, and the byte offset in the log at which it ends.
     entry_metas: VecDeque<EntryMeta>,
     /// The term of the last entry in `entry_metas`, if there is one.
     last_term: u64,
-    /// The byte [offset](Self::entry_end_byte_offset) at index `truncated`, where the retained log begins.
+    /// The byte [offset](Self::entry_end_byte_offset) at which the first retained entry begins, that is, at which the
+    /// last entry removed by compaction ended.
     start_byte_offset: u64,
     /// The entries that are not applied yet.
     unapplied_entries: VecDeque<Entry>,
@@ -51,7 +52,8 @@ pub(super) struct Log {
 /// The in-memory metadata of a log entry on disk.
 struct EntryMeta {
     term: u64,
-    /// The byte offset of the end of the entry.
+    /// The running total of entry sizes in the log, in bytes, up to and including this entry. The difference between
+    /// two such offsets is the size of the entries between them.
     end_offset: u64,
 }
 
@@ -189,7 +191,8 @@ impl Log {
         count.checked_sub(1).map_or(self.start_byte_offset, |last| self.entry_metas[last].end_offset)
     }
 
-    /// Returns the lowest index to truncate at so that at most `limit` bytes remain.
+    /// Returns the lowest index up to which the log must be compacted so that the remaining entries take at most
+    /// `limit` bytes.
     pub fn truncation_index_for(&self, limit: u64) -> u64 {
         if self.bytes() <= limit {
             return self.truncated_index;
@@ -252,15 +255,18 @@ impl Log {
         all.insert(0, request);
     }
 
-    /// Reads about `bytes_max` bytes of the requested entries into memory, replacing any that were read earlier.
+    /// Reads old log entries from disk into memory for a lagging follower: about `bytes_max` bytes of those in
+    /// `request`. They replace the entries that an earlier call has read.
     pub fn read(&mut self, request: &FetchRequest, bytes_max: u64, view: &View) -> Result<(), EngineError> {
         probe!(Raft, "a leader reads old entries from disk for a follower");
         self.fetched_entries.clear();
         let mut bytes = 0;
-        // If the entries have been compacted in the meantime, raft-rs finds out when it retries.
+        // Skip any requested entries that have been compacted since the request. raft-rs notices that they are gone
+        // when it requests them again.
         for entry in entries_from(self.shard, request.first_index.max(self.truncated_index + 1), view)? {
             let entry = match entry {
-                // Stop at the first uncached entry. The rest is requested once the follower acknowledges these.
+                // Stop at the first entry that is not cached, and send only those before it. raft-rs requests the
+                // remaining entries once the follower has acknowledged these.
                 Err(EngineError::NotCached(_)) if !self.fetched_entries.is_empty() => break,
                 entry => entry?,
             };

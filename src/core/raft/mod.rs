@@ -60,8 +60,9 @@ pub trait Machine: Sized + Send + 'static {
     /// Applies a committed command. Must be deterministic: the result depends only on the command and the batch.
     fn apply(&mut self, command: Self::Command, batch: &mut Batch) -> Result<Self::Reply, EngineError>;
 
-    /// Undoes the commands that were applied since the machine's metadata was `row`. If `is_repeated` is set, the same
-    /// commands are applied next, with the same results. Only a machine that stores user data needs to implement this.
+    /// Resets the state machine to the metadata encoded in `row`, undoing the commands that were applied since then. If
+    /// `is_repeated` is set, the caller will apply the same commands again next, and they have the same results. Only a
+    /// machine that stores user data needs to implement this.
     fn roll_back(&mut self, _row: &[u8], _is_repeated: bool) -> Result<(), EngineError> {
         unreachable!("only a state machine with user data is rolled back")
     }
@@ -73,7 +74,7 @@ pub trait Machine: Sized + Send + 'static {
     }
 
     /// Returns the shard whose key range the encoded command would take over, as a merge does. The group applies such a
-    /// command only after the store has confirmed with [`Group::grant_range_claim`] that the range is free.
+    /// command only after the store has confirmed with [`Group::allow_range_takeover`] that the range is free.
     fn shard_taken_over_by(&self, _command: &[u8]) -> Option<Shard> {
         None
     }
@@ -92,7 +93,8 @@ pub trait Machine: Sized + Send + 'static {
         RowAccess::ReplacesRow
     }
 
-    /// Returns and resets the bytes of rows that commands have read. Called once at the end of each entry.
+    /// Returns how many bytes of stored rows the applied commands have read since the last call. Called once after each
+    /// raft entry is applied.
     fn take_bytes_read(&mut self) -> u64 {
         0
     }
@@ -149,8 +151,8 @@ pub enum RowAccess {
     /// The command reads the row but may leave it unchanged, so several commands of one raft entry may each read the
     /// same row.
     ReadsRow,
-    /// The command may copy the old value into the batch or its result, where it stays in memory until the ready cycle
-    /// ends.
+    /// The command may copy the row's old value into the write batch or into the command's result. The copy stays in
+    /// memory until the ready cycle ends.
     CopiesOldValue,
     /// The command carries the rows of another shard's state machine. It gets a log entry of its own, which may exceed
     /// `max-entry-bytes`.

@@ -22,7 +22,8 @@ pub(super) struct Proposals {
     pub awaiting_append: Vec<(Token, Vec<u8>, RowAccess)>,
     /// Appended proposals by log index: the term of the entry, and the tokens of its commands in order.
     appended_by_log_index: BTreeMap<u64, (u64, Vec<Token>)>,
-    /// The total number of tokens in `appended_by_log_index`.
+    /// The number of proposals that are in the raft log and still await their outcome. Equals the total number of
+    /// tokens in `appended_by_log_index`.
     appended_proposal_count: usize,
 }
 
@@ -90,14 +91,15 @@ pub(super) struct PendingReads {
     pub queued: Vec<Token>,
     /// In-flight ReadIndex rounds by context, oldest first. Each has its start time and its reads.
     pub read_index_rounds_in_flight: BTreeMap<Vec<u8>, (Instant, Vec<Token>)>,
-    /// Reads that a quorum has confirmed, by the read index that must be applied first. Each index also has the start
-    /// time of the oldest round that confirmed it.
+    /// Reads that a quorum has confirmed, grouped by their read index, which the replica must apply before serving
+    /// them. Each group also has the start time of the oldest leadership check that confirmed any of its reads.
     confirmed_by_read_index: BTreeMap<u64, (Instant, Vec<Token>)>,
     /// Confirmed reads that are waiting for their rows to be read from disk.
     pub waiting_for_disk: BTreeSet<Token>,
     /// The in-flight rounds that confirm reads with messages between stores, bypassing raft-rs. Oldest first.
     direct_read_rounds: Vec<DirectReadRound>,
-    /// Whether reads may be confirmed directly between stores, bypassing raft-rs.
+    /// Whether leadership may be confirmed for linearizable reads with messages between stores, instead of with a
+    /// ReadIndex round of raft-rs.
     pub allows_read_index_bypass: bool,
     /// Whether confirming some of the queued reads with messages between stores has failed, so that they need a
     /// ReadIndex round of raft-rs.
@@ -189,7 +191,8 @@ impl PendingReads {
         [context, &self.last_confirmation_round.to_be_bytes()].concat().into()
     }
 
-    /// Recovers the follower's original context from one that [`Self::unique_follower_context`] returned.
+    /// Returns the ReadIndex context that a follower originally sent, by stripping the round number that
+    /// [`Self::unique_read_index_context`] appended to it.
     pub fn original_read_index_context(round: &Bytes) -> Bytes {
         round.slice(..round.len() - size_of::<u64>())
     }
@@ -224,7 +227,8 @@ impl PendingReads {
         self.read_index_rounds_in_flight.values().chain(self.confirmed_by_read_index.values()).map(|(at, _)| *at).min()
     }
 
-    /// Resets the start time of all unconfirmed rounds to `now`.
+    /// Sets the start time of every ReadIndex request that is still waiting for its response to `now`, which restarts
+    /// its timeout.
     pub fn reset_timers(&mut self, now: Instant) {
         self.read_index_rounds_in_flight.values_mut().for_each(|(at, _)| *at = now);
     }
@@ -244,7 +248,8 @@ impl PendingReads {
         }
     }
 
-    /// Adds a read that needs no confirmation round, and that becomes ready once `index` is applied.
+    /// Marks the read `token` as confirmed without checking the leadership with a quorum. The read can be served once
+    /// the log is applied up to `index`.
     pub fn add_confirmed_read(&mut self, token: Token, index: u64, now: Instant) {
         self.confirmed_by_read_index.entry(index).or_insert((now, Vec::new())).1.push(token);
     }

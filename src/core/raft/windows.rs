@@ -14,8 +14,8 @@ use crate::{
 pub(crate) const SEND_WINDOW_MIN: Threshold<u64> = threshold!("window-bytes", 128 << 10);
 /// The largest send window in bytes. A connection's send queue holds more than this.
 const SEND_WINDOW_MAX: u64 = 16 << 20;
-/// The shards that replicate to one store share that store's send window. However many they are, each may have at least
-/// `SEND_WINDOW_MIN` bytes divided by this value in flight.
+/// All shards that replicate to one store share that store's send window, the limit on the bytes in flight to it. Each
+/// shard's share is at least `SEND_WINDOW_MIN` divided by this value, however many shards there are.
 const SHARD_WINDOW_MIN_DIVISOR: u64 = 8;
 
 /// The flow control state for one destination store.
@@ -54,7 +54,9 @@ impl SendWindows {
         (window / link.lagging_followers.max(1)).max(SEND_WINDOW_MIN.get() / SHARD_WINDOW_MIN_DIVISOR)
     }
 
-    /// Finishes a tick after all followers have been counted, and decays the acknowledged bytes.
+    /// Called at the end of each raft tick, after all followers have been recorded. For each peer store, saves the
+    /// number of followers that lagged in this tick, and reduces the count of recently acknowledged bytes by `1 /
+    /// election_ticks` of its value.
     pub fn end_tick(&mut self, election_ticks: u64) {
         self.0.retain(|_, link| {
             link.acknowledged_bytes -= link.acknowledged_bytes.div_ceil(election_ticks);

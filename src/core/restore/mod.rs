@@ -1,7 +1,7 @@
 //! Restores a whole cluster from volume snapshots that were taken at different times. Each data directory has then lost
 //! votes and entries that it had acknowledged, so no raft group may simply resume.
 //!
-//! 1. All nodes start with `restored = NAME`, and ask each other what their data directories contain ([`RestoreWait`]).
+//! 1. All nodes start with `restored = NAME`, and ask each other what their data directories contain ([`RestorePlanWaiter`]).
 //!    They run neither their stores nor Prophet, and modify nothing.
 //! 2. Once every store is waiting or declared lost, and an administrator has accepted every loss, the node with
 //!    Prophet's most up-to-date log decides on a plan. Each node persists the plan, and only then clears the fencing
@@ -42,7 +42,7 @@ pub struct RestoreRecord {
 /// A node's state in the protocol that restores a cluster from volume snapshots.
 #[derive(Default)]
 pub struct NodeRestoreState {
-    /// The restore record, as stored on disk.
+    /// This data directory's record of the restores that it has taken part in, as last written to disk.
     pub persisted_record: RestoreRecord,
     /// The state of the wait for a restore plan. `None` unless the node is waiting.
     pub wait_for_plan: Option<RestorePlanWaiter>,

@@ -38,7 +38,7 @@ pub enum RestoreWaitOutcome {
 pub struct RestorePlanWaiter {
     restore_name: String,
     own_report: RestoreReport,
-    /// The ids of all runs of a node on this data directory.
+    /// The incarnations recorded in this data directory, one for each time that a node was started on it.
     data_dir_incarnations: Vec<Incarnation>,
     /// The reports of the other nodes that were waiting for this restore in the last round of polling.
     peer_reports: BTreeMap<StoreId, RestoreReport>,
@@ -69,7 +69,8 @@ impl RestorePlanWaiter {
         &self.restore_name
     }
 
-    /// Returns the request to send to the other nodes in each round.
+    /// Returns the request with which this node, while it waits for a restore from volume snapshots, polls the other
+    /// nodes for their state in that restore.
     pub fn restore_query(&self) -> RestoreQuery {
         RestoreQuery { name: self.restore_name.clone(), from: self.own_report.store.clone() }
     }
@@ -105,7 +106,8 @@ impl RestorePlanWaiter {
             .collect()
     }
 
-    /// Merges the newest cluster metadata from all reports. Each waiting store is described as it is running now.
+    /// Combines the cluster metadata from the restore reports of all nodes, keeping the newest of each item. A store
+    /// that has sent a report is described by that report, not by what other nodes remember about it.
     fn merged_cluster_knowledge(&self) -> ClusterKnowledge {
         let mut known = ClusterKnowledge::default();
         for report in self.reports() {

@@ -104,14 +104,15 @@ pub enum Command {
     RaiseKeyVersionGeneration {
         /// The shard's epoch version at proposal time.
         epoch_version: u64,
-        /// The new generation, which forms the high bits of each version.
+        /// The new generation: the number that forms the high bits of the versions of all keys written from now on.
         generation: u64,
     },
     /// Advance the shard time, and record its offset from the voters' wall clocks.
     SetClock {
         /// The shard time at which the command was proposed, in milliseconds.
         time: u64,
-        /// Whether the shard may have been unable to accept writes since the last timestamp in its log.
+        /// Whether this command may mark the end of an outage: since the last timestamp in its raft log, the shard may
+        /// have been unable to accept writes.
         ends_outage: bool,
         /// The voters' wall-clock time at proposal, if the leader has readings from a majority.
         wall: Option<WallClockBounds>,
@@ -123,8 +124,8 @@ pub enum Command {
 pub struct ProposalContext {
     /// The shard's epoch version at proposal time. The command is a no-op if the range has changed since.
     pub epoch_version: u64,
-    /// The maximum size in bytes of a value that an edit may produce. It is logged because nodes may be configured
-    /// differently.
+    /// The maximum size in bytes of the value that results from the write, such as from an append. The limit is part of
+    /// the raft entry so that all replicas apply the same one, even if their nodes are configured differently.
     pub value_bytes_max: u64,
     /// The time on the shard's TTL clock when the write was proposed. Zero unless the write [needs a
     /// timestamp](Write::needs_shard_time).
@@ -132,8 +133,8 @@ pub struct ProposalContext {
 }
 
 impl ProposalContext {
-    /// Creates the context for a write that needs no timestamp and carries its whole value, whose size the leader has
-    /// already checked.
+    /// Creates the proposal context for a write that needs neither a timestamp nor a size check when it is applied.
+    /// Such a write contains its entire new value, so the leader has already checked the size.
     pub fn without_time_or_size_limit(epoch_version: u64) -> ProposalContext {
         ProposalContext { epoch_version, value_bytes_max: u64::MAX, shard_time_millis: 0 }
     }
@@ -148,8 +149,8 @@ pub enum Reply {
     Written(WriteResult, Option<u64>, Option<Box<(Bytes, u64)>>),
     /// The split was prepared.
     SplitPrepared,
-    /// Expired values and write ids were removed. Lists the keys that remain and expire later, each with its expiry in
-    /// shard time.
+    /// The command has removed the expired values and write ids of its keys. Lists those of its keys that still have
+    /// something that expires later, each with that expiry time on the shard's TTL clock.
     Expired(Vec<(Bytes, u64)>),
     /// Nothing changed, because the edit cannot be applied to the old value, or the new value would be too long.
     Invalid(String),
@@ -180,7 +181,7 @@ pub enum Reply {
         /// Whether `end` is also the end of the shard's range.
         is_at_boundary: bool,
     },
-    /// The result of an `Absorb` or a `RaiseKeyVersionGeneration`.
+    /// The result of `Absorb`, which merges the right neighbour into this shard, or of `RaiseKeyVersionGeneration`.
     RangeOpResult(RangeReply),
     /// Nothing changed, for the given temporary reason. The request can be retried later.
     RetryLater(String),
@@ -195,6 +196,7 @@ pub struct TxnCommandResult {
     pub response: TxnReply,
     /// The keys whose locks the command released.
     pub released_keys: Vec<Bytes>,
-    /// The written or released keys whose rows contain something that expires, each with the expiry in shard time.
+    /// The keys that the command has written or unlocked, and whose rows hold something that expires, such as a value
+    /// with a TTL. Each comes with its expiry time on the shard's clock.
     pub expiries: Vec<(Bytes, u64)>,
 }

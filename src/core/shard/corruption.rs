@@ -29,7 +29,8 @@ impl KvMachine {
         }
     }
 
-    /// Deletes the row of `key` without reading it, including its lock and write ids.
+    /// Deletes the row of `key` without reading it, because its value is corrupt on all replicas. This also drops any
+    /// lock on the key, and the ids with which retried writes to it are detected.
     pub(super) fn discard_row(&mut self, key: &[u8], batch: &mut Batch) -> Result<(), EngineError> {
         log::warn!(shard = %self.shard.id, key = abbreviate_key(key), "deleting a key whose value is corrupt on all replicas");
         self.revision += 1;

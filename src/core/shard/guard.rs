@@ -1,9 +1,9 @@
 //! The checks that every read applies to stored rows. `src/core/shard/README.md` lists each read path against each
 //! guard.
 //!
-//! A [`ShardView`] returns rows only if the shard serves them, and only wrapped in a [`GuardedRow`]. That type's fields
+//! A [`ShardView`] returns rows only if the shard serves them, and only wrapped in a [`ReadCheckedRow`]. That type's fields
 //! are private to this file, so a read must get the value through one of three methods, each of which handles locks and
-//! TTLs: [`GuardedRow::linearizable_value`], [`GuardedRow::into_point_in_time_value`] and [`GuardedRow::for_txn_read`]. The `tidy` test forbids
+//! TTLs: [`ReadCheckedRow::linearizable_value`], [`ReadCheckedRow::into_point_in_time_value`] and [`ReadCheckedRow::for_txn_read`]. The `tidy` test forbids
 //! reading the data table directly.
 //!
 //! Invariants:
@@ -302,7 +302,8 @@ impl<'a> ShardView<'a> {
             gaps.record_scanned_row(&key, row.content.is_none() && row.lock.is_none());
             let guarded = ReadCheckedRow::new(machine, &key, row);
             let row = &guarded.row;
-            // Rows without a value also count towards the limit, so that a page ends even in a long run of them.
+            // Rows without a value also count towards the page's byte limit, so that a page ends even within a long
+            // sequence of such rows.
             let length = key.len() + row.content.as_ref().map_or(stored_bytes, |content| content.value.len());
             let is_deleted = row.content.is_none() && !row.recent_writes.is_empty();
             if let Some(traced) = &mut traced {
@@ -343,7 +344,7 @@ impl Row {
 /// The parameters that determine which locks and expired values a linearizable read must wait for.
 #[derive(Clone, Copy)]
 pub(crate) struct LinearizableReadBounds {
-    /// The read must not return a value that expires before this shard time.
+    /// The read must not return a value that expires before this time on the shard's TTL clock.
     pub expiry_cutoff: u64,
     /// The transaction whose lock this read has already waited for, if any. A lock that another transaction now holds
     /// on the same key must have been taken after the read began.
@@ -359,7 +360,8 @@ pub(crate) enum LinearizableKeyState {
     ValueBeforeLock(Option<VersionedValue>),
     /// The read has to wait until this transaction releases the key.
     Locked(LockOwner),
-    /// The value expired at the given shard time. The read has to wait for its removal.
+    /// The value's TTL expired at the given time on the shard's TTL clock. The read has to wait until the key's removal
+    /// has been applied.
     ExpiredAt(u64),
 }
 
@@ -367,7 +369,8 @@ pub(crate) enum LinearizableKeyState {
 /// value to be removed.
 pub(crate) struct PointInTimeValue {
     pub content: Option<VersionedValue>,
-    /// The transaction that may have committed a newer value, and the version that it has reserved.
+    /// The transaction that holds a write lock on the key, and so may have committed a newer value, with the version
+    /// that it has reserved for that value.
     pub pending_writer: Option<(LockOwner, u64)>,
 }
 

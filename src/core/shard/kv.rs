@@ -47,25 +47,27 @@ pub struct KvMachine {
     pub(crate) revision: u64,
     /// The shard time in milliseconds: the latest timestamp of any applied entry. Zero until a key gets a TTL.
     pub(super) shard_time_millis: u64,
-    /// The highest transaction number for which new primary locks are rejected, so that an aborted transaction cannot
-    /// commit later.
+    /// A transaction whose number is at most this cannot create its primary lock (the row that decides whether it
+    /// commits) in this shard. This keeps an aborted transaction from committing later.
     pub(super) fenced_txn_number_max: u64,
     /// The state of merges, range tombstones and boundaries that an administrator created. `None` until the shard has
     /// had one of them.
     pub(super) merge_and_tombstone_state: Option<Box<MergeAndTombstoneState>>,
     /// A summary of the client sessions. The sessions themselves are stored in separate rows.
     pub(super) session_summary: SessionSummary,
-    /// The client sessions themselves, of which `sessions` is the summary. Filled only while the machine is transferred
-    /// in a raft snapshot, a split or a merge.
+    /// The full table of client sessions, which `session_summary` summarizes. It is filled only while this state
+    /// machine is transferred in a raft snapshot, a split or a merge. At other times the sessions are stored in
+    /// separate rows.
     pub(super) packed_sessions: SessionTable,
     /// A summary of the transaction results that are kept for retries. The results themselves are stored in separate
     /// rows.
     pub(super) stored_results_summary: StoredResultsSummary,
-    /// The transaction results that are kept for retries, of which `replays` is the summary. Filled only while the
-    /// machine is transferred in a raft snapshot, a split or a merge.
+    /// The transaction results that the shard keeps in order to answer retries. They are normally stored in separate
+    /// rows, and are loaded into this field only while the state machine is transferred in a raft snapshot, a split or
+    /// a merge.
     pub(super) packed_txn_results: StoredResultsTable,
-    /// The offsets from `time` to wall clocks, and the total outage time. `None` until a leader logs them, which
-    /// requires cluster version 18.
+    /// The offsets between the shard's TTL clock and wall clock time, and the total time for which the shard was
+    /// unavailable. `None` until a leader writes them to the raft log, which requires cluster version 18.
     pub(super) clock: Option<ReplicatedClockState>,
 
     // The remaining fields exist only in memory, and are not persisted.

@@ -106,14 +106,15 @@ impl Machine for KvMachine {
     fn row_access(command: &Command) -> RowAccess {
         match command {
             Command::Write(write, _) => row_access_of_write(write),
-            // These commands may rewrite whole rows. For example, dropping an expired write id from a row's header
-            // rewrites the unchanged value too.
+            // These commands may copy the old values of rows. For example, dropping an expired write id (which
+            // deduplicates retries) from a row's header rewrites the whole row, including its unchanged value.
             Command::RemoveExpired { .. } | Command::DeleteRange { .. } | Command::SweepTombstones => {
                 RowAccess::CopiesOldValue
             }
             Command::Absorb { .. } => RowAccess::ImportsShardRows,
             Command::Txn(op, _) if op.may_copy_many_values() => RowAccess::CopiesOldValue,
-            // All other transaction commands enforce their own limit on the bytes of rows that they rewrite, see
+            // The remaining transaction commands count as plain reads here, although they may rewrite rows. They
+            // enforce their own limit on the bytes that they rewrite in one raft entry, see
             // `Reply::EntryBudgetExceeded`.
             Command::Txn(..) => RowAccess::ReadsRow,
             _ => RowAccess::ReplacesRow,
@@ -157,7 +158,8 @@ impl Machine for KvMachine {
         std::mem::take(&mut self.has_applied_timestamp)
     }
 
-    /// Encodes the machine's row together with its client sessions. Keys and values are sent separately, in chunks.
+    /// Encodes the metadata part of a raft snapshot: the state machine stored in `row`, together with the shard's
+    /// client sessions. The shard's keys and values are not included, since they are sent separately in chunks.
     fn snapshot(row: &[u8], view: &View) -> Result<Vec<u8>, EngineError> {
         Ok(KvMachine::decode(row)?.pack_deduplication_state(view)?.encode_metadata())
     }
@@ -177,7 +179,8 @@ impl Machine for KvMachine {
 fn row_access_of_write(write: &Write) -> RowAccess {
     match (write.id.filter(|id| id.is_stored_in_key_row()), write.when, &write.edit) {
         (Some(_), When::Always, _) => RowAccess::ReadsRow,
-        // Storing the write id rewrites the whole row, even if the condition fails and the value is unchanged.
+        // The write's idempotency id is stored in the key's row. That rewrites the whole row, including the old value
+        // if the condition fails.
         (Some(_), ..) => RowAccess::CopiesOldValue,
         _ if write.reply_detail == WriteReplyDetail::OldValue || write.edit.may_copy_old_value() => RowAccess::CopiesOldValue,
         (_, When::Always, Edit::Put(_) | Edit::Remove) | (_, When::Present, Edit::Remove) => RowAccess::ReplacesRow,

@@ -17,8 +17,8 @@ use crate::{
 };
 
 impl KvMachine {
-    /// Decodes the state machine of a shard that is frozen for a merge. Returns `None` unless the accompanying rows
-    /// match its range and checksums.
+    /// Decodes the state machine of a shard that is frozen for a merge. Returns `None` unless the rows in `frozen` lie
+    /// within that shard's key range, and match the checksums in its state machine.
     pub(crate) fn from_frozen(frozen: &FrozenShard) -> Option<KvMachine> {
         let machine = KvMachine::decode(&frozen.encoded_state_machine).ok()?;
         let stats = frozen
@@ -46,8 +46,8 @@ impl KvMachine {
         Reply::Done
     }
 
-    /// Returns whether this state proves that `right` has been merged away. The proof holds on any replica, however
-    /// stale.
+    /// Returns whether this shard's state proves that it has absorbed its former right neighbour `right` in a merge. A
+    /// result of true is reliable on any replica, however far that replica lags.
     pub(crate) fn has_absorbed(&self, right: &Shard) -> bool {
         // If this shard's current right neighbour starts at the same key as `right` but has a higher id, then `right`
         // was merged into this shard, and the same keys were later split off again.

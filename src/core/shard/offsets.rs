@@ -15,8 +15,8 @@ pub(super) const CLOCK_OFFSET_TOLERANCE_MILLIS: i64 = 1000;
 pub struct WallClockBounds {
     /// The lower bound on the current time: the highest time that a majority of the voters' clocks has reached.
     pub earliest_unix_millis: u64,
-    /// The upper bound on the current time. It is the earliest time that a majority of the voters' wall clocks have not
-    /// passed yet.
+    /// The upper bound on the current Unix time: the lowest time such that a majority of the voters' wall clocks show
+    /// that time or an earlier one.
     pub latest_unix_millis: u64,
 }
 
@@ -31,8 +31,8 @@ impl WallClockBounds {
         Some(WallClockBounds { earliest_unix_millis: clocks[surplus], latest_unix_millis: clocks[majority - 1] })
     }
 
-    /// Returns whether the bounds on the current time, `earliest` and `latest`, are so close together that the wall
-    /// clocks of further voters would barely narrow them.
+    /// Returns whether the lower and the upper bound on the current Unix time are so close together that reading the
+    /// wall clocks of more voters would barely narrow them.
     pub(crate) fn are_bounds_tight(self) -> bool {
         wall_clock_offset_millis(self.latest_unix_millis, self.earliest_unix_millis) <= CLOCK_OFFSET_TOLERANCE_MILLIS
     }

@@ -13,7 +13,8 @@ impl KvMachine {
         self.merge_and_tombstone_state.as_ref().is_some_and(|state| state.is_frozen)
     }
 
-    /// Returns whether some member may not have applied the last merge yet. The shard cannot split until all have.
+    /// Returns whether this shard has absorbed a neighbour in a merge that some of its replicas may not have applied
+    /// yet. The shard cannot split until all of them have.
     pub fn has_unconfirmed_merge(&self) -> bool {
         self.merge_and_tombstone_state.as_ref().is_some_and(|state| state.has_unconfirmed_merge)
     }

@@ -35,7 +35,8 @@ pub(crate) struct Page<T = Bytes> {
 enum LockedKeyScanOutcome {
     /// The page ends before the locked key.
     BeforeLockedKey,
-    /// The page contains only the locked key, with the value that it had before it was locked.
+    /// The scan has read the locked key without waiting for its lock. The page contains only that key, with the value
+    /// that it had before it was locked.
     ReadPastLock,
 }
 
@@ -50,16 +51,17 @@ pub(crate) enum ReadBlocker {
     /// that no key has to be removed, but the leader must write its current time into the log before the read can
     /// proceed.
     Expired(Vec<(Bytes, u64)>),
-    /// The read requests a remaining TTL, but this follower does not know the leader's shard time.
+    /// The read asks for a key's remaining TTL, but this follower cannot compute it, because it does not know the
+    /// current time on the leader's TTL clock.
     LeaderClockUnknown,
     /// The key is locked, and the read must wait until the lock owner releases it.
     Locked(Box<BlockingLock>),
 }
 
-/// Reads as many of the leading `keys` as this shard can serve, for a transaction that has not locked them. The flag of
-/// each key says whether its value is needed. `newest` is the replica's current state machine, which may be ahead of
-/// the read view in `shard`. A value that expires before `overdue`, a time on the shard's TTL clock, is marked as in
-/// doubt, which makes the transaction lock the key.
+/// Reads `keys` in order for a transaction that has not locked them, and stops at the first key that this shard cannot
+/// serve. The flag of each key says whether its value is needed. `newest` is the replica's current state machine, which
+/// may be ahead of the read view in `shard`. `overdue` is a time on the shard's TTL clock. A value that expires before
+/// it is marked as possibly stale, which makes the transaction lock the key.
 pub(crate) fn read_for_txn(
     shard: &ShardView,
     keys: &[(Bytes, bool)],
@@ -302,9 +304,9 @@ fn expired_keys(
     Ok(scanned.map_or(ReadBlocker::KeyNotInShard, |_| ReadBlocker::Expired(keys)))
 }
 
-/// Returns the position from which a scan continues after it has returned `key`, the only row in the scanned range. A
-/// short position is chosen. It may leave nothing of the range to scan, in which case the router tells the client that
-/// the scan is complete.
+/// Returns the key from which a scan continues after it has returned `key`, the only row in the scanned range. An
+/// ascending scan can then continue at the end of the range, so a short key is chosen rather than the successor of
+/// `key`. If nothing of the range is left after that key, the router tells the client that the scan is complete.
 fn resume_key_after_single_row(key: Bytes, KeyRange { start, end }: &KeyRange, order: Order) -> Bytes {
     match start.iter().position(|byte| *byte < u8::MAX) {
         _ if order == Order::Descending => key,

@@ -45,10 +45,11 @@ impl OverflowBucketSelector {
 }
 
 impl ExpiringWriteRecord {
-    /// If this entry is a marker that the key has further write ids in [overflow rows](super::buckets), returns how the
-    /// overflow row for an id is selected. For selection by request hash, the marker is a variant of its own. For
-    /// selection by idempotency key, the marker is a copy of the last id that was stored in an overflow row. That copy
-    /// is recognised by its `may_use_overflow_bucket` flag, which is cleared in all other stored ids.
+    /// A key whose own row is full records further write ids in [overflow rows](super::buckets), and keeps a marker
+    /// entry that says so. If this entry is such a marker, returns what selects the overflow row for a write id:
+    /// - The request's hash, if the entry is `IdInOverflowBucket`.
+    /// - The idempotency key, if the entry is a write id with the `may_use_overflow_bucket` flag. Such an entry is a
+    ///   copy of the last id that was stored in an overflow row. The flag is cleared in all other stored ids.
     fn overflow_bucket_selector(&self) -> Option<OverflowBucketSelector> {
         match self.write {
             RecentWrite::IdInOverflowBucket => Some(OverflowBucketSelector::RequestHash),
@@ -118,7 +119,8 @@ impl RecentWrites {
             .map(|marker| marker.expires_at - time + 1)
     }
 
-    /// Returns whether the key may have write ids in buckets (overflow rows), besides those in its own row.
+    /// Returns whether ids of recent writes to this key may be stored in separate overflow rows (buckets), in addition
+    /// to those in the key's own row.
     pub fn has_write_ids_in_overflow(&self) -> bool {
         self.0.iter().any(|entry| entry.overflow_bucket_selector().is_some())
     }

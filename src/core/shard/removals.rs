@@ -48,7 +48,8 @@ impl RecentKeyRemovals {
         self.key_hashes_and_revisions.push_back((xxh3_64(key), revision));
     }
 
-    /// Drops the removals after `revision`, for a rollback.
+    /// Forgets the key removals that were recorded after `revision`. Used when the changes after that revision are
+    /// rolled back.
     pub fn truncate_after(mut self, revision: u64) -> RecentKeyRemovals {
         self.key_hashes_and_revisions.retain(|(_, removed)| *removed <= revision);
         RecentKeyRemovals { untracked_up_to_revision: self.untracked_up_to_revision.min(revision), ..self }

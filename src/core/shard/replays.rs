@@ -26,7 +26,8 @@ const RESULT_PRUNE_INTERVAL_MILLIS: u64 = 60_000;
 /// shard's sessions and rows, and that message must fit into a network frame.
 const STORED_RESULTS_BYTES_MAX: Threshold<u64> = threshold!("replay-bytes", 512 << 10);
 
-/// The key prefix of stored results in [`Table::Meta`], followed by the shard id and the [`StoredResultsKey`].
+/// The key prefix of the rows in [`Table::Meta`] that store transaction results for retries. In each key, it is
+/// followed by the shard id and the [`StoredResultsKey`].
 const STORED_RESULTS_KEY_PREFIX: &[u8] = b"replay/";
 
 /// Identifies a stored result: the hash of the write's id, followed by its user. The user is included because two users
@@ -114,7 +115,8 @@ impl StoredResultsTable {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StoredResultsSummary {
     stored_result_bytes: u64,
-    /// The sum of the entries' hashes, which makes the entries part of the state that replicas compare.
+    /// The sum of the hashes of all stored transaction results. It includes those results in the state hash by which
+    /// replicas are compared, although they are kept in separate rows.
     entry_hash_sum: u64,
     /// The shard's service time (its clock minus outages) when expired results were last removed.
     last_pruned_at: u64,
@@ -152,7 +154,8 @@ impl StoredResultsSummary {
             .into_iter()
             .chain(anonymous)
             .find_map(|user| found.remove(&stored_results_key(id.bytes(), user)));
-        // An anonymous retry may repeat an authenticated attempt, so it accepts the results stored for any user.
+        // A write that an authenticated user sent first may be retried without credentials. An anonymous retry
+        // therefore accepts the transaction results that are stored for any user.
         let entry = own.or_else(|| found.into_values().next().filter(|_| Some(user_hash_of(id)) == anonymous));
         Ok(entry.filter(|entry| !entry.is_expired(time)).map(|entry| entry.results))
     }
@@ -261,8 +264,8 @@ impl StoredResultsSummary {
         Err(EngineError::CorruptRow(format!("the stored transaction results of {shard} do not match their checksum")))
     }
 
-    /// Drops expired results. If the table is over budget, also evicts down to three quarters of it, which amortizes
-    /// pruning over many transactions.
+    /// Drops the stored transaction results that have expired. If the results exceed [`STORED_RESULTS_BYTES_MAX`], also
+    /// evicts some until they take three quarters of that limit, which amortizes pruning over many transactions.
     fn prune(&mut self, shard: ShardId, time: u64, batch: &mut Batch) -> Result<(), EngineError> {
         let bytes_kept = if self.stored_result_bytes > STORED_RESULTS_BYTES_MAX.get() {
             STORED_RESULTS_BYTES_MAX.get() / 4 * 3
@@ -323,7 +326,8 @@ pub(super) fn delete_stored_results(shard: ShardId, batch: &mut Batch) -> Result
     Ok(())
 }
 
-/// Returns the shard id of each stored result, with duplicates.
+/// Returns the shard id of each transaction result that the store keeps for retries. A shard with several results is
+/// listed several times.
 pub(super) fn shards_with_stored_results(batch: &Batch) -> Result<Vec<ShardId>, EngineError> {
     let [_, end] = result_row_key_range(ShardId(u64::MAX), &[0; 24], &[u8::MAX; 24]);
     let shard =

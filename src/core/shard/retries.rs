@@ -76,8 +76,8 @@ impl KvMachine {
         self.session_summary.has_session_writes() || self.stored_results_summary.has_ever_stored_results()
     }
 
-    /// Returns this machine with its sessions and transaction results embedded, for transfer in a raft snapshot or a
-    /// merge.
+    /// Returns this state machine with its client sessions and stored transaction results embedded in it. They normally
+    /// live in separate rows, but must travel with the state machine in a raft snapshot or a merge.
     pub(crate) fn pack_deduplication_state(self, view: &View) -> Result<KvMachine, EngineError> {
         let shard = self.shard.id;
         let batch = &Batch::new(view.clone());
@@ -86,7 +86,8 @@ impl KvMachine {
         Ok(KvMachine { packed_sessions, packed_txn_results: packed_replays, ..self })
     }
 
-    /// Moves the sessions and transaction results that arrived with a raft snapshot or a split into their own rows.
+    /// Writes the client sessions and stored transaction results to their own rows in `batch`. A raft snapshot or a
+    /// split delivers them packed inside the state machine instead.
     pub(crate) fn unpack_deduplication_state(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         self.session_summary.install_session_table(self.shard.id, std::mem::take(&mut self.packed_sessions), batch)?;
         self.stored_results_summary.install_results_table(self.shard.id, std::mem::take(&mut self.packed_txn_results), batch)

@@ -11,16 +11,17 @@ use crate::{
     wire::{CodecError, FoundValue, KeysToUnlock, LockOwner, Value, encoded_bytes},
 };
 
-/// The header kind that contains only the version.
+/// The tag of a row header that contains only the key's version.
 const HEADER_VERSION_ONLY: u8 = 0;
 /// The header kind that contains the version and the expiry.
 const HEADER_WITH_EXPIRY: u8 = 1;
-/// The header kind that contains the version and expiry, if there is a value, and then the recent write ids.
+/// The tag of a row header that contains the key's version and expiry time, if the key has a value, followed by the ids
+/// of recent writes, which deduplicate retries.
 const HEADER_WITH_WRITE_IDS: u8 = 2;
 /// The tag of a row header that contains the fields of [`HEADER_WITH_WRITE_IDS`], followed by the key's lock and its
 /// absolute TTL deadline.
 const HEADER_WITH_LOCK_OR_DEADLINE: u8 = 3;
-/// The maximum size in bytes of a [`HEADER_PLAIN`] or [`HEADER_WITH_EXPIRY`] header: the kind and two
+/// The maximum size in bytes of a [`HEADER_VERSION_ONLY`] or [`HEADER_WITH_EXPIRY`] header: the kind and two
 /// varints.
 const PLAIN_HEADER_BYTES_MAX: usize = 1 + 10 + 10;
 

@@ -35,7 +35,8 @@ impl ShardStats {
         ShardStats::from_row_and_value_len(key, bytes, row.content.as_ref().map_or(0, |content| content.value.len()))
     }
 
-    /// Computes the stats of one encoded row whose value has `value_bytes` bytes.
+    /// Computes the size and checksum that one row contributes to its shard's stats. `row` is the encoded row, and
+    /// `value_bytes` is the length of the user's value in it.
     pub(super) fn from_row_and_value_len(key: &[u8], row: &[u8], value_bytes: usize) -> ShardStats {
         ShardStats { bytes: (key.len() + value_bytes) as u64, checksum: row_hash(key, row) }
     }

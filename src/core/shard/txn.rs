@@ -66,7 +66,8 @@ struct TxnApplier<'a> {
     remaining_txn_step_bytes: usize,
     /// The keys whose locks the command has released.
     released_keys: Vec<Bytes>,
-    /// The written keys whose rows contain something that expires, each with the expiry in shard time.
+    /// The keys that the command has written and whose rows contain something that expires, such as a value with a TTL.
+    /// Each is paired with its expiry time on the shard's TTL clock.
     expiries: Vec<(Bytes, u64)>,
 }
 
@@ -126,7 +127,8 @@ impl KvMachine {
 }
 
 impl TxnApplier<'_> {
-    /// Returns whether the command may process `key`: the key is in this shard, and the read budget is not used up.
+    /// Returns whether this transaction command may process `key`: the key is in this shard, and the command has not
+    /// yet reached its limit on the bytes of rows that it reads.
     fn can_process_key(&self, key: &[u8]) -> bool {
         self.bytes_read < READ_BYTES_PER_COMMAND_MAX.get() && self.machine.shard.range.contains(key)
     }
@@ -472,8 +474,9 @@ impl TxnApplier<'_> {
     }
 
     fn unlock_row(&mut self, mut loaded: LoadedRow, effect: Option<&CommittedKeyChange>) -> Result<(), EngineError> {
-        // Raise the shard's revision if the key is written. The write may be a deletion, which leaves no version
-        // behind. Readers can detect a deletion only if its revision is higher than any that they have seen.
+        // Raise the shard's revision if the transaction writes the key. This matters if the write is a deletion: a
+        // deleted key has no version to compare, so readers can detect the deletion only because its revision is higher
+        // than any that they have seen.
         self.machine.revision += u64::from(effect.is_some());
         loaded.row.lock = None;
         self.released_keys.push(loaded.key.clone());

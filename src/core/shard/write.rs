@@ -133,15 +133,16 @@ impl KvMachine {
             }
             let is_locked = before.lock.is_some();
             planted!(ExpireLockedKey, let is_locked = false);
-            // Skip a locked key. Releasing the lock reports the key's expiry to the leader again.
+            // Do not remove an expired key while a transaction has locked it. When the lock is released, the leader is
+            // told the key's expiry time again, and retries the removal.
             if is_locked {
                 probe!(Writes, "the removal of an expired key meets a hold");
                 continue;
             }
             let mut row = before.clone();
             row.recent_writes.remove_expired(self.time_excluding_outages());
-            // Compare strictly: the shard time is in whole milliseconds, so at equality the TTL may not have elapsed
-            // yet.
+            // A key has expired only if its expiry is strictly before the shard's time. That time is in whole
+            // milliseconds, so if the two are equal, the TTL may not have fully elapsed yet.
             let is_expired = row
                 .content
                 .as_ref()

@@ -30,9 +30,10 @@ pub struct LoadMeter {
     window_start: Option<Instant>,
     requests_since_report: u64,
     sampled_keys: Vec<(ShardId, Bytes)>,
-    /// On average, one in this many requests is sampled.
+    /// The sampling rate: on average, the key of one in this many requests is recorded, to measure how the load is
+    /// distributed.
     requests_per_sample: u64,
-    /// The value of the counter `requests` at which the next request's key is sampled.
+    /// The value of `requests_since_report` at which the key of a request is next sampled.
     request_count_at_next_sample: u64,
     rng: Rng,
     /// The last shard in the previous report of idle shards. The next report resumes after it.
@@ -86,7 +87,8 @@ impl LoadMeter {
         self.request_count_at_next_sample = self.requests_since_report + self.rng.between(1, 2 * self.requests_per_sample - 1);
     }
 
-    /// Sends the key samples and the idle shards to Prophet, at most once per `interval`.
+    /// Sends Prophet a sample of the recently requested keys and the list of idle shards, from which it decides on
+    /// splits and merges. Does so at most once per `interval`.
     pub fn report(&mut self, interval: Duration, replicas: &mut Replicas, cx: &mut Context) {
         let window = cx.now.since(*self.window_start.get_or_insert(cx.now));
         if window < interval {

@@ -21,13 +21,15 @@ impl CycleWorkBudget {
         CycleWorkBudget { bytes_left: bytes, rows_left: ROWS_PER_CYCLE_MAX.get() }
     }
 
-    /// Charges one row of `bytes` bytes. The last row may exceed the budget.
+    /// Deducts one row of `bytes` bytes from the budget. A row that is larger than the remaining bytes is still
+    /// allowed, and leaves the budget exhausted.
     pub fn charge_row(&mut self, bytes: usize) {
         self.bytes_left = self.bytes_left.saturating_sub(bytes as u64);
         self.rows_left = self.rows_left.saturating_sub(1);
     }
 
-    /// Charges `rows` rows and no bytes, for rows that were only examined.
+    /// Deducts `rows` from the rows left in the budget, but leaves the bytes unchanged. Used for rows that were only
+    /// examined.
     pub fn charge_rows(&mut self, rows: usize) {
         self.rows_left = self.rows_left.saturating_sub(rows);
     }

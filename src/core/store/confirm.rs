@@ -67,8 +67,9 @@ impl Store {
         }
     }
 
-    /// Sends the queued confirmations. Call this after the ready cycle's appends, so that a follower has the entries up
-    /// to a read index by the time it receives that index.
+    /// Sends the queued requests and responses that confirm leadership for linearizable reads. Call this after the
+    /// ready cycle's raft appends have been queued, so that a follower has the entries up to a read index by the time
+    /// it receives that index.
     pub(super) fn send_leadership_confirmations(&mut self) {
         for (to, mut confirmations) in std::mem::take(&mut self.peers.read_confirmations.outgoing) {
             while !confirmations.is_empty() {

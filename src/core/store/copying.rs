@@ -34,10 +34,11 @@ impl CopyPacer {
 /// Whether the store must wait for the sync of a batch that writes snapshot rows or deletes garbage.
 #[derive(Clone, Copy, PartialEq)]
 pub enum BatchSyncMode {
-    /// The store keeps working during the sync, and delays only its acknowledgements. If the node crashes before the
-    /// sync completes, the batch's work is redone.
+    /// The store keeps working while the batch is synced to disk, and delays only the acknowledgements that depend on
+    /// the batch. If the node crashes before the sync completes, the batch's work is redone after the restart.
     Deferred,
-    /// The store blocks until the batch is synced, because a snapshot installation begins in it.
+    /// The store blocks until the write batch is synced to disk, because that batch starts the installation of a raft
+    /// snapshot.
     Blocking,
 }
 
@@ -51,8 +52,8 @@ impl Store {
                 && is_free(BackgroundWork::SnapshotInstallations)
     }
 
-    /// Pauses or resumes background work on incoming snapshots and garbage. Returns whether any such work is now held
-    /// back.
+    /// Pauses or resumes the background work that writes the rows of incoming raft snapshots and deletes rows that are
+    /// no longer needed. Returns whether the pause is now holding back any such work.
     pub fn set_background_io_paused(&mut self, is_paused: bool) -> bool {
         self.jobs.copy_pacer.is_paused = is_paused;
         self.continue_tombstone_sweeps();
@@ -71,8 +72,8 @@ impl Store {
             && has_work()
     }
 
-    /// Runs the background task `work` unless background I/O is paused. If `work` returns [`SyncMode::Deferred`], the
-    /// store does not block on the sync of its writes.
+    /// Runs `work`, which writes snapshot rows or deletes garbage rows in `batch`, unless such background I/O is
+    /// paused. If `work` returns [`BatchSyncMode::Deferred`], the store keeps running while those writes are synced to disk.
     pub(super) fn run_pausable_background_work(
         &mut self,
         batch: &mut Batch,
@@ -81,8 +82,8 @@ impl Store {
         if self.jobs.copy_pacer.is_paused {
             return Ok(());
         }
-        // The sync of the batch may be deferred only if `work` alone made it necessary. Changes that were in the batch
-        // before may need an immediate sync.
+        // Let the store continue without waiting for the batch's disk sync only if the batch needed no such wait before
+        // `work` ran. The changes that were already in the batch may require an immediate sync.
         let was_awaited = batch.must_wait_for_sync();
         if work(self, batch)? == BatchSyncMode::Deferred && batch.must_wait_for_sync() && !was_awaited {
             batch.defer_sync();

@@ -142,8 +142,9 @@ impl Store {
         self.resume_stalled_replicas(false);
     }
 
-    /// Retries each stalled replica according to the repair status of the value that blocks it. If
-    /// `may_request_snapshot` is set, replicas that need a snapshot request one.
+    /// Retries each replica that has stopped applying entries because one of them needs a corrupt value. How it retries
+    /// depends on the repair status of that value. If `may_request_snapshot` is set, replicas that can continue only
+    /// with a raft snapshot request one.
     pub(super) fn resume_stalled_replicas(&mut self, may_request_snapshot: bool) {
         for shard in std::mem::take(&mut self.disk_state.corruption.stalled_shards) {
             let Some(key) = self.replicas.active(shard).and_then(Group::blocking_corrupt_key) else { continue };

@@ -68,11 +68,11 @@ pub(super) struct DiskSpace {
     /// Any reusable bytes above this are assumed to be unavailable, because the pinned views still refer to them.
     reusable_bytes_before_pinning: u64,
     live_data_size: LiveDataSize,
-    /// The free bytes that the next flush may need, or `None` until the driver reports them.
+    /// The free disk space in bytes that the next memtable flush may need, or `None` until the driver has reported it.
     bytes_needed_for_flush: Option<u64>,
     /// Whether client writes are being rejected for lack of space.
     is_full: bool,
-    /// The disk state that was last sent to the other stores.
+    /// How full this store's disk is, as last reported to the other stores.
     announced_disk_fullness: Fullness,
     /// The shards whose replica has dropped incoming raft entries for lack of disk space, each with the tick at which
     /// that replica will request a raft snapshot.
@@ -85,8 +85,9 @@ impl DiskSpace {
         (self.capacity_bytes > 0).then_some(self.available_bytes)
     }
 
-    /// Returns the free bytes on the disk, plus the reusable space inside the data files. That space is only an
-    /// estimate, so it is left out once the disk has less than five eighths of `reserve` free.
+    /// Returns the free bytes on the disk, plus the reusable space inside the data files. The reusable space is only an
+    /// estimate, so it is left out once the disk's free bytes fall below five eighths of `reserve`, the space that
+    /// client writes must leave free.
     fn effective_free_bytes(&self, reserve: u64) -> u64 {
         let is_low = self.available_bytes < reserve / 8 * 5;
         self.available_bytes + if is_low { 0 } else { self.reusable_file_bytes }
@@ -292,7 +293,8 @@ impl Store {
         let own = self.replicas.group(header.shard).and_then(Group::machine).map(KvMachine::bytes);
         let new = Group::<KvMachine>::snapshot_machine_row(header).ok().and_then(|row| KvMachine::decode(&row).ok());
         let Some((own, new)) = own.zip(new.as_ref().map(KvMachine::bytes)) else { return false };
-        // A snapshot in progress already has part of its rows on disk, so do not require that space again.
+        // If this raft snapshot is already being received, some of its rows are on disk and have used up free space. So
+        // do not require space for the snapshot again.
         let needed = if self.jobs.incoming_snapshots.is_receiving(header.shard) {
             0
         } else {
@@ -304,8 +306,9 @@ impl Store {
         let reserve = self.cx.config.disk_reserve;
         let is_tiny = new <= reserve / FULL_DISK_ALLOWANCE_DIVISOR;
         planted!(SnapshotTakesLastSpace, let is_tiny = true);
-        // Decide how much disk space must stay free. A memtable flush may need up to a quarter of the disk reserve, so
-        // keep more than that. Otherwise a few more writes would leave too little space to ever flush again.
+        // Compute how much disk space must stay free after the snapshot is written. A memtable flush may need up to a
+        // quarter of the disk reserve, so keep more than that. Otherwise a few more writes would leave too little space
+        // to ever flush again.
         let kept = self.disk_state.space.bytes_needed_for_flush.filter(|_| is_tiny).unwrap_or(reserve / 8 * 3);
         planted!(SnapshotLeavesOneFlush, let kept = kept.min(reserve / 4));
         planted!(OverestimateFlushSpace, let kept = reserve / 4);

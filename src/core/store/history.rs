@@ -33,7 +33,7 @@ const CHANGED_KEYS_PAGE_BYTES: Threshold<usize> = threshold!("changed-keys-bytes
 
 /// The recent key changes of one replica.
 pub struct KeyChangeHistory {
-    /// The changes, in ascending order of revision.
+    /// The replica's recent key changes, in ascending order of revision.
     changes: VecDeque<ChangeEvent>,
     /// The history contains every change after this revision. Key ranges that a merge has added to the shard are the
     /// exception: each has its own such revision in `complete_after_revision_by_range`.
@@ -43,7 +43,8 @@ pub struct KeyChangeHistory {
     complete_after_revision_by_range: Vec<(Vec<u8>, u64)>,
 }
 
-/// The last revision and the total size of consecutive changes in a history.
+/// A summary of consecutive changes in a replica's change history: the revision of the last one, and their total size
+/// in bytes.
 #[derive(Clone, Copy, Default)]
 pub struct ChangeBatchSummary {
     pub last_revision: u64,
@@ -218,7 +219,8 @@ impl KeyChangeHistory {
         self.complete_after_revision_by_range.push((start.to_vec(), revision));
     }
 
-    /// Asserts that `floors` is sorted by start key. `shard` is only used in the panic message.
+    /// Asserts that `complete_after_revision_by_range` is sorted by start key. `shard` is only used in the panic
+    /// message.
     pub fn check_invariants(&self, shard: ShardId) {
         invariant!(
             self.complete_after_revision_by_range.is_sorted_by_key(|(start, _)| start),
@@ -230,7 +232,7 @@ impl KeyChangeHistory {
 /// The change histories of one replica. A replica without data has none.
 #[derive(Default)]
 pub struct ChangeHistories {
-    /// The history with values, which watches and scans use.
+    /// The replica's recent key changes, including their values. Watches and scans use this history.
     pub for_watches: Option<KeyChangeHistory>,
     /// The history of changed keys, without their values. It exists only while a continuous backup is active.
     pub for_backup: Option<KeyChangeHistory>,
@@ -253,8 +255,8 @@ impl ChangeHistories {
         self.init_at_revision(revision, is_backup_active);
     }
 
-    /// Appends the changes that `shard` applied in this ready cycle. The caller must charge the result to the store's
-    /// budget.
+    /// Appends the key changes that `shard` applied in this ready cycle to each of its change histories. The result has
+    /// the size of the appended changes, which the caller must count against the store's memory limit for histories.
     pub fn append(&mut self, shard: ShardId, changes: Drain<ChangeEvent>) -> AppendedChanges {
         let keys = changes.as_slice().iter().map(without_value);
         let for_backup = self.for_backup.as_mut().map(|history| history.append_changes(shard, keys));
@@ -262,8 +264,9 @@ impl ChangeHistories {
         AppendedChanges { watch_history: for_watches, backup_history: for_backup }
     }
 
-    /// Keeps only the changes in `kept` after a split, and returns the histories of the new shard. `right` is that
-    /// shard, or `None` if it gets no replica on this store.
+    /// Divides the change histories after a shard split. Keeps only the changes to keys in `kept`, the shard's
+    /// remaining range, and returns the histories for the new shard `right`. `right` is `None` if the new shard gets no
+    /// replica on this store.
     pub fn split(&mut self, kept: &KeyRange, right: Option<&Shard>) -> ChangeHistories {
         ChangeHistories {
             for_watches: self.for_watches.as_mut().and_then(|history| history.split(kept, right)),
@@ -271,8 +274,8 @@ impl ChangeHistories {
         }
     }
 
-    /// Records that a merge added the keys from `start` on. The history of those keys is not transferred, so it is
-    /// complete only above `revision`.
+    /// Records that a merge has extended this shard with the keys from `start` onwards. The absorbed shard's change
+    /// history is not transferred, so for those keys only the changes after `revision` are known.
     pub fn record_shard_merge(&mut self, start: &[u8], revision: u64) {
         for history in self.for_watches.iter_mut().chain(&mut self.for_backup) {
             history.record_shard_merge(start, revision);

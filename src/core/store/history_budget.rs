@@ -18,8 +18,8 @@ use crate::{
     types::{Instant, ShardId},
 };
 
-/// An extra cap, in bytes, on the backup histories, which only simulations lower. In production, only the configured
-/// limit applies.
+/// An additional limit, in bytes, on the key changes that a store keeps in memory for a continuous backup. Only
+/// simulations lower it. In production, only the configured limit applies.
 const BACKUP_BYTES_MAX: Threshold<usize> = threshold!("backup-history-bytes", usize::MAX);
 /// The change histories that replicas keep for a continuous backup are dropped when no backup has requested them for
 /// this long.
@@ -29,7 +29,8 @@ const BACKUP_HISTORY_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 #[derive(Clone, Default)]
 struct EvictionQueue {
     items: VecDeque<(ShardId, ChangeBatchSummary)>,
-    /// The total size in bytes of the key changes that the entries of this queue stand for.
+    /// The total size in bytes of the key changes that are listed in this queue. The changes themselves are stored in
+    /// the shards' change histories.
     total_change_bytes: usize,
 }
 
@@ -78,7 +79,8 @@ impl EvictionQueue {
 #[derive(Default)]
 pub struct HistoryBudget {
     watch_eviction_queue: EvictionQueue,
-    /// `None` unless a continuous backup is active.
+    /// The order in which key changes are evicted from the histories that replicas keep for a continuous backup. `None`
+    /// unless such a backup is active.
     backup_eviction_queue: Option<EvictionQueue>,
     /// The time of the last request from a continuous backup.
     last_backup_request: Instant,
@@ -90,9 +92,10 @@ impl HistoryBudget {
         self.backup_eviction_queue.is_some()
     }
 
-    /// Starts or keeps recording changes for a continuous backup. The backup histories start as copies of the watch
-    /// histories, so that after a restart of this store they can still reach back to the backup's last consistent
-    /// snapshot.
+    /// Makes each replica record its recent changes for a continuous backup, and restarts the idle timeout of that
+    /// recording. When recording starts, it begins with a copy of the changes that the replica has kept for watches.
+    /// After a restart of this store, the recorded changes can therefore still reach back to the backup's last
+    /// consistent snapshot.
     pub fn retain_backup_history(&mut self, replicas: &mut Replicas, now: Instant) {
         if !self.is_backup_active() {
             for replica in replicas.iter_mut() {
@@ -107,7 +110,8 @@ impl HistoryBudget {
         self.last_backup_request = now;
     }
 
-    /// Drops the backup histories once no backup has requested them for [`BACKUP_IDLE_TIMEOUT`].
+    /// Drops the lists of recent key changes that the replicas keep for a continuous backup, once no backup has
+    /// requested them for [`BACKUP_HISTORY_IDLE_TIMEOUT`].
     pub fn drop_idle_backup_histories(&mut self, replicas: &mut Replicas, now: Instant) {
         if self.is_backup_active() && now.since(self.last_backup_request) > BACKUP_HISTORY_IDLE_TIMEOUT {
             self.backup_eviction_queue = None;
@@ -117,7 +121,8 @@ impl HistoryBudget {
         }
     }
 
-    /// Charges the changes that `shard` applied in this ready cycle, and evicts the oldest changes if over a limit.
+    /// Counts the key changes that `shard` applied in this ready cycle against the memory limits of the change
+    /// histories, which are kept for watches and backups. Evicts the oldest changes if a limit is exceeded.
     pub fn charge_appended_changes(
         &mut self,
         shard: ShardId,

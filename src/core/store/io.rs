@@ -102,21 +102,23 @@ pub enum Input {
     LeadershipConfirmations {
         /// The sending store.
         store: StoreId,
-        /// The requests and responses for all shards, batched into one message.
+        /// The leadership confirmation requests and responses for all shards, batched into one message.
         confirmations: Vec<LeadershipCheckMessage>,
     },
     /// A batch of raft messages from another store.
     RaftBatch(Vec<RaftMessage>),
-    /// The result of a [`Send::Read`] job, from a reader thread.
+    /// The result of a [`Send::RunReadJob`] job, from a reader thread.
     ReadJobFinished(Box<ReadResult>),
-    /// A request to perform one step of a consistent snapshot.
+    /// A request to take, read or release this store's part of a consistent snapshot, which is a point-in-time view
+    /// across shards.
     ConsistentSnapshot(Ticket, ConsistentSnapshotId, Box<ConsistentSnapshotStep>),
     /// A timer for the write pause of a consistent snapshot has fired, after half of the pause or at its end. Raft
     /// ticks are too coarse to time the pause.
     WritePauseTimer {
         /// The consistent snapshot that paused writes.
         snapshot: ConsistentSnapshotId,
-        /// True if the timer marks the end of the write pause, and false if it marks the halfway point.
+        /// True if the time allowed for the consistent snapshot's pause of client writes is over, and false if only
+        /// half of it has passed.
         has_expired: bool,
     },
     /// A long-poll request for key changes, which a node sends on behalf of its watch clients.
@@ -125,9 +127,10 @@ pub enum Input {
     SplitAndMergeCommands(Vec<SplitOrMergeCommand>),
     /// The result of a [`Send::AbsorbRequest`] call.
     AbsorbResponse {
-        /// The frozen shard that is being merged.
+        /// The shard that has stopped serving, and has asked its left neighbour to absorb it in a merge.
         shard: ShardId,
-        /// The response of the left neighbour, or `None` if there was none.
+        /// The response of the left neighbour, which was asked to absorb the frozen shard, or `None` if it did not
+        /// respond.
         response: Option<Box<RangeReply>>,
     },
     /// The full set of known corrupt values that are not repaired yet, by key.
@@ -136,7 +139,7 @@ pub enum Input {
     StatsMismatch(ShardId),
     /// A request for the store's part of the disk report or, if the flag is set, for the hashes of its replicas.
     DiskReportRequest(Ticket, bool),
-    /// A scan from [`Send::Scan`] that hit a lock, an expired key or corruption. The store must execute it again
+    /// A scan from [`Send::RunOffloadedScan`] that hit a lock, an expired key or corruption. The store must execute it again
     /// itself.
     RetryOffloadedScan(Ticket, Box<DataRequest>),
 }
@@ -214,7 +217,7 @@ pub enum Send {
         /// The removed replica, and the epoch that proves its removal.
         removal: RemovalNotice,
     },
-    /// A liveness message to another store.
+    /// A message that tells another store that this store is still running.
     Alive {
         /// The destination store.
         to: StoreId,
@@ -264,7 +267,8 @@ pub enum Send {
     ConsistentSnapshotResponse {
         /// Identifies the sender of the request.
         ticket: Ticket,
-        /// The result of the consistent snapshot's step.
+        /// The store's reply to the requested operation on a consistent snapshot, such as pausing writes or reading a
+        /// page.
         reply: ConsistentSnapshotReply,
     },
     /// The response to [`Input::Poll`].
@@ -293,7 +297,7 @@ pub enum Send {
     DiskResponse {
         /// Identifies the sender of the request.
         ticket: Ticket,
-        /// The disk report or the replica hashes.
+        /// The requested information: the store's disk report, or the state hashes of its replicas.
         reply: DiskReply,
     },
     /// A scan that the node must execute outside the store's ready cycles. The node also sends the response to the
@@ -310,7 +314,8 @@ pub struct PageResponse {
     pub corruption: Option<(ShardId, String)>,
 }
 
-/// A scan whose read index is confirmed, with the view to read from. Any thread can execute it.
+/// A scan request that is ready to run outside the store's event loop, on any thread. Its raft read index is already
+/// confirmed, and it carries the engine snapshot (`view`) to read from.
 pub struct OffloadedScan {
     /// Identifies the sender of the request, for the response.
     pub ticket: Ticket,

@@ -112,8 +112,8 @@ pub struct Store {
     status_reporting_state: StatusReportingState,
 }
 
-/// The long-running jobs of a store, such as snapshots and splits, with the budgets that all shards share for them and
-/// the sets of shards that have such work.
+/// The state of a store's long-running jobs, such as snapshots and splits. This includes which shards have such work,
+/// and the resource limits that all shards share for it.
 #[derive(Default)]
 struct BackgroundJobs {
     incoming_snapshots: IncomingSnapshots,
@@ -301,7 +301,8 @@ impl Store {
         for (id, group) in
             self.replicas.groups().filter(|(id, _)| !self.replicas.is_in_state(*id, StateKind::Installing))
         {
-            // The in-memory state machine may be ahead of the view, so read the stats from the same view as the rows.
+            // Read the shard's stored stats from `view`, from which its rows are read too. The stats in the in-memory
+            // state machine may already include entries that `view` does not contain.
             let Some(row) = ApplyState::read(view, id)?.filter(ApplyState::is_initialised) else { continue };
             let machine = KvMachine::decode(&row.machine_metadata)?;
             invariant!(machine.shard().id == id, "{id}: stored metadata belongs to another shard");

@@ -25,13 +25,14 @@ pub(super) struct PeerStores {
     /// The number of ticks since this store started.
     pub ticks_since_start: u64,
     stores_sharing_a_shard: BTreeSet<StoreId>,
-    /// Stores that have sent an "alive" message since this store last sent its own.
+    /// The peer stores from which a store-level heartbeat (an "alive" message) has arrived since this store last sent
+    /// its own heartbeats.
     recent_alive_message_senders: BTreeSet<StoreId>,
     /// Stores that were sent this node's wall clock since the last tick.
     wall_clock_recipients: BTreeSet<StoreId>,
     /// The tick at which each peer store last sent a message, or at which it became a peer.
     last_contact: BTreeMap<StoreId, u64>,
-    /// New peer stores from which no message has arrived yet.
+    /// The stores that have recently begun to share a shard with this one, and from which no message has arrived yet.
     awaiting_first_contact: BTreeSet<StoreId>,
     /// Peer stores that have been silent for an election timeout.
     pub lost_stores: BTreeSet<StoreId>,
@@ -126,7 +127,8 @@ impl Store {
         self.jobs.ttls.wall_clocks.store_time(self.cx.store_id, self.cx.now).filter(|_| may_send)
     }
 
-    /// Sends `store` an extra "alive" message that carries the wall clock, at most once per tick.
+    /// Sends `store` an extra store-level heartbeat that carries this node's wall-clock time. Does so at most once per
+    /// tick for each store.
     pub(super) fn send_wall_clock(&mut self, store: StoreId) {
         if self.own_wall_clock().is_some() && self.peers.liveness.wall_clock_recipients.insert(store) {
             self.cx.pending_output.send_before_commit.push(self.alive_message(store));

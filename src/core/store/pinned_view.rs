@@ -29,7 +29,8 @@ impl PinnedView {
         self.idle_ticks += 1;
     }
 
-    /// Resets the idle time, but not the age.
+    /// Records that the pinned view has just been used, which resets its idle time. Its age, the time since it was
+    /// pinned, keeps counting.
     pub fn mark_used(&mut self) {
         self.idle_ticks = 0;
     }

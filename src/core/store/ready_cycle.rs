@@ -28,7 +28,7 @@ const CYCLE_LOG_BYTES_MAX: Threshold<u64> = threshold!("turn-log-bytes", 2 << 20
 /// the batch, which may receive a copy of each row.
 const CYCLE_ROW_READ_BYTES_MAX: Threshold<u64> = threshold!("turn-row-bytes", 2 << 20);
 /// One ready cycle reads at most `raft.batch-bytes-max` times this factor in bytes of existing rows, in addition to the
-/// limit [`CYCLE_ROW_BYTES_MAX`]. Lowering that setting thus keeps ready cycles short.
+/// limit [`CYCLE_ROW_READ_BYTES_MAX`]. Lowering that setting thus keeps ready cycles short.
 const ROW_READ_TO_BATCH_RATIO: u64 = 64;
 
 /// State that is carried between the phases of a ready cycle, and from one ready cycle to the next.
@@ -241,8 +241,8 @@ impl Store {
     fn run_ready_cycle_phases(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         self.ready_cycle_state.response_bytes = 0;
 
-        // 1. Open and create replicas. A replica is opened from the view, so open those that the last batch created
-        //    before this batch creates more.
+        // 1. Open the replicas that the previous write batch created, and then create new ones in this batch. The order
+        //    matters, because a replica is opened from the engine's read view, which contains only committed batches.
         self.open_created_replicas(batch.view())?;
         let view = batch.view().clone();
         self.write_pending_replicas(batch)?;
@@ -453,8 +453,8 @@ impl Store {
         self.jobs.ttls.begin_scan(replica, &self.cx);
         replica.prune_stale_lock_queues(&mut self.cx);
         ready.events.into_iter().try_for_each(|event| self.handle_event(shard, event, batch))?;
-        // Start snapshots and handle corruption last, because both may quarantine the replica. The group's output is
-        // already in the batch and stays valid.
+        // Start sending raft snapshots and handle corruption last, because both may quarantine the replica. What the
+        // raft group has written in this ready cycle is already in the batch, and stays valid.
         for snapshot in snapshots {
             if let Err(to) = self.jobs.outgoing_snapshots.begin(snapshot, batch.view(), &mut self.cx) {
                 self.finish_outgoing_snapshot(to, false);
@@ -537,7 +537,7 @@ impl Store {
     /// Finishes a ready cycle like [`Self::advance`], when its write batch is not synced to disk yet and the driver
     /// [need not wait for the sync](Batch::must_wait_for_sync). `batch` is the number of that write batch.
     ///
-    /// The batch is visible in views, but is not durable until [`Self::synced`]. The caller must hold back the messages
+    /// The batch is visible in views, but is not durable until [`Self::on_batch_synced`]. The caller must hold back the messages
     /// that depend on the commit until then.
     pub fn advance_with_unsynced_batch(&mut self, batch: u64) -> Vec<Send> {
         for &shard in &self.ready_cycle_state.shards_in_current_batch {

@@ -17,7 +17,8 @@ use crate::{
     wire::decode,
 };
 
-/// The bytes charged per row in addition to its key and value, so that a step over tiny rows is short too.
+/// The bytes that each row counts for in the budget of a scrub step, in addition to its key and value. Without them, a
+/// step over tiny rows would read very many rows and take long.
 const ROW_OVERHEAD_BYTES: u64 = 64;
 
 /// The persisted metadata of a replica with data, read from a view.
@@ -109,7 +110,8 @@ pub struct Scrub {
     current_replica_scan: Option<ReplicaScan>,
     /// The unread key ranges of the snapshots that were in progress when the scrub began.
     incoming_ranges: Vec<KeyRange>,
-    /// The other tables that remain to be read, and the next key to read in the first of them.
+    /// The tables, other than that of the replicas' rows, that the scrub still has to read, and the next key to read in
+    /// the first of them.
     remaining_tables: (VecDeque<Table>, Vec<u8>),
     /// The total size of the keys and values of all replicas when the scrub began, in bytes.
     pub bytes_total: u64,
@@ -183,7 +185,8 @@ impl Scrub {
         self.next_key.as_deref().filter(|_| self.current_replica_scan.is_none())
     }
 
-    /// Reads about `bytes_max` more bytes. `view` must be a current view of the engine.
+    /// Continues the scrub by reading about `bytes_max` more bytes of rows. `view` must be a current read view of the
+    /// engine.
     pub fn step(&mut self, view: View, bytes_max: u64) -> Result<ScrubStepResult, EngineError> {
         if self.current_replica_scan.is_none() {
             self.current_replica_scan = self.next_replica(&view)?;

@@ -10,7 +10,8 @@ use crate::{
 
 /// The maximum number of rows examined for one page. Only rows with a lock, a TTL or a write id are examined.
 const ROWS_EXAMINED_PER_PAGE_MAX: usize = 16_384;
-/// A page ends once its keys reach this many bytes.
+/// The size limit for one page of the list of locked keys. The page ends once the total length of its keys reaches this
+/// many bytes.
 const LOCK_PAGE_KEY_BYTES_MAX: usize = 256 << 10;
 
 /// Returns a page of the keys that transactions have write-locked, starting at `from`, across all replicas in `view`.

@@ -69,7 +69,8 @@ fn source_changed_error() -> Failure {
 pub(super) async fn import(keyspaces: &Keyspaces<'_>, name: &str, from: Endpoint) -> Result<(), Failure> {
     let source = SourceEtcdCluster::open(from).await?;
     let state = SourceClusterState::read(&source).await?;
-    // Read one key first, so that a user without access to all keys fails before the target keyspace is closed.
+    // Read one key from the source etcd first. If the user lacks access to all keys, the import then fails before it
+    // takes the target keyspace out of service.
     source.read_key_page(UNBOUNDED_RANGE_KEY, 1, state.revision).await?;
     let mut closed = keyspaces.close(name).await?;
     let title = Keyspace::title_of(name);

@@ -30,7 +30,7 @@ const SOURCE_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// etcd's marker for an unbounded range. As `key` it selects from the first key, and as `range_end` up to the last.
 pub(super) const UNBOUNDED_RANGE_KEY: Bytes = Bytes::from_static(b"\0");
 
-/// The options that name the source.
+/// The options that specify the source etcd cluster and how to connect to it.
 #[derive(Debug, Args)]
 pub struct SourceArgs {
     /// The client URL of one member of the etcd

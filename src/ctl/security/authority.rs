@@ -42,7 +42,8 @@ impl CertificateSubject {
         CertificateSubject { name: "MatrixKV node".into(), hosts: hosts.into_iter().collect() }
     }
 
-    /// Returns the subject for a `ctl` that uses a cluster secret.
+    /// Returns the subject of the client certificate that the `ctl` tool uses when it is given the cluster's secret
+    /// file.
     pub fn ctl() -> CertificateSubject {
         CertificateSubject { name: "MatrixKV ctl".into(), hosts: Vec::new() }
     }

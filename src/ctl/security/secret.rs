@@ -23,7 +23,7 @@ const TOKEN_LABEL: &str = "MATRIXKV ADMIN TOKEN";
 /// The number of random bytes in a token. In hexadecimal they fill one PEM line, and are also valid base64.
 const TOKEN_BYTES: usize = 32;
 
-/// The confidential parts of a cluster secret.
+/// The confidential parts of a cluster's secret file: the CA's private key and the first administrator's token.
 pub struct Secret {
     /// The private key of the cluster's CA.
     pub authority_key: KeyPair,

@@ -137,7 +137,8 @@ fn read_hello(content: &[u8]) -> Result<Hello, LinkRefusal> {
     let content = content.strip_prefix(&MAGIC).ok_or(LinkRefusal::NotAPeer)?;
     let (protocol, content) = content.split_first_chunk().ok_or(LinkRefusal::NotAPeer)?;
     let theirs = u32::from_le_bytes(*protocol);
-    // Check the protocol before decoding further, since it determines the layout of the rest of the frame.
+    // Check the peer's protocol number before decoding further, since it determines the layout of the rest of the
+    // frame.
     check_protocol(theirs)?;
     let (identity, channel) = decode(content).map_err(malformed_frame_refusal)?;
     Ok(Hello { protocol: theirs, identity, channel })

@@ -46,7 +46,7 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// Creates a hello with the normal protocol number.
+    /// Creates the handshake message (hello) for a connection, with [`DEFAULT_PROTOCOL_NUMBER`] as its protocol number.
     pub fn new(identity: Identity, channel: Channel) -> Self {
         Self { protocol: DEFAULT_PROTOCOL_NUMBER, identity, channel }
     }

@@ -226,7 +226,7 @@ impl File for RealFile {
     }
 
     /// Disables the kernel's read-ahead. Linux caches read-ahead data in large folios, which slows down syncs as
-    /// described at [`WRITE_BYTES_MAX`].
+    /// described at [`WRITE_SYSCALL_BYTES_MAX`].
     fn advise_random_access(&self) {
         // Ignore errors, since this is only a hint.
         let _ = os::advise_random_reads(&self.file);

@@ -176,7 +176,7 @@ impl Clock for RealClock {
 }
 
 impl RealExecutor {
-    /// Wraps `task` so that a panic is reported through [`RealEnv::panicked`].
+    /// Wraps `task` so that a panic is reported through [`RealEnv::wait_for_task_panic`].
     fn catch_panic(&self, name: &'static str, task: Task) -> impl Future<Output = ()> + use<> {
         let first_panic = self.first_panic.clone();
         async move {

@@ -165,7 +165,8 @@ mod portable {
         Ok(())
     }
 
-    /// Always fails. Only containers need to list their interfaces, and containers run on Linux.
+    /// Always fails, because this platform has no netlink sockets for listing network interfaces. Only a node in a
+    /// container needs that list, and containers run on Linux.
     pub fn route_socket() -> Result<OwnedFd> {
         Err(Errno::NOSYS)
     }
@@ -189,7 +190,8 @@ mod tests {
         macro_rules! same {
             ($($call:ident),+) => { [$([super::$call, super::portable::$call].len()),+] };
         }
-        // Each array compiles only if the Linux function and its fallback have the same signature.
+        // The macro puts each Linux function and its portable fallback into one array, which compiles only if the two
+        // have the same signature.
         let pairs = same!(
             read_cached,
             advise_will_need,

@@ -36,8 +36,9 @@ pub struct RealStream {
     /// `Some` on an outbound TLS stream until its first write. Reads are blocked until that write, see
     /// [`Self::poll_first_read`]. The inner option holds the waker of a blocked reader.
     reader_awaiting_first_write: Option<Option<Waker>>,
-    /// Set if the handshake accepts any client certificate. The certificate then identifies a user only if this
-    /// verifier reports it as valid.
+    /// The verifier that records whether the client's certificate is valid. Set only if the TLS handshake succeeds even
+    /// with an invalid client certificate. The certificate then identifies a user only if this verifier reports it as
+    /// valid.
     verifier: Option<Arc<OptionalCertVerifier>>,
 }
 

@@ -20,7 +20,8 @@ use crate::{ByteStream, ListenAddress, Listener, ReplyPath};
 /// The delay after a failed accept, for example when the process is out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Accepts connections at one address. A port that carries writes is closed when the node starts to shut down.
+/// Accepts connections from other nodes on one listening address. If that address receives write requests, stops
+/// accepting as soon as the node starts to shut down.
 pub(super) async fn accept(shared: Arc<NetworkState>, mut listener: Box<dyn Listener>, listen: Arc<ListenAddress>) {
     let shutting_down = shared.shutting_down.signal();
     loop {

@@ -80,7 +80,8 @@ struct FrameWriter {
     /// The last hello that this side sent.
     hello: Hello,
     frames: Vec<u8>,
-    /// Whether a write was started but not completed. The peer could not parse another frame after the partial one.
+    /// Whether a write to the socket was started but not completed. No further frame may then be sent, because the peer
+    /// could not parse it after the partial one.
     has_partial_frame: bool,
 }
 
@@ -139,7 +140,7 @@ impl Connection {
                 shared.report(NetworkEvent::RaftMessageFromOtherCluster { peer: *peer }).await;
             }
             writer.send_refusal(shared, &mut reader, end).await;
-            // Report a broken connection instead of `NetworkEvent::Refused`. The node reacts to `Refused` by asking to
+            // Report a broken connection instead of `NetworkEvent::ConnectionRejected`. The node reacts to `Refused` by asking to
             // inspect (read before rejecting) the next connection from the foreign cluster. This connection was already
             // inspected, so reporting `Refused` again would repeat the inspection forever.
             return Err(ConnectionEnd::Broken("the peer belongs to another cluster".into()));

@@ -131,7 +131,8 @@ impl Dialer {
         has_broken
     }
 
-    /// Closes the queue, and reports the unsent requests and any refusal.
+    /// Handles a failure to connect to the peer. Closes the send queue, and reports to the node each request that was
+    /// still in it. If the connection was refused during the handshake, also reports that.
     async fn close_and_report_failure(&self, end: ConnectionEnd) {
         for event in
             self.outbox.close().into_iter().filter_map(|body| dropped_request_event(self.channel, &self.address, body))

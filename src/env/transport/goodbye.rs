@@ -25,11 +25,13 @@ pub(super) struct WriteRequestTracker(Mutex<WriteRequestTrackerState>);
 
 #[derive(Default)]
 struct WriteRequestTrackerState {
-    /// The most recent writes that this side has sent, as envelope sequence number and call id.
+    /// The most recent write requests that this node has sent on the connection, each as the sequence number of its
+    /// message and its call id.
     sent_write_requests: VecDeque<(u64, CallId)>,
-    /// The highest call id that was evicted from `sent`.
+    /// The highest call id among the write requests that were evicted from `sent`, which keeps only the most recent
+    /// ones.
     highest_evicted_call_id: CallId,
-    /// The writes that this side has accepted but not yet responded to.
+    /// The call ids of the write requests that this end of the connection has accepted but not yet responded to.
     pending: BTreeSet<CallId>,
     /// The sequence number of the last accepted envelope.
     last_accepted_seq: u64,
@@ -91,7 +93,7 @@ impl WriteRequestTracker {
         state.is_closed.then_some(ShutdownNotice { last_accepted_seq: state.last_accepted_seq })
     }
 
-    /// Returns the writes that this side has sent.
+    /// Returns the call ids of the write requests that this node has sent on the connection.
     pub fn sent_writes(&self) -> SentWriteRequests {
         let state = lock(&self.0);
         SentWriteRequests {

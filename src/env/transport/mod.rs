@@ -74,7 +74,8 @@ const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub struct Transport {
     shared: Arc<NetworkState>,
     allow_list: AllowList,
-    /// Held only by the clones of this transport. Dropping the last one stops all background tasks.
+    /// Keeps the transport's background tasks running. Only the clones of this `Transport` hold it, so dropping the
+    /// last clone stops those tasks.
     _alive: Arc<SignalSender>,
 }
 
@@ -89,16 +90,17 @@ struct NetworkState {
     /// The send queues of inbound connections, by connection number.
     inbound_send_queues: Mutex<BTreeMap<u64, Arc<Outbox>>>,
     last_accepted_id: AtomicU64,
-    /// The number of open inbound connections that may carry writes.
+    /// The number of open inbound connections on which other nodes may send write requests.
     open_write_request_connections: AtomicU64,
-    /// Raised by [`Transport::leave`], when the node starts to shut down.
+    /// Raised by [`Transport::stop_accepting_requests`], when the node starts to shut down.
     shutting_down: SignalSender,
-    /// The foreign cluster whose next connection is inspected before it is rejected, see
-    /// [`Transport::inspect_next_foreign_connection`].
+    /// Connections from other clusters are rejected. If this is set, the next connection from this cluster is first
+    /// inspected, see [`Transport::inspect_next_foreign_connection`].
     foreign_cluster_to_inspect: Mutex<Option<ClusterId>>,
     failures: Mutex<FailureTable>,
     events: mpsc::Sender<NetworkEvent>,
-    /// Buffers `Dropped` events for a task that forwards them to `events`, since `send` must not block on that queue.
+    /// The queue for `Dropped` events, which report messages that could not be sent. A background task forwards them to
+    /// `events`, because sending a message must not block when that queue is full.
     dropped_message_events: mpsc::Sender<NetworkEvent>,
     /// Raised when the last clone of the [`Transport`] is dropped.
     stopped: Signal,
@@ -215,7 +217,7 @@ impl Transport {
     }
 
     /// Inspects the next [`Channel::Member`] connection from the foreign cluster `cluster` before rejecting it. If the
-    /// peer sends a raft message, [`NetworkEvent::ForeignRaftMessage`] is reported.
+    /// peer sends a raft message, [`NetworkEvent::RaftMessageFromOtherCluster`] is reported.
     pub fn inspect_next_foreign_connection(&self, cluster: ClusterId) {
         *lock(&self.shared.foreign_cluster_to_inspect) = Some(cluster);
     }

@@ -23,7 +23,7 @@ use crate::{
 
 /// Timeout for Prophet's response, long enough for a few members to time out before the leader responds.
 const PROPHET_RESPONSE_TIMEOUT: Duration = Duration::from_millis(3500);
-/// Timeout for another node's response.
+/// How long a health check waits for the response of another node.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delays before each repeated poll of the stores whose shards appear unhealthy. A leader transfer or a split finishes
 /// within this time, and so is not reported as a problem.

@@ -24,8 +24,9 @@ const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of extra progress polls after all stores have verified their data. These polls give the stores time to repair
 /// the corruption that they found.
 const REPAIR_WAIT_POLLS_MAX: u32 = 10;
-/// How long a comparison keeps polling for hashes. Under load, a replica may lag so far that it shares no log index
-/// with the others, until it reaches an index that they reported earlier.
+/// How long to keep polling the replicas for the state hashes by which they are compared. Hashes are comparable only at
+/// the same log index. Under load, a replica may lag so far that it has no such index in common with the others, until
+/// it reaches one for which they reported a hash earlier.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between two polls for replica hashes.
 const COMPARISON_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,7 +38,8 @@ pub struct ReplicaComparison {
     pub consistent_shards: BTreeSet<ShardId>,
     /// Shards with two replicas that differ at the same index.
     pub diverged_shards: BTreeSet<ShardId>,
-    /// Shards with a voter that reported no hashes, or with replicas that share no log index with the others.
+    /// The shards whose replicas could not be compared, because a voter reported no state hashes, or because the
+    /// replicas reported no hash for a common log index.
     pub inconclusive_shards: BTreeSet<ShardId>,
 }
 
@@ -48,7 +50,8 @@ type VotersByShard = BTreeMap<ShardId, BTreeSet<StoreId>>;
 /// store.
 type HashHistory = BTreeMap<ShardId, BTreeMap<u64, BTreeMap<StoreId, u64>>>;
 
-/// Queries the stores for disk reports, and coordinates data verification and replica comparison.
+/// Checks the cluster's data for corruption: has the stores verify their files, collects their reports, and compares
+/// the state hashes of each shard's replicas.
 pub(crate) struct ReplicaVerifier {
     router: Router,
 }
@@ -97,8 +100,8 @@ impl ReplicaVerifier {
         join_all(responses).await
     }
 
-    /// Returns each shard's voters on active stores, as reported by the replicas themselves. This node's cached routes
-    /// may be stale.
+    /// Returns each shard's voters on active stores. The stores are asked for the descriptors of their replicas,
+    /// because this node's cached routes may be stale.
     async fn voters(&self) -> VotersByShard {
         let mut shards: Vec<Shard> = Vec::new();
         for (_, response) in self.call_stores(Request::HealthReport).await {
@@ -195,7 +198,8 @@ impl ReplicaVerifier {
 }
 
 impl ReplicaComparison {
-    /// Adds one poll of all replicas' hashes, and compares them with each other and with those from `earlier` polls.
+    /// Adds the result of one poll for the state hashes of all replicas, and compares the replicas of each shard.
+    /// `earlier` holds the hashes from previous polls, which are included in the comparison.
     fn add_polled_hashes(&mut self, poll: Vec<(StoreId, ReplicaHashes)>, voters: &VotersByShard, earlier: &mut HashHistory) {
         let mut stores_by_shard: BTreeMap<ShardId, BTreeSet<StoreId>> = BTreeMap::new();
         for (store, ReplicaHashes { shard, hashes }) in poll {

@@ -12,7 +12,8 @@ use crate::{
     data::corruption_files::{CorruptionFiles, SavedPeerAddresses},
 };
 
-/// Periodically writes or deletes `store.peers`, according to whether the cluster can survive the loss of this node.
+/// Periodically updates the file `store.peers`, which holds the addresses of the other nodes. The file is written while
+/// the cluster can survive the loss of this node, and is deleted when it cannot.
 pub(crate) async fn maintain_peers_file(context: Arc<Context>) -> Result<(), NodeError> {
     let files = CorruptionFiles::new(&context.env, &context.config);
     let mut has_file = files.has_peers_file()?;

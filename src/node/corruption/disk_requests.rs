@@ -35,7 +35,7 @@ pub(crate) struct DiskRequestHandler {
 }
 
 impl DiskRequestHandler {
-    /// Handles `request`, and sends the response to `reply_to`.
+    /// Handles `request`, and sends the response to `result_to_reply`.
     pub fn handle_request(&self, reply_to: ReplyTo, request: DiskRequest) {
         let state = &*self.disk_state;
         let ticket = self.store.issue_reply_ticket(reply_to);

@@ -16,13 +16,15 @@ use crate::data::data_dir::{PROPHET_FILE, STORE_FILE};
 /// The outcome of asking all replicas for a copy of a corrupt value, when none of them had one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NoIntactCopyReason {
-    /// No replica has a copy or can obtain one.
+    /// No replica has an intact copy of the corrupt value, and none can recreate it from the raft log.
     NoReplicaHasCopy,
-    /// A lagging replica may still recreate the value by applying entries that are still in this node's raft log.
+    /// No replica has a copy of the value yet, but a lagging replica may still obtain one, by applying entries that are
+    /// still in this node's raft log.
     AwaitsLaggingReplica,
 }
 
-/// The disk report and the signals that the repair, scrub and data directory tasks share.
+/// The state that a node's tasks for scrubbing, repairing values and handling corrupt files share: the report on the
+/// disk's health, and the signals with which they wake each other.
 #[derive(Default)]
 pub(crate) struct DiskState {
     /// The disk report, with the results of this node's scrubs and repairs. The store adds the state of its replicas
@@ -58,7 +60,7 @@ impl DiskState {
         self.wake_repair.notify_one();
     }
 
-    /// Signals that the store is running and can respond for its replicas.
+    /// Signals that the node's store has started, so that it can now respond to queries about its replicas.
     pub fn on_store_started(&self) {
         self.store_started.notify_one();
     }

@@ -44,8 +44,8 @@ pub(crate) struct DataDirLifecycleDriver {
     status: DataDirStatus,
 }
 
-/// Queries the other nodes on behalf of this data directory's store, to learn whether all shards are healthy without it
-/// and whether their data is intact.
+/// A client that asks the other nodes whether the cluster can do without this node's store: whether all shards are
+/// healthy without it, and whether the other nodes' data is intact.
 struct ClusterHealthPoller {
     router: Router,
     cluster: ClusterId,
@@ -161,7 +161,8 @@ impl DataDirLifecycleDriver {
     async fn change_files(&self, action: Action) -> Result<LifecycleEvent, NodeError> {
         buggify!(QuarantineRecovery, "file-change-late");
         match action {
-            // If writing the marker fails, report the corruption as the cause of the exit rather than the write error.
+            // If the corruption marker file cannot be written, the node exits. Report the original corruption as the
+            // cause of that exit, rather than the write error.
             Action::SaveMarker(marker) => self
                 .files
                 .save_marker(&marker)
@@ -179,8 +180,8 @@ impl DataDirLifecycleDriver {
         Ok(LifecycleEvent::ActionCompleted)
     }
 
-    /// Executes a lifecycle action while the engines cannot be opened. `surveyor` caches the connections to the other
-    /// nodes between calls.
+    /// Executes an action of the data directory's state machine while the storage engines cannot be opened. `surveyor`
+    /// is the client for querying the other nodes. It is created on first use, and reused by later calls.
     async fn perform_action_without_engines(&self, action: Action, surveyor: &mut Option<ClusterHealthPoller>) -> LifecycleEvent {
         if let Action::Sleep(pause) = action {
             self.env.sleep(pause).await;
@@ -188,9 +189,9 @@ impl DataDirLifecycleDriver {
         }
         let surveyor = match surveyor {
             Some(surveyor) => surveyor,
-            // If connecting to the other nodes fails, report that as an incomplete health survey of the cluster, which
-            // makes the node exit. A survey result is the right event here: of the actions of the `DataDirLifecycle`
-            // that need a connection, the first is always a survey.
+            // If this node cannot connect to the other nodes, report that as an incomplete result of checking the
+            // cluster's health, which makes the node exit. `DataDirLifecycle` expects exactly that kind of event here,
+            // because the health check is always the first of its actions that needs a connection.
             None => match self.connect_to_peers().await {
                 Ok(connected) => surveyor.insert(connected),
                 Err(error) => return LifecycleEvent::ClusterHealthSurveyed(ClusterSurvey::incomplete(error.to_string())),
@@ -215,7 +216,9 @@ impl DataDirLifecycleDriver {
         Ok(ClusterHealthPoller { router, cluster: contacts.cluster, store: contacts.store })
     }
 
-    /// Executes a lifecycle action that changes no file while the node is running.
+    /// Executes an action that the data directory's lifecycle state machine has requested while the node is running,
+    /// such as waiting or rereading the data files. The action must be one that changes no file. Returns the event that
+    /// reports its result.
     async fn perform_action(&self, action: Action, context: &Context, disk_state: &DiskState) -> LifecycleEvent {
         match action {
             Action::AwaitStore => disk_state.store_started.notified().await,
@@ -272,7 +275,8 @@ pub(crate) fn corruption_event(
     let (fault, FailedRead { message, is_zeroed, shard }) =
         match (error, disk_state.first_engine_error(&context.engine)) {
             (NodeError::CorruptOrUnreadableFile(fault, read), _) => (fault, read),
-            // Use the engine's first error, because other tasks see only that redb has already failed.
+            // If a task reports a generic disk error, use the first error that the engine recorded instead. Only that
+            // one identifies the corruption: tasks that use redb afterwards learn only that it has already failed.
             (NodeError::Disk(_), Some(EngineError::CorruptFile(fault, read))) => (fault, read),
             (error, _) => return Err(error),
         };
@@ -280,7 +284,8 @@ pub(crate) fn corruption_event(
     Ok(LifecycleEvent::ReadFailed { fault, line: file_fault, message })
 }
 
-/// Resolves with the event that `failure` delivers. Later calls never resolve.
+/// Waits for the failure event from the one-shot channel `failure`, and then clears the channel so that later calls
+/// never resolve. Also never resolves if the sender is dropped.
 async fn recv_failure(failure: &mut Option<oneshot::Receiver<LifecycleEvent>>) -> LifecycleEvent {
     let Some(receiver) = failure else { return pending().await };
     let event = receiver.await;

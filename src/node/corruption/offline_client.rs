@@ -85,7 +85,8 @@ impl OfflineClient {
         (knowledge, responded)
     }
 
-    /// Creates a router that sees the cluster as the node of `store` would.
+    /// Creates a request router that acts as the node of `store`, and that knows the cluster's stores and Prophet
+    /// members from `knowledge`.
     pub fn router(&self, config: &Config, knowledge: ClusterKnowledge, store: StoreId) -> Router {
         let mut address_book = AddressBook { version: knowledge.version, ..AddressBook::default() };
         address_book.update_from_prophet(knowledge.stores, knowledge.members);

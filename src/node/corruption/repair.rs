@@ -54,8 +54,8 @@ struct PendingRepair {
     value: CorruptValue,
     repair_state: RepairState,
     retry_at: Instant,
-    /// The value's shard, and its applied index at the first repair attempt. The entry that wrote the value is at or
-    /// before that index.
+    /// The shard of the corrupt value, and the local replica's applied index when the repair was first attempted. The
+    /// raft entry that wrote the value is at or before that index.
     applied_index_at_detection: Option<(ShardId, u64)>,
 }
 
@@ -375,7 +375,8 @@ impl Repairer {
         Ok(is_repaired)
     }
 
-    /// Publishes the remaining corrupt values to the store and the disk report, and persists their keys.
+    /// Reports the corrupt values that are not repaired yet to the store and in the node's disk report, and persists
+    /// their keys.
     async fn publish_corrupt_values(&mut self) -> Result<(), EngineError> {
         self.published_at = self.context.env.now();
         let corrupt = |PendingRepair { value, repair_state, .. }: &PendingRepair| {

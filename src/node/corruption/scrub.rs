@@ -55,7 +55,8 @@ const REPAIR_BACKLOG_SCRUB_DELAY: Duration = Duration::from_secs(1);
 struct ScrubPosition {
     /// The first key of the next replica to scrub.
     from: Vec<u8>,
-    /// When the scrub of the next replica is to start, as time since the Unix epoch.
+    /// The time at which the background check for corruption (scrub) is due to start on the next replica, measured
+    /// since the Unix epoch.
     due: Duration,
 }
 
@@ -115,8 +116,8 @@ pub(crate) async fn run(
 }
 
 impl Scrubber {
-    /// Scrubs the replica that starts at `from`, and after the last replica all remaining rows. Returns the position to
-    /// continue from.
+    /// Scrubs (reads and verifies) the rows of the replica whose key range starts at `from`. If that is the store's
+    /// last replica, also scrubs all remaining rows. Returns the position at which the next call continues.
     async fn scrub_next_replica(&self, from: Vec<u8>, interval: Duration) -> Result<ScrubPosition, EngineError> {
         let env = &self.context.env;
         let began = self.context.env.unix_time();
@@ -198,7 +199,8 @@ impl Scrubber {
     async fn wait_for_file_repairs(&self) -> Result<(), EngineError> {
         let until = self.context.env.now() + FLUSH_WAIT_MAX;
         loop {
-            // Skip Prophet's file on a node that is not a member: nothing flushes it there, and nothing needs it.
+            // Wait for the repair of Prophet's data file only if this node is a member of Prophet. On other nodes that
+            // file is unused and never flushed.
             let is_member = matches!(self.data_dir.lock().await.node_record.membership, ProphetMembership::Member(_));
             let mut is_repairing = false;
             for engine in

@@ -85,7 +85,8 @@ pub async fn restore_quarantined_files(
     env.disk().list(dir)?;
     let _lock = data_dir::lock(env.disk(), dir)?;
     let mut lifecycle = DataDirLifecycle::default();
-    // Finish a pending quarantine first: the node may have abandoned its files and not restarted since.
+    // The node may have decided to abandon its corrupt files, and not have restarted since to move them into
+    // quarantine. Do that first.
     if let Action::QuarantineFiles(permit) = lifecycle.step(env.now(), LifecycleEvent::ActionCompleted, &files.status()?) {
         files.quarantine(permit).await?;
     }
@@ -233,8 +234,9 @@ async fn query_peers(
         };
         evidence.peer_responses.push((name.clone(), response));
     }
-    // Stop here if the responses so far already forbid restoring this store. The requests below are sent under the
-    // identity of the quarantined data directory, and that identity should not be shown to the cluster needlessly.
+    // Stop here if the peers' responses so far already forbid putting the quarantined files back into use. The requests
+    // below are sent under the identity of the quarantined data directory, and that identity should not be shown to the
+    // cluster needlessly.
     if evidence.reason_store_cannot_rejoin().is_some() {
         return Ok(());
     }

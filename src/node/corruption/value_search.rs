@@ -29,7 +29,7 @@ const REMEMBERED_VALUES_MAX: usize = 65_536;
 const SEARCH_CHUNK_BYTES: u64 = 1 << 20;
 
 /// Where a value was found: the value log file, and the value's byte range in it. The range excludes the row header
-/// that the [`ValueId`] already holds.
+/// that the [`RowKeyAndHash`] already holds.
 type ValueLogLocation = (PathBuf, Range<u64>);
 
 /// The result of looking up a value in a value log.
@@ -101,7 +101,8 @@ impl ValueLogSearcher {
         }
     }
 
-    /// Queues a value for the next search. Returns whether the caller must start the search task.
+    /// Queues the value `id` to be looked for in the next scan of the value log. Returns whether the caller must start
+    /// the task that runs these scans, because it is not running yet.
     fn enqueue(&self, id: RowKeyAndHash) -> bool {
         let mut state = self.state();
         if state.search_results.len() == REMEMBERED_VALUES_MAX {

@@ -12,8 +12,8 @@ use crate::router::AddressBook;
 
 /// The persisted copy of the address book, and the lock that serializes writes to it.
 pub(crate) struct SavedAddressBook {
-    /// Held from reading the address book or the allow-list until it is written, so that an older state never
-    /// overwrites a newer one.
+    /// A task that persists the address book or the allow-list holds this lock from the moment it reads the in-memory
+    /// state until the write completes. An older state therefore never overwrites a newer one on disk.
     pub write_lock: AsyncMutex<()>,
     address_book: Mutex<AddressBook>,
 }
@@ -29,7 +29,7 @@ impl SavedAddressBook {
         self.address_book.lock().expect("lock poisoned")
     }
 
-    /// Takes the write lock, then calls `read_current` for the address book and persists its [`persistable_part`]. The
+    /// Takes the write lock, then calls `read_current` for the address book and persists its [`addresses_safe_to_persist`]. The
     /// other `rows` are committed in the same batch.
     pub async fn write(
         &self,

@@ -17,7 +17,8 @@ const BALLAST_FILE_BYTES_MAX: u64 = 128 << 20;
 /// three redb pages: one for each of the two segments, since each row may dirty a page, and one as a margin for
 /// everything else.
 const WAL_REPLAY_BYTES_PER_ROW: u64 = 3 * 4096;
-/// The minimum row capacity of a WAL segment, no matter how little space is reserved.
+/// The lower bound for the number of rows that one WAL segment can hold. It applies even if the ballast file reserves
+/// too little disk space to replay that many rows.
 const WAL_SEGMENT_ROWS_MIN: u64 = 2048;
 
 /// The size in bytes of each write to the ballast file.
@@ -57,7 +58,8 @@ pub(crate) fn ensure_exists(disk: &dyn Disk, dir: &Path, reserve: u64) -> io::Re
         return Ok(());
     }
     write_random_file(disk, &path, length).or_else(|error| match error.kind() {
-        // Another program took the space first.
+        // Another program has used up the free space since it was checked above, so remove the partly written ballast
+        // file.
         io::ErrorKind::StorageFull => disk.remove(&path),
         _ => Err(error),
     })?;

@@ -2,7 +2,7 @@
 //!
 //! | file | meaning |
 //! |---|---|
-//! | `store.peers` | Each shard and Prophet keep a quorum without this node. See [`PeerContacts`]. |
+//! | `store.peers` | Each shard and Prophet keep a quorum without this node. See [`SavedPeerAddresses`]. |
 //! | `store.damaged` | A page is corrupt or unreadable, and the node runs as well as it can. See [`CorruptionMarker`]. |
 //! | `store.given-up` | The files are abandoned, and the next start quarantines them. |
 //! | `damaged-N.*` | Quarantined files. `damaged-N.txt` contains the error. |
@@ -63,8 +63,8 @@ fn file_numbers_with_prefix(names: &[String], prefix: &str) -> BTreeSet<u32> {
     names.iter().filter_map(|name| name.strip_prefix(prefix)?.split_once('.')?.0.parse().ok()).collect()
 }
 
-/// Returns the number for the next file set. Reuses the last number if a power failure left that set without its `.txt`
-/// file.
+/// Returns the number N for the next set of files named `{prefix}N.*`, given the existing file `names`. A set is
+/// complete once it has its `.txt` file. If a power failure left the last set incomplete, its number is reused.
 fn next_file_set_number(names: &[String], prefix: &str) -> u32 {
     let is_complete = |number| names.contains(&format!("{prefix}{number}.txt"));
     file_numbers_with_prefix(names, prefix).last().map_or(1, |last| last + u32::from(is_complete(last)))
@@ -120,12 +120,14 @@ impl CorruptionFiles {
         ))
     }
 
-    /// Returns the path of the file `name` in the quarantined set `number`.
+    /// Returns the path that the data file `name` has after it was quarantined. `number` identifies the set of files
+    /// that were quarantined together.
     pub fn quarantined_path(&self, number: u32, name: &str) -> PathBuf {
         self.data_dir.join(format!("{QUARANTINE_PREFIX}{number}.{name}"))
     }
 
-    /// Reads the contacts from `store.peers`. Returns `None` if the file is missing, empty or unreadable.
+    /// Reads the addresses of the other nodes from the file `store.peers`. Returns `None` if the file is missing, empty
+    /// or unreadable.
     pub fn read_peer_addresses(&self) -> Option<SavedPeerAddresses> {
         serde_json::from_slice(&self.env.disk().read(&self.data_dir.join(PEERS_FILE)).ok()?).ok()
     }

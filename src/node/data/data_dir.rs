@@ -82,7 +82,7 @@ impl NodeRecord {
 /// The node's membership in Prophet's raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ProphetMembership {
-    /// The node is not a member, or not yet.
+    /// The node is not a member of Prophet's raft group, though it may still join.
     None,
     /// The node is a member with this replica id.
     Member(ReplicaId),
@@ -147,8 +147,9 @@ impl DataDir {
             }
         }
         let waits = !config.peers.is_empty() || config.waits_for_replicas;
-        // Persist that this node is waiting for its new cluster to be replicated, before saving the node record.
-        // Otherwise a crash in between would leave a data directory that appears to have finished waiting.
+        // A node in a new cluster waits for that cluster to be replicated. Persist a flag for this wait before saving
+        // the node's own metadata record. In the opposite order, a crash between the two writes would leave a data
+        // directory that appears to have finished waiting.
         if waits && record.as_ref().is_none_or(|record| record.store.is_none()) {
             put_meta(env, &engine, CLUSTER_FORMING_KEY, vec![1]).await?;
         }
@@ -236,8 +237,8 @@ fn read_restore_record(engine: &Engine) -> Result<RestoreRecord, EngineError> {
     Ok(engine.view().get(Table::Meta, RESTORE_RECORD_KEY)?.map(|row| decode(&row)).transpose()?.unwrap_or_default())
 }
 
-/// Returns the restore name from the `restored` configuration key, unless this data directory has already used that
-/// name.
+/// Returns the name of the restore from volume snapshots that the `restored` configuration key requests. Returns `None`
+/// if the key is not set, or if this data directory has already used that name.
 pub(crate) fn pending_restore_name<'a>(config: &'a Config, restores: &RestoreRecord) -> Option<&'a String> {
     config.restored.as_ref().filter(|name| !restores.used_restore_names.contains(name))
 }

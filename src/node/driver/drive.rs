@@ -63,7 +63,8 @@ pub(crate) trait DrivenMachine: Send + 'static {
     fn has_stopped(&self) -> bool {
         false
     }
-    /// Subtracts the time that the input has spent in the inbox, up to `clock`, from the input's timeout.
+    /// Reduces the timeout of a queued input, such as a client request, by the time that it has waited in the driver's
+    /// inbox. `_clock` is the current time.
     fn deduct_queue_time_from_timeout(_: &mut Self::Input, _clock: Instant) {}
     /// Reports that the wall clock reads `_unix_time` at `_now`. `_stall` is the length of a pause of the process that
     /// was just excluded from the state machine's time.
@@ -79,13 +80,13 @@ pub(crate) trait DrivenMachine: Send + 'static {
     }
     /// Reports that all write batches up to and including the number `_batch` are durable.
     fn on_batch_synced(&mut self, _batch: u64) {}
-    /// Pauses or resumes write-heavy background work that no client waits for. Returns whether any such work is held
-    /// back.
+    /// Pauses or resumes background work that writes a lot of data and that no client waits for, such as copying the
+    /// rows of a raft snapshot. Returns whether any such work is waiting because of the pause.
     fn set_background_io_paused(&mut self, _is_paused: bool) -> bool {
         false
     }
-    /// Returns whether the next [`Self::ready`] will do a slice of background work, such as copying snapshot rows,
-    /// while clients are using the state machine.
+    /// Returns whether the next [`Self::ready`] will do some background work, such as copying the rows of a raft
+    /// snapshot, at a time when the state machine is also serving clients.
     fn has_background_work_under_load(&self) -> bool {
         false
     }
@@ -160,7 +161,8 @@ pub(crate) async fn drive<M: DrivenMachine>(
         pacer,
         pending_cpu_work: CpuWork::default(),
     };
-    // Opening the engine may have left a full WAL segment to flush.
+    // Start a flush now if one is needed, because the engine may have been opened with a full WAL segment that is not
+    // flushed yet.
     driver.options.flusher.start_if_needed(&driver.env, &driver.engine);
     while !driver.machine.has_stopped() && driver.receive_inputs(inbox).await {
         driver.run_due_work().await?;
@@ -288,7 +290,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         self.disk_sync_queue.start_if_needed(&self.env, &self.engine, &self.options.data_dir, is_tick);
         poll_immediate(self.disk_sync_queue.wait_for_sync_completion()).await;
         if has_work {
-            // Long-running work is split into slices. Yield between them, so that other tasks on this thread can run.
+            // The state machine does long-running work a little at a time, and has more left. Yield before it
+            // continues, so that other tasks on this thread can run.
             tokio::task::yield_now().await;
         }
         Ok(())
@@ -405,7 +408,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
     }
 
     fn release_synced_output(&mut self) {
-        // Deliver all released messages in one call, so that they can share envelopes.
+        // Collect the messages of all write batches that have become durable, and deliver them in one call, so that
+        // messages to the same node can be sent together.
         let mut all = Vec::new();
         while let Some(OutputAwaitingSync { awaited_batch_number: batch, outgoing_messages: sends, trace_events }) = self.disk_sync_queue.pop_durable_output() {
             invariant!(batch <= self.engine.last_durable_batch(), "messages released before batch {batch} is durable");

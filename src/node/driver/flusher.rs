@@ -40,8 +40,8 @@ struct FlusherState {
     /// Whether the background task is in a write-heavy step: flushing or shrinking.
     is_flushing_or_shrinking: bool,
     reclaimer: Reclaimer,
-    /// A pending check for reclaimable space. The inner value is the size of the live rows, if the state machine tracks
-    /// it.
+    /// `Some` if a check for reclaimable disk space has been requested and has not run yet. The inner value is the
+    /// total size of the live rows, or `None` if the state machine does not track it.
     pending_reclaim_check: Option<Option<LiveDataSize>>,
     /// The reusable bytes inside the data files, as measured by the last check. `None` once the driver has taken the
     /// value.
@@ -155,8 +155,8 @@ impl FlushTask {
                     state.pending_reclaim_check.is_none() && (engine.must_flush() || state.shrink_job.is_some());
                 (state.pending_reclaim_check.take(), state.shrink_job, state.reclaimer)
             };
-            // Run the pending check for reclaimable disk space before any flush. A busy engine always has something to
-            // flush, so the check would otherwise never run.
+            // If a check for reclaimable disk space is pending, run it first, even if a flush is due too. A busy engine
+            // always has something to flush, so the check would otherwise never run.
             if let Some(live) = slack_check {
                 let slack_check = move || {
                     engine.check_reclaimable_space(&mut reclaimer, &*disk, &path, live).map(|found| (found, reclaimer))
@@ -186,7 +186,8 @@ impl FlushTask {
         }
     }
 
-    /// Returns whether the disk has space above the reserve, which deferrable work requires.
+    /// Returns whether the disk has more free space than the configured disk reserve. Background work that can be
+    /// postponed runs only if it does.
     fn has_space(&self) -> bool {
         let dir = self.path.parent().expect("the engine's file has a parent directory");
         self.env.disk().space(dir).is_ok_and(|space| space.available_bytes > self.disk_reserve_bytes)

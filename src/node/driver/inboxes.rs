@@ -13,7 +13,8 @@ const PREFER_CLIENT_EVERY_NTH_INPUT: u32 = 4;
 /// A request counts as small if its size is at most the inbox's byte limit divided by this number.
 const SMALL_REQUEST_INBOX_SIZE_DIVISOR: usize = 1024;
 
-/// A queued input, with one permit for each of its bytes.
+/// An input that waits in a state machine's inbox, with the semaphore permits (one per byte) that count it against the
+/// inbox's size limit.
 type QueuedInput<I> = (I, OwnedSemaphorePermit);
 
 /// The sending side of an inbox.

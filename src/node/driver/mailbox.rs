@@ -35,8 +35,8 @@ pub(crate) type ProphetMailbox = Arc<Mailbox<prophet::Input>>;
 /// Queues inputs of type `I` for a state machine, and routes its responses back to the requesters.
 pub(crate) struct Mailbox<I> {
     sender: OnceLock<InboxSender<I>>,
-    /// The reply destinations of pending requests, by ticket (the id that the state machine returns with its response).
-    /// The state machines bound their number.
+    /// Where to send the response to each pending request, by ticket (the id that the state machine returns with its
+    /// response). The map cannot grow without bound, because each state machine limits its pending requests.
     reply_targets_by_ticket: Mutex<BTreeMap<u64, ReplyTo>>,
     next_ticket: AtomicU64,
     network: Transport,

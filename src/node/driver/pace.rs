@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use matrixkv_base::types::Instant;
 
-/// The length of the pause after a slice of background work, as a multiple of the slice's duration. Applies only while
-/// clients are active.
+/// After each period of background work, that work pauses for this multiple of the period's duration. Applies only
+/// while clients are active.
 const PAUSE_TO_WORK_RATIO: u32 = 4;
 /// The maximum pause after a slice of background work, such as writing an incoming raft snapshot. The cap ensures that
 /// a store still receives new replicas when it is busy or its disk is slow.
@@ -20,8 +20,8 @@ pub(super) struct BackgroundPacer {
 }
 
 impl BackgroundPacer {
-    /// Pauses background work in proportion to the time that it has just taken. Called after a ready cycle that did
-    /// such work from `began` to `ended` while clients were active.
+    /// Starts a pause of background work, whose length is proportional to the time that this work has just taken.
+    /// Called after a ready cycle that did background work from `began` to `ended` while clients were active.
     pub fn pause_after_background_work(&mut self, began: Instant, ended: Instant) {
         self.resume_at = ended + (ended.since(began) * PAUSE_TO_WORK_RATIO).min(BACKGROUND_WORK_PAUSE_MAX);
     }

@@ -32,9 +32,10 @@ struct InFlightSync {
 
 /// A driver's background syncs, and the output that waits for them. At most one sync is in flight.
 pub(super) struct SyncQueue<S> {
-    /// The number of the last staged (written but not yet durable) batch that needs a sync.
+    /// The sequence number of the latest write batch that must be synced to disk. Such a batch is written first, and
+    /// becomes durable only when a background sync completes.
     last_batch_needing_sync: u64,
-    /// The last batch that has been synced.
+    /// The number of the last write batch that has been synced to disk.
     pub last_durable_batch: u64,
     in_flight: Option<InFlightSync>,
     completed_sync: Option<(SyncResult, Instant)>,
@@ -123,7 +124,8 @@ impl<S> SyncQueue<S> {
         }
     }
 
-    /// Returns the oldest held output if its batch is durable.
+    /// Removes and returns the output of the oldest ready cycle that is waiting for a disk sync, if that cycle's write
+    /// batch is now durable.
     pub fn pop_durable_output(&mut self) -> Option<OutputAwaitingSync<S>> {
         planted!(AcknowledgeBeforeSync, return self.outputs_awaiting_sync.pop_front());
         self.outputs_awaiting_sync.pop_front_if(|held| held.awaited_batch_number <= self.last_durable_batch)

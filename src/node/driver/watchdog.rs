@@ -42,8 +42,9 @@ impl Watchdog {
         CycleGuard(&self.0)
     }
 
-    /// Returns the number of disk operations that have finished so far, or `None` if none is running. If this number
-    /// stops growing, the disk is hung. Of several concurrent scans, it is therefore enough that any one finishes.
+    /// Returns the number of disk operations that have finished so far, or `None` if none is running. The disk counts
+    /// as hung only if this number stops growing. A slow scan therefore raises no alarm as long as other concurrent
+    /// scans finish.
     fn finished_cycle_count_if_busy(&self) -> Option<u64> {
         let ended = self.0.finished_cycles.load(Ordering::Relaxed);
         let begun = self.0.started_cycles.load(Ordering::Relaxed);

@@ -75,8 +75,8 @@ impl AdminGateway {
         let description = format!("set {key} to {value}");
         let command = self.router.send_prophet_command(ProphetRequest::SetSetting { key, value });
         self.audit_retryable_command(&description, &description, command).await?;
-        // Refresh this node's copy of the policy (users and settings), so that the change survives a recovery of
-        // Prophet.
+        // Refresh this node's copy of the users and cluster settings. If Prophet loses its quorum, it recovers them
+        // from the nodes' copies, which must therefore include this change.
         self.access.user_refresh_needed.notify_one();
         Ok(())
     }
@@ -101,7 +101,8 @@ impl AdminGateway {
         }
     }
 
-    /// Ends the `hold-upgrade` setting's effect on all nodes, so that the cluster version can rise.
+    /// Lifts the hold that the `hold-upgrade` setting has put on an upgrade, on all nodes, so that the cluster version
+    /// can be raised.
     pub fn finish_upgrade(&self) {
         let description = "finish the upgrade";
         self.audit_repeated(&description, description);

@@ -41,7 +41,8 @@ const REREAD_DEADLINE_DIVISOR: u32 = 10;
 /// still unchanged.
 const CONCURRENT_PAGE_VALIDATIONS_MAX: usize = 128;
 
-/// Filters the keys of a scan page by page, so that the scan can cover more keys than one response could hold.
+/// A filter that a scan applies to each page of keys as it reads it. Because only matching keys are kept, the scan can
+/// cover more keys than one response could hold.
 pub trait KeyFilter: Sync {
     /// Returns the row limit and the byte limit for one page.
     fn page_row_and_byte_limits(&self) -> (u32, u32);
@@ -109,7 +110,8 @@ impl<'a> ScanOptions<'a> {
     }
 }
 
-/// One shard's page (a *part*) whose rows were added to a scan's response, with what is needed to check it for changes.
+/// Describes one page that an atomic scan has read from a shard and added to its response. Holds what is needed to
+/// check later whether the page's keys have changed.
 struct CollectedPage {
     /// The key range that the page covers, including keys that do not exist.
     range: KeyRange,
@@ -141,7 +143,8 @@ impl AtomicScanState {
         } {
             let (CollectedPage { range, .. }, rows) = first.get();
             if !range.overlaps(&request.range) {
-                // The next page that can be reused from an earlier read lies beyond the requested range.
+                // The scan has read this page in an earlier round and could reuse it, but the page lies beyond the key
+                // range of this request.
                 return None;
             }
             if order.start_position(range) != order.start_position(&request.range) {
@@ -193,7 +196,7 @@ impl Gateway {
         })
     }
 
-    /// Reads a page from each shard and then checks all pages for changes, in up to [`SCAN_VALIDATION_ROUNDS_MAX`] rounds. Returns
+    /// Reads a page from each shard and then checks all pages for changes, in up to [`ATOMIC_SCAN_ROUNDS_MAX`] rounds. Returns
     /// `None` if the keys keep changing.
     async fn scan_optimistically(
         &self,
@@ -249,9 +252,9 @@ impl Gateway {
             let part = match rounds.take_unchanged_page(&mut request) {
                 Some(part) => part,
                 None => {
-                    // A page's revision is needed only to check later that the page is unchanged. That check is skipped
-                    // if the whole scan is one atomic page, so the first page does not spend an extra request on its
-                    // revision.
+                    // The shard revision at which a page was read is needed only to check later that the page is
+                    // unchanged. That check is skipped if the whole scan turns out to be one atomic page. So for the
+                    // first page, fetch the revision only if that takes no extra request.
                     let is_optional = is_first_round && parts.is_empty();
                     let revision_need =
                         if is_optional { PageRevisionRequirement::BestEffort } else { PageRevisionRequirement::Required };

@@ -46,7 +46,7 @@ impl Gateway {
     }
 
     /// Audits a range deletion, which any user with write access can request. The timeline event contains keys, so it
-    /// is recorded as [`EventKind::Command`], which only administrators see.
+    /// is recorded as [`EventKind::AdminCommand`], which only administrators see.
     pub(super) fn audit_deletion(&self, range: &KeyRange) {
         let start = abbreviate_key(&range.start);
         let end = abbreviate_key(&range.end);

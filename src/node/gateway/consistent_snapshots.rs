@@ -50,8 +50,9 @@ impl Gateway {
         self.caller.require_role(Role::Client)?;
         let name = self.caller.name();
         if !snapshot.is_owned_by(name) && self.caller.require_role(Role::Admin).is_err() {
-            // The caller does not own the snapshot. Report success if it appears to have expired, but do not release
-            // it: an unreachable store may still hold it for its owner.
+            // The caller does not own this consistent snapshot, and so may not release it. If the snapshot appears to
+            // have expired, report success without releasing anything: an unreachable store may still hold the snapshot
+            // for its owner.
             if self.consistent_snapshots.is_expired(snapshot).await {
                 return Ok(());
             }

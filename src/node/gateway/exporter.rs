@@ -36,7 +36,8 @@ impl Deref for Exporter {
     }
 }
 
-/// The cluster-wide metadata in a backup: users, settings and the version generation.
+/// The cluster-wide metadata in a backup: the users, the settings, and the highest generation (the high bits) of the
+/// key versions.
 pub struct ClusterMetadata {
     pub users: Vec<User>,
     pub settings: ClusterSettings,
@@ -137,8 +138,9 @@ impl Exporter {
         }
         self.audit(&format!("skip the versions of generation {generation}, for a restore"));
         self.router.raise_key_version_generation(generation + RESTORE_VERSION_GENERATION_GAP).await?;
-        // Refresh this node's copy of the users and cluster settings, which include the new generation. If Prophet
-        // loses its quorum, the generation can then be recovered from that copy.
+        // Refresh this node's copy of the users and cluster settings, because the settings include the key version
+        // generation (the high bits of key versions) that was just raised. If Prophet loses its quorum, the generation
+        // can then be recovered from this node's copy.
         self.access.user_refresh_needed.notify_one();
         Ok(())
     }
@@ -155,8 +157,8 @@ impl Exporter {
         Ok(())
     }
 
-    /// Records in Prophet that the latest point in time that the continuous backup can restore lies `age` in the past.
-    /// This call is not audited, because that would add a line to the log every five seconds.
+    /// Records in Prophet the continuous backup's latest restore point (the newest time to which it can restore), which
+    /// is `age` before now. This call is not audited, because that would add a line to the log every five seconds.
     pub async fn record_restore_point(&self, age: Duration) -> Result<(), Error> {
         self.router.require_registered()?;
         let too_old = || Error::new(Cause::Invalid, "age-ms is too large: the restore point would be before 1970");

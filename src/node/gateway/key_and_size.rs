@@ -1,4 +1,5 @@
-//! The key and size that are recorded when a request is [measured](super::measure).
+//! Extracts the first key of a client request and its size in bytes, which are recorded in the node's [request
+//! metrics](super::measure).
 
 use bytes::Bytes;
 use matrixkv_base::wire::{ExportedPage, Op, OpResult};

@@ -20,7 +20,7 @@ impl Gateway {
         keyspaces.wait_for_post_restore_repair().await
     }
 
-    /// Returns the keyspace statistics that this node has locally.
+    /// Returns this node's own statistics about the etcd keyspaces, without querying other nodes.
     pub(super) fn local_keyspaces(&self) -> Vec<Keyspace> {
         self.router.keyspaces().map(|keyspaces| keyspaces.local_report()).unwrap_or_default()
     }

@@ -15,7 +15,7 @@ const USERS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The result of checking whether the cluster has users that this node has not received yet.
 pub enum UserSyncResult {
-    /// The cluster has no users, or this node has received them.
+    /// The cluster has no users, or this node has received the list of users.
     UpToDate,
     /// The cluster has users, but they did not reach this node in time.
     TimedOut,

@@ -91,7 +91,7 @@ impl ViewerGateway {
         self.0.recovery.preview(lost).await
     }
 
-    /// Locks this node's state for a restore from volume snapshots.
+    /// Locks and returns the state that tracks this node's part in restoring the cluster from volume snapshots.
     pub fn restore_state(&self) -> MutexGuard<'_, NodeRestoreState> {
         self.0.status.restore_state()
     }

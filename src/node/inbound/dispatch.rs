@@ -118,10 +118,10 @@ impl Dispatcher {
             NetworkEvent::ConnectionRejected { peer, address, channels, reason } => {
                 let name = peer.and_then(|peer| self.name_of(peer.node));
                 log::warn!(name, ?peer, address, reason, "a connection was refused");
-                // A refused connection from another cluster may show that this node bootstrapped a second cluster by
-                // mistake. Inspect that cluster's next connection to find out, in which case this node exits. Skip the
-                // check if `peers` lists other hosts: such a node reports that it is not ready instead, and keeps
-                // running so that its keys can be backed up.
+                // A refused connection from another cluster may mean that this node has bootstrapped a second cluster
+                // by mistake. Inspect that cluster's next connection, and exit if it confirms the mistake. Skip the
+                // check if the `peers` setting lists other hosts. In that case the node does not exit but reports that
+                // it is not ready, and keeps running so that its keys can be backed up.
                 let may_exit = channels == [Channel::Member] && !has_other_peers(&self.context.config);
                 if let Some(peer) = peer.filter(|_| may_exit && self.may_be_second_cluster()) {
                     self.context.network.inspect_next_foreign_connection(peer.cluster);
@@ -332,7 +332,8 @@ impl Dispatcher {
         self.services.iter().find_map(|service| service.clone().handle_peer_request(request))
     }
 
-    /// Lets a client protocol handle a request from another node, and sends its response back.
+    /// Passes a request from another node to the service that handles it, such as the etcd layer, and sends that
+    /// service's response back to the node.
     fn dispatch_to_protocol_service(&self, via: ReplyPath, call: CallId, request: &Request) {
         let network = self.context.network.clone();
         let reply = move |response| network.reply(&via, Body::Response { call, response });

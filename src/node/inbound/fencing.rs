@@ -91,8 +91,9 @@ impl FencingGate {
         let mut deliverable = Vec::new();
         if decision.is_admitted {
             deliverable = self.messages_held_for_handshake.release(now, &from);
-            // The sender has now been admitted, so pass each message that was held back through the fencing check
-            // again. Each of them advances the recorded version of the sender's data directory.
+            // The sender has now passed the fencing check, so release its messages that were held back, and run each
+            // through the check again. This is needed because each message advances the version that this node records
+            // for the sender's data directory.
             deliverable.retain(|held| self.step(now, held).disposition == MessageDisposition::Deliver);
             if !from.store.is_none() {
                 self.resume_token_issuers.record_peer(TokenIssuer::new(from.node, from.incarnation));

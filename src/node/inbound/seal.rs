@@ -1,9 +1,10 @@
-//! Closes the inter-node ports of a single node that has users, but neither TLS nor a trusted network.
+//! Closes the inter-node ports of a single node that has users, but neither TLS nor a trusted network. Such a node is
+//! called *sealed*.
 //!
-//! Prophet admits no second node to such a cluster. But nothing authenticates a hello, so any program could claim to be
-//! a store of the cluster, or this very node, and then read keys without a token. A *sealed* node therefore accepts
-//! only requests to join or register, which Prophet rejects with advice on what to configure. It calls its own Prophet
-//! locally instead of over the network.
+//! Prophet admits no second node to such a cluster. But the identity that a peer presents when it connects is not
+//! authenticated, so any program could claim to be a store of the cluster, or this very node, and then read keys
+//! without a token. A sealed node therefore accepts only requests to join or register, which Prophet rejects with
+//! advice on what to configure. It calls its own Prophet locally instead of over the network.
 
 use std::sync::{Arc, Mutex};
 

@@ -52,8 +52,9 @@ const DATA_DIR_FINGERPRINT_ROW: &[u8] = b"fingerprint";
 const PEER_ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for a request to a member's client URL.
 const MEMBER_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a node that has moved keeps its allow-list (the addresses that it may dial) after the list covers all known
-/// nodes. This gives Prophet's members time to persist the new addresses.
+/// A node whose addresses have changed may dial only the addresses on an allow-list. This is how long the restriction
+/// stays in force after the list has come to include all known nodes. The delay gives Prophet's members time to persist
+/// the new addresses.
 const COMPLETE_ALLOW_LIST_RETENTION: Duration = Duration::from_secs(60);
 /// The time after which a node that has moved logs the stores that it may not dial yet. The warning repeats every
 /// [`UNDIALABLE_STORES_WARNING_INTERVAL`].
@@ -65,13 +66,13 @@ const NO_ADDRESS: &str = "0.0.0.0:0";
 /// The persisted form of the allow-list, which holds the only addresses that a node may dial after it has moved.
 #[derive(Serialize, Deserialize)]
 struct SavedAllowList {
-    /// The node's own raft and client addresses at the time that the list was saved.
+    /// The node's own raft and client addresses at the time that this allow-list was persisted.
     own: [String; 2],
     allowed: BTreeSet<String>,
 }
 
 /// Detects whether the node runs on the same data directory as in its last run, rather than on a copy. See
-/// `Disk::fingerprint`.
+/// `Disk::directory_fingerprint`.
 pub(crate) struct DataDirFingerprint {
     saved_fingerprint: Option<u64>,
     current_fingerprint: Option<u64>,
@@ -122,8 +123,9 @@ pub(crate) async fn restrict_dialling_if_moved(
         context.engine.view().get(Table::Meta, ALLOW_LIST_ROW)?.map(|row| decode(&row)).transpose()?;
     let (old, previous_allow_list) = row.map(|row| (row.own, row.allowed)).unzip();
     let old = old.or_else(|| saved_own_addresses(&context.address_book(), context.identity.get()));
-    // The node counts as moved only if both its raft and its client address changed. The danger is a copy of a data
-    // directory that runs alongside its original, which is impossible if the two share an address.
+    // The node counts as having moved only if both its raft address and its client address have changed. A move is
+    // treated specially because the data directory could be a copy that runs alongside its original. That is impossible
+    // if the two would share an address.
     let has_moved = match old {
         Some(old) => old.iter().zip(own_advertised_addresses(&context.config)).all(|(old, new)| *old != new),
         None => has_member_moved(context, data_dir).await?,
@@ -165,8 +167,8 @@ fn own_advertised_addresses(config: &Config) -> [String; 2] {
     [config.addr_advertise_raft.clone(), config.addr_advertise_client.clone()]
 }
 
-/// Returns the configured addresses of Prophet's members: their peer addresses on a member, and those of their client
-/// URLs on any other node.
+/// Returns the addresses of Prophet's members from this node's configuration. If this node is itself configured as a
+/// member, these are their peer addresses. Otherwise they are the addresses of their client URLs.
 fn configured_peers(config: &Config) -> Vec<String> {
     if config.prophet.prophet_node { config.join_addresses() } else { config.external_addresses() }
 }
@@ -180,7 +182,8 @@ fn is_member_allowed(allowed: &AllowList, member: &MemberInfo) -> bool {
 }
 
 impl PendingAddressChange {
-    /// Decides which nodes this one may dial. Neither the store nor the Prophet member may start before this returns.
+    /// Decides which other nodes this node may connect to, now that its own addresses may have changed. Neither the
+    /// store nor the Prophet member may start before this returns.
     pub async fn decide_dialable_nodes(self, context: &Context, data_dir: &SharedDataDir) -> Result<(), NodeError> {
         let config = &context.config;
         let node = context.identity.get().node;
@@ -407,7 +410,8 @@ async fn discover_members(context: &Context, address_book: &AddressBook) {
     join_all(fetches).await;
 }
 
-/// Deletes the allow-list, and lifts the restriction on dialling.
+/// Deletes the persisted allow-list (the only addresses that this node may dial), so that the node may dial any address
+/// again.
 async fn remove_allow_list(context: &Context) -> Result<(), EngineError> {
     // Persist the address book before deleting the allow-list (the addresses that this node may dial). Once the list is
     // gone, a restarted node relies on the saved address book to find its peers.

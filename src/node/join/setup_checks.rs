@@ -90,7 +90,8 @@ pub(crate) fn set_warning(context: &Context, topic: &'static str, warning: Optio
     }
 }
 
-/// What this node has learned from polling its peers.
+/// What this node has learned by polling the nodes in its `peers` setting, in order to detect setup mistakes such as a
+/// peer that belongs to another cluster.
 #[derive(Default)]
 struct PeerObservations {
     /// The last response of each peer, by host. A peer of another cluster still counts as such while it is unreachable.
@@ -102,8 +103,8 @@ struct PeerObservations {
 }
 
 impl PeerObservations {
-    /// Records the `responses` of one poll. `own` is this node's own status after the poll, and `data_dirs` are the
-    /// registered data directories.
+    /// Records the `responses` from one poll of the hosts in the `peers` setting. `own` is this node's own status after
+    /// the poll, and `data_dirs` identifies the data directory with which each node has registered in the cluster.
     fn record_poll(
         &mut self,
         own: &BootstrapStatus,

@@ -27,7 +27,8 @@ use crate::{
 
 /// The interval at which the address book is checked for new stores to query.
 const NEW_STORES_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The capacity of the channel on which the initial queries report their completion.
+/// At startup, a node asks its peers whether its data directory is a stale copy. This is the capacity of the channel on
+/// which those queries report that they have finished.
 const FINISHED_QUERY_CHANNEL_CAPACITY: usize = 64;
 /// The initial and the maximum backoff before a node is queried again.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
@@ -77,7 +78,7 @@ pub(crate) async fn save_peer_data_dir_versions(context: &Context) {
     }
 }
 
-/// Asks all known stores whether this data directory is a stale copy or was removed. Raises `may_start` once each has
+/// Asks all known stores whether this data directory is a stale copy or was removed. Raises `startup_checks_passed` once each has
 /// been tried, unless one of them says so. Stores that are discovered later are queried too, so that they also check
 /// and record this directory's version.
 pub(crate) async fn check_data_dir_with_peers(context: Arc<Context>, peers: DialledPeers, may_start: SignalSender) {
@@ -107,7 +108,8 @@ pub(crate) async fn check_data_dir_with_peers(context: Arc<Context>, peers: Dial
     }
 }
 
-/// Returns the client addresses of the stores that have not been queried yet, and adds them to `queried`.
+/// Returns the client addresses of the stores that have not yet been asked to check whether this node's data directory
+/// is a stale copy. Adds them to `queried`, the addresses that have been asked.
 fn unqueried_stores(context: &Context, queried: &mut BTreeSet<String>) -> Vec<String> {
     let address_book = context.address_book();
     let own = &context.config.addr_advertise_client;
@@ -131,8 +133,9 @@ async fn verify_data_dir_with_peer(
     let timeout = config.raft.tick_interval * config.raft.election_timeout_ticks as u32;
     let mut backoff = Backoff::new(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
     loop {
-        // The response carries the last version of this data directory that the peer has seen. If the directory has not
-        // reached that version, it is a stale copy, and the fencing check withholds the response.
+        // Ask the peer for the latest version of this node's data directory that it has seen. If the directory has not
+        // reached that version, it is a stale copy. The fencing check on incoming messages then does not deliver the
+        // response to this call.
         let response = rpc.call(Channel::Client, &address, Request::GetDataDirVersion, timeout).await;
         if let Some(first_try) = first_try.take() {
             // Ignore a send error. It only means that the receiver was dropped because the node has exited.

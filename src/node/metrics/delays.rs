@@ -1,4 +1,4 @@
-//! Measures the delays from which a slow node is detected.
+//! Measures the delays in this node's own processing, from which Prophet detects that the node is slow.
 
 use std::{
     collections::VecDeque,

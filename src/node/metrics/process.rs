@@ -88,7 +88,7 @@ impl ProcessGauges {
         self.time_since_prophet_contact.set(now.time_since_prophet_contact.as_secs_f64());
         self.round_trips.clear();
         for (name, time) in &now.round_trips {
-            // The library does not escape label values.
+            // Escape backslashes and quotes here, because the Prometheus client library does not escape label values.
             let peer = printable(name).replace('\\', "\\\\").replace('"', "\\\"");
             self.round_trips.get_or_create(&PeerLabel { peer }).set(time.as_secs_f64());
         }

@@ -45,7 +45,8 @@ const UNFINISHED_ADMIN_COMMANDS_MAX: usize = 64;
 /// Returns how many timeline events of `kind` a node records between two load samples. Further ones are only counted.
 fn events_per_sample_max(kind: EventKind) -> u64 {
     match kind {
-        // Operators that start together usually have the same reason, so a few examples are enough.
+        // Record only a few events of these kinds. Prophet's operators (scheduled changes to shards) that start
+        // together usually have the same reason, so a few examples are enough.
         EventKind::Repair | EventKind::ReplicaOrLeaderMove | EventKind::Split | EventKind::Merge => 3,
         EventKind::Node | EventKind::Election | EventKind::ProphetDecision | EventKind::AdminCommand | EventKind::Outage => {
             20
@@ -79,7 +80,8 @@ struct TelemetryState {
     event_counts: BTreeMap<EventClass, (i64, u64)>,
     /// Shards that splits created on this node since the last sample. Their first election is not reported separately.
     shards_created_by_splits: BTreeSet<ShardId>,
-    /// Commands that a tool may still retry, each with the time of its latest attempt, oldest first.
+    /// The administrators' commands that have not finished and may still be retried, oldest first. Each has its
+    /// description and the time of its latest attempt.
     retryable_admin_commands: VecDeque<(String, i64)>,
     /// The Unix time in milliseconds at which the monotonic clock was zero.
     unix_time_offset_ms: i64,
@@ -124,7 +126,8 @@ impl Telemetry {
         state.record_event(started, EventKind::Node, text);
     }
 
-    /// Records a timeline event of this node, or only counts it if its kind has exceeded the burst limit.
+    /// Adds an event of this node to the cluster's timeline. If too many events of this kind have occurred since the
+    /// last load sample, the event is only counted.
     pub fn record_event(&self, at: Instant, kind: EventKind, text: String) {
         let mut state = self.lock();
         if state.count_event(monotonic_millis(at), EventClass::RateLimitedByKind(kind)) <= events_per_sample_max(kind) {
@@ -132,7 +135,7 @@ impl Telemetry {
         }
     }
 
-    /// Records an administrator's command on the timeline, unless it is a retry of one that [`Self::mark_command_finished`] has
+    /// Records an administrator's command on the timeline, unless it is a retry of one that [`Self::mark_admin_command_finished`] has
     /// not finished yet. A tool retries a command until the cluster can execute it, and those retries would displace
     /// all other commands.
     pub fn record_admin_command_start(&self, at: Instant, text: &str) {
@@ -150,7 +153,8 @@ impl Telemetry {
         }
     }
 
-    /// Marks a command as finished, so that the same text counts as a new command from now on.
+    /// Marks the admin command with the description `text` as finished. A later command with the same description is
+    /// then recorded as a new event, instead of being treated as a retry.
     pub fn mark_admin_command_finished(&self, text: &str) {
         self.lock().retryable_admin_commands.retain(|(other, _)| other != text);
     }
@@ -204,7 +208,7 @@ impl Telemetry {
                 DecisionKind::Move => self.record_event(now, EventKind::ReplicaOrLeaderMove, text.clone()),
                 DecisionKind::Other => self.record_event(now, EventKind::ProphetDecision, text.clone()),
                 // Record no timeline event for a finished operator. These are counted under
-                // `EventClass::OperatorsEnded`, and reported as one summary.
+                // `EventClass::OperatorsFinished`, and reported as one summary.
                 DecisionKind::OperatorEnd => {}
             },
             _ => {}
@@ -271,7 +275,8 @@ impl Telemetry {
         runs
     }
 
-    /// Adds the records from a peer's page that this node lacks, and converts their times to this node's clock.
+    /// Adds the load samples and events in `page`, received from another node, that this node does not have yet.
+    /// Converts their timestamps from the sender's clock to this node's.
     pub fn merge(&self, now: Instant, page: TelemetryPage) {
         let mut state = self.lock();
         let shift = monotonic_millis(now).saturating_sub(page.sender_clock_ms);
@@ -393,8 +398,8 @@ impl TelemetryState {
     }
 }
 
-/// Returns the event that summarizes `count` events of one class on the node `name`, or `None` if all were recorded
-/// individually.
+/// Returns the kind and text of one timeline event that summarizes `count` events of `class` on the node `name`, such
+/// as its leader elections. Returns `None` if each of them is already on the timeline individually.
 fn summarize_event_count(class: EventClass, count: u64, name: &str) -> Option<(EventKind, String)> {
     let counted = |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
     match class {

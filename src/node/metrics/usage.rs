@@ -31,9 +31,9 @@ const EXACTLY_COUNTED_REQUESTS_PER_PERIOD: u64 = 1024;
 const SAMPLING_STRIDE_MAX: u64 = 128;
 /// Requests of at least this many bytes are always counted, never sampled.
 const LARGE_REQUEST_BYTES: u64 = 64 << 10;
-/// When a [`UsageTable`] reaches this many names (users, addresses or keys), it is pruned to its busiest ones.
+/// When a [`UsageByClientOrKey`] reaches this many names (users, addresses or keys), it is pruned to its busiest ones.
 const USAGE_TABLE_ENTRIES_MAX: usize = 1024;
-/// A pruned [`UsageTable`] keeps this many of the busiest names by request count, and as many by bytes.
+/// A pruned [`UsageByClientOrKey`] keeps this many of the busiest names by request count, and as many by bytes.
 const BUSIEST_ENTRIES_KEPT: usize = 128;
 /// A `ctl top` report lists this many of the busiest users, addresses and keys by request count, as many by bytes, and
 /// as many slow requests.

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 use crate::{context::Context, corruption::disk_state::DiskState, metrics::DelaySamples};
 
-/// The average interval between two samples.
+/// The average interval between two measurements of this node's CPU, disk and network delays.
 const DELAY_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum interval between two reports to Prophet.
 const CONDITION_REPORT_INTERVAL: Duration = Duration::from_millis(700);

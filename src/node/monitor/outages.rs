@@ -10,9 +10,10 @@ use matrixkv_core::health::OutageLog;
 
 use crate::{context::Context, coordinator::health::HealthChecker};
 
-/// The interval between two checks for a sign of trouble.
+/// The interval at which the node checks whether there are signs of an outage in the cluster.
 const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum duration of an outage. A shorter interruption is an ordinary election.
+/// How long shards must be unavailable for that to count as an outage. A shorter interruption is taken for an ordinary
+/// leader election.
 const OUTAGE_DURATION_MIN: Duration = Duration::from_secs(2);
 /// The interval between two health diagnoses of the cluster, for as long as there are signs of an outage.
 const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(5);

@@ -1,4 +1,5 @@
-//! Checks whether this node meets the [condition for strict readiness](crate::status::RejoinStatus).
+//! Checks whether this node has [rejoined its cluster](crate::status::RejoinStatus) as a full member since it started,
+//! so that an orchestrator may safely stop the next node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,8 +17,8 @@ const REJOIN_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// The timeout for a peer's ping to this node.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Checks whether this node has fully rejoined its cluster since it started, each time a strict readiness request asks.
-/// Returns once it has.
+/// Runs until this node has fully rejoined its cluster after starting. Checks that on demand, whenever a client sends a
+/// strict readiness request, which succeeds only after the node has rejoined.
 pub(crate) async fn monitor_until_rejoined(context: Arc<Context>) {
     let rejoin = &context.status().rejoin;
     let checker = HealthChecker::new(context.router.clone());

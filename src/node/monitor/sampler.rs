@@ -1,4 +1,5 @@
-//! Samples this node's load, and copies the telemetry of its neighbours so that it survives their failure.
+//! Samples this node's load. Also copies the telemetry of a few other nodes, those whose store ids follow this node's,
+//! so that it survives their failure.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -76,7 +77,7 @@ async fn run(context: Arc<Context>) {
     }
 }
 
-/// The process's CPU and request counters at one point in time.
+/// The CPU time that the process has used and its request totals, as read at one point in time.
 struct CounterReading {
     at: Instant,
     cpu: Duration,
@@ -106,12 +107,13 @@ impl CounterReading {
 enum UnresponsiveNeighbourState {
     /// The neighbour has missed only one request, at the given time. That can happen to a busy node.
     Suspected(Instant),
-    /// The neighbour has missed several requests in a row, and the timeline has an event for that.
+    /// The other store has missed several telemetry requests in a row, and this node has recorded that as an event on
+    /// the cluster's timeline.
     ConfirmedAndReported,
 }
 
 #[derive(Default)]
-/// The neighbours that did not respond to the last telemetry request.
+/// The stores that this node polls for telemetry, and that did not respond to its last request.
 struct UnresponsiveNeighbours(BTreeMap<StoreId, UnresponsiveNeighbourState>);
 
 impl UnresponsiveNeighbours {

@@ -21,7 +21,7 @@ enum HpackIntegerKind {
     IndexOrTableSize,
     /// The table index of a header name, or zero if the name follows as a literal.
     NameIndex,
-    /// The length of a string literal.
+    /// The HPACK integer is the length of the string literal that follows it, which is a header's name or value.
     Length(StringLiteral),
 }
 
@@ -30,7 +30,8 @@ enum HpackIntegerKind {
 struct StringLiteral {
     is_header_name: bool,
     is_huffman: bool,
-    /// For a name, whether it matches `:authority` so far. For a value, whether its name was `:authority`.
+    /// Whether this string belongs to the `:authority` header. For a header name, that means that the bytes read so far
+    /// match `:authority`. For a header value, it means that the preceding name did.
     is_authority: bool,
 }
 
@@ -42,7 +43,8 @@ enum HpackState {
     ExpectingHeaderField,
     /// Expecting the length of a string literal.
     String { is_name: bool, is_authority: bool },
-    /// Reading the continuation bytes of an integer.
+    /// Reading the continuation bytes of a variable-length HPACK integer. `value` is the part decoded so far, and
+    /// `shift` is the bit position for the next byte.
     Integer { kind: HpackIntegerKind, value: u64, shift: u32 },
     /// Reading a string literal, with the number of bytes that remain.
     StringLiteral(StringLiteral, u64),

@@ -1,4 +1,4 @@
-//! An accepted connection as it is passed to a protocol, and its graceful close.
+//! Defines the connection that a port passes to a protocol after accepting it, and closes such a connection gracefully.
 
 use std::{future::pending, io, time::Duration};
 

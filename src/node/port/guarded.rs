@@ -99,7 +99,7 @@ pub struct GuardedStream {
     /// How long a partial request may make no progress: `limits.header-timeout`.
     stall_timeout: Duration,
     /// The timer that fires if the client stops sending the current request. It is paired with the amount of the
-    /// request that had arrived when the timer was started, in units of [`RECEIVED_BYTES_PER_TIMEOUT`].
+    /// request that had arrived when the timer was started, in units of [`BYTES_TO_RESET_READ_TIMEOUT`].
     stall_timer: Option<(usize, BoxFuture<'static, ()>)>,
     /// How long a streamed response may be idle after the client has half-closed the connection:
     /// `limits.request-deadline`.
@@ -144,7 +144,8 @@ impl GuardedStream {
         self.stream.certified_name()
     }
 
-    /// Returns the underlying stream, for a caller that monitors the client itself.
+    /// Returns the underlying stream without this wrapper's timeouts. The caller must then detect a stalled or
+    /// disconnected client on its own.
     pub(super) fn into_inner(self) -> Box<dyn ByteStream> {
         self.stream
     }
@@ -177,7 +178,8 @@ impl GuardedStream {
         }
         if !ahead.filled().is_empty() {
             self.read_ahead.extend(ahead.filled());
-            // Wake the task, because the protocol may be waiting for the bytes that were just consumed.
+            // The read above has moved bytes from the socket into `read_ahead`, so the socket no longer signals them.
+            // Wake the task, because the protocol handler may be waiting for those bytes.
             context.waker().wake_by_ref();
         }
         Ok(ahead.filled().is_empty())

@@ -49,10 +49,10 @@ pub trait DynHandler: Send + Sync + 'static {
     /// Returns the response to `request`.
     fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response>;
 
-    /// Rejects `request` unless it is a health probe. See [`Handler::refuse_unless_probe`].
+    /// Rejects `request` unless it is a health probe. See [`Handler::reject_unless_health_probe`].
     fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response>;
 
-    /// Returns whether `request` is cancelled when its client half-closes. See [`Handler::cancels_on_close`].
+    /// Returns whether `request` is cancelled when its client half-closes. See [`Handler::cancels_on_half_close`].
     fn cancels_on_close(&self, _: &Request) -> bool {
         false
     }

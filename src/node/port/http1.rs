@@ -66,8 +66,8 @@ pub(super) struct Http1Server {
 /// longer counts against the connection limits.
 pub struct ConnectionTakeover(Arc<Mutex<Option<RawResponseWriterFn>>>);
 
-/// Writes a response that has taken over its connection. The arguments are the stream, the encoded response head, and
-/// whether to use chunked encoding.
+/// A function that writes an HTTP response directly to the connection, bypassing hyper. Its arguments are the
+/// connection's stream, the encoded status line and headers, and whether the body must use chunked encoding.
 type RawResponseWriterFn = Box<dyn FnOnce(Box<dyn ByteStream>, Vec<u8>, bool) -> BoxFuture<'static, ()> + Send>;
 
 impl Clone for ConnectionTakeover {
@@ -135,8 +135,9 @@ impl Http1Server {
             is_over_limit,
             pending_connection_takeover: OnceLock::new(),
         };
-        // hyper's header timeout also runs while a connection is idle, so it is set only where idle connections should
-        // close. The guarded stream times out partial headers in any case.
+        // hyper's timeout for reading request headers also runs while a connection is idle, so set it only if idle
+        // connections should be closed. A client that stalls in the middle of its headers is timed out either way, by
+        // the `GuardedStream` that wraps the socket.
         let idle_max = if is_over_limit {
             Some(limits.header_timeout.min(EXCESS_CONNECTION_HEADER_TIMEOUT))
         } else {
@@ -154,7 +155,7 @@ impl Http1Server {
                 .max_buf_size(limits.header_bytes_max.max(READ_BUFFER_BYTES_MIN))
                 // A client may half-close the connection after its last request, and still wait for the response.
                 .half_close(true)
-                // The `Date` header would need a wall clock.
+                // Omit the `Date` response header, because hyper would read the system's wall clock to produce it.
                 .auto_date_header(false)
                 .serve_connection(TokioIo::new(&mut metered), service);
             let mut served = pin!(served);

@@ -28,15 +28,16 @@ use super::{
     handler::DynHandler,
 };
 
-/// Bounds for the flow-control window of one call, which is chosen by the node's memory limit. The window caps the
-/// bytes that a client can send before the node has accounted for them. A large request takes one round trip per
-/// window.
+/// The range from which the HTTP/2 flow-control window of one call is chosen, depending on the node's memory limit. The
+/// window caps the bytes that a client can send before the node has reserved memory for them. A large request takes one
+/// round trip per window.
 const STREAM_WINDOW_BYTES: RangeInclusive<usize> = 64 << 10..=512 << 10;
 /// Size of a connection's flow-control window, as a multiple of one call's window. The factor is large because `h2`
 /// counts each unread frame as 256 bytes, and closes the connection if they exceed half of its window. A single call
 /// can fill its own window with tiny frames, such as 7-byte lease keep-alives.
 const CONNECTION_TO_STREAM_WINDOW_RATIO: usize = 128;
-/// Response bytes that may be buffered for one call, in addition to its latest response.
+/// The number of unsent response bytes that may be buffered for one HTTP/2 stream, not counting the response message
+/// that was queued last.
 const SEND_BUFFER_BYTES: usize = 16 << 10;
 
 /// A function that spawns a future as a task.
@@ -145,8 +146,8 @@ impl<F: Future<Output = ()>> Future for GuardedCall<F> {
     }
 }
 
-/// A socket that reports HTTP/2 frame boundaries to the stall timeout, and fails all writes once the connection is
-/// marked broken.
+/// A socket wrapper that tracks where HTTP/2 frames end, so that a client which stalls in the middle of a frame can be
+/// timed out. It also fails all writes once the connection is marked broken.
 struct FramedSocket {
     socket: Box<dyn Socket>,
     progress: Arc<RequestProgress>,

@@ -14,7 +14,8 @@ use matrixkv_env::{Signal, SignalSender};
 struct ConnectionCounts {
     /// Number of connections within the limits. Excludes those accepted beyond the limits for health probes.
     total_connections: usize,
-    /// Number of connections within the limits, by client address.
+    /// The number of open connections from each client address. Excludes those that were accepted beyond the connection
+    /// limits for health probes.
     per_client: BTreeMap<String, usize>,
     /// Number of connections that were accepted beyond the limits, for health probes.
     excess_health_probe_connections: usize,

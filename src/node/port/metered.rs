@@ -19,13 +19,15 @@ pub const READ_BUFFER_BYTES_MIN: usize = 8192;
 /// A read of at most this many bytes does not make hyper grow its buffer.
 const NON_GROWING_READ_BYTES_MAX: usize = READ_BUFFER_BYTES_MIN / 2;
 
-/// A port's memory pools for read buffers that have grown beyond their initial size. Cheap to clone.
+/// The pools from which a port's connections reserve memory when their HTTP read buffers grow beyond the initial size.
+/// Cheap to clone.
 #[derive(Clone)]
 pub struct ReadBufferPools {
-    /// One permit for each connection that may read in large chunks. Other connections read large bodies in small
-    /// chunks.
+    /// Limits how many connections may read from their sockets in large chunks. Each such connection holds one permit.
+    /// A connection without a permit reads even a large request body in small chunks.
     large_read_permits: Pool,
-    /// Bytes of request headers beyond [`READ_BUFFER_BYTES_MIN`].
+    /// The memory pool, in bytes, for request headers that do not fit into a connection's first
+    /// [`READ_BUFFER_BYTES_MIN`] bytes of buffer.
     header_bytes: Pool,
 }
 
@@ -47,7 +49,7 @@ pub(super) struct MemoryAccountedStream<'a, S> {
     progress: &'a RequestProgress,
     large_read_reservation: Option<Reservation>,
     header_reservations: Vec<Reservation>,
-    /// The size in bytes of request headers that the memory reserved so far can hold.
+    /// The number of bytes of request headers for which memory has been reserved so far.
     reserved_header_bytes: usize,
     /// Whether a request was rejected because there was no memory for its headers.
     pub is_out_of_memory: bool,

@@ -9,8 +9,8 @@ use strum::VariantArray;
 /// File descriptors that client connections may not use. They are reserved for files, the runtime and connections to
 /// other nodes.
 const RESERVED_DESCRIPTORS: usize = 80;
-/// Connection limit of Prophet's client URL and of the monitoring port. Their clients are few, and
-/// disconnect after one request.
+/// The connection limit of the monitoring port, and of the HTTP port on which nodes discover Prophet's members. Both
+/// have few clients, which disconnect after one request.
 const TOOL_CONNECTIONS_MAX: usize = 16;
 
 /// The type of a port, which decides how it limits, times out and guards its connections.

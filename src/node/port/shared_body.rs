@@ -27,7 +27,8 @@ pub(super) struct SharedRequestBody(Arc<Mutex<SharedBodyState>>);
 struct SharedBodyState {
     /// The underlying body. `None` once it has been read to the end.
     body: Option<Incoming>,
-    /// Notified when the body ends, if that happens after the response has begun.
+    /// The connection's request tracker, which is notified when the request body has been read to its end. Set only if
+    /// the response begins before that.
     request_progress: Option<Arc<RequestProgress>>,
 }
 

@@ -58,8 +58,8 @@ impl AddressBook {
         }
     }
 
-    /// Updates stores from a peer, which is less trusted than Prophet: a store that is new to this node stays
-    /// unconfirmed.
+    /// Updates the address book with store records from another node. That source is less trusted than Prophet, so a
+    /// store that this node did not know before is marked as unconfirmed.
     pub fn update_from_peer(&mut self, stores: Vec<StoreInfo>) {
         for store in stores {
             if self.knows_store_with_other_data_dir(&store) {

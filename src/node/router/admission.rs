@@ -43,7 +43,8 @@ const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(10);
 pub struct RequestOrigin(pub u64);
 
 impl RequestOrigin {
-    /// The origin of requests that bypass the admission queue. The sender must limit such requests itself.
+    /// A special origin (sender identity) whose requests skip admission control, and are sent without queueing. The
+    /// caller must limit such requests itself.
     pub const BYPASSES_ADMISSION: RequestOrigin = RequestOrigin(u64::MAX);
 }
 
@@ -67,7 +68,8 @@ struct FairQueue {
     waiting_requests: BTreeMap<(u64, u64), (u64, oneshot::Sender<AdmissionPermit>)>,
 }
 
-/// The admission queues that have a request in flight.
+/// Limits the bytes of costly requests in flight to each store. Holds one fair queue for a store's reads and one for
+/// its writes, each only while it has a request in flight.
 #[derive(Clone, Default)]
 pub(super) struct AdmissionControl(Arc<Mutex<BTreeMap<AdmissionQueueKey, FairQueue>>>);
 
@@ -163,8 +165,8 @@ impl AdmissionControl {
     }
 }
 
-/// Returns the bytes to charge for `op`, or `None` if it needs no admission. The later steps of a transaction never
-/// wait, because the transaction already holds locks.
+/// Returns the cost of `op` in bytes for admission control, or `None` if `op` may be sent without waiting for
+/// admission. The later requests of a transaction never wait, because the transaction already holds locks.
 #[inline]
 pub(super) fn admission_cost_bytes(op: &Op) -> Option<u64> {
     let page = |rows: u32, bytes: u32| u64::from(bytes).min(u64::from(rows) * ESTIMATED_ROW_BYTES);
@@ -183,8 +185,9 @@ pub(super) fn admission_cost_bytes(op: &Op) -> Option<u64> {
 }
 
 impl Router {
-    /// Waits until a request of `cost` bytes is admitted by the queue for `queue_key`. `remaining` is the time until
-    /// the request's deadline. Fails as overloaded if the wait times out.
+    /// Waits until admission control lets this node send a request of `cost` bytes. `queue_key` selects the admission
+    /// queue, of which each destination store has its own. `remaining` is the time until the request's deadline. Fails
+    /// as overloaded if the wait times out.
     pub(super) async fn admit(
         &self,
         queue_key: AdmissionQueueKey,

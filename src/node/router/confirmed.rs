@@ -16,7 +16,8 @@ use matrixkv_base::{
 use super::{AttemptOutcome, RequestOrigin, Router, RouterState, slow::RetryState};
 use crate::error::Error;
 
-/// The last linearizable etcd read that each local replica served, by shard. An entry is removed with its replica.
+/// For each shard, the last linearizable etcd read that this node's replica served. Such a read proves that the replica
+/// was up to date when it began, which bounds the staleness of later local reads. An entry is removed with its replica.
 #[derive(Default)]
 pub(super) struct ReadConfirmations(BTreeMap<ShardId, ReadConfirmation>);
 
@@ -100,8 +101,10 @@ impl Router {
         Ok(StaleRead { rows: Box::pin(self.send_with_origin(origin, op)).await?, as_of: None })
     }
 
-    /// Returns this node's voter for `op` if its last linearizable read is recent enough for `freshness`, with its
-    /// route, its address and the start time of that read. Starts another such read in the background when one is due.
+    /// Returns this node's voter in the shard of `op`, if that replica is fresh enough to serve a stale read: the last
+    /// linearizable read that it served must be recent enough for `freshness`. The result holds the shard's route, the
+    /// replica, its address, and the start time of that linearizable read. Starts another linearizable read in the
+    /// background when one is due.
     fn fresh_local_replica(&self, op: &Op, freshness: StalenessBound) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
         let now = self.env.now();
         let mut state = lock(&self.state);

@@ -65,7 +65,8 @@ pub struct BootstrapStatus {
     pub cluster_id: u64,
     /// Whether the node has quarantined corrupt files, and so has belonged to a cluster before.
     pub had_cluster: bool,
-    /// Whether the node was configured with a `peers` list for bootstrapping the cluster, and accepts writes.
+    /// Whether the node accepts client writes. Always false unless the node was configured with a `peers` list for
+    /// bootstrapping the cluster.
     pub takes_writes: bool,
     /// Whether the node serves client requests for keys, with or without a configured `peers` list.
     #[serde(default)]

@@ -17,7 +17,8 @@ use crate::error::Error;
 pub(super) const REFUSED_MESSAGE: &str = "the simulator has refused the request";
 pub(super) const DROPPED_RESPONSE_MESSAGE: &str = "the simulator has dropped the answer";
 
-/// Timeout for a call that the simulator has postponed. The request must leave the node within this time.
+/// The timeout for a request that fault injection has reported as failed to its caller, and then sends after a delay.
+/// The request must leave the node within this time.
 const POSTPONED_CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Router {
@@ -93,8 +94,8 @@ pub(super) fn is_txn_outcome_query(op: &Op) -> bool {
     matches!(op, Op::Txn(step) if matches!(**step, TxnOp::QueryOutcomeOrAbort(..)))
 }
 
-/// Returns the response of a shard that has forgotten a transaction's outcome, as after a restart, a raft snapshot or a
-/// merge.
+/// Returns the response that a shard gives if it no longer knows whether a transaction has committed. That happens
+/// after a restart, a raft snapshot or a merge.
 pub(super) fn unknown_commit_status_response() -> OpResult {
     OpResult::Txn(TxnReply::CommitStatus(None))
 }

@@ -72,8 +72,9 @@ impl RouterState {
     ) -> Option<Peer> {
         let late = retry_state.original_attempt_store.or(self.slow_store(now))?;
         let is_other = |peer: &Peer| peer.store != late;
-        // Return `None` to keep the usual choice of replica. On every third attempt, do so even if that replica is on
-        // the slow store. It may be the leader, and followers refuse some reads, such as that of a locked key.
+        // Returning `None` keeps the replica that the router would normally choose. Do that on every third attempt even
+        // if that replica is on the slow store: it may be the leader, and some reads, such as that of a locked key, can
+        // only be served by the leader.
         if usual.as_ref().is_some_and(is_other) || !op.allows_follower_read() || retry_state.retry_count % 3 == 2 {
             return None;
         }

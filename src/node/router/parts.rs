@@ -2,7 +2,7 @@
 //! check later whether those rows have changed.
 //!
 //! From cluster version 18, a page carries the revision at which it was read, and the check covers only the page's own
-//! keys. Before that version, a store reports a shard's revision only in response to a separate `RangeOp::List`
+//! keys. Before that version, a store reports a shard's revision only in response to a separate `RangeOp::ListForWatch`
 //! request. A part then uses the revision from just before its page was read, and any write to the shard counts as a
 //! change.
 
@@ -42,8 +42,8 @@ pub(crate) struct ShardScanPage {
     /// The key at which the scan continues with its next page, or `None` if this page reaches the end of the scanned
     /// range.
     pub next_page_key: Option<Bytes>,
-    /// The revision to pass to [`Router::is_span_unchanged`]. A page without one cannot be checked for changes, and must be
-    /// read again.
+    /// The shard's revision when the page was read. [`Router::is_span_unchanged`] uses it to check whether the page's
+    /// keys have changed since. A page without a revision cannot be checked, and must be read again.
     pub revision: Option<u64>,
     /// Whether the rows were read atomically. False if the read may have continued past a lock.
     pub is_atomic: bool,

@@ -1,5 +1,5 @@
-//! Operations on key ranges: range deletion, and the administrative commands to merge shards and to raise the version
-//! generation of all keys.
+//! Operations on key ranges: range deletion, and two administrative commands. One merges shards, and the other raises
+//! the generation (the high bits) of all future key versions.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -49,8 +49,8 @@ impl Router {
         }
     }
 
-    /// Deletes the keys in `rest`, one command at a time. The range was one shard in the route cache, but may have
-    /// split since.
+    /// Deletes the keys in the range `rest`, sending one delete command at a time. Several commands may be needed: the
+    /// route cache showed the range as one shard, but that shard may have split since.
     async fn delete_range_sequentially(&self, mut rest: KeyRange, progress: &DeletionProgress) -> Result<(), Error> {
         while (rest.end.is_empty() || rest.start < rest.end) && !progress.has_failed_request.load(Relaxed) {
             let result = self.delete_next_subrange(&rest, progress).await;
@@ -111,8 +111,8 @@ impl Router {
     /// Merges the shard that begins at `key` into the one before it.
     pub(crate) async fn merge(&self, key: Bytes) -> Result<(), Error> {
         self.require_registered()?;
-        // Prophet learns of a split or a deletion only with the next heartbeat, so retry for up to half of the
-        // deadline.
+        // Prophet may reject the merge based on outdated information, because it learns of a recent split or deletion
+        // of keys only from the shard's next heartbeat. So retry for up to half of the request timeout.
         let deadline = self.env.now() + self.request_timeout / 2;
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         loop {

@@ -35,7 +35,8 @@ const DIRECT_PING_HEAD_START: Duration = Duration::from_millis(100);
 const RELAY_PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between two rounds of pings in a search for a relay.
 const PING_ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of candidate relays to ping per round, in addition to the current relay.
+/// The number of other stores that are pinged in each round of the search for a relay (a store that forwards requests
+/// to an unreachable address), in addition to the relay in use.
 const RELAY_PINGS_PER_ROUND: usize = 3;
 /// How long a search for a relay continues without finding one, after the last failed call to its address.
 const RELAY_SEARCH_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -215,7 +216,8 @@ impl RelayClient {
         select_ok(pings).await.ok().map(|(via, _)| via.clone())
     }
 
-    /// Returns the relays to ping in this round: the current one, and the next few other stores.
+    /// Returns the addresses of the stores to ping next in the search for a relay to `address`: the relay in use, if
+    /// any, and a few other stores, starting at position `offset` in their list.
     fn relays_to_ping(&self, address: &str, offset: usize) -> Vec<String> {
         let in_use = self.lock_relay_searches().get(address).and_then(|search| search.relay_address.clone());
         let address_book = self.address_book();

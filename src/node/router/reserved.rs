@@ -1,5 +1,5 @@
-//! The key range reserved for the etcd layer. The range's first row marks the reservation, and only a recovery can lose
-//! that row.
+//! The key range reserved for the etcd layer. A marker in the first row of the range records that it is reserved. Once
+//! written, that row can be lost only in a recovery.
 
 use bytes::Bytes;
 use matrixkv_base::{
@@ -58,13 +58,14 @@ impl Router {
         if self.is_etcd_range_reserved().await? { Err(Error::denied(reason)) } else { Ok(()) }
     }
 
-    /// Returns whether this node has already learned that the etcd layer's range is reserved.
+    /// Returns whether this node has cached the fact that the etcd layer has reserved its key range. Reads nothing, so
+    /// `false` may be out of date.
     pub(crate) fn is_etcd_range_known_reserved(&self) -> bool {
         lock(&self.state).is_etcd_range_reserved
     }
 
-    /// Returns whether the etcd layer's range is reserved. Only a positive result is cached, so each call before then
-    /// costs a read.
+    /// Returns whether the etcd layer has reserved its key range, which bars other clients from those keys. Only a
+    /// positive result is cached, so until the range is reserved, every call reads from the cluster.
     pub async fn is_etcd_range_reserved(&self) -> Result<bool, Error> {
         if self.is_etcd_range_known_reserved() {
             return Ok(true);

@@ -35,7 +35,8 @@ impl RouteCache {
         self.find_route_arc_before(key).map(Arc::as_ref)
     }
 
-    /// Looks up a route like [`Self::find_before`], but returns the `Arc` so that a request can keep it.
+    /// Returns the cached route with the highest start key at or before `key`, like [`Self::find_before`], but as an
+    /// `Arc` so that a request can keep it.
     pub(super) fn find_route_arc_before(&self, key: &[u8]) -> Option<&Arc<ShardRoute>> {
         self.routes.range(..=SortKey::new(key)).next_back().map(|(_, route)| route)
     }

@@ -67,7 +67,8 @@ pub struct RpcClient {
     network: Transport,
     own_address: String,
     local_call_sender: mpsc::Sender<LocalCall>,
-    /// Decides whether calls to Prophet also go to `local` instead of the network.
+    /// Decides whether a call to Prophet is delivered within this process, through `local_call_sender`, instead of over
+    /// the network.
     local_prophet_condition: Arc<OnceLock<LocalCallCondition>>,
     pending_calls: Arc<Mutex<PendingCalls>>,
     next_call_id: Arc<AtomicU64>,
@@ -326,7 +327,8 @@ mod tests {
         assert_eq!(join3(write(), write(), events).await, (Err(CallError::NoResponse), Err(CallError::NotSent), ()));
     }
 
-    /// Responses must not be forgeable, because a response from Prophet or another store can make a node exit.
+    /// An RPC response must be accepted only from the connection on which the request was sent. Otherwise any peer
+    /// could forge a response from Prophet or from another store, and some of those responses make a node exit.
     #[tokio::test]
     async fn responses_from_other_connections_are_ignored() {
         let rpc = rpc().await;

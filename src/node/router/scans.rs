@@ -222,7 +222,8 @@ impl PageCollector {
         Some((range, limit(self.rows_max - self.rows.len()), limit(bytes_left)))
     }
 
-    /// Appends the page that [`Self::next_request`] described. `next` is the position of the following page.
+    /// Appends `rows`, a store's response to the page request that [`Self::next_request`] returned. `next` is the key
+    /// at which the following page starts, if any.
     pub fn push(&mut self, rows: Vec<(Bytes, Bytes)>, next: Option<&[u8]>) {
         self.bytes += total_row_bytes(&rows);
         self.rows.extend(rows);

@@ -88,7 +88,7 @@ impl RetryState {
 /// The state of the slow request log: its rate limit and the most recent slow requests.
 #[derive(Default)]
 pub(super) struct SlowRequestLog {
-    /// The earliest time at which the next line may be logged.
+    /// The earliest time at which the rate limit allows another slow request to be logged.
     next_log_at: Instant,
     /// The number of slow requests that the rate limit has kept out of the log since the last logged one.
     suppressed_count: u64,
@@ -97,7 +97,8 @@ pub(super) struct SlowRequestLog {
 }
 
 impl Router {
-    /// Returns the attempt summary of the latest slow request for `key`, if it finished at `since` or later.
+    /// Returns the summary of the attempts and retries of the latest slow request for `key`, if that request finished
+    /// at `since` or later.
     pub(crate) fn slow_request_attempts(&self, key: &[u8], since: Instant) -> Option<SlowAttempts> {
         let (hash, state) = (xxh3_64(key), lock(&self.state));
         let found = state.slow_log.recent_slow_requests.iter().find(|(own, ended, _)| *own == hash && *ended >= since);

@@ -16,7 +16,8 @@ use matrixkv_base::types::Instant;
 pub struct LastTick(Arc<AtomicU64>);
 
 impl Default for LastTick {
-    /// Starts in the far future, so that a driver that has not started yet does not appear stalled.
+    /// Sets the time of the last tick to the far future, so that an event loop that has not started yet does not appear
+    /// stalled.
     fn default() -> LastTick {
         LastTick(Arc::new(AtomicU64::new(u64::MAX)))
     }
@@ -27,7 +28,7 @@ impl LastTick {
         self.0.store(now.0, Relaxed);
     }
 
-    /// Returns the time since the last tick.
+    /// Returns the time that has passed since the driver (the event loop of a store or of Prophet) last ticked.
     #[inline]
     pub fn age(&self, now: Instant) -> Duration {
         now.since(Instant(self.0.load(Relaxed)))

@@ -86,7 +86,7 @@ pub struct NodeStatus {
     isolation_changed: Notify,
     /// Notified when this node learns that some node of the cluster serves the etcd API.
     etcd_api_discovered: Notify,
-    /// Number of ports that closed during an outage and have not reopened yet.
+    /// The number of listening ports that this node has closed because of an outage, and has not reopened yet.
     ports_closed_by_outage: AtomicUsize,
     /// Whether a shard has responded to this node since the last check for an outage.
     has_recent_shard_response: AtomicBool,
@@ -172,7 +172,8 @@ impl NodeStatus {
         self.refuses_reads_since.get_or_init(|| start);
     }
 
-    /// Returns the node's start time if it currently rejects reads as well as writes.
+    /// Returns the time at which the node started, if it is still starting up and rejects reads as well as writes.
+    /// Otherwise returns `None`.
     #[inline]
     pub fn refusing_reads_since(&self) -> Option<Instant> {
         if self.is_starting.load(Relaxed) { self.refuses_reads_since.get().copied() } else { None }
@@ -217,7 +218,8 @@ impl NodeStatus {
         self.etcd_api_discovered.notified().await;
     }
 
-    /// Counts a port as closed until the returned guard is dropped.
+    /// Records that one of the node's ports is closed because of an outage, until the returned guard is dropped. It
+    /// does not close the port itself.
     pub fn track_closed_port(&self) -> impl Drop {
         self.ports_closed_by_outage.fetch_add(1, Relaxed);
         std::mem::DropGuard::new(&self.ports_closed_by_outage, |closed_ports| {
@@ -239,7 +241,7 @@ impl NodeStatus {
         self.has_recent_request_failure.store(true, Relaxed);
     }
 
-    /// Returns whether a shard has responded since the last call, and resets the flag.
+    /// Returns whether any shard has responded to a request from this node since the previous call of this method.
     pub fn take_has_recent_shard_response(&self) -> bool {
         self.has_recent_shard_response.swap(false, Relaxed)
     }

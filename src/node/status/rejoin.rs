@@ -20,7 +20,8 @@ use tokio::sync::Notify;
 
 use super::ReadinessCheck;
 
-/// How long a readiness request waits for the next evaluation. A kubelet's probe times out after one second by default.
+/// How long a readiness request waits for the next check of whether the node has rejoined its cluster. This is less
+/// than one second, the default timeout of a Kubernetes probe.
 const REJOIN_EVALUATION_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Whether the node has rejoined its cluster, according to the latest evaluation.
@@ -46,8 +47,9 @@ pub struct RejoinTracker {
 }
 
 impl RejoinTracker {
-    /// Returns the check that `/ready?strict=true` adds, or `None` unless the node `is_ready` according to the other
-    /// checks.
+    /// Checks whether this node has rejoined its cluster since it started, which `/ready?strict=true` requires in
+    /// addition to the basic readiness checks. `is_ready` says whether those have passed. Returns `None` if they have
+    /// not.
     pub async fn check(&self, env: &Platform, is_ready: bool) -> Option<ReadinessCheck> {
         self.fails_basic_readiness.store(!is_ready, Relaxed);
         if !is_ready {
@@ -74,7 +76,8 @@ impl RejoinTracker {
         self.fails_basic_readiness.load(Relaxed)
     }
 
-    /// Waits until a readiness request needs another evaluation.
+    /// Waits until a readiness request asks for a new evaluation of whether this node has rejoined its cluster since it
+    /// started.
     pub async fn evaluation_requested(&self) {
         self.evaluation_requested.notified().await;
     }
@@ -84,7 +87,8 @@ impl RejoinTracker {
         self.evaluation_finished.notify_waiters();
     }
 
-    /// Returns why the node had not rejoined at the last evaluation.
+    /// Returns the reason why the most recent check found that this node has not rejoined its cluster since it started.
+    /// Returns `None` if it has rejoined, or no check has run.
     pub fn why_not_rejoined(&self) -> Option<String> {
         match &*lock(&self.state) {
             RejoinStatus::NotRejoined(reason) | RejoinStatus::ReadyAsFallback(reason) => Some(reason.clone()),

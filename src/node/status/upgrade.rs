@@ -22,7 +22,8 @@ struct UpgradeHoldState {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum UpgradeHoldPhase {
-    /// The node does not hold back the cluster version, and reports its real build.
+    /// The node does not keep the cluster at an old version: it reports the newest cluster version that its build
+    /// supports.
     #[default]
     NotHolding,
     /// The node reports the current cluster version as the newest one that its build supports. That keeps Prophet from

@@ -160,7 +160,7 @@ impl HeartbeatClient {
             supported_cluster_version: self.context.newest_supported_version,
             data_dir_version,
             labels: self.context.config.labels.clone(),
-            // The capacity is zero until the disk has been measured.
+            // Report a disk capacity of zero until the disk has been measured, even if a capacity is configured.
             disk_capacity_bytes: if stats.disk_capacity_bytes == 0 {
                 0
             } else {

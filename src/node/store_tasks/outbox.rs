@@ -27,8 +27,8 @@ use crate::{
 /// If the store emits at least this many messages at once, its raft messages to the same store are batched into shared
 /// envelopes.
 const MESSAGES_TO_BATCH_MIN: Threshold<usize> = threshold!("shared-envelope-from", 8);
-/// The maximum number of raft messages per shared envelope, and the maximum size in bytes of each. A full envelope fits
-/// into the smallest frame.
+/// The maximum number of raft messages that are batched into one network message (an envelope), and the maximum size in
+/// bytes of each batched message. With these limits, a full batch fits within the lowest limit on the frame size.
 const BATCH_MESSAGES_MAX: Threshold<usize> = threshold!("shared-envelope-messages", 64);
 const BATCHED_MESSAGE_BYTES_MAX: Threshold<usize> = threshold!("shared-envelope-bytes", 8 << 10);
 

@@ -1,4 +1,4 @@
-//! The tasks that a store needs for merges and watches.
+//! The background tasks that a node runs on behalf of its store, for shard merges and for watches.
 
 use std::sync::Arc;
 
@@ -48,7 +48,8 @@ pub(super) fn spawn_merge(
     });
 }
 
-/// Returns a key that sorts shortly before `key`, so that few shard boundaries lie between the two.
+/// Returns a key that sorts just before `key`, though not necessarily immediately before it. The two keys are so close
+/// that few shard boundaries, if any, lie between them.
 fn key_before(key: &[u8]) -> Bytes {
     match key.split_last() {
         Some((last @ 1.., first)) => [first, &[last - 1], &[u8::MAX; 8]].concat().into(),

@@ -26,8 +26,8 @@ use crate::{
 const CONCURRENT_CLIENT_READS_MAX: usize = 16;
 /// The maximum number of concurrent bulk read jobs. Each job has up to 64 reads in flight.
 const CONCURRENT_BULK_READS_MAX: usize = 4;
-/// The maximum pause after a bulk job. If clients also needed the disk during the job, bulk work pauses for as long as
-/// the job took.
+/// The maximum pause after a background job that reads many rows from disk. If client requests also needed the disk
+/// during the job, such background reads pause for as long as the job took, up to this limit.
 const PAUSE_AFTER_BULK_READ_MAX: Duration = Duration::from_millis(100);
 
 /// Runs a store's disk reads in the background, with separate permits for each [`ReadQueue`]. The store bounds the

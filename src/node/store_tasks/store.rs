@@ -144,7 +144,8 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     store.log_divergence().map_or(Ok(()), |fork| Err(fencing_errors::forked_log_error(&context.config, fork)))
 }
 
-/// Returns the last known cluster settings. If there are none, returns the configured ones with splits disabled.
+/// Returns the cluster settings that this node last received. If it has received none, returns those from its own
+/// configuration, with an unlimited shard capacity so that no shard is split for its size.
 fn last_known_cluster_settings(context: &Context) -> ClusterSettings {
     let known = context.address_book().settings.clone();
     known.unwrap_or_else(|| ClusterSettings { shard_capacity: u64::MAX, ..context.config.cluster.clone() })

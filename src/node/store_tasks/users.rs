@@ -41,8 +41,8 @@ pub(crate) struct ClusterPolicySyncer {
     access: Arc<AccessControl>,
     /// The policy (users and settings) that Prophet sent last.
     policy: Mutex<Option<ClusterPolicy>>,
-    /// The stamp (version number) of the policy whose users currently authorize requests. It catches up with the stamp
-    /// of `policy` once that policy is durable.
+    /// The version of the cluster policy (users and settings) against which this node currently authorizes requests. It
+    /// lags behind the version of the field `policy` until that policy has been persisted.
     enforced_policy_version: AtomicU64,
     /// Held from the start of a policy fetch until the result is in effect, so that older users never overwrite newer
     /// ones.
@@ -50,7 +50,8 @@ pub(crate) struct ClusterPolicySyncer {
 }
 
 impl ClusterPolicySyncer {
-    /// Starts from `policy`, the policy that is stored in the data directory.
+    /// Creates the state that keeps this node's copy of the cluster policy (users and settings) up to date. `policy` is
+    /// the copy that is stored in the data directory, if any.
     pub fn new(context: Arc<Context>, access: Arc<AccessControl>, policy: Option<ClusterPolicy>) -> Arc<Self> {
         let stamp_in_use = AtomicU64::new(policy.as_ref().map_or(0, |policy| policy.version));
         Arc::new(ClusterPolicySyncer {
@@ -77,7 +78,7 @@ impl ClusterPolicySyncer {
         self.policy.lock().expect("lock poisoned").clone()
     }
 
-    /// Polls Prophet for changes to the policy until the node stops.
+    /// Polls Prophet for changes to the cluster's policy (its users, settings and drains) until the node stops.
     pub async fn run(self: Arc<Self>) -> Result<(), NodeError> {
         loop {
             self.refresh().await?;

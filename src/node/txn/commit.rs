@@ -31,7 +31,8 @@ pub(super) struct TxnAttempt {
     /// The attempt's keys, including the primary key, in sorted order. The flag is set if the attempt may have locked
     /// the key.
     pub keys_with_maybe_locked_flag: Vec<(Bytes, bool)>,
-    /// A lower bound on the revision of the primary lock's shard after the commit, or zero if unknown.
+    /// The shard that holds the transaction's primary lock had at least this revision after the commit. Zero if
+    /// unknown.
     pub revision: u64,
     /// Whether a commit command was sent and its outcome is unknown.
     may_have_committed: bool,
@@ -75,18 +76,19 @@ impl Drop for TxnAttempt {
     }
 }
 
-/// The outcome of a commit command.
+/// The outcome of sending a shard the command that commits one attempt of a transaction.
 pub(super) enum CommitOutcome {
     Committed,
-    /// Another node has aborted the attempt, or a compare-and-swap did not apply.
+    /// The transaction attempt did not commit: another node has aborted it, or it was a compare-and-swap that did not
+    /// apply.
     Aborted,
     /// The outcome is unknown: the attempt was either aborted, or committed and its shard no longer remembers that.
     Unknown,
 }
 
 impl Transactions {
-    /// Starts an attempt on the sorted `keys`. The key of its primary lock sorts directly after `keys[index]`, and is
-    /// at most `primary_bytes_max` bytes long.
+    /// Starts an attempt to run a transaction on `keys`, which must be sorted. The attempt's primary lock is stored
+    /// under a new key that sorts directly after `keys[index]`, and is at most `primary_bytes_max` bytes long.
     pub(super) fn begin_attempt<T>(&self, keys: &[(Bytes, T)], index: usize, primary_bytes_max: usize) -> TxnAttempt {
         let store = self.router.own_store_id();
         let owner = lock(&self.active_attempts).begin(store, keys, index, primary_bytes_max);

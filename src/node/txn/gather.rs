@@ -56,14 +56,15 @@ pub(super) enum LockOutcome {
     AlreadyExecuted(EarlierExecutionResult),
 }
 
-/// An attempt that holds its locks, with the memory reserved for the values that it has read.
+/// A transaction attempt that has acquired its locks, with the memory reserved for the values that it has read.
 pub(super) struct AttemptHoldingLocks {
     pub attempt: TxnAttempt,
     pub deadline: Instant,
     _memory: Reservation,
 }
 
-/// The recorded result of an earlier execution of a transaction with the same write id (idempotency key).
+/// The stored outcome of a transaction that has already run, returned when it is retried with the same write id
+/// (idempotency key).
 pub(super) struct EarlierExecutionResult {
     pub conditions_held: bool,
     pub stored_results: Option<StoredTxnResults>,
@@ -82,7 +83,7 @@ type KeyFetchResult = Result<Vec<ObservedKey>, KeyFetchStopReason>;
 
 /// The reason why a read or lock request returned no keys.
 enum KeyFetchStopReason {
-    /// The shard returned something other than the keys, such as a conflict.
+    /// The shard replied with something other than the states of the requested keys, such as a lock conflict.
     UnexpectedReply(TxnReply),
     /// The request for the group of keys that starts with this key is making no progress. Meanwhile the transaction may
     /// be holding locks on other keys.
@@ -241,10 +242,12 @@ impl Transactions {
             .map(|observed| (AttemptHoldingLocks { attempt, deadline: plan.deadline, _memory: memory }, observed)))
     }
 
-    /// Waits until the transactions that currently lock any of the keys have finished, by sending each shard a
-    /// transaction that writes nothing and queues behind those locks. Taking the locks instead would make the next
-    /// transaction conflict and take them too, so transactions on a hot key would never return to the lock-free path
-    /// that batches them into one raft entry.
+    /// Waits until the transactions that currently lock any of the keys have finished. To do so, it sends each shard a
+    /// transaction that writes nothing and queues behind those locks.
+    ///
+    /// This deliberately takes no locks. Locks taken here would conflict with the next transaction, which would then
+    /// take locks too, and so on. Transactions on a hot key would then never return to the lock-free path that batches
+    /// them into one raft entry.
     pub(super) async fn wait_for_lock_owners(&self, LockPlan { key_uses: uses, deadline, .. }: LockPlan<'_>) {
         let until = self.lock_wait_deadline(deadline);
         let wait = |part: Range<usize>| {

@@ -19,8 +19,9 @@ const ACCESSES_PER_COUNTER_HALVING: usize = 1024;
 /// times more recent accesses. Without this margin, nodes with slightly different counts would commit identical
 /// transactions in different shards, and those would all conflict.
 const COMMIT_SHARD_SWITCH_ACCESS_RATIO: Threshold<u32> = threshold!("hot-key-factor", 2);
-/// A number of accesses that is credited to the shard currently chosen to commit a transaction, when its hottest key is
-/// compared with that of another shard. It keeps random variation at low access counts from changing the choice.
+/// A multi-shard transaction prefers to commit in the shard with its most frequently accessed key. When two shards are
+/// compared, this number is added to the access count of the one that is currently chosen. It keeps random variation at
+/// low access counts from changing the choice.
 const COMMIT_SHARD_ACCESS_COUNT_BONUS: u32 = 2;
 
 /// Approximate counts of recent key accesses by this node's multi-shard transactions.

@@ -22,7 +22,7 @@ pub(crate) struct HeldLocks {
     /// The state of the keys when they were locked. It must not be revealed to a client until the commit has succeeded,
     /// because only that proves that the locks were held throughout.
     pub observed_key_states: BTreeMap<Bytes, ObservedKey>,
-    /// When the last key was locked.
+    /// The time at which the last of these keys was locked.
     locked_at: Instant,
 }
 
@@ -46,7 +46,7 @@ impl Transactions {
     }
 
     /// Commits `changes` and releases all locks. Success also proves that the locks were held until now. TTLs are
-    /// measured from when [`HeldLocks::observed`] was read, so that a slow script does not extend a TTL that it copies.
+    /// measured from when [`HeldLocks::observed_key_states`] was read, so that a slow script does not extend a TTL that it copies.
     pub fn commit(&self, locks: HeldLocks, mut changes: BTreeMap<Bytes, Change>) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             let HeldLocks { txn_attempt: locked, access_mode_by_key: uses, observed_key_states: observed, locked_at } = locks;

@@ -46,7 +46,7 @@ use crate::{budget::Pool, error::Error, metrics::Metrics, router::Router};
 /// A node's transaction coordinator. There must be exactly one per node, because it issues the transaction ids.
 pub(crate) struct Transactions {
     router: Router,
-    /// The transaction attempts in progress. Shared with the [`Settler`], the background cleanup, which removes each
+    /// The transaction attempts in progress. Shared with the background [`TxnCleanupWorker`], which removes each
     /// attempt after releasing its locks.
     active_attempts: Arc<Mutex<ActiveAttempts>>,
     cleanup_worker: Arc<TxnCleanupWorker>,
@@ -61,11 +61,13 @@ pub(crate) struct Transactions {
 
 /// A validated transaction, together with the strategy chosen for committing it.
 pub(crate) struct PreparedTxn {
-    /// The transaction's conditions and steps, wrapped in the command that runs them within a single shard.
+    /// The transaction's conditions and steps, stored as the shard operation that is sent if all of its keys lie in a
+    /// single shard.
     op: Arc<TxnOp>,
     id: Option<WriteId>,
     strategy: CommitStrategy,
-    /// The size limit for committing the program with one command in one of its shards. See [`CommitSizeLimit`].
+    /// The maximum size in bytes up to which a transaction on several shards may be committed by a single raft command
+    /// in one of those shards. See [`FastPathSizeLimit`].
     commit_command_bytes_max: u64,
     /// Whether the program is accepted on a disk that has only its reserved space left, as deletes are.
     uses_disk_reserve: bool,

@@ -70,12 +70,13 @@ impl OverdueLocks {
         is_new
     }
 
-    /// Returns the keys reported for a transaction that [`Self::begin_resolving`] has claimed, in sorted order.
+    /// Returns the keys reported for a transaction that [`Self::begin_resolving_txn`] has claimed, in sorted order.
     pub fn keys_of(&self, id: TxnId) -> Vec<Bytes> {
         self.resolving[&id].iter().cloned().collect()
     }
 
-    /// Returns the semaphore that limits concurrent requests to `target`.
+    /// Returns the semaphore that limits how many requests this node sends to `target` concurrently while it resolves
+    /// transactions with overdue locks.
     pub fn request_semaphore_for(&mut self, target: LockResolutionTarget) -> Arc<Semaphore> {
         if let Some(queue) = self.permits_by_target.get(&target).and_then(Weak::upgrade) {
             return queue;

@@ -14,7 +14,7 @@ use matrixkv_env::Channel;
 
 use super::{Transactions, overdue::LockResolutionTarget};
 
-/// How long a coordinator has to confirm that a transaction is still running.
+/// How long to wait for a transaction's coordinating node to confirm that it is still running the transaction.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_millis(600);
 
 impl Transactions {
@@ -45,8 +45,9 @@ impl Transactions {
         is_committed
     }
 
-    /// Asks the coordinator whether the attempt `id` is still running. One timeout also fails all queries queued for
-    /// that coordinator, since a paused coordinator can leave thousands of them.
+    /// Asks the node that coordinates the transaction attempt `id` whether that attempt is still running. If one such
+    /// query times out, all queries that are queued for the same node fail without being sent, since a paused
+    /// coordinator can cause thousands of them.
     async fn is_active_on_coordinator(&self, id: TxnId) -> bool {
         let address = self.router.address_book().stores.get(&id.store).map(|store| store.client_address.clone());
         planted!(AbortActiveTxn, let address = None);
@@ -70,7 +71,7 @@ impl Transactions {
         response == Ok(Response::IsTxnActive(true))
     }
 
-    /// Finishes or aborts an abandoned transaction that this task has claimed with `begin_resolving`. Returns whether
+    /// Finishes or aborts an abandoned transaction that this task has claimed with `begin_resolving_txn`. Returns whether
     /// it has committed, or `None` on an error.
     async fn resolve(&self, owner: &LockOwner) -> Option<bool> {
         let target = LockResolutionTarget::PrimaryLock(self.router.shard_of(&owner.primary));

@@ -312,7 +312,8 @@ impl Transactions {
         self.send_decision(locked.attempt, settlements, locked.deadline).await
     }
 
-    /// Commits like [`Self::decide`], but reports an abort as an error. Used for transactions that are not retried.
+    /// Commits the transaction that holds the locks in `locked`, like [`Self::commit_locked_attempt`], but returns an error if it
+    /// turns out to have been aborted. Used for transactions that are not retried after an abort.
     pub(super) async fn commit_or_fail(&self, locked: AttemptHoldingLocks, settlements: KeysToUnlock) -> Result<(), Error> {
         let is_read = settlements.iter().all(|(_, effect)| effect.is_none());
         let result = self.commit_locked_attempt(locked, settlements).await.and_then(|decision| match decision {
@@ -326,7 +327,7 @@ impl Transactions {
     }
 }
 
-/// Returns the settlements with which a transaction unlocks `keys` without writing them.
+/// Pairs each of `keys` with no change, so that the transaction unlocks them without writing to them.
 fn keys_to_unlock_without_writes<T>(keys: &[(Bytes, T)]) -> KeysToUnlock {
     keys.iter().map(|(key, _)| (key.clone(), None)).collect()
 }

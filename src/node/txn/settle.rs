@@ -50,8 +50,8 @@ pub(super) enum AttemptCleanup {
     /// It is unknown whether the attempt has committed. Determine that from the transaction's primary lock, and resolve
     /// the locks on these keys accordingly.
     ResolveUnknownOutcome(Vec<Bytes>),
-    /// The transaction has committed, so write and unlock these keys. The flag is set if the primary lock still has to
-    /// be removed.
+    /// The transaction has committed, so apply its writes to these keys and unlock them. The boolean says whether the
+    /// transaction's primary lock still has to be removed too.
     SettleCommitted(KeysToUnlock, bool),
     /// The transaction was committed by a single [`TxnOp::Commit`] (the fast path). These keys, which it had locked
     /// beforehand, still have to be written and unlocked. That work may be batched with that of other transactions.
@@ -61,8 +61,8 @@ pub(super) enum AttemptCleanup {
     ApplyAndUnlockThenNotify(KeysToUnlock, oneshot::Sender<()>),
 }
 
-/// The channel through which finished attempts are handed over for cleanup. The receiving task runs as long as any
-/// sender exists.
+/// The channel through which finished transaction attempts are handed to a background task that releases their
+/// remaining locks. That task runs as long as any sender exists.
 pub(super) type CleanupSender = mpsc::UnboundedSender<(LockOwner, AttemptCleanup)>;
 
 /// Performs the cleanup of this node's transaction attempts in the background.
@@ -73,7 +73,8 @@ pub(super) struct TxnCleanupWorker {
     /// The committed transactions whose secondary keys wait to be written and unlocked in a batch, each with its first
     /// such key.
     pending_settlements: Mutex<Vec<(Bytes, (LockOwner, KeysToUnlock))>>,
-    /// The primary locks waiting to be removed, whose transactions have written and unlocked all other keys.
+    /// The primary locks that are queued for removal, each as its key and transaction id. These transactions have
+    /// already written and unlocked all their other keys.
     primary_locks_to_remove: Mutex<Vec<(Bytes, TxnId)>>,
 }
 
@@ -88,7 +89,8 @@ impl TxnCleanupWorker {
         }
     }
 
-    /// Returns the number of transactions waiting for a batched command.
+    /// Returns the number of transactions whose cleanup is queued to be sent in a batch: either the resolution of their
+    /// locks, or the removal of their primary lock.
     pub fn queued_count(&self) -> usize {
         lock(&self.pending_settlements).len() + lock(&self.primary_locks_to_remove).len()
     }

@@ -34,14 +34,14 @@ pub(super) enum CommitStrategy {
 }
 
 /// Selects the size limit up to which one shard may evaluate and commit a multi-shard transaction in a single command
-/// ([`CommitStrategy::FastPath`]).
+/// ([`CommitStrategy::MultiShardFastPath`]).
 #[derive(Clone, Copy)]
 pub(crate) enum FastPathSizeLimit {
     /// The lowest size limit for committing a multi-shard transaction in one command. It is low because the whole
     /// transaction is sent again after each conflict.
     Lowest,
-    /// A limit above [`Self::Small`], for a program that is [attempted only once](super::once) and so is never sent
-    /// again.
+    /// A higher size limit than [`Self::Lowest`]. It is for a transaction that is [attempted only once](super::once),
+    /// and so is not sent again after a conflict.
     SingleAttempt,
     /// The highest size limit, nearly a whole raft entry. It is for a writer whose keys nobody else locks, such as the
     /// etcd layer. Such a transaction is always committed by its first shard, even if another shard has hot keys.
@@ -67,7 +67,7 @@ pub(super) struct CommitStrategyInputs<F> {
     /// command, if there is one. Evaluated lazily, since it looks up the route of each key.
     pub find_committing_shard: F,
     /// The size limit in bytes for committing the transaction with a single command in one of its shards. See
-    /// [`CommitSizeLimit`].
+    /// [`FastPathSizeLimit`].
     pub commit_bytes_max: u64,
 }
 

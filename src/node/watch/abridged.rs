@@ -26,13 +26,14 @@ const TOKEN_FORMAT_VERSION: u8 = 2;
 /// Sentinel revision in a compressed resume token, for keys that the watch has not reached yet while listing the
 /// existing keys.
 const NOT_YET_LISTED_REVISION: u64 = UNKNOWN_POSITION_REVISION - 1;
-/// A placeholder revision in a compressed resume token. It stands for a group of key ranges whose individual revisions
-/// are left out to save space. The token stores only a hash of them, as the next entry of its `digests` list.
+/// A sentinel revision in a watch's compressed resume token. It stands for a group of adjacent key ranges whose
+/// individual revisions are left out to save space. The token stores only a hash of those revisions, in a separate list
+/// that has one entry for each such group.
 const HASHED_GROUP_SENTINEL_REVISION: u64 = UNKNOWN_POSITION_REVISION - 2;
 
 /// The revision that a watcher has reached for each key range, or `None` for keys that still have to be listed.
 type RevisionsByRange = RangeMap<Option<u64>>;
-/// A short hash of a boundary key.
+/// A short hash of a key at which two key ranges of a watch's resume token meet.
 type BoundaryKeyHash = [u8; 4];
 
 /// A predicate that returns whether a shard begins at a key.
@@ -51,16 +52,18 @@ pub struct CompressedResumeToken {
     end_suffix: Vec<u8>,
     /// A hash of the key ranges that the watch skips because its user was not allowed to read them.
     unwatched_digest: u64,
-    /// Short hashes of the keys that separate the token's groups of key ranges.
+    /// An abridged resume token combines adjacent watched key ranges into groups. These are short hashes of the
+    /// boundary keys between those groups.
     boundaries: Vec<BoundaryKeyHash>,
     /// The boundary keys that are not the start key of a shard, such as the end of a page of listed keys. They are
     /// stored in full. All other boundaries are stored only as hashes, and are recovered by comparing those with the
     /// hashes of the shards' start keys.
     keys: Vec<Vec<u8>>,
-    /// The revision that the watch has reached in each group of key ranges, stored as the difference from the previous
-    /// group's revision.
+    /// The revision that the watch has reached in each group of adjacent key ranges into which the resume token was
+    /// compressed. Each is stored as the difference from the previous group's revision.
     revisions: Vec<i64>,
-    /// For each group that combines several key ranges of the resume token, a hash of those ranges and their revisions.
+    /// A compressed resume token combines adjacent key ranges of the full token into groups. For each group with
+    /// several ranges, this holds a hash of those ranges and their revisions.
     digests: Vec<[u8; 8]>,
 }
 
@@ -147,8 +150,9 @@ impl CompressedResumeToken {
         ))
     }
 
-    /// Reconstructs the revision of each key range in `token`. `current` holds the current revision of each shard, for
-    /// the keys that the user may read.
+    /// Expands this compressed resume token into the revision up to which each key range of the watch has been
+    /// delivered. `token` gives the watched range. `current` holds the current revision of each shard, for the keys
+    /// that the user may read.
     pub(super) fn reconstruct_range_revisions(&self, token: &Token, current: &[RevisionSpan]) -> RevisionsByRange {
         let mut current_spans = RevisionsByRange::default();
         current_spans.set(&token.start, &token.end, Some(UNWATCHED_REVISION));
@@ -172,9 +176,10 @@ impl CompressedResumeToken {
                 _ => spans.set(start, end, Some(revision)),
             }
         }
-        // Mark the ranges that the user may not read as unwatched, but only if they are the same as when the token was
-        // issued. If the user's permissions have changed, some of those keys may have been watched, so they keep their
-        // position and must pass the permission check.
+        // A watch skips the key ranges that its user may not read. Mark those ranges as unwatched again, but only if
+        // they are the same as when the resume token was issued. If the user's permissions have changed since, some of
+        // those keys may have been watched, so they keep their revision from the token and must pass the permission
+        // check.
         if self.unwatched_digest == hash_revision_spans(unwatched_ranges(&current_spans, &token.start, &token.end)) {
             unwatched_ranges(&current_spans, &token.start, &token.end)
                 .for_each(|(start, end, position)| spans.set(start, end, position));

@@ -1,4 +1,5 @@
-//! Admission control for watchers: limits their number, and accounts for the memory of their positions and pages.
+//! Admission control for watchers: limits their number, and reserves memory for their resume tokens and for the pages
+//! of keys that they list.
 
 use std::sync::{
     Arc,
@@ -35,12 +36,14 @@ pub(super) struct WatchResourcePools {
     /// Bytes of the watchers' resume tokens, which hold a revision per key range and so are large if a watch covers
     /// many shards.
     resume_token_memory: Pool,
-    /// One permit for each page that a watcher has fetched directly and not yet written to its connection.
+    /// One permit for each page of keys or changes that a watcher has fetched from a store itself, rather than through
+    /// the node's shared change feed, and has not yet sent to its client.
     pub unsent_page_slots: Pool,
-    /// The memory, in bytes, for fetched values that are each larger than the target size of a whole page.
+    /// The memory pool, in bytes, for large values that watchers have fetched. A value counts as large if it alone
+    /// exceeds the target size of a page of results.
     pub large_value_bytes: Pool,
-    /// One permit for each page request in flight. There are few permits, because any response may contain a value of
-    /// the maximum size.
+    /// Limits the number of requests for pages of watch events that are in flight to the stores. Each request holds one
+    /// permit. There are few permits, because any response may contain a value of the maximum size.
     pub page_request_permits: Pool,
 }
 

@@ -33,7 +33,8 @@ impl Watches {
         let caller = &subscriber.caller;
         let is_resumed = matches!(start, WatchStart::Resume(..));
         let whole = start.range();
-        // If the etcd layer's range is reserved, leave it out, so that the feed need not fetch its changes.
+        // Check whether the watch overlaps the key range reserved for the etcd layer. If so, that range is excluded
+        // from the watch, so that the node need not fetch its changes from the stores.
         let is_reserved =
             overlaps_reserved(&caller.readable_ranges(whole.clone())?) && self.router.is_etcd_range_reserved().await?;
         if is_reserved && part_before_reserved(&whole).is_none() {
@@ -104,8 +105,8 @@ impl Watches {
         std::mem::replace(&mut cursor.token.cluster, cluster) != cluster
     }
 
-    /// Returns the token at which a watch starts and, for a resumed watch, the node incarnation that issued the
-    /// client's token.
+    /// Returns the resume token that describes the starting position of a watch. If the client is resuming a watch,
+    /// also returns the incarnation (one run of a node) that issued the client's token.
     async fn initial_token(&self, caller: &Caller, start: WatchStart) -> Result<(Token, Option<TokenIssuer>), Error> {
         let cluster = self.router.cluster_id();
         if cluster.is_none() {

@@ -104,7 +104,8 @@ impl AsRef<[u8]> for EventBytesOwner {
     }
 }
 
-/// Owns a large value on behalf of a `Bytes`, and keeps it alive until its text is written.
+/// Wraps the encoded watch event of a large value as the owner of a `Bytes`. This keeps the event in memory, without
+/// copying it, until it has been sent to the client.
 struct LargeValueBytes(Arc<LargeValue>);
 
 impl AsRef<[u8]> for LargeValueBytes {
@@ -157,8 +158,9 @@ impl WatchCursor {
         })
     }
 
-    /// Returns the revision intervals that the watcher misses in `range` if no store has the changes after revision
-    /// `from` any more. Each interval ends where the watcher's queue of live changes begins.
+    /// Returns the revision intervals in `range` whose changes the watcher will never receive, given that the stores
+    /// have already discarded the changes after revision `from`. Each interval runs from `from` to the revision at
+    /// which the watcher's queue of live changes begins.
     pub fn missed_revision_intervals(&self, range: &KeyRange, from: u64) -> impl Iterator<Item = MissedRevisions> {
         let targets = self.catch_up_targets.iter().rev().filter(move |target| target.revision > from);
         targets.filter_map(move |RevisionSpan { range: keys, revision }| {
@@ -177,7 +179,8 @@ impl WatchCursor {
         Some(KeyRange { start: start.to_vec(), end: end.to_vec() })
     }
 
-    /// Advances the token past `entry`, and appends the resulting events to the output.
+    /// Processes `entry`, the next item in the watcher's queue: advances the watch's resume token past it, and appends
+    /// the resulting events to the output for the client.
     pub fn apply_entry(&mut self, entry: &QueueEntry) {
         match entry {
             QueueEntry::Change(event) => self.apply_change(event),
@@ -328,8 +331,8 @@ impl WatchCursor {
         self.end_event_with_resume_token();
     }
 
-    /// Terminates the current event with the resume token: in full in the `id` field, or as a delta in the `step`
-    /// field.
+    /// Ends the server-sent event that is being written, by appending the watch's resume token. The token is sent
+    /// either in full, in the `id` field, or as the difference from the previous token, in the `step` field.
     fn end_event_with_resume_token(&mut self) {
         let is_short = self.token.fits_in_event_id();
         let was_short = mem::replace(&mut self.last_token_was_short, is_short);

@@ -37,7 +37,7 @@ pub(super) enum RangeFetchTask {
 /// the watchers' queues.
 pub(super) struct FeedState {
     watchers: RangeIndex<Arc<WatcherQueue>>,
-    /// For each key, the revision up to which its changes have been queued. `None` if the feed does not follow the key.
+    /// For each key, the revision up to which its changes have been queued. `Unassigned` if the feed does not follow the key.
     last_queued_revision_by_range: RangeMap<Option<u64>>,
     assignments: RangeMap<RangeFetchTask>,
     /// Watched key ranges that are waiting for their next poll for changes.
@@ -60,8 +60,9 @@ impl FeedState {
         }
     }
 
-    /// Registers a watcher of `ranges`. Keys that the feed does not follow yet start at their revision in `current`,
-    /// which must come from the stores and cover `ranges`.
+    /// Registers a watcher of `ranges`. For keys that this node is not yet polling the stores for, polling starts at
+    /// the revisions in `current`. These must be revisions that the stores have reported, and must cover all of
+    /// `ranges`.
     pub fn subscribe(&mut self, ranges: &[KeyRange], number: u64, queue: &Arc<WatcherQueue>, current: &[RevisionSpan]) {
         for RevisionSpan { range, revision } in current {
             for new in matching_ranges(&self.last_queued_revision_by_range, range, |position| position.is_none()) {
@@ -76,7 +77,8 @@ impl FeedState {
         ranges.iter().for_each(|range| self.watchers.remove(range, number));
     }
 
-    /// Returns the revision that the change feed has reached for each part of `range` that it follows.
+    /// Returns the subranges of `range` that the node's change feed follows, each with the revision up to which its
+    /// changes have been queued for watchers.
     pub fn revision_spans<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = RevisionSpan> {
         let spans = self.last_queued_revision_by_range.within(&range.start, &range.end);
         spans.filter_map(|(start, end, revision)| {
@@ -91,8 +93,8 @@ impl FeedState {
             .push(QueueEntry::Progress(ranges.iter().flat_map(|range| self.revision_spans(range)).collect()), self.current_store_response_seq);
     }
 
-    /// Returns whether `shard` has so many separately watched key ranges that the next subscription should follow the
-    /// whole shard.
+    /// Returns whether the key range `shard` contains so many separately watched ranges that the change feed should
+    /// fetch the changes of the whole shard for the next watch, instead of tracking one more range.
     pub fn should_follow_whole_shard(&self, shard: &KeyRange) -> bool {
         self.last_queued_revision_by_range.within(&shard.start, &shard.end).nth(2 * WATCHED_RANGES_PER_SHARD_MAX.get() - 1).is_some()
     }
@@ -138,7 +140,8 @@ impl FeedState {
         self.assignments.set(&range.start, &range.end, task);
     }
 
-    /// Unassigns and returns the parts of `range` that are still assigned to `task`.
+    /// Releases the parts of `range` that the change feed's `task` is still responsible for, so that they belong to no
+    /// task, and returns them.
     pub fn unassign_range_from_task(&mut self, range: &KeyRange, task: RangeFetchTask) -> Vec<KeyRange> {
         let own = matching_ranges(&self.assignments, range, |other| other == task);
         own.iter().for_each(|range| self.assign_range_to_task(range, RangeFetchTask::Unassigned));
@@ -194,8 +197,8 @@ impl FeedState {
         self.watchers.watchers(range).for_each(|queue| queue.close(Code::Unavailable, &reason));
     }
 
-    /// Starts dispatching a new store response. While queued events exceed the node's memory limit, evicts the watchers
-    /// with the largest backlog.
+    /// Prepares to distribute the changes in a store's poll response to the watchers. First, for as long as the queued
+    /// events exceed the node's memory limit, evicts the watcher with the largest backlog.
     fn begin_response_dispatch(&mut self) {
         self.current_store_response_seq += 1;
         if !self.event_memory.is_over_limit() {

@@ -73,8 +73,8 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    /// Adds the revisions that the change feed has reached to the watcher's queue, behind all changes up to those
-    /// revisions.
+    /// Queues a progress event for this watcher, with the revisions that the node's change feed has reached in the
+    /// watched ranges. In the queue, the event comes after all changes up to those revisions.
     pub fn request_progress_event(&self) {
         lock(&self.change_feed.state).queue_progress_event(&self.ranges, &self.queue);
     }
@@ -146,7 +146,8 @@ impl ChangeFeed {
         let _permit = self.replica_search_permits.acquire().await;
         match self.store_client.current_positions(&span.range).await {
             Ok(current) => {
-                // A revision decreases only after a recovery from quorum loss. Report that to the watchers as a gap.
+                // If a shard's current revision is lower than the one that the change feed has reached, a recovery from
+                // quorum loss has rolled back writes. Tell the watchers that they have a gap in their changes.
                 let mut state = lock(&self.state);
                 current
                     .iter()
@@ -197,7 +198,8 @@ enum FeedTaskResult {
 struct FeedWorker {
     change_feed: Arc<ChangeFeed>,
     in_flight: FuturesUnordered<BoxFuture<'static, FeedTaskResult>>,
-    /// Number of polls in flight that carry fewer than [`POLL_SPANS_MAX`] spans.
+    /// The number of watch polls in flight that cover fewer than [`POLL_SPANS_MAX`] key ranges, which is the most that
+    /// one poll should cover.
     underfilled_polls_in_flight: usize,
     /// When the last batch of polls was sent for the watched key ranges queued in `FeedState::ranges_to_poll`.
     last_batch_at: Instant,

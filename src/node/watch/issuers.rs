@@ -52,8 +52,9 @@ impl TokenIssuer {
         )
     }
 
-    /// Extracts the issuer from a token's `cluster` field, or returns `None` if the field holds only the cluster id.
-    /// Fails if the token belongs to a cluster other than `own`.
+    /// Extracts the issuer (the run of the node that created the token) from the `cluster` field of a watch resume
+    /// token. Returns `None` if the field holds only the cluster id. Fails if the token belongs to a cluster other than
+    /// `own`.
     pub fn from_cluster_field(cluster: u64, own: ClusterId) -> Result<Option<TokenIssuer>, Error> {
         if cluster == own.0 {
             Ok(None)
@@ -67,7 +68,8 @@ impl TokenIssuer {
     }
 }
 
-/// The token issuers (node incarnations) that this node knows. Cheap to clone.
+/// The node incarnations (runs of a node's process) that this node knows of. A watch's resume token names the
+/// incarnation that issued it, and is trusted only if some node knows that incarnation. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct TokenIssuerRegistry(Arc<Mutex<KnownTokenIssuers>>);
 
@@ -75,7 +77,8 @@ pub(crate) struct TokenIssuerRegistry(Arc<Mutex<KnownTokenIssuers>>);
 struct KnownTokenIssuers {
     /// This node's incarnations, as recorded in its data directory. The current one is last.
     own_incarnations: Vec<TokenIssuer>,
-    /// Incarnations of other nodes, oldest first.
+    /// The known incarnations (runs) of other nodes, which may have issued the resume tokens of watches. The oldest
+    /// comes first.
     peer_issuers: VecDeque<TokenIssuer>,
 }
 
@@ -124,7 +127,8 @@ impl Watches {
         known.own_incarnations.contains(&issuer) || known.peer_issuers.contains(&issuer)
     }
 
-    /// Returns whether this node or any reachable store knows the incarnation `issuer`.
+    /// Returns whether this node or any reachable store recognises `issuer`, the identifier of the node process that
+    /// issued a watch's resume token.
     pub(super) async fn is_issuer_known_in_cluster(&self, issuer: TokenIssuer) -> bool {
         if self.knows_issuer(issuer) {
             return true;

@@ -53,7 +53,9 @@ impl LargeValueCache {
         if value.len() <= WATCH_LIST_PAGE_BYTES.get() || is_shared() { 0 } else { encoded_len(key, version, value) }
     }
 
-    /// Encodes `event`. Returns the shared prefix, if the event has a large value, and the remaining bytes.
+    /// Encodes the watch `event` in two parts. If the event has a large value, the first part holds the beginning of
+    /// the encoding, including that value, and is shared by all watchers. Otherwise the first part is `None`. The
+    /// second part holds the remaining bytes.
     pub(super) fn encode_event(&self, event: &Event) -> (Option<Arc<LargeValue>>, Vec<u8>) {
         match event {
             Event::Put { key, value, version, ttl_ms, listed } if value.len() > WATCH_LIST_PAGE_BYTES.get() => {

@@ -89,10 +89,10 @@ impl WatchStart {
 /// The format of the resume token in the `id` field of events.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum TokenFormat {
-    /// The full token, however long. Clients of earlier releases need it, because they decode the token to apply the
-    /// deltas in later events.
+    /// The uncompressed resume token, regardless of its length. Clients of earlier releases need this format, because
+    /// they decode the token in order to apply the incremental updates to it that later events carry.
     Full,
-    /// A token that is compressed if necessary, so that it fits into a URL or a header.
+    /// The watch's resume token is compressed if it would otherwise be too long for a URL or a header.
     LengthLimited,
 }
 

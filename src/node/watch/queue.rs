@@ -71,15 +71,18 @@ pub(crate) struct EncodedEvent {
     pub affected_range: KeyRange,
     /// Whether the event is a range deletion.
     pub is_range_delete: bool,
-    /// The key range that the store's response covered. All earlier events in this range have already been delivered.
+    /// The key range covered by the store's poll response from which this event came. All earlier events in this range
+    /// have already been delivered.
     pub polled_key_range: Arc<KeyRange>,
     pub revision: u64,
-    /// Whether this is the last event of its revision within `response_range`.
+    /// Whether this is the last event with its revision in the store's response, which covered the keys in
+    /// `polled_key_range`.
     pub is_last_of_revision: bool,
     /// For an event with a large value: the first part of the encoded event, which is shared instead of copied and is
     /// sent before `lines`. `None` for other events.
     pub large_value: Option<Arc<LargeValue>>,
-    /// The encoded event (see [`Event::lines`]), or only its remainder if `large_value` is set.
+    /// The event as it is sent to clients (see [`Event::lines`]). If `large_value` is set, that field holds the first
+    /// part of the encoding, and this one only the rest.
     pub lines: Box<[u8]>,
     event_memory: Arc<QueuedEventMemory>,
 }
@@ -145,7 +148,8 @@ impl EncodedEvent {
         item
     }
 
-    /// Returns the bytes charged for this event. Large values are charged separately.
+    /// Returns the memory in bytes that this event counts against the limit for queued watch events. This excludes its
+    /// `large_value`, which is shared and counted separately.
     fn bytes(&self) -> usize {
         EVENT_OVERHEAD_BYTES + self.affected_range.start.len() + self.affected_range.end.len() + self.lines.len()
     }
@@ -281,7 +285,8 @@ impl WatcherQueue {
         Some(entry)
     }
 
-    /// Returns the reason why the queue was closed, but only after all its entries have been consumed.
+    /// Returns the reason why the watcher's queue was closed. Returns `None` while the queue is open or still has
+    /// entries, so that the watcher delivers those first.
     pub fn close_reason(&self) -> Option<(Code, Arc<str>)> {
         let state = lock(&self.state);
         state.close_reason.clone().filter(|_| state.entries.is_empty())

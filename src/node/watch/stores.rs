@@ -61,8 +61,8 @@ impl WatchStoreClient {
         Ok(spans)
     }
 
-    /// Polls `store` for the changes after `spans`. Returns `None` if the store does not respond or rejects the
-    /// request.
+    /// Polls `store` for key changes. Each of `spans` is a key range with the revision after which its changes are
+    /// wanted. Returns `None` if the store does not respond or rejects the request.
     pub async fn poll(
         &self,
         store: StoreId,
@@ -101,9 +101,9 @@ impl WatchStoreClient {
         }
     }
 
-    /// Polls all replicas of a shard for changes that one of them has compacted. Returns the first response that has
-    /// progress for any part of `span`. If none has, returns the parts that a replica reported as compacted, whose
-    /// changes are lost.
+    /// Polls all replicas of a shard for the changes after `span`, because one replica has already discarded them from
+    /// its history. Returns the first response that advances the revision of any part of `span`. If there is none,
+    /// returns the parts that a replica reported as discarded, whose changes are lost.
     pub async fn poll_all_replicas(&self, span: &RevisionSpan) -> Vec<SpanUpdate> {
         let route = self.router.routes().find_before(&span.range.start).cloned();
         let peers = route.map(|route| route.shard.peers).unwrap_or_default();
@@ -124,9 +124,10 @@ impl WatchStoreClient {
         lost.unwrap_or_default()
     }
 
-    /// Fetches the next changes for the first few `spans` without long-polling, for a watcher that is behind the node's
-    /// change feed. Each update is returned with the revision that it continues from. [`PollOutcome::Compacted`] means
-    /// that those changes are lost. The result is empty while leadership is changing.
+    /// Fetches past changes for a watcher that lags behind the node's shared change feed. Queries only the first few of
+    /// the key ranges in `spans`, and does not wait for new changes. Each update is paired with the revision that it
+    /// continues from. [`PollOutcome::Compacted`] means that the requested changes are lost. The result is empty while
+    /// the shard's leadership is changing.
     pub async fn fetch_missed_changes(
         &self,
         spans: impl Iterator<Item = RevisionSpan>,

@@ -35,7 +35,7 @@ use crate::{
 
 /// Interval between the `position` events that a watcher sends as keep-alives.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
-/// Approximate number of event bytes that are batched into one write.
+/// The approximate number of bytes of encoded watch events that are sent to the client in one socket write.
 const WRITE_BATCH_BYTES: Threshold<usize> = threshold!("watch-output-bytes", 16 << 10);
 /// Maximum number of rows in one page of a watch's initial list.
 const INITIAL_LIST_PAGE_ROWS: Threshold<u32> = threshold!("list-page-rows", 1000);
@@ -55,7 +55,8 @@ pub struct Watcher {
     token_format: TokenFormat,
     /// Entries that the watcher fetched directly from the stores. They are sent before the entries in its queue.
     fetched_entries: VecDeque<QueueEntry>,
-    /// The permit that accounts for the memory of the page of entries in `fetched`.
+    /// The memory permit for the page of events in `fetched_entries`, which the watcher has fetched directly from the
+    /// stores.
     fetched_page_permit: Option<Reservation>,
     /// The number of bytes that the large values in the last fetched page needed, if that much memory could not be
     /// reserved, and zero otherwise. Such a page is dropped, and fetched again once this much memory is available.
@@ -63,7 +64,7 @@ pub struct Watcher {
     /// Number of queued changes to send before the next page of existing keys is listed, so that neither the changes
     /// nor the listing starve the other.
     changes_before_next_list_page: usize,
-    /// When the next `position` event is due.
+    /// When the watcher next sends a `position` event, which gives the client its current resume token.
     next_position_event_at: Instant,
     /// Whether the resume token has changed since the last `position` event.
     has_resume_token_changed: bool,
@@ -345,7 +346,8 @@ impl Watcher {
         }
     }
 
-    /// Fetches the next page of the initial list into `fetched`.
+    /// Fetches the next page of the keys that already exist in `range`, which a watch lists before it streams changes.
+    /// Stores the page in `fetched`.
     async fn fetch_list_page(&mut self, range: KeyRange) -> Result<(), Error> {
         if let Some(mut reserved) = self.reserve_page_memory().await {
             let (page, _permit) =
@@ -418,8 +420,9 @@ impl Watcher {
         bytes.sum()
     }
 
-    /// Appends a catch-up response to `fetched`: its changes after revision `from`, or gaps if no replica has them any
-    /// more.
+    /// Queues the result of a request for changes that this watcher has fallen behind on, in `fetched_entries`. Queues
+    /// the changes after revision `from`. If no replica has them any more, queues entries that tell the client which
+    /// revisions it has missed.
     fn enqueue_fetched(&mut self, from: u64, SpanUpdate { range, outcome, .. }: SpanUpdate) {
         let PollOutcome::Changes(changes, revision) = outcome else {
             return self

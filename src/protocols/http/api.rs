@@ -31,14 +31,15 @@ use super::{
 
 /// How the requests for one path are served.
 enum Route {
-    /// A key route with one method, such as `POST /set`. Its handler is called directly, which saves the allocation of
-    /// an [`Endpoint`]'s future.
+    /// A path that operates on a key and accepts a single HTTP method, such as `POST /set`. Its handler is called
+    /// directly rather than through an [`Endpoint`], which avoids allocating a future.
     Key(Method, KeyEndpoint),
     /// The path is a prefix that is followed by a key. [`kv::kv`] handles all methods.
     KeyInPath,
-    /// A path with one endpoint per method. The method is checked first, and the handler's arguments check the role.
+    /// A path with one endpoint per HTTP method. The request's method is checked first. The caller's role is checked
+    /// afterwards, when the handler's arguments are extracted from the request.
     MethodCheckedFirst(&'static [Endpoint<Gateway>]),
-    /// A path with one endpoint per HTTP method, like `MethodFirst`. The caller's role is checked before the method, so an
+    /// A path with one endpoint per HTTP method, like `MethodCheckedFirst`. The caller's role is checked before the method, so an
     /// unauthorized caller gets 401 or 403 rather than 405.
     RoleCheckedFirst(&'static [Endpoint<Gateway>]),
 }
@@ -121,7 +122,8 @@ fn find_route(path: &str) -> Option<&'static Route> {
     entry.map(|(_, route)| route)
 }
 
-/// Returns the method and path of each [`Route::Key`], which name its coverage probe.
+/// Returns the method and path of each route that operates on keys ([`Route::Key`]). These strings are the names of the
+/// probes that check whether tests have exercised each route.
 fn key_route_names() -> impl Iterator<Item = String> {
     ROUTES.iter().filter_map(|(path, route)| match route {
         Route::Key(method, _) => Some(format!("{method} {path}")),
@@ -202,7 +204,8 @@ impl ApiHandler {
         response
     }
 
-    /// Serves a request that is not for a key route. `route` is `None` if the path is unknown.
+    /// Serves a request for any path other than those that read or write individual keys. `route` is `None` if the path
+    /// is unknown.
     async fn call_endpoint(&self, route: Option<&'static Route>, request: Request) -> Response {
         let method = request.method().clone();
         let response = match route {

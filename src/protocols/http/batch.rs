@@ -78,7 +78,8 @@ pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<
         uncharged_bytes_left: UNCHARGED_RESPONSE_BYTES_MAX.saturating_sub(line_bytes),
         ..BatchResponseWriter::default()
     };
-    // The channel can be unbounded, because its chunks are charged to the memory budget.
+    // The channel that carries the chunks of the response can be unbounded, because each chunk is charged to the node's
+    // memory budget.
     let (sender, mut chunks) = mpsc::unbounded_channel();
     gateway.env.spawn("batch", run_parts(gateway.clone(), parts, body, lines, sender));
     let shutdown_error = || Error::new(Cause::Stopping, "the node is shutting down").with_unknown_outcome();
@@ -149,7 +150,7 @@ async fn execute(gateway: &Gateway, part: usize, op: Result<Op, ApiError>) -> Co
     CompletedPart { operation_index: part, result: result.await, key }
 }
 
-/// Builds the chunks of a batch response, with one [`matrixkv_client::api::batch::PartResponse`] per line.
+/// Builds the chunks of a batch response, with one [`matrixkv_client::api::batch::BatchOperationResponse`] per line.
 #[derive(Default)]
 struct BatchResponseWriter {
     json: Vec<u8>,
@@ -237,9 +238,10 @@ impl BatchResponseWriter {
         gateway.budget.response_bytes.resize(&mut self.reservation, total)
     }
 
-    /// Takes the current chunk, with its memory reservation attached.
+    /// Removes and returns the JSON that has been buffered for the response so far. Its memory stays reserved until the
+    /// returned bytes are dropped.
     fn take_chunk(&mut self) -> Bytes {
-        // Shrink the buffer to fit, because its spare capacity is not charged to the budget.
+        // Release the buffer's spare capacity, because the memory reservation covers only the bytes that are in use.
         attach_reservation(
             std::mem::take(&mut self.json).into_boxed_slice().into(),
             std::mem::take(&mut self.reservation),

@@ -34,7 +34,8 @@ const RETRY_MILLIS: u32 = 1000;
 /// Maximum size of an error response from which the message is extracted, in bytes.
 const ERROR_BODY_BYTES_MAX: usize = 64 << 10;
 
-/// A client that accepts only `text/event-stream`, such as a browser's `EventSource`.
+/// An HTTP client that can only read responses of the type `text/event-stream` (server-sent events), such as a
+/// browser's `EventSource`.
 pub(super) struct EventSource {
     last_event_id: Option<HeaderValue>,
 }
@@ -75,7 +76,7 @@ impl EventSource {
             stream.extend([b"id: ", id.as_bytes(), b"\n"].concat());
         }
         stream.push(b'\n');
-        // Close the connection, so that a load balancer can send the retry to another node.
+        // Close the connection, so that when the browser reconnects, a load balancer can send it to another node.
         (EVENT_STREAM_HEADERS, [(header::CONNECTION, "close")], stream).into_response()
     }
 }

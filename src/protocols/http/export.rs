@@ -50,7 +50,8 @@ pub(super) async fn export(gateway: Exporter, uri: Uri) -> Response {
     export_page(&gateway, parse_export_params(&uri, Bytes::new(), &gateway)).await
 }
 
-/// Handles `POST /export?view=&cut=&bytes=`. The body is the page's first key, for keys that are too long for a URL.
+/// Handles `POST /export`, which exports one page of rows, and takes the query parameters `view`, `cut` and `bytes`.
+/// The body holds the key at which the page starts, since that key may be too long for a URL.
 pub(super) async fn export_from_body(gateway: Exporter, uri: Uri, body: Body) -> Response {
     match read_body(&gateway, body).await {
         Ok(from) => export_page(&gateway, parse_export_params(&uri, from.bytes.clone(), &gateway)).await,
@@ -114,7 +115,8 @@ pub(super) async fn metadata(gateway: Exporter) -> Result<Response, ApiError> {
         settings,
         generation: stored.key_version_generation,
     };
-    // Going through `json!` sorts the fields of this response alphabetically.
+    // Convert the response to a JSON value with `json!` before serializing it, so that its fields appear in
+    // alphabetical order.
     Ok(json(StatusCode::OK, &serde_json::json!(ExportedMetadata { metadata, error: String::new() })))
 }
 

@@ -54,8 +54,8 @@ pub(super) struct JsonBuilder<'a> {
     response_segments: VecDeque<(Option<StringEncoding>, Bytes)>,
     /// Total length of `parts` after escaping, in bytes.
     length: usize,
-    /// The end of the response so far, which follows `parts`. It is already valid JSON, and no memory has been reserved
-    /// for it yet.
+    /// The most recently added bytes of the response, which come after everything in `parts`. They are JSON text that
+    /// needs no escaping, and no memory has been reserved for them yet.
     trailing_json: Vec<u8>,
     /// Estimated length of the whole response in bytes, or zero if unknown.
     expected_len: usize,
@@ -159,7 +159,8 @@ impl JsonBuilder<'_> {
         Ok(json_body(StatusCode::OK, Body::new(body)))
     }
 
-    /// Charges `tail` to the memory pool for responses and moves it into `parts`.
+    /// Reserves memory in the pool for responses for the JSON text in `trailing_json`, and moves that text into
+    /// `parts`.
     fn flush_pending_text(&mut self) -> Result<(), PoolExhausted> {
         self.reserve_memory(self.trailing_json.len())?;
         self.length += self.trailing_json.len();

@@ -68,7 +68,8 @@ pub(super) fn box_response_future(response: impl Future<Output: IntoResponse> + 
 /// The state of the API's port is the connection's [`Gateway`]. Every argument that contains it is built by
 /// [`authorize`], so a handler cannot forget that check.
 pub(super) trait HandlerArgument<S>: Sized {
-    /// Builds the value from a request and the port's state.
+    /// Extracts this handler argument from a request and from `state`, which the listening port passes to all of its
+    /// handlers.
     fn extract(head: &Parts, body: &mut Body, state: &S) -> Result<Self, ApiError>;
 }
 

@@ -27,13 +27,14 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
     let session = ClientSession::from_headers(&head.headers)?;
     let mut body = read_body(gateway, body).await?;
     let uncharged_capacity = gateway.limits.request_bodies_bytes_max() - body.len();
-    // Free the body's bytes but keep its reservation, which from here on covers the parsed keys and values.
+    // Free the request body once it is parsed, but keep its memory reservation, which now accounts for the parsed keys
+    // and values.
     let program = parse_txn_program(&std::mem::take(&mut body.bytes), &gateway.limits)?;
     let Program { conditions, then, otherwise } = &program;
     let entries = conditions.len() + then.len() + otherwise.len();
-    // Reserve memory for the transaction's conditions and steps. The request body already has a reservation in the same
-    // pool, so cap this one at the rest of the pool's capacity. Otherwise a large transaction could not run even when
-    // the pool is unused.
+    // Reserve memory for the transaction's conditions and steps. The request body already holds memory from the same
+    // pool, so reserve no more than the pool's capacity minus that amount. Otherwise the two reservations of a large
+    // transaction could never fit together, even in an otherwise unused pool.
     let charged_bytes = uncharged_capacity.min(entries * ENTRY_OVERHEAD_BYTES);
     let _entries =
         gateway.budget.request_body_bytes.try_reserve(charged_bytes).map_err(|full| ApiError::for_key("", full))?;

@@ -48,7 +48,8 @@ fn readiness_check_json(router::ReadinessCheck { name, is_required, problem }: &
     Check { name, ok: problem.is_none(), needed: *is_required, error: problem.as_deref().unwrap_or_default() }
 }
 
-/// Returns the versions of this build, together with `cluster_version`.
+/// Builds the JSON that reports this build's release number, wire encoding version and data format version, together
+/// with `cluster_version`.
 pub(super) fn version_json(cluster_version: u16) -> Version<'static> {
     Version {
         version: env!("CARGO_PKG_VERSION"),

@@ -131,7 +131,8 @@ pub(super) async fn keyspace_stats(gateway: &Gateway) -> Result<Option<KeyspaceS
 struct MatchingKeys<'a> {
     command_batch: &'a CommandBatch,
     pattern: &'a GlobPattern,
-    /// The reservation for the keys kept so far, or the error that stopped the scan.
+    /// The memory reserved for the matching keys that the scan has collected so far, or the error that stopped the
+    /// scan.
     memory_reservation: Mutex<Result<Reservation, CommandError>>,
 }
 

@@ -19,7 +19,8 @@ use matrixkv_node::{
 
 use super::{error, group_limits::PipelineLimits, resp::Reply, slot::WallClockReading};
 
-/// The time within which a command gets a reply. Many clients time out after three seconds and resend the command.
+/// The maximum time until the server replies to a Redis command. It is below three seconds, because many clients time
+/// out then and resend the command.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The part of a command's timeout that is reserved for committing its transaction. A commit that times out has an
 /// unknown outcome.
@@ -86,7 +87,8 @@ pub(super) enum CommandError {
 }
 
 impl CommandError {
-    /// Converts this into a final error, for a command that will not be retried.
+    /// Converts the command's error into the one to report to the client, when the command will not be retried. A
+    /// request for more memory becomes an out-of-memory error.
     pub fn into_failure(self) -> Error {
         match self {
             CommandError::Failed(failure) => failure,
@@ -138,8 +140,8 @@ impl CommandBatch {
         self.has_timed_out.load(Ordering::Relaxed)
     }
 
-    /// Records the failure of a command that may write. After `UNKNOWN` or `NOTDONE`, later writes in the pipeline are
-    /// rejected.
+    /// Records that a command which may write has failed. If its outcome is unknown or the failure is transient (the
+    /// Redis errors `UNKNOWN` and `NOTDONE`), all later writes of the pipeline are rejected.
     pub fn record_failed_write(&mut self, failure: &Error) {
         if failure.is_outcome_unknown() || failure.is_transient() {
             self.write_failed_at.get_or_insert(self.gateway.env.now());

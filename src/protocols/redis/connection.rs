@@ -112,8 +112,8 @@ struct UnansweredRequests {
     requests: Vec<Request>,
     /// The memory in bytes used by `requests`, and by the commands and watched keys waiting for `EXEC`.
     buffered_request_bytes: usize,
-    /// The memory reservation for `bytes` and the parser's partial request, minus the [`UNCHARGED_BUFFER_BYTES_MAX`] that a
-    /// connection may hold without one.
+    /// The memory reservation for `buffered_request_bytes` and for the request that the parser has partly received. It
+    /// excludes the first [`UNCHARGED_BUFFER_BYTES_MAX`] bytes, which a connection may buffer without a reservation.
     memory: Reservation,
 }
 
@@ -186,7 +186,8 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
             let now = gateway.env.now();
             now.since(*closing_since.get_or_insert(now))
         });
-        // Enforce a time limit: a client that pipelines continuously always has a request in progress.
+        // Once the port is closing, serve this connection only for a limited time. Waiting until it is idle would not
+        // work, because a client that pipelines continuously always has a request in progress.
         if closing_for > Some(DRAIN_TIMEOUT) {
             break;
         }

@@ -34,7 +34,7 @@ const CURSOR_NUMBER_MIN: u64 = 1 << 52;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ScanCursorFields {
     restart_count: u64,
-    /// The low bits of the issuing store's id.
+    /// The low bits of the store id of the node that issued this cursor.
     issuer: u64,
     /// The serial number under which the issuing node has stored the key at which the scan resumes.
     resume_key_serial: u64,

@@ -10,7 +10,8 @@ use super::{name::CommandName, parse::Command};
 /// Tracks whether a Redis client has tried to `SELECT` a database other than 0, the only one that exists.
 #[derive(Default)]
 pub(super) struct DatabaseSelection {
-    /// Whether the client may believe that it is using a database other than 0.
+    /// Whether the client's last `SELECT` named a database other than 0. That command was rejected, but the client may
+    /// have ignored the error and believe that it is using the other database.
     pub is_other_database_selected: bool,
     /// Whether this connection's rejected `SELECT` has already been logged and counted in the metrics.
     is_rejection_logged: bool,
@@ -48,8 +49,8 @@ impl DatabaseSelection {
         if matches!(command, Command::Other(CommandName::FlushDb, _)) {
             gateway.record_redis_event(RedisMetricEvent::FlushRefused);
         }
-        // Use `NOPERM`, for which phpredis raises an exception. For `ERR` it only returns false, which hides the
-        // message.
+        // Reply with the error code `NOPERM`, for which the PHP client phpredis raises an exception. For the code `ERR`
+        // it only returns false, so the application would not see the message.
         Err(Error::denied(
             "nothing is done: SELECT was refused, so this would use database 0, which all clients share. Give this \
              client a user that may write only its own prefix, and set its database to 0 (REDIS_CACHE_DB in Laravel, \

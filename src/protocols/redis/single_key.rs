@@ -16,7 +16,8 @@ use super::{
 /// Bytes of the longest integer, with its sign.
 const INTEGER_BYTES_MAX: usize = 20;
 
-/// The condition of `EXPIRE`.
+/// The condition under which the Redis `EXPIRE` command sets a key's TTL, as selected by the options `NX`, `XX`, `GT`
+/// and `LT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExpireCondition {
     Always,

@@ -19,7 +19,7 @@ pub(super) enum Expiry {
     Millis(u64),
     /// The key expires at this Unix time, in milliseconds.
     At(u64),
-    /// The expiry is already in the past, so the key is deleted.
+    /// The expiry time that the command requests is already in the past, so the command deletes the key.
     AlreadyExpired,
 }
 
@@ -102,7 +102,8 @@ impl WorkingKey {
         self.expire(ttl);
     }
 
-    /// Sets the TTL of an existing key. A `ttl` of `None` means that it has already expired, which deletes the key.
+    /// Sets the TTL of this key, which must exist. A `ttl` of `None` stands for an expiry time in the past, and deletes
+    /// the key.
     pub fn expire(&mut self, ttl: Option<Ttl>) {
         match ttl {
             Some(Ttl::Keep) => {}

@@ -22,11 +22,13 @@ use super::{
 const READ_BUFFER_BYTES: usize = 16 << 10;
 /// How long a client that holds memory on the node may neither read nor send before it is disconnected.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The delay before retrying a failed memory reservation for reading ahead.
+/// While a write to the socket is blocked, the node keeps reading the client's requests into extra buffers. This is the
+/// delay before it tries again to reserve memory for such a buffer.
 const MEMORY_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The idle time after which a client is assumed not to be in the middle of a pipeline.
 const PIPELINE_GAP_MAX: Duration = Duration::from_millis(100);
-/// The bytes received while a write was blocked, in chunks with their memory reservations.
+/// The bytes received from the client while sending replies to it was blocked. They are kept in chunks, each with its
+/// memory reservation.
 type ReadAheadChunks = VecDeque<(BytesMut, Reservation)>;
 
 pub(super) struct Socket {
@@ -66,7 +68,8 @@ impl Socket {
         self.connection.stream.progress().record_waiting_for_input(has_missing_args || self.has_input());
     }
 
-    /// Tells the port that complete requests have arrived and are being processed.
+    /// Records that the connection has received complete requests and is processing them, so that it no longer counts
+    /// as waiting for the client's input.
     pub fn begin_request(&self) {
         self.connection.stream.progress().begin_request();
     }
@@ -78,7 +81,7 @@ impl Socket {
             return Ok(true);
         }
         if self.input.is_empty() && self.input.capacity() > 2 * READ_BUFFER_BYTES {
-            // Free the large buffer that a long line has left behind.
+            // The input buffer is empty, but has grown to hold an earlier long line. Replace it to free that memory.
             self.input = BytesMut::new();
         }
         self.input.reserve(READ_BUFFER_BYTES);
@@ -94,8 +97,8 @@ impl Socket {
         matches!(self.read().now_or_never(), Some(Ok(true)))
     }
 
-    /// Reads into `input` even if the port is closing, and returns whether any bytes arrived within
-    /// [`PIPELINE_GAP_MAX`].
+    /// Reads from the socket into `input`, even if the Redis port is shutting down. Returns whether any bytes arrived
+    /// within [`PIPELINE_GAP_MAX`].
     pub async fn read_with_short_timeout(&mut self) -> bool {
         assert!(self.read_ahead_chunks.is_empty(), "read-ahead chunks must be consumed before reading from the socket");
         self.input.reserve(READ_BUFFER_BYTES);

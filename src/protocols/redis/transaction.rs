@@ -186,8 +186,9 @@ impl CommandBatch {
                     continue;
                 }
                 let write = to_write(key, change);
-                // Use `compare_and_swap` for scripts, since its outcome can be recovered after a lost response. Clients
-                // handle an unknown outcome badly, see `Session::reject_script_fallback`.
+                // If the transaction runs a script, write with `compare_and_swap`, because that can still determine
+                // whether the write took effect after a lost response. Some clients react to a script's unknown outcome
+                // by repeating its write, see `Session::reject_script_fallback`.
                 let is_done = if transaction.script_calls().next().is_some() {
                     self.with_deadline(false, Box::pin(self.gateway.compare_and_swap(version, revision, write))).await?
                 } else {
@@ -264,7 +265,8 @@ impl CommandBatch {
         keys: &BTreeMap<Bytes, KeyUse>,
     ) -> Result<ObservedKeys, CommandError> {
         let Some((key, _)) = keys.first_key_value() else { return Ok(ObservedKeys::new()) };
-        // Prefer an ordinary single-key read, which a follower can serve.
+        // If the transaction needs only one key, prefer an ordinary read to a transactional one, because a follower can
+        // serve it.
         if keys.len() == 1 && transaction.can_use_plain_read() {
             let observed = self.with_deadline(true, plain_read(&self.gateway, key)).await?;
             // If the TTL is very long, fall through to a read that also returns the absolute expiry time. The store

@@ -33,7 +33,8 @@ pub(super) fn inject_write_faults<H: Host + Clone>(
     call(host)
 }
 
-/// Injects faults into the request to another node that `call` starts.
+/// Runs `call`, which sends a request to another node, and lets the simulator inject a fault into it: the request may
+/// be refused or delayed, or its response delayed or lost.
 pub(super) fn inject_call_faults<H: Host + Clone>(
     host: &H,
     call: impl FnOnce(&H) -> ResultFuture<'_, Bytes> + Send + 'static,

@@ -39,8 +39,8 @@ impl Protocol for Etcd {
         Some((PortType::Etcd, config.etcd_addr.clone()?))
     }
 
-    /// Adds this node's etcd URL and retention to its heartbeat, so that other nodes know them even while this node is
-    /// down.
+    /// Adds this node's etcd client URL and its retention period for the etcd revision history to the store's
+    /// heartbeat, so that other nodes know them even while this node is down.
     fn annotate_store_info(&self, config: &Config, info: &mut StoreInfo) {
         info.etcd_port = client_url(config).map_or(EtcdPort::Closed, EtcdPort::ServedAt);
         if config.etcd_addr.is_some() {

@@ -143,7 +143,7 @@ impl Route<'_> {
         self.with_error_statuses(&[400, 401, 403, 503])
     }
 
-    /// Declares that the route may return the [`ERRORS`] with these statuses.
+    /// Declares that the route may return the [`SHARED_ERROR_RESPONSES`] with these statuses.
     pub fn with_error_statuses(self, statuses: &[u16]) -> Self {
         for status in statuses {
             let (_, name, _) = SHARED_ERROR_RESPONSES.iter().find(|error| error.0 == *status).unwrap();

@@ -1,4 +1,4 @@
-//! The write path from a batch to the WAL. [`Engine::commit`] returns once the batch is durable. [`Engine::stage`]
+//! The write path from a batch to the WAL. [`Engine::commit`] returns once the batch is durable. [`Engine::commit_to_memory`]
 //! returns immediately, and [`Engine::sync`] later makes all staged batches durable while the caller prepares further
 //! ones.
 //!
@@ -28,7 +28,7 @@ const FAST_COMMIT_BYTES_MAX: Threshold<u64> = threshold!("brief-batch-bytes", 25
 impl Drop for Inner {
     fn drop(&mut self) {
         if let (Ok(WalState::Idle(wal)), None) = (self.wal.get_mut(), self.health.error()) {
-            // Ignore errors: nothing depends on unsynced batches.
+            // Ignore a failure to write the batches. They were never reported as durable, so nothing depends on them.
             let _ = wal.write(false);
         }
     }

@@ -27,13 +27,12 @@ const FLUSH_TARGET_WAL_FILL: f64 = 0.7;
 /// Local leaders then delay new writes. The remaining space is for raft entries that are already in flight, and for
 /// those from leaders on other nodes.
 const LATE_FLUSH_WAL_FILL_LEVELS: (f64, f64) = (0.35, 0.85);
-/// The fractions of the active WAL segment that must be full for a running flush to count as overdue. The first applies
-/// at the start of the flush, and the second at its end. These thresholds are needed in addition to
-/// [`LATE_FLUSH_WAL_FILL_LEVELS`], because exceeding those slows down only the leaders on this node, not those on other
-/// nodes.
+/// The fill levels of the active WAL segment above which a running flush counts as overdue. The first applies at the
+/// start of the flush, and the second at its end. The lower [`LATE_FLUSH_WAL_FILL_LEVELS`] are not enough on their own:
+/// exceeding them slows down only the shard leaders on this node, while leaders on other nodes keep sending entries.
 const OVERDUE_FLUSH_WAL_FILL_LEVELS: (f64, f64) = (0.55, 0.85);
 
-/// Flushes and format upgrades.
+/// Methods that flush rows from memory to the data files, and that upgrade the format of those files.
 impl Engine {
     /// Runs `work` with the tree locked. An error is recorded before the lock is released, so no other work continues
     /// after it.
@@ -53,8 +52,9 @@ impl Engine {
         self.with_tree(|tree| {
             let frozen = self.memtable().frozen_layers();
             if let Some((layers, position)) = frozen.filter(|_| !tree.is_flushing()) {
-                // The WAL segment may hold more rows than usual, because its row limit was raised while the disk had
-                // more free space. Cap the rows that go to the B-tree, since each may need a new page.
+                // The WAL segment that is being flushed may hold far more rows than the current limit, if it was filled
+                // while the disk had more free space and the limit was higher. In that case cap the number of rows that
+                // this flush writes into the B-tree, since each may need a new page.
                 let is_too_large = self.memtable().frozen_rows() > 2 * self.0.options.rows_per_flush_max;
                 tree.begin_flush(
                     &layers,
@@ -62,8 +62,9 @@ impl Engine {
                     if is_too_large { self.0.options.rows_per_flush_max } else { usize::MAX },
                 );
             }
-            // The flush that just finished may have been a background one that only merged sorted runs or collected
-            // garbage. The full WAL segment then still has to be flushed.
+            // Report that work remains if a full WAL segment is still waiting to be flushed. That can be so even after
+            // a flush has finished, because it may have been a background flush that only merged sorted runs or
+            // collected garbage.
             Ok(self.flush_step(tree)? || self.must_flush())
         })
     }
@@ -119,7 +120,7 @@ impl Engine {
 
     /// Upgrades this engine's file, located at `path`, to the current format, which adds a value log, a table of row
     /// headers and an index. Each step is durable on its own, so the next call resumes after a power failure.
-    /// [`Self::build_index_step`] then indexes the existing rows.
+    /// [`Self::continue_row_metadata_index_build`] then indexes the existing rows.
     pub fn upgrade_format(&self, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
         self.with_tree(|tree| {
             if tree.flushed_tables().value_log.is_none() {
@@ -142,7 +143,7 @@ impl Engine {
     }
 
     /// Runs one step of building the index of rows with locks and TTLs, by adding some of the rows that predate the
-    /// index. See [`Self::is_index_incomplete`]. Does nothing while a flush is in progress.
+    /// index. See [`Self::is_row_metadata_index_incomplete`]. Does nothing while a flush is in progress.
     pub fn continue_row_metadata_index_build(&self) -> Result<(), EngineError> {
         self.with_tree(|tree| {
             if !tree.is_flushing() {
@@ -249,7 +250,8 @@ impl Engine {
     }
 }
 
-/// Scrubs and repairs. An error from these methods does not stop commits, unless a write failed.
+/// Methods that scrub the data files for corruption and repair them. An error from these methods does not make later
+/// commits fail, unless it was an error in writing to the disk.
 impl Engine {
     /// Reads about `bytes` of this engine's file, located at `path`, starting at `offset`, and verifies the block
     /// checksums.

@@ -281,7 +281,7 @@ fn prepare_files(disk: &dyn Disk, path: &Path, segment_bytes: usize) -> Result<(
         return create_atomically(disk, path, |transaction| initialise_redb_file(transaction, WalPosition::FIRST));
     }
     if exists(&temp_path(path)) {
-        // Remove the incomplete copy that a power failure or a kill left behind.
+        // Remove the temporary copy of the data file, which a power failure or a killed process has left incomplete.
         disk.remove(&temp_path(path)).map_err(EngineError::from_redb)?;
     }
     // A rewrite may have been interrupted between its rename and the directory sync. Without this sync, a power failure

@@ -71,7 +71,7 @@ impl TableChanges {
         }
     }
 
-    /// Returns all rows in index order.
+    /// Returns all changed rows in the internal order of the map, which is not sorted by key.
     pub fn iter(&self) -> impl Iterator<Item = (&Key, &Option<Bytes>)> {
         self.rows.iter()
     }

@@ -1,5 +1,6 @@
-//! The layers of the memtable, which hold the rows that are not yet in redb. A batch updates the newest layer in place
-//! if no view holds it. Otherwise the batch starts a new layer, which is merged once that view is dropped.
+//! The layers of the memtable, which hold the rows that are not yet flushed to redb. A write batch updates the newest
+//! layer in place, unless a read snapshot (view) still refers to that layer. In that case the batch starts a new layer,
+//! and the layers are merged once the read snapshot is dropped.
 
 use std::{collections::VecDeque, iter::Peekable, ops::Bound, sync::Arc};
 
@@ -30,9 +31,10 @@ pub fn merge_into_layer(layer: &mut Layer, changes: BatchChanges) {
     }
 }
 
-/// Merges `changes` into a layer that no flush has started to write, and returns the size in bytes of the changes that
-/// this eliminates. Unlike in [`add`], inserting a new row and then deleting it cancel out. Most raft log entries are
-/// deleted again before the next flush, which then does not have to write them.
+/// Merges `changes` into a memtable layer that no flush has started to write, and returns the size in bytes of the
+/// changes that became obsolete. Unlike in [`add`], a deletion of a row that was newly inserted in this layer removes
+/// both the insertion and the deletion. This saves the next flush from writing most raft log entries, since they are
+/// deleted again before it starts.
 pub fn merge(layer: &mut Layer, changes: BatchChanges) -> usize {
     let mut eliminated_bytes = 0;
     for (table, changes) in changes {
@@ -82,9 +84,9 @@ pub fn bytes(layer: &Layer) -> usize {
     layer.values().flat_map(TableChanges::iter).map(|(key, value)| row_bytes(key, value)).sum()
 }
 
-/// Returns how many user keys count as one row in [`weighted_row_count`], before any [growth
-/// factor](crate::engine::reclaim::growth) is applied. `are_deferred` says whether a flush can keep keys in a sorted
-/// run instead of writing them to the B-tree, which requires a value log.
+/// Returns how many user keys [`estimated_flush_pages`] counts as one B-tree page when it estimates the size of a flush,
+/// before any [growth factor](crate::engine::reclaim::growth) is applied. `are_deferred` says whether a flush can keep
+/// keys in a sorted run instead of writing them to the B-tree, which requires a value log.
 pub fn estimated_keys_per_page(are_deferred: bool) -> usize {
     if are_deferred { 2 } else { 1 }
 }
@@ -121,7 +123,8 @@ struct LayerCursor {
     from: Bound<Vec<u8>>,
     to: Bound<Vec<u8>>,
     order: Order,
-    /// Changes that were fetched but not yet returned. The range `from..to` already excludes them.
+    /// Changes that the cursor has read ahead from the memtable layer, but not yet returned. The range `from..to` that
+    /// remains to be read already excludes them.
     fetched: VecDeque<(Vec<u8>, Option<Bytes>)>,
     /// The number of changes to fetch in the next range lookup.
     next_fetch_rows: usize,
@@ -191,7 +194,8 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merg
     /// Returns the next change from the layers, and skips older changes to the same row.
     fn next_change(&mut self) -> Option<(Vec<u8>, Option<Bytes>)> {
         let heads = self.layers.iter_mut().enumerate().filter_map(|(nth, layer)| Some((&layer.peek()?.0, nth)));
-        // For equal keys `min_by` returns the first, which belongs to the newest layer.
+        // If several layers have changed the same key, take the newest change. The layers are ordered newest first, and
+        // `min_by` returns the first of equal keys.
         let (_, newest) = heads.min_by(|(key, _), (other, _)| self.order.compare(key, other))?;
         let (key, value) = self.layers[newest].next()?;
         for layer in &mut self.layers[newest + 1..] {
@@ -200,8 +204,9 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merg
         Some((key, value))
     }
 
-    /// Returns whether the next flushed row precedes all remaining changes in the layers. A disk error always comes
-    /// first.
+    /// Returns whether this merged scan must take its next item from the on-disk rows, because that row precedes every
+    /// remaining change in the memtable's layers in scan order. Also true if that item is a disk error, which is always
+    /// returned first.
     fn is_flushed_row_next(&mut self) -> bool {
         let Some(below) = self.flushed_rows.peek() else { return false };
         let Some(below) = key_of(below) else { return true };

@@ -25,7 +25,8 @@ pub struct Memtable {
     flushed_tables: Arc<FlushedTables>,
     /// The unflushed changes, oldest layer first.
     layers: Vec<Arc<Layer>>,
-    /// The layers that are waiting for a flush or being flushed, if any.
+    /// Describes the oldest entries of `layers` if they are frozen, that is, waiting for a flush or being flushed.
+    /// Otherwise `None`.
     frozen: Option<FrozenLayers>,
     /// The size in bytes of the changes in the layers that are not frozen.
     bytes: usize,
@@ -76,7 +77,8 @@ impl Memtable {
         View::new(self.flushed_tables.clone(), self.layers.clone(), self.deleted_key_ranges.clone())
     }
 
-    /// Returns the flushed tables and the layers as a consistent pair.
+    /// Returns the tables that are flushed to disk, together with the memtable's layers of changes on top of them. Both
+    /// reflect the same moment.
     pub fn tables_and_layers(&self) -> (Arc<FlushedTables>, Vec<Arc<Layer>>) {
         (self.flushed_tables(), self.layers())
     }
@@ -110,7 +112,8 @@ impl Memtable {
         }
     }
 
-    /// Returns the layers that hold the batches of the active WAL segment.
+    /// Returns the memtable layers that are not frozen for a flush. They hold the write batches of the WAL segment that
+    /// is currently being appended to.
     fn unfrozen_layers(&self) -> &[Arc<Layer>] {
         &self.layers[self.frozen.map_or(0, |frozen| frozen.layer_count)..]
     }
@@ -121,7 +124,7 @@ impl Memtable {
         self.unfrozen_layers().iter().map(|layer| self.estimated_flush_pages_for(layer)).sum()
     }
 
-    /// Returns how much `changes` would add to [`Self::weighted_row_count`], the estimated number of B-tree pages that
+    /// Returns how much `changes` would add to [`Self::estimated_flush_pages`], the estimated number of B-tree pages that
     /// flushing the memtable writes.
     pub fn estimated_flush_pages_for(&self, changes: &BatchChanges) -> usize {
         layers::estimated_flush_pages(
@@ -130,7 +133,8 @@ impl Memtable {
         )
     }
 
-    /// Returns the weighted number of rows in the frozen layers, counted as in [`Self::weighted_row_count`].
+    /// Returns the number of rows in the memtable layers that are frozen for a flush, with each row weighted as in
+    /// [`Self::estimated_flush_pages`].
     pub fn frozen_rows(&self) -> usize {
         self.layers[..self.frozen.map_or(0, |frozen| frozen.layer_count)]
             .iter()
@@ -177,7 +181,8 @@ impl Memtable {
         FlushBacklog { rows, bytes: self.bytes, has_frozen_segment: self.is_frozen() }
     }
 
-    /// Returns whether there are frozen layers to flush.
+    /// Returns whether the memtable has frozen layers: changes that were set aside for a flush, which has not finished
+    /// yet.
     pub fn is_frozen(&self) -> bool {
         self.frozen.is_some()
     }
@@ -202,8 +207,8 @@ impl Memtable {
         self.flushed_tables.clone()
     }
 
-    /// Replaces the flushed state with `tables`. If `has_frozen` is set, `tables` durably contains all frozen layers of
-    /// the memtable, so those layers are dropped.
+    /// Makes `tables` the current on-disk state beneath the memtable. `has_frozen` means that `tables` durably contains
+    /// the memtable's frozen layers (those that were being flushed), which are then dropped.
     pub fn install_flushed_tables(&mut self, tables: Arc<FlushedTables>, has_frozen: bool) {
         if has_frozen {
             let frozen = self.frozen.take().expect("the flushed layers were frozen");

@@ -46,7 +46,8 @@ const WAL_BYTES: u64 = (HEADER_BYTES + SEGMENT_BYTES) as u64;
 pub(super) struct Format6File {
     pub path: PathBuf,
     pub view: View,
-    /// The WAL position for the migrated file. It comes after all old batches, and no old WAL record is valid after it.
+    /// The position at which the WAL continues after the file is migrated to the current format. It follows all batches
+    /// written in format 6, and no record of the old WAL is valid after it.
     pub next_wal_position: WalPosition,
     database: Database,
 }
@@ -93,8 +94,8 @@ impl Format6File {
         Ok(stats.stored_bytes() + stats.metadata_bytes())
     }
 
-    /// Extends the WAL to two segments. The zeros are actually written, because a commit must never need to allocate
-    /// disk space.
+    /// Extends the WAL file to two segments by appending zeros. The zeros are written out, instead of leaving a sparse
+    /// file, because a commit must never need to allocate disk space.
     pub fn grow_wal(&self, disk: &dyn Disk, segment_bytes: usize) -> io::Result<()> {
         let wal = disk.open(&wal_path(&self.path))?;
         let end = WAL_BYTES + wal_growth_bytes(segment_bytes);
@@ -111,11 +112,12 @@ impl Format6File {
     }
 }
 
-/// Reads a WAL in storage format 6. `flushed` is the position of the last batch that the redb file contains. Returns
-/// the changes of all later batches, and the position of the last batch in the WAL.
+/// Reads a WAL in storage format 6. `flushed` is the position of the last write batch that the redb file contains.
+/// Returns the changes of all later batches, and the position of the last batch in the WAL.
 ///
-/// In format 6, the checksum chain of the segment starts from the checksum in `flushed`, even if the segment also
-/// contains earlier batches. Those earlier batches are skipped.
+/// Each record's checksum is seeded with that of the previous record. In format 6, the first record of the WAL segment
+/// is seeded with the checksum in `flushed`, even if the segment also contains earlier batches. Those earlier batches
+/// are skipped.
 fn read_wal(disk: &dyn Disk, path: &Path, flushed: WalPosition) -> Result<(Layer, WalPosition), EngineError> {
     let error = |reason: &str| EngineError::Disk(format!("{}: {reason}", path.display()));
     let mut bytes = vec![0; WAL_BYTES as usize];
@@ -173,8 +175,8 @@ struct ReadOnlyBackend {
 struct WriteOverlay {
     /// The length of the file as redb sees it, in blocks.
     block_count: usize,
-    /// The number of leading blocks that are still read from the file on disk. It shrinks when redb truncates the file,
-    /// since the truncation is only simulated in memory.
+    /// The number of blocks at the start of the file whose contents on disk are still valid. When redb truncates the
+    /// file, only this number is lowered: the file on disk stays unchanged.
     visible_disk_block_count: usize,
     written_blocks: BTreeMap<usize, Vec<u8>>,
 }

@@ -43,7 +43,7 @@ const EMPTY_FILE_BYTES: u64 = 1 << 20;
 /// An iterator over the rows of a table, in ascending key order.
 pub type Rows<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), EngineError>> + 'a>;
 
-/// Converts the rows of an old file.
+/// Converts the rows of a data file in an older storage format to the current format, during a migration.
 pub trait RowConverter {
     /// Returns the converted rows to write to `table` in the new file, given a view of the `old` file.
     fn converted_rows<'a>(&'a self, old: &'a View, table: Table) -> Result<Rows<'a>, EngineError>;
@@ -70,7 +70,8 @@ pub fn copy_files(disk: &dyn Disk, data_dir: &Path, parts: &[FileToMigrate]) -> 
             old.push((Format6File::open(disk, &path)?, spec));
         }
     }
-    // Free any space that an interrupted migration still occupies.
+    // Delete the partial copies of the data files that an earlier, interrupted migration may have left, to free their
+    // disk space.
     old.iter().for_each(|(file, _)| discard_partial_copy(disk, file));
     let (bytes_min, bytes_max) = space_needed(&old)?;
     let available = disk.space(data_dir).map_err(EngineError::from_redb)?.available_bytes;

@@ -1,9 +1,10 @@
-//! Scales the size of a flush with the size of the data file. Every flush saves the state of redb's allocator, so with
-//! a fixed number of rows per flush, the cost of a bulk load would be quadratic in its size.
+//! Lets the number of rows per flush grow with the size of the data file. Every flush saves the state of redb's page
+//! allocator, which grows with the file. With a fixed number of rows per flush, the cost of a bulk load would therefore
+//! be quadratic in its size.
 //!
-//! The row limit exists to keep the space that a flush needs within the disk reserve, so flushes grow only while the
-//! disk has ample free space. If another program takes that space, the flush leaves its keys in a sorted run, as a
-//! checkpoint at startup does.
+//! The limit on rows per flush exists to keep the space that a flush needs within the disk reserve, so it is raised
+//! only while the disk has ample free space. If another program takes that space, the flush writes its keys as a sorted
+//! run instead of merging them into the B-tree, as a checkpoint at startup does.
 
 use crate::{
     engine::{EngineOptions, tree::backend::BLOCK_BYTES},
@@ -21,8 +22,9 @@ const SEGMENT_BYTES_PER_KEY_MIN: usize = 64;
 /// remaining pages are a safety margin, since free space is checked only periodically.
 const FREE_PAGES_PER_ROW_MIN: u64 = 16;
 
-/// Returns the factor by which to raise the limit on the number of user keys in a WAL segment. `spare_bytes` is the
-/// free disk space beyond the disk reserve.
+/// Returns the factor by which to multiply the limit on the number of user keys in a WAL segment, and thus in one
+/// flush. The factor grows with `file_bytes`, the size of the data file. `spare_bytes` is the free disk space beyond
+/// the disk reserve.
 pub fn wal_segment_growth_factor(sizes: &EngineOptions, file_bytes: u64, spare_bytes: u64) -> usize {
     let by_file = 1 + file_bytes / FLUSH_LIMIT_STEP_FILE_BYTES.get();
     let by_space =

@@ -31,8 +31,8 @@ use crate::{
 
 /// A shrink job garbage-collects the value log extents whose live fraction is at most this.
 const SHRINK_GC_LIVE_RATIO_MAX: f64 = 0.75;
-/// After a shrink, the data files are shrunk again only once their reclaimable space has grown by at least `occupied
-/// space / SHRINK_AGAIN_SIZE_DIVISOR`.
+/// After the data files have been shrunk, they are shrunk again only once their reclaimable space has grown by at least
+/// their occupied space divided by this number.
 const REPEAT_SHRINK_FILE_SIZE_DIVISOR: u64 = 16;
 /// A bulk deletion is assumed to be in progress if the live bytes fall by more than one part in this many between two
 /// calls of [`Reclaimer::check_reclaimable_space`].
@@ -41,18 +41,18 @@ const BULK_DELETE_LIVE_BYTES_DIVISOR: u64 = 256;
 /// is judged. If no flush has run during that many calls, the engine counts as lightly loaded. If the number of rows
 /// that are not merged into the B-tree has not changed, it counts as idle.
 const ACTIVITY_WINDOW_CHECKS: u32 = 3;
-/// The number of pending deletions that justifies flushing an idle engine. Scans have to skip them until they reach the
-/// B-tree.
+/// An idle engine is flushed once this many deletions have not reached the B-tree yet, because until then every scan
+/// has to skip over them.
 const DELETIONS_FOR_FLUSH_MIN: Threshold<u64> = threshold!("flushed-removals", 1024);
 /// Skipping this many deleted rows in a scan costs about as much as flushing one row.
 const TOMBSTONE_SKIPS_PER_FLUSHED_ROW: u64 = 8;
 
-/// The components of an engine that a [`Reclaimer`] inspects.
+/// The parts of a storage engine that a [`Reclaimer`] inspects to decide whether the engine's files should be shrunk.
 pub struct ReclaimerInputs<'a> {
     pub tree: &'a mut Tree,
     pub flush_backlog: FlushBacklog,
-    /// Counts the deletions of user keys that have not reached the B-tree yet. It is a callback because counting is
-    /// expensive.
+    /// Returns the number of deletions of user keys that have not been flushed to the B-tree yet. It is a callback so
+    /// that the count, which is expensive, is computed only when needed.
     pub count_unflushed_deletions: &'a dyn Fn() -> u64,
     pub scrub_repairs: &'a PendingScrubRepair,
     pub health: &'a DiskHealth,
@@ -75,11 +75,13 @@ pub struct Reclaimer {
     /// The size of the live data when the last shrink job started. The next call of [`Self::check_reclaimable_space`] uses it to
     /// compute how much reclaimable space that job left behind.
     live_bytes_at_last_shrink: Option<LiveDataSize>,
-    /// Whether the last shrink job postponed its rewrite of the file.
+    /// Whether the last job to shrink the data files postponed rewriting the redb file, which it would do by copying
+    /// the live rows to a new, smaller file.
     is_file_rewrite_postponed: bool,
     /// The size of the live data at the last call of [`Self::check_reclaimable_space`].
     last_live_data_size: LiveDataSize,
-    /// The factor by which the limit on user keys per flush is currently raised, see [`growth`].
+    /// The current multiplier for the maximum number of client keys per flush. It is raised for a large data file, see
+    /// [`growth`].
     keys_per_flush_multiplier: usize,
 }
 
@@ -99,7 +101,8 @@ impl Reclaimer {
         }
     }
 
-    /// Returns the factor by which the limit on user keys per flush is raised, as last computed by [`growth::factor`].
+    /// Returns the multiplier for the maximum number of user keys in one flush. It grows with the data file, and is the
+    /// last value computed by [`growth::factor`].
     pub(super) fn flush_key_limit_factor(&self) -> usize {
         self.keys_per_flush_multiplier
     }
@@ -156,8 +159,9 @@ impl Reclaimer {
             // nearly full, because they then determine whether the store has room for writes.
             calibrate_file_to_row_ratio(tree, *backlog, live, tree.bytes_used()?)?;
         } else if pages != pages_before {
-            // The file's size has just changed, so assume that all its pages are in use: redb grows a file only when it
-            // has no free pages, and a rewrite leaves none either.
+            // The size of the redb file has just changed, so recalibrate the ratio of file bytes to row bytes on the
+            // assumption that all its pages are in use. redb grows a file only when it has no free pages, and rewriting
+            // a file leaves none either.
             calibrate_file_to_row_ratio(tree, *backlog, live, pages)?;
         }
         // Compute how much reclaimable space the last shrink job left, using the live size from when that job started.
@@ -217,7 +221,8 @@ impl Reclaimer {
     }
 }
 
-/// Records `value`, and returns the number of calls since it last changed.
+/// Counts for how many consecutive calls `value` has stayed the same. `last` is the value from the previous call.
+/// Returns the updated `count`, which is zero if the value has just changed.
 fn count_calls_since_change((last, count): &mut (u64, u32), value: u64) -> u32 {
     *count = if std::mem::replace(last, value) == value { count.saturating_add(1) } else { 0 };
     *count

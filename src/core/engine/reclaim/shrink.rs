@@ -47,8 +47,8 @@ pub struct ShrinkJob {
     pub(super) live_bytes: LiveDataSize,
     reclaimable_bytes_max: u64,
     disk_reserve_bytes: u64,
-    /// The job garbage-collects the value log extents whose live fraction is at most this. `None` if the job only
-    /// flushes.
+    /// The job garbage-collects each extent of the value log in which live values make up at most this fraction of the
+    /// bytes. `None` if the job only flushes rows into the B-tree, and collects no garbage.
     gc_live_ratio_max: Option<f64>,
     repair_requested_by_scrub: ScrubRepairAction,
     step: ShrinkStep,
@@ -72,9 +72,9 @@ enum ShrinkStep {
 }
 
 impl ShrinkJob {
-    /// Creates a job that garbage-collects the value log extents whose live fraction is at most `live_share`. It then
-    /// rewrites the redb file if that frees more than `reclaimable_bytes_max`, and if half of `reserve` stays free alongside
-    /// the copy.
+    /// Creates a job that frees disk space in two steps. It first garbage-collects the value log extents whose live
+    /// fraction is at most `live_share`. It then rewrites the redb file into a compact copy, provided that this frees
+    /// more than `slack_bytes_max` bytes, and that half of the disk `reserve` stays free while both files exist.
     pub fn new(live: LiveDataSize, slack_bytes_max: u64, reserve: u64, live_share: f64) -> ShrinkJob {
         ShrinkJob {
             live_bytes: live,
@@ -110,7 +110,8 @@ impl ShrinkJob {
     }
 }
 
-/// The steps of a shrink job, which the engine drives.
+/// The methods with which the engine runs a shrink job step by step. The job reclaims disk space by flushing, and by
+/// rewriting the data file.
 impl ShrinkJob {
     /// Returns whether the engine must close the active WAL segment before it calls [`Self::advance`].
     pub(in crate::engine) fn needs_wal_segment_closed(&self) -> bool {
@@ -121,8 +122,8 @@ impl ShrinkJob {
         self.step = ShrinkStep::Begin;
     }
 
-    /// Starts the job's next flush, or performs one step of the rewrite. Must not be called while a flush is in
-    /// progress.
+    /// Performs the next step of shrinking the data files: starts the next flush that the job needs, or copies more
+    /// rows into the new file of a rewrite. Must not be called while a flush is in progress.
     pub(in crate::engine) fn advance(
         &mut self,
         tree: &mut Tree,
@@ -149,9 +150,8 @@ impl ShrinkJob {
     /// Marks the scrub's repair request as done, if the scrub requested a flush to repair the file and this job has
     /// completed that flush.
     pub(in crate::engine) fn mark_scrub_repair_done(&self, scrub_repairs: &PendingScrubRepair) {
-        // If the scrub requested a rewrite of the file instead of a flush, do not mark that request as done here,
-        // because this job may have abandoned the rewrite for lack of space. It is marked as done when the file is
-        // replaced.
+        // Mark only a requested flush as done here. If the scrub requested a rewrite of the file, this job may have
+        // finished without it for lack of disk space, so that request is marked as done only when the file is replaced.
         if self.is_done() && self.repair_requested_by_scrub == ScrubRepairAction::FlushWal {
             scrub_repairs.mark_repair_done(ScrubRepairAction::FlushWal);
         }
@@ -187,7 +187,7 @@ impl ShrinkJob {
         Ok(ShrinkStep::CollectGarbage { flush_at_start, awaited_flush })
     }
 
-    /// Starts, continues or abandons the rewrite of the redb file. `next_flush_bytes` is the free space that the next flush
+    /// Starts, continues or abandons the rewrite of the redb file. `bytes_needed_for_flush` is the free space that the next flush
     /// may need.
     fn rewrite(
         &self,

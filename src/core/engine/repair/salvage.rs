@@ -25,7 +25,8 @@ use crate::{
     types::KeyRange,
 };
 
-/// The chunks of the sorted [runs] that redb stores, by flush number and chunk number.
+/// The chunks of the sorted [runs] (flushed rows that are not merged into the B-tree yet), as read from the redb file.
+/// The key is the number of the flush that wrote the run, and the chunk's number within it.
 type SortedRunChunks = BTreeMap<(u64, u32), Vec<u8>>;
 
 /// The rows that can still be read from an engine's corrupt files.
@@ -103,7 +104,8 @@ fn read_sorted_run_chunks(
     Ok(())
 }
 
-/// Concatenates the chunks of each run. Returns, for each flush, whether its first chunk is present, and the bytes.
+/// Concatenates the salvaged chunks of each sorted run. Returns a map from the number of the flush that wrote the run
+/// to a pair: whether the run's first chunk was salvaged, and the concatenated bytes.
 fn concat_chunks(chunks: SortedRunChunks) -> BTreeMap<u64, (bool, Vec<u8>)> {
     let mut runs = BTreeMap::new();
     for ((flush, nth), chunk) in chunks {

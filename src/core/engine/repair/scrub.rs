@@ -26,7 +26,7 @@ use crate::{
 /// engine.
 #[derive(Debug)]
 pub struct BlockCheckResult {
-    /// The offset at which to continue, or `None` at the end of the file.
+    /// The file offset at which the next call continues verifying blocks, or `None` if the end of the file was reached.
     pub next_offset: Option<u64>,
     /// The first error with a [`ReadFault`](crate::env::ReadFault), if any. The faulty block may be unused space in the
     /// file, and hold no live data.
@@ -75,14 +75,16 @@ impl PendingScrubRepair {
             [usize::from(self.pending_repair.load(Ordering::Acquire))]
     }
 
-    /// Handles the result of one scrub step on the file at `path`, and requests a repair if needed. Returns the next
-    /// offset if there is more to check.
+    /// Handles the result of verifying one batch of blocks of the data file at `path` during a scrub, and requests a
+    /// repair if needed. Returns the file offset at which the scrub continues, or `None` if it has reached the end of
+    /// the file or a corrupt block.
     pub fn on_blocks_checked(
         &self,
         BlockCheckResult { next_offset, first_read_error: fault }: BlockCheckResult,
         path: &Path,
     ) -> Option<u64> {
-        // A bad block does not prove data loss: a power failure during a flush also leaves torn free blocks.
+        // A block that fails its check does not prove data loss: it may be an unused block that a flush had only partly
+        // written when the power failed. So request a rewrite of the file instead of failing.
         if let Some(error) = fault {
             probe!(Engine, "a scrub finds a wrong block, and has the file rewritten");
             let path = path.display();

@@ -40,7 +40,8 @@ pub struct ValueSearch {
 }
 
 impl ValueSearch {
-    /// Creates a search for all `ids` in a single pass. `extract_row_header` extracts the header of a row.
+    /// Creates a search that looks for all values in `ids` in a single pass over a value log. `header_of` returns the
+    /// header part of an encoded row.
     pub fn new(ids: impl IntoIterator<Item = RowKeyAndHash>, header_of: fn(&[u8]) -> &[u8]) -> ValueSearch {
         let mut wanted = BTreeMap::<Bytes, BTreeSet<RowKeyAndHash>>::new();
         for id in ids {
@@ -53,8 +54,8 @@ impl ValueSearch {
         }
     }
 
-    /// Returns the wanted values whose records start within the byte range `range`. Each comes with the file range of
-    /// its bytes after the header.
+    /// Searches the value log `file` for the wanted values, among the records that start within the byte range `range`.
+    /// Returns the id of each value found, with the byte range of the file that holds it, excluding its header.
     pub fn find(&self, file: &dyn File, range: Range<u64>) -> io::Result<Vec<(RowKeyAndHash, Range<u64>)>> {
         let length = file.len()?;
         let longest_key = self.wanted_key_lengths.last().copied().unwrap_or(0);

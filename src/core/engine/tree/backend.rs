@@ -54,7 +54,8 @@ pub const BLOCK_BYTES: usize = 4096;
 /// The size of a block checksum in bytes.
 pub const CHECKSUM_BYTES: usize = 8;
 
-/// The number of blocks in a group, chosen so that their checksums fill exactly one block.
+/// The file stores blocks in groups that share one block of checksums. This is the number of data blocks in a group,
+/// chosen so that their checksums fill that block exactly.
 const BLOCKS_PER_CHECKSUM_GROUP: usize = BLOCK_BYTES / CHECKSUM_BYTES;
 
 /// The approximate limit on the number of checksums that are buffered in memory.
@@ -63,7 +64,8 @@ const BUFFERED_CHECKSUMS_MAX: Threshold<usize> = threshold!("unwritten-checksums
 /// The size of the area at the start of the file that holds redb's header, its checksum and the magic number.
 const HEADER_AREA_BYTES: usize = 2 * BLOCK_BYTES;
 
-/// The magic number that identifies this block layout. It is stored right after redb's header.
+/// The magic number that identifies a data file with this layout of checksummed blocks. It is stored right after redb's
+/// header.
 const MAGIC: [u8; 8] = *b"MKV-0010";
 const MAGIC_OFFSET: usize = CHECKSUM_BYTES + BLOCK_BYTES;
 
@@ -135,7 +137,7 @@ fn contiguous_block_ranges(blocks: Range<usize>) -> impl Iterator<Item = Range<u
 }
 
 fn checksum(block: usize, bytes: &[u8]) -> u64 {
-    // Never return zero, which is reserved for blocks that were never written.
+    // Never return a checksum of zero, because that value marks a block that was never written.
     xxh3_64_with_seed(bytes, block as u64).max(1)
 }
 
@@ -279,7 +281,8 @@ impl ChecksummedFileBackend {
         }
     }
 
-    /// Writes whole blocks starting at block number `first`. Checksums are buffered, except that of the header.
+    /// Writes whole blocks starting at block number `first`. Their checksums are buffered in memory and written later,
+    /// except that of block 0, the file header, which is written together with its block.
     fn write_blocks(&self, first: usize, data: &[u8]) -> io::Result<()> {
         for run in contiguous_block_ranges(first..first + data.len() / BLOCK_BYTES) {
             let part = &data[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
@@ -319,8 +322,9 @@ impl ChecksummedFileBackend {
         self.write_checksums()?;
         let before = self.block_count()?;
         if blocks < before && blocks > 1 {
-            // Zero the checksums of the truncated blocks. If the file grows again, those blocks come back as zeros, but
-            // the page that holds their checksums may have survived.
+            // Zero the checksums of the truncated blocks, because the page that holds those checksums may survive the
+            // truncation. If the file grows again, the blocks come back as zeros, and would not match their old
+            // checksums.
             let truncated = contiguous_block_ranges(blocks..before).next().expect("at least one block is truncated");
             self.file.write_at(
                 block_offsets(truncated.start).checksum_offset as u64,

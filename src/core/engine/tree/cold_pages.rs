@@ -40,8 +40,8 @@ const CACHED_LOOKUPS_PER_LEAF_READ: usize = 32;
 /// Once a scan reads ahead by at least this many B-tree leaves, each of its disk reads fetches a large block of
 /// adjacent pages instead of a single page. A shorter scan would not use most of those pages.
 const WIDE_READ_LEAVES_MIN: usize = 8;
-/// A read-ahead that loads whole windows of adjacent pages stops after this many consecutive leaves were already
-/// cached.
+/// When a scan reads ahead in large blocks of adjacent pages, it stops once this many consecutive B-tree leaves turn
+/// out to be cached already.
 const CACHED_LEAVES_MAX: usize = 2;
 
 thread_local! {
@@ -63,7 +63,8 @@ pub enum CacheMissPolicy {
     AbortRead,
     /// Start reading the page in the background, and unwind out of redb.
     ReadPageInBackground,
-    /// Start a background read that may include the page's [neighbours](super::wide_reads), and unwind out of redb.
+    /// Start reading the uncached page in the background, possibly together with the [pages adjacent to it in the
+    /// file](super::wide_reads). Then abort the current read by unwinding the stack out of redb.
     ReadWithNeighbours,
 }
 
@@ -133,8 +134,9 @@ impl redb::Value for InstrumentedRedbKey {
 impl redb::Key for InstrumentedRedbKey {
     fn compare(wanted: &[u8], stored: &[u8]) -> Ordering {
         let order = wanted.cmp(stored);
-        // Record the stored key if it lies in the scan's direction from the wanted key. Each comparison narrows a
-        // B-tree search, so the last key recorded is the nearest one in that direction.
+        // Record the key `stored` if a scan that starts at the key `wanted` would move towards it. Each comparison
+        // narrows redb's B-tree search, so the last key recorded is the one nearest to `wanted` in the scan's
+        // direction.
         if order.is_le() == (NEAREST_KEY_DIRECTION.get() == Order::Ascending) {
             NEAREST_COMPARED_KEY.with_borrow_mut(|bound| stored.clone_into(bound.get_or_insert_default()));
         }
@@ -142,10 +144,11 @@ impl redb::Key for InstrumentedRedbKey {
     }
 }
 
-/// A redb table opened only to load its pages into the caches.
+/// A handle to a redb table that is used only for prefetching: it loads the table's B-tree pages into the caches, so
+/// that later reads do not block on the disk.
 pub struct PageLoader(ReadOnlyTable<InstrumentedRedbKey, &'static [u8]>);
 
-/// The result of a non-blocking lookup.
+/// The result of looking up a key in the B-tree using only cached pages, without waiting for the disk.
 struct CacheLookupResult {
     is_cache_miss: bool,
     /// The key at which the B-tree page that the lookup reached ends, in the direction of the scan. In an ascending
@@ -178,7 +181,8 @@ impl PageLoader {
         })
     }
 
-    /// Starts background reads of about the first `leaves` leaves that a scan of `range` needs.
+    /// Starts background reads of the first B-tree leaf pages that a scan of `range` needs. `leaves` is the approximate
+    /// number of pages to read.
     pub fn read_ahead(&self, range: &KeyRange, order: Order, leaves: usize) -> Result<(), EngineError> {
         let on_miss = if leaves >= WIDE_READ_LEAVES_MIN {
             CacheMissPolicy::ReadWithNeighbours

@@ -25,14 +25,15 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// The first and last key of a contiguous part of a [`RowsToMerge`], the rows that one flush merges from the sorted runs into
-/// the B-tree. A slice that wraps around the end of the key space has two spans.
+/// A key range given by its first and last key, both inclusive. It describes the keys of a [`RowsToMerge`], the rows
+/// that one flush merges from the sorted runs into the B-tree. If those rows wrap around the end of the key space, they
+/// have two such ranges.
 pub type InclusiveKeyRange = (Key, Key);
 
 /// The value length that marks a deletion.
 const DELETION_MARKER_LENGTH: u32 = u32::MAX;
-/// The interval in rows between fence keys, which form a sparse index over the rows in the sorted runs. A search starts
-/// with the fence keys, which are few enough to stay in the CPU cache.
+/// The sparse index over the rows in the sorted runs holds one key for every this many rows. A search starts in that
+/// index, which is small enough to stay in the CPU cache.
 const ROWS_PER_INDEX_KEY: Threshold<usize> = threshold!("fence-rows", 32);
 
 /// A row that has been flushed to a sorted run, but not yet merged into the B-tree.
@@ -243,8 +244,8 @@ impl DeferredRows {
         self.runs.iter().map(|run| (run.flush_number, run.encoded_rows.len()))
     }
 
-    /// Returns the keys in `first..=last` from all retained runs, including those of rows that were merged or
-    /// overwritten.
+    /// Returns the keys in `first..=last` from all sorted runs that are still in memory. This includes the keys of rows
+    /// that were already merged into the B-tree, or overwritten by a later run.
     pub fn sorted_run_keys_between<'a>(&'a self, first: &'a [u8], last: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         self.runs.iter().flat_map(move |run| run.keys_from(first).take_while(move |key| *key <= last))
     }
@@ -274,15 +275,16 @@ impl DeferredRows {
             .expect("a slot points to a complete row")
     }
 
-    /// Returns the range of indices in `slots` that contains `key` if it is present. The range is found by a binary
-    /// search in `sparse_index_keys`.
+    /// Returns the range of indices in `row_locations` that contains `key` if it is present. The range is found by a
+    /// binary search in `sparse_index_keys`.
     fn candidate_location_range(&self, key: &Key) -> Range<usize> {
         let from =
             self.sparse_index_keys.partition_point(|fence| fence <= key).saturating_sub(1) * ROWS_PER_INDEX_KEY.get();
         from..self.len().min(from + ROWS_PER_INDEX_KEY.get())
     }
 
-    /// Returns the number of deferred rows whose keys are less than `key`.
+    /// Returns the number of deferred rows (flushed rows that are not merged into the B-tree yet) whose keys are less
+    /// than `key`.
     fn count_rows_before(&self, key: &[u8]) -> usize {
         let near = self.candidate_location_range(&Key::new(key));
         near.start + self.row_locations[near].partition_point(|slot| self.row_at(*slot).key < key)
@@ -299,9 +301,10 @@ impl DeferredRows {
         candidates.map(|slot| self.row_at(*slot)).find(|row| row.key == &key[..])
     }
 
-    /// Adds the rows of `run`, and takes out the next slice: the adjacent rows that this flush merges into the B-tree.
-    /// The slice has the fraction `share` of all rows, bounded by `rows_min` and `rows_max`. It continues the current
-    /// sweep over the key space, and wraps around at its end. Returns the remaining rows and the slice.
+    /// Adds the rows of the sorted run `run` to the deferred rows (those not merged into the B-tree yet). Then removes
+    /// a slice of rows with adjacent keys, which the current flush merges into the B-tree. The slice holds the fraction
+    /// `share` of all rows, bounded by `rows_min` and `rows_max`. It starts where the previous slice ended, and wraps
+    /// around at the end of the key space. Returns the remaining rows and the slice.
     pub fn add_run_and_take_merge_rows(
         &self,
         run: Arc<SortedRun>,

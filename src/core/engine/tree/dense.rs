@@ -18,8 +18,9 @@ use crate::{
 /// The number of consecutive rows of a flush that are classified together as dense (adjacent in the B-tree, and so
 /// written directly) or scattered (kept in a sorted run).
 const ROWS_PER_DENSITY_CHECK: Threshold<usize> = threshold!("dense-rows", 256);
-/// The number of rows at the start of a group that are sampled to decide whether the whole group is adjacent in the
-/// B-tree. Checking all of them would make a bulk deletion read every row one more time.
+/// A flush divides its changed rows into groups, and writes a group directly into the B-tree if its rows are adjacent
+/// there. This many rows at the start of each group are checked to decide that. Checking all of them would make a bulk
+/// deletion read every row one more time.
 const DENSITY_CHECK_SAMPLE_ROWS: usize = 16;
 /// A flush writes a group of changed rows directly into the B-tree if they are adjacent there. This is the maximum
 /// number of unchanged B-tree rows that may lie between them. The limit rises by one for each row of the group that

@@ -49,7 +49,7 @@ const TREE_STEP_BYTES_MAX: usize = 256 << 10;
 /// cache.
 const VALUE_LOG_IO_BYTES_MAX: usize = 120 << 10;
 /// Values longer than this many bytes go to the value log. For small segments the threshold is lower: the segment size
-/// divided by [`INLINE_VALUE_SEGMENT_DIVISOR`].
+/// divided by [`SEGMENT_TO_INLINE_VALUE_RATIO`].
 const INLINE_VALUE_BYTES_MAX: usize = 256;
 const SEGMENT_TO_INLINE_VALUE_RATIO: usize = 1024;
 /// A flush garbage-collects the value log extents whose live fraction is at most this. A higher value saves space, but
@@ -62,8 +62,9 @@ const TREE_KEYS_PER_DEFERRED_KEY: f64 = 6.0;
 /// The minimum capacity of the sorted runs, in which flushed rows wait to be merged into the B-tree, as a multiple of
 /// the rows in one flush. It applies however small the B-tree is.
 const SORTED_RUN_CAPACITY_FLUSHES_MIN: f64 = 3.0;
-/// Limit on the value log space that rows in the sorted runs may keep from being freed: this many WAL segments, plus
-/// half of the live bytes. Beyond it, each flush merges more of those rows into the B-tree.
+/// Rows in the sorted runs (flushed, but not merged into the B-tree yet) keep space in the value log from being freed.
+/// That space is limited to the size of this many WAL segments, plus half of the live bytes. Above the limit, each
+/// flush merges more of those rows into the B-tree.
 const PINNED_VALUE_LOG_SEGMENTS_MAX: u64 = 8;
 /// The approximate ratio of the file size to the size of redb's allocator state, which every durable commit writes.
 const FILE_TO_ALLOCATOR_STATE_RATIO: u64 = 8192;
@@ -79,7 +80,7 @@ pub struct Flush {
     /// Whether each row is [`dense`], that is, adjacent to other changed rows so that it bypasses the sorted run. Set
     /// before the rows are written to redb. Rows beyond the end of this list are not dense.
     is_dense_by_row: Vec<bool>,
-    /// The index in `rows` at which the next step starts.
+    /// The index in `rows` of the first row that the next step of this incremental flush processes.
     next_row_index: usize,
     phase: FlushPhase,
     /// The WAL position of the last batch, or `None` if this flush writes no batches.
@@ -93,7 +94,7 @@ pub struct Flush {
     pub(super) btree_row_writes_max: usize,
     /// A rough upper bound on the bytes of the pages that this flush has replaced so far.
     replaced_page_bytes: usize,
-    /// The number of completed steps, and the estimated total.
+    /// The number of steps that this incremental flush has completed, and the estimated number of all its steps.
     steps_done_and_total: (usize, usize),
     wal_segment_bytes: usize,
 }
@@ -194,8 +195,9 @@ impl Flush {
         self.select_sparse_extents(tree, GC_LIVE_RATIO_MAX, FlushNumber::MAX);
     }
 
-    /// Selects value log extents for garbage collection by this flush: those that predate flush `before` and have a
-    /// live fraction of at most `share`. Returns whether any were selected.
+    /// Selects the value log extents that this flush garbage-collects: those that were written before the flush with
+    /// the number `before`, and in which at most the fraction `share` of the bytes is still live. Returns whether any
+    /// were selected.
     pub fn select_sparse_extents(&mut self, tree: &Tree, share: f64, before: FlushNumber) -> bool {
         let before = self.base_tables.deferred_rows.oldest_flush.unwrap_or(self.number).min(before);
         // Limit the total size of the selected extents, so that the live values which must be moved out of them take no
@@ -212,8 +214,9 @@ impl Flush {
         Ok(())
     }
 
-    /// Performs one step. Returns true if it was the last, in which case [`Tree::tables`] includes the flushed rows.
-    /// Unless `is_divided` is set, all rows are written to redb in one step.
+    /// Performs the next step of the flush. Returns true if the flush is complete, in which case [`Tree::flushed_tables`]
+    /// includes the flushed rows. If `is_divided` is set, writing the rows to redb is spread over several steps.
+    /// Otherwise one step writes them all.
     pub fn step(&mut self, tree: &mut Tree, is_divided: bool) -> Result<bool, EngineError> {
         self.steps_done_and_total.0 += 1;
         if let Some(values) = self.base_tables.value_log.clone() {
@@ -263,8 +266,8 @@ impl Flush {
     ) -> Result<(), EngineError> {
         let mut live = Vec::new();
         values.read_records(offset..offset + bytes, self.value_log_chunk_bytes(), |records| {
-            // Prefetch needs sorted keys. The records of an extent are sorted unless one is corrupt, so split them into
-            // sorted chunks.
+            // Prefetching requires sorted keys. The records of a value log extent are written in key order, but a
+            // corrupt record can break that order. So prefetch each stretch of ascending keys separately.
             for records in records.chunk_by(|a, b| a.table == b.table && a.key < b.key).filter(|_| is_cold) {
                 self.base_tables
                     .btree_table(records[0].table)
@@ -296,7 +299,8 @@ impl Flush {
         Ok(())
     }
 
-    /// Writes and syncs the next portion of the long values at `offset`, and returns the offset after them.
+    /// Writes the next portion of this flush's long values to the value log at the file offset `offset`, and syncs
+    /// them. Returns the offset at which the next portion begins.
     fn write_value_log(&mut self, offset: u64, values: &ValueLog) -> std::io::Result<u64> {
         // Reserve extra capacity, because the last value of a chunk extends past the chunk size.
         let mut records = Vec::with_capacity(2 * self.value_log_chunk_bytes());
@@ -419,7 +423,8 @@ impl Flush {
             is_first && tree.last_flush_replaced_bytes as u64 >= tree.file_bytes / FILE_TO_ALLOCATOR_STATE_RATIO;
         planted!(MarkFlushCompleteEarly, let frees_much = true);
         match frees_much || is_last {
-            // Quick repair lets redb open the file immediately after a crash, however large it is.
+            // Enable redb's quick repair, which saves the allocator state with the commit. After a crash, redb can then
+            // open the file immediately, however large it is.
             true => transaction.set_quick_repair(true),
             false => transaction.set_durability(Durability::None).map_err(EngineError::from_redb)?,
         }

@@ -21,7 +21,8 @@ use crate::{
     types::Order,
 };
 
-/// An immutable version of the flushed rows of all tables.
+/// An immutable snapshot of the rows of all tables that have been flushed to disk. It excludes changes that are only in
+/// the memtable.
 pub struct FlushedTables {
     tree_tables: Vec<Arc<TreeTable>>,
     pub deferred_rows: Arc<DeferredRows>,
@@ -191,8 +192,9 @@ impl FlushedTables {
         self.value_log.as_ref().expect("a file with value pointers has a value log")
     }
 
-    /// Returns the user row of `key` that has this [hash](crate::engine::row_hash). Checks both the row in the sorted
-    /// runs and the older row in the B-tree that it overwrites.
+    /// Returns the stored row of the client key `key` whose [hash](crate::engine::row_hash) equals `hash`. Checks two
+    /// versions of the row: the newer one in the sorted runs (flushed rows not yet merged into the B-tree), and the
+    /// older one in the B-tree.
     pub fn find_by_hash(&self, key: &Key, hash: u64) -> Result<Option<Bytes>, EngineError> {
         let in_tree = self.btree_table(Table::Data).get(key)?;
         let deferred = self.deferred_rows.find(key).and_then(|row| row.value);

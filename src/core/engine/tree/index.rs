@@ -62,7 +62,8 @@ impl RowMetadataIndex {
         }))
     }
 
-    /// Creates an empty index. If the B-tree already `has_rows`, the index is marked as incomplete.
+    /// Creates an empty index of the rows that have a lock, a TTL or a write id. If the B-tree already `has_rows`, the
+    /// index is marked as incomplete, because those rows are not in it yet.
     pub fn create(transaction: &WriteTransaction, has_rows: bool) -> Result<(), redb::Error> {
         transaction.open_table(KEYS_WITH_METADATA_TABLE)?;
         let mut unindexed = transaction.open_table(INDEX_BUILD_CURSOR)?;
@@ -91,7 +92,8 @@ impl RowMetadataIndex {
         Ok(())
     }
 
-    /// Continues the initial index build with about `bytes` of rows from `data`, the current data table.
+    /// Performs one step of first building the index of rows with locks and TTLs. Reads about `bytes` more bytes of
+    /// rows from `data`, the current data table.
     pub fn continue_index_build(
         &self,
         data: &Arc<TreeTable>,
@@ -117,7 +119,7 @@ impl RowMetadataIndex {
 }
 
 /// One page of a search for flagged rows (those with a lock, a TTL or a write id). It covers all such rows from the
-/// start of the range up to [`Self::next_key`].
+/// start of the range up to [`Self::search_resume_key`].
 pub struct RowMetadataSearchPage {
     /// The keys of the rows that may have a lock, a TTL or a write id. Some of these rows may since have been deleted,
     /// or may no longer have any of those.
@@ -128,7 +130,8 @@ pub struct RowMetadataSearchPage {
     /// The number of rows that the search has examined.
     pub examined_row_count: usize,
     search_end_key: Vec<u8>,
-    /// Maximum number of rows to examine in each source, such as a memtable layer or the index.
+    /// The maximum number of rows that the search examines in each place where rows are kept, such as one memtable
+    /// layer or the on-disk index of rows with locks and TTLs.
     examined_rows_max: usize,
 }
 

@@ -1,5 +1,5 @@
 //! The flushed state of an engine: redb's B-tree, the deferred rows, and the extents of the value log. Only one flush
-//! runs at a time. Each change produces a new immutable version, [`Tree::tables`], which the caller passes to the
+//! runs at a time. Each change produces a new immutable version, [`Tree::flushed_tables`], which the caller passes to the
 //! memtable.
 
 mod audit;
@@ -98,8 +98,9 @@ pub enum CheckpointReason {
     /// A checkpoint at startup. It writes at most `tree_rows_max` rows to the B-tree in order to limit the disk space
     /// that it needs, since each row may split a full page.
     Startup { tree_rows_max: usize },
-    /// A batch is too large for the WAL, and is committed by a checkpoint instead. Such a checkpoint also collects
-    /// garbage, because many can occur in a row without a regular flush in between.
+    /// A write batch is too large for the WAL, and is committed by writing it directly to the data files (a
+    /// checkpoint). Such a checkpoint also garbage-collects the value log, because many can occur in a row without a
+    /// regular flush in between.
     OversizedBatch,
 }
 
@@ -153,9 +154,10 @@ impl Tree {
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
         self.value_log_extents = extents;
         self.storage_pending_release.add_unused_extents(gaps);
-        // If the disk is low on space, as `checkpoint_on_open` indicates, load all sorted runs regardless of the memory
-        // limit. Runs that exceed the limit would have to be merged into the B-tree, which could fail for lack of space
-        // at every start, and memory is easier to add than disk space.
+        // Sorted runs (flushed rows that are not in the B-tree yet) are normally loaded into memory only up to a limit,
+        // and are merged into the B-tree if they exceed it. Ignore that limit if the disk is low on space, which
+        // `checkpoint_on_open` indicates. The merge could then fail for lack of space at every start, and memory is
+        // easier to add than disk space.
         let bytes_max = if self.options.checkpoint_on_open {
             usize::MAX
         } else {
@@ -204,8 +206,8 @@ impl Tree {
         &self.flushed_tables
     }
 
-    /// Installs `tables` as the next version of the flushed state, and retires the value log `extents` that it no
-    /// longer needs.
+    /// Makes `tables` the current version of the flushed rows. `extents` are the parts of the value log that this
+    /// version no longer refers to, which are freed once no older version needs them.
     fn install_flushed_tables(&mut self, tables: Arc<FlushedTables>, extents: Vec<(u64, TreeVersion)>) {
         self.storage_pending_release.retire_tree_version(&std::mem::replace(&mut self.flushed_tables, tables), extents);
     }
@@ -351,7 +353,8 @@ impl Tree {
         Ok(Some(FlushProgress { includes_wal_segment: has_batches, fraction_done: self.flush_progress() }))
     }
 
-    /// Durably writes the rows of `layers` in a single transaction, and records `position` as their WAL position.
+    /// Durably writes the rows of the memtable `layers` to redb in a single transaction, and records `position` as the
+    /// point in the WAL up to which the file is complete.
     pub fn checkpoint<'a>(
         &mut self,
         layers: impl IntoIterator<Item = &'a Layer>,
@@ -419,7 +422,8 @@ impl Tree {
         std::mem::replace(&mut self.file_bytes, bytes)
     }
 
-    /// Records an observed ratio of file bytes to row bytes, keeping the lowest.
+    /// Records a measured ratio of the data file's size to the size of the rows in it. Only the lowest ratio seen so
+    /// far is kept.
     pub fn record_file_to_row_ratio(&mut self, ratio: f64) {
         self.lowest_file_to_row_ratio = self.lowest_file_to_row_ratio.min(ratio);
     }
@@ -435,7 +439,8 @@ impl Tree {
         if self.is_flushing() {
             return Ok(());
         }
-        // Release from the end of the file backwards, so that each release can truncate the file.
+        // Release the unused extents of the value log in descending order of offset, so that each one at the end of the
+        // file can be freed by truncating the file.
         for offset in self.storage_pending_release.take_unreferenced_extents().into_iter().rev() {
             self.value_log_extents.release(offset, self.flushed_tables.expect_value_log()).map_err(EngineError::from_redb)?;
         }
@@ -457,8 +462,8 @@ impl Tree {
         self.file_rewrite = None;
     }
 
-    /// Copies the next portion of the file, which occupies `bytes` on disk. Returns true if the copy is complete and
-    /// has replaced the file.
+    /// Performs the next step of rewriting the redb file at `path`, by copying some of its rows to a new file. The old
+    /// file occupies `bytes` on disk. Returns true if the new file is complete and has replaced the old one.
     pub fn rewrite_step(&mut self, disk: &dyn Disk, path: &Path, bytes: u64) -> Result<bool, EngineError> {
         assert!(!self.is_flushing(), "cannot copy rows for a rewrite during a flush");
         let mut rewrite = self.file_rewrite.take().expect("a rewrite is in progress");

@@ -26,7 +26,8 @@ const READ_AHEAD_ROWS_MAX: usize = 32;
 /// Maximum number of rows that a scan looks ahead while its values are not in the page cache. This limit is higher than
 /// the normal one, because only a few of those rows may have a value in the value log.
 const UNCACHED_READ_AHEAD_ROWS_MAX: usize = 1024;
-/// The look-ahead window stops growing once its values total this many bytes.
+/// A scan reads rows ahead of its caller, so that it can fetch their values from the value log together. It stops
+/// reading ahead once the values of those rows total this many bytes.
 const READ_AHEAD_BYTES_MAX: Threshold<u64> = threshold!("read-ahead-bytes", 64 << 10);
 /// Maximum gap in bytes between two values that are read together. Reading such a gap is cheaper than another system
 /// call.
@@ -64,7 +65,7 @@ pub struct ReadAhead<I> {
     rows: I,
     tables: Arc<FlushedTables>,
     table: Table,
-    /// The look-ahead window: rows taken from `rows` but not yet returned.
+    /// The rows that were read ahead from the underlying iterator `rows`, and have not been returned to the caller yet.
     read_ahead_rows: VecDeque<Row<ValueOrPointer>>,
     /// The size in rows of the next look-ahead window.
     next_read_ahead_row_count: usize,
@@ -100,10 +101,12 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
         pointers
     }
 
-    /// Replaces `pointers` with their values. Uncached values are read only if the current thread may block.
+    /// Reads the values that `pointers` refer to from the value log, and puts them in place of the pointers in the rows
+    /// that were read ahead. Uncached values are read only if the current thread may block.
     fn resolve_value_pointers(&mut self, mut pointers: Vec<(ValuePointer, usize)>) -> Result<(), EngineError> {
         let end = |pointer: &ValuePointer| pointer.offset + u64::from(pointer.value_bytes);
-        // Leave very large values to be read individually, which avoids a copy.
+        // Do not read very large values ahead. They would have to be copied out of a combined read, which reading each
+        // one individually avoids.
         pointers.retain(|(pointer, _)| u64::from(pointer.value_bytes) < READ_AHEAD_BYTES_MAX.get());
         pointers.sort_unstable_by_key(|(pointer, _)| pointer.offset);
         let mut cold_runs = Vec::new();
@@ -128,8 +131,9 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
         cold_runs.into_iter().try_for_each(|run| self.read_adjacent_values(run, true).map(drop))
     }
 
-    /// Reads a group of adjacent values from the value log with one system call. Each intact value then replaces its
-    /// value log pointer in the scanned rows. Returns false if the values are not cached and `may_wait` is false.
+    /// Reads the values that `run` points to, which are adjacent in the value log, with one system call. In the rows
+    /// that the scan has read ahead, each value that is intact then replaces its pointer. Returns false if the values
+    /// are not in the page cache and `may_wait` is false.
     fn read_adjacent_values(&mut self, run: &[(ValuePointer, usize)], may_wait: bool) -> Result<bool, EngineError> {
         let first = &run[0].0;
         let last = &run[run.len() - 1].0;

@@ -41,13 +41,14 @@ struct ReplacedFile {
 }
 
 impl StoragePendingRelease {
-    /// Returns the version that the flush in progress will create.
+    /// Returns the version number that the engine's B-tree will have once the flush in progress has finished.
     pub fn next_tree_version(&self) -> TreeVersion {
         self.current_version.next()
     }
 
-    /// Retires the current version, `tables`, and advances the version number. `extents` lists the extents that the new
-    /// version does not need, each with its offset and the first version that could read it.
+    /// Records that a flush has replaced `tables`, the current version of the B-tree, and advances the version number.
+    /// `extents` lists the regions of the value log that the new version no longer needs, each with its file offset and
+    /// the first version that could read it.
     pub fn retire_tree_version(&mut self, tables: &Arc<FlushedTables>, extents: Vec<(u64, TreeVersion)>) {
         let tables = Arc::downgrade(tables);
         planted!(FreeExtentUnderOpenReadView, let tables = Weak::new());
@@ -56,8 +57,8 @@ impl StoragePendingRelease {
         self.extents.extend(extents.into_iter().map(|(offset, first)| (offset, first..self.current_version)));
     }
 
-    /// Retires `database`, a replaced file that occupies `bytes` on disk. The current version is the first that does
-    /// not use it.
+    /// Keeps `database`, a redb file that a rewrite has replaced, open for the older versions of the tree that still
+    /// read it. The current version and all later ones use the new file. `bytes` is the size of the old file on disk.
     pub fn retire_file(&mut self, database: Database, bytes: u64) {
         let versions =
             std::mem::replace(&mut self.first_version_of_current_file, self.current_version)..self.current_version;
@@ -91,8 +92,8 @@ impl StoragePendingRelease {
         runs.values().sum::<usize>() + slots
     }
 
-    /// Returns whether any retired extent or file is no longer visible to a view, so that [`Self::take_unreferenced_extents`]
-    /// would release it.
+    /// Returns whether there is an obsolete value log extent or a replaced data file that no open read view can reach
+    /// any more. [`Self::take_unreferenced_extents`] would release it.
     pub fn has_unreferenced(&self) -> bool {
         let mut versions = self.extents.values().chain(self.replaced_files.iter().map(|file| &file.tree_versions));
         versions.any(|versions| !is_any_version_in_use(&self.tables_by_tree_version, versions))
@@ -110,7 +111,8 @@ impl StoragePendingRelease {
     }
 }
 
-/// Returns whether any engine view still reads a version of the flushed tables that lies in the range `wanted`.
+/// Returns whether any open read view still uses one of the B-tree versions in `wanted`. Each flush creates a new
+/// version.
 fn is_any_version_in_use(versions: &BTreeMap<TreeVersion, Weak<FlushedTables>>, wanted: &Range<TreeVersion>) -> bool {
     versions.range(wanted.clone()).any(|(_, tables)| tables.strong_count() > 0)
 }

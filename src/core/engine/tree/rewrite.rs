@@ -37,7 +37,7 @@ use crate::{
 /// A rewrite in progress: the new file, and how far the copy has advanced.
 pub struct FileRewrite {
     new_database: Database,
-    /// The next row to copy: the index of its table in [`Table::ALL_IN_WAL`], and its key.
+    /// The next row to copy: the index of its table in [`Table::WRITABLE_BY_BATCH`], and its key.
     next_table_and_key: (usize, Vec<u8>),
 }
 
@@ -56,8 +56,8 @@ impl FileRewrite {
         })
     }
 
-    /// Writes `rows` to the new file. Every flush must pass its rows here too, because the copy may already be past
-    /// their keys.
+    /// Writes `rows` to the new redb file that will replace the current one. While the rows of the current file are
+    /// being copied, every flush must pass its rows here too, because the copying may already have passed their keys.
     pub fn write(&self, rows: &[Row], old: &FlushedTables) -> Result<(), EngineError> {
         let transaction = self.new_database.begin_write().map_err(EngineError::from_redb)?;
         write_rows(&transaction, rows, old.index.as_ref(), |_, _, _, _| Ok(()))?;

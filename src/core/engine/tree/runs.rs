@@ -36,7 +36,7 @@ use crate::{
 pub const SORTED_RUNS_TABLE: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("runs");
 /// The redb table that records how far the sorted runs have been merged into the B-tree. Flushes merge them piece by
 /// piece, in a sweep over the key space. The table's key is a flush number. Its value is the number of the flush that
-/// started the current sweep ([`DeferredRows::sweep_start_flush`]), and the key spans that this flush merged.
+/// started the current sweep ([`DeferredRows::merge_pass_first_flush`]), and the key spans that this flush merged.
 pub const RUN_MERGE_PROGRESS_TABLE: TableDefinition<u64, (u64, Vec<KeySpanBounds>)> = TableDefinition::new("slices");
 
 type KeySpanBounds = (&'static [u8], &'static [u8]);
@@ -45,12 +45,13 @@ type KeySpanBounds = (&'static [u8], &'static [u8]);
 /// one.
 const RUN_CHUNK_BYTES: Threshold<usize> = threshold!("run-piece-bytes", (64 << 10) - 64);
 /// The chunk number of the empty chunk that marks the end of a stored sorted run. If the marker is present, the flush
-/// that wrote the run has also saved its row in [`MERGED_SPANS_TABLE`].
+/// that wrote the run has also saved its row in [`RUN_MERGE_PROGRESS_TABLE`].
 pub const END_MARKER_CHUNK: u32 = u32::MAX;
 /// The number of chunks that are read ahead when a run is loaded.
 const READ_AHEAD_CHUNKS: u32 = 32;
 
-/// Returns the number of the last flush that saved a run, or zero if there is none.
+/// Returns the number of the last flush that saved a sorted run (a batch of rows that is merged into the B-tree later),
+/// or zero if the file has no sorted runs.
 pub fn last_sorted_run_flush_number(transaction: &ReadTransaction) -> Result<FlushNumber, redb::Error> {
     Ok(FlushNumber(transaction.open_table(SORTED_RUNS_TABLE)?.last()?.map_or(0, |(key, _)| key.value().0)))
 }
@@ -79,7 +80,8 @@ pub fn load_deferred_rows(
         let Some(bytes_left) = bytes_max.checked_sub(chunk.value().len()) else { return Ok(None) };
         bytes_max = bytes_left;
         encoded.entry(FlushNumber(flush)).or_default().extend_from_slice(chunk.value());
-        // Trim the previous run's buffer, whose spare capacity could otherwise double the memory used.
+        // The previous sorted run is fully loaded now, so shrink its buffer. The spare capacity could otherwise double
+        // the memory used.
         encoded.range_mut(..FlushNumber(flush)).next_back().into_iter().for_each(|(_, run)| run.shrink_to_fit());
     }
     let runs =
@@ -92,7 +94,7 @@ fn truncated_run_error() -> redb::Error {
 }
 
 /// Returns the rows of the sorted `runs` that still have to be merged into the B-tree. A row is left out if a later run
-/// overwrites it, or if one of `flushes_with_slice` has already merged it. [`MERGED_SPANS_TABLE`] records the key spans that each
+/// overwrites it, or if one of `flushes_with_slice` has already merged it. [`RUN_MERGE_PROGRESS_TABLE`] records the key spans that each
 /// of those flushes merged.
 pub fn load_unmerged_rows(
     transaction: &ReadTransaction,
@@ -164,7 +166,8 @@ impl RunMerger {
         Ok(rows)
     }
 
-    /// Reads the next row of the run of `flush`, if there is one, and queues it for merging.
+    /// Reads the next row of the sorted run that the flush number `flush` wrote, if there is one, and adds it to the
+    /// candidates for the next row of the merged output.
     fn advance(
         &mut self,
         table: &ReadOnlyTable<(u64, u32), &[u8]>,
@@ -188,8 +191,8 @@ impl RunMerger {
     }
 }
 
-/// Saves the sorted run of `flush`, and the key spans of its slice (the rows that it merges from the runs into the
-/// B-tree). Must be called in the transaction that finishes writing those rows.
+/// Saves the sorted run that `flush` has produced. Also saves `slice`, the key ranges whose rows this flush merges from
+/// the sorted runs into the B-tree. Must be called in the transaction that finishes writing those rows.
 pub fn save_sorted_run(
     FlushNumber(flush): FlushNumber,
     run: &SortedRun,

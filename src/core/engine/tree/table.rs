@@ -148,9 +148,9 @@ pub struct Cursor {
     range: Option<OwnedRange<&'static [u8], &'static [u8]>>,
     /// The last row that was read, or `None` before the first row and at the end.
     current_row: Option<(ValueGuard, ValueGuard)>,
-    /// Whether `row` has been consumed, so that [`Self::peek`] must read the next one.
+    /// Whether the cursor has advanced past `current_row`, so that [`Self::peek`] must read the next row.
     is_row_consumed: bool,
-    /// The number of leaves to read ahead at the next cache miss.
+    /// The number of B-tree leaf pages that the cursor reads ahead at its next cache miss.
     read_ahead_leaves: usize,
 }
 

@@ -32,7 +32,8 @@ pub const EXTENTS_TABLE: TableDefinition<u64, (u64, u64, u64)> = TableDefinition
 
 struct Extent {
     bytes: u64,
-    /// The total size in bytes of the records that redb points to.
+    /// The total size in bytes of the records in this extent that a row in redb still points to. The other records are
+    /// garbage.
     live_bytes: u64,
     /// The flush that wrote this extent, or the later flush that garbage-collected it by copying its live values
     /// elsewhere.
@@ -130,7 +131,8 @@ impl Extents {
         end
     }
 
-    /// Registers the extent that `flush` has written to this byte range.
+    /// Records a new extent (a contiguous part of the value log), which the flush numbered `flush` has written from the
+    /// byte offset `start` to `end`. `first_version` is the first version of the B-tree that can point into it.
     pub fn add(&mut self, Range { start, end }: Range<u64>, flush: FlushNumber, first_version: TreeVersion) {
         let used_end = self.in_use_by_offset.range(..end).next_back().map(|(offset, extent)| offset + extent.bytes);
         let free_end = self.freed_lengths_by_offset.range(..end).next_back().map(|(offset, bytes)| offset + bytes);
@@ -147,7 +149,7 @@ impl Extents {
         self.dirty_offsets.insert(start);
     }
 
-    /// Returns the offset of the extent in use that contains file offset `byte`.
+    /// Returns the start offset of the used value log extent that contains the file offset `byte`, if there is one.
     pub fn start_of_extent_containing(&self, byte: u64) -> Option<u64> {
         let (offset, extent) = self.in_use_by_offset.range(..byte).next_back()?;
         (byte <= offset + extent.bytes).then_some(*offset)

@@ -10,7 +10,7 @@
 //! - a value is synced before its pointer is written to redb (test `a_commit_is_atomic_and_durable`);
 //! - a pointer contains the hash of the key and the value, so corruption is detected when the value is read (test
 //!   `long_values_that_are_damaged_or_missing_are_noticed`);
-//! - a short value is stored inline in redb, as in the plain layout. It is escaped if it starts with [`POINTER_OR_ESCAPE_PREFIX`], which no
+//! - a short value is stored inline in redb, as in the plain layout. It is escaped if it starts with [`VALUE_POINTER_OR_ESCAPE_PREFIX`], which no
 //!   store's row in the plain layout does (test `a_commit_is_atomic_and_durable`).
 
 pub mod extents;
@@ -37,7 +37,7 @@ use crate::{
 
 /// The prefix that marks a redb row as a value pointer or an escaped inline value.
 const VALUE_POINTER_OR_ESCAPE_PREFIX: [u8; 2] = [0xff, 0];
-/// The byte after [`POINTER_OR_ESCAPE_PREFIX`] that marks the row as an escaped inline value rather than a pointer into
+/// The byte after [`VALUE_POINTER_OR_ESCAPE_PREFIX`] that marks the row as an escaped inline value rather than a pointer into
 /// the value log. A pointer starts with the value's offset, which is never zero, so it never starts with this byte.
 const ESCAPED_VALUE_BYTE: u8 = 0;
 /// The size of a record's header: table id, key length and value length.
@@ -76,7 +76,7 @@ impl From<Bytes> for RowPreview {
 /// The prefix, length and hash of a long value, which are available from its pointer without reading the value log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ValueSummary {
-    /// The first bytes of the value, padded with zeros if it is shorter.
+    /// The first bytes of the value. A value that is shorter than this array is padded with zeros.
     pub prefix: [u8; INLINE_VALUE_PREFIX_BYTES],
     /// The length of the value in bytes.
     pub value_bytes: usize,

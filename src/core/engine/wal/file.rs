@@ -66,7 +66,7 @@ impl WalPosition {
 
 /// The batches that recovery found in one WAL segment and that are missing from redb.
 pub struct RecoveredSegment {
-    /// The merged changes of these batches.
+    /// The changes of all batches recovered from this WAL segment, merged into one memtable layer.
     pub rows: Layer,
     /// The WAL position of the segment's last batch.
     pub wal_position: WalPosition,
@@ -148,7 +148,7 @@ impl WalFile {
     }
 
     /// Opens the WAL at `path`, and returns it with the batches after `flushed`, the position up to which redb has
-    /// them. The caller must checkpoint those batches or call [`Self::resume`] before it appends anything.
+    /// them. The caller must checkpoint those batches or call [`Self::resume_appending`] before it appends anything.
     pub fn open(
         disk: &dyn Disk,
         path: &Path,
@@ -229,8 +229,9 @@ impl WalFile {
         Ok((wal, found, is_complete))
     }
 
-    /// Resumes appending to the WAL after the recovered records in `found`. Writes `first` as the first new record,
-    /// which must differ from the first record of every earlier startup. All records are durable when this returns.
+    /// Resumes appending to the WAL at startup, after the recovered records in `found`. The changes in `first` become
+    /// the first new record, and must differ from the first record of every earlier startup. The recovered records and
+    /// the new one are durable when this returns.
     pub fn resume_appending(&mut self, found: &[RecoveredSegment], first: &BatchChanges) -> io::Result<()> {
         // Write the recovered records again if they are not known to have been synced. After a failed sync, Linux still
         // serves such records from the page cache, but never persists them unless they are written again.
@@ -329,8 +330,8 @@ impl WalFile {
         Ok(())
     }
 
-    /// Returns the WAL position that the next checkpoint records. A checkpoint uses up one batch number, as if it were
-    /// the next batch.
+    /// Returns the WAL position to record with the next checkpoint, which writes all batches of the WAL to the data
+    /// file. The position has the next batch number, which the checkpoint consumes as if it were a batch itself.
     pub fn checkpoint_position(&self) -> WalPosition {
         let number = self.last_position.last_batch_number.next();
         WalPosition {

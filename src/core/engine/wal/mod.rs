@@ -10,9 +10,9 @@ use super::EngineError;
 
 /// The state of an open engine's WAL.
 pub enum WalState {
-    /// The WAL accepts batches.
+    /// No commit is using the WAL, so write batches can be appended to it.
     Idle(WalFile),
-    /// A commit owns the WAL while it waits for the disk, so no batch can be staged.
+    /// A commit has taken the WAL file while it waits for the disk, so no other batch can be appended to it.
     Committing,
     /// A commit has failed. Its record may or may not be in the file, so no further record may be appended.
     Failed,
@@ -39,7 +39,8 @@ impl WalState {
         }
     }
 
-    /// Takes the WAL file back after a commit. Pass `None` if the commit failed.
+    /// Ends a commit, and stores the WAL file that `begin_commit` handed out for it. Pass `None` if the commit failed,
+    /// which marks the WAL as failed.
     pub fn end_commit(&mut self, wal: Option<WalFile>) {
         assert!(matches!(self, WalState::Committing), "end_commit called without begin_commit");
         *self = wal.map_or(WalState::Failed, WalState::Idle);

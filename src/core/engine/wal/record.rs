@@ -33,7 +33,8 @@ const RAFT_ENTRY_REFERENCE_FLAG: u32 = 1 << 30;
 /// row's header.
 pub const INLINE_PREFIX_BYTES: usize = 32;
 
-/// The key prefix of the marker batch that each startup writes, see [`startup_marker_batch`].
+/// Each startup writes a batch without effect to the WAL as a marker. This is the prefix of the key in that batch, see
+/// [`startup_marker_batch`].
 const STARTUP_MARKER_PREFIX: &[u8] = b"start ";
 
 /// All changes of a batch, grouped by table.
@@ -46,12 +47,13 @@ pub type RaftLogKey = [u8; 16];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryPosition {
     pub entry_key: RaftLogKey,
-    /// The number of bytes of the entry after this position.
+    /// The distance in bytes from this position to the end of the raft entry.
     pub bytes_to_entry_end: u32,
 }
 
 impl EntryPosition {
-    /// Returns the `bytes` bytes of `entry` that end at this position, or `None` if they are out of range.
+    /// Returns the slice of the raft `entry` that has the length `bytes` and ends at this position, or `None` if the
+    /// entry is too short for it.
     pub fn referenced_bytes<'a>(&self, entry: &'a [u8], bytes: usize) -> Option<&'a [u8]> {
         let end = entry.len().checked_sub(self.bytes_to_entry_end as usize)?;
         Some(&entry[end.checked_sub(bytes)?..end])
@@ -205,8 +207,8 @@ fn take_prefix<'a>(bytes: &mut &'a [u8], length: u32) -> Option<&'a [u8]> {
     Some(taken)
 }
 
-/// Returns the marker batch for startup number `start`. It is unique to that startup and has no effect, because it
-/// deletes a row that never exists.
+/// Returns the write batch that marks the engine's startup number `start` in the WAL. Its content is unique to that
+/// startup. It changes no data, because it only deletes a row that never exists.
 pub fn startup_marker_batch(start: u64) -> BatchChanges {
     let key = Key::new(&[STARTUP_MARKER_PREFIX, &start.to_be_bytes()].concat());
     BatchChanges::from([(Table::Meta, TableChanges::from_iter([(key, None)]))])

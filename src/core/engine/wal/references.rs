@@ -21,7 +21,8 @@ pub const REFERENCED_ROW_BYTES_MIN: usize = 4 * INLINE_PREFIX_BYTES;
 /// How many bytes of a command may follow its value in a raft entry. A hint gives only the end of the command, so the
 /// end of the value is searched for this far before it.
 const TRAILER_BYTES_MAX: usize = 256;
-/// The number of trailing bytes of a value that are searched for in order to locate it in the raft entry.
+/// To locate a value within a raft entry, the entry is searched for the last bytes of the value. This is the number of
+/// those bytes.
 const VALUE_SEARCH_SUFFIX_BYTES: usize = 8;
 
 /// Rows whose values also occur in raft entries. Each element is the row's index among the changes to [`Table::Data`],

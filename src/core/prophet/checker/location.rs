@@ -33,8 +33,8 @@ pub fn check_replica_isolation(cluster: &Cluster, heartbeat: &ShardHeartbeat) ->
     })
 }
 
-/// Returns the store on which `peer` would be furthest from the other replicas, and the gain in isolation. Returns
-/// `None` if there is no gain.
+/// Returns the store to which the replica `peer` should move so that it shares fewer failure domains with the shard's
+/// other replicas, and by how much that raises its isolation level. Returns `None` if the move would not raise it.
 fn find_more_isolated_store(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Option<(StoreId, usize)> {
     let shard = &heartbeat.route.shard;
     let others = || shard.peers.iter().filter(|other| other.replica != peer.replica).map(|other| other.store);

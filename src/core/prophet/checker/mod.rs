@@ -22,7 +22,8 @@ pub enum CheckResult {
 pub struct OperatorDraft {
     /// The purpose of the operator, which determines its concurrency limit.
     pub kind: OperatorKind,
-    /// The store on which to add a replica, first as a learner and then promoted to voter.
+    /// The store on which the operator adds a replica, if any. The replica starts as a learner, and is then promoted to
+    /// voter.
     pub add_replica_on: Option<StoreId>,
     /// An existing learner to promote to voter.
     pub learner_to_promote: Option<ReplicaId>,

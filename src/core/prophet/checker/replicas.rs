@@ -56,7 +56,7 @@ enum RemovalUrgency {
     MustReplace,
     /// The voter is unresponsive, but not for long enough to be replaced yet.
     Unresponsive,
-    /// The voter is dead and due for replacement.
+    /// The voter is unresponsive, and must now be replaced, typically because it has been unresponsive for too long.
     Lost,
 }
 
@@ -74,7 +74,7 @@ fn removal_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -
 
 /// Orders voters by how urgently they should be removed, most urgent first. Among dead voters, one whose node has a new
 /// data directory comes first, because it can never return. If another dead voter were replaced first, by a replica on
-/// that same node, [`remove_superseded_voter`] would then remove this one without a replacement, and leave the shard
+/// that same node, [`plan_remove_superseded_voter`] would then remove this one without a replacement, and leave the shard
 /// one voter short.
 fn compare_removal_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
     let has_new_data_dir = |peer: &Peer| {

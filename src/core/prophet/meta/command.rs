@@ -31,8 +31,8 @@ pub enum Command {
         /// The new state.
         state: StoreState,
     },
-    /// Recreates shards that have lost their quorum from the data of one replica. Ignored if that recovery was already
-    /// decided.
+    /// Recovers shards that have lost their quorum, by recreating them from the data of one surviving replica. Ignored
+    /// if Prophet has already recorded that recovery.
     Recover(ShardRecoveryCommand),
     /// Changes one setting of the cluster.
     SetSetting {
@@ -43,7 +43,7 @@ pub enum Command {
     },
     /// Raises the cluster version to the highest version that all stores have persisted in their data directories.
     RaiseClusterVersion,
-    /// Reserves a range of ids from the replicated counter.
+    /// Reserves a range of unique ids, by advancing the id counter in Prophet's replicated metadata.
     ReserveIds {
         /// The number of ids to reserve.
         count: u64,
@@ -86,7 +86,7 @@ pub enum Reply {
     StoreRegistered(StoreId),
     /// The range of ids reserved for the proposer.
     Ids(Range<u64>),
-    /// The result of a membership change.
+    /// The result of a command that changes the members of Prophet's raft group.
     Member {
         /// False if the command had no effect.
         changed: bool,

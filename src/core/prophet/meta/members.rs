@@ -41,7 +41,8 @@ impl MetaMachine {
         Ok(Reply::Done)
     }
 
-    /// Removes a member, but allows its data directory to rejoin.
+    /// Removes the member `id` from Prophet's raft group, and records it as replaced. Unlike after a plain removal, its
+    /// node may join again with the same data directory.
     pub(super) fn remove_member_allowing_rejoin(&mut self, id: ReplicaId, batch: &mut Batch) -> Result<Reply, EngineError> {
         let reply = self.remove_member(id, batch)?;
         if reply == (Reply::Member { changed: true }) {

@@ -90,7 +90,8 @@ pub struct MetaMachine {
     /// The shards that the cluster was bootstrapped with and that are still in their first epoch, indexed by the store
     /// of their only replica.
     initial_shards_by_store: ShardsByStore,
-    /// The number of distinct store locations per label depth, cached from [`locations::count_by_label_depth`].
+    /// Element `n` is the number of distinct store locations if only the first `n` location labels are considered.
+    /// Cached from [`locations::count_locations_by_label_depth`].
     location_counts_by_label_depth: Vec<usize>,
     /// Whether the settings still come from this member's own configuration file, as they do after a migration from
     /// data format 6.
@@ -114,8 +115,9 @@ impl MetaMachine {
         assert!(founder.voter && !founder.id.is_none(), "the first member must be a voter with a valid id");
         let next_id = founder.id.0 + 1;
         let mut machine = MetaMachine::empty(ClusterMetadataHeader { cluster, next_id, version, settings, checksum: 0 });
-        // A bootstrap interrupted by a crash may have left the first member's row behind. Delete it first, since the
-        // new checksum does not include it.
+        // A bootstrap that was interrupted by a crash may have left the first member's row behind. Delete that row
+        // before writing it again, because the metadata's checksum starts at zero here and does not account for the old
+        // row.
         batch.delete(Table::Data, rows::row_key(MEMBER_ROW_PREFIX, founder.id.0));
         machine
             .put_row(MEMBER_ROW_PREFIX, founder.id.0, founder, batch)

@@ -1,4 +1,5 @@
-//! Store metadata: registration, persisted heartbeats and state changes.
+//! Maintains the store records in Prophet's replicated metadata: registers stores, persists their heartbeats and
+//! changes their states.
 
 use super::{MetaMachine, Reply, rows::STORE_ROW_PREFIX};
 use crate::{
@@ -17,7 +18,8 @@ impl MetaMachine {
         in_use.map(version_of).min().unwrap_or_default()
     }
 
-    /// Returns the version that all data directories have reached, if it is newer than the cluster version.
+    /// Returns the next cluster version to switch to: the lowest data directory version among the stores that are not
+    /// lost or removed. Returns `None` unless that is newer than the current cluster version.
     pub(in crate::prophet) fn next_version(&self) -> Option<ClusterVersion> {
         let ready = self.lowest_store_version(|store| store.data_dir_version);
         (ready > self.version()).then_some(ready)

@@ -122,7 +122,8 @@ impl Prophet {
         }
     }
 
-    /// Whether a restore is in progress and some shards may not have been recovered from their snapshots yet.
+    /// Returns whether the cluster is being restored from volume snapshots, and this leader has not yet seen that every
+    /// shard has been recovered from them.
     pub(super) fn is_restoring(&self) -> bool {
         self.cluster_metadata().is_some_and(|meta| meta.is_restoring()) && !self.leader_state.get().has_recovered_all_shards
     }
@@ -201,8 +202,8 @@ impl Prophet {
                 .is_some_and(|report| report.leaderless_replicas.iter().any(|replica| replica.replica == order.replica))
     }
 
-    /// Whether the shard's descriptor may be stale, and the store of `peer` has reported that it does not have that
-    /// replica.
+    /// Whether the replica `peer` appears to have left its store: Prophet's list of the shard's replicas may be stale,
+    /// and that store has reported that it does not have this replica.
     fn is_replica_reported_missing(&self, shard: ShardId, peer: &Peer) -> bool {
         self.may_have_stale_peers(shard)
             && self.leader_state.view().stores.get(&peer.store).is_some_and(|report| {

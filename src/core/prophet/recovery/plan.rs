@@ -32,11 +32,11 @@ pub(super) struct RecoveryPlan {
 /// The state of a shard's left neighbour, which may have absorbed the shard in a merge that was never reported.
 #[derive(Clone, Copy, PartialEq)]
 enum LeftNeighbourStatus {
-    /// A leader of the left neighbour has reported to Prophet.
+    /// The shard's left neighbour has a leader, which has sent a heartbeat to Prophet.
     HasLeader,
     /// The left neighbour has a quorum, but Prophet has had no heartbeat from a leader of it.
     NoLeader,
-    /// The neighbour has lost its quorum, now or at an earlier time.
+    /// The left neighbour has lost its quorum, now or at an earlier time.
     QuorumLost,
 }
 
@@ -44,7 +44,8 @@ enum LeftNeighbourStatus {
 /// `source`.
 struct RecoveryPlanWithoutIds {
     target_store: StoreId,
-    /// The replica or orphaned range (rows kept from a former replica) that provides the data.
+    /// The source of the rows from which the shards are recreated: either a surviving replica, or the rows that a store
+    /// has kept from a former replica (an orphaned range).
     source_replica: LeaderlessReplica,
     shards_to_create: Vec<Shard>,
 }

@@ -12,12 +12,14 @@ pub(in crate::prophet) struct RecoveryRound {
     /// When this round of the search for shards without a quorum began. Only heartbeats received since then are used to
     /// plan recoveries.
     pub started_at: Instant,
-    /// Shards that the stores are asked about in this round, because a store may have unreported data for them.
+    /// The shards for which Prophet asks the stores, in this round, whether they have any data. A store may hold data
+    /// for them that it has not reported.
     pub queried_shards: Vec<ShardId>,
     /// Key ranges that no known shard covered at the end of the previous round. A range is treated as lost only if two
     /// consecutive rounds find it uncovered.
     pub gaps: Vec<KeyRange>,
-    /// The shards that stores had been told to recreate, and had not reported yet, when the round began.
+    /// The shards that stores had been told to recreate after a quorum loss, and that no leader had reported yet, when
+    /// this round of recovery planning began.
     pub pending_targets: Vec<Shard>,
     /// Recoveries that are not sent to their stores in this round, because the shards that they would recreate overlap
     /// a shard that has a leader.

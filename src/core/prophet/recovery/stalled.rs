@@ -1,8 +1,8 @@
-//! Handles recovery orders that a store does not execute.
+//! Handles Prophet's commands to recover shards from quorum loss when a store does not execute them.
 //!
-//! A store rejects an order that covers keys of a shard with a leader. Once Prophet learns of that shard, it withholds
-//! the order and replans it after one round. Any order that stays pending for a whole round is reported to the
-//! administrator.
+//! A store rejects such a command if it covers keys of a shard that has a leader. Once Prophet learns of that shard, it
+//! stops sending the command, and plans the recovery again after one round of its search for shards without a quorum.
+//! Any command that stays pending for a whole round is reported to the administrator.
 
 use std::collections::BTreeSet;
 
@@ -62,14 +62,15 @@ impl Prophet {
             })
     }
 
-    /// Whether a later recovery was decided for the shard.
+    /// Returns whether Prophet has since decided on a newer recovery from quorum loss for the shard, which replaces the
+    /// recovery that would create `target`.
     pub(super) fn is_recovery_superseded(&self, target: &Shard) -> bool {
         let known = self.cluster_metadata().and_then(|meta| meta.shards().get(&target.id));
         known.is_some_and(|known| known.epoch.quorum_losses() > target.epoch.quorum_losses())
     }
 
-    /// Reports to the administrator the shard recoveries that their stores have failed to execute during the whole
-    /// `round`.
+    /// Reports to the administrator each shard whose recovery from quorum loss was already ordered when the planning
+    /// round `round` began, and has still not been executed by its store.
     pub(super) fn report_stalled_recoveries(&mut self, round: &RecoveryRound) {
         for target in &round.pending_targets {
             let shard = target.id;

@@ -20,8 +20,8 @@ pub fn schedule_leader_transfer(cluster: &Cluster, scan: &mut StoreScanProgress)
     evict_leader(cluster, &counts).or_else(|| balance_leader_counts(cluster, &counts, scan))
 }
 
-/// Returns a transfer that moves a leader from a store that is unfit to lead to a fitter one. Starts with the least fit
-/// stores.
+/// Returns a leadership transfer that moves a shard's leader off a store with a leader penalty (such as being slow or
+/// full), to a store with a milder penalty or none. The stores with the worst penalty come first.
 fn evict_leader(cluster: &Cluster, counts: &BTreeMap<StoreId, f64>) -> Option<(ShardId, OperatorDraft)> {
     let least = counts.keys().map(|store| cluster.leader_penalty(*store)).min()?;
     let unfit = cluster.view.stores.keys().copied().filter(|store| cluster.leader_penalty(*store) > least);
@@ -83,7 +83,8 @@ fn pick_leader_transfer_from(
     gap: f64,
 ) -> Option<(ShardId, OperatorDraft)> {
     let source_count = *counts.get(&source)?;
-    // After the transfer, the source must still have at least as many leaders as the target.
+    // A store is an eligible target only if `source` leads so many more shards that, after one leadership transfer, it
+    // still leads at least as many as the target.
     let eligible_count = |target| {
         counts.get(&target).copied().filter(|target_count| {
             source_count - target_count > gap && cluster.leader_move_blocker(source, target).is_none()

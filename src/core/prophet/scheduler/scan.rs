@@ -13,7 +13,7 @@ const SCANNED_REPLICAS_PER_ROUND_MAX: u64 = 20_000;
 /// A scheduler's progress in scanning the stores, kept across rounds.
 #[derive(Clone, Debug, Default)]
 pub struct StoreScanProgress {
-    /// Stores that earlier rounds scanned without finding a move.
+    /// The stores on which earlier scheduling rounds found nothing to move.
     stores_with_nothing_to_move: BTreeSet<StoreId>,
     scanned_replicas: u64,
 }

@@ -73,12 +73,13 @@ fn must_finish_started_moves(cluster: &Cluster, stores: &[(StoreId, f64)], avera
     let remaining_moves = cluster.view.operators.count(OperatorKind::BalanceShards) * (replicas as u64 - 1);
     let surplus: f64 =
         stores.iter().map(|(store, load)| (load - average).max(0.0) * cluster.view.capacity_share(*store)).sum();
-    // Wait for shards to finish moving their remaining replicas only if there are at least `2 * replicas` stores. With
-    // fewer, a shard can never move all of its replicas to other stores.
+    // The running balancing moves are expected to be followed by moves of the same shards' other replicas. Wait for
+    // those only if there are at least `2 * replicas` stores. With fewer, a shard can never move all of its replicas to
+    // other stores.
     stores.len() >= 2 * replicas && remaining_moves > 0 && remaining_moves as f64 >= surplus
 }
 
-/// Returns the replica move from `source` with the highest [`ReplicaMove::affinity_gain`], which keeps shards on few
+/// Returns the replica move from `source` with the highest [`ReplicaMove::copyset_affinity_gain`], which keeps shards on few
 /// distinct sets of stores (copysets). Once one replica of a shard has moved to another copyset, moving the others
 /// after it has a high gain, so they follow next.
 fn pick_replica_move_from(
@@ -90,8 +91,8 @@ fn pick_replica_move_from(
 ) -> Option<(ShardId, OperatorDraft)> {
     let load = cluster.load_score(source);
     let mut shards = cluster.view.shards_on(source).filter(|heartbeat| is_movable(cluster, heartbeat));
-    // Examine only one movable shard per set of stores. Shards on the same stores have the same possible moves, unless
-    // one is too large for a target.
+    // Examine only one movable shard for each set of stores that host its other replicas. Shards whose replicas are on
+    // the same stores can move to the same target stores, unless a shard is too large for a target.
     let mut movable_sets = BTreeSet::new();
     let mut find_move = |heartbeat: &ShardHeartbeat| {
         let mut others: Vec<_> = other_replica_stores(heartbeat, source).collect();

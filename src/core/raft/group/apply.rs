@@ -135,7 +135,8 @@ impl<M: Machine> Group<M> {
                 let conf = change_membership(&mut self.raft, entry)?;
                 self.apply_state.set_conf_state(&conf);
                 if self.raft.state == StateRole::Leader {
-                    // Send a heartbeat immediately, because the first one creates a new replica on its store.
+                    // Send heartbeats right after a membership change. If the change added a replica, its store creates
+                    // that replica only when the first heartbeat arrives.
                     self.raft.ping();
                 }
             }

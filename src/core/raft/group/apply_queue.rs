@@ -24,7 +24,8 @@ pub(super) struct ApplyQueue {
     /// How many more bytes of existing rows may be read while applying entries in this ready cycle. The entries may
     /// read this much in addition to their own size.
     row_read_bytes_left: u64,
-    /// Whether the last ready cycle deferred so many entries that a follower must stop accepting new ones.
+    /// Whether the last ready cycle left so many committed entries unapplied that this replica, if it is a follower,
+    /// must stop accepting new entries.
     has_backlog: bool,
     /// The shard whose key range the next entry would take over, as when it merges a neighbour into this shard. The
     /// entry is not applied until the store confirms that the range is free.
@@ -39,7 +40,7 @@ pub(super) struct ApplyQueue {
     row_prefetch: RowPrefetchState,
     /// The number of cache misses that the next entry has had.
     cache_misses: u8,
-    /// The number of entries whose rows the next prefetch reads.
+    /// The number of committed raft entries for which the next prefetch loads the stored rows into the cache.
     entries_per_prefetch: usize,
 }
 
@@ -47,16 +48,19 @@ pub(super) struct ApplyQueue {
 #[derive(Clone, Copy)]
 pub(crate) enum PrefetchOutcome {
     Done,
-    /// The prefetch is taking too long, so the next attempt blocks on the disk.
+    /// The prefetch is taking too long, so the next attempt to apply the entry reads its rows itself and blocks on the
+    /// disk.
     TimedOut,
-    /// The store postponed the prefetch. The cache miss that asked for it is therefore not counted.
+    /// The store did not start the prefetch, but postponed it. The cache miss that triggered the prefetch therefore
+    /// does not count as a failed attempt.
     NotStarted,
 }
 
 /// The state of the prefetch of uncached rows for the next entry.
 enum RowPrefetchState {
     Idle,
-    /// The next entry had this cache miss, which the store has not taken for prefetching yet.
+    /// Applying the next committed entry failed on a row that is not cached. Holds that cache miss until the store
+    /// takes it and starts the prefetch.
     CacheMissed(Box<CacheMiss>),
     InProgress,
 }
@@ -79,7 +83,7 @@ pub(super) struct CorruptValueStall {
 }
 
 impl CorruptValueStall {
-    /// Returns the key whose row must be removed before the entry is retried, if any.
+    /// Returns the key whose corrupt row must be deleted before the stalled raft entry is applied again, if any.
     pub fn key_to_discard(&self) -> Option<&Bytes> {
         self.must_discard_corrupt_row.then_some(&self.key)
     }
@@ -153,7 +157,8 @@ impl ApplyQueue {
         std::mem::take(&mut self.is_range_takeover_allowed)
     }
 
-    /// Defers `entries` to the next ready cycle. They count as a backlog if they exceed `backlog_bytes`.
+    /// Postpones applying the committed `entries` until the next ready cycle. If their size exceeds `apply_backlog_bytes`,
+    /// also marks the queue as having a backlog.
     #[cold]
     pub fn defer(&mut self, entries: Vec<Entry>, backlog_bytes: u64) {
         assert!(self.entries.is_empty(), "entries are applied in order");
@@ -199,7 +204,8 @@ impl ApplyQueue {
     }
 }
 
-/// Prefetching of uncached rows.
+/// Prefetching the rows that a committed entry needs and that are not cached, so that applying the entry does not block
+/// on the disk.
 impl ApplyQueue {
     #[inline]
     pub fn enable_deferral_on_cache_miss(&mut self) {
@@ -238,7 +244,8 @@ impl ApplyQueue {
         self.cache_misses = 0;
     }
 
-    /// Defers the current entry after a cache miss, and adapts the size of the prefetch window.
+    /// Postpones applying the current raft entry because it needs a row that is not cached. Also adjusts the number of
+    /// entries whose rows the next prefetch loads.
     #[cold]
     pub fn defer_entry_on_cache_miss(&mut self, miss: Box<CacheMiss>) {
         probe!(Raft, "an entry is put off until its cold rows are read");
@@ -276,7 +283,7 @@ impl ApplyQueue {
     }
 }
 
-/// Entries that take over the key range of another shard, as a merge does.
+/// Methods for applying a raft entry that takes over the key range of another shard, as a merge does.
 impl ApplyQueue {
     #[inline]
     pub fn shard_awaiting_free_range(&self) -> Option<&Shard> {
@@ -344,7 +351,8 @@ impl ApplyQueue {
         }
     }
 
-    /// Schedules a retry that first removes the corrupt row.
+    /// If applying is stalled on an entry that needs a corrupt value, schedules a retry of that entry which first
+    /// removes the row with that value.
     pub fn retry_without_corrupt_row(&mut self) {
         if let Some(stall) = &mut self.stall {
             (stall.may_retry_entry, stall.must_discard_corrupt_row) = (true, true);

@@ -11,8 +11,9 @@ const PREFETCH_ENTRY_BYTES_MAX: usize = 256 << 10;
 /// The state of the prefetch of uncached log entries for a lagging follower.
 pub(super) enum LogPrefetch {
     Idle,
-    /// Log entries that raft-rs has requested for a lagging follower are being prefetched from disk. Holds that
-    /// request, and the cache miss that it caused until the store takes the miss to run the prefetch.
+    /// Log entries that raft-rs has requested for a lagging follower are being prefetched from disk. The first field is
+    /// that request. The second describes the uncached data, and becomes `None` once the store has taken it to start
+    /// the prefetch.
     Reading(Box<FetchRequest>, Option<Box<CacheMiss>>),
     /// The prefetch of old log entries has finished. If they are still not cached, the next read blocks on the disk
     /// instead of prefetching again.
@@ -27,8 +28,8 @@ impl<M: Machine> Group<M> {
         self.apply_queue.enable_deferral_on_cache_miss();
     }
 
-    /// Takes the cache miss that deferred the next entry in this ready cycle. Also returns the payloads of the upcoming
-    /// entries, so that their rows can be prefetched too.
+    /// If this ready cycle postponed applying the next raft entry because it needs an uncached row, removes and returns
+    /// that cache miss. Also returns the payloads of the upcoming entries, so that their rows can be prefetched too.
     #[inline]
     pub(crate) fn take_cache_miss(&mut self) -> Option<(Box<CacheMiss>, Vec<Bytes>)> {
         let miss = self.apply_queue.take_cache_miss()?;
@@ -41,13 +42,15 @@ impl<M: Machine> Group<M> {
         Some((miss, self.apply_queue.entries_to_prefetch().take_while(fits).map(|entry| entry.data.clone()).collect()))
     }
 
-    /// Makes the next ready cycle retry the entry that [`Self::take_cache_miss`] reported.
+    /// Makes the next ready cycle try again to apply the entry that was deferred because it needed an uncached row, as
+    /// reported by [`Self::take_cache_miss`].
     pub(crate) fn retry_after_prefetch(&mut self, outcome: PrefetchOutcome) {
         self.apply_queue.retry_after_prefetch(outcome);
     }
 
-    /// Returns whether the next read of old log entries may block on the disk. The first read after such entries were
-    /// prefetched may always block, even if they are still not cached.
+    /// Returns whether the next read of old raft log entries may block on the disk, or must fail on a cache miss. The
+    /// first read after a prefetch of those entries may always block, even if they are still not cached. This call uses
+    /// up that permission.
     pub(super) fn take_log_read_blocking_mode(&mut self) -> BlockingMode {
         if matches!(self.log_prefetch, LogPrefetch::Done) {
             self.log_prefetch = LogPrefetch::Idle;

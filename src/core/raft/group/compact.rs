@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// A leader retains up to this multiple of the usual number of entries for lagging followers.
+/// For the sake of lagging followers, a leader lets its raft log grow to this multiple of the number of entries at
+/// which it would otherwise be compacted.
 const LEADER_LOG_RETENTION_FACTOR: u64 = 4;
 /// The minimum number of applied entries to retain when the log is over its byte limit.
 const RETAINED_ENTRIES_MIN: u64 = 4;
@@ -100,7 +101,8 @@ impl<M: Machine> Group<M> {
             return None;
         }
         let until = self.ticks + CATCH_UP_ELECTION_TIMEOUTS * self.config.election_ticks as u64;
-        // Ignore followers that already need a compacted entry, because they need another snapshot anyway.
+        // Do not retain log entries for a follower that needs an entry at or below `truncated`. That entry is already
+        // compacted, so the follower needs another raft snapshot anyway.
         let truncated = self.raft.store().truncated_index();
         let mut retention_index = None;
         for (id, progress) in self.raft.prs().iter() {

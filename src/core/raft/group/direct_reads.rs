@@ -29,8 +29,9 @@ impl<M: Machine> Group<M> {
         2 * self.apply_state.voters.iter().filter(is_among).count() > self.apply_state.voters.len()
     }
 
-    /// Returns the index that a read must observe, if this replica is a leader that needs only a quorum's confirmation
-    /// to serve reads.
+    /// Returns the commit index as the read index, if this replica is the leader and may serve linearizable reads at
+    /// that index as soon as a quorum confirms its term. Returns `None` otherwise, for example during a membership
+    /// change or a leadership transfer.
     fn read_index(&self) -> Option<u64> {
         let raft = &self.raft;
         let is_steady = raft.commit_to_current_term() && !raft.has_pending_conf();
@@ -143,7 +144,8 @@ impl<M: Machine> Group<M> {
     fn confirm_direct_read_round(&mut self, number: u64, index: u64) {
         probe!(Raft, self.is_quiesced(), "a read is confirmed in a quiet group");
         if index > self.raft.raft_log.committed {
-            // Resume ticking, so that the reads time out if the missing entries never arrive.
+            // This replica has not committed up to the read index yet. Make sure that the raft group ticks even if it
+            // was quiesced, so that the reads time out if the missing entries never arrive.
             self.resume_ticking();
         }
         self.pending_reads.confirm_direct_read_round(number, index, self.now());

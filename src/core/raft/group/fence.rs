@@ -1,7 +1,9 @@
-//! Read fences, with which a leader makes reads wait for entries that are not committed yet. The store sets a fence
-//! when it proposes to delete expired keys, so that neither the leader nor a follower returns such a key.
+//! Read fences. A fence is a lower bound on a leader's read indexes, which makes reads wait for entries that are
+//! proposed but not committed yet. The store sets a fence when it proposes to delete expired keys, so that neither the
+//! leader nor a follower returns such a key.
 //!
-//! A read waits for the fence that was set when the read was confirmed. A later fence does not delay it again.
+//! A read waits only for the fence that was in place when the leadership was confirmed for that read. Raising the fence
+//! later does not delay it again.
 
 use super::*;
 use crate::probe::probe;

@@ -62,8 +62,8 @@ impl<M: Machine> Group<M> {
             _ => Some(0),
         };
         let waiting = self.raft.prs().iter().filter(|(_, progress)| progress.next_idx == from);
-        // If no follower is waiting for the entry at `from` any longer, return a limit of zero rather than `None`.
-        // raft-rs will then request the entries that the followers need now.
+        // If no follower is waiting for the entry at `from` any longer, return a byte limit of zero rather than `None`.
+        // raft-rs will then make a new request for the log entries that the followers need now.
         waiting.map(credit).max().unwrap_or(Some(0))
     }
 
@@ -106,8 +106,9 @@ impl<M: Machine> Group<M> {
         Some(is_bulk)
     }
 
-    /// Resumes replication to a follower that accepted an empty probe at `index`. raft-rs leaves the probe state only
-    /// when a new entry is acknowledged.
+    /// Switches a follower from the probe state back to normal replication, after it has accepted an append without
+    /// entries at `index`. raft-rs would not do so itself, since it leaves the probe state only when a new entry is
+    /// acknowledged.
     pub(super) fn resume_replication_after_probe(&mut self, id: u64, index: u64) {
         if !self.raft.is_probing_at_matched_index(id, index) {
             return;

@@ -40,8 +40,9 @@ impl LeaderChange {
         self.pending
     }
 
-    /// Starts a pending transfer to `to`. If one is already pending, it gets the new target but keeps its deadline, so
-    /// that changing the target cannot prolong the time in which proposals are rejected.
+    /// Records that the leadership is to be transferred to `to` once the leader's pending proposals have completed. New
+    /// proposals are rejected in the meantime. If a transfer is already pending, it gets the new target but keeps its
+    /// deadline, so that changing the target cannot prolong that time.
     pub fn begin_transfer(&mut self, to: ReplicaId, deadline: u64) {
         self.pending.get_or_insert(PendingTransfer { to, deadline }).to = to;
     }
@@ -54,7 +55,8 @@ impl LeaderChange {
         self.pending.take_if(|pending| pending.to == replica);
     }
 
-    /// Records that the node is shutting down, and returns whether the replica may start another transfer.
+    /// Records that the node is shutting down. Returns whether this replica may start another leadership transfer,
+    /// since only a limited number are attempted during a shutdown.
     pub fn begin_shutdown(&mut self) -> bool {
         *self.shutdown_transfer_count.get_or_insert(0) < SHUTDOWN_TRANSFERS_MAX
     }

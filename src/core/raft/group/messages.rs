@@ -11,9 +11,10 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Processes a snapshot message whose rows are already stored. Unlike [`Self::step`], this also works on a replica
-    /// that has [stopped participating](Self::leave) in its group. The replica's old rows are already replaced, so its
-    /// log must follow the snapshot to match the data again.
+    /// Passes a raft snapshot message to raft-rs, after the store has written the snapshot's rows. Unlike
+    /// [`Self::step`], this does not drop the message if the replica has [stopped participating](Self::leave) in its
+    /// group. The snapshot has already replaced the replica's rows, so its raft log must be reset to the snapshot's
+    /// index to be consistent with them.
     pub fn step_installed_snapshot(&mut self, snapshot: RaftMessage) {
         let had_left = std::mem::take(&mut self.has_left_group);
         self.step(snapshot);
@@ -148,7 +149,9 @@ impl<M: Machine> Group<M> {
             // leader before its log is durable.
             MessageType::MsgTimeoutNow => self.apply_state.voters == [own],
             MessageType::MsgAppend => is_malformed_append(message),
-            // A stale rejection of an index that has since matched would move `next` below `matched` (raft-rs #557).
+            // Drop a follower's delayed rejection of an append if the follower has since acknowledged entries beyond
+            // the rejected position. It would make raft-rs set the follower's next index below its match index (raft-rs
+            // #557).
             MessageType::MsgAppendResponse => {
                 let progress = raft.prs().get(message.from);
                 let is_late = message.reject && progress.is_some_and(|progress| message.reject_hint < progress.matched);
@@ -175,7 +178,8 @@ impl<M: Machine> Group<M> {
             match message.get_msg_type() {
                 MessageType::MsgAppend => {
                     let Some(bulk) = self.throttle_append(&mut message) else { continue };
-                    // raft-rs does not use `reject_hint` in appends, so it carries the index that all replicas have.
+                    // Send the follower the highest log index that all replicas have. It goes into `reject_hint`, a
+                    // field that raft-rs does not use in appends.
                     message.reject_hint = self.fully_replicated_index();
                     to.extend(
                         self.to_outgoing(&message).map(|outgoing| OutgoingRaftMessage { uses_bulk_channel: bulk, ..outgoing }),

@@ -70,7 +70,8 @@ const BULK_MESSAGE_THRESHOLD_BYTES: Threshold<usize> = threshold!("bulk-message-
 /// The maximum number of commands in one raft entry that read an existing row without replacing it. A small command may
 /// read a large row, so the size of an entry alone does not bound the work of applying it.
 const ROW_READS_PER_ENTRY_MAX: Threshold<u32> = threshold!("entry-row-reads", 32);
-/// The maximum number of remembered senders that are not in the shard's descriptor.
+/// The maximum number of replicas that are remembered as senders of raft messages although this replica's shard
+/// descriptor does not list them. Their stores are remembered so that responses can be sent to them.
 const UNKNOWN_SENDERS_MAX: Threshold<usize> = threshold!("unknown-senders", 64);
 /// The number of election timeouts without progress after which a snapshot is considered lost and is resent.
 const SNAPSHOT_STALL_ELECTION_TIMEOUTS: usize = 4;
@@ -100,8 +101,9 @@ pub struct GroupReady<R, E> {
     pub send_before_commit: Vec<OutgoingRaftMessage>,
     /// Messages that must not be sent until the batch is committed.
     pub send_after_commit: Vec<OutgoingRaftMessage>,
-    /// The results of proposals. Applied entries are already durable on a quorum, so the results may be returned before
-    /// the batch is committed. If there are events, the results must wait for the commit.
+    /// The results of proposals. Applied entries are already durable on a quorum, so the results may be returned to
+    /// clients before the ready cycle's write batch is committed. But if the field `events` is not empty, the results
+    /// must wait for that commit.
     pub outcomes: Vec<(Token, ProposalOutcome<R>)>,
     /// Reads that can now be served from the engine view (read snapshot) underlying the batch.
     pub ready_reads: Vec<Token>,
@@ -119,7 +121,7 @@ pub struct GroupReady<R, E> {
 /// The position of an applied entry that carried a proposal timestamp. An installed snapshot counts as such an entry.
 #[derive(Clone, Copy, Debug)]
 pub struct TimestampedEntry {
-    /// The index of the entry.
+    /// The raft log index of the entry that carried the timestamp.
     pub index: u64,
     /// The term of the entry.
     pub term: u64,
@@ -217,7 +219,7 @@ pub struct Group<M: Machine> {
     recent_append_arrivals: [AppendArrival; 2],
     /// The lowest entry index received in any append since this replica was opened.
     lowest_received_log_index: u64,
-    /// The epoch, leader and term as of the last call of [`Self::take_route_changed`].
+    /// The epoch, leader and term as of the last call of [`Self::take_has_route_changed`].
     reported_leadership: Option<(Epoch, ReplicaId, u64)>,
     log_growth: heartbeat_suppression::LogGrowthTracker,
     peers: Peers,
@@ -407,7 +409,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns the shard whose key range the next committed entry would take over, as in a merge. The replica applies
-    /// nothing until the store calls [`Self::grant_range_claim`].
+    /// nothing until the store calls [`Self::allow_range_takeover`].
     pub(crate) fn shard_awaiting_free_range(&self) -> Option<&Shard> {
         // Ignore a waiting merge entry if raft-rs has just accepted a snapshot. The snapshot covers that entry, and the
         // snapshot's rows already occupy the merged key range.

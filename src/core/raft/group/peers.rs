@@ -3,7 +3,7 @@
 //! | field | on a role or term change | on the peer's removal |
 //! |---|---|---|
 //! | `flow`, `heartbeat_round_trip` | cleared | cleared |
-//! | `last_message_tick`, `silence_ended_at`, `retain_log_until` | | cleared |
+//! | `last_message_tick`, `contact_resumed_tick`, `retain_log_until` | | cleared |
 //! | `is_unreachable`, `was_absent_when_quiesced`, `snapshot_idle_ticks` | | |
 //!
 //! The last three fields are cleared by their own events: the peer's next message, the next quiescence, and the end of
@@ -63,7 +63,8 @@ impl Peers {
         self.0.iter_mut().map(|(_, peer)| peer)
     }
 
-    /// Resets round latencies and flow control after the role or term has changed.
+    /// Resets each peer's measured heartbeat round-trip time and its flow control state, after this replica's raft role
+    /// or term has changed.
     pub fn on_role_change(&mut self) {
         for peer in self.all() {
             (peer.heartbeat_round_trip, peer.flow_control) = (None, FollowerFlowControl::default());

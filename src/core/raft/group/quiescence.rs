@@ -164,8 +164,9 @@ impl<M: Machine> Group<M> {
         self.quiescence.is_quiesced =
             agrees && raft.state == StateRole::Follower && self.config.quiesce_after_ticks > 0;
         if self.quiescence.is_quiesced {
-            // Reject the remaining reads. The leader has responded to every request that it received, and without ticks
-            // they would never time out.
+            // This follower has just quiesced, so reject the reads that still wait for a read index. The leader has
+            // responded to every request that it received, so no response will come. A quiesced group does not tick, so
+            // these reads would never time out either.
             self.next_ready.refused_reads.extend(self.pending_reads.abort_all_but_direct());
         }
     }

@@ -44,7 +44,8 @@ impl<M: Machine> Group<M> {
         Log::write_hard_state_at(shard, term, index, batch);
     }
 
-    /// Returns the current term and the applied index, after which a recovered group continues.
+    /// Returns the current term and the applied index. After a quorum loss, the raft group that is rebuilt from this
+    /// replica starts beyond both.
     pub fn term_and_applied_index(&self) -> (u64, u64) {
         (self.raft.term, self.apply_state.applied)
     }

@@ -321,7 +321,7 @@ impl<M: Machine> Group<M> {
     /// [`Self::advance`].
     ///
     /// The entries may be applied once other replicas have committed them, because their rows follow them in the WAL. A
-    /// leader counts itself towards the quorum only after [`Self::on_synced`], so it returns the term and index of its
+    /// leader counts itself towards the quorum only after [`Self::on_batch_synced`], so it returns the term and index of its
     /// last entry for that call.
     pub(crate) fn on_batch_written_unsynced(&mut self) -> Option<(u64, u64)> {
         let last = self.last_log_position();
@@ -335,7 +335,7 @@ impl<M: Machine> Group<M> {
         leads.then_some(last)
     }
 
-    /// Reports that the log is durable up to the position that [`Self::on_written_unsynced`] returned. Returns whether
+    /// Reports that the log is durable up to the position that [`Self::on_batch_written_unsynced`] returned. Returns whether
     /// the commit index advanced.
     pub(crate) fn on_batch_synced(&mut self, (term, index): (u64, u64)) -> bool {
         let leads = self.is_leader() && self.raft.term == term;

@@ -4,7 +4,7 @@
 //! Ongaro's dissertation (section 6.2) requires a heartbeat round to succeed within an election timeout. raft-rs
 //! instead counts any message, even the response to a very old heartbeat. A leader with a slow machine or slow links
 //! would thus hear from all followers late, and stay leader forever without serving a request. Here each round is
-//! identified by a ReadIndex context ([`Reads::start_round`]). A leader without reads starts a round once per election
+//! identified by a ReadIndex context ([`Reads::start_read_index_round`]). A leader without reads starts a round once per election
 //! timeout, unless its group is quiesced.
 //!
 //! A leader steps down after two election timeouts without a successful round. (If all replicas are that slow, no
@@ -56,7 +56,7 @@ impl<M: Machine> Group<M> {
     /// Transfers leadership like [`Self::transfer_leadership`], unless `to` was silent until recently. Its links may be
     /// flapping, and as leader it would be available only part of the time.
     pub fn transfer_leadership_if_stable(&mut self, to: ReplicaId) {
-        // Wake first, because a quiesced group does not count ticks.
+        // Wake the group first. The check below measures time in ticks, and a quiesced group does not tick.
         self.wake();
         let steady_ticks = TRANSFER_COOLDOWN_ELECTION_TIMEOUTS * self.config.election_ticks as u64;
         if self.peers.contact_resumed_tick(to.0).is_none_or(|at| self.ticks >= at + steady_ticks) {
@@ -110,8 +110,9 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// Queues a read of the applied state, without a read index. The sender must have its own bound on how stale this
-    /// replica may be.
+    /// Queues a read that is served from the state that this replica has applied, without first getting a read index
+    /// from the leader. The result may be stale, so the node that sent the read must itself limit how far this replica
+    /// may lag.
     pub fn queue_stale_read(&mut self, token: Token) -> Result<(), RejectionReason> {
         if self.is_witness {
             return Err(RejectionReason::NotLeader);

@@ -168,10 +168,11 @@ impl Node {
     }
 }
 
-/// Replication. A follower's `next_idx` and progress state only determine what is sent. The commit index depends on
-/// `matched`, which these methods never change.
+/// The deviations from raft-rs that concern log replication. They change only a follower's `next_idx` and progress
+/// state, which determine what is sent to it. They never change `matched`, on which the commit index depends.
 impl Node {
-    /// Broadcasts the commit index immediately instead of with the next entry. A leader may send an append at any time.
+    /// Sends the commit index to all followers now, instead of with the next log entry. This is safe, because raft
+    /// allows a leader to send an append at any time.
     pub fn broadcast_commit(&mut self) {
         assert!(self.is_leader());
         self.raw.raft.bcast_append();
@@ -186,7 +187,8 @@ impl Node {
         progress.ins.reset();
     }
 
-    /// Returns whether follower `id` is in the probe state at `index`, and has already acknowledged that index.
+    /// Returns whether follower `id` is still in raft's probe state although its log is known to match up to `index`,
+    /// and the next entry to send is `index + 1`.
     pub fn is_probing_at_matched_index(&self, id: u64, index: u64) -> bool {
         self.prs().get(id).is_some_and(|progress| {
             progress.state == ProgressState::Probe && progress.matched == index && progress.next_idx == index + 1

@@ -28,13 +28,15 @@ const UNCOMMITTED_BYTES_LIMIT_FACTOR: u64 = 4;
 /// A wrapper around the raft-rs `RawNode` of one replica.
 pub(super) struct Node {
     raw: RawNode<Log>,
-    /// Whether the next campaign must [skip terms](Self::jump_to_later_term), because the data directory may be a restored
-    /// copy.
+    /// Whether this replica must [jump to a much later raft term](Self::jump_to_later_term) when it next campaigns. Its
+    /// data directory may have been restored from an old volume snapshot, in which case it could otherwise reuse terms
+    /// that the group has already used.
     must_skip_terms_after_restore: bool,
 }
 
-/// Read-only access to the raft-rs state. `DerefMut` is deliberately missing, so the compiler keeps the list of
-/// deviations complete. The [`Log`] is our own type, and asserts its own invariants.
+/// Gives read-only access to the raft-rs state. `DerefMut` is deliberately missing, so that other modules cannot change
+/// that state, and all deviations from the behaviour of raft-rs stay in the `deviations` module. The [`Log`] is our own
+/// type, and asserts its own invariants.
 impl Deref for Node {
     type Target = Raft<Log>;
 
@@ -154,7 +156,8 @@ impl Node {
         self.raw.ready()
     }
 
-    /// Tells raft-rs that the batch of `ready` is committed, and that the entries up to `applied` are applied.
+    /// Tells raft-rs that the changes in `ready` have been written to the storage engine, and that the entries up to
+    /// `applied` are applied.
     #[inline]
     pub fn advance(&mut self, ready: Ready, applied: u64) -> LightReady {
         let light = self.raw.advance_append(ready);

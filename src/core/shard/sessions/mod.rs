@@ -39,12 +39,13 @@ const PRUNE_INTERVAL_MILLIS: u64 = 60_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SessionSummary {
     entry_count: u32,
-    /// The sum of the entries' hashes, which makes the entries part of the state that replicas compare.
+    /// The sum of the hashes of the shard's client session entries. Replicas compare this summary to detect divergence,
+    /// and the sum extends that comparison to the entries.
     entry_hash_sum: u64,
     /// Sequence numbers up to this one are rejected for all users, because sessions that the shard no longer tracks may
     /// have used them.
     stale_sequence_number_max: u64,
-    /// The highest sequence number that was ever executed.
+    /// The highest sequence number of any write that this shard has executed in a client session.
     highest_sequence_number: u64,
     /// The shard's service time (its clock minus outages) when idle sessions were last removed.
     last_pruned_at: u64,
@@ -192,7 +193,8 @@ impl SessionSummary {
         hash == self.entry_hash_sum && table.0.len() == self.entry_count as usize
     }
 
-    /// Reads all of the shard's session entries, and verifies them against this summary.
+    /// Reads the stored state of all the shard's client sessions, and verifies it against the entry count and the
+    /// checksum in this summary.
     pub fn load_sessions(&self, shard: ShardId, batch: &Batch) -> Result<SessionTable, EngineError> {
         let table = if self.has_session_writes() { rows::load(shard, batch)? } else { SessionTable::default() };
         self.verify_table_checksum(shard, &table)?;
@@ -245,7 +247,8 @@ impl SessionSummary {
         Ok(())
     }
 
-    /// Replaces the entry of `owner`, and updates the entry count and checksum.
+    /// Replaces the stored record of the client session `owner`, from `old` to `new`. Updates the shard's count and
+    /// checksum of these records.
     fn replace_entry(
         &mut self,
         shard: ShardId,

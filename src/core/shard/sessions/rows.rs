@@ -47,7 +47,8 @@ pub(super) fn read_session_entry(
     Ok(batch.get(Table::Meta, &session_row_key(shard, owner))?.map(|row| decode(&row)).transpose()?)
 }
 
-/// Returns the entries of all users that have the same session id as `owner`.
+/// Returns the stored state of every client session in `shard` that has the session id of `owner`, whichever user it
+/// belongs to.
 pub(super) fn read_entries_for_all_users(
     shard: ShardId,
     owner: SessionKey,

@@ -12,7 +12,8 @@ pub(super) const IDLE_TIMEOUT_MILLIS: u64 = 10 * 60_000;
 /// The number of session entries that triggers pruning. A merge sends all entries, of about 60 bytes each, in one
 /// message with the shard's rows, and that message must fit into a network frame.
 pub(super) const SESSION_ENTRIES_MAX: u32 = 4096;
-/// The maximum number of sessions left after pruning. The gap to [`SESSION_ENTRIES_MAX`] amortizes pruning over many writes.
+/// The maximum number of client sessions that remain after the session table is pruned. It is well below
+/// [`SESSION_ENTRIES_MAX`], the size that triggers pruning, so that many writes pass between two prunings.
 pub(super) const SESSIONS_AFTER_PRUNING_MAX: usize = 3072;
 /// The maximum number of per-user floors left after pruning. A floor is the highest sequence number of a user's expired
 /// sessions.
@@ -32,14 +33,15 @@ impl SessionKey {
         SessionKey { user_hash: sequence.user, session: sequence.session.get() }
     }
 
-    /// Returns the key of the entry that holds this user's floor: the highest sequence number of their expired
-    /// sessions.
+    /// Returns the key of this user's special entry in the session table, which holds the highest sequence number that
+    /// any of the user's expired sessions has used.
     pub fn expired_sessions_key(self) -> SessionKey {
         SessionKey { session: 0, ..self }
     }
 }
 
-/// The last write of a session, or a user's floor: the highest sequence number of that user's expired sessions.
+/// The highest sequence number used so far, either by one client session or by all expired sessions of one user. For a
+/// single session, it also holds the result of the last write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SessionWatermark {
     /// The highest used sequence number. Writes with numbers up to this one are no longer executed.

@@ -24,7 +24,7 @@ fn applied_transaction_does_not_retain_its_log_entry() {
 
     let reply =
         machine.apply_txn(op, ProposalContext::without_time_or_size_limit(Epoch::FIRST.version), &mut batch).unwrap();
-    // The raft group drains the row changes after each command.
+    // Clear the recorded row changes, as the raft group does after each command.
     machine.row_changes.clear();
     assert!(matches!(&reply, Reply::TxnResult(done) if done.expiries.len() == 1) && machine.watch_events.len() == 1);
     assert!(entry.is_unique());

@@ -51,7 +51,8 @@ impl ReplicasAwaitingMerge {
         self.shards_awaiting_free_range.keys().copied().collect()
     }
 
-    /// Emits a trace event, only once, that `shard` is waiting for the keys of `right`.
+    /// Emits a trace event that the replica of `shard` cannot apply its merge with `right` until this store has freed
+    /// the key range of `right`. Emits it only once for each merge.
     pub fn trace_merge_awaiting_range(&mut self, shard: ShardId, right: &Shard, out: &mut StoreReady) {
         let reported = self.shards_awaiting_free_range.get_mut(&shard).expect("shard is waiting for merge keys");
         if reported.replace(right.id) != Some(right.id) {
@@ -59,8 +60,9 @@ impl ReplicasAwaitingMerge {
         }
     }
 
-    /// Returns whether a replica that is waiting to apply a merge can make progress: either the absorbed shard's keys
-    /// are free, or the replicas that still own them can be destroyed.
+    /// Returns whether any replica that is waiting to apply a merge can make progress. It can if no other replica on
+    /// this store owns the key range that the merge adds, or if the replicas that still own that range can be
+    /// destroyed.
     #[inline]
     pub fn has_work(&self, arbiter: &MergeRangeTakeoverChecker) -> bool {
         let can_proceed = |shard, right| {
@@ -74,7 +76,8 @@ impl ReplicasAwaitingMerge {
 
 /// Tracks which members have applied a merge, so that the leader knows when to confirm it.
 impl Replica {
-    /// Records the epoch version of the sender of `message`, if a merge is waiting for confirmation.
+    /// Records the shard's epoch version that the sender of `message` has reached, which shows whether it has applied a
+    /// merge. Does nothing unless this replica is waiting for all members to apply one.
     #[inline]
     pub fn record_sender_epoch_version(&mut self, message: &RaftMessage) {
         if let Some(versions) = &mut self.member_epoch_versions {
@@ -84,7 +87,7 @@ impl Replica {
     }
 
     /// Returns whether all members of the shard have applied the merge that resulted in the descriptor `merged`. The
-    /// first call starts tracking the epochs in their messages.
+    /// epoch in a member's raft messages shows whether it has. The first call starts tracking those epochs.
     pub fn have_all_members_applied_merge(&mut self, merged: &Shard, leader: StoreId) -> bool {
         let Shard { epoch, peers, .. } = merged;
         let versions = self.member_epoch_versions.get_or_insert_default();
@@ -117,8 +120,8 @@ impl MergeRangeTakeoverChecker<'_> {
         group.shard_awaiting_free_range().filter(|right| !group.has_left_group() || is_planned(right))
     }
 
-    /// Returns whether a recovery must stop applying the log of `shard`, because the next entry is a merge that Prophet
-    /// did not plan for.
+    /// Returns whether a recovery from quorum loss must stop applying the raft log of `shard`, because the next entry
+    /// is a shard merge that Prophet's recovery plan does not include.
     pub fn is_next_entry_unplanned_merge(&self, shard: ShardId) -> bool {
         self.replicas.active(shard).is_some_and(|group| group.shard_awaiting_free_range().is_some())
             && self.awaited_merge_source(shard).is_none()

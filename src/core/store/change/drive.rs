@@ -86,7 +86,8 @@ impl Store {
             !is_leader && self.cx.pending_requests.count_of(left.id) > 0,
             "a follower applies a split while reads wait"
         );
-        // Abort any incoming snapshot from before the split. It is stale, and reserves the keys of both halves.
+        // Abort any raft snapshot that is still being received from before the split. It is stale, and it has reserved
+        // the key ranges of both halves on this store.
         planted!(KeepSnapshotOverSplit, let left_id = shard.id);
         self.jobs.incoming_snapshots.abort(left_id, &mut self.cx.key_space);
         planted!(KeepSnapshotOverSplit, let left_id = left.id);

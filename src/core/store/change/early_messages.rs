@@ -19,7 +19,8 @@ use crate::{
 
 /// The maximum number of messages buffered for one replica.
 const EARLY_MESSAGES_PER_REPLICA_MAX: Threshold<usize> = threshold!("early-messages", 8);
-/// The maximum number of not yet created replicas for which messages are buffered.
+/// Raft messages that arrive before their replica exists on this store are buffered. This is the maximum number of such
+/// replicas for which messages are kept.
 const UNCREATED_REPLICAS_MAX: Threshold<usize> = threshold!("missing-replicas", 1024);
 /// The maximum size of a buffered append, in bytes. A new leader's first append holds only an empty entry. Larger
 /// appends are dropped and resent.

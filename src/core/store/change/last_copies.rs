@@ -25,15 +25,16 @@ use crate::{
 /// removed.
 struct VoterRemovalScan {
     conf_ver: u64,
-    /// Prophet's removal order, and the time at which it was last received.
+    /// Prophet's command to remove the voter, and the time at which this leader last received it.
     voter_removal_command: (OperatorCommand, Instant),
     progress: VoterRemovalScanProgress,
 }
 
 enum VoterRemovalScanProgress {
-    /// The scan continues at this key.
+    /// The leader's scan of its shard for corrupt values is in progress, and continues at this key.
     ResumeAt(Vec<u8>),
-    /// The scan hit a corrupt value at this key, and resumes when Prophet repeats the order.
+    /// The leader's scan for corruption has hit a corrupt value at this key. It resumes when Prophet repeats its
+    /// command to remove the voter.
     PausedAtKey(Vec<u8>),
     Done,
 }
@@ -109,7 +110,8 @@ impl VoterRemovalScans {
         Ok(ready_orders)
     }
 
-    /// Returns whether a scan can continue in the next ready cycle.
+    /// Returns whether any scan for corrupt values, which a leader runs before it removes a voter, can continue in the
+    /// next ready cycle.
     #[inline]
     pub fn has_work(&self, readers: &ReadJobScheduler) -> bool {
         !self.0.is_empty()

@@ -109,8 +109,8 @@ impl Store {
             Some(MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot) if is_range_free => {
                 self.replica_lifecycle.pending_creations.push(creation);
             }
-            // Do not create a voter: Prophet is planning the shard's recovery based on the report that this store has
-            // no replica.
+            // Ignore the vote request instead of creating a replica for it. The shard has lost its quorum, and Prophet
+            // is planning its recovery based on the report that this store has no replica.
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote)
                 if self.jobs.recoveries.shards_without_quorum().contains(&shard) => {}
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) => {

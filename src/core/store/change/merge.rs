@@ -33,7 +33,7 @@ use crate::{
 /// The maximum bytes of rows that all merges together read per ready cycle. A shard that is already being read is
 /// finished even if it exceeds the limit.
 pub const MERGE_BYTES_PER_CYCLE: Threshold<u64> = threshold!("merge-slice-bytes", 256 << 10);
-/// The bytes counted per row in addition to its key and content.
+/// The overhead in bytes that is added to the size of each row's key and content when a shard is measured for a merge.
 const ROW_OVERHEAD_BYTES: usize = 8;
 /// How long a merge that an administrator requested may hold back new writes while pending ones drain, before the shard
 /// is frozen.
@@ -50,13 +50,15 @@ enum MergeStage {
     AwaitingFreezeProposal(u64),
     /// The store's next ready cycle sends the frozen shard to its left neighbour.
     SendingFrozenShard,
-    /// The frozen shard's rows were sent to its left neighbour, whose response is pending.
+    /// This shard, which is frozen for the merge, has sent its rows to its left neighbour, and is waiting for the
+    /// response.
     AwaitingResponse,
-    /// Waiting for the retry delay before sending again.
+    /// The merge job waits for a retry delay before it sends its request to the left neighbour again.
     BackingOff,
 }
 
-/// The state of one merge, on the leader of the right shard.
+/// The state of one merge of a shard into its left neighbour. It is kept by the leader of the shard that is being
+/// merged away.
 struct MergeJob {
     stage: MergeStage,
     /// The time at which the current stage began.
@@ -72,7 +74,7 @@ struct MergeJob {
 
 /// The action that the store must take after [`Merges::advance`].
 pub enum MergeAction {
-    /// The store has nothing to do.
+    /// The store needs to take no action for this merge at the moment.
     Done,
     /// The shard is too large to merge, and its merge job was dropped. The store should wait a while before it reports
     /// the shard to Prophet as idle (a candidate for merging) again.
@@ -81,8 +83,9 @@ pub enum MergeAction {
     Freeze { epoch_version: u64, stats: ShardStats },
 }
 
-/// The merges in progress for the right-hand shards that this store leads, or led when the merge began. A job
-/// outlives the local replica, which the merge itself may destroy.
+/// The merges in progress that this store drives. A shard is merged into its left neighbour, and the store that led
+/// that shard when the merge began drives the merge. The job may outlive the store's replica of the shard, which the
+/// merge itself may destroy.
 #[derive(Default)]
 pub struct Merges {
     jobs: BTreeMap<ShardId, MergeJob>,
@@ -234,8 +237,8 @@ impl Merges {
         Ok(MergeAction::Done)
     }
 
-    /// Records that the `Freeze` was proposed under `token`. `None` means that the proposal was rejected, which ends
-    /// the job.
+    /// Records the proposal token of the `Freeze` command, which stops `shard` from serving requests before it is
+    /// merged. `None` means that the proposal was rejected, which aborts the merge.
     pub fn on_proposed(&mut self, shard: ShardId, token: Option<u64>, cx: &mut Context) {
         match token {
             Some(token) => self.set_stage(shard, MergeStage::AwaitingFreezeProposal(token), cx.now),
@@ -266,8 +269,9 @@ impl Merges {
         }
     }
 
-    /// Handles the left shard's response to [`Send::AbsorbRequest`], or its absence. Returns the frozen shard's descriptor
-    /// once its replicas may be removed.
+    /// Handles the left neighbour's response to [`Send::AbsorbRequest`], which asked it to take over the keys of
+    /// `shard` in a merge. `response` is `None` if there was no response. Returns the descriptor of `shard` once its
+    /// replicas may be removed.
     pub fn on_absorb_response(
         &mut self,
         shard: ShardId,

@@ -78,7 +78,8 @@ impl Store {
     }
 }
 
-/// Reports on quarantined replicas.
+/// Methods that list the store's quarantined replicas, which are out of service because of corruption or a failed
+/// assertion.
 impl Replicas {
     /// Returns the reason for each replica's quarantine, by shard.
     pub fn quarantine_reasons(&self) -> BTreeMap<ShardId, String> {

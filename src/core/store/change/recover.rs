@@ -249,8 +249,8 @@ impl Store {
         Ok(())
     }
 
-    /// Destroys a data-less replica of the lost raft group, if it blocks a recovery from recreating `shard` as an empty
-    /// shard.
+    /// Makes way for a recovery from quorum loss that recreates `shard` without data. If this store still has a replica
+    /// from the shard's old raft group, and that replica has no data either, destroys it.
     pub(in crate::store) fn destroy_stale_empty_replica(&mut self, shard: &Shard, batch: &mut Batch) {
         let replica = shard.peers[0].replica;
         let is_older = self.replicas.active(shard.id).is_some_and(|old| old.replica() < replica);
@@ -266,7 +266,8 @@ impl Store {
         }
     }
 
-    /// Destroys the replica of `source`, and creates a replica for each of `shards` over its rows.
+    /// Destroys this store's replica of the shard `source`, and creates a replica for each of `shards`. The new
+    /// replicas take over the rows that the destroyed one has stored in their key ranges.
     fn replace_with_recovered_shards(
         &mut self,
         source: ShardId,

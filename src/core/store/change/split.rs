@@ -64,7 +64,8 @@ enum SplitStage {
     /// writes that were applied after `PrepareSplit`. The `ShardStats` hold the effect of those writes, which is
     /// subtracted from the scan's result to get the stats as of `PrepareSplit`.
     ComputingLeftStats(SplitIds, Option<(SplitScan, ShardStats)>),
-    /// Waiting for the outcome of the `Split` proposal, which creates the given shard.
+    /// The leader has proposed the `Split` command, and is waiting for its outcome. Holds the id of the new shard that
+    /// the split creates.
     Splitting(ShardId),
 }
 
@@ -74,7 +75,7 @@ struct SplitJob {
     /// The split key, or `None` while the job is still searching for one.
     split_key: Option<Bytes>,
     stage: SplitStage,
-    /// The time from which the split job's timeout, [`STAGE_TIMEOUT`], is measured.
+    /// The time from which the split job's timeout, [`SPLIT_STAGE_TIMEOUT`], is measured.
     stage_timer_started_at: Instant,
     /// The administrator's request to respond to, or `None` for an automatic split by size or load.
     ticket: Option<Ticket>,
@@ -85,7 +86,8 @@ struct SplitJob {
 }
 
 impl SplitJob {
-    /// Returns whether the job can advance in a ready cycle, rather than waiting for a response.
+    /// Returns whether the store can advance this split in its next ready cycle. Returns false while the split waits
+    /// for Prophet's response or for the outcome of a raft proposal.
     fn is_runnable(&self) -> bool {
         matches!(
             self.stage,
@@ -97,7 +99,8 @@ impl SplitJob {
     }
 }
 
-/// An incremental scan that accumulates the stats of a key range, from a single view.
+/// A scan that computes the stats of a key range to prepare a split. It runs in several steps, which all read from the
+/// same view of the storage engine.
 struct SplitScan {
     view: View,
     range: KeyRange,
@@ -127,7 +130,8 @@ impl SplitScan {
         SplitScan { view: view.clone(), range, stats: ShardStats::default(), key_count: 0, last_key: Vec::new() }
     }
 
-    /// Reads rows until `stop` returns a boundary, the budget is exhausted, or the range ends.
+    /// Reads and counts the shard's rows until `stop` reports a key to stop at, this ready cycle's `budget` is
+    /// exhausted, or the range ends.
     fn read(&mut self, budget: &mut CycleWorkBudget, stop: ScanStopCondition) -> Result<ScanProgress, EngineError> {
         let mut counted = None;
         let progress = self.read_rows(budget, stop, &mut counted);
@@ -150,8 +154,9 @@ impl SplitScan {
     ) -> Result<ScanProgress, EngineError> {
         for row in RowHeader::scan(&self.view, &self.range.start, &self.range.end)? {
             let (key, RowHeader { row_without_value: row, stats, encoded_row_bytes: bytes }) = row?;
-            // Never split at an internal row, such as a transaction's primary lock. Each transaction creates a new
-            // primary lock, so splitting at them would produce empty shards endlessly.
+            // Never choose the key of an internal row, such as a transaction's primary lock, as the split key. Each
+            // transaction creates a new primary lock under a new key, so splitting at such keys would produce empty
+            // shards endlessly.
             if !row.is_hidden_from_clients(&key) {
                 if let Some(boundary) = stop(self, &key)? {
                     return Ok(ScanProgress::FoundSplitKey(boundary));
@@ -175,8 +180,8 @@ impl SplitScan {
 #[derive(Default)]
 pub struct PendingSplits {
     jobs: BTreeMap<ShardId, SplitJob>,
-    /// The new shards of splits that this store proposed. An entry lives from the proposal's outcome until the same
-    /// ready cycle creates the replica.
+    /// The ids of the new shards that result from splits which this store proposed. An id is added when the split's
+    /// proposal completes, and is removed later in the same ready cycle, when the new shard's replica is created.
     new_shards_proposed_locally: BTreeSet<ShardId>,
     /// Shards whose split failed, each with the earliest time for a retry. An entry is kept even after the shard's
     /// replica has left service on this store, because that is itself one of the ways in which a split gets aborted.
@@ -321,7 +326,8 @@ impl PendingSplits {
 
     /// Handles the outcome of a `PrepareSplit` or `Split` proposal.
     pub fn on_proposal_outcome(&mut self, shard: ShardId, token: u64, outcome: &ProposalOutcome<Reply>, cx: &mut Context) {
-        // A late outcome of a dropped job must not advance the shard's next job.
+        // Ignore the outcome unless the shard's current split is waiting for this proposal. A late outcome from an
+        // abandoned split must not advance a newer one.
         let Some(job) = self.jobs.get_mut(&shard).filter(|job| job.pending_proposal_token == Some(token)) else {
             return;
         };
@@ -458,8 +464,8 @@ impl PendingSplits {
         if scan.is_none() {
             let Some(row) = ApplyState::read(view, shard)? else { return Ok(None) };
             let machine = KvMachine::decode(&row.machine_metadata)?;
-            // The `PrepareSplit` command is committed, but `view` may be too old to show its effect. In that case, try
-            // again later.
+            // The `PrepareSplit` command is committed, but `view` (a read snapshot of the engine) may predate it. In
+            // that case the state machine shows no prepared split yet, so try again later.
             let Some(ours) = machine.prepared_split().filter(|preparation| preparation.new_shard_id == ids.0) else {
                 return Ok(None);
             };

@@ -37,7 +37,8 @@ pub struct InspectionReport {
     pub installing_replicas: u64,
     /// The number of rows in the ranges of replicas that are installing a snapshot.
     pub rows_being_installed: u64,
-    /// The number of shards with a tombstone.
+    /// The number of shards for which this store has a tombstone, the record that its replica of the shard was
+    /// destroyed.
     pub shard_tombstone_count: u64,
     /// The number of rows that belong to a replica with data.
     pub replica_row_count: u64,
@@ -71,9 +72,9 @@ impl InspectionReport {
 pub(super) enum RangeOwner {
     /// A replica with data, and its stored stats.
     Replica(ShardId, ShardStats),
-    /// A replica whose rows a snapshot is replacing.
+    /// The range belongs to a replica whose rows are being replaced by those of a raft snapshot.
     InstallingSnapshot,
-    /// A destroyed replica whose rows still have to be deleted.
+    /// The key range belonged to a replica that has been destroyed, and its rows still have to be deleted.
     Garbage,
     /// A former replica whose rows are kept because no other copy is known.
     Orphaned,
@@ -266,7 +267,7 @@ fn count_unowned_rows<V>(
     inspection: &mut InspectionReport,
     is_before: impl Fn(&[u8]) -> bool,
 ) -> Result<(), EngineError> {
-    // Consume errors too, so that they are returned to the caller.
+    // Also take the next item if it is an error instead of a row, so that the error is returned to the caller.
     while let Some(row) = rows.next_if(|row| row.as_ref().map_or(true, |(key, _)| is_before(key))) {
         let (key, _) = row?;
         if inspection.unowned_rows == 0 {

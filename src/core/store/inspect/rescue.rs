@@ -21,8 +21,8 @@ use crate::{
 pub struct RescuedRowTtl {
     /// The remaining TTL in milliseconds, as of the last timestamp that the replica applied from its log.
     pub remaining_millis: u64,
-    /// The Unix time in milliseconds at which `millis` of the TTL remained. This time differs between replicas, because
-    /// one replica may lag far behind the others.
+    /// The Unix time in milliseconds at which the remaining TTL was measured, if known. This time differs between
+    /// replicas, because one replica may lag far behind the others.
     pub as_of_unix_millis: Option<u64>,
 }
 

@@ -36,11 +36,11 @@ const SNAPSHOT_WAIT_GRACE_FACTOR: u64 = 16;
 pub struct GarbageRanges {
     /// The garbage ranges. `None` stands for an unknown range, which is stored on disk as an empty value.
     ranges: BTreeMap<GarbageId, Option<KeyRange>>,
-    /// The position at which the last sweep stopped. Resuming there avoids scanning past the rows that were just
-    /// deleted.
+    /// The garbage range and the key at which the incremental deletion of rows last stopped. Resuming there avoids
+    /// scanning past the rows that were just deleted.
     sweep_cursor: Option<(GarbageId, Vec<u8>)>,
-    /// The remaining grace period, in ticks, before the rows that belong to no replica are deleted. It counts down
-    /// `SNAPSHOT_WAIT_GRACE_FACTOR` times faster when no replica is waiting for a snapshot.
+    /// The number of ticks left before the store deletes the rows that belong to no replica. While no replica is
+    /// waiting for a raft snapshot, this counts down `SNAPSHOT_WAIT_GRACE_FACTOR` times faster.
     grace_period_ticks_left: u64,
 }
 
@@ -71,8 +71,9 @@ impl GarbageRanges {
         batch.put(Table::Garbage, encode_garbage_key(shard, GarbageOrigin::UnfinishedSnapshot), encode(range).into());
     }
 
-    /// Clears the mark of [`Self::mark_snapshot_unfinished`], in the batch that records the installation of the
-    /// completed snapshot.
+    /// Deletes the record written by [`Self::mark_snapshot_unfinished`], so that the raft snapshot's rows are no longer
+    /// deleted as garbage after a crash. Must be called in the batch that records the installation of the completed
+    /// snapshot.
     pub fn mark_snapshot_finished(shard: ShardId, batch: &mut Batch) {
         batch.delete(Table::Garbage, encode_garbage_key(shard, GarbageOrigin::UnfinishedSnapshot));
     }
@@ -86,8 +87,9 @@ impl GarbageRanges {
         );
     }
 
-    /// Returns the key ranges of the incoming raft snapshots that the garbage table marks as unfinished. An aborted
-    /// snapshot stays marked until the rows that it has written are deleted.
+    /// Returns the key ranges of the incoming raft snapshots that have not finished, as recorded in the garbage table
+    /// (the stored list of rows to delete). An aborted snapshot stays in that table until the rows that it has written
+    /// are deleted.
     pub fn unfinished_snapshot_ranges(view: &View) -> Result<Vec<KeyRange>, EngineError> {
         let ranges = GarbageRanges::open(view)?.ranges.into_iter();
         Ok(ranges
@@ -120,7 +122,8 @@ impl GarbageRanges {
     /// so a new replica may still take it. The store deletes the rows in its next sweep over all unowned keys.
     pub fn schedule_unowned_row_sweep(&mut self, shard: ShardId, batch: &mut Batch) {
         self.add_with_unknown_bounds(shard, GarbageOrigin::Unowned, batch);
-        // Restart any sweep in progress, since it may already have passed these rows.
+        // If a scan that deletes unowned rows is in progress, restart it from the beginning, since it may already have
+        // passed the rows of this shard.
         self.sweep_cursor = None;
     }
 
@@ -158,7 +161,7 @@ impl GarbageRanges {
             self.grace_period_ticks_left.saturating_sub(if is_data_awaited { 1 } else { SNAPSHOT_WAIT_GRACE_FACTOR });
     }
 
-    /// Returns the garbage ranges whose bounds are known.
+    /// Returns the key ranges whose rows are waiting to be deleted. Omits pending deletions whose key range is unknown.
     pub fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
         self.ranges.values().flatten()
     }

@@ -204,7 +204,9 @@ impl Store {
         self.cx.key_space.garbage.ranges().next().is_some() || self.has_unowned_rows() && is_due()
     }
 
-    /// Returns whether unowned keys may still have rows that a sweep will delete.
+    /// Returns whether the store may still hold rows that belong to no replica and whose key range is unknown. Such
+    /// rows are deleted by a sweep over all keys that no replica owns. Returns false while the range of a quarantined
+    /// replica is unknown too.
     pub(super) fn has_unowned_rows(&self) -> bool {
         let are_known =
             || self.replicas.all_quarantined().all(|(shard, _)| self.cx.key_space.range_of(shard).is_some());

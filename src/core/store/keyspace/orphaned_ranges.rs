@@ -32,9 +32,11 @@ const ORPHANED_RANGE_PREFIX: &[u8] = b"remnant/";
 /// A key range whose rows a former replica left behind, and that may be the last copy.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct OrphanedRange {
-    /// The former replica's id, descriptor and log position, as reported to Prophet.
+    /// The id, shard descriptor and last log position of the replica that left these rows behind, in the form in which
+    /// they are reported to Prophet.
     pub former_replica: LeaderlessReplica,
-    /// The former replica's encoded state machine. A recovery carries over its counters and range tombstones.
+    /// The encoded state machine of the replica that used to own these rows. A shard that is recovered from the rows
+    /// takes over its counters and range tombstones.
     pub encoded_machine: Bytes,
 }
 
@@ -54,7 +56,8 @@ impl OrphanedRange {
         &self.former_replica.shard.range
     }
 
-    /// Returns a copy that is narrowed to `range`. Panics unless `range` lies within this range.
+    /// Returns a copy of this orphaned range (rows kept from a former replica) that covers only `range`. Panics if
+    /// `range` extends beyond it.
     pub fn narrowed_to(&self, range: KeyRange) -> OrphanedRange {
         assert!(self.range().covers(&range), "{range:?} is outside the orphaned range {:?}", self.range());
         let shard = Shard { range, ..self.former_replica.shard.clone() };
@@ -114,7 +117,8 @@ impl OrphanedRanges {
         before.into_iter().chain(within).map(|(_, orphan)| orphan).filter(|orphan| orphan.range().overlaps(range))
     }
 
-    /// Returns the orphaned range that contains the start of `range`, if `replica` left it behind.
+    /// Returns the orphaned range (rows kept from a former replica) that contains the start key of `range`, but only if
+    /// that former replica is `replica`.
     pub fn find_at_range_start<'a>(
         &'a self,
         range: &'a KeyRange,
@@ -160,7 +164,8 @@ impl OrphanedRanges {
     }
 }
 
-/// Returns descriptions of the orphaned ranges in `view`. See [`OrphanedRanges::range_reports`].
+/// Reads the orphaned ranges (rows that the store has kept from former replicas) from `view`, and describes each as the
+/// replica that it came from. See [`OrphanedRanges::range_reports`].
 pub fn stored_orphaned_ranges(view: &View) -> Result<Vec<LeaderlessReplica>, EngineError> {
     Ok(OrphanedRanges::open(view)?.range_reports())
 }

@@ -3,15 +3,15 @@
 //! | from | to | function | when |
 //! |---|---|---|---|
 //! | nothing | `Creating` | `write_pending_replicas` | Prophet orders it, or a leader or a candidate sends it a message |
-//! | nothing, `AwaitingSnapshot` | `Creating` | `create_with_data` | a split or a recovery gives it existing rows |
+//! | nothing, `AwaitingSnapshot` | `Creating` | `create_replica_over_existing_rows` | a split or a recovery gives it existing rows |
 //! | `Creating` | active, `Quarantined` | `open_replica` | the next ready cycle; at startup, for each replica on disk |
 //! | `AwaitingSnapshot`, `Serving` | `Installing` | `begin_snapshot_install` | a snapshot is staged, and its stats match |
 //! | active | `Installing` | `begin_snapshot_install` | an interrupted installation is found at startup |
 //! | `Installing` | `Serving` | `finish_snapshot_install` | the staged rows have replaced the old ones |
 //! | open | `Quarantined` | `quarantine` | a row cannot be decoded, or an assertion in its raft group fails |
-//! | active | `Removing` | `mark_removed` | it was removed, or its shard was merged; `Quarantined` gets a flag |
-//! | `Removing`, `Quarantined` | a tombstone | `destroy_removed` | the end of this ready cycle or the next |
-//! | `Removing` | `Serving`, `AwaitingSnapshot` | `destroy_removed` | a recovery still needs its rows |
+//! | active | `Removing` | `mark_replica_removed` | it was removed, or its shard was merged; `Quarantined` gets a flag |
+//! | `Removing`, `Quarantined` | a tombstone | `destroy_removed_replica` | the end of this ready cycle or the next |
+//! | `Removing` | `Serving`, `AwaitingSnapshot` | `destroy_removed_replica` | a recovery still needs its rows |
 //! | active | a tombstone | `erase`, `write_tombstone` | a recovery replaces it |
 //!
 //! A replica is *active* in the states `AwaitingSnapshot`, `Serving` and `Removing`, in which its raft group receives
@@ -53,7 +53,8 @@ use crate::{
     wire::Refusal,
 };
 
-/// What a store keeps for replicas that do not exist yet, or no longer exist.
+/// A store's state for creating and destroying replicas: the replicas that are about to be created, raft messages that
+/// arrived before their replica existed, and the replica ids that must not be created again.
 #[derive(Default)]
 pub(super) struct ReplicaLifecycleState {
     /// For each shard whose replica was destroyed here, the lowest replica id that may still be created.
@@ -71,7 +72,8 @@ pub(super) enum PendingCreation {
     AwaitingSnapshot {
         shard: ShardId,
         replica: ReplicaId,
-        /// The `conf_ver` of the leader or candidate whose message triggered the creation.
+        /// The membership version (`conf_ver`) in the raft message that caused this replica to be created. That message
+        /// came from the shard's leader or from a candidate.
         first_conf_ver: u64,
     },
 }
@@ -233,7 +235,7 @@ impl Store {
     }
 }
 
-/// Snapshot installation and quarantine.
+/// The state transitions of a replica that installs a raft snapshot or is quarantined.
 impl Store {
     /// Moves the replica of `shard` to the `Installing` state, in which a snapshot replaces its data.
     pub(super) fn begin_snapshot_install(&mut self, shard: ShardId, installing: SnapshotInstallRecord) {
@@ -354,7 +356,7 @@ impl Store {
     }
 
     /// Deletes the raft state of a quarantined replica, and any interrupted snapshot installation. Unlike in
-    /// [`Self::erase_removed`], all rows become garbage, because a recovery could not trust the rows of a corrupt
+    /// [`Self::erase_removed_replica`], all rows become garbage, because a recovery could not trust the rows of a corrupt
     /// replica.
     fn erase_quarantined_replica(&mut self, shard: ShardId, batch: &mut Batch) -> Result<Replica, EngineError> {
         let erased = self.replicas.remove(shard);
@@ -375,8 +377,8 @@ impl Store {
         Ok(erased)
     }
 
-    /// Writes the tombstone of an erased replica, and [retires](Self::retire) it. This must happen in the batch that
-    /// erases the replica.
+    /// Writes a tombstone for a replica whose raft state has been erased, which keeps late messages from recreating it,
+    /// and [retires](Self::retire) the replica. This must happen in the batch that erases the replica.
     pub(super) fn write_tombstone(&mut self, erased: Replica, batch: &mut Batch) {
         let shard = erased.shard;
         let replica = erased.id();

@@ -27,7 +27,8 @@ use crate::{
 pub struct LastHeartbeat {
     /// The term, the epoch, and the replicas that have caught up. Any change triggers a heartbeat at the next tick.
     pub reported_raft_state: (u64, Epoch, Vec<ReplicaId>),
-    /// Whether the shard was quiesced when it was reported. If so, the report stays valid until the shard wakes.
+    /// Whether the shard's raft group was quiesced when its leader sent this heartbeat to Prophet. If so, the heartbeat
+    /// stays valid until the group wakes.
     pub is_quiesced: bool,
 }
 
@@ -47,7 +48,9 @@ pub struct Replica {
     /// The period for which the shard has had no changes, which decides when it may be merged. `None` if it is too
     /// large to merge, or has not been measured yet.
     pub idle_period: Option<ShardIdlePeriod>,
-    /// The highest epoch version seen in each member's messages. Only tracked by a leader with an unconfirmed merge.
+    /// The highest epoch version seen in each member's messages, which shows whether that member has applied the
+    /// shard's last merge. Only a leader tracks this, and only until it has confirmed that all members have applied the
+    /// merge.
     pub member_epoch_versions: Option<BTreeMap<ReplicaId, u64>>,
     /// The highest epoch version seen in any peer's message while this replica had data. If that is above the
     /// replica's own version, the replica has missed a split or a merge.
@@ -104,7 +107,7 @@ pub enum InitialLeadershipMode {
 /// A replica whose raft group is loaded in memory.
 pub struct OpenReplica {
     pub group: Group<KvMachine>,
-    /// The state in the shard's last heartbeat to Prophet. Only set on a leader.
+    /// The shard's state as this replica last reported it in a heartbeat to Prophet. Only set on a leader.
     pub last_heartbeat: Option<LastHeartbeat>,
 }
 
@@ -300,7 +303,8 @@ impl Replicas {
         self.set_state(shard, ReplicaState::Creating(Box::default()))
     }
 
-    /// Moves the raft group of an active replica into the state that `next` builds.
+    /// Changes the lifecycle state of the active replica of `shard`. `next` receives the open replica, including its
+    /// raft group, and returns the new state.
     pub(super) fn transition_active_replica(
         &mut self,
         shard: ShardId,

@@ -18,8 +18,8 @@ use crate::{
 const PAGE_BYTES: usize = 4096;
 
 impl Store {
-    /// Enables reader threads, so that ready cycles do not wait for the disk. The node must then run each
-    /// [`Send::Read`] and [`Send::Scan`].
+    /// Makes the store hand its disk reads to background threads, so that ready cycles do not wait for the disk. The
+    /// node must then run the read jobs that the store emits as [`Send::RunReadJob`] and [`Send::RunOffloadedScan`].
     pub fn enable_readers(&mut self) {
         self.jobs.background_reads.enable(&self.cx.config, SCAN_BYTES_MAX.get() as u64);
     }

@@ -16,11 +16,12 @@ use crate::{
 /// others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadQueue {
-    /// Prefetches for client reads.
+    /// Jobs that prefetch the rows needed to serve the read requests of clients.
     ClientReadPrefetches,
     /// Jobs that prefetch the rows needed to apply committed raft entries.
     CommittedEntries,
-    /// Jobs that read many rows. They have a lower priority than the other two queues.
+    /// Jobs that read many rows. They have a lower priority than prefetches for client reads and for committed raft
+    /// entries.
     Bulk,
 }
 
@@ -74,7 +75,7 @@ pub struct ReadJob {
 pub struct ReadResult {
     pub(super) output: ReadOutput,
     pub(super) shard: Option<ShardId>,
-    /// The fatal error of the prefetch, if it failed.
+    /// The fatal disk error that occurred while the job was prefetching rows into the cache, if any.
     pub(super) error: Option<EngineError>,
 }
 

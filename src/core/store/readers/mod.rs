@@ -41,9 +41,10 @@ const CONSECUTIVE_CACHE_MISSES_MAX: u8 = 3;
 #[derive(Default)]
 pub struct ReadJobScheduler {
     uses_reader_threads: bool,
-    /// Jobs that have not been handed to the node yet.
+    /// The read jobs that the store has queued, but not yet passed to the node to run on its reader threads.
     jobs: Vec<ReadJob>,
-    /// The kinds of background work whose last attempt hit an uncached row.
+    /// The kinds of background work whose last attempt stopped at a row that was not cached, each with its count of
+    /// cache misses and the state of its prefetch.
     cache_misses: BTreeMap<BackgroundWork, CacheMissState>,
     pages_in_flight: usize,
     pages_in_flight_max: usize,
@@ -53,7 +54,8 @@ pub struct ReadJobScheduler {
     failure: Option<EngineError>,
 }
 
-/// The consecutive cache misses of one kind of background work, and whether its prefetch is still in flight.
+/// The prefetch state of one kind of background work, such as splits: how many times in a row it has needed an uncached
+/// row, and whether a prefetch for it is in flight.
 #[derive(Default)]
 struct CacheMissState {
     consecutive_misses: u8,
@@ -72,7 +74,8 @@ impl ReadJobScheduler {
         self.uses_reader_threads
     }
 
-    /// Returns whether the next ready cycle has a job or an error to pass to the node.
+    /// Returns whether there is a queued read job or a read error, which the store's next ready cycle must pass on to
+    /// the node.
     #[inline]
     pub fn has_work(&self) -> bool {
         !self.jobs.is_empty() || self.failure.is_some()
@@ -89,13 +92,15 @@ impl ReadJobScheduler {
         self.jobs.push_mut(ReadJob::new(queue, shard, Box::new(read)))
     }
 
-    /// Returns whether another page read may start without exceeding the concurrency limit.
+    /// Returns whether a reader thread may start to read another page of results, without exceeding the limit on such
+    /// concurrent reads. Always true if reader threads are disabled.
     #[inline]
     pub fn has_room_for_page(&self) -> bool {
         !self.uses_reader_threads || self.pages_in_flight < self.pages_in_flight_max
     }
 
-    /// Queues a page read and returns `None`. If reader threads are disabled, reads the page inline and returns it.
+    /// Queues `read`, which reads one page of results, for a reader thread, and returns `None`. If reader threads are
+    /// disabled, runs it on this thread instead and returns its output.
     fn read_page(&mut self, shard: ShardId, read: impl FnOnce() -> ReadOutput + Send + 'static) -> Option<ReadOutput> {
         invariant!(self.has_room_for_page(), "over {} pages are read at once", self.pages_in_flight_max);
         if !self.uses_reader_threads {

@@ -12,7 +12,8 @@ use crate::{
     wire::{Op, RangeOp, TxnOp, decode},
 };
 
-/// The maximum number of keys that one job prefetches for entries, exceeded only to finish the last entry.
+/// The maximum number of keys that one job prefetches for raft entries that are about to be applied. The job may exceed
+/// it in order to include all keys of its last entry.
 const PREFETCH_KEYS_MAX: usize = 512;
 /// The bytes of rows prefetched for a command that scans a range, such as a sweep of deleted rows.
 const RANGE_COMMAND_PREFETCH_BYTES: usize = 1 << 20;

@@ -49,14 +49,14 @@ use crate::{
 
 /// A consistent snapshot is released after it has received no request for this long.
 const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The idle timeout of a consistent snapshot whose coordinator has not sent the `Resume` step yet, which ends the write
-/// pause.
+/// The idle timeout of a consistent snapshot that is still being taken, meaning that its coordinator has not yet sent
+/// the `Resume` request that ends the write pause.
 const WRITE_PAUSE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a write pause, no new pause starts for this multiple of its length.
 const WRITE_PAUSE_COOLDOWN_FACTOR: u32 = 9;
 
-/// The maximum number of locked keys listed for each shard in a consistent snapshot. Further locks are looked up in the
-/// view.
+/// The maximum number of locked keys that a consistent snapshot lists for each shard. If a shard has more, they are
+/// looked up in the snapshot's view of the storage engine.
 const LISTED_LOCKS_MAX: Threshold<usize> = threshold!("cut-locks", 256);
 
 /// A pause of all writes on this store, during which it pins the view for a consistent snapshot.
@@ -72,11 +72,12 @@ struct WritePause {
     started_at: Instant,
     ends_at: Instant,
     paused_writes: Vec<PendingDataRequest>,
-    /// The latest order from Prophet for each shard, deferred until the pause ends.
+    /// The latest operator command (a membership change or leadership transfer) from Prophet for each shard. These
+    /// commands are executed only after the write pause ends.
     deferred_operator_commands: BTreeMap<ShardId, OperatorCommand>,
 }
 
-/// One shard's part of a consistent snapshot.
+/// The state of one shard that this store recorded when it pinned the read view for a cluster-wide consistent snapshot.
 #[derive(Clone)]
 pub struct SnapshotShardView {
     shard: ShardId,
@@ -93,8 +94,8 @@ pub struct SnapshotShardView {
     /// The locked keys that the shard's leader knew of when the read view was pinned. The list may be truncated; see
     /// `more_locks_from`.
     locked_keys: Vec<Bytes>,
-    /// If the list of locked keys in `locked` was truncated, the key from which on locks may be missing from it. `None`
-    /// if the list is complete.
+    /// If `locked_keys` was truncated, the key at which that list stops being complete: this key and later ones may be
+    /// locked without being listed. `None` if the list is complete.
     more_locks_from: Option<Bytes>,
 }
 
@@ -103,7 +104,8 @@ impl SnapshotShardView {
         self.shard
     }
 
-    /// Returns whether this store still leads the shard, and the shard's log is unchanged since the view was pinned.
+    /// Returns whether this store still leads the shard, and the shard's raft log has not grown since the consistent
+    /// snapshot pinned its read view.
     pub fn is_log_unchanged(&self, replicas: &Replicas) -> bool {
         replicas.group(self.shard).and_then(|group| group.fully_applied_position()) == Some(self.term_and_last_index)
     }
@@ -127,7 +129,8 @@ struct PinnedSnapshot {
     candidate_shards: Option<Vec<SnapshotShardView>>,
     /// The shards whose leadership is being confirmed, keyed by the token of the confirming read.
     awaiting_leader_confirmation: BTreeMap<u64, SnapshotShardView>,
-    /// The shards that this snapshot serves, because a quorum has confirmed their leader, keyed by start key.
+    /// The shards that this store serves for the consistent snapshot, by start key. A shard is included only once a
+    /// quorum has confirmed that this store leads it.
     shard_views: BTreeMap<Vec<u8>, SnapshotShardView>,
     /// The coordinator's `Resume` request, if it is still unanswered. It is answered once the leadership of this
     /// snapshot's shards has been confirmed.
@@ -170,7 +173,8 @@ pub struct ConsistentSnapshots {
 }
 
 impl ConsistentSnapshots {
-    /// Returns the number of pinned views, plus one if writes are paused.
+    /// Returns the number of consistent snapshots for which the store has pinned a read view, plus one if the store has
+    /// paused its writes for a snapshot.
     pub fn len(&self) -> usize {
         self.pinned.len() + usize::from(self.is_paused())
     }
@@ -239,7 +243,7 @@ impl ConsistentSnapshots {
         ConsistentSnapshotReply::RevisionsWithTimes(cx.store_id, cx.incarnation, revisions.collect(), times)
     }
 
-    /// Builds the response to [`ConsistentSnapshotStep::ChangedKeys`]. Since the snapshot was taken, the replica may
+    /// Builds the response to [`ConsistentSnapshotStep::ListChangedKeys`]. Since the snapshot was taken, the replica may
     /// have split off keys or evicted changes from its history. Ranges that it can no longer vouch for are reported as
     /// changed.
     pub fn changed_keys(
@@ -396,8 +400,9 @@ impl ConsistentSnapshots {
         }
     }
 
-    /// Removes and returns the shards that may become part of the consistent snapshot `id`. Only the coordinator's
-    /// first `Resume` request gets them, and later calls return `None`.
+    /// Removes and returns this store's views of the shards that may become part of the consistent snapshot `id`. They
+    /// are handed out only once, for the first request of the snapshot's coordinator to resume writes. Later calls
+    /// return `None`.
     pub fn take_snapshot_candidate_shards(&mut self, id: ConsistentSnapshotId) -> Option<Vec<SnapshotShardView>> {
         self.admin_pause_reservation.take_if(|(reserved_for, _)| *reserved_for == id);
         self.pinned.get_mut(&id)?.candidate_shards.take()
@@ -440,8 +445,8 @@ impl ConsistentSnapshots {
         Some(Send::ConsistentSnapshotResponse { ticket, reply: snapshot.shard_ranges_reply() })
     }
 
-    /// Returns whether the view for the current write pause should be pinned now: all leaders have applied their logs,
-    /// or half of the pause has elapsed.
+    /// Returns whether to pin the engine's read view now for the consistent snapshot that has paused writes. That is
+    /// the case once all leaders on this store have applied their whole logs, or half of the pause has elapsed.
     pub fn should_pin_read_view_now(&self, replicas: &Replicas) -> bool {
         let is_applied =
             || replicas.groups().all(|(_, group)| !group.is_leader() || group.fully_applied_position().is_some());
@@ -526,8 +531,8 @@ impl ConsistentSnapshots {
         Some((request, view))
     }
 
-    /// Creates the read job for a request from [`Self::next_page_request`]. If the snapshot no longer serves the key,
-    /// rejects the request and returns `None`.
+    /// Creates the job that reads a page of a consistent snapshot, for a request from [`Self::next_page_request`]. If
+    /// the snapshot no longer covers the requested key, rejects the request and returns `None`.
     pub fn begin_page_read(
         &self,
         request: QueuedPageRequest,
@@ -560,7 +565,8 @@ impl ConsistentSnapshots {
         })
     }
 
-    /// Builds the response from a finished page read. A corrupt row releases the consistent snapshot.
+    /// Builds the response to a request for a page of a consistent snapshot, once the page has been read. If the read
+    /// hit a corrupt row, the whole snapshot is released.
     pub fn finish_page_read(
         &mut self,
         read: SnapshotPageResult,
@@ -616,13 +622,15 @@ impl ConsistentSnapshots {
         expired.collect::<Vec<_>>().into_iter().for_each(|id| self.release(id, out));
     }
 
-    /// Returns whether the next ready cycle can read a requested page, or must pin the view for a write pause.
+    /// Returns whether the next ready cycle has work for a consistent snapshot: reading a requested page of rows, or
+    /// pinning the read view of a snapshot for which this store has paused its writes.
     #[inline]
     pub fn has_work(&self, replicas: &Replicas, readers: &ReadJobScheduler) -> bool {
         !self.page_requests.is_empty() && readers.has_room_for_page() || self.should_pin_read_view_now(replicas)
     }
 
-    /// Fails the pending leadership confirmations of `shard`, whose raft group is gone.
+    /// A consistent snapshot includes a shard only after this store has confirmed that it still leads the shard. Fails
+    /// all such pending confirmations for `shard`, because its raft group on this store is gone.
     pub fn fail_leadership_confirmations(&mut self, shard: ShardId, out: &mut StoreReady) {
         let confirming = self.pinned.values().flat_map(|snapshot| &snapshot.awaiting_leader_confirmation);
         let tokens: Vec<u64> =

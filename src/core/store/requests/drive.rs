@@ -1,5 +1,6 @@
-//! Connects the store to locks, consistent snapshots and exports. The store restarts the requests that they release,
-//! calls the raft groups on their behalf, and quarantines replicas in which they find corruption.
+//! The store's methods that drive three of its components: key locks, consistent snapshots and exports. The store
+//! restarts the requests that these components no longer block, calls the raft groups on their behalf, and quarantines
+//! the replicas in which they find corruption.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -50,7 +51,8 @@ impl Store {
         Ok(())
     }
 
-    /// Returns whether this ready cycle's responses leave room in the memory budget for another one.
+    /// Returns whether the responses produced in the current ready cycle are still below the limit on their total size,
+    /// so that another read may be served.
     #[inline]
     pub(in crate::store) fn has_memory_for_response(&self) -> bool {
         self.ready_cycle_state.response_bytes < self.cx.config.response_bytes_max
@@ -195,7 +197,8 @@ impl Store {
     /// raft groups have applied.
     pub(in crate::store) fn advance_consistent_snapshots(&mut self, view: &View) -> Result<(), EngineError> {
         if self.jobs.consistent_snapshots.should_pin_read_view_now(&self.replicas) {
-            // Ignore expired keys on a full disk: they cannot be removed, and a backup must still be possible.
+            // A shard normally joins a consistent snapshot only if it has removed its expired keys. Skip that check on
+            // a full disk, where they cannot be removed and a backup must still be possible.
             let is_disk_full = self.has_no_space_for_entries();
             let ttls = &self.jobs.ttls;
             let now = self.cx.now;

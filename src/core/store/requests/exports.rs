@@ -43,13 +43,14 @@ struct ActiveExport {
     view: PinnedView,
     /// The time on the shard's TTL clock when the view was pinned, if the pages include TTLs.
     ttl_clock_millis: Option<u64>,
-    /// An upper bound for the Unix time in milliseconds at which the shard's TTL clock showed `time`. See
+    /// An upper bound for the Unix time in milliseconds at which the shard's TTL clock showed `ttl_clock_millis`. See
     /// [`crate::wire::Exported::ttl_base_unix_millis`].
     ttl_base_unix_millis: Option<u64>,
     pending_request: Option<ExportPageRequest>,
 }
 
-/// The exports in progress, keyed by the number of their view.
+/// The shard exports (for backups) that are in progress on this store. Each is keyed by the number of the engine
+/// snapshot that it has pinned.
 #[derive(Default)]
 pub struct Exports {
     in_progress: BTreeMap<u64, ActiveExport>,
@@ -142,7 +143,8 @@ impl Exports {
         Some((*number, export.view.get().clone()))
     }
 
-    /// Creates the read job for the export that [`Self::next_page_request`] returned.
+    /// Takes the pending page request of the export `number`, and returns the job that reads that page from `view`.
+    /// Both arguments come from [`Self::next_page_request`].
     pub fn begin_page_read(&mut self, number: u64, view: View, replicas: &Replicas, cx: &Context) -> ExportPageReadJob {
         let export = self.in_progress.get_mut(&number).expect("export has a pending page request");
         let ExportPageRequest { ticket, start_key: from, bytes_max } =
@@ -193,7 +195,8 @@ impl Exports {
                 corruption = Some((export.shard, reason));
                 DataReply::Refused(Refusal::unavailable("a row is damaged".into()))
             }
-            // Keep the export, since the router will retry the page.
+            // The page contains a corrupt value, so refuse the request. Keep the export and its pinned read view, since
+            // the router will request the page again.
             Ok(Err(EngineError::CorruptValue(key))) => return Ok(refused(corrupt_values.corrupt_value_refusal(&key))),
             Ok(read) => read?.unwrap_or_else(|NotOwned| {
                 DataReply::Refused(Refusal::invalid("the key is outside the exported shard".into()))
@@ -222,7 +225,8 @@ impl Exports {
         }
     }
 
-    /// Releases views that are idle or too old.
+    /// Ends the exports whose pinned read view has been unused for too long or has reached its maximum age, unless they
+    /// have a pending page request. Called on every tick.
     pub fn tick(&mut self) {
         self.in_progress.retain(|_, export| {
             export.view.tick();

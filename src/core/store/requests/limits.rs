@@ -19,7 +19,8 @@ pub fn check_load(op: &Op, waiting: &PendingDataRequests, config: &StoreConfig) 
     // that it releases, or for a transaction that needs the keys of the shard being merged.
     let is_exempt = matches!(op, Op::Txn(op) if op.finishes_txn())
         || matches!(op, Op::Range(op) if matches!(**op, RangeOp::AbsorbRightNeighbour { .. }));
-    // Give small writes extra room, so that large ones cannot starve them.
+    // Raise the limit on pending bytes a little if this is a small write, so that large writes cannot fill the whole
+    // limit and starve small ones.
     let limit = config.pending_request_bytes_max;
     let limit = if op.bytes() <= limit / SMALL_WRITE_SIZE_DIVISOR {
         limit + limit / SMALL_WRITE_HEADROOM_DIVISOR

@@ -13,10 +13,10 @@ use crate::{
     wire::{LockOwner, TxnId},
 };
 
-/// The leader's record of a lock on a key.
+/// What a shard's leader keeps in memory about a transaction's lock on one key.
 pub struct KnownLock {
     pub owner: LockOwner,
-    /// When this leader learned of the lock.
+    /// When the shard's current leader first saw this lock.
     pub first_seen_at: Instant,
     /// When the lock is next reported to the node as held for too long.
     pub next_overdue_report_at: Instant,

@@ -42,7 +42,7 @@ const OVERDUE_LOCK_AGE: Duration = Duration::from_millis(200);
 /// The interval at which a long-held lock is reported again.
 const LOCK_REPORT_INTERVAL: Duration = Duration::from_millis(400);
 
-/// The locks of one shard.
+/// The methods of a replica that manage the key locks of its shard, and the requests that wait for them.
 impl Replica {
     /// Returns the wait queues of all keys that are locked or waited for.
     pub fn lock_queues(&self) -> impl Iterator<Item = (&Bytes, &LockQueue)> {
@@ -207,7 +207,8 @@ impl Replica {
         }
     }
 
-    /// Dequeues the write with the earliest deadline, if the key is free. Drops the queue if it has no writes left.
+    /// Removes and returns the write with the earliest deadline among those that wait for `key`. Returns `None` if the
+    /// key is locked or about to be locked. Removes the key's wait queue if no write is left in it.
     pub fn next_queued_write(&mut self, key: &Bytes) -> Option<PendingDataRequest> {
         let shard = self.shard;
         let queue =
@@ -223,8 +224,8 @@ impl Replica {
         Some(PendingDataRequest { wait_state: LockWaitState::DequeuedFromLockQueue(key.clone()), ..write })
     }
 
-    /// Blocks the wait queue until the write from [`Self::next_queued_write`], which was proposed and will lock the
-    /// key, has a result.
+    /// Pauses the queue of requests that wait for the lock on `key`, until the write with `ticket` has a result. That
+    /// write was taken from the queue by [`Self::next_queued_write`] and has been proposed, and will lock the key.
     pub fn block_queue_on(&mut self, key: &[u8], ticket: Ticket) {
         let shard = self.shard;
         if let Some(queue) = self.queue_mut(key) {
@@ -248,7 +249,8 @@ impl LockScheduler {
     /// Records that `key` is no longer locked, and wakes its wait queue.
     fn release(&mut self, replica: &mut Replica, key: Bytes) {
         let Some(queues) = &mut replica.locks else { return };
-        // Reinsert the queue's own key: the argument may be a slice that keeps a whole log entry in memory.
+        // Reinsert the queue under the copy of the key that the map already held, not under the `key` argument. The
+        // argument may be a slice of a raft log entry, and would keep that whole entry in memory.
         if let Some((key, queue)) = queues.by_key.remove_entry(&key[..]).filter(|(_, queue)| queue.has_requests()) {
             queues.by_key.insert(key.clone(), LockQueue { lock: None, ..queue });
             self.ready_queues.insert((replica.shard, key));
@@ -384,7 +386,8 @@ impl LockScheduler {
         );
     }
 
-    /// Returns the next wait queue that may proceed, with all of its reads, which the caller must restart.
+    /// Finds the next key whose waiting requests may proceed, for example because its lock was released. Returns the
+    /// key's shard, the key, and all reads that were waiting for it, which the caller must restart.
     pub fn next_ready_queue(
         &mut self,
         replicas: &mut Replicas,
@@ -443,7 +446,8 @@ impl LockScheduler {
         !self.ready_queues.is_empty() || !self.overdue_locks_to_report.is_empty()
     }
 
-    /// Asserts that each wait queue has an event that will wake it.
+    /// Asserts that no request waits for a lock forever: for each key's queue of waiting requests, some future event
+    /// must be certain to wake the queue.
     pub fn check_invariants(&self, replicas: &Replicas, cx: &Context) {
         for replica in replicas.iter() {
             let shard = replica.shard;
@@ -481,8 +485,8 @@ impl WriteLockCheckResult {
         let waits = match &request.op {
             Op::Txn(op) => match &**op {
                 TxnOp::Lock(lock_request) => lock_request.waits_on_conflict,
-                // A commit never waits: its transaction may already hold locks on later keys, so waiting could
-                // deadlock.
+                // Do not let a commit command wait for a locked key. Waiting is free of deadlocks only if locks are
+                // taken in key order, and this command's transaction may already hold locks on later keys.
                 TxnOp::Commit(..) => false,
                 _ => request.wait_state == LockWaitState::New,
             },

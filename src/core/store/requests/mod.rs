@@ -324,7 +324,8 @@ impl Store {
                 InternalProposer::Split => self.jobs.splits.on_proposal_outcome(shard, token, &outcome, &mut self.cx),
                 InternalProposer::FreezeForMerge => self.jobs.merges.on_proposal_outcome(shard, token, &outcome, &mut self.cx),
                 InternalProposer::TombstoneSweep => self.jobs.is_tombstone_sweep_due |= matches!(outcome, ProposalOutcome::Applied(_)),
-                // Nothing to do: if the merge is still unconfirmed, the shard proposes again on a later tick.
+                // Ignore the outcome of a proposal to confirm a merge. If the proposal failed, the shard proposes the
+                // confirmation again on a later tick.
                 InternalProposer::ConfirmMerge => {}
             }
             return None;
@@ -399,8 +400,8 @@ impl Store {
         Some(Send::Reply { ticket, reply })
     }
 
-    /// Adds the current Unix time, according to the shard's clock, to the response to a transaction's read. Scripts
-    /// that run in the transaction use it as their time.
+    /// Adds the current Unix time, as derived from the shard's TTL clock, to `txn_reply` if it is the response to a
+    /// transaction's read. Redis Lua scripts that run in the transaction use it as the current time.
     fn attach_unix_time_to_reply(&mut self, shard: ShardId, txn_reply: &mut TxnReply) {
         if self.cx.cluster_version >= ClusterVersion::SAFE_DEFAULTS && matches!(txn_reply, TxnReply::ObservedKeys(_)) {
             let unix_time = self.jobs.ttls.wall_time(&self.replicas[shard], &self.cx);

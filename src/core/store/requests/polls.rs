@@ -1,13 +1,13 @@
-//! Serves the long polls of watches from the replicas' change histories. A poll without changes waits, and is checked
-//! again after each ready cycle of its shards.
+//! Serves the long-poll requests of watches from the replicas' change histories. A poll that finds no changes waits,
+//! and is checked again after each ready cycle of its shards.
 //!
 //! Invariants:
 //! - a replica responds only for its own keys, since revisions of different shards are not comparable (asserted);
-//! - a frozen replica returns its last changes, but never reports that there are none, because its keys may change in
-//!   another shard (asserted);
+//! - a replica that is frozen for a merge returns its last changes, but never reports that there are none, because its
+//!   keys may change in the shard that takes them over (asserted);
 //! - a poll wakes no raft group and reads no row (by construction);
-//! - a waiting poll advances with the revisions of its shards, so it is unaffected when changes of other keys are
-//!   evicted from the history (check W).
+//! - while a poll waits, its position advances with the revisions of its shards, so it is unaffected when changes of
+//!   other keys are evicted from the history (check W).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -206,7 +206,7 @@ impl PendingWatchPolls {
     }
 }
 
-/// The replicas from whose change histories watch requests are served.
+/// A store's replicas, borrowed in order to serve watch requests from the recent key changes that each replica keeps.
 pub struct WatchHistorySources<'a> {
     replicas: &'a Replicas,
 

@@ -1,4 +1,5 @@
-//! Proposes range deletions, and the sweeps that remove their rows, in the shards that this store leads.
+//! Proposes range deletions in the shards that this store leads. A deletion at first only hides its keys, so this
+//! module also proposes the commands that later remove the hidden rows.
 //!
 //! Invariant: a deletion ends before the first key that is locked, or that an earlier command in the log may lock
 //! (asserted, story `the_deletion_of_a_range_ends_before_a_locked_key`).
@@ -22,9 +23,11 @@ use crate::{
 /// a batch of rows in the same ready cycle, which delays other requests.
 const CONCURRENT_TOMBSTONE_SWEEPS_MAX: Threshold<usize> = threshold!("sweeps", 2);
 
-/// The part of a range that one command may delete.
+/// How much of a requested key range one `DeleteRange` command may delete, given the keys that transactions have
+/// locked.
 enum DeletablePrefix {
-    /// The keys in this range, a prefix of the requested one, can be deleted as far as they lie within the shard.
+    /// The command may delete the keys in this range, as far as they lie within the shard. The range starts where the
+    /// requested one does, but may end earlier.
     UnlockedRange(KeyRange),
     /// No key can be deleted, since the first key of the range is locked.
     FirstKeyLocked,
@@ -138,7 +141,9 @@ impl Store {
     }
 }
 
-/// Builds the response to a range deletion that has deleted the keys before `end`.
+/// Builds the response to the range deletion `op`, after it has deleted the keys before `end`. If the requested range
+/// extends further, `is_at_boundary` tells whether the deletion stopped at the end of the shard, as opposed to a locked
+/// key.
 pub(super) fn deletion_response(op: &Op, end: Bytes, is_at_boundary: bool) -> RangeReply {
     let is_all = matches!(op, Op::Range(op) if matches!(&**op, RangeOp::Delete(range) if *range.end == *end));
     match (is_all, is_at_boundary) {

@@ -1,4 +1,4 @@
-//! Reads the rows of a shard from a view, for requests and for exports.
+//! Serves read requests and backup exports, by reading a shard's rows from a snapshot (view) of the storage engine.
 
 use bytes::Bytes;
 
@@ -24,16 +24,18 @@ pub(in crate::store) const SCAN_BYTES_MAX: Threshold<usize> = threshold!("store-
 /// without TTLs.
 #[derive(Clone, Copy, Default)]
 pub struct TtlReadTimestamps {
-    /// The time on the leader's TTL clock at some moment during the read. `None` if a follower does not know it.
+    /// The shard's TTL clock, as read on the leader at some moment while the read was in progress, in milliseconds.
+    /// `None` if the read is served by a follower that does not know that time.
     pub ttl_clock_millis: Option<u64>,
     /// The read must not return a value that expires before this time on the shard's TTL clock.
     pub expiry_cutoff: u64,
-    /// The earliest time on the shard's TTL clock at which an export may pin a view. The last timestamp applied from
-    /// the shard's log must have reached it, because an older view could show keys that have expired.
+    /// An export may start only once the replica has applied a log entry with at least this timestamp, which is a time
+    /// on the shard's TTL clock. An export that started from an earlier state could show keys that have expired.
     pub export_ttl_clock_millis_min: u64,
 }
 
-/// The context that a read needs in addition to its view.
+/// What a store needs to serve a read, apart from the rows themselves: the replica, the times for evaluating TTLs, and
+/// the state of the request.
 pub struct ReadContext<'a> {
     pub replica: &'a Replica,
     /// The view id that an export returns to its client if it has more pages.
@@ -48,7 +50,8 @@ pub(super) fn page_limits(rows_max: u32, bytes_max: u32) -> (usize, usize) {
     (rows_max as usize, (bytes_max as usize).min(SCAN_BYTES_MAX.get()))
 }
 
-/// Reads the rows of `op`, if the shard owns them in this view.
+/// Executes the read operation `op` against a read view of the shard, provided that the shard owns the requested keys
+/// in that view.
 pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<DataReply, ReadBlocker>, EngineError> {
     let ReadContext { export_view_id: export_view, ttl_timestamps: times, waited_for_txn: waited_for, .. } = *reader;
     let since = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for_txn: waited_for };
@@ -161,8 +164,9 @@ fn read_key(
     Ok(Ok(DataReply::Done(OpResult::Found(found, read.requested_fields))))
 }
 
-/// Reads one page of an export from `shard`. If there are more rows, the page refers to the pinned view `held`. If
-/// `time`, the time on the shard's TTL clock in that view, is given, the page includes the remaining TTLs.
+/// Reads one page of an export from `shard`. If more rows follow, the page includes `held`, the id of the pinned engine
+/// view from which the client continues. `time` is the time on the shard's TTL clock in that view. If it is given, the
+/// page includes the remaining TTLs.
 pub fn read_export_page(
     shard: &ShardView,
     from: &Bytes,

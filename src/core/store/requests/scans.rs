@@ -27,12 +27,12 @@ const OFFLOADED_SCAN_ROWS_MIN: Threshold<u32> = threshold!("detached-scan-rows",
 const MEMTABLE_LAYERS_MAX: usize = 8;
 
 impl OffloadedScan {
-    /// Returns the maximum size of a page in bytes, excluding its last row.
+    /// Returns the size limit in bytes for one page of a scan. The last row of a page may exceed the limit.
     pub fn page_bytes_max() -> u64 {
         SCAN_BYTES_MAX.get() as u64
     }
 
-    /// Reads the scan's page from its view.
+    /// Reads one page of rows for this scan request, from the read snapshot of the engine that the scan holds.
     pub fn read(&self, blocking_mode: BlockingMode) -> ScanResult {
         let Op::Scan { range, rows_max, bytes_max, detail, order, is_verifiable } = &self.request.op else {
             unreachable!("only scans are detached")
@@ -52,21 +52,21 @@ impl OffloadedScan {
         }
     }
 
-    /// Loads the rows of the page into the caches, without returning them. Blocks on the disk.
+    /// Loads the rows that this scan will read into the caches, without returning them. Blocks on the disk.
     pub fn prefetch(&self) {
         // The engine records disk errors itself, so the result can be ignored.
         let _ = prefetch::prefetch_for_read(&self.view.prefetcher(), &self.request.op, SCAN_BYTES_MAX.get());
     }
 }
 
-/// The result of [`DetachedScan::read`].
+/// The result of [`OffloadedScan::read`].
 pub enum ScanResult {
     /// The page was read.
     Page(OpResult),
     /// The scan needs rows that are not cached, and was not allowed to block.
     NotCached,
     /// The scan cannot finish outside the store's event loop, and must be sent back to the store as
-    /// [`Input::RetryDetachedScan`](crate::store::Input::RetryDetachedScan).
+    /// [`Input::RetryOffloadedScan`](crate::store::Input::RetryOffloadedScan).
     MustRetryInEventLoop,
 }
 
@@ -111,8 +111,8 @@ impl Store {
         Ok(Some(Send::RunOffloadedScan(Box::new(scan))))
     }
 
-    /// Restarts a scan that the node ran outside the store's loop, and handed back because it hit a lock, an expired
-    /// key or corruption.
+    /// Restarts a scan as an ordinary request. The node first ran the scan in a separate task, outside the store's
+    /// event loop, and has returned it to the store because it hit a lock, an expired key or corruption.
     pub(in crate::store) fn rescan(
         &mut self,
         ticket: Ticket,

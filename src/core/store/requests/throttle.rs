@@ -24,10 +24,10 @@ use crate::{
     wire::{Op, RaftMessage, TxnOp},
 };
 
-/// A write is throttled for at most its timeout divided by this.
+/// While the engine's flush lags, a write is delayed for at most its timeout divided by this value.
 const THROTTLE_DELAY_TIMEOUT_DIVISOR: u32 = 4;
-/// The maximum bytes of throttled writes released in one ready cycle, plus one write. Releasing all of them together
-/// could fill the WAL.
+/// The maximum total size in bytes of the throttled writes that one ready cycle lets through. The last write may exceed
+/// the limit. Letting all delayed writes through at once could fill the WAL.
 const RELEASED_BYTES_PER_CYCLE_MAX: Threshold<usize> = threshold!("throttle-release-bytes", 1 << 20);
 /// The bytes of throttled raft appends released in one ready cycle are limited to [`RELEASED_BYTES_PER_CYCLE_MAX`] divided by
 /// this. The limit is lower because appends are not bounded by the clients' requests in flight, and because their data
@@ -38,7 +38,8 @@ const THROTTLED_APPEND_BYTES_DIVISOR: usize = 8;
 #[derive(Default)]
 pub(in crate::store) struct WriteThrottle {
     lag: FlushLag,
-    /// The delayed writes, each with the epoch version of its route.
+    /// The write requests that the throttle is delaying, each with the shard's epoch version according to the route by
+    /// which the request was sent.
     writes: Vec<(PendingDataRequest, u64)>,
     /// The delayed raft appends, oldest first.
     appends: VecDeque<RaftMessage>,

@@ -23,7 +23,8 @@ pub struct PendingDataRequest {
     pub wait_state: LockWaitState,
 }
 
-/// Whether a request has already waited for a lock, and other state that affects how it is processed.
+/// What a pending request has already waited for, such as a transaction's lock. This affects how the store processes
+/// the request.
 #[derive(Clone, PartialEq, Eq)]
 pub enum LockWaitState {
     /// A new request that has not waited.
@@ -65,7 +66,7 @@ impl PendingDataRequests {
         self.by_token.len() + self.requests_waiting_outside_raft
     }
 
-    /// Counts a request that waits outside raft, such as for a lock, towards the load limits, until [`Self::unpark`].
+    /// Counts a request that waits outside raft, such as for a lock, towards the load limits, until [`Self::stop_counting_as_waiting`].
     pub fn count_as_waiting(&mut self, request: &PendingDataRequest) {
         (self.requests_waiting_outside_raft, self.bytes) =
             (self.requests_waiting_outside_raft + 1, self.bytes + write_bytes(&request.op));
@@ -102,7 +103,8 @@ impl PendingDataRequests {
         self.by_token.values()
     }
 
-    /// Asserts that the counters match the tracked requests, and the `parked` requests, which wait outside raft.
+    /// Asserts that the counts of pending requests and their bytes match the actual requests. These are the requests in
+    /// raft groups and the `parked` ones, which wait in a queue outside raft.
     pub fn check_invariants(&self, parked: Vec<&PendingDataRequest>) {
         invariant!(
             parked.len() == self.requests_waiting_outside_raft,

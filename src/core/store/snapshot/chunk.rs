@@ -7,7 +7,7 @@ use crate::{
     wire::{RaftMessage, SnapshotChunk, SnapshotId, SnapshotRow},
 };
 
-/// The parameters for reading one chunk of an outgoing snapshot.
+/// A job that reads the rows for one chunk of a raft snapshot, which this store is sending to another store.
 pub struct ChunkJob {
     pub snapshot_id: SnapshotId,
     pub chunk_number: u32,

@@ -113,8 +113,8 @@ impl Store {
         Ok(sync_mode)
     }
 
-    /// Resumes the snapshot installations that are recorded on disk, except for replicas that could not be opened.
-    /// Returns the staging ids whose rows are still needed.
+    /// Resumes the raft snapshot installations that are recorded on disk, except for replicas that could not be opened.
+    /// Returns the ids under which those snapshots have rows in the staging table, which must be kept.
     pub(in crate::store) fn resume_installations(&mut self, view: &View) -> Result<BTreeSet<u64>, EngineError> {
         let mut stages = BTreeSet::new();
         for row in view.scan(Table::Install, &[], &[])? {
@@ -162,9 +162,10 @@ impl Store {
         }
         let IncomingSnapshot { snapshot_message: header, snapshot_id: id, staging_id: stage_id, bypasses_staging: is_in_place, .. } = incoming;
         let to_clear = if is_in_place {
-            // The rows were written directly to the data table, so none have to be moved or cleared. Remove the mark
-            // that would make them garbage after a crash: the installation record, written in this batch, keeps them
-            // from now on.
+            // The snapshot's rows were written directly to the data table, so there are no staged rows to move and no
+            // old rows to clear. Remove the record that marks the snapshot as unfinished, which would have its rows
+            // deleted after a crash. From now on the snapshot's installation record, written in this same batch,
+            // accounts for those rows.
             GarbageRanges::mark_snapshot_finished(shard, batch);
             Vec::new()
         } else {
@@ -205,8 +206,8 @@ impl Store {
         self.keep_as_orphaned(&rows, Some(range), batch);
     }
 
-    /// Continues all snapshot installations. Passes those whose rows are all in place to raft in this ready cycle, and
-    /// returns them.
+    /// Continues installing all received raft snapshots. A snapshot whose rows are now all in the data table is passed
+    /// to raft in this ready cycle. Returns those snapshots.
     pub(in crate::store) fn advance_installations(
         &mut self,
         batch: &mut Batch,

@@ -40,7 +40,8 @@ impl SnapshotInstallRecord {
         batch.put(Table::Install, group_key(self.header.shard), encode(self).into());
     }
 
-    /// Deletes old rows and moves staged rows until the budget is exhausted. Returns true once all rows are in place.
+    /// Continues installing a raft snapshot until `budget` is exhausted: deletes the replica's old rows, and then moves
+    /// the snapshot's rows from the staging table into the data table. Returns true once all rows are moved.
     pub(super) fn advance_install(&mut self, batch: &mut Batch, budget: &mut CycleWorkBudget) -> Result<bool, EngineError> {
         planted!(KeepOldRows, self.ranges_to_clear.clear());
         while let Some(range) = self.ranges_to_clear.first_mut().filter(|_| !budget.is_exhausted()) {
@@ -84,7 +85,8 @@ impl SnapshotInstallRecord {
     }
 }
 
-/// Returns whether the replica's range extends beyond the snapshot's, because the replica never applied a split.
+/// Returns whether the local replica has keys outside the range of the incoming raft snapshot `header`. That happens if
+/// the shard was split, and the replica never applied the split.
 pub fn replica_missed_split(header: &RaftMessage, replicas: &Replicas) -> bool {
     header.range.as_ref().zip(replicas.descriptor(header.shard)).is_some_and(|(new, old)| !new.covers(&old.range))
 }

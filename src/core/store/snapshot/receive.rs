@@ -36,7 +36,8 @@ use crate::{
 
 /// The maximum number of snapshots received concurrently. Further ones are rejected, and their senders retry later.
 const INCOMING_SNAPSHOTS_MAX: Threshold<usize> = threshold!("snapshots-received", 64);
-/// How far ahead of the next expected chunk a chunk may be and still be buffered. Later chunks are dropped and resent.
+/// The maximum number of chunks by which a snapshot chunk may be ahead of the next expected one and still be buffered.
+/// A chunk that is further ahead is dropped, and the sender resends it.
 const BUFFERED_CHUNKS_MAX: Threshold<u32> = threshold!("chunks-ahead", 64);
 /// An incoming snapshot is aborted after this many election timeouts without progress. The sender times out sooner.
 const IDLE_ELECTION_TIMEOUTS_MAX: u64 = 8;
@@ -58,8 +59,8 @@ pub struct IncomingSnapshot {
     /// The stats of all rows staged so far, to be verified against the sender's.
     pub received_row_stats: ShardStats,
     idle_ticks: u64,
-    /// The size of the largest chunk so far, in bytes. The timeout grows with it, since such a chunk takes long on a
-    /// slow link.
+    /// The size in bytes of the largest snapshot chunk received so far. The timeout for the next chunk grows with this
+    /// size, because a large chunk takes long to arrive over a slow link.
     largest_chunk_bytes: u64,
 }
 
@@ -68,7 +69,8 @@ impl IncomingSnapshot {
         self.snapshot_id == chunk.id && self.snapshot_message.from == chunk.raft_message.from
     }
 
-    /// Returns whether `chunk` belongs to a newer snapshot: one from a later term, or a later one from the same leader.
+    /// Returns whether this incoming raft snapshot is older than the one that `chunk` belongs to. The other one is
+    /// newer if it is from a later term, or if the same leader started it later.
     fn is_older_than(&self, chunk: &SnapshotChunk) -> bool {
         (self.term, self.snapshot_id) < (raft_message_term(&chunk.raft_message), chunk.id)
     }
@@ -107,7 +109,8 @@ pub struct SnapshotRejected;
 #[derive(Default)]
 pub struct IncomingSnapshots {
     by_shard: BTreeMap<ShardId, IncomingSnapshot>,
-    /// The staging ids whose rows are no longer needed, each with the key at which to resume deleting.
+    /// The incoming raft snapshots whose rows in the staging table are no longer needed, by staging id. Each has the
+    /// key at which to resume deleting those rows.
     staging_cleanup_cursors: BTreeMap<u64, Vec<u8>>,
     last_staging_id: u64,
     /// The shard whose snapshot chunks were last written to the staging table. The next write continues with the
@@ -247,8 +250,8 @@ impl IncomingSnapshots {
         }
     }
 
-    /// Releases the key reservation of an aborted snapshot, and schedules its rows for deletion. The snapshot must
-    /// already be removed from `by_shard`.
+    /// Releases the key range that an aborted raft snapshot had reserved on this store, and schedules the rows that it
+    /// has written for deletion. The snapshot must already be removed from `by_shard`.
     pub fn clean_up_aborted(&mut self, incoming: &IncomingSnapshot, keys: &mut KeySpace) {
         let shard = incoming.snapshot_message.shard;
         match incoming.snapshot_message.range.clone().filter(|_| incoming.bypasses_staging) {
@@ -285,8 +288,8 @@ impl IncomingSnapshots {
         shards
     }
 
-    /// Stages the buffered chunks of `shard` within the budget. Returns the snapshot once it is complete. An error is
-    /// the reason to quarantine the replica.
+    /// Writes the buffered chunks of the incoming raft snapshot of `shard` to `batch`, as far as `budget` allows.
+    /// Returns the snapshot once all its chunks are written. On an error, the caller must quarantine the replica.
     pub fn stage_chunks(
         &mut self,
         shard: ShardId,

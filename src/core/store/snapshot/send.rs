@@ -45,8 +45,8 @@ pub(super) const SLOWEST_LINK_BYTES_PER_ELECTION_TIMEOUT: u64 = 128 << 10;
 struct OutgoingSnapshot {
     snapshot_id: SnapshotId,
     snapshot_message: RaftMessage,
-    /// The engine view from which the snapshot's rows are read. It counts as idle since the receiver last made
-    /// progress, or since chunks were last resent.
+    /// The engine's read view from which the snapshot's rows are read. The view's idle timer restarts whenever the
+    /// receiver makes progress or chunks are resent.
     view: PinnedView,
     end_key: Vec<u8>,
     /// The first key of each chunk by chunk number, from the first unacknowledged chunk to the next one to send.
@@ -184,7 +184,8 @@ impl OutgoingSnapshot {
     }
 }
 
-/// The effect of a chunk acknowledgement, which the store must report to raft.
+/// How an outgoing raft snapshot has progressed after the receiver acknowledged a chunk. The store must report this to
+/// raft.
 pub enum AckOutcome {
     /// The receiver has acknowledged more chunks.
     ChunksAcked,

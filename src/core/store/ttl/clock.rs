@@ -56,7 +56,8 @@ impl Replica {
         self.group().is_some_and(Group::has_applied_own_term) && !self.ttl.clock_may_have_missed_time()
     }
 
-    /// Returns the latest timestamp that this replica has applied, or `None` if no key has ever had a TTL.
+    /// Returns the latest time on the shard's TTL clock that this replica has applied from the raft log, in
+    /// milliseconds. Returns `None` if no key has ever had a TTL.
     pub(super) fn last_applied_timestamp(&self) -> Option<u64> {
         self.machine().map(|machine| machine.shard_time_millis()).filter(|time| *time > 0)
     }

@@ -44,12 +44,12 @@ impl ExpiryQueue {
         !self.by_time.is_empty() || self.has_evicted_keys()
     }
 
-    /// Returns whether any key was evicted from the queue.
+    /// Returns whether any key with a TTL was dropped from the queue for lack of room, so that the queue is incomplete.
     pub fn has_evicted_keys(&self) -> bool {
         self.complete_until_millis != u64::MAX
     }
 
-    /// Returns whether an evicted key may have expired at `time`.
+    /// Returns whether a key that was evicted from the expiry queue for lack of room may have expired at `time`.
     pub fn may_have_evicted_expired_key(&self, time: u64) -> bool {
         self.complete_until_millis < time
     }

@@ -76,12 +76,13 @@ struct ExpiredKeyRemovalPlan {
 }
 
 /// Schedules the TTL work of a store's leaders, and holds the clocks that all its shards share. Each replica owns its
-/// [`state::ShardTtl`].
+/// [`state::ShardTtlState`].
 #[derive(Default)]
 pub(super) struct TtlScheduler {
     /// The shards whose replica has an [`ExpiryState`], because it leads or did so recently.
     led_shards: BTreeSet<ShardId>,
-    /// The next key of each TTL scan in progress.
+    /// For each shard whose leader is scanning its rows to find the keys with a TTL, the key at which that scan
+    /// continues.
     scan_cursors: BTreeMap<ShardId, Vec<u8>>,
     /// The shards whose TTL scan hit a corrupt value, and is paused until the next tick.
     paused_scans: BTreeSet<ShardId>,
@@ -128,8 +129,8 @@ impl TtlScheduler {
         Some((expiries, machine))
     }
 
-    /// Starts a new leader's TTL scan once it has applied all earlier entries. Called after each ready cycle of
-    /// `replica`.
+    /// If `replica` is a new leader that has applied all entries of earlier terms, starts scanning its shard for keys
+    /// with a TTL. Called after each ready cycle of `replica`.
     pub fn begin_scan(&mut self, replica: &mut Replica, cx: &Context) {
         if !replica.ttl.has_ttl_clock() {
             return;
@@ -155,8 +156,9 @@ impl TtlScheduler {
         }
     }
 
-    /// Returns the first key that the leader's TTL scan has not covered, or `None` if the scan is complete. The leader
-    /// may not know the locks from that key on.
+    /// A new leader scans its shard's rows for TTLs and locks. Returns the first key that this scan has not reached
+    /// yet, or `None` if the scan is complete. The leader may be unaware of locks on the returned key and on later
+    /// keys.
     pub fn first_key_awaiting_ttl_scan(&self, replica: &Replica) -> Option<&[u8]> {
         let group = replica.group()?;
         let expiries = replica.ttl.expiry_state.as_ref().filter(|own| own.term == group.leadership().1);
@@ -222,8 +224,8 @@ impl TtlScheduler {
         self.paused_scans.insert(shard);
     }
 
-    /// Schedules an expiry check for the shards in `dirty` that this store leads, since they may be about to confirm
-    /// reads, which must not return expired keys.
+    /// Schedules a check for expired keys in each shard in `dirty` that this store leads. These shards have pending
+    /// raft work, and may be about to confirm reads, which must not return expired keys.
     fn schedule_checks(&mut self, dirty: &BTreeSet<ShardId>) {
         if !self.led_shards.is_empty() {
             self.shards_to_check.extend(dirty.iter().filter(|shard| self.led_shards.contains(shard)));
@@ -245,8 +247,9 @@ impl TtlScheduler {
         self.led_shards.iter().copied().collect()
     }
 
-    /// Decides which keys `replica` removes next, and dequeues them. `has_new_follower` says whether a follower has
-    /// joined or returned, and is `None` while the shard may not propose.
+    /// Decides which expired keys `replica` proposes to delete next, and takes them out of its expiry queue.
+    /// `has_new_follower` says whether a follower has joined or come back. It is `None` while the shard must not
+    /// propose anything.
     fn plan_removal(
         &mut self,
         replica: &mut Replica,
@@ -256,8 +259,8 @@ impl TtlScheduler {
         let shard = replica.shard;
         let is_scanning = self.scan_cursors.contains_key(&shard);
         let entry_bytes = expiry_proposal_bytes_max(&cx.config);
-        // Call `expiries` even if the shard may not propose a removal now, because the call also drops the expiry state
-        // of a replica that is no longer the leader.
+        // Call `leader_expiry_state` even if the shard may not propose a removal of expired keys now. The call has a
+        // side effect: it drops the expiry state of a replica that is no longer the leader.
         let (expiries, machine) = self.leader_expiry_state(replica, cx)?;
         expiries.must_propose_clock_time |= has_new_follower?;
         let has_overdue_keys = expiries.has_overdue_keys();
@@ -332,8 +335,9 @@ impl Replica {
     }
 }
 
-/// Scans the shard's rows with a TTL, a lock or a write id, as far as the budget allows, and collects their
-/// expiries and locks. Advances `from` to the next row, and returns whether the scan is complete.
+/// Scans those rows of the shard that have a TTL, a lock or a write id, until `budget` is used up. Adds their expiry
+/// times to `expiries` and their locks to `locks`. Advances `from` to the next row, and returns whether the scan is
+/// complete.
 fn scan_rows(
     expiries: &mut ExpiryState,
     view: &View,

@@ -27,8 +27,8 @@ use crate::{
 const WALL_CLOCK_AGREEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl TtlScheduler {
-    /// Advances the clock of `replica` by the downtime that it may have missed (its *gap*), if the replica leads its
-    /// shard and has applied all entries of earlier leaders.
+    /// Advances the TTL clock of `replica` by the time during which the shard was down, which that clock may not have
+    /// counted. Does so only if the replica leads its shard and has applied all entries of earlier leaders.
     #[inline]
     pub fn advance_clock_past_downtime(&mut self, replica: &mut Replica, cx: &Context) {
         if !replica.ttl.clock_may_have_missed_time() || !replica.group().is_some_and(Group::has_applied_own_term) {

@@ -44,8 +44,8 @@ impl Replica {
 }
 
 impl TtlScheduler {
-    /// Returns the expiry of the key of `write` if a removal must be proposed before the write. A write that depends on
-    /// the old value must not see an expired one.
+    /// Returns the expiry time of the key of `write` if that key has expired, and its removal must be proposed before
+    /// the write. This keeps a write that depends on the key's old value from seeing an expired one.
     #[inline]
     pub fn expiry_blocking_write(
         &mut self,
@@ -96,8 +96,8 @@ impl TtlScheduler {
         replica.ttl.clock_may_have_missed_time() || replica.last_applied_timestamp().is_some_and(is_behind)
     }
 
-    /// Returns the times on the shard's TTL clock that `read` needs to evaluate TTLs. On a follower, `leader_clock_time`
-    /// returns the time that came with the read index.
+    /// Returns the times on the shard's TTL clock that `read` needs to evaluate TTLs. On a follower, `leader_time`
+    /// returns the reading of that clock which the leader sent together with the read index.
     #[inline]
     pub fn ttl_times_for_read(
         &self,

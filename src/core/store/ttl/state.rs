@@ -19,7 +19,8 @@ use crate::{
 #[derive(Default)]
 pub struct ShardTtlState {
     pub clock: Option<ShardTtlClock>,
-    /// The state for expiring keys, which only a leader has. Only [`super::Ttls::leader_expiry_state`] creates and drops it.
+    /// The state that the shard's leader needs to remove expired keys. `None` on a follower. Only
+    /// [`super::TtlScheduler::leader_expiry_state`] creates and drops it.
     pub(super) expiry_state: Option<Box<ExpiryState>>,
 }
 
@@ -39,7 +40,8 @@ impl ShardTtlState {
         self.clock.map_or(0, |mut clock| clock.millis_at(now))
     }
 
-    /// Makes a leader log the time on its TTL clock with the next proposal for expired keys.
+    /// Makes the shard's leader record the current time of its TTL clock in the raft log, with its next proposal to
+    /// remove expired keys. Does nothing on a follower.
     pub fn request_clock_time_proposal(&mut self) {
         if let Some(expiries) = &mut self.expiry_state {
             expiries.must_propose_clock_time = true;
@@ -81,12 +83,13 @@ pub struct ShardTtlClock {
     /// because only inputs tell the store the node's current time.
     pub last_set_at: Instant,
     pub shard_time_millis: u64,
-    /// Whether the clock may have missed a long interval, such as downtime before a restart.
+    /// Whether this TTL clock may be far behind, because it did not count a long interval such as the downtime before a
+    /// restart.
     pub may_have_missed_downtime: bool,
 }
 
 impl ShardTtlClock {
-    /// Starts the clock at `now`, unless it is already running.
+    /// Starts the shard's TTL clock at `now`, unless it is already running.
     pub fn start(&mut self, now: Instant) {
         if self.last_set_at == Instant::default() {
             self.last_set_at = now;
@@ -122,7 +125,8 @@ pub(super) struct ExpiryState {
     /// Whether the leader must write the current time of the shard's TTL clock to the raft log, because a replica's
     /// copy of that clock may have missed some time.
     pub must_propose_clock_time: bool,
-    /// The keys of each removal in flight, by proposal token, with their expiries in ascending order.
+    /// The proposed removals of expired keys that are still in flight, by proposal token. Each lists its keys with
+    /// their expiry times, in ascending order.
     pub key_removals_in_flight: BTreeMap<u64, Vec<(Bytes, u64)>>,
 }
 

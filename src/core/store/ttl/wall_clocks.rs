@@ -16,7 +16,7 @@ const VALID_CLOCK_MIN_MILLIS: u64 = 1_577_836_800_000;
 /// A reading of a wall clock.
 struct WallClockReading {
     unix_millis: u64,
-    /// When the reading was taken, or arrived from a peer.
+    /// When this node read its own wall clock or, for a peer's clock, when the peer's reading arrived.
     at: Instant,
     /// The age of the reading in ticks.
     age_ticks: usize,

@@ -55,7 +55,8 @@ impl CertificateAuthorities {
         self.check(&*self.client_verifier, chain)
     }
 
-    /// Verifies `chain` as a port between nodes would. Returns the earliest expiry, like [`Self::check_client`].
+    /// Verifies `chain` as the certificate chain of a node, as a port for connections between nodes would. Returns the
+    /// earliest expiry time in the chain, like [`Self::check_client`].
     pub fn check_node(&self, chain: &[CertificateDer<'_>]) -> Result<Duration, TlsError> {
         self.check(self, chain)
     }

@@ -54,8 +54,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct ConsistentSnapshotCoordinator {
     router: Router,
     cache: Arc<Mutex<ConsistentSnapshotCache>>,
-    /// What earlier snapshots have shown about how long the stores need to pause their writes. Determines the length of
-    /// the next pause.
+    /// How long the stores needed to pause their writes for earlier consistent snapshots. Determines the length of the
+    /// write pause for the next one.
     write_pause_history: Arc<Mutex<WritePauseHistory>>,
     snapshot_sharing_state: Arc<Mutex<SnapshotSharingState>>,
     /// How long the stores pause their writes for a snapshot in a fast cluster: this node's `limits.cut-pause-max`.

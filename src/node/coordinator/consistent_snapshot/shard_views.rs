@@ -1,5 +1,5 @@
-//! A node's cache of which store holds each shard view of a consistent snapshot. A shard view is the snapshot's part
-//! for one shard.
+//! A node's cache that records, for each shard of a consistent snapshot, which store serves that shard's part of the
+//! snapshot. Such a part is called a *shard view*.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
 
@@ -142,8 +142,9 @@ impl ConsistentSnapshotCache {
         last.map_or(&range.start, |(start, _)| start.max(&range.start)).clone()
     }
 
-    /// Records a read of `key` in a snapshot. Returns the address of the key's store, and whether the caller must send
-    /// a keep-alive to all stores.
+    /// Looks up which store serves `key` in the consistent snapshot `snapshot`. Returns that store's address, and
+    /// whether the caller must now send a keep-alive for the snapshot to all stores. If it must, the keep-alive is
+    /// recorded as sent.
     pub fn record_key_read(
         &mut self,
         snapshot: ConsistentSnapshotId,

@@ -217,7 +217,8 @@ impl ConsistentSnapshotCoordinator {
         }
     }
 
-    /// Takes shared snapshots until no scan is waiting.
+    /// Takes one consistent snapshot after another, each shared by the scans that are waiting for one, until no scan is
+    /// waiting any longer.
     async fn serve_waiting_scans(self) {
         while self.prune_cancelled_scans() {
             let id = ConsistentSnapshotId::new(self.router.rng().nonzero_id(), "");
@@ -240,8 +241,9 @@ impl ConsistentSnapshotCoordinator {
         host.is_snapshot_task_running
     }
 
-    /// Announces the shared snapshot `id` to the stores, and returns the time until all of them can pause their writes.
-    /// Without this step, one store's refusal would waste the pauses of all others.
+    /// Announces the consistent snapshot `id`, which several scans will share, to the stores, and returns the time
+    /// until all of them are ready to pause their writes for it. Without this step, one store might refuse to pause,
+    /// and all others would have paused for nothing.
     async fn announce_snapshot_to_stores(&self, id: ConsistentSnapshotId) -> Duration {
         let (stores, _) = self.stores_to_pause_and_skip();
         let replies =

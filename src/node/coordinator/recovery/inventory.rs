@@ -86,8 +86,8 @@ impl ClusterInventory {
         }
     }
 
-    /// Finalizes the inventory after the last response. Fails with the reason if a Prophet member may not know all
-    /// stores yet.
+    /// Completes the inventory of the cluster's stores and replicas, after the last node has responded. Fails if the
+    /// list of stores may be incomplete, because a Prophet member may not know all stores yet.
     pub fn finish(mut self) -> Result<ClusterInventory, Error> {
         self.mark_replaced_stores_lost();
         self.incomplete_reason.take().map(prophet_unavailable).map_or(Ok(self), Err)

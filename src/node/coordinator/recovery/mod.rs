@@ -147,8 +147,8 @@ impl RecoveryCoordinator {
     }
 }
 
-/// Returns Prophet's members according to `inventory`. Fails unless the inventory confirms that only the specified
-/// nodes and stores are lost.
+/// Returns Prophet's members according to `inventory`, which holds the responses of the surviving nodes. Fails unless
+/// those responses confirm that only the specified nodes and stores are lost.
 fn members_after_confirming_loss(
     inventory: &ClusterInventory,
     lost: &[String],

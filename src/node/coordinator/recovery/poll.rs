@@ -43,8 +43,8 @@ pub(super) fn collect_inventory(router: &Router) -> BoxFuture<'_, Result<Cluster
                 inventory.unresponsive_stores().map(|store| store.client_address.clone()).filter(&mut is_new).collect();
             members = inventory.members().map(|member| member.rpc_address.clone()).filter(is_new).collect();
         }
-        // This poll starts by querying this node itself, and learns of all other nodes from that response. Without it,
-        // the result would wrongly show that no node has survived.
+        // Fail if no node has responded, not even this one. The poll learns of all other nodes from this node's own
+        // response, so without that response the result would wrongly show that no node has survived.
         if !has_response {
             return Err(Error::new(Cause::ProphetUnavailable, "this node did not report its own replicas; try again"));
         }
@@ -92,7 +92,7 @@ async fn fetch_orphaned_ranges(router: &Router, inventory: &ClusterInventory) ->
     join_all(responses).await.concat()
 }
 
-/// Finds the missing stores whose nodes have quarantined their files; see [`ClusterInventory::with_quarantined_files`].
+/// Finds the missing stores whose nodes have quarantined their files; see [`ClusterInventory::stores_with_quarantined_files`].
 async fn find_quarantined_stores(router: &Router, inventory: &ClusterInventory) -> BTreeSet<StoreId> {
     let is_missing =
         |store: &&StoreInfo| store.state != StoreState::Removed && !inventory.replicas.contains_key(&store.id);

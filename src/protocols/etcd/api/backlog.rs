@@ -39,7 +39,8 @@ pub(crate) struct ResponseBacklog {
     response_memory_bytes_max: u32,
 }
 
-/// Removes a response from the backlog when it is dropped.
+/// A guard that keeps a response on its connection's list of responses that the client has not read yet. Dropping the
+/// guard removes the response from that list.
 struct UnreadResponseGuard(Arc<ResponseBacklog>, u64);
 
 impl Drop for UnreadResponseGuard {

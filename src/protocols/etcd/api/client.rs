@@ -34,7 +34,7 @@ pub struct Connection {
 /// The sending half of a streaming call. Dropping it closes the request stream.
 pub struct Requests(mpsc::UnboundedSender<Bytes>);
 
-/// The receiving half of a call.
+/// The half of a gRPC call from which the client reads the server's response messages.
 pub struct ResponseReceiver {
     body: Incoming,
     buffer: BytesMut,

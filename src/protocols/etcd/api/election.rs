@@ -34,7 +34,8 @@ use crate::{
 
 /// The TTL in seconds of the lease granted to a candidate that specifies none, as in etcd.
 const DEFAULT_TTL: i64 = 60;
-/// The delay before a failed read or withdrawal is retried.
+/// The delay before a `Lock` or `Campaign` call retries a failed read, or a failed deletion of its own key from the
+/// queue of candidates.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The `CREATE` target of a compare. This constant and the following ones are values of etcd's protobuf enums.
@@ -77,7 +78,8 @@ pub(crate) async fn campaign(
         let leadership = tokio::select! {
             biased;
             () = sender.closed() => Err(Status::DEADLINE_EXCEEDED),
-            // Keep the key on shutdown, so that the client keeps its place when it retries on another node.
+            // If this node is shutting down, return without deleting the candidate's election key. The client then
+            // keeps its place in the queue of candidates when it retries on another node.
             () = session.cache().host().stopped() => return drop(sender.send(Err(Status::STOPPED))),
             // Pass no deadline: the caller of `campaign` already enforces it, as it does for every unary call.
             outcome = wait_for_stream_termination(&session, CallOptions { deadline: None, ..options }) => outcome.map(|()| 0),
@@ -262,8 +264,9 @@ impl Session {
                 let is_taken_over = read.first_kv_of(1).is_some_and(|kv| kv.mod_revision != candidate.written_revision);
                 return if is_taken_over { self.rewrite_leader_key(candidate).await } else { Ok(read.revision()) };
             };
-            // Another candidate is still ahead of this candidate's key, so the key has not won the election yet. An
-            // earlier call with the same lease may still be waiting, but none can have been told that it has won.
+            // Another candidate is still ahead in the queue, so this candidate has not won the election yet. An earlier
+            // call with the same lease may still be waiting, but cannot have been told that it has won. A later win is
+            // therefore this candidate's first.
             candidate.is_first_election_win = true;
             if predecessor_subscription.as_ref().is_some_and(|watched| watched.range == predecessor) {
                 probe!(Etcd, "a candidate for an etcd lock waits");
@@ -328,8 +331,9 @@ impl Session {
         }
         let withdrawal = only_if(vec![mod_revision_equals(&leader_key.key, *written_revision)], remove);
         probe!(Etcd, "a candidate for an etcd lock leaves the queue");
-        // A retry is safe, because the deletion applies only while the key still has this call's write. Retry on a full
-        // disk or a memory shortage too, because both are temporary.
+        // Retrying the deletion of the candidate's key is safe, because it applies only while the key still has the
+        // revision at which this call wrote it. Retry on a full disk or a memory shortage too, because both are
+        // temporary.
         let is_transient = |status: Status| matches!(status.code, Code::UNAVAILABLE | Code::RESOURCE_EXHAUSTED);
         while self.run_txn(withdrawal.clone()).await.is_err_and(is_transient) {
             self.cache().host().sleep(RETRY_DELAY).await;

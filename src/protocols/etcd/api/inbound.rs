@@ -144,7 +144,7 @@ impl RequestReader {
     }
 
     /// Waits for the next frame of the body. A partly received message must be completed, or grow by
-    /// [`DEADLINE_EXTENSION_BYTES`], within the request timeout.
+    /// [`BYTES_PER_DEADLINE_EXTENSION`], within the request timeout.
     async fn wait_for_frame(&mut self) -> Result<Option<Result<Frame<Bytes>, axum_core::Error>>, Status> {
         if !self.has_single_request && self.is_buffer_empty() && self.body.size_hint().lower() == 0 {
             return Ok(self.body.frame().await);

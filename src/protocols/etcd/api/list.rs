@@ -45,7 +45,7 @@ pub(crate) struct StreamedRangeResponse {
 }
 
 /// Evaluates an [ascending](RangeRequest::is_ascending) range request. If the result is too large to buffer, the
-/// response has no key-value pairs, and a [`StreamedRange`] is returned to stream them.
+/// response has no key-value pairs, and a [`StreamedRangeResponse`] is returned to stream them.
 pub(crate) async fn evaluate_range_request(
     draft: &UncommittedKeyspace<'_>,
     request: &RangeRequest,

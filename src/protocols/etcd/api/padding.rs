@@ -11,7 +11,8 @@ use crate::format::Status;
 /// The bytes that fill up a range response to its announced length if it fails midway: the protobuf field `more =
 /// true`, repeated. Even a client that ignored the error status would then know that keys are missing.
 static RANGE_RESPONSE_PADDING: [[u8; 2]; 8 << 10] = [[0x18, 1]; 8 << 10];
-/// A three-byte encoding of `more = true`, for padding an odd number of bytes.
+/// The protobuf field `more = true`, encoded in three bytes instead of the usual two. It is used if a failed range
+/// response must be padded with an odd number of bytes.
 const ODD_LENGTH_PADDING: &[u8] = &[0x18, 0x81, 0];
 
 /// An item of the response stream: a chunk of the message, an error, or `None` at the end of the call.
@@ -26,7 +27,7 @@ pub(super) struct MessagePadder {
 }
 
 impl MessagePadder {
-    /// Returns a padder for a framed message that is `bytes` long.
+    /// Creates a padder for a gRPC message whose announced length, including its frame, is `bytes`.
     pub fn new(bytes: usize) -> MessagePadder {
         MessagePadder { sent_bytes: bytes, unsent_bytes: bytes, failure: None }
     }

@@ -20,8 +20,8 @@ pub trait ConnectedClient: Send + Sync + 'static {
 pub trait Caller: Send + Sync + 'static {
     /// Returns the user's name, which is empty in a cluster without users.
     fn user(&self) -> &str;
-    /// Returns the name of the caller's keyspace, which is that of the user who owns it. It is empty for the default
-    /// keyspace.
+    /// Returns the name of the etcd keyspace that the caller's requests operate on. A keyspace is named after the user
+    /// who owns it, and the default keyspace has an empty name.
     fn keyspace(&self) -> &str;
     /// Returns whether the user may write to its keyspace.
     fn may_write(&self) -> bool;

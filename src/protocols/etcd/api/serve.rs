@@ -42,7 +42,7 @@ pub struct Connection {
     backlog: Arc<ResponseBacklog>,
 }
 
-/// The response to a call that has a single request.
+/// The response to a unary gRPC call, in which the client sends one request message instead of a stream.
 enum UnaryResponse {
     /// A response that is encoded as a gRPC frame. It must still be converted to JSON if the client uses JSON, and its
     /// memory must still be reserved from a pool.
@@ -273,8 +273,8 @@ impl Connection {
             if bytes <= MemoryBudget::UNCHARGED_BYTES {
                 return Ok(UnaryResponse::Ready(response));
             }
-            // If there is no memory, drop the response and repeat the read later. Holding it while waiting would use
-            // unaccounted memory.
+            // If no memory can be reserved for this response, drop it, and execute the read again later. Keeping the
+            // response while waiting would use memory that no budget accounts for.
             match share_permit.take().or_else(|| self.backlog.try_reserve(bytes)) {
                 Some(share_permit) => {
                     match self.reserve_response_memory(attach_permit(response, Box::new(share_permit)), pool) {

@@ -95,8 +95,8 @@ pub(crate) fn spawn_stream(
         };
         item.map(|item| {
             has_ended = !matches!(item, Some(Ok(_)));
-            // For a single JSON document, the HTTP status has already been sent, so aborting the body is the only way
-            // to report an error.
+            // If the response is a single JSON document, pass an error on as a failure of the HTTP body. The HTTP
+            // status has already been sent, so aborting the body is the only way to report it.
             if is_one_document {
                 item.map(|chunk| chunk.map(Frame::data))
             } else {

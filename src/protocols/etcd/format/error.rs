@@ -98,7 +98,8 @@ impl Error {
         Error::new(Cause::Refused(code), reason)
     }
 
-    /// Returns the error for a request that exceeds a limit which etcd itself does not have.
+    /// Returns a `RESOURCE_EXHAUSTED` error, for a request that exceeds a limit that is specific to MatrixKV and has no
+    /// error of its own in etcd.
     pub(crate) fn exhausted(reason: impl Display) -> Error {
         Error::refused(Code::RESOURCE_EXHAUSTED, reason)
     }

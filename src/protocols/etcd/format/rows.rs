@@ -217,7 +217,7 @@ pub struct LogRow {
 /// too large for one log row.
 #[derive(Clone, PartialEq, Message)]
 pub struct PartBounds {
-    /// The inclusive start of the range.
+    /// The inclusive start of the key range that contains the keys of all events in this row.
     #[prost(bytes = "vec", tag = 1)]
     pub start: Vec<u8>,
     /// The exclusive end of the range, or empty if it is unbounded.
@@ -321,7 +321,7 @@ impl RowKeyBuilder {
     }
 
     /// Returns the key of the single row in which older releases stored the fencing token for applying the log. It is
-    /// also the prefix of the keys of [`Self::fence_rows`], which replace it.
+    /// also the prefix of the keys of [`Self::fencing_token_keys`], which replace it.
     pub fn legacy_fencing_token_key(&self) -> Bytes {
         self.key(b'q', &[], &[])
     }
@@ -345,7 +345,8 @@ pub fn encode_key_row_value(kv: &KeyValue) -> Bytes {
     KeyValue { key: Bytes::new(), ..kv.clone() }.encode_to_vec().into()
 }
 
-/// Encodes the value of a lease row without a checkpoint.
+/// Encodes the value of the row that stores an etcd lease, with its id and TTL but without a checkpoint (a persisted
+/// expiry time).
 pub fn encode_lease_row_value(id: i64, ttl: i64) -> Bytes {
     LeaseRow { id, ttl, checkpoint: None }.encode_to_vec().into()
 }

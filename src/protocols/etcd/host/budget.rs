@@ -46,7 +46,8 @@ impl<'a> MemoryBudget<'a> {
         self.memory_permits
     }
 
-    /// Releases `bytes` for reuse by later calls of [`Self::charge`]. They stay charged to the pool.
+    /// Makes `bytes` of this budget available again to later calls of [`Self::charge`]. The bytes are not returned to
+    /// the shared memory pool from which the budget took them.
     pub fn release(&mut self, bytes: usize) {
         self.used_bytes -= bytes;
     }

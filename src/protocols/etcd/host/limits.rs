@@ -34,8 +34,8 @@ pub(crate) struct Limits {
     pub lease_checkpoints: bool,
     /// The maximum length of a row key.
     pub key_bytes_max: usize,
-    /// The maximum size of a write request. It ensures that the write's event, which also holds the key's previous
-    /// value, fits into one log row.
+    /// The maximum size in bytes of a write request. It is low enough that the resulting event, which also holds the
+    /// key's previous value, fits into one row of the keyspace's event log.
     pub request_bytes_max: usize,
     /// The size limit in bytes for the events that are stored in one row, and for one page of a scan.
     pub row_and_page_bytes_max: usize,

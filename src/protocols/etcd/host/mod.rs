@@ -63,7 +63,8 @@ pub trait Host: Send + Sync + 'static {
     /// Returns how many times a recovery from quorum loss has rolled back the row `key`, as of this node's last access
     /// to its shard. Returns `None` if the shard's route is unknown.
     fn quorum_loss_recovery_count(&self, key: &[u8]) -> Option<u64>;
-    /// Returns whether the layer's key range is reserved. Until it is, keys in that range belong to other clients.
+    /// Returns whether the key range in which the etcd layer stores its rows has been reserved for it. Until then, keys
+    /// in that range belong to the clients of other protocols.
     fn is_key_range_reserved(&self) -> ResultFuture<'_, bool>;
     /// Reserves the layer's key range permanently. Fails if the cluster version is too old, or if the range contains
     /// keys.

@@ -42,12 +42,14 @@ pub enum ScanQueue {
 }
 
 impl Scan {
-    /// Returns a scan for keys and values, in the queue for the node's own work.
+    /// Returns a scan that reads both keys and values. It waits in the queue for the node's background scans, not in
+    /// one for a keyspace's clients.
     pub(crate) fn with_values(range: KeyRange, rows_max: usize, bytes_max: usize) -> Scan {
         Scan { range, detail: ScanDetail::Values, rows_max, bytes_max, queue: ScanQueue::Background }
     }
 
-    /// Returns a scan for keys only, in the queue for the node's own work.
+    /// Returns a scan that reads only the keys in `range`, without their values. It waits in the admission queue for
+    /// the node's background work, not in that of a client.
     pub(crate) fn keys(range: KeyRange, rows_max: usize, bytes_max: usize) -> Scan {
         Scan { detail: ScanDetail::Keys, ..Scan::with_values(range, rows_max, bytes_max) }
     }
@@ -73,7 +75,8 @@ pub trait Storage: Send + Sync + 'static {
     fn size(&self, range: KeyRange) -> ResultFuture<'_, u64>;
     /// Returns the number of rows in `range`.
     fn count(&self, range: KeyRange) -> ResultFuture<'_, u64>;
-    /// Runs a transaction. Fails with [`crate::Cause::NoSpace`] if the disk space that `space` allows is used up.
+    /// Runs `program` as a transaction. `space` says how much of the disk reserve the transaction may use. Fails with
+    /// [`crate::Cause::NoSpace`] if the disk is fuller than that allows.
     fn transact(&self, program: Program, space: DiskSpacePolicy) -> ResultFuture<'_, ProgramResult>;
     /// Groups the sorted `rows` by shard, using this node's cached routes. Returns one range of indexes for each shard.
     fn group_by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>>;
@@ -85,7 +88,7 @@ pub trait Storage: Send + Sync + 'static {
 pub enum DiskSpacePolicy {
     /// The transaction may use only the free space beyond `limits.disk-reserve`.
     MayNotUseReserve,
-    /// The free space and half of `limits.disk-reserve`. Used for writes that eventually free space: deletions, and
-    /// everything that a compaction depends on.
+    /// The transaction may use the free disk space, including half of the space that `limits.disk-reserve` holds back.
+    /// Used for writes that eventually free space: deletions, and everything that a compaction depends on.
     MayUseReserve,
 }

@@ -14,7 +14,7 @@ use matrixkv_base::types::Instant;
 
 use crate::host::StalenessBound;
 
-/// The maximum difference between the oldest and the newest revision in an `AppliedHistory`. A read replays the
+/// The maximum difference between the oldest and the newest revision in an `AppliedRevisionHistory`. A read replays the
 /// keyspace's log from one of these revisions, so this bounds the cost of a read.
 const RETAINED_REVISION_SPAN_MAX: i64 = 2048;
 
@@ -26,11 +26,12 @@ pub(super) struct AppliedRevisionHistory(VecDeque<(Instant, i64)>);
 /// `freshness`, its rows reflect at least the revision `oldest_applied_revision`. Captured when the read starts.
 #[derive(Clone, Copy)]
 pub(super) struct StaleReadBounds {
-    /// How recently the local replica must have served a linearizable read.
+    /// The limit on the staleness of the local replica, expressed as how recently it must have served a linearizable
+    /// read.
     pub freshness: StalenessBound,
-    /// The revision up to which the keyspace's rows on the local replica are guaranteed to be up to date, provided that
-    /// the replica satisfies `freshness`. This node saw that the revision was applied at the time
-    /// [`Freshness::last_read_required_after`].
+    /// If the local replica satisfies `freshness`, its per-key rows are guaranteed to include all of the keyspace's
+    /// events up to this revision. [`Freshness::last_read_required_after`] is the time at which this node saw that the
+    /// revision had been applied.
     pub oldest_applied_revision: i64,
 }
 
@@ -45,8 +46,9 @@ impl AppliedRevisionHistory {
         while self.0.pop_front_if(|(_, first)| *first < oldest).is_some() {}
     }
 
-    /// Returns the range of applied revisions that a new read may use, or `None` before the first head (the keyspace's
-    /// metadata row) has been read.
+    /// Returns how stale the rows may be that a new read uses: the oldest applied revision that they may reflect, and
+    /// the matching freshness requirement. Returns `None` until this node has read the keyspace's metadata row for the
+    /// first time.
     pub fn stale_read_bounds(&self) -> Option<StaleReadBounds> {
         let (required, oldest) = *self.0.front()?;
         Some(StaleReadBounds {

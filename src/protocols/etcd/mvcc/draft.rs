@@ -25,9 +25,10 @@ const CONCURRENT_READS_MAX: usize = 512;
 /// A view of a keyspace, plus the uncommitted changes made on top of it.
 pub(crate) struct UncommittedKeyspace<'a> {
     pub view: View<'a>,
-    /// The number of uncommitted revisions that are complete, which excludes one that is still in progress.
+    /// The number of uncommitted revisions to which no more events will be added. A revision whose request is still
+    /// being evaluated is not counted.
     completed_revision_count: i64,
-    /// Whether the next revision is in progress, that is, already has an event.
+    /// Whether an event has already been added to the keyspace's next revision, so that this revision is being built.
     is_revision_in_progress: bool,
     /// The contents of the keys that uncommitted requests have changed, or that were prefetched. For a key that is also
     /// within a range in `deleted`, the entry here takes precedence.
@@ -41,7 +42,7 @@ pub(crate) struct UncommittedKeyspace<'a> {
     /// The key bounds of each overflow row (*staged part*) written so far. If the events of a commit do not fit into
     /// its single row in the log, they are written to such rows ahead of the commit.
     staged_part_bounds: Vec<PartBounds>,
-    /// The number of concurrent reads that the next [`Self::get_batch`] starts.
+    /// The number of keys that the next call of [`Self::get_batch`] reads concurrently.
     read_concurrency: usize,
 }
 
@@ -116,8 +117,8 @@ impl<'a> UncommittedKeyspace<'a> {
         self.deleted_ranges.iter().any(|range| range.contains(key))
     }
 
-    /// Reads a prefix of `keys` concurrently and returns their contents. Reads at least one key, and stops once the
-    /// values fill a page.
+    /// Reads the first few of `keys` concurrently, and returns their contents in order. Reads at least one key, and
+    /// stops once the total size of the values exceeds the byte limit of a page.
     pub(super) async fn get_batch(&mut self, keys: &[Bytes]) -> Result<Vec<Option<KeyValue>>, Error> {
         let mut reads = FuturesOrdered::from_iter(keys.iter().take(self.read_concurrency).map(|key| self.get(key)));
         let mut found = Vec::new();

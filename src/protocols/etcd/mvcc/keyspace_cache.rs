@@ -39,8 +39,8 @@ use crate::{
     host::{DiskSpacePolicy, Host, Limits, SCAN_PAGE_ROWS_MAX, Scan, ScanQueue, Storage},
 };
 
-/// The maximum number of log pages that one [`KeyspaceCache::read_linearizable_head`] reads. Readers fetch the remaining rows on
-/// demand.
+/// The maximum number of pages of a keyspace's change log that one call of [`KeyspaceCache::read_linearizable_head`]
+/// loads into the cache. Any further rows of that log are fetched when a read needs them.
 const LOG_PAGES_PER_REFRESH_MAX: usize = 8;
 
 /// A node's cache of one keyspace: its head (metadata) row, recent log rows and recently used keys. [`Self::read_linearizable_head`]
@@ -90,7 +90,8 @@ impl KeyspaceCache {
         &self.read_queues
     }
 
-    /// Calls `work` with the applied revisions that this node has seen recently.
+    /// Calls `work` with this node's record of the keyspace's recent applied revisions. An applied revision is one up
+    /// to which the keyspace's event log has been written to the rows of its keys.
     pub(super) fn with_applied_history<T>(&self, work: impl FnOnce(&AppliedRevisionHistory) -> T) -> T {
         work(&self.lock().applied_history)
     }
@@ -170,8 +171,8 @@ impl KeyspaceCache {
         let now = self.host().now();
         let mut state = self.lock();
         let has_advanced = state.head_row().is_some_and(|cached| cached.revision < head.revision);
-        // Wake the watch subscriptions while holding the lock, so that a watch stream which sees the new revision also
-        // finds its affected watchers woken.
+        // Wake the watch subscriptions while still holding the cache's lock. A watch stream that sees the new revision
+        // in the cache can then rely on all watchers with events up to that revision having been woken.
         let lineage = state.compare_commit_history(before, head);
         match lineage {
             CommitHistoryRelation::ReplacedDuringRead => return,
@@ -268,7 +269,8 @@ impl KeyspaceCache {
         self.lock().log_tail.has_key(key)
     }
 
-    /// Returns the contents of `key` at the revision of `head`, if they are cached.
+    /// Returns the value and metadata of `key` as of the revision in `head` (the keyspace's metadata row), if they are
+    /// cached.
     pub fn cached_key(&self, key: &[u8], head: &Head) -> Option<KeyValue> {
         let state = self.lock();
         state.log_tail.key_at(key, head.revision).filter(|_| state.has_same_keyspace_generation(head))
@@ -278,8 +280,8 @@ impl KeyspaceCache {
     /// keyspace's metadata row.
     pub fn cache_key_value(&self, kv: &KeyValue, head: &Head) {
         let (size, mut state) = (self.cache_limits(), self.lock());
-        // Compare the whole head (the keyspace's metadata row), not just the generation: after a recovery, a revision
-        // can be reused for other events.
+        // Cache the pair only if the cached head (the keyspace's metadata row) equals `head` in every field. Comparing
+        // only their generations is not enough: after a recovery, the same revision can be reused for other events.
         if state.head_row() == Some(head) {
             state.log_tail.cache_key(kv, head.revision, size);
         }
@@ -292,8 +294,9 @@ impl KeyspaceCache {
         state.has_same_keyspace_generation(head) && !state.log_tail.contiguous_batches_after(revision, 1).is_empty()
     }
 
-    /// Calls `work` with the cached overlays, which hold the results of replaying the log for recent range reads. They
-    /// are evicted together with the cache of older log rows, so this also marks that cache as recently used.
+    /// Calls `work` with the cache of overlays. An overlay is the result of replaying the keyspace's event log for a
+    /// recent range read. The overlays are evicted together with the cached older rows of that log, so this also marks
+    /// those rows as recently used.
     pub fn with_overlays<T>(&self, work: impl FnOnce(&mut OverlayCache) -> T) -> T {
         let (now, mut state) = (self.host().now(), self.lock());
         state.history.used_at = now;
@@ -348,9 +351,9 @@ impl KeyspaceCache {
         if batches.is_empty() { Err(Cause::Compacted.into()) } else { Ok(batches) }
     }
 
-    /// Looks up the commits after `revision` in the cache of older log entries. On a miss, returns the cache's current
-    /// epoch as the error. The caller passes that epoch back when it caches what it has read from storage, so that
-    /// stale entries are rejected if the cache was cleared meanwhile.
+    /// Looks up the commits after `revision` in the cache of older log entries. On a miss, returns as the error how
+    /// often that cache has been cleared so far. The caller passes this count back when it caches what it has read from
+    /// storage, so that stale entries are rejected if the cache was cleared meanwhile.
     fn lookup_history(&self, revision: i64, head: &Head) -> Result<Vec<Arc<LogBatch>>, u64> {
         let (now, mut state) = (self.host().now(), self.lock());
         state.history.used_at = now;
@@ -410,7 +413,7 @@ impl KeyspaceCache {
     }
 
     /// Builds a transaction that applies `writes` only if `sequencer` is still the id of the task that may write the
-    /// keyspace's rows, as recorded in [`RowKeys::applier_id_key`].
+    /// keyspace's rows, as recorded in [`RowKeyBuilder::applier_id_key`].
     pub fn fenced_write_txn(&self, sequencer: u64, writes: impl IntoIterator<Item = (Bytes, Edit)>) -> Program {
         let conditions =
             vec![(self.row_keys.applier_id_key(), KeyCondition::Value(encode_number_row_value(sequencer)))];

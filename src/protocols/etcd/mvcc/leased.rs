@@ -35,7 +35,8 @@ impl LeasedKeys {
         Ok(LeasedKeys::for_leases(draft, &[lease]).await?.pop().expect("for_leases returns one list per lease"))
     }
 
-    /// Starts listing the keys of each of `leases`, with a single pass over the log.
+    /// Creates an iterator over the attached keys for each of `leases`. The keys that were attached by commits that are
+    /// not applied yet are found in a single pass over the keyspace's event log.
     async fn for_leases(draft: &UncommittedKeyspace<'_>, leases: &[i64]) -> Result<Vec<LeasedKeys>, Error> {
         let cache = draft.view.cache;
         let head = draft.view.head_row().await?;
@@ -75,8 +76,8 @@ impl LeasedKeys {
     pub async fn all_have_prefix(draft: &mut UncommittedKeyspace<'_>, lease: i64, prefixes: &[Bytes]) -> Result<bool, Error> {
         let mut keys = LeasedKeys::for_lease(draft, lease).await?;
         loop {
-            // Each candidate key must be read to check whether it is still attached to the lease. Skip those that begin
-            // with one of `prefixes`, since they cannot change the result.
+            // The candidates are the keys that may be attached to the lease, and each must be read to find out whether
+            // it still is. Skip those that begin with one of `prefixes`, since they cannot change the result.
             keys.candidate_keys.retain(|key| !prefixes.iter().any(|prefix| key.starts_with(prefix)));
             match keys.next(draft).await? {
                 Some(others) if others.is_empty() => {}

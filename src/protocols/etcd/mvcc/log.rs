@@ -11,8 +11,9 @@ use matrixkv_base::types::{Instant, KeyRange};
 use super::{batch::LogBatch, cache::KeyCache};
 use crate::format::proto::KeyValue;
 
-/// A cache of older log rows that were read recently. Lagging watchers, and the pages of a range read at an old
-/// revision, visit the same rows one after another, so the cache lets them share one read of each row.
+/// A cache of recently read, older rows of a keyspace's event log, each of which holds one commit. Lagging watchers,
+/// and the pages of a range read at an old revision, need the same rows one after another, so the cache lets them share
+/// one read of each row.
 #[derive(Default)]
 pub(crate) struct HistoryCache {
     /// The cached rows of the keyspace's log, each holding one commit, keyed by the commit's last revision.
@@ -31,8 +32,9 @@ pub(crate) struct HistoryCache {
 }
 
 impl HistoryCache {
-    /// Caches `batches`, unless the cache was cleared while they were being read. `epoch` is the cache's epoch at the
-    /// start of that read. Evicts the batches that were cached first, to stay within `bytes_max`.
+    /// Caches `batches`, which are decoded commits from the keyspace's log, unless the cache was cleared while they
+    /// were being read. `epoch` is the value that `clear_count` had at the start of that read. Evicts the batches that
+    /// were cached first, to stay within `bytes_max`.
     pub fn add(&mut self, epoch: u64, batches: &[Arc<LogBatch>], bytes_max: usize) {
         for batch in batches.iter().filter(|_| epoch == self.clear_count) {
             if let Entry::Vacant(new) = self.batches.entry(batch.row.last) {
@@ -83,7 +85,8 @@ impl HistoryCache {
     }
 }
 
-/// A cache of the latest log rows, which are contiguous. On a miss, a reader fetches the row from the cluster.
+/// A cache of the latest commits in an etcd keyspace's event log, without gaps between them. A reader that needs an
+/// older commit fetches its row from the cluster.
 #[derive(Default)]
 pub(crate) struct LogTail {
     log_batches: VecDeque<Arc<LogBatch>>,

@@ -24,7 +24,7 @@ const CACHED_OVERLAYS_MAX: usize = 2;
 pub(crate) type Changes = BTreeMap<Bytes, Option<KeyValue>>;
 
 /// The corrections that bring the stored rows of a key range to their state at `revision`. They are computed by
-/// replaying the keyspace's log for the revisions `after + 1..=until`.
+/// replaying the keyspace's event log for the revisions `replay_base_revision + 1..=last_replayed_revision`.
 ///
 /// Invariant: every key in `range` with an event in those revisions is in `changes`, with its contents at `revision`.
 /// An overlay can therefore also serve a page that needs only some of these keys or revisions.
@@ -34,7 +34,7 @@ pub(crate) struct RevisionOverlay {
     /// The key range for which this overlay holds the changes replayed from the log. If those changes would exceed
     /// `bytes_max`, the end of the range is lowered until they fit.
     pub range: KeyRange,
-    /// The log was replayed starting with the first event after this revision.
+    /// The overlay was built by replaying the keyspace's event log, starting with the first event after this revision.
     replay_base_revision: i64,
     /// The last revision whose events have been replayed.
     pub last_replayed_revision: i64,
@@ -68,8 +68,8 @@ impl RevisionOverlay {
         }
     }
 
-    /// Returns `self` with the `permit` that accounts for its memory. [`OverlayCache::insert`] caches only values that
-    /// hold such a permit.
+    /// Attaches `permit`, the memory reservation for this value, so that the memory stays reserved until the value is
+    /// dropped. [`OverlayCache::insert`] caches only values that have such a reservation.
     pub fn with_memory(self, permit: Permit<'static>) -> RevisionOverlay {
         RevisionOverlay { memory_permit: Some(permit), ..self }
     }

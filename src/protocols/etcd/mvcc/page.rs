@@ -14,11 +14,11 @@ pub(crate) struct KeyValuePage {
 /// Specifies which rows to read for a page.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PageReadMode {
-    /// Only the key at the start of the range.
+    /// The page reads a single key: the one at the start of the requested range.
     SingleKey,
-    /// About the given number of rows, with their values.
+    /// Read approximately the given number of keys, together with their values.
     KeysWithValues(usize),
-    /// About the given number of rows, of which only the keys are needed.
+    /// A page of approximately the given number of rows. Only their keys are needed, not their values.
     KeysOnly(usize),
 }
 
@@ -27,7 +27,8 @@ impl KeyValuePage {
         self.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
     }
 
-    /// Applies `changes`, whose keys must all lie within this page's range.
+    /// Updates the page's key-value pairs with the puts and deletions in `changes`, whose keys must all lie within this
+    /// page's range.
     pub fn apply_changes(&mut self, changes: Changes) {
         if !changes.is_empty() {
             self.kvs.retain(|kv| !changes.contains_key(&kv.key));

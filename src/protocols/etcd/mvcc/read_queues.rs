@@ -43,7 +43,8 @@ impl ReadQueues {
         ScanQueue::ClientScansOfKeyspace(self.keyspace_number)
     }
 
-    /// Waits for the permits to read one page of the log from the cluster.
+    /// Waits until one page of the keyspace's event log may be read from the cluster. Returns two permits: one from
+    /// this keyspace's limit on concurrent log reads, and one from the limit that all keyspaces share.
     pub async fn acquire_log_read(&self) -> [SemaphorePermit<'_>; 2] {
         let own = self.log_read_permits.acquire().await;
         [own, self.shared.log_read_permits().acquire().await]

@@ -47,7 +47,8 @@ pub(crate) struct SharedResources {
     /// Limits the memory of the pages of stored key-value rows that range reads have fetched, but not yet updated with
     /// the newer events in the keyspace's event log. One permit is one byte.
     page_memory_permits: Arc<Semaphore>,
-    /// The cached value of the row [`rows::default_keyspace_owner_key`], which never changes once written.
+    /// The owner of the default etcd keyspace, cached from the row [`rows::default_keyspace_owner_key`]. That row never
+    /// changes once written.
     default_keyspace_owner: OnceLock<Bytes>,
     /// A single permit, held while this node runs the repair after a [restore](super::restore).
     restore_repair_permit: Arc<Semaphore>,
@@ -75,7 +76,8 @@ impl SharedResources {
         }
     }
 
-    /// Registers a new keyspace and returns its number.
+    /// Counts one more etcd keyspace as open on this node, which reduces each keyspace's share of the memory. Returns
+    /// the new keyspace's index, counting from zero.
     pub(super) fn register_keyspace(&self) -> u64 {
         self.keyspace_count.fetch_add(1, SeqCst) as u64
     }

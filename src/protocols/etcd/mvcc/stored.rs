@@ -24,8 +24,8 @@ pub(super) struct StoredPage {
     /// The keyspace's generation before the rows were read. The generation changes when an admin tool replaces the
     /// keyspace's contents.
     pub keyspace_generation: u64,
-    /// A revision up to which the keyspace's log had been applied to the per-key rows. The page reflects all events up
-    /// to this revision, and possibly later ones.
+    /// A revision up to which the keyspace's event log had been applied to the rows that store each key's value. The
+    /// page reflects all events up to this revision, and possibly later ones.
     pub applied_revision: i64,
 }
 

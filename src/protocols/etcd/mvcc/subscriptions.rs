@@ -37,7 +37,8 @@ struct SubscriptionTable {
     last_dispatched_revision: i64,
 }
 
-/// The part of a [`Subscription`] that is stored in the index by key range.
+/// The data of a [`Subscription`] that is kept in the key range index, so that an event for a key can find the
+/// subscription and wake its task.
 struct SubscriptionEntry {
     id: i64,
     wakeup: Arc<Wakeup>,
@@ -59,7 +60,7 @@ pub(crate) struct EventListener {
 }
 
 /// A registration for the events in a key range, which lasts until it is dropped. It wakes its listener only while it
-/// is *parked*, that is, waiting for its next event after [`Self::try_park`]. A new subscription is not parked.
+/// is *parked*, that is, waiting for its next event after [`Self::try_await_next_event`]. A new subscription is not parked.
 pub(crate) struct Subscription {
     subscriptions: Subscriptions,
     pub range: KeyRange,
@@ -176,9 +177,9 @@ impl Drop for EventListener {
 }
 
 impl Subscription {
-    /// Parks the subscription, so that its next event wakes its listener, and returns whether that succeeded. The owner
-    /// must have processed all revisions before `next`. Fails if the node has already seen the revision `next`, because
-    /// an event in it would be missed.
+    /// Marks the subscription as waiting, so that the next event in its key range wakes its listener. The caller must
+    /// have processed all revisions before `next`. Returns false if the node has already seen the revision `next`,
+    /// because waiting would then miss an event in that revision.
     pub fn try_await_next_event(&self, next: i64) -> bool {
         let table = self.subscriptions.lock();
         self.is_awaiting_event.store(table.last_dispatched_revision < next, SeqCst);

@@ -29,7 +29,7 @@ use crate::{
 const NO_WATCH_ID: i64 = -1;
 /// The interval of the progress notifications for idle watchers that have set `progress_notify`.
 const PROGRESS_NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
-/// The response size after which [`WatchStream::run_round`] stops serving further watchers, so that the stream first
+/// The response size after which [`WatchStream::queue_due_responses`] stops serving further watchers, so that the stream first
 /// waits for its client to read.
 const RESPONSE_BYTES_PER_ROUND_MAX: usize = 1 << 20;
 
@@ -50,13 +50,13 @@ enum CreateError {
     TooManyWatchers,
 }
 
-/// The server side of one watch stream. Each call of [`Self::run_round`] turns the next rows of the keyspace's log into
+/// The server side of one watch stream. Each call of [`Self::queue_due_responses`] turns the next rows of the keyspace's log into
 /// responses for the stream's watchers.
 pub(crate) struct WatchStream<'a> {
     cache: &'a KeyspaceCache,
     listener: EventListener,
     watchers: BTreeMap<i64, Watcher>,
-    /// The ids of the watchers that may have undelivered events. [`Self::run_round`] looks for events only for these.
+    /// The ids of the watchers that may have undelivered events. [`Self::queue_due_responses`] looks for events only for these.
     /// The others sleep until their subscriptions wake them.
     awake_watcher_ids: BTreeSet<i64>,
     next_id: i64,
@@ -65,16 +65,16 @@ pub(crate) struct WatchStream<'a> {
     progress_request_revision: Option<i64>,
     /// The time of the next periodic progress notification for idle watchers.
     next_progress_notify_at: Instant,
-    /// Whether the last call of [`Self::run_round`] served the watchers that are furthest behind.
+    /// Whether the last call of [`Self::queue_due_responses`] served the watchers that are furthest behind.
     served_lagging_watchers_last: bool,
     outbox: Vec<Bytes>,
 }
 
-/// When [`WatchStream::run_round`] should be called next.
+/// When [`WatchStream::queue_due_responses`] should be called next.
 #[derive(Clone, Copy)]
 pub(crate) enum NextRoundTiming {
     Immediately,
-    /// After a delay, because a read has failed or there is no memory for events.
+    /// Look for new watch events again only after a delay, because a read has failed or there is no memory for events.
     AfterDelay,
     OnNotification,
 }
@@ -244,8 +244,8 @@ impl<'a> WatchStream<'a> {
     fn cancel_if_keyspace_replaced(&mut self, head: &Head) {
         if self.keyspace_generation != head.generation {
             self.keyspace_generation = head.generation;
-            // Report a compacted revision of at least 1. A deleted keyspace has none, but clients treat a cancellation
-            // as a compaction, and read the keys again, only if that revision is not zero.
+            // Report a compacted revision of at least 1, even for a deleted keyspace, where it is zero. etcd clients
+            // treat a cancellation as a compaction, and read the keys again, only if the reported revision is not zero.
             let first = head.compacted.max(1);
             for id in Vec::from_iter(self.watchers.keys().copied()) {
                 self.cancel_as_compacted(id, head, first, "matrixkv: the keyspace was replaced".into());

@@ -114,9 +114,10 @@ impl<'a> Applier<'a> {
         Ok(has_more)
     }
 
-    /// Copies the next batch of commits from the keyspace's log to the per-key rows, and returns the last applied
-    /// revision. A batch is about half the size of the unapplied backlog at which client writes are throttled, so that
-    /// client writes can continue while it is applied.
+    /// Copies the next batch of commits from the keyspace's change log to the rows that hold each key's current
+    /// contents, and returns the last applied revision. Client writes are throttled when the unapplied part of the log
+    /// reaches a size limit. A batch is about half of that limit, so that client writes can continue while it is
+    /// applied.
     async fn apply_next_commits(&mut self, head: &Head) -> Result<i64, Error> {
         let mut writes = PendingWrites::default();
         let mut done = self.progress.applied_revision();

@@ -28,7 +28,7 @@ use crate::{
 
 /// The maximum number of rows in one transaction that applies or trims the log. A transaction is limited to 1,024 keys.
 pub(super) const TXN_KEYS_MAX: Threshold<usize> = threshold!("etcd-apply-keys", 1000);
-/// The memory of a row in a [`PendingWrites`], in addition to its key and value.
+/// The estimated bytes of memory that each row in a [`PendingWrites`] takes in addition to its key and value.
 const ROW_OVERHEAD_BYTES: usize = 128;
 
 /// The row changes collected in one pass over the log. Only the last change of each row is kept.
@@ -56,14 +56,14 @@ impl PendingWrites {
     }
 }
 
-/// Writes the rows that the log applier produces. Each write is conditional on a fencing token, so replacing the token
-/// invalidates earlier transactions that may still be in flight.
+/// Writes the per-key rows that result from applying an etcd keyspace's event log. Each transaction is conditional on a
+/// fencing token, so replacing the token invalidates earlier transactions that may still be in flight.
 pub(super) struct FencedWriter<'a> {
     cache: &'a KeyspaceCache,
     /// The id of the sequencer (the task that orders a keyspace's writes) on whose behalf these rows are written.
     sequencer_id: u64,
-    /// The current fencing token. `None` if a new one is needed, because a transaction with the old one may still be in
-    /// flight.
+    /// The fencing token on which this writer's transactions are conditional. `None` if it must be replaced first,
+    /// because an earlier transaction that uses it may still be in flight.
     fencing_token: Option<u64>,
 }
 

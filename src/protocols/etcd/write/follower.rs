@@ -24,8 +24,9 @@ pub(crate) async fn follow(writer: Arc<KeyspaceWriter>) {
     loop {
         cache.evict_unused_history();
         if cache.may_be_replaced_by_default() {
-            // Check whether `ctl etcd give` has assigned the default keyspace to this keyspace's user. The result is
-            // cached, and ends this keyspace's streams. After an error, the next iteration retries.
+            // Check whether `ctl etcd give` has assigned the default keyspace to this keyspace's user. The return value
+            // is not needed, because the call caches the owner, and the streams of this keyspace end once they see that
+            // it has been replaced. After an error, the next iteration retries.
             let _ = cache.shared_resources.read_default_keyspace_owner().await;
         }
         let before = cache.cached_head();

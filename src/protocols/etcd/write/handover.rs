@@ -1,9 +1,10 @@
-//! Moves a keyspace's write sequencer to the node that leads the shard of the head (metadata row).
+//! Moves a keyspace's write sequencer (the task that orders its writes) to the node that leads the shard with the
+//! keyspace's metadata row.
 //!
-//! A new sequencer first asks its predecessor to *resign*. The predecessor does so between two rounds: it stops
-//! acknowledging keep-alives, and responds with the remaining time of each lease. A predecessor in a long round
-//! responds that it is busy, and stays as long as it makes progress. A stalled predecessor, for example on a hung disk,
-//! abandons its round. If the predecessor does not respond, the successor performs a failover.
+//! A new sequencer first asks its predecessor to *resign*. The predecessor does so between two batches of writes: it
+//! stops acknowledging lease keep-alives, and responds with the remaining time of each lease. A predecessor in the
+//! middle of a long batch responds that it is busy, and stays as long as it makes progress. A stalled predecessor, for
+//! example on a hung disk, abandons its batch. If the predecessor does not respond, the successor performs a failover.
 //!
 //! Safety does not depend on the handover. After any failure, the successor recovers from the stored rows alone.
 

@@ -35,16 +35,19 @@ impl SequencerJob {
 /// future, which a handover can cancel at any time, so that their callers can still be sent an error.
 #[derive(Default)]
 pub(super) struct Jobs {
-    /// The jobs that are waiting for a later batch.
+    /// The commands that are queued until the sequencer (the task that orders a keyspace's writes) takes them into a
+    /// later batch.
     pub queue: VecDeque<SequencerJob>,
     /// The jobs that the sequencer (the task that orders a keyspace's writes) is evaluating and committing together.
     pub current_batch: VecDeque<SequencerJob>,
-    /// Whether the commit of `batch` has been sent, so that it may take effect.
+    /// Whether the transaction that commits `current_batch` has been sent. If so, those jobs may take effect even if
+    /// the commit returns an error.
     pub is_batch_commit_sent: bool,
 }
 
 impl Jobs {
-    /// Moves the jobs of the batch, starting at index `first`, back to the front of the queue.
+    /// Removes the jobs from index `first` onwards from the current batch, and puts them back at the front of the queue
+    /// in the same order.
     pub fn requeue_from(&mut self, first: usize) {
         self.current_batch.drain(first..).rev().for_each(|job| self.queue.push_front(job));
     }

@@ -51,19 +51,19 @@ pub(crate) struct Lease {
     checkpoint_state: LeaseCheckpointState,
 }
 
-/// Whether the row of a lease has a checkpoint, or when it will get one.
+/// Whether a lease's expiry time has been persisted in the lease's row (a *checkpoint*), or when that is due.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LeaseCheckpointState {
-    /// The lease needs no checkpoint.
+    /// The lease's expiry time does not need to be persisted in its row.
     NotNeeded,
-    /// A checkpoint must be written at the given time.
+    /// The lease's expiry time must be persisted (as a checkpoint) at the given time.
     DueAt(Instant),
     /// This checkpoint (the lease's persisted expiry time) has been written to the lease's row, or the outcome of that
     /// write is unknown.
     Written(LeaseCheckpoint),
 }
 
-/// The clock that lease checkpoints refer to. It pauses during outages.
+/// The clock against which the expiry times of leases are persisted. It stands still while the cluster is unavailable.
 #[derive(Clone, Copy)]
 pub(super) struct LeaseClock {
     /// The random id of this lease clock. A stored lease expiry time is valid only for the id under which it was
@@ -78,7 +78,7 @@ pub(super) struct LeaseClock {
 /// The result of trying to restart the timer of a lease, which is the first step of a keep-alive.
 #[derive(Clone, Copy)]
 pub(super) enum LeaseTimerRestartResult {
-    /// The timer was restarted with the given TTL. The TTL is zero if the lease does not exist.
+    /// The lease's timer was restarted. Holds the lease's TTL in seconds, or zero if the lease does not exist.
     Restarted(i64),
     /// The keep-alive must wait, because the write sequencer's pending commit may grant, revoke or checkpoint the
     /// lease.
@@ -93,7 +93,7 @@ pub(super) enum LeaseTimerRestartResult {
 pub(crate) struct Leases {
     by_id: BTreeMap<i64, Lease>,
     by_deadline: BTreeSet<(Instant, i64)>,
-    /// The leases in the state [`CheckpointState::DueAt`], ordered by the time at which their checkpoint is due.
+    /// The leases in the state [`LeaseCheckpointState::DueAt`], ordered by the time at which their checkpoint is due.
     by_checkpoint_time: BTreeSet<(Instant, i64)>,
     /// The number of leases that have a checkpoint.
     checkpointed_lease_count: usize,

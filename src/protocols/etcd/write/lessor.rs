@@ -153,8 +153,9 @@ async fn clear_checkpoint(writer: &KeyspaceWriter, row: LeaseRow) -> Result<(), 
     Ok(())
 }
 
-/// Periodically checks that a keep-alive could be acknowledged, and reports each success to the lease timers. They
-/// treat a long gap between two reports as an outage.
+/// Periodically checks whether this node could acknowledge a lease keep-alive right now, and records each success in
+/// the lease timers. The timers treat a long time without a success as an outage of the cluster, which does not count
+/// against the leases.
 pub(super) async fn watch_for_outages(writer: &KeyspaceWriter, sequencer: u64) -> Infallible {
     let host = writer.host();
     loop {

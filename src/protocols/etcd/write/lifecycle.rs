@@ -44,7 +44,8 @@ enum SequencerPhase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteAdmissionState {
     Available,
-    /// Writes wait until the log applier catches up.
+    /// Writes must wait, because the task that applies the keyspace's event log to the stored keys has fallen too far
+    /// behind.
     ApplierBehind,
     /// The disk is full, so writes are rejected, except for some deletions. Leases do not expire, because deleting
     /// their keys would append events to the keyspace's log.
@@ -82,7 +83,7 @@ pub(super) struct SequencerState {
     last_progress: Instant,
     /// The moving average of the commit latency.
     average_commit_latency: Duration,
-    /// The time until which the disks are assumed to be full.
+    /// After a commit has failed on a full disk, the keyspace treats the disks as full until this time.
     disk_full_until: Instant,
     /// Whether the log applier's last pass failed because the disk is full.
     is_applier_disk_full: bool,
@@ -209,8 +210,8 @@ impl SequencerState {
         }
     }
 
-    /// Returns whether the keyspace currently accepts writes. `is_apply_backlog_full` is whether the log applier lags too far
-    /// behind.
+    /// Returns whether the keyspace currently accepts writes, and if not, why. `is_behind` says whether the task that
+    /// applies the keyspace's log to the per-key rows lags too far behind the commits.
     pub fn write_admission_state(&self, is_behind: bool, now: Instant) -> WriteAdmissionState {
         if now < self.disk_full_until || self.is_applier_disk_full {
             WriteAdmissionState::DiskFull
@@ -230,8 +231,8 @@ impl SequencerState {
         self.is_applier_disk_full = lacks_space;
     }
 
-    /// Charges a deletion of `bytes` to the reserve of a full disk. Returns false if the total would exceed
-    /// `bytes_max`.
+    /// Records that a deletion adds `bytes` to the keyspace's event log while the disk is full, which uses up reserved
+    /// disk space. Returns false, and records nothing, if the total recorded this way would exceed `bytes_max`.
     pub fn charge_disk_reserve(&mut self, bytes: usize, bytes_max: usize) -> bool {
         let fits = self.disk_reserve_used_bytes + bytes <= bytes_max;
         if fits {
@@ -240,7 +241,8 @@ impl SequencerState {
         fits
     }
 
-    /// Resets the usage of the disk reserve, after a compaction or once the disks have free space again.
+    /// Resets the count of bytes that deletions have written to the space reserved on a full disk. Called after a
+    /// compaction, or once the disks have free space again.
     pub fn reset_disk_reserve_usage(&mut self) {
         self.disk_reserve_used_bytes = 0;
     }

@@ -21,7 +21,8 @@ pub(crate) struct ApplyProgress {
     commit_notifier: Notify,
     /// Notified when the backlog is large enough that the log applier should start immediately.
     large_backlog_notifier: Notify,
-    /// Notified when the trimmer has rows to remove.
+    /// Notified when there are obsolete rows in the keyspace's event log, to wake the background task that deletes
+    /// them.
     has_rows_to_trim: Notify,
     /// The size in bytes of the committed but unapplied log at which client writes must wait. It is half the size of
     /// the node's cache of recent commits, so that the unapplied commits normally stay cached.
@@ -29,7 +30,8 @@ pub(crate) struct ApplyProgress {
     log_part_bytes_max: usize,
 }
 
-/// The mutable part of an [`ApplyProgress`].
+/// The mutable part of an [`ApplyProgress`], which tracks how far a keyspace's log has been committed, applied and
+/// trimmed.
 struct ProgressState {
     /// The last committed head (the keyspace's metadata row).
     committed_head_row: Head,
@@ -59,8 +61,8 @@ impl ProgressState {
 }
 
 /// Identifies the failed commit attempts of a keyspace. Each attempt is based on one version of the keyspace's metadata
-/// row. An attempt has failed if that version has the revision `head_revision`, and a commit count below
-/// `commit_count_bound`.
+/// row. An attempt has failed if that version has the revision `base_revision`, and a commit count below
+/// `commit_count_upper_bound`.
 #[derive(Clone, Copy)]
 pub(super) struct FailedCommitAttempts {
     pub base_revision: i64,
@@ -68,8 +70,9 @@ pub(super) struct FailedCommitAttempts {
 }
 
 impl ApplyProgress {
-    /// Returns the initial progress of a new sequencer (the task that orders a keyspace's writes). Reads the log after
-    /// the applied revision of `head` to measure the backlog.
+    /// Creates the progress tracker for a new sequencer (the task that orders a keyspace's writes) from `head`, the
+    /// keyspace's metadata row. Reads the part of the keyspace's log that is committed but not yet applied, in order to
+    /// measure its size.
     pub async fn from_head_row(cache: &KeyspaceCache, head: &Head) -> ApplyProgress {
         let state = ProgressState {
             committed_head_row: head.clone(),
@@ -125,7 +128,8 @@ impl ApplyProgress {
         self.apply_backlog_bytes_max / 2
     }
 
-    /// Returns the last revision of the log applier's next pass, which includes at least one commit.
+    /// Returns the revision up to which the background applier should next copy committed events from the keyspace's
+    /// log to the per-key rows. The target is chosen by size, but always covers at least one commit.
     pub fn next_apply_target_revision(&self) -> i64 {
         let state = self.lock();
         let mut bytes = 0;
@@ -201,7 +205,7 @@ impl ApplyProgress {
         self.lock().committed_head_row.clone()
     }
 
-    /// Resolves after the next commit.
+    /// Resolves after the next commit of the keyspace's sequencer (the task that orders its writes) has been recorded.
     pub async fn next_commit(&self) {
         self.commit_notifier.notified().await;
     }

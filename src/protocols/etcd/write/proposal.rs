@@ -43,7 +43,8 @@ fn ttl_of(id: i64, writer: &KeyspaceWriter, changes: &BTreeMap<i64, Option<i64>>
 }
 
 impl<'a> CommitProposal<'a> {
-    /// Returns an empty proposal for the commit that follows `head`.
+    /// Returns a proposal without any changes, for the keyspace's next commit. `head` is the keyspace's metadata row as
+    /// of its last commit.
     pub fn new(writer: &'a KeyspaceWriter, head: &Head) -> CommitProposal<'a> {
         let draft = UncommittedKeyspace::new(View::for_sequencer(&writer.cache, head.clone(), writer));
         CommitProposal { writer, uncommitted_keyspace: draft, lease_changes: BTreeMap::new(), compacted_revision: head.compacted }

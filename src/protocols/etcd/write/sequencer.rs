@@ -143,7 +143,8 @@ impl<'a> Sequencer<'a> {
                 if let Err(error) = self.store_checkpoints(now).await {
                     return error;
                 }
-                // Spend at most a tenth of the time on checkpoints, and let them accumulate in between.
+                // Wait nine times as long as persisting the lease checkpoints (their expiry times) has just taken. That
+                // limits this work to a tenth of the time, and lets due checkpoints accumulate into one commit.
                 next_checkpoints = host.now() + host.now().since(now) * 9;
                 continue;
             }
@@ -277,8 +278,8 @@ impl<'a> Sequencer<'a> {
         fits
     }
 
-    /// Discards the evaluated changes after their commit was rejected on a full disk, and records that the disk is
-    /// full.
+    /// Handles a commit that was rejected because the disk is full: discards the uncommitted changes of the current
+    /// batch of commands, and records that the disk is full.
     async fn discard_changes_on_full_disk(&mut self, has_parts: bool) -> Result<(), Error> {
         probe!(Etcd, "a full disk refuses the commit of an etcd sequencer");
         self.committer.discard_uncommitted_changes(has_parts).await?;

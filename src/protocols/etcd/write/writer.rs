@@ -95,8 +95,9 @@ impl KeyspaceWriter {
         }
     }
 
-    /// Makes the write sequencer with the id `sequencer_id` resign, wakes the waiting tasks, and returns the remaining
-    /// lease times. See [`SequencerState::resign`].
+    /// Makes the write sequencer (the task that orders a keyspace's writes) with the id `sequencer_id` resign, and
+    /// wakes the tasks that are waiting for its state to change. Returns the remaining TTL of each lease, by lease id.
+    /// See [`SequencerState::resign`].
     pub(super) fn resign(&self, sequencer_id: u64) -> BTreeMap<i64, Duration> {
         let now = self.host().now();
         let remaining = self.state().resign(sequencer_id, now);
@@ -125,8 +126,8 @@ impl KeyspaceWriter {
         self.sequencer_or_leases_changed.notify_waiters();
     }
 
-    /// Resolves at the next state change that may unblock a keep-alive. Call this before checking [`Self::state`], so
-    /// that no change is missed.
+    /// Resolves at the next change to the write sequencer or its leases, which a waiting lease keep-alive may need in
+    /// order to proceed. Call this before checking [`Self::state`], so that no change is missed.
     pub(super) fn state_changed(&self) -> impl Future<Output = ()> {
         self.sequencer_or_leases_changed.notified()
     }

@@ -91,8 +91,9 @@ impl Conditions {
         self.if_none_match.as_ref().is_some_and(matches).then_some(StatusCode::NOT_MODIFIED)
     }
 
-    /// Returns the shard-level condition for a write's first attempt. A shard can compare only one version, so this may
-    /// be stricter than the request's conditions, but it always implies them.
+    /// Converts the request's `If-Match` and `If-None-Match` headers into the condition that the shard checks in the
+    /// first attempt at the write. A shard can compare the key with only one version, while a header may list several.
+    /// The result may therefore be stricter than the headers, but whenever it holds, they hold too.
     pub fn initial_write_condition(&self) -> When {
         match (&self.if_match, &self.if_none_match) {
             (None, None) => When::Always,

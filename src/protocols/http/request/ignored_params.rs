@@ -14,11 +14,12 @@ const IGNORED_PARAM_NAMES_MAX: usize = 16;
 /// Maximum length of each parameter name in a warning, in characters.
 const IGNORED_PARAM_NAME_CHARS_MAX: usize = 64;
 
-/// Bytes that are percent-encoded in a warning, because they would end a name or the quoted text.
+/// The bytes of a parameter name that are percent-encoded in a `Warning` header, because they could end the header's
+/// quoted string or be taken for a separator between names.
 const PERCENT_ENCODED_CHARS: &AsciiSet = &CONTROLS.add(b'"').add(b'\\').add(b',');
 
-/// Removes the harmless unknown parameters from `request`. Returns a `Warning` header value that lists them, if there
-/// were any.
+/// Removes from the URL of `request` the unknown query parameters that can safely be ignored. If there were any,
+/// returns a `Warning` header value that lists them.
 pub fn strip_ignored_params(request: &mut Request) -> Option<HeaderValue> {
     let query = request.uri().query()?;
     let path = request.uri().path();

@@ -47,8 +47,8 @@ impl ClientSession {
         }
     }
 
-    /// Returns the [`Sequence`] that identifies this write among the sessions of `caller`. Fails if the number is too
-    /// far ahead of the clock.
+    /// Returns the [`SessionSequence`] that identifies this write by the user `caller`, the session's name and the
+    /// sequence number. Fails if the sequence number is too far above the current Unix time in microseconds.
     pub fn to_write_sequence(&self, caller: &Caller, unix_time: Duration) -> Result<SessionSequence, ApiError> {
         let max = unix_time.as_micros() as u64 + SEQUENCE_NUMBER_CLOCK_LEAD_MAX;
         if self.sequence_number > max {

@@ -22,13 +22,15 @@ use crate::{
 /// The outcome of one attempt to execute a group of pipelined commands.
 pub(super) struct CommandGroupOutcome {
     pub group: CommandGroup,
-    /// The results of a prefix of the group's commands. The remaining commands had no effect, and will be retried.
+    /// The results of the first commands of the group, in order. Any commands after those had no effect, and will be
+    /// retried.
     pub results: Vec<Result<ReservedReply, Error>>,
 }
 
 impl CommandGroupOutcome {
-    /// Returns whether the attempt was a single command that could not reserve memory for its reply, while other
-    /// commands of the pipeline were running concurrently.
+    /// Returns whether this attempt to execute pipelined commands failed for lack of memory. That is, it consisted of a
+    /// single command, which could not reserve memory for its reply while other commands of the pipeline were running
+    /// concurrently.
     pub fn lacks_memory(&self) -> bool {
         self.group.command_count == 1 && self.results.is_empty()
     }

@@ -27,7 +27,8 @@ pub(super) struct PipelinedCommand<'a> {
     pub command: &'a PerKeyCommand,
     /// The shard of the command's first key, if its route is known.
     pub shard: Option<ShardId>,
-    /// The shards of the command's keys outside `shard`, possibly with duplicates.
+    /// The shards of the command's remaining keys, where they differ from the shard of its first key. May contain
+    /// duplicates.
     pub other_shards: Vec<Option<ShardId>>,
     /// Whether the command is a write that a shard can evaluate, so that its keys need not be read first.
     pub is_plain_write: bool,
@@ -52,7 +53,8 @@ impl<'a> PipelinedCommand<'a> {
         described
     }
 
-    /// Describes one command, consuming one item of `shards` for each of its keys.
+    /// Collects the properties of one pipelined command that decide how it can be grouped with others. `shards` yields
+    /// the shard of each key in the pipeline, and this takes one item for each key of the command.
     fn new(
         index: usize,
         per_key: &'a PerKeyCommand,
@@ -75,7 +77,8 @@ fn passes_access_and_size_checks((parts, _): &PerKeyCommand, gateway: &Gateway) 
         && check_part_sizes(parts, &gateway.limits).is_ok()
 }
 
-/// Which kinds of transaction may write the same key several times within one shard, given the cluster version.
+/// Which kinds of transaction may write the same key several times within one shard. This depends on the cluster
+/// version, and limits which pipelined commands can be grouped into one transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RepeatedKeyWriteSupport {
     /// Only a transaction that has no conditions may write the same key more than once.
@@ -194,7 +197,8 @@ pub(super) mod tests {
         commands.iter().enumerate().map(describe).collect()
     }
 
-    /// Returns the number of commands in the first command group, and whether it runs step by step.
+    /// Splits the test `pipeline` into groups of commands that run atomically. Returns the number of commands in the
+    /// first group, and whether that group runs its writes one by one.
     fn first_group(pipeline: &'static str, supported: RepeatedKeyWriteSupport) -> (usize, bool) {
         let commands = parsed(pipeline);
         let commands = to_pipelined_commands(&commands);

@@ -40,13 +40,13 @@ pub(super) fn keys_to_read(commands: &[&PipelinedCommand]) -> Vec<(Bytes, bool)>
     keys
 }
 
-/// A key that was read before the commands were evaluated.
+/// A key whose state this node has read from its shard in advance, in order to evaluate pipelined commands against it.
 struct PrefetchedKey {
     key: Bytes,
     observed: ObservedKey,
     /// The state of the key after the commands evaluated so far.
     working_key: WorkingKey,
-    /// The index of the first command that depends on this key.
+    /// The index, within the group of pipelined commands, of the first command that depends on this key's state.
     first_command_index: Option<usize>,
 }
 
@@ -116,7 +116,8 @@ impl CommandGroupPlan {
         plan
     }
 
-    /// Plans the next command for one of its keys. Returns `false` if the command has to run alone.
+    /// Adds `part` to the plan: the operation that the next pipelined command performs on `key`, one of its keys.
+    /// Returns `false` if the command cannot be grouped with others, and has to run alone.
     fn add(&mut self, key: &Bytes, part: &SingleKeyCommand, clock: WallClockReading, value_bytes_max: usize) -> bool {
         let Ok(index) = self.prefetched_keys.binary_search_by(|read| read.key.cmp(key)) else {
             let Some(step) = part.to_txn_step(key, clock) else { return false };
@@ -171,8 +172,9 @@ impl CommandGroupPlan {
     /// Returns the number of commands that are complete once the first `steps` steps of the planned transaction have
     /// run.
     pub fn commands_completed_by(&self, steps: usize) -> usize {
-        // If no step has run, the transaction's version checks may have failed. The values that were read may then be
-        // stale, so not even the leading read-only commands count as complete.
+        // If no step of the transaction has run, its check that the keys still have the versions that were read may
+        // have failed. The values that were read may then be stale, so not even the read-only commands at the start of
+        // the group count as complete.
         if steps == 0 { 0 } else { self.cumulative_step_counts.partition_point(|until| *until <= steps) }
     }
 
@@ -187,7 +189,8 @@ impl CommandGroupPlan {
         commands
     }
 
-    /// Builds the replies to `commands`, a prefix of the planned commands, from the `results` of their steps.
+    /// Builds the Redis replies to `commands`, which are the first commands of this plan. `results` holds the results
+    /// of the transaction steps that executed them.
     pub fn into_replies(self, commands: &[&PipelinedCommand], results: Vec<StepResult>) -> Vec<Reply> {
         let mut planned = self.planned_key_commands.into_iter();
         let mut results = results.into_iter();
@@ -214,7 +217,8 @@ mod tests {
         *,
     };
 
-    /// Returns an observed key with the value "7".
+    /// Builds the state that a transaction would read for a key with the value "7" at `version`. `is_in_doubt` marks
+    /// that state as possibly stale.
     fn observed(version: u64, is_in_doubt: bool) -> ObservedKey {
         let found = Some(FoundValue { value: "7".into(), version, millis_left: None });
         ObservedKey {

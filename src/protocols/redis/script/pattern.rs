@@ -34,7 +34,7 @@ pub(super) struct PatternMatcher<'a> {
     text: &'a [u8],
     /// Charges steps to the script's budget, and returns whether the search may continue.
     charge_steps: &'a dyn Fn(u64) -> bool,
-    /// The steps that have not been charged to the budget yet.
+    /// The number of pattern matching steps that have not been charged to the script's execution budget yet.
     pub uncharged_steps: u64,
     /// The captures of the match, once one has been found.
     pub captures: Vec<Capture>,

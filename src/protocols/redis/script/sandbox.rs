@@ -55,8 +55,9 @@ pub(super) fn compile(source: &[u8], budget: &ScriptBudget) -> Result<(), Invali
     })
 }
 
-/// Runs a script on the keys in `draft`. As in Redis, a script that raises an error keeps its earlier writes, and the
-/// error becomes its reply. After an `Err`, the whole transaction must be aborted.
+/// Runs a Lua script on the keys in a transaction's working set. As in Redis, a script that raises an error keeps its
+/// earlier writes, and the error becomes its reply. If this function returns `Err`, the whole transaction must be
+/// aborted.
 pub fn run(script: &Script, draft: &mut TxnWorkingSet, budget: &Rc<ScriptBudget>) -> Result<Reply, Error> {
     let result = evaluate(script, draft, budget);
     if matches!(result, Err(mlua::Error::MemoryError(_))) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use matrixkv::types::{Incarnation, StoreId, TraceEvent};
 
-/// The last [`TraceEvent::FencingPersisted`] of each node.
+/// The last [`TraceEvent::FencingStatePersisted`] of each node.
 #[derive(Clone, Default)]
 pub struct Folders(BTreeMap<usize, Saved>);
 

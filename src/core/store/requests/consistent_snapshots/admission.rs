@@ -34,12 +34,13 @@ const SNAPSHOT_LIMIT_RETRY_DELAY: Duration = Duration::from_millis(2);
 /// Who a consistent snapshot is taken for, which determines its priority.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum SnapshotPurpose {
-    /// An ordinary user, who reads the snapshot over several requests.
+    /// The snapshot is taken for a non-admin user, who then reads it with several requests.
     User,
-    /// An administrator, who may pin one more snapshot on a store than ordinary users.
+    /// A consistent snapshot that an administrator has requested. A store's limit on open snapshots is one higher for
+    /// an administrator than for ordinary users.
     Admin,
-    /// Scans that could not get a consistent result on their own, and therefore share a snapshot. A store may hold one
-    /// shared snapshot in addition to its normal limit of consistent snapshots.
+    /// The consistent snapshot is shared by scans that could not get a consistent result without one. A store may hold
+    /// one such snapshot in addition to its normal limit of consistent snapshots.
     SharedByScans,
 }
 

@@ -35,7 +35,7 @@ pub(super) struct KeyspaceRepair<'a> {
     repair_fence: &'a RepairFence<'a>,
     keyspace_name: &'a str,
     row_keys: RowKeyBuilder,
-    /// The highest revision seen in any row so far.
+    /// The highest etcd revision in any row of the keyspace that this repair has read so far.
     highest_seen_revision: i64,
     /// The buffered events from the keyspace's log that have yet to be compared with the rows that store the keys'
     /// current values. Holds only the latest event of each key, indexed by the key of that row.
