@@ -1,4 +1,4 @@
-//! Gives `matrixkv --version` the commit beside the number of the release.
+//! Gives `matrixkv --version` the commit beside the number of the release, and tells the demo the kind of build.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a build asks git")]
 
@@ -10,6 +10,7 @@ fn main() {
     let commit = env::var("MATRIXKV_COMMIT").ok().filter(|commit| !commit.is_empty()).or_else(commit_of_checkout);
     let commit = commit.map_or_else(String::new, |commit| format!(" ({commit})"));
     println!("cargo::rustc-env=MATRIXKV_VERSION={}{commit}", env!("CARGO_PKG_VERSION"));
+    println!("cargo::rustc-env=MATRIXKV_PROFILE={}", env::var("PROFILE").expect("cargo sets PROFILE"));
 }
 
 fn commit_of_checkout() -> Option<String> {

@@ -10,7 +10,7 @@ use std::{
 use futures_util::FutureExt;
 use matrixkv_base::{
     config::{Config, LoadedConfig},
-    planted::CAN_PLANT_BUGS,
+    planted,
     types::ClusterVersion,
 };
 use matrixkv_env::{
@@ -174,7 +174,6 @@ fn shut_down_runtime(runtime: tokio::runtime::Runtime) {
 }
 
 async fn run(options: NodeOptions, protection: PortSecurity) -> Result<(), NodeFailure> {
-    ignore_sighup();
     let stop = SignalSender::new();
     let stopped = stop.signal();
     tokio::spawn(async move {
@@ -188,9 +187,7 @@ async fn run(options: NodeOptions, protection: PortSecurity) -> Result<(), NodeF
         tokio::spawn(tls.run_reload_loop());
     }
     let env = RealEnv::for_node(protection.tls, protection.filter);
-    if CAN_PLANT_BUGS {
-        panic_on_sigusr2(&env.clone().into_platform());
-    }
+    ignore_sighup(&env.clone().into_platform());
     // Poll the node's future on the main thread, where none of the node's blocking system calls can stall it.
     let running =
         AssertUnwindSafe(matrixkv_server::run(env.clone().into_platform(), options, stopped.clone())).catch_unwind();
@@ -209,21 +206,13 @@ async fn run(options: NodeOptions, protection: PortSecurity) -> Result<(), NodeF
     Err(NodeFailure::Failed(format!("the task {panicked:?} has panicked; this is a bug, please report it")))
 }
 
-/// Spawns a task that panics on SIGUSR2, so that tests can check how a real process exits after a panic.
-fn panic_on_sigusr2(env: &Platform) {
-    let mut signals = signal(SignalKind::user_defined2()).expect("failed to install the SIGUSR2 handler");
-    env.spawn("on purpose", async move {
-        signals.recv().await;
-        panic!("a panic that SIGUSR2 ordered");
-    });
-}
-
 /// Logs and ignores SIGHUP, which administrators and logrotate send to make a daemon reload its files. By default the
 /// signal would terminate the process without a log line, and systemd would count that as a clean exit.
-fn ignore_sighup() {
+fn ignore_sighup(env: &Platform) {
     let mut hangups = signal(SignalKind::hangup()).expect("failed to install the SIGHUP handler");
-    tokio::spawn(async move {
+    env.spawn("SIGHUP handler", async move {
         while hangups.recv().await.is_some() {
+            planted!(PanicOnHangup, panic!("the SIGHUP handler panics on purpose"));
             tracing::warn!(
                 "SIGHUP is ignored: certificates are read again whenever they change, and the configuration at the \
                  next start. SIGTERM stops this node"

@@ -53,14 +53,14 @@ fn a_task_that_panics_ends_the_node() {
         return skipped("this build cannot plant bugs");
     }
     let folder = Folder::new();
-    let mut node = plan(&folder).start();
+    let mut node = Plan { launcher: vec!["env", "MATRIXKV_PLANT=panic-on-hangup"], ..plan(&folder) }.start();
     node.wait_until_ready();
-    signal("-USR2", node.pid());
+    signal("-HUP", node.pid());
     assert_eq!(node.exit_status(), Some(1), "a supervisor starts it again: {}", node.log());
     let log = node.log();
     let last = log.lines().last().unwrap_or_default();
-    assert!(last.contains("this node ends: the task \"on purpose\" has panicked"), "{log}");
-    assert!(log.contains("a panic that SIGUSR2 ordered"), "{log}");
+    assert!(last.contains("this node ends: the task \"SIGHUP handler\" has panicked"), "{log}");
+    assert!(log.contains("the SIGHUP handler panics on purpose"), "{log}");
 }
 
 /// The shard has one replica. If that were quarantined, no read would be answered after the scan.

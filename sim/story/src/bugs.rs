@@ -196,6 +196,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         }
         Bug::IgnoreHoldUpgrade => (&[Versions], &[Scenario("upgrades::a_held_upgrade_waits_for_the_administrator")]),
         Bug::PanicOverScan => (&[Panic, Converged], &[Scenario("splits::stale_routes_everywhere")]),
+        Bug::PanicOnHangup => (ANY, &[Processes("logs::a_hangup_is_logged_and_stops_no_node")]),
         Bug::InstallSilently => (&[Converged], &[Story("a_long_installation_is_done_once")]),
         Bug::SkipWriteThrottling => (&[Converged], &[Test("flushes.rs")]),
         Bug::ForgetMovedRowsOnRestart | Bug::CheckpointKeepsGarbage => (&[Converged], &[Test("engine_crash/space.rs")]),

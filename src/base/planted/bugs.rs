@@ -201,6 +201,8 @@ bugs! {
     KeepLeaderships = "stop-without-hand-over",
     /// A store panics on every scan.
     PanicOverScan = "panic-over-scan",
+    /// The task that handles SIGHUP in a server process panics when the signal arrives.
+    PanicOnHangup = "panic-on-hangup",
     /// A follower serves reads while a snapshot is replacing its rows.
     ReadDuringInstall = "read-during-install",
     /// A follower serves the etcd layer's local reads, but no others, while a snapshot is replacing its rows.

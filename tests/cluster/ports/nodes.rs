@@ -75,7 +75,8 @@ pub fn exit_on_error(folder: &Folder) {
     if !CAN_PLANT_BUGS {
         return skipped("this build cannot plant bugs");
     }
-    let (mut node, other) = pair(folder, |plan| plan);
+    let (mut node, other) =
+        pair(folder, |plan| Plan { launcher: vec!["env", "MATRIXKV_PLANT=panic-on-hangup"], ..plan });
     within("the writes wait for the other node", || {
         // Otherwise a write would first ask for a sign of life, and not be sent at all.
         COLUMNS.iter().all(|column| Client::open(*column, &node.plan.host).put("k", "v") == Reply::Done)
@@ -88,7 +89,7 @@ pub fn exit_on_error(folder: &Folder) {
     });
     within("the writes are in flight", || metric(&node, "matrixkv_requests_in_flight") > 1);
     // One of the node's tasks panics on this signal.
-    signal("-USR2", node.pid());
+    signal("-HUP", node.pid());
     let mut refused = Vec::new();
     for (column, mut line) in lines {
         if column == Column::Grpc {
