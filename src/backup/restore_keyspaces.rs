@@ -36,8 +36,8 @@ impl Contents {
         while let Some((key, entry)) = rows.next_if(|_| true)? {
             if key == rows::default_keyspace_owner_key() {
                 contents.default_owner = String::from_utf8(entry.value).ok().filter(|name| !name.contains('\0'));
-            } else if let Some(name) =
-                rows::RowKeyBuilder::keyspace_of(&key).filter(|name| key == rows::RowKeyBuilder::for_keyspace(name).head_row_key())
+            } else if let Some(name) = rows::RowKeyBuilder::keyspace_of(&key)
+                .filter(|name| key == rows::RowKeyBuilder::for_keyspace(name).head_row_key())
             {
                 contents.heads.push((name.into(), Head::decode_row(Some(&entry.value.into())).ok()));
             }

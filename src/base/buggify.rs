@@ -52,9 +52,9 @@ macro_rules! declare_site {
         $crate::declare_site!(@ $area, $name, Delay, $condition, $pause, { return $value; } {})
     };
     (@ $area:ident, $name:literal, $effect:ident, $condition:expr, $pause:ident, $on_fire:block $otherwise:block) => {{
-        const SITE: $crate::buggify::Site = $crate::buggify::Site {
+        const SITE: $crate::buggify::FaultInjectionSite = $crate::buggify::FaultInjectionSite {
             name: $name,
-            area: $crate::probe::Subsystem::$area,
+            subsystem: $crate::probe::Subsystem::$area,
             effect: $crate::buggify::FaultKind::$effect,
             file: file!(),
             line: line!(),

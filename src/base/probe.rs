@@ -31,8 +31,8 @@ macro_rules! declare_probe {
     };
     ($area:ident, $condition:expr, $situation:expr) => {{
         $crate::probe::submit!($crate::probe::Probe {
-            situation: $situation,
-            area: $crate::probe::Subsystem::$area,
+            description: $situation,
+            subsystem: $crate::probe::Subsystem::$area,
             file: file!(),
             line: line!(),
         });

@@ -26,8 +26,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 #[macro_export]
 macro_rules! tagged_fields {
     ($type:ident { untagged: [$($untagged:ident),* $(,)?] $(, $tag:literal => $field:ident $(= $missing:expr)?)* $(,)? }) => {
-        impl $crate::tagged::Tagged for $type {
-            fn blank() -> Self {
+        impl $crate::tagged::HasTaggedFields for $type {
+            fn with_default_fields() -> Self {
                 $type { $($untagged: Default::default(),)* $($field: $crate::tagged_fields!(@missing $($missing)?),)* }
             }
 
@@ -159,7 +159,10 @@ mod tests {
     fn an_older_build_skips_an_odd_tag_and_refuses_an_even_one() {
         let newer = NewerBuildRecord { weight: 7, hint: "a".into(), limit: None };
         assert_eq!(read_as(&newer), Ok(OlderBuildRecord { weight: 7 }));
-        assert_eq!(read_as::<OlderBuildRecord>(&NewerBuildRecord { limit: Some(0), ..newer }), Err(BadField::Unknown(6)));
+        assert_eq!(
+            read_as::<OlderBuildRecord>(&NewerBuildRecord { limit: Some(0), ..newer }),
+            Err(BadField::Unknown(6))
+        );
     }
 
     #[test]

@@ -16,7 +16,7 @@ use rcgen::KeyPair;
 use time::{Duration, OffsetDateTime};
 
 use super::security::{
-    authority::{self, AUTHORITY_NAME, IssuedCertificate, CertificateSubject},
+    authority::{self, AUTHORITY_NAME, CertificateSubject, IssuedCertificate},
     secret::{self, Secret},
 };
 
@@ -68,10 +68,15 @@ pub fn run_cert_command(args: CertArgs) -> ExitCode {
     let CertArgs { dir, days, command } = args;
     let made = match command {
         CertCommand::Ca => create_authority(&dir),
-        CertCommand::Node { hosts } => issue_certificate(&dir, days, &CertificateSubject { name: hosts[0].clone(), hosts }, None),
-        CertCommand::Client { name, secret } => {
-            issue_certificate(&dir, days, &CertificateSubject { name, hosts: Vec::new() }, secret.as_deref().map(expand_home))
+        CertCommand::Node { hosts } => {
+            issue_certificate(&dir, days, &CertificateSubject { name: hosts[0].clone(), hosts }, None)
         }
+        CertCommand::Client { name, secret } => issue_certificate(
+            &dir,
+            days,
+            &CertificateSubject { name, hosts: Vec::new() },
+            secret.as_deref().map(expand_home),
+        ),
     };
     print_outcome(made.map(|path| format!("{} and its key are written", path.display())))
 }
@@ -112,7 +117,8 @@ fn issue_certificate(dir: &Path, days: u32, subject: &CertificateSubject, secret
     };
     let issued = authority::issue(&secret, &Secret::read(&secret)?.authority_key, subject, validity)?;
     if ca.exists() {
-        let verified = authority::verify(&ca, &CertificateAuthorities::read(&ca)?, issued.certificate.der(), &subject.hosts);
+        let verified =
+            authority::verify(&ca, &CertificateAuthorities::read(&ca)?, issued.certificate.der(), &subject.hosts);
         verified.map_err(|_| anyhow!("{} belongs to another CA than the secret; use another --dir", ca.display()))?;
     } else {
         replace_file(&ca, 0o644, &TlsFiles { ca: secret, own: None }.ca_pem()?)?;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use matrixkv_base::config::{LoadedConfig, ConfigSources, Warning};
+use matrixkv_base::config::{ConfigSources, LoadedConfig, Warning};
 
 use super::data_dir;
 

@@ -61,7 +61,10 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
         ..
     } = inspection;
     let InspectionReport {
-        installing_replicas: installing, rows_being_installed: installing_rows, orphaned_range_rows, ..
+        installing_replicas: installing,
+        rows_being_installed: installing_rows,
+        orphaned_range_rows,
+        ..
     } = inspection;
     println!("replicas  {replicas} with data, {awaiting_snapshot} that wait for a snapshot; {tombstones} tombstones");
     println!("rows      {rows} of replicas ({}), {unowned_rows} without an owner", BinaryBytes(bytes));
@@ -160,7 +163,11 @@ fn print_rows(dir: &Path, outdated: Option<KeyRange>, open: impl FnMut() -> Resu
         unreadable += usize::from(matches!(row, RescuedItem::Corrupt(_) | RescuedItem::UnreadableRange(..)));
         let line = match &row {
             RescuedItem::Row(key, value, None) => format!("{}\t{}", escape(key), escape(value)),
-            RescuedItem::Row(key, value, Some(RescuedRowTtl { remaining_millis: millis, as_of_unix_millis: stamp })) => {
+            RescuedItem::Row(
+                key,
+                value,
+                Some(RescuedRowTtl { remaining_millis: millis, as_of_unix_millis: stamp }),
+            ) => {
                 format!("{}{}\t{}", ttl_lines.before_row(*millis, *stamp), escape(key), escape(value))
             }
             RescuedItem::MaybeStale(key, value) => format!("# perhaps old: {}\t{}", escape(key), escape(value)),
@@ -169,7 +176,9 @@ fn print_rows(dir: &Path, outdated: Option<KeyRange>, open: impl FnMut() -> Resu
             }
             RescuedItem::UnappliedWrite(key, None) => format!("# perhaps deleted later: {}", escape(key)),
             RescuedItem::Corrupt(key) => format!("# damaged: {}", escape(key)),
-            RescuedItem::UnreadableRange(start, end) => format!("# damaged from, and up to: {}\t{}", escape(start), escape(end)),
+            RescuedItem::UnreadableRange(start, end) => {
+                format!("# damaged from, and up to: {}\t{}", escape(start), escape(end))
+            }
         };
         if written.is_ok() {
             written = writeln!(out, "{line}");

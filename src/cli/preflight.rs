@@ -40,9 +40,9 @@ pub async fn preflight(config: &Config) -> PreflightReport {
     report.check_addresses(config).await;
     report.warnings.extend(own_address::address_warning(config).await);
     report.check_data_dir(config);
-    report
-        .warnings
-        .extend(Mounts::read().why_not_durable(&config.dir_data).map(|volatility| volatility.warning(&config.dir_data)));
+    report.warnings.extend(
+        Mounts::read().why_not_durable(&config.dir_data).map(|volatility| volatility.warning(&config.dir_data)),
+    );
     report
 }
 

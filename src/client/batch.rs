@@ -26,7 +26,7 @@ use super::{
     request::{KEY_PATH, Request},
     route_hint::{RouteHint, WANT_ROUTE_HINT},
 };
-use crate::api::batch::{BorrowedJsonString, BatchOperationResponse, append_field};
+use crate::api::batch::{BatchOperationResponse, BorrowedJsonString, append_field};
 
 /// Maximum number of requests in a batch. Batches are kept small, because a node starts executing a batch only after it
 /// has received all of it.
@@ -140,8 +140,12 @@ impl BatchQueue {
     pub fn take_next_batch(&self) -> (OutgoingBatch, bool) {
         let mut batch = OutgoingBatch::default();
         let mut state = self.state();
-        let queued_bytes: usize =
-            state.queued_parts.values().take(REQUESTS_PER_BATCH_MAX.get()).map(|queued| queued.part.json_line.len()).sum();
+        let queued_bytes: usize = state
+            .queued_parts
+            .values()
+            .take(REQUESTS_PER_BATCH_MAX.get())
+            .map(|queued| queued.part.json_line.len())
+            .sum();
         batch.body.reserve(queued_bytes.min(2 * BATCH_BYTES_MAX));
         while batch.callers.len() < REQUESTS_PER_BATCH_MAX.get()
             && batch.body.len() < BATCH_BYTES_MAX
@@ -182,7 +186,9 @@ impl QueuedRequestHandle<'_> {
 
     /// Removes the request from the batch queue. Returns `false` if it was no longer queued, and so may have been sent.
     pub fn withdraw(&mut self) -> bool {
-        self.queue_sequence_number.take().is_some_and(|number| self.queue.state().queued_parts.remove(&number).is_some())
+        self.queue_sequence_number
+            .take()
+            .is_some_and(|number| self.queue.state().queued_parts.remove(&number).is_some())
     }
 }
 

@@ -19,13 +19,13 @@ use matrixkv_base::{buggify::buggify, probe::probe, types::Instant};
 use matrixkv_env::{Platform, within};
 
 use super::{
-    batch::{BatchedRequest, BatchQueue, OutgoingBatch, BatchedRequestOutcome},
+    batch::{BatchQueue, BatchedRequest, BatchedRequestOutcome, OutgoingBatch},
     faults::{injected_lost_response, injected_not_sent, send_request_late},
     http::{Answer, Connection, RequestError, host_of, read_full_response},
     request::Request,
     route_hint::{NodeIdHash, ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
 };
-use crate::api::batch::{MEDIA_TYPE, BATCH_ENDPOINT_PATH};
+use crate::api::batch::{BATCH_ENDPOINT_PATH, MEDIA_TYPE};
 
 /// Maximum number of idle connections kept per node. Route hints may send all of a program's tasks to the same node, so
 /// each node may need as many connections as there are tasks.
@@ -267,7 +267,9 @@ impl NodeClient {
         batch: &mut OutgoingBatch,
     ) -> Result<(), RequestError> {
         let headers = [("content-type", MEDIA_TYPE), (WANT_ROUTE_HINT, if batch.wants_hints { "1" } else { "0" })];
-        let response = connection.send_owned("POST", BATCH_ENDPOINT_PATH, &headers, std::mem::take(&mut batch.body).into()).await?;
+        let response = connection
+            .send_owned("POST", BATCH_ENDPOINT_PATH, &headers, std::mem::take(&mut batch.body).into())
+            .await?;
         buggify!(Client, "client-batch-answer-lost", return Err(injected_lost_response()));
         match response.status().as_u16() {
             200 => {
@@ -281,7 +283,10 @@ impl NodeClient {
                 batch.complete_remaining(&BatchedRequestOutcome::SendUnbatched);
                 read_full_response(response).await?;
             }
-            _ => batch.complete_remaining(&BatchedRequestOutcome::Responded(read_full_response(response).await?.into(), None)),
+            _ => batch.complete_remaining(&BatchedRequestOutcome::Responded(
+                read_full_response(response).await?.into(),
+                None,
+            )),
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use std::{
 use matrixkv_base::{
     invariant::invariant,
     probe::probe,
-    types::{WriteAttemptHistory, Rng},
+    types::{Rng, WriteAttemptHistory},
     wire::StaleSequenceNumber,
 };
 use matrixkv_env::{Backoff, Platform, within};

@@ -13,7 +13,7 @@ use matrixkv_base::{
     buggify::buggify,
     mutex::lock,
     planted,
-    types::{WriteAttemptHistory, ClusterVersion},
+    types::{ClusterVersion, WriteAttemptHistory},
 };
 use matrixkv_env::Platform;
 use serde::de::DeserializeOwned;

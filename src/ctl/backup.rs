@@ -130,7 +130,9 @@ impl BackupArgs {
             return Ok(());
         }
         match Mounts::read().why_not_durable(&directory) {
-            Some(why @ (VolatileStorageKind::ContainerLayer | VolatileStorageKind::AnonymousVolume)) if is_in_container_image() => {
+            Some(why @ (VolatileStorageKind::ContainerLayer | VolatileStorageKind::AnonymousVolume))
+                if is_in_container_image() =>
+            {
                 Err(format!(
                     "{} {why}, so no backup is made. Name a directory on a mounted volume, or add --copy-out if you will \
                  copy the files out of the container",

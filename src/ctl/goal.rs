@@ -77,7 +77,10 @@ impl Goal {
             Goal::IsLeader { shard, .. } | Goal::HasVoter { shard, .. } | Goal::HasNoReplica { shard, .. } => {
                 Some(shard)
             }
-            Goal::SplitAt { .. } | Goal::NoShardBoundaryAt { .. } | Goal::StoreEmpty { .. } | Goal::StoreInState { .. } => None,
+            Goal::SplitAt { .. }
+            | Goal::NoShardBoundaryAt { .. }
+            | Goal::StoreEmpty { .. }
+            | Goal::StoreInState { .. } => None,
             Goal::AllShardsAvailable | Goal::ProphetMemberRemoved { .. } => None,
         }
     }

@@ -9,7 +9,7 @@ use futures_util::{
 };
 use matrixkv_env::{
     Platform,
-    real::{os::tie_to_this_process, stop_signal},
+    real::{os::tie_child_to_parent, stop_signal},
 };
 use rustix::process::{Pid, Signal, WaitOptions, getpgrp, getpid, kill_process, wait};
 use tokio::signal::unix::{SignalKind, signal};
@@ -51,7 +51,7 @@ impl ProcessTree {
     pub fn start(command: &[OsString], variables: [(&str, &str); 2]) -> io::Result<ProcessTree> {
         let preexisting = descendants(&BTreeSet::new()).into_iter().map(Pid::as_raw_pid).collect();
         let mut root = Command::new(&command[0]);
-        tie_to_this_process(root.args(&command[1..]).envs(variables))?;
+        tie_child_to_parent(root.args(&command[1..]).envs(variables))?;
         Ok(ProcessTree { root: Pid::from_child(&root.spawn()?), preexisting_descendant_pids: preexisting })
     }
 
@@ -60,8 +60,8 @@ impl ProcessTree {
         // The terminal already sent SIGINT or SIGQUIT to the whole foreground group. Do not duplicate it, since many
         // programs treat a second Ctrl-C as a forced exit.
         let own = Some(getpgrp().as_raw_pid());
-        let both_in_foreground =
-            stat_field(getpid(), STAT_FOREGROUND_GROUP_INDEX) == own && stat_field(self.root, STAT_PROCESS_GROUP_INDEX) == own;
+        let both_in_foreground = stat_field(getpid(), STAT_FOREGROUND_GROUP_INDEX) == own
+            && stat_field(self.root, STAT_PROCESS_GROUP_INDEX) == own;
         if !(both_in_foreground && matches!(signal, Signal::INT | Signal::QUIT)) {
             let _ = kill_process(self.root, signal);
         }

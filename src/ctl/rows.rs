@@ -254,7 +254,11 @@ impl<'a> RowParser<'a> {
         self.row_line = self.line;
         // Strip byte order marks on any line, since `cat` keeps those of the files that it joins.
         let line = if self.reader.is_escaped { line } else { line.trim_start_matches(BYTE_ORDER_MARK) };
-        if matches!(self.layout, Some(DelimitedFormat::Csv(_))) { self.parse_csv_line(line) } else { self.parse_tsv_line(line) }
+        if matches!(self.layout, Some(DelimitedFormat::Csv(_))) {
+            self.parse_csv_line(line)
+        } else {
+            self.parse_tsv_line(line)
+        }
     }
 
     fn parse_tsv_line(&mut self, line: &str) -> Result<()> {

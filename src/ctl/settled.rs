@@ -66,7 +66,11 @@ struct PeriodWithoutReplicaMoves {
     shard_count: usize,
 }
 
-pub(super) async fn wait_until_settled(env: &Platform, nodes: &[String], options: SettledClusterCriteria) -> CommandStatus {
+pub(super) async fn wait_until_settled(
+    env: &Platform,
+    nodes: &[String],
+    options: SettledClusterCriteria,
+) -> CommandStatus {
     let began = env.now();
     let mut progress = ProgressReporter::new(began);
     let mut quiet = None;
@@ -126,7 +130,11 @@ fn print_settled_summary(
     );
 }
 
-async fn sample_cluster(env: &Platform, nodes: &[String], options: SettledClusterCriteria) -> Result<ClusterSample, FetchError> {
+async fn sample_cluster(
+    env: &Platform,
+    nodes: &[String],
+    options: SettledClusterCriteria,
+) -> Result<ClusterSample, FetchError> {
     let shards: Shards = get(env, nodes, "/shards").await?;
     let stores: Stores = get(env, nodes, "/stores").await?;
     let operators: Operators = get(env, nodes, "/operators").await?;
@@ -145,7 +153,12 @@ async fn sample_cluster(env: &Platform, nodes: &[String], options: SettledCluste
     let placement = PlacementSettings::from_settings(&get(env, nodes, "/config").await?);
     let in_use: Vec<&Store> = stores.stores.iter().filter(|store| up.contains(&store.store_id)).collect();
     let unmet_condition = problem.or_else(|| why_unbalanced(&shards, &in_use, &placement, options.tolerance_percent));
-    Ok(ClusterSample { shard_count: shards.len(), up_store_count: up.len(), operators_started: operators.total, unmet_condition })
+    Ok(ClusterSample {
+        shard_count: shards.len(),
+        up_store_count: up.len(),
+        operators_started: operators.total,
+        unmet_condition,
+    })
 }
 
 /// Returns the number of replicas to wait for: `wanted`, reduced to the number of stores, but not below the number
@@ -219,8 +232,9 @@ impl PlacementSettings {
     /// is limited by its free space rather than by its capacity.
     fn group_by_capacity<'a>(&self, stores: &[&'a Store], all: &[&Store]) -> Vec<Vec<&'a Store>> {
         let least = all.iter().map(|store| self.count_disk_thresholds_exceeded(store)).min();
-        let mut stores =
-            Vec::from_iter(stores.iter().copied().filter(|store| Some(self.count_disk_thresholds_exceeded(store)) == least));
+        let mut stores = Vec::from_iter(
+            stores.iter().copied().filter(|store| Some(self.count_disk_thresholds_exceeded(store)) == least),
+        );
         stores.sort_by_key(|store| store.capacity);
         let groups =
             stores.chunk_by(|one, next| next.capacity - one.capacity <= one.capacity / CAPACITY_TOLERANCE_DIVISOR);

@@ -170,7 +170,11 @@ pub(super) fn render_shard_for_key(shards: Shards, key: &str, names: &NodeNames)
     found.unwrap_or_else(|| RenderedOutput::not_found(format!("no shard is known that holds {key:?}")))
 }
 
-fn render_first_matching_shard(shards: &Shards, names: &NodeNames, is_wanted: impl Fn(&Shard) -> bool) -> Option<RenderedOutput> {
+fn render_first_matching_shard(
+    shards: &Shards,
+    names: &NodeNames,
+    is_wanted: impl Fn(&Shard) -> bool,
+) -> Option<RenderedOutput> {
     let index = shards.all().iter().position(is_wanted)?;
     Some(RenderedOutput {
         selected_shard_index: Some(index),
@@ -203,8 +207,9 @@ pub(super) fn render_operators(
             format_millis_as_seconds(operator.age_ms),
         ]);
     }
-    let decisions =
-        decisions.iter().map(|one| format!("{} ago: {}", format_millis_as_seconds(one.age_ms), names.annotate(&one.what)));
+    let decisions = decisions
+        .iter()
+        .map(|one| format!("{} ago: {}", format_millis_as_seconds(one.age_ms), names.annotate(&one.what)));
     [table.to_string()].into_iter().chain(decisions).collect::<Vec<_>>().into()
 }
 

@@ -29,7 +29,9 @@ impl VolatileStorageKind {
         match self {
             VolatileStorageKind::Memory => "is in memory, and will not outlive a reboot or its container",
             VolatileStorageKind::ContainerLayer => "is on no volume, and will not outlive its container",
-            VolatileStorageKind::AnonymousVolume => "is on a volume without a name, which will not outlive its container",
+            VolatileStorageKind::AnonymousVolume => {
+                "is on a volume without a name, which will not outlive its container"
+            }
             VolatileStorageKind::EmptyDir => "is on an emptyDir, which will not outlive its pod",
             VolatileStorageKind::Tmp => "is under /tmp, and will not outlive a reboot on most systems",
         }

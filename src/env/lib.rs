@@ -51,7 +51,7 @@ pub use dns_cache::DnsCache;
 pub use matrixkv_base::backoff::Backoff;
 #[doc(hidden)]
 pub use matrixkv_base::disk::{CORRUPTION_MESSAGE_SUFFIX, ReadFault};
-pub use matrixkv_base::disk::{Disk, File, Lock, SharedLock, DiskSpaceStats};
+pub use matrixkv_base::disk::{Disk, DiskSpaceStats, File, Lock, SharedLock};
 pub use network::{
     Channel, EnvelopeSender, Identity, LinkFailure, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup,
     PeerIdentityMatch, ReplyPath, SentWriteRequests, SharedIdentity,
@@ -59,7 +59,8 @@ pub use network::{
 pub use platform::{Env, Network, Platform, PlatformParts};
 pub use signal::{Signal, SignalSender};
 pub use traits::{
-    BlockingPool, ByteStream, Clock, CpuWork, Executor, IoFuture, Listener, PortKind, ProcessUsageMetric, Simulator, Task,
+    BlockingPool, ByteStream, Clock, CpuWork, Executor, IoFuture, Listener, PortKind, ProcessUsageMetric, Simulator,
+    Task,
 };
 pub use transport::Transport;
 pub use within::within;

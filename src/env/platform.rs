@@ -6,7 +6,8 @@ use matrixkv_base::types::{Instant, Rng, TraceEvent};
 use tokio::sync::oneshot;
 
 use super::{
-    BlockingPool, ByteStream, Clock, CpuWork, Disk, Executor, IoFuture, Listener, PortKind, ProcessUsageMetric, Simulator, Task,
+    BlockingPool, ByteStream, Clock, CpuWork, Disk, Executor, IoFuture, Listener, PortKind, ProcessUsageMetric,
+    Simulator, Task,
 };
 
 /// Opens and accepts byte streams. [`Transport`](super::Transport) sends the messages between nodes over these streams.

@@ -271,7 +271,11 @@ impl Caller {
         Ok(self.user()?.map_or_else(|| vec![range.clone()], |user| user.readable_ranges(&range)))
     }
 
-    fn require_permission(&self, allows: impl FnOnce(&User) -> bool, reason: impl FnOnce() -> String) -> Result<(), Error> {
+    fn require_permission(
+        &self,
+        allows: impl FnOnce(&User) -> bool,
+        reason: impl FnOnce() -> String,
+    ) -> Result<(), Error> {
         match self.user()? {
             Some(user) if !allows(user) => {
                 probe!(Users, "a user is denied a request");

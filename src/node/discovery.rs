@@ -67,7 +67,7 @@ impl DynHandler for DiscoveryHandler {
 
     /// Never rejects a request. All routes of the discovery port are cheap, so they are served even on a connection
     /// beyond the port's connection limit.
-    fn refuse_unless_probe(&self, _: &Request, _: Error) -> Option<Response> {
+    fn reject_unless_health_probe(&self, _: &Request, _: Error) -> Option<Response> {
         None
     }
 

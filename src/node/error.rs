@@ -6,7 +6,7 @@
 use std::fmt;
 
 use matrixkv_base::{
-    types::{WriteAttemptHistory, ClusterVersion, StoreId},
+    types::{ClusterVersion, StoreId, WriteAttemptHistory},
     wire::{BusyKey, Refusal, RefusalCause, StaleSequenceNumber},
 };
 

@@ -340,9 +340,10 @@ impl Node {
         }
         setup_checks::set_warning(&context, "addresses", context.config.address_mistake_warning.as_deref());
         if !context.config.peers.is_empty() {
-            context
-                .env
-                .spawn("watch the peers", setup_checks::poll_peers_for_misconfiguration(context.clone(), prophet.clone(), may_start));
+            context.env.spawn(
+                "watch the peers",
+                setup_checks::poll_peers_for_misconfiguration(context.clone(), prophet.clone(), may_start),
+            );
         }
         context.env.spawn("rejoin", rejoin::monitor_until_rejoined(context.clone()));
         context.env.spawn("isolation", isolation::monitor_isolation(context.router.clone()));

@@ -66,8 +66,9 @@ fn a_backup_of_keys_with_ten_updates_each_is_little_larger_than_they_are() {
     }
     // The first two shards end in the log, and each of the three has several pages of it.
     for revision in [150, 300] {
-        let boundary = json!({ "key-base64": BASE64_STANDARD.encode(RowKeyBuilder::for_keyspace("").log_row_key(revision)) })
-            .to_string();
+        let boundary =
+            json!({ "key-base64": BASE64_STANDARD.encode(RowKeyBuilder::for_keyspace("").log_row_key(revision)) })
+                .to_string();
         within("the shard is split", || old.request("POST", "/presplit", boundary.as_bytes()).status == 200);
     }
     within("the mark has reached the last revision", || listed(&old, &[])[0]["lag"] == 0);

@@ -171,7 +171,8 @@ fn history_in_several_shards_is_removed_without_reading_it_again_and_again() {
     let node = with_etcd(&folder, "");
     let client = Client::connect(&node, None);
     for revision in [0, 10, 20, 30, 40] {
-        let boundary = BASE64_STANDARD.encode(matrixkv_etcd::rows::RowKeyBuilder::for_keyspace("").log_row_key(revision));
+        let boundary =
+            BASE64_STANDARD.encode(matrixkv_etcd::rows::RowKeyBuilder::for_keyspace("").log_row_key(revision));
         let body = json!({ "key-base64": boundary }).to_string();
         assert_eq!(node.request("POST", "/presplit", body.as_bytes()).status, 200);
     }

@@ -208,7 +208,8 @@ async fn a_request_to_an_unreachable_address_is_dropped() {
     let nowhere = free_address();
     a.network.send(Channel::Client, &nowhere, question(1));
     assert_eq!(a.dropped().await, question(1));
-    let causes: Vec<_> = a.network.link_failures().into_iter().map(|failure| (failure.address, failure.reason)).collect();
+    let causes: Vec<_> =
+        a.network.link_failures().into_iter().map(|failure| (failure.address, failure.reason)).collect();
     assert_eq!(causes, [(nowhere.clone(), "connection refused".to_owned())]);
     a.network.send(Channel::Raft, &nowhere, raft(1));
     a.network.send(Channel::Client, "no.such.name.invalid:1", question(2));

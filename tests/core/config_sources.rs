@@ -4,7 +4,7 @@
 
 use std::assert_matches;
 
-use matrixkv::config::{Config, KEYS, LoadedConfig, ConfigSources};
+use matrixkv::config::{Config, ConfigSources, KEYS, LoadedConfig};
 
 /// `NAME=VALUE` is a variable, and `--host=VALUE` that flag.
 fn sources(given: &[&str]) -> ConfigSources {

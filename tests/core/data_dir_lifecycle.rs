@@ -11,8 +11,8 @@ use std::{
 
 use matrixkv::{
     data_dir_lifecycle::{
-        AbandonFilesCause, Action, FULL_SCAN_BACKOFF_MAX, ClusterSurvey, CorruptionMarker, DataDirLifecycle, DataDirState,
-        DataDirStatus, LifecycleEvent, FileFault, PeerResponse, UnquarantineEvidence,
+        AbandonFilesCause, Action, ClusterSurvey, CorruptionMarker, DataDirLifecycle, DataDirState, DataDirStatus,
+        FULL_SCAN_BACKOFF_MAX, FileFault, LifecycleEvent, PeerResponse, UnquarantineEvidence,
     },
     env::ReadFault,
     planted::{Bug, CAN_PLANT_BUGS, plant},
@@ -92,7 +92,8 @@ impl Node {
     fn after(mut self, event: LifecycleEvent) -> Node {
         // A step may be late by any time, so a backoff rules no order out.
         self.now = self.now + FULL_SCAN_BACKOFF_MAX + Duration::from_secs(1);
-        self.verified = if let LifecycleEvent::StoresVerified(Ok(stores)) = &event { Some(stores.clone()) } else { None };
+        self.verified =
+            if let LifecycleEvent::StoresVerified(Ok(stores)) = &event { Some(stores.clone()) } else { None };
         let local = DataDirStatus {
             is_abandoned: self.is_given_up,
             has_peers_file: true,
@@ -347,7 +348,8 @@ fn the_last_good_copy_is_never_given_up() {
 fn a_node_without_peers_keeps_files_that_do_not_open() {
     let (mut life, now, alone) = (DataDirLifecycle::default(), Instant::default(), DataDirStatus::default());
     assert_matches!(life.step(now, LifecycleEvent::ActionCompleted, &alone), Action::OpenEngines);
-    let action = life.step(now, LifecycleEvent::OpenFailed { fault: ReadFault::WrongBytes, message: String::new() }, &alone);
+    let action =
+        life.step(now, LifecycleEvent::OpenFailed { fault: ReadFault::WrongBytes, message: String::new() }, &alone);
     assert_matches!(action, Action::Exit(_));
 }
 
@@ -359,7 +361,10 @@ fn files_are_taken_back_only_on_evidence() {
         let version = |run, batch| DataDirVersion { incarnation: Incarnation(run), batch_count: batch };
         let with = |testimony| UnquarantineEvidence {
             data_dir_version_history: vec![version(1, 0), version(2, 10)],
-            peer_responses: vec![("node2".into(), PeerResponse::LastSeenDataDirVersion(None)), ("node3".into(), testimony)],
+            peer_responses: vec![
+                ("node2".into(), PeerResponse::LastSeenDataDirVersion(None)),
+                ("node3".into(), testimony),
+            ],
             ..UnquarantineEvidence::default()
         };
         for testimony in [PeerResponse::Stopped, PeerResponse::LastSeenDataDirVersion(Some(version(1, 10)))] {
@@ -369,7 +374,10 @@ fn files_are_taken_back_only_on_evidence() {
             (UnquarantineEvidence::default(), "none can be asked"),
             (UnquarantineEvidence { is_store_lost_or_removed: true, ..with(PeerResponse::Stopped) }, "was given up"),
             (
-                UnquarantineEvidence { replacement_node_description: Some("store-9".into()), ..with(PeerResponse::Stopped) },
+                UnquarantineEvidence {
+                    replacement_node_description: Some("store-9".into()),
+                    ..with(PeerResponse::Stopped)
+                },
                 "store-9 has taken the place",
             ),
             (with(PeerResponse::Unreachable), "--stopped node3"),

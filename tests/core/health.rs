@@ -69,9 +69,12 @@ fn files_stay_aside_while_a_store_does_not_report_on_its_disk() {
         };
         let (mut life, local) =
             (DataDirLifecycle::default(), DataDirStatus { has_quarantined_files: true, ..DataDirStatus::default() });
-        for event in
-            [LifecycleEvent::ActionCompleted, LifecycleEvent::EnginesOpened(None), LifecycleEvent::ActionCompleted, LifecycleEvent::ActionCompleted]
-        {
+        for event in [
+            LifecycleEvent::ActionCompleted,
+            LifecycleEvent::EnginesOpened(None),
+            LifecycleEvent::ActionCompleted,
+            LifecycleEvent::ActionCompleted,
+        ] {
             life.step(Instant::default(), event, &local);
         }
         life.step(Instant::default(), LifecycleEvent::ClusterHealthSurveyed(survey), &local)

@@ -87,6 +87,7 @@ const LAYERS: [(&str, &[&str]); 7] = [
     (
         "src/core",
         &[
+            "rejection",
             "health",
             "env",
             "fencing",

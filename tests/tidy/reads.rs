@@ -58,7 +58,15 @@ fn files_with(folders: &[&str], parts: &[&str]) -> Vec<PathBuf> {
 #[test]
 fn rows_are_read_through_the_guard() {
     let mut raw = files_with(
-        &["src/core/shard", "src/core/store", "src/node", "src/protocols/http", "src/protocols/redis", "src/server"],
+        &[
+            "src/backup",
+            "src/core/shard",
+            "src/core/store",
+            "src/node",
+            "src/protocols/http",
+            "src/protocols/redis",
+            "src/server",
+        ],
         &RAW_ACCESS,
     );
     for name in UNGUARDED {

@@ -44,7 +44,11 @@ impl Cpu {
     }
 
     /// Queues `work` at `now`. Gives the time until it is done.
-    pub(crate) fn enqueue(&self, now: u64, CpuWork { processed_message_count: inputs, processed_bytes: bytes, rows_scanned }: CpuWork) -> Duration {
+    pub(crate) fn enqueue(
+        &self,
+        now: u64,
+        CpuWork { processed_message_count: inputs, processed_bytes: bytes, rows_scanned }: CpuWork,
+    ) -> Duration {
         let mut state = self.state();
         let nanos = TURN_NANOS + inputs * INPUT_NANOS + bytes * BYTE_NANOS + rows_scanned * ROW_NANOS;
         let nanos = nanos * u64::from(state.slowdown);
@@ -60,7 +64,8 @@ mod tests {
 
     #[test]
     fn work_takes_time_by_its_size_and_waits_for_earlier_work() {
-        let (cpu, scan) = (Cpu::default(), CpuWork { processed_message_count: 10, processed_bytes: 10_000, rows_scanned: 1900 });
+        let (cpu, scan) =
+            (Cpu::default(), CpuWork { processed_message_count: 10, processed_bytes: 10_000, rows_scanned: 1900 });
         assert_eq!(cpu.enqueue(0, scan), Duration::ZERO);
         cpu.set_slowdown(2);
         assert_eq!(cpu.enqueue(0, scan), Duration::from_millis(2));

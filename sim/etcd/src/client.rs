@@ -9,7 +9,7 @@ use futures_util::{FutureExt, StreamExt, future::AbortHandle};
 use http::{HeaderMap, Request};
 use http_body_util::BodyExt;
 use matrixkv_base::types::KeyRange;
-use matrixkv_etcd::{Caller, Code, Connection, Message, ConnectedClient, ResultFuture, Permit, Status, proto::*};
+use matrixkv_etcd::{Caller, Code, ConnectedClient, Connection, Message, Permit, ResultFuture, Status, proto::*};
 
 use crate::world::World;
 

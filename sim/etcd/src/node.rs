@@ -10,7 +10,8 @@ use matrixkv_base::{
     wire::{Edit, Program, ProgramResult, ScanDetail},
 };
 use matrixkv_etcd::{
-    Cause, DiskSpacePolicy, Error, StalenessBound, Host, ResultFuture, Permit, MemoryPoolKind, RowPage, Scan, ScanQueue, StaleRead, Storage,
+    Cause, DiskSpacePolicy, Error, Host, MemoryPoolKind, Permit, ResultFuture, RowPage, Scan, ScanQueue, StaleRead,
+    StalenessBound, Storage,
 };
 
 use crate::world::{Access, Kind, World};
@@ -197,7 +198,12 @@ impl Node {
     }
 
     /// As [`Self::page`], from this node's replica if that is recent enough. A replica mostly lags as far as it may.
-    async fn recent_page(&self, range: KeyRange, scan: &Scan, recency: StalenessBound) -> Result<StaleRead<RowPage>, Error> {
+    async fn recent_page(
+        &self,
+        range: KeyRange,
+        scan: &Scan,
+        recency: StalenessBound,
+    ) -> Result<StaleRead<RowPage>, Error> {
         let local = {
             let state = &mut *self.world.state();
             let shard = state.rows.shard_of(&range.start);
@@ -246,7 +252,11 @@ impl Node {
         }
     }
 
-    async fn all(&self, range: KeyRange, recency: Option<StalenessBound>) -> Result<StaleRead<Vec<(Bytes, Bytes)>>, Error> {
+    async fn all(
+        &self,
+        range: KeyRange,
+        recency: Option<StalenessBound>,
+    ) -> Result<StaleRead<Vec<(Bytes, Bytes)>>, Error> {
         let scan = Scan {
             range,
             detail: ScanDetail::Values,

@@ -81,8 +81,9 @@ impl Oracle {
             self.fail(format!("a commit follows revision {}, and the last one is {}", row.after, self.revision()));
         }
         self.revision = Some(row.last);
-        let part =
-            |number| stored.get(&rows::RowKeyBuilder::for_keyspace("").commit_part_row_key(row.after, row.commits, number));
+        let part = |number| {
+            stored.get(&rows::RowKeyBuilder::for_keyspace("").commit_part_row_key(row.after, row.commits, number))
+        };
         let parts = (0..row.parts.len()).filter_map(part).map(|part| LogRow::decode(part).expect("a part"));
         for event in parts.flat_map(|part| part.events).chain(row.events.clone()) {
             let kv = event.kv.expect("an event has a key");

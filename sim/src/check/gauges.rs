@@ -30,7 +30,8 @@ pub fn leak(nodes: &[usize]) -> Option<String> {
     DECLARED.with_borrow_mut(|declared| {
         for (node, gauges) in declared.values_mut().filter(|(node, _)| nodes.contains(node)) {
             gauges.retain(|gauge| (gauge.read_count)() > 0);
-            let counts: Vec<_> = gauges.iter().map(|gauge| format!("{}: {}", gauge.name, (gauge.read_count)())).collect();
+            let counts: Vec<_> =
+                gauges.iter().map(|gauge| format!("{}: {}", gauge.name, (gauge.read_count)())).collect();
             if !counts.is_empty() {
                 leaks.push(format!("node{node} still has {}", counts.join(", ")));
             }

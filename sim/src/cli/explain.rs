@@ -59,7 +59,8 @@ fn list_knobs() -> String {
 }
 
 fn list_sites() -> String {
-    let site_row = |FaultInjectionSite { name, subsystem: area, file, line, .. }| row(name, &format!("{area:?}, {file}:{line}"));
+    let site_row =
+        |FaultInjectionSite { name, subsystem: area, file, line, .. }| row(name, &format!("{area:?}, {file}:{line}"));
     let rows: String = buggify::all_sites().into_iter().map(site_row).collect();
     format!("Sites with their areas, for `sites` of the fault inner-calls:\n{rows}")
 }

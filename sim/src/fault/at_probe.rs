@@ -151,8 +151,9 @@ impl FaultType for AtProbe {
         let (world, mut named, others) = (&site.cluster, probe::all_probes(), inner_probes());
         probe::set_listener(reach);
         named.retain(|probe| probe.description == self.probe);
-        let of_area =
-            Vec::from_iter(others.iter().filter(|probe| named.iter().any(|it| it.subsystem == probe.subsystem)).copied());
+        let of_area = Vec::from_iter(
+            others.iter().filter(|probe| named.iter().any(|it| it.subsystem == probe.subsystem)).copied(),
+        );
         let has_others = !self.patience.is_zero();
         let (machine, situation) = tokio::select! {
             biased;

@@ -268,7 +268,12 @@ impl Injector for Active {
             let mut states = states.lock().expect("no holder panics");
             let state = states.get_mut(site.name)?;
             let mut streaks = streaks.lock().expect("no holder panics");
-            state.draw(fault, site, world.now(), streaks.entry((madsim::plugin::node(), site.subsystem)).or_default())?
+            state.draw(
+                fault,
+                site,
+                world.now(),
+                streaks.entry((madsim::plugin::node(), site.subsystem)).or_default(),
+            )?
         };
         world.record().count_strikes(site.name, 1);
         let node = world.node_on(madsim::plugin::node()).unwrap_or(FIRST_CLIENT);

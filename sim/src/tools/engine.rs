@@ -214,11 +214,12 @@ impl Victim {
                 batch.skip_sync();
             }
             let must_sync = !may_be_lost;
-            let (committed, is_durable) = match if self.random.chance(0.5) { engine.commit_to_memory(batch) } else { Err(batch) } {
-                Ok(_) if self.random.chance(0.4) => (Ok(()), false),
-                Ok(_) => (engine.sync(must_sync), must_sync),
-                Err(batch) => (engine.commit(batch), must_sync),
-            };
+            let (committed, is_durable) =
+                match if self.random.chance(0.5) { engine.commit_to_memory(batch) } else { Err(batch) } {
+                    Ok(_) if self.random.chance(0.4) => (Ok(()), false),
+                    Ok(_) => (engine.sync(must_sync), must_sync),
+                    Err(batch) => (engine.commit(batch), must_sync),
+                };
             match committed {
                 Ok(()) if !is_durable => self.states.push(after),
                 Ok(()) => self.states = vec![after],
@@ -313,7 +314,8 @@ impl Victim {
                     batch.put_skipping_unchanged_value(&key, row.clone());
                 } else {
                     *row = [LOCK, row].concat().into();
-                    let put = if key[7].is_multiple_of(2) { Batch::update_row_header } else { Batch::put_long_lived_header };
+                    let put =
+                        if key[7].is_multiple_of(2) { Batch::update_row_header } else { Batch::put_long_lived_header };
                     put(&mut batch, &key, row.clone(), row.len() - LOCK.len());
                 }
             } else {

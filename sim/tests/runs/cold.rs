@@ -279,7 +279,8 @@ fn an_election_reads_only_the_rows_with_locks_and_ttls() {
     const TTLS: u64 = 5;
     // A new file has the plain layout, without an index.
     let mut node = Node::filled(powered(1, Trace::new()));
-    let expiring = |number| Write { ttl: Ttl::Millis(60_000), ..Write::unconditional(key(number), Edit::Put(value(1))) };
+    let expiring =
+        |number| Write { ttl: Ttl::Millis(60_000), ..Write::unconditional(key(number), Edit::Put(value(1))) };
     node.ask((0..TTLS).map(|number| Op::Write(expiring(number))));
     // These take the rows with TTLs into the tree.
     for first in (TTLS..KEYS - 500).step_by(500) {
@@ -334,8 +335,9 @@ fn a_split_whose_slices_exceed_the_cache_does_not_prefetch_one_for_each_row() {
         node.engine.close_segment().unwrap();
         while node.engine.flush().unwrap() {}
         node.engine.upgrade_format(&node.disk.mount(), &path()).unwrap();
-        let put =
-            |number| Op::Write(Write::unconditional(key(number), Edit::Put(vec![0; 1000].into())).with_deduplication_id(b"id"));
+        let put = |number| {
+            Op::Write(Write::unconditional(key(number), Edit::Put(vec![0; 1000].into())).with_deduplication_id(b"id"))
+        };
         for first in (0..ROWS).step_by(500) {
             node.ask((first..first + 500).map(put));
         }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use toml::Value;
 
 use super::{
-    error::InvalidValue,
     keys::{ClusterSettings, Fallback, KeyInfo},
     kind::{SettingType, SettingValue},
+    units::InvalidValue,
     units::TB,
 };
 

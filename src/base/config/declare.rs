@@ -27,8 +27,8 @@ macro_rules! configuration {
     )*) => {
         /// All configuration keys, in the order of the reference. The keys of one section are adjacent.
         pub const KEYS: &[KeyInfo] = {
-            use {Fallback::*, Kind::*};
-            const fn key(path: &'static str, default: Fallback, kind: Kind, doc: &'static str) -> KeyInfo {
+            use {Fallback::*, SettingType::*};
+            const fn key(path: &'static str, default: Fallback, kind: SettingType, doc: &'static str) -> KeyInfo {
                 // Each line of a doc comment begins with a space.
                 KeyInfo { path, default, kind, meaning: doc.trim_ascii_start() }
             }
@@ -91,8 +91,8 @@ impl<T: FromSetting> FromSetting for Option<T> {
 macro_rules! from_setting {
     ($($variant:ident => $type:ty),*) => {$(
         impl FromSetting for $type {
-            fn from_setting(setting: Setting) -> Self {
-                let Setting::$variant(value) = setting else { panic!("{setting:?} is not a {}", stringify!($type)) };
+            fn from_setting(setting: SettingValue) -> Self {
+                let SettingValue::$variant(value) = setting else { panic!("{setting:?} is not a {}", stringify!($type)) };
                 value.try_into().expect("setting does not fit into its field type")
             }
         }

@@ -5,11 +5,6 @@ use std::fmt;
 use super::{default_toml::missing_file_hint, hints::suggest_key};
 use crate::text::{lookalike_hint, printable};
 
-/// A cluster setting or a duration from user input that is not valid. The message describes the valid values.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct InvalidValue(pub String);
-
 /// The reason why a configuration was rejected. At this point the node has not opened any files or ports.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {

@@ -58,7 +58,9 @@ pub(super) fn has_explicit_prophet_role(settings: &Settings) -> bool {
 /// a cluster only if it is explicitly configured as a Prophet member.
 fn has_multi_node_settings(settings: &Settings) -> bool {
     let mut keys = INTER_NODE_PORTS.iter().flat_map(|(bound, advertised, ..)| [*bound, *advertised]);
-    has_explicit_prophet_role(settings) || settings.is_set("prophet.embed-etcd.join") || keys.any(|key| settings.is_set(key))
+    has_explicit_prophet_role(settings)
+        || settings.is_set("prophet.embed-etcd.join")
+        || keys.any(|key| settings.is_set(key))
 }
 
 /// Adds the keys that derive from `host` and `peers` to `settings`. A file that sets addresses or a role, but neither

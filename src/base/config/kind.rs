@@ -93,10 +93,14 @@ impl SettingType {
                 .map(SettingValue::Networks),
             Self::Labels => parse_labels(value).map(SettingValue::Pairs),
             Self::AscendingKeys => to_string_list(value).filter(|it| keys_are_ascending(it)).map(SettingValue::List),
-            Self::OneOf(words) => to_owned_string(value).filter(|it| words.contains(&it.as_str())).map(SettingValue::Text),
+            Self::OneOf(words) => {
+                to_owned_string(value).filter(|it| words.contains(&it.as_str())).map(SettingValue::Text)
+            }
             Self::Flag => value.as_bool().map(SettingValue::Flag),
             Self::Duration(min, max) => parse_bounded_duration(value, min, max).map(SettingValue::Duration),
-            Self::Size(min, max) => parse_byte_size(value).filter(|it| (min..=max).contains(it)).map(SettingValue::Number),
+            Self::Size(min, max) => {
+                parse_byte_size(value).filter(|it| (min..=max).contains(it)).map(SettingValue::Number)
+            }
             Self::Count(min, max) => {
                 parse_non_negative_integer(value).filter(|it| (min..=max).contains(it)).map(SettingValue::Number)
             }

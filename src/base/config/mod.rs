@@ -37,13 +37,14 @@ pub use cluster::{
     HEARTBEATS_PER_DOWN_TIME_MIN, SHARD_CAPACITY_BYTES_MAX, SHARD_CAPACITY_BYTES_MIN, SettingInfo, ZONE_LABEL, has_zone,
 };
 pub use default_toml::default_toml;
-pub use error::{ConfigError, InvalidValue, OverruledSetting, Warning, toml_error};
+pub use error::{ConfigError, OverruledSetting, Warning, toml_error};
 pub use host::IMAGE_DATA_DIR;
 pub use keys::*;
 pub use kind::SettingType;
 pub use overrides::has_data;
 use settings::{Origin, Settings};
-pub use sources::{LoadedConfig, SourcedValue, ConfigSources};
+pub use sources::{ConfigSources, LoadedConfig, SourcedValue};
+pub use units::InvalidValue;
 pub use units::{NotAUrl, host_port, parse_duration, parse_size, parse_user_duration};
 pub use variables::{CONTAINER_IMAGE_VARIABLE, known_variable_names};
 

@@ -84,8 +84,9 @@ pub(super) fn changed_identity_warnings(file: &str, mut file_settings: Settings,
     // A config file that sets the node's role, but neither `host` nor `peers`, is complete by itself. If an environment
     // variable or a flag then sets `host` or `peers`, that changes the name, addresses and peers which the file left at
     // their defaults.
-    let is_complete =
-        host::has_explicit_prophet_role(&file_settings) && !file_settings.is_set("host") && !file_settings.is_set("peers");
+    let is_complete = host::has_explicit_prophet_role(&file_settings)
+        && !file_settings.is_set("host")
+        && !file_settings.is_set("peers");
     let mut warnings = Vec::new();
     for key in IDENTITY_KEYS {
         let Some(source) = overriding_source(file, settings, key) else { continue };

@@ -155,7 +155,9 @@ impl TomlWalker<'_> {
         };
         // Warn about an unexpanded `${VARIABLE}` only in names and labels. A path that begins with a variable has its
         // own warning, and split keys may contain any text.
-        if let Some(reason) = unexpanded.filter(|_| matches!(key.kind, SettingType::Name | SettingType::Names | SettingType::Labels)) {
+        if let Some(reason) =
+            unexpanded.filter(|_| matches!(key.kind, SettingType::Name | SettingType::Names | SettingType::Labels))
+        {
             self.warnings.push(Warning::ambiguous(self.file, key.path, format!("{value} is used literally: {reason}")));
         }
         self.settings.set(key.path, setting, Origin::Explicit(self.file.to_owned()));

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::error::InvalidValue;
+/// A cluster setting or a duration from user input that is not valid. The message describes the valid values.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidValue(pub String);
 
 /// A kilobyte has 1,024 bytes.
 pub(super) const KB: u64 = 1024;

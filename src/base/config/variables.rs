@@ -13,7 +13,8 @@ const DATA_DIR_VARIABLE: &str = "MATRIXKV_DATA";
 /// The short name of the variable for `security.secret-path`, which `ctl` reads too.
 const SECRET_PATH_VARIABLE: &str = "MATRIXKV_SECRET";
 /// The short variable names, each with the key that it sets.
-pub(super) const SHORT_NAMES: [(&str, &str); 2] = [(DATA_DIR_VARIABLE, "dir-data"), (SECRET_PATH_VARIABLE, "security.secret-path")];
+pub(super) const SHORT_NAMES: [(&str, &str); 2] =
+    [(DATA_DIR_VARIABLE, "dir-data"), (SECRET_PATH_VARIABLE, "security.secret-path")];
 
 /// The variable that the container image sets, so that a node without a file uses the image's volume and serves on its
 /// published ports.
@@ -50,7 +51,9 @@ const NON_CONFIG_VARIABLES: [&str; 23] = [
 /// Returns the names of all variables that affect a node's configuration. A program that spawns nodes removes them from
 /// the environment.
 pub fn known_variable_names() -> impl Iterator<Item = String> {
-    KEYS.iter().map(KeyInfo::variable).chain([DATA_DIR_VARIABLE, SECRET_PATH_VARIABLE, CONTAINER_IMAGE_VARIABLE].map(String::from))
+    KEYS.iter()
+        .map(KeyInfo::variable)
+        .chain([DATA_DIR_VARIABLE, SECRET_PATH_VARIABLE, CONTAINER_IMAGE_VARIABLE].map(String::from))
 }
 
 /// Returns the key that the variable `name` sets, if any.

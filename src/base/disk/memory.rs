@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use super::{Disk, File, Lock, DiskSpaceStats};
+use super::{Disk, DiskSpaceStats, File, Lock};
 
 type SharedFileContent = Arc<Mutex<Vec<u8>>>;
 

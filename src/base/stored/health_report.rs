@@ -8,7 +8,7 @@ use super::{ReleasedEncoding, TAGGED_FIELDS_SENTINEL};
 use crate::{
     tagged::HasTaggedFields,
     types::NodeToken,
-    wire::{SelfReportedCondition, HealthReport, StoreHealthReport},
+    wire::{HealthReport, SelfReportedCondition, StoreHealthReport},
 };
 
 /// The string under which each kind of note is encoded, as a fake entry in the report's list of unreachable addresses.
@@ -44,8 +44,10 @@ impl ReleasedEncoding for HealthReport {
                 .iter()
                 .find(|(known, _)| known == note)
                 .expect("note has no released encoding; add it as a tagged field");
-            entries
-                .push(((*topic).into(), if *note == SelfReportedCondition::ProtectedMode { PROTECTED_MODE } else { text }.into()));
+            entries.push((
+                (*topic).into(),
+                if *note == SelfReportedCondition::ProtectedMode { PROTECTED_MODE } else { text }.into(),
+            ));
         }
         if fields_follow {
             entries.push((TAGGED_FIELDS_SENTINEL.into(), String::new()));
@@ -57,8 +59,14 @@ impl ReleasedEncoding for HealthReport {
         (name, node, runs_prophet, store, mut entries, certificate_expires_in): Self::EncodedForm,
     ) -> Option<(Self, bool)> {
         let fields_follow = entries.pop_if(|(last, _)| last == TAGGED_FIELDS_SENTINEL).is_some();
-        let mut health_report =
-            HealthReport { name, node, runs_prophet, store, certificate_expires_in, ..HealthReport::with_default_fields() };
+        let mut health_report = HealthReport {
+            name,
+            node,
+            runs_prophet,
+            store,
+            certificate_expires_in,
+            ..HealthReport::with_default_fields()
+        };
         for (address, text) in entries {
             match NOTE_WIRE_NAMES.iter().find(|(_, topic)| *topic == address) {
                 Some((SelfReportedCondition::ProtectedMode, _)) => {

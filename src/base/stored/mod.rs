@@ -85,7 +85,9 @@ impl<'de, T: ReleasedEncoding> Visitor<'de> for ReleasedEncodingVisitor<T> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<T, A::Error> {
-        match T::from_encoded_form(next_element(&mut parts)?).ok_or_else(|| Error::custom("invalid released encoding"))? {
+        match T::from_encoded_form(next_element(&mut parts)?)
+            .ok_or_else(|| Error::custom("invalid released encoding"))?
+        {
             (value, false) => Ok(value),
             (value, true) => value.with_tagged_fields(next_element(&mut parts)?).map_err(Error::custom),
         }

@@ -16,7 +16,9 @@ impl ReleasedEncoding for OperatorInfo {
         (shard, kind, steps, done, reason, outcome, age_ms)
     }
 
-    fn from_encoded_form((shard, kind, mut steps, done, reason, outcome, age_ms): Self::EncodedForm) -> Option<(Self, bool)> {
+    fn from_encoded_form(
+        (shard, kind, mut steps, done, reason, outcome, age_ms): Self::EncodedForm,
+    ) -> Option<(Self, bool)> {
         let fields_follow = steps.pop_if(|last| last == TAGGED_FIELDS_SENTINEL).is_some();
         let operator = OperatorInfo {
             shard,

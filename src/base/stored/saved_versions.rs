@@ -15,7 +15,7 @@ type EncodedSavedFencingState = BTreeMap<NodeToken, DataDirVersion>;
 /// The state that a node persists across restarts in order to keep stale copies of data directories out of the cluster
 /// (fencing).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "EncodedSavedVersions", into = "EncodedSavedVersions")]
+#[serde(from = "EncodedSavedFencingState", into = "EncodedSavedFencingState")]
 pub struct SavedFencingState {
     /// For each peer's data directory, the latest version (run of the node and number of write batches) that this node
     /// has seen.

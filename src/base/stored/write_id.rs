@@ -186,8 +186,13 @@ mod tests {
             OVERFLOWED_SENTINEL,
             TAGGED_FIELDS_SENTINEL,
         ] {
-            let write =
-                (RecentWrite::IdAndResult(WriteId::from_hash(hash), ConditionalWriteResult { is_applied: true, version: None }), 9_u8);
+            let write = (
+                RecentWrite::IdAndResult(
+                    WriteId::from_hash(hash),
+                    ConditionalWriteResult { is_applied: true, version: None },
+                ),
+                9_u8,
+            );
             assert_eq!(decode(&encode(&write)), Ok(write));
         }
     }

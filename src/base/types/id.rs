@@ -170,7 +170,11 @@ mod tests {
         let copy = copied.next(u64::MAX);
         assert_eq!((real.number(), copy.number()), (8, 8));
         assert!(real > copied && real.is_same_or_successor_of(copied) && real.is_same_or_successor_of(real));
-        assert!(!copy.is_same_or_successor_of(real) && !real.is_same_or_successor_of(copy) && !copied.is_same_or_successor_of(real));
+        assert!(
+            !copy.is_same_or_successor_of(real)
+                && !real.is_same_or_successor_of(copy)
+                && !copied.is_same_or_successor_of(real)
+        );
         assert!(real.next(5).is_same_or_successor_of(copy) && real.next(5) > copy);
         assert_eq!((copied.to_string(), real.to_string()), ("incarnation-7".into(), "incarnation-8/1".into()));
         assert!(copy.0 < 1 << 53, "a JSON number holds it");

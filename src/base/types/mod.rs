@@ -20,7 +20,7 @@ mod version;
 
 pub use attempts::WriteAttemptHistory;
 pub use epoch::Epoch;
-pub use freshness::{StalenessBound, StaleRead};
+pub use freshness::{StaleRead, StalenessBound};
 pub use id::{CallId, ClusterId, DataDirVersion, Incarnation, NodeToken, ReplicaId, ShardId, StoreId};
 pub use layout::{KeySpaceLayout, newest_descriptors};
 #[doc(hidden)]
@@ -34,7 +34,7 @@ pub use shard::{Peer, PeerRole, Shard, ShardRoute};
 pub use sort_key::SortKey;
 pub use time::{Instant, SteadyClock};
 pub use trace_event::{
-    RowChangeCause, DecisionKind, DiskEvent, NodeComponent, RowChange, TracedRowSummary, StaleMessageKind, TraceEvent,
+    DecisionKind, DiskEvent, NodeComponent, RowChange, RowChangeCause, StaleMessageKind, TraceEvent, TracedRowSummary,
 };
 pub use user::{Grant, OldToken, Role, User};
 #[doc(hidden)]

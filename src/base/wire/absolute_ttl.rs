@@ -41,7 +41,9 @@ impl TxnOp {
             matches!(change, Some(Change::Put(_, Ttl::ExpiresAt { .. }) | Change::KeepValue(Ttl::ExpiresAt { .. })))
         };
         match self {
-            TxnOp::CommitPrimary(_, keys) | TxnOp::ApplyAndUnlock(_, keys) => keys.iter().any(|(_, effect)| has_absolute_ttl(effect)),
+            TxnOp::CommitPrimary(_, keys) | TxnOp::ApplyAndUnlock(_, keys) => {
+                keys.iter().any(|(_, effect)| has_absolute_ttl(effect))
+            }
             TxnOp::SettleMany(keys) => keys.iter().any(|(_, (_, effect))| has_absolute_ttl(effect)),
             _ => self.program().is_some_and(|program| {
                 program.steps().any(|step| matches!(step, Step::Write(_, _, Ttl::ExpiresAt { .. })))

@@ -57,7 +57,8 @@ impl NodeCondition {
     /// Returns whether the node should send these measurements to Prophet: it has a corrupt file, or a delay is high
     /// enough to matter when nodes are compared. Prophet assumes that a node without a report is fast.
     pub fn should_report(&self) -> bool {
-        let counts = |(cause, delay): (SlowCause, Duration)| delay > cause.slow_delay_threshold() / Self::SLOW_LATENCY_FACTOR;
+        let counts =
+            |(cause, delay): (SlowCause, Duration)| delay > cause.slow_delay_threshold() / Self::SLOW_LATENCY_FACTOR;
         self.has_corrupt_file || SlowCause::ALL.into_iter().zip(self.delay_by_cause).any(counts)
     }
 }
@@ -81,7 +82,8 @@ pub struct SlowStore {
 impl fmt::Display for SlowStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let own = self.latency_and_peer_median.0.as_millis();
-        let usual = self.latency_and_peer_median.1.max(self.cause.slow_delay_threshold() / NodeCondition::SLOW_LATENCY_FACTOR);
+        let usual =
+            self.latency_and_peer_median.1.max(self.cause.slow_delay_threshold() / NodeCondition::SLOW_LATENCY_FACTOR);
         let what = match self.cause {
             SlowCause::Cpu => "CPU: its work waits",
             SlowCause::Disk => "disk: a sync takes",

@@ -6,7 +6,9 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Edit, FoundValue, RangeOp, RangeReply, Read, ReadDetail, Refusal, TxnOp, TxnReply, Value, Write, WriteResult};
+use super::{
+    Edit, FoundValue, RangeOp, RangeReply, Read, ReadDetail, Refusal, TxnOp, TxnReply, Value, Write, WriteResult,
+};
 use crate::types::{ClusterVersion, Epoch, Incarnation, KeyRange, Order, ShardId, StoreId};
 
 /// An operation on the keys of a shard.

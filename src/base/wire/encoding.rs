@@ -15,9 +15,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
-    ConditionalWriteResult, DataReply, Edit, ExportedPage, FoundValue, Op, OpResult, PinnedViewId, RangeOp, RangeReply, Read,
-    ReadDetail, Refusal, ScanDetail, SessionSequence, Ttl, TxnOp, TxnReply, When, Write, WriteId, WriteReplyDetail,
-    WriteResult, encode,
+    ConditionalWriteResult, DataReply, Edit, ExportedPage, FoundValue, Op, OpResult, PinnedViewId, RangeOp, RangeReply,
+    Read, ReadDetail, Refusal, ScanDetail, SessionSequence, Ttl, TxnOp, TxnReply, When, Write, WriteId,
+    WriteReplyDetail, WriteResult, encode,
 };
 use crate::types::{ClusterVersion, KeyRange, Order};
 
@@ -295,7 +295,9 @@ impl EncodedOp<'_> {
             EncodedOp::ScanWithTtls(range, rows_max, bytes_max) => {
                 scan(range, rows_max, bytes_max, ScanDetail::ValuesWithTtls)
             }
-            EncodedOp::ScanStoredBytes(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::StoredBytes),
+            EncodedOp::ScanStoredBytes(range, rows_max, bytes_max) => {
+                scan(range, rows_max, bytes_max, ScanDetail::StoredBytes)
+            }
             EncodedOp::ReverseScan(range, rows_max, bytes_max, detail) => Op::Scan {
                 range: range.into_owned(),
                 rows_max,
@@ -638,7 +640,11 @@ mod tests {
             let bytes = encode(&Op::Write(sent.clone()));
             let Ok(Op::Write(got)) = decode(&bytes) else { panic!("{sent:?}") };
             assert_eq!(Write { reply_detail: sent.reply_detail, ..got.clone() }, sent);
-            assert!(got.reply_detail >= sent.reply_detail && (got.reply_detail == OldValue) == (sent.reply_detail == OldValue), "{sent:?}");
+            assert!(
+                got.reply_detail >= sent.reply_detail
+                    && (got.reply_detail == OldValue) == (sent.reply_detail == OldValue),
+                "{sent:?}"
+            );
             assert!(got.reply_detail > AppliedOnly || got.when == When::Always, "the reply to {sent:?} has no verdict");
             assert_eq!(encode(&Op::Write(got)), bytes);
         }

@@ -145,7 +145,14 @@ pub enum WriteReplyDetail {
 impl Write {
     /// Creates a write without a condition, TTL or id, which requests no details in the result.
     pub fn unconditional(key: Bytes, edit: Edit) -> Write {
-        Write { key, when: When::Always, edit, ttl: Ttl::Forever, id: None, reply_detail: WriteReplyDetail::AppliedOnly }
+        Write {
+            key,
+            when: When::Always,
+            edit,
+            ttl: Ttl::Forever,
+            id: None,
+            reply_detail: WriteReplyDetail::AppliedOnly,
+        }
     }
 
     /// Returns the name of the operation, for metrics and logs.

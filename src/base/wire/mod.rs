@@ -60,10 +60,10 @@ pub use forward::{ForwardEnvelope, ForwardedRequest};
 #[doc(hidden)]
 pub use goodbye::ShutdownNotice;
 pub use health::{Health, Problem, ProblemCode, ProphetHealthView, Severity};
-pub use health_report::{SelfReportedCondition, HealthReport, StoreHealthReport};
+pub use health_report::{HealthReport, SelfReportedCondition, StoreHealthReport};
 pub use key::{
-    ConditionalWriteResult, FoundValue, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write, WriteReplyDetail,
-    WriteResult,
+    ConditionalWriteResult, FoundValue, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write,
+    WriteReplyDetail, WriteResult,
 };
 pub use nodes::{EtcdPort, MemberInfo, StoreInfo, StoreState};
 pub use op_error::OpError;
@@ -72,9 +72,9 @@ pub use program::{
     Step, StepResult,
 };
 pub use prophet::{
-    AdminRequest, SchedulingDecision, JoinReply, JoinRequest, LeaderlessReplica, MembershipQuery, OperatorCommand, OperatorInfo,
-    OperatorOutcome, OrphanedKeysServedElsewhere, ProphetRefusal, ProphetReply, ProphetRequest, ShardHeartbeat,
-    ShardRecoveryCommand, ShardStep, StoreHeartbeat, StoreHeartbeatResponse,
+    AdminRequest, JoinReply, JoinRequest, LeaderlessReplica, MembershipQuery, OperatorCommand, OperatorInfo,
+    OperatorOutcome, OrphanedKeysServedElsewhere, ProphetRefusal, ProphetReply, ProphetRequest, SchedulingDecision,
+    ShardHeartbeat, ShardRecoveryCommand, ShardStep, StoreHeartbeat, StoreHeartbeatResponse,
 };
 pub use range::{FrozenShard, RangeOp, RangeReply};
 pub use refusal::{BusyKey, Refusal, RefusalCause, StaleSequenceNumber};
@@ -84,7 +84,7 @@ use serde::{Deserialize, Serialize};
 pub use shared::ZeroCopyGuard;
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
 pub use telemetry::{
-    EventKind, LoadSample, NodeRunInfo, RecordContent, ProcessRunId, TelemetryCursor, TelemetryPage, TelemetryRecord,
+    EventKind, LoadSample, NodeRunInfo, ProcessRunId, RecordContent, TelemetryCursor, TelemetryPage, TelemetryRecord,
 };
 pub use top::{ShardLoad, SlowAttempts, SlowRequest, TopEntry, TopUsageReport};
 pub use traffic::Traffic;

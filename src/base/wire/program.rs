@@ -21,7 +21,7 @@ const COPY_LIMIT_VALUE_SIZE_MULTIPLE: u64 = 4;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
     /// The conditions, all of which must hold for the `then` branch to run.
-    #[serde(deserialize_with = "shared::keys")]
+    #[serde(deserialize_with = "shared::deserialize_shared_key_pairs")]
     pub conditions: Vec<(Bytes, KeyCondition)>,
     /// The steps to run if all conditions hold.
     pub then: Vec<Step>,
@@ -175,8 +175,9 @@ impl Program {
     pub fn key_accesses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
         let replace = KeyUse { may_write: true, needs_value: false };
         let tested = self.conditions.iter();
-        let tested = tested
-            .map(|(key, test)| (key, KeyUse { may_write: false, needs_value: !matches!(test, KeyCondition::ExistenceOrVersion(_)) }));
+        let tested = tested.map(|(key, test)| {
+            (key, KeyUse { may_write: false, needs_value: !matches!(test, KeyCondition::ExistenceOrVersion(_)) })
+        });
         let used = self.steps().flat_map(move |step| match step {
             Step::Get(key) => [Some((key, KeyUse::READ)), None],
             Step::Write(key, Edit::Put(_) | Edit::Remove, _) => [Some((key, replace)), None],
@@ -275,7 +276,8 @@ impl Program {
             let result = step.run(slots, value_bytes_max);
             results.push(result.map_err(|reason| OpError::StepFailed { number: index + 1, reason: Box::new(reason) })?);
             if let Some(key) = step.whole_value_key() {
-                copied_bytes += key_state_mut(slots, key).current_value.as_ref().map_or(0, |found| found.value.len() as u64);
+                copied_bytes +=
+                    key_state_mut(slots, key).current_value.as_ref().map_or(0, |found| found.value.len() as u64);
             }
             if copied_bytes > copied_bytes_max {
                 return Err(OpError::CopiedBytesLimitExceeded(copied_bytes_max));
@@ -308,7 +310,8 @@ impl Step {
             Step::Get(key) => return Ok(StepResult::Found(key_state_mut(slots, key).current_value.clone())),
             Step::Write(key, edit, ttl) => (key, edit.clone(), *ttl, false),
             Step::Copy { from, to } => {
-                let Some(FoundValue { value, millis_left, .. }) = key_state_mut(slots, from).current_value.clone() else {
+                let Some(FoundValue { value, millis_left, .. }) = key_state_mut(slots, from).current_value.clone()
+                else {
                     let version = key_state_mut(slots, to).current_value.as_ref().map(|found| found.version);
                     return Ok(StepResult::Written { existed: false, version, number: 0 });
                 };
@@ -372,7 +375,10 @@ mod tests {
     fn one_condition_that_fails_selects_the_other_branch() {
         let then = || vec![write("a", Edit::Remove, Ttl::Forever)];
         let conditions = |value: &'static str| {
-            vec![("b".into(), KeyCondition::ExistenceOrVersion(When::Absent)), ("a".into(), KeyCondition::Value(value.into()))]
+            vec![
+                ("b".into(), KeyCondition::ExistenceOrVersion(When::Absent)),
+                ("a".into(), KeyCondition::Value(value.into())),
+            ]
         };
         assert_eq!(evaluate(conditions("1"), then()).unwrap().1, [("a".into(), Change::Remove)].into());
         let otherwise = ProgramResult { conditions_held: false, results: Some(vec![StepResult::Found(None)]) };

@@ -52,7 +52,9 @@ impl RetryRecord {
     pub fn id_and_branch_taken(&self) -> Option<(WriteId, bool)> {
         match *self {
             RetryRecord::NoRecord => None,
-            RetryRecord::ConditionOutcome(id, is_then) | RetryRecord::OutcomeAndStepResults(id, is_then, _) => Some((id, is_then)),
+            RetryRecord::ConditionOutcome(id, is_then) | RetryRecord::OutcomeAndStepResults(id, is_then, _) => {
+                Some((id, is_then))
+            }
         }
     }
 

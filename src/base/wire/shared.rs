@@ -40,7 +40,9 @@ pub(super) fn deserialize_shared_bytes<'de, D: Deserializer<'de>>(reader: D) -> 
 }
 
 /// Deserializes a list of keys that are each paired with a `T`, sharing the keys' memory like [`bytes()`].
-pub(super) fn deserialize_shared_key_pairs<'de, D: Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<(Bytes, T)>, D::Error> {
+pub(super) fn deserialize_shared_key_pairs<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    reader: D,
+) -> Result<Vec<(Bytes, T)>, D::Error> {
     #[derive(Deserialize)]
     #[serde(transparent)]
     struct Key(#[serde(deserialize_with = "deserialize_shared_bytes")] Bytes);

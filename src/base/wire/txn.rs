@@ -75,7 +75,12 @@ impl ObservedKey {
 
     /// Converts the observed state of `key` into the initial state against which a transaction's program is evaluated.
     pub fn to_evaluation_state(&self, key: &Bytes) -> KeyEvaluationState {
-        KeyEvaluationState { key: key.clone(), current_value: self.found_value.clone(), next_version: self.revision, change: None }
+        KeyEvaluationState {
+            key: key.clone(),
+            current_value: self.found_value.clone(),
+            next_version: self.revision,
+            change: None,
+        }
     }
 
     /// Returns whether the key has not been written since the `earlier` observation. A missing key may be falsely
@@ -123,7 +128,7 @@ pub struct LockRequest {
     /// The transaction that requests the locks.
     pub owner: LockOwner,
     /// The keys to lock, each with its kind of access. May include the key of the primary lock.
-    #[serde(deserialize_with = "shared::keys")]
+    #[serde(deserialize_with = "shared::deserialize_shared_key_pairs")]
     pub keys: Vec<(Bytes, KeyUse)>,
     /// Whether to wait for a key that is already locked. If set, the request locks the keys before that key, or waits
     /// if there are none. If not set, a conflict locks nothing.
@@ -146,20 +151,27 @@ pub enum TxnOp {
     Lock(LockRequest),
     /// Commits the transaction by storing all its writes in its primary lock, the row that decides the transaction's
     /// outcome. The keys in the same shard as that row are written and unlocked immediately.
-    CommitPrimary(LockOwner, #[serde(deserialize_with = "shared::keys")] KeysToUnlock),
+    CommitPrimary(LockOwner, #[serde(deserialize_with = "shared::deserialize_shared_key_pairs")] KeysToUnlock),
     /// Applies a transaction's committed writes to the given keys, if it has any for them, and unlocks the keys.
-    ApplyAndUnlock(TxnId, #[serde(deserialize_with = "shared::keys")] KeysToUnlock),
+    ApplyAndUnlock(TxnId, #[serde(deserialize_with = "shared::deserialize_shared_key_pairs")] KeysToUnlock),
     /// Aborts the transaction, unless it has already committed.
     Resolve(LockOwner),
     /// Removes the primary locks of transactions whose writes have all been applied.
-    RemovePrimaryLocks(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, TxnId)>),
+    RemovePrimaryLocks(#[serde(deserialize_with = "shared::deserialize_shared_key_pairs")] Vec<(Bytes, TxnId)>),
     /// Takes the primary lock, locks a contiguous run of the program's keys, evaluates the program and commits, all in
     /// one command. The transaction has already locked the other keys, and sends their observed state. The command is
     /// never retried, because a retry would evaluate the program again.
-    Commit(LockOwner, Program, #[serde(deserialize_with = "shared::keys")] Vec<(Bytes, ObservedKey)>),
+    Commit(
+        LockOwner,
+        Program,
+        #[serde(deserialize_with = "shared::deserialize_shared_key_pairs")] Vec<(Bytes, ObservedKey)>,
+    ),
     /// Applies the writes of committed transactions and unlocks their keys, like [`TxnOp::ApplyAndUnlock`] but for several
     /// transactions in one command. The same key may occur for more than one of them.
-    SettleMany(#[serde(deserialize_with = "shared::keys")] Vec<(Bytes, (TxnId, Option<CommittedKeyChange>))>),
+    SettleMany(
+        #[serde(deserialize_with = "shared::deserialize_shared_key_pairs")]
+        Vec<(Bytes, (TxnId, Option<CommittedKeyChange>))>,
+    ),
     /// Aborts a transaction that has not committed yet, like [`TxnOp::Resolve`], and reports whether it had committed.
     /// The outcome is reported even if the transaction's primary lock is already gone, provided that it was committed
     /// by [`TxnOp::CommitPrimary`], or by a [`TxnOp::Commit`] [without earlier locks](TxnOp::is_commit_without_locks). The

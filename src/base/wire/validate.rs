@@ -75,7 +75,8 @@ impl Body {
                 ) => range.end.is_empty() || range.start <= range.end,
                 Request::ConsistentSnapshot(
                     _,
-                    ConsistentSnapshotStep::ListChangedKeys { range: keys, .. } | ConsistentSnapshotStep::ListLockedKeys(keys),
+                    ConsistentSnapshotStep::ListChangedKeys { range: keys, .. }
+                    | ConsistentSnapshotStep::ListLockedKeys(keys),
                 ) => is_valid_range(keys),
                 Request::ConsistentSnapshot(_, ConsistentSnapshotStep::ReadRows { keys, .. }) => !keys.is_empty(),
                 Request::ConsistentSnapshot(..) | Request::ReleaseSharedSnapshot(_) => true,
@@ -198,7 +199,9 @@ fn is_valid_txn_op(op: &TxnOp) -> bool {
         | TxnOp::ApplyAndUnlock(..)
         | TxnOp::RemovePrimaryLocks(_) => are_keys_valid(PROGRAM_KEYS_MAX),
         TxnOp::SettleMany(keys) => op.keys().is_sorted() && (1..=PROGRAM_KEYS_MAX).contains(&keys.len()),
-        TxnOp::CommitPrimary(owner, _) => are_keys_valid(REDIS_TXN_KEYS_MAX) && op.keys().all(|key| *key != owner.primary),
+        TxnOp::CommitPrimary(owner, _) => {
+            are_keys_valid(REDIS_TXN_KEYS_MAX) && op.keys().all(|key| *key != owner.primary)
+        }
         TxnOp::Resolve(owner) | TxnOp::QueryOutcomeOrAbort(owner, _) => is_plausible_id_or_counter(owner.id.number),
         TxnOp::Commit(owner, program, locked) => {
             let keys = program.sorted_key_accesses();

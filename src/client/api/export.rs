@@ -287,7 +287,9 @@ pub fn snapshot_parameter(cut: &str) -> String {
 }
 
 impl From<ExportedPage> for Page {
-    fn from(ExportedPage { rows, shard_end_key: end, next_page_cursor: next, ttl_base_unix_millis: stamp, .. }: ExportedPage) -> Page {
+    fn from(
+        ExportedPage { rows, shard_end_key: end, next_page_cursor: next, ttl_base_unix_millis: stamp, .. }: ExportedPage,
+    ) -> Page {
         let lines = rows.iter().map(|(key, value)| format!("{}\t{}\n", escape(key), escape(value)));
         let next = next.map(|(from, PinnedViewId { store, incarnation, number })| Next {
             from: escape(&from),

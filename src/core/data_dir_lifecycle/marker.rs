@@ -171,7 +171,8 @@ mod tests {
 
     #[test]
     fn witnesses_need_wrong_bytes_or_repeated_read_errors() {
-        let line = |fault| FileFault { message: format!("{fault:?}"), kind: fault, is_block_zeroed: false, shard: None };
+        let line =
+            |fault| FileFault { message: format!("{fault:?}"), kind: fault, is_block_zeroed: false, shard: None };
         let error = || line(ReadFault::Unreadable);
         let wrong = || line(ReadFault::WrongBytes);
         let once = CorruptionMarker::default().with_fault_added(error());

@@ -57,8 +57,8 @@ use matrixkv_base::backoff::Backoff;
 use self::marker::PERSISTENT_READ_ERROR_THRESHOLD;
 pub use self::{
     io::{
-        AbandonFilesPermit, Action, ClearMarkerPermit, DataDirReport, DataDirStatus, LifecycleEvent, NodeExitAction, FileChangePermit,
-        QuarantineFilesPermit, RemoveQuarantinedFilesPermit, UnquarantineFilesPermit,
+        AbandonFilesPermit, Action, ClearMarkerPermit, DataDirReport, DataDirStatus, FileChangePermit, LifecycleEvent,
+        NodeExitAction, QuarantineFilesPermit, RemoveQuarantinedFilesPermit, UnquarantineFilesPermit,
     },
     marker::{CorruptionMarker, FileFault},
     survey::ClusterSurvey,
@@ -167,7 +167,10 @@ struct RetrySchedule {
 
 impl Default for RetrySchedule {
     fn default() -> RetrySchedule {
-        RetrySchedule { next_attempt_at: Instant::default(), backoff: Backoff::new(FILE_AND_PEER_POLL_INTERVAL, FULL_SCAN_BACKOFF_MAX) }
+        RetrySchedule {
+            next_attempt_at: Instant::default(),
+            backoff: Backoff::new(FILE_AND_PEER_POLL_INTERVAL, FULL_SCAN_BACKOFF_MAX),
+        }
     }
 }
 
@@ -236,7 +239,9 @@ impl DataDirLifecycle {
                 Action::AwaitStore
             }
             (DataDirState::Starting, LifecycleEvent::ActionCompleted) => self.on_store_started(local),
-            (_, LifecycleEvent::ReadFailed { fault, message, line }) => self.on_read_failed(fault, message, line, local),
+            (_, LifecycleEvent::ReadFailed { fault, message, line }) => {
+                self.on_read_failed(fault, message, line, local)
+            }
             (DataDirState::Corrupt(fault), LifecycleEvent::ActionCompleted) => self.on_corruption_marker_saved(fault),
             (DataDirState::Restarting, LifecycleEvent::ActionCompleted) => self.restart_action(),
             (DataDirState::CorruptionSuspected { failed_checks }, LifecycleEvent::ActionCompleted) => {
@@ -250,7 +255,9 @@ impl DataDirLifecycle {
             (DataDirState::Abandoned, LifecycleEvent::ActionCompleted) => {
                 Action::Exit(NodeExitAction::RestartToQuarantineFiles(self.error_message.clone()))
             }
-            (DataDirState::AwaitingReReplication(phase), event) => self.step_awaiting_re_replication(now, phase, event, local),
+            (DataDirState::AwaitingReReplication(phase), event) => {
+                self.step_awaiting_re_replication(now, phase, event, local)
+            }
             (DataDirState::Removing, LifecycleEvent::ActionCompleted) => {
                 self.keep_quarantined_files(UNKNOWN_CLUSTER_KEEP_REASON, local)
             }
@@ -468,7 +475,13 @@ impl DataDirLifecycle {
         Action::SurveyClusterHealth
     }
 
-    fn step_redundancy_check(&mut self, now: Instant, cause: AbandonFilesCause, phase: RedundancyCheckPhase, event: LifecycleEvent) -> Action {
+    fn step_redundancy_check(
+        &mut self,
+        now: Instant,
+        cause: AbandonFilesCause,
+        phase: RedundancyCheckPhase,
+        event: LifecycleEvent,
+    ) -> Action {
         let reason = match (phase, event) {
             (RedundancyCheckPhase::WaitingToRetry, LifecycleEvent::ActionCompleted)
                 if cause == (AbandonFilesCause::EngineFailed { attempts_left: 0 }) =>
@@ -476,17 +489,21 @@ impl DataDirLifecycle {
                 probe!(QuarantineRecovery, "a node starts again with its damaged files, since the cluster needs it");
                 return self.restart_action();
             }
-            (RedundancyCheckPhase::WaitingToRetry, LifecycleEvent::ActionCompleted) => return self.try_to_abandon_files(cause),
-            (RedundancyCheckPhase::SurveyingClusterHealth, LifecycleEvent::ClusterHealthSurveyed(survey)) => match survey.can_spare_node() {
-                // Before this node abandons its corrupt files, have the other stores verify all their data. Their
-                // replicas may have corruption too, which no read has detected yet.
-                Ok(()) => {
-                    log::info!("waiting for the other stores to verify their data");
-                    self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::VerifyingAllStores);
-                    return Action::VerifyAllStores;
+            (RedundancyCheckPhase::WaitingToRetry, LifecycleEvent::ActionCompleted) => {
+                return self.try_to_abandon_files(cause);
+            }
+            (RedundancyCheckPhase::SurveyingClusterHealth, LifecycleEvent::ClusterHealthSurveyed(survey)) => {
+                match survey.can_spare_node() {
+                    // Before this node abandons its corrupt files, have the other stores verify all their data. Their
+                    // replicas may have corruption too, which no read has detected yet.
+                    Ok(()) => {
+                        log::info!("waiting for the other stores to verify their data");
+                        self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::VerifyingAllStores);
+                        return Action::VerifyAllStores;
+                    }
+                    Err(reason) => reason,
                 }
-                Err(reason) => reason,
-            },
+            }
             // From the `RecheckingClusterHealth` phase on, this node's disk report tells other nodes that it is about to abandon its
             // files. It then polls the cluster once more, so if two nodes reach this phase together, the later poll
             // sees the other node's report, and its node backs off. A node whose files do not open sends no such

@@ -249,7 +249,9 @@ impl Batch {
     /// Writes a row of [`Table::Data`]. If `row` merely undoes an earlier [`Self::update_row_header`], as releasing a lock
     /// does, only the separately stored header is deleted, and the value is not rewritten.
     pub fn put_skipping_unchanged_value(&mut self, key: &[u8], row: Bytes) {
-        if self.may_have_separate_row_header(key) && is_same_row(self.get_raw(Table::Data, key).ok().flatten(), key, &row) {
+        if self.may_have_separate_row_header(key)
+            && is_same_row(self.get_raw(Table::Data, key).ok().flatten(), key, &row)
+        {
             self.record_change(Table::Headers, Key::new(key), None);
         } else {
             self.record_change(Table::Data, Key::new(key), Some(row));
@@ -284,7 +286,8 @@ impl Batch {
     /// Begins an undo scope, whose changes can be rolled back. Until the scope ends, [`Self::must_sync`] considers only
     /// the changes made inside it.
     pub(crate) fn begin_undo_scope(&mut self) {
-        self.totals_before_undo_scope = Some((self.bytes, std::mem::replace(&mut self.sync_urgency, SyncUrgency::None)));
+        self.totals_before_undo_scope =
+            Some((self.bytes, std::mem::replace(&mut self.sync_urgency, SyncUrgency::None)));
     }
 
     /// Ends the undo scope opened by [`Self::begin_undo_scope`], and keeps or rolls back its changes.

@@ -44,7 +44,12 @@ impl View {
     pub(super) fn new(tables: Arc<FlushedTables>, layers: Vec<Arc<Layer>>, gaps: DeletedKeyGaps) -> View {
         let has_headers = |layer: &Arc<Layer>| layer.get(&Table::Headers).is_some_and(|headers| headers.len() > 0);
         let may_have_headers = tables.header_count > Some(0) || layers.iter().any(has_headers);
-        View(Arc::new(ViewInner { tables, layers, may_have_separate_row_headers: may_have_headers, deleted_ranges: gaps }))
+        View(Arc::new(ViewInner {
+            tables,
+            layers,
+            may_have_separate_row_headers: may_have_headers,
+            deleted_ranges: gaps,
+        }))
     }
 
     /// Returns the number of memtable layers that a read may have to search.
@@ -135,7 +140,12 @@ impl View {
     /// Finds the next keys of [`Table::Data`] in `start..end` whose rows are flagged: their first byte is nonzero, as
     /// with a lock or a TTL. Examines about `rows_max` rows. If the file has a complete index of flagged rows, no other
     /// rows are read from the disk.
-    pub fn keys_with_row_metadata(&self, start: &[u8], end: &[u8], rows_max: usize) -> Result<RowMetadataSearchPage, EngineError> {
+    pub fn keys_with_row_metadata(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        rows_max: usize,
+    ) -> Result<RowMetadataSearchPage, EngineError> {
         let mut found = RowMetadataSearchPage::new(end, rows_max);
         for layer in &self.0.layers {
             for table in [Table::Data, Table::Headers] {

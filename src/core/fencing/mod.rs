@@ -34,7 +34,7 @@ pub use crate::stored::saved_versions::SavedFencingState;
 use crate::{
     log, planted,
     probe::probe,
-    stored::handshake::{HandshakeMessage, challenge_call_id, challenge_response, ask_for_challenge},
+    stored::handshake::{HandshakeMessage, ask_for_challenge, challenge_call_id, challenge_response},
     types::{CallId, DataDirVersion, Incarnation, Instant, NodeToken, StoreId},
     wire::{Body, Response},
 };
@@ -275,7 +275,10 @@ impl Fencing {
             && must_exit_on_peer_rejection(status, is_trusted)
         {
             self.state.fence_reason = Some(fence_reason);
-            return FencingDecision { disposition: MessageDisposition::Exit(fence_reason), ..FencingDecision::default() };
+            return FencingDecision {
+                disposition: MessageDisposition::Exit(fence_reason),
+                ..FencingDecision::default()
+            };
         }
         let is_agreed = is_trusted && peer.verdict == HandshakeVerdict::Accepts;
         planted!(AdmitPeerWithoutHandshake | SaveAddressesLate, let is_agreed = true);
@@ -344,7 +347,8 @@ impl Fencing {
         peer: &mut HandshakeState,
         decision: &mut FencingDecision,
     ) {
-        let interval = if peer.has_peer_rejected_data_dir() { REJECTING_PEER_HANDSHAKE_INTERVAL } else { HANDSHAKE_INTERVAL };
+        let interval =
+            if peer.has_peer_rejected_data_dir() { REJECTING_PEER_HANDSHAKE_INTERVAL } else { HANDSHAKE_INTERVAL };
         if peer.last_handshake_at.is_some_and(|at| peer.last_message_at.since(at) < interval) {
             return;
         }
@@ -390,7 +394,8 @@ impl Fencing {
     /// sender's store was not removed or declared lost, and the directory is not a stale copy: it must contain the
     /// latest version of it that this node has seen.
     fn trusts(&self, caller: &Caller, status: &CallerStatus, peer: &HandshakeState) -> bool {
-        self.is_self(caller) || !status.is_removed_or_lost && self.state.is_peer_data_dir_current(caller, peer.proven_data_dir_version)
+        self.is_self(caller)
+            || !status.is_removed_or_lost && self.state.is_peer_data_dir_current(caller, peer.proven_data_dir_version)
     }
 
     /// Returns whether this node's data directory lacks write batches of `remembered`, the version of it that a peer

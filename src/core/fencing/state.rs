@@ -32,7 +32,9 @@ impl FenceReason {
             SavedFenceReason::StaleCopy(incarnation) => FenceReason::StaleCopy(incarnation),
             // Release 0.1.5 did not record in which run the node learned that its store was removed. It must have been
             // the last run, since a node that has learned this never starts on the same data directory again.
-            SavedFenceReason::StoreRemoved(notified) => FenceReason::RemovedOrDeclaredLost(notified.unwrap_or(last_run)),
+            SavedFenceReason::StoreRemoved(notified) => {
+                FenceReason::RemovedOrDeclaredLost(notified.unwrap_or(last_run))
+            }
         })
     }
 

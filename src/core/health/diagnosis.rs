@@ -15,8 +15,8 @@ use crate::{
     planted,
     types::{KeyRange, ShardId, ShardRoute, StoreId, abbreviate_key},
     wire::{
-        DiskReport, Health, SelfReportedCondition, HotKey, LeaderlessReplica, LongHeldLock, Problem, ProblemCode, Severity,
-        StoreInfo,
+        DiskReport, Health, HotKey, LeaderlessReplica, LongHeldLock, Problem, ProblemCode, SelfReportedCondition,
+        Severity, StoreInfo,
     },
 };
 
@@ -96,7 +96,9 @@ impl Diagnosis {
         let mut health = self.summarize_cluster().health_with_findings(self.poll.findings(&self.shards));
         // A node that is waiting for a restore talks to no other node. All other problems are symptoms of that
         // isolation and their advice would mislead, so report only the pending restore.
-        if let Some(reason) = self.poll.node_reports().iter().find_map(|node| node.note(SelfReportedCondition::RestorePending)) {
+        if let Some(reason) =
+            self.poll.node_reports().iter().find_map(|node| node.note(SelfReportedCondition::RestorePending))
+        {
             health.problems = vec![Problem {
                 code: ProblemCode::RestoreWaits,
                 severity: Severity::Outage,
@@ -119,7 +121,9 @@ impl Diagnosis {
             });
         }
         let last = health.problems.partition_point(|problem| problem.severity == Severity::Outage);
-        health.problems.splice(last..last, self.long_held_locks_problem().into_iter().chain(self.orphaned_range_problems()));
+        health
+            .problems
+            .splice(last..last, self.long_held_locks_problem().into_iter().chain(self.orphaned_range_problems()));
         health.problems.extend(self.hot_keys.iter().map(hot_key_notice));
         health
     }
@@ -212,7 +216,9 @@ impl Diagnosis {
     pub fn other_console_addresses(&self, own: StoreId) -> Vec<(&str, &str)> {
         let others =
             self.poll.node_reports().into_iter().filter(|node| node.store.as_ref().is_none_or(|store| store.id != own));
-        others.filter_map(|node| Some((node.name.as_str(), node.note(SelfReportedCondition::ConsoleAddress)?))).collect()
+        others
+            .filter_map(|node| Some((node.name.as_str(), node.note(SelfReportedCondition::ConsoleAddress)?)))
+            .collect()
     }
 
     /// Returns the disk reports of the stores.
@@ -292,8 +298,11 @@ impl Diagnosis {
         }
         // A node that is shutting down still responds, so the quorum checks above count it as available. List its
         // shutdown as a separate reason not to stop another node.
-        let leaving =
-            self.poll.node_reports().into_iter().filter(|other| other.note(SelfReportedCondition::ShuttingDown).is_some());
+        let leaving = self
+            .poll
+            .node_reports()
+            .into_iter()
+            .filter(|other| other.note(SelfReportedCondition::ShuttingDown).is_some());
         blockers
             .extend(leaving.filter(|other| other.name != name).map(|other| format!("{} is shutting down", other.name)));
         Some(blockers)
@@ -330,7 +339,8 @@ impl Diagnosis {
                     Responsiveness::Unresponsive(silence)
                 },
                 replica_count: replicas.get(id).copied().unwrap_or_default(),
-                quarantined_replica_count: health_report.map_or(0, |health_report| health_report.quarantined_shards.len()),
+                quarantined_replica_count: health_report
+                    .map_or(0, |health_report| health_report.quarantined_shards.len()),
             };
             (*id, store)
         });

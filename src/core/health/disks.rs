@@ -103,8 +103,11 @@ fn corrupt_values_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
 }
 
 fn corrupt_file_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
-    let blocker_text =
-        disk.quarantine_refusal_reason.as_ref().map(|blocker| format!("; it keeps it for now: {blocker}")).unwrap_or_default();
+    let blocker_text = disk
+        .quarantine_refusal_reason
+        .as_ref()
+        .map(|blocker| format!("; it keeps it for now: {blocker}"))
+        .unwrap_or_default();
     let what = format!("{name} has a damaged file: {}{blocker_text}", disk.corrupt_file.as_ref()?);
     let under_way = "it reads the file again, and rewrites it if it can. Otherwise it sets its files aside and is \
                      refilled, once the other nodes have verified a majority without it";
@@ -126,7 +129,9 @@ fn dropped_entries_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
 
 /// Reports past corruption: repaired values and quarantined files. Recurring corruption indicates a failing disk.
 fn past_corruption_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
-    if let (true, Some(reason), None) = (disk.has_quarantined_files, &disk.quarantine_refusal_reason, &disk.corrupt_file) {
+    if let (true, Some(reason), None) =
+        (disk.has_quarantined_files, &disk.quarantine_refusal_reason, &disk.corrupt_file)
+    {
         let what = format!("{name} keeps files that it has set aside, since {reason}");
         let remedy = "`matrixkv inspect DIR/damaged-N.store.redb --rows` prints their rows; move `damaged-*` out of its \
                       data folder, and keep them until you know that no write is missing";

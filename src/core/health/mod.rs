@@ -191,7 +191,12 @@ impl ObservedCluster {
 
     fn health_with_findings(
         &self,
-        HealthPollFindings { connection_errors, stores_with_new_data_dir: new_data_dirs, prophet_error, problems: more }: HealthPollFindings,
+        HealthPollFindings {
+            connection_errors,
+            stores_with_new_data_dir: new_data_dirs,
+            prophet_error,
+            problems: more,
+        }: HealthPollFindings,
     ) -> Health {
         let shards = [
             self.unavailable_shards_problem(&new_data_dirs),
@@ -450,7 +455,10 @@ impl ObservedCluster {
             _ if replicas == 0 => (Severity::Notice, "no shard has a replica there".into()),
             (ProphetLeaderStatus::WarmingUp | ProphetLeaderStatus::Unresponsive(_), _)
             | (_, StoreState::Down | StoreState::Draining) => (Severity::Risk, replaced),
-            _ => (Severity::Risk, format!("its replicas ({replicas}) are replaced after {:.0?}", self.store_down_time_max)),
+            _ => (
+                Severity::Risk,
+                format!("its replicas ({replicas}) are replaced after {:.0?}", self.store_down_time_max),
+            ),
         };
         // Do not suggest a drain while one of the store's shards has no quorum, since it could never finish.
         let removal_advice = if self.shards.unavailable.stores_with_unhealthy_voters.contains(&store.info.id) {
@@ -558,7 +566,9 @@ let wanted = self.shards.wanted_replicas;
     }
 }
 
-fn quarantined_replicas_problem(ObservedStore { info, quarantined_replica_count: quarantined, .. }: &ObservedStore) -> Option<Problem> {
+fn quarantined_replicas_problem(
+    ObservedStore { info, quarantined_replica_count: quarantined, .. }: &ObservedStore,
+) -> Option<Problem> {
     (*quarantined > 0).then(|| Problem {
         code: ProblemCode::Quarantined,
         severity: Severity::Risk,
@@ -569,7 +579,9 @@ fn quarantined_replicas_problem(ObservedStore { info, quarantined_replica_count:
     })
 }
 
-fn draining_problem(ObservedStore { info, replica_count: replicas, responsiveness, .. }: &ObservedStore) -> Option<Problem> {
+fn draining_problem(
+    ObservedStore { info, replica_count: replicas, responsiveness, .. }: &ObservedStore,
+) -> Option<Problem> {
     let (under_way, remedy) = match replicas {
         0 if *responsiveness != Responsiveness::Responsive => {
             ("it is empty".into(), format!("`matrixkv ctl remove-store {}`", info.id.0))
@@ -629,7 +641,13 @@ mod tests {
             };
             shards.count_shard(&shard, true, |peer| stores[&peer.store].responsiveness == Responsiveness::Responsive);
         }
-        ObservedCluster { prophet_leader: leader, stores, members, shards, store_down_time_max: Duration::from_secs(60) }
+        ObservedCluster {
+            prophet_leader: leader,
+            stores,
+            members,
+            shards,
+            store_down_time_max: Duration::from_secs(60),
+        }
     }
 
     pub(super) fn store(node: u64, responsiveness: Responsiveness) -> ObservedStore {
@@ -652,7 +670,12 @@ mod tests {
             heartbeat_age_ms: None,
             ..StoreInfo::default()
         };
-        ObservedStore { info, responsiveness, replica_count: if node < 3 { 2 } else { 0 }, quarantined_replica_count: 0 }
+        ObservedStore {
+            info,
+            responsiveness,
+            replica_count: if node < 3 { 2 } else { 0 },
+            quarantined_replica_count: 0,
+        }
     }
 
     fn active_leader() -> ProphetLeaderStatus {
@@ -737,7 +760,10 @@ mod tests {
         );
         let new_data_dirs = [1, 2].map(StoreId).into();
         let problems = cluster
-            .health_with_findings(HealthPollFindings { stores_with_new_data_dir: new_data_dirs, ..HealthPollFindings::default() })
+            .health_with_findings(HealthPollFindings {
+                stores_with_new_data_dir: new_data_dirs,
+                ..HealthPollFindings::default()
+            })
             .problems;
         assert!(problems[0].remedy.contains("as damaged, `matrixkv ctl recover 1 2`"), "{problems:?}");
     }

@@ -7,12 +7,12 @@ use std::{
 };
 
 use super::{
-    HealthPoll, IGNORED_NODE_HELP, MULTIPLE_CLUSTERS_HELP, MemberPollStatus, HealthPollFindings, PollResponse,
+    HealthPoll, HealthPollFindings, IGNORED_NODE_HELP, MULTIPLE_CLUSTERS_HELP, MemberPollStatus, PollResponse,
     ProphetLeaderStatus, REDUNDANT_VOTERS_MIN, format_list, shards::ObservedShard,
 };
 use crate::{
     types::{ShardId, StoreId},
-    wire::{SelfReportedCondition, HealthReport, Problem, ProblemCode, Severity, StoreState},
+    wire::{HealthReport, Problem, ProblemCode, SelfReportedCondition, Severity, StoreState},
 };
 
 /// How long before its expiry a certificate is reported.

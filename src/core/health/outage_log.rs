@@ -25,7 +25,12 @@ impl OutageLog {
 
     /// Records the shards that are `unserved` at `now`. `since` is when the first sign of the outage was noticed. If an
     /// outage starts or ends, returns the event's time and text. The text is meant to follow a node's name.
-    pub fn record_unserved_shards(&mut self, since: Instant, now: Instant, unserved: BTreeSet<ShardId>) -> Option<(Instant, String)> {
+    pub fn record_unserved_shards(
+        &mut self,
+        since: Instant,
+        now: Instant,
+        unserved: BTreeSet<ShardId>,
+    ) -> Option<(Instant, String)> {
         if unserved.is_empty() {
             let Outage { started_at, shards } = self.current.take()?;
             let seconds = (now.since(started_at) + Duration::from_millis(500)).as_secs();
@@ -53,8 +58,9 @@ mod tests {
     fn outage_log_reports_start_time_and_all_affected_shards() {
         let at = |seconds| Instant::default() + Duration::from_secs(seconds);
         let mut log = OutageLog::default();
-        let mut update =
-            |now, shards: &[u64]| log.record_unserved_shards(at(now - 2), at(now), shards.iter().copied().map(ShardId).collect());
+        let mut update = |now, shards: &[u64]| {
+            log.record_unserved_shards(at(now - 2), at(now), shards.iter().copied().map(ShardId).collect())
+        };
         assert_eq!(update(5, &[]), None);
         assert_eq!(update(10, &[7]), Some((at(8), "sees an outage: shard-7 can be neither read nor written".into())));
         assert_eq!(update(15, &[4]), None);

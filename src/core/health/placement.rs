@@ -69,7 +69,8 @@ impl HealthPoll {
             let mut labels = self.stores.get(&store)?.0.labels.iter();
             labels.find(|(name, _)| name == label).map(|(_, value)| value.as_str())
         };
-        let relabel = format!("set `labels` in their files, in the same spelling, and restart them; {ZONE_PLACEMENT_HINT}");
+        let relabel =
+            format!("set `labels` in their files, in the same spelling, and restart them; {ZONE_PLACEMENT_HINT}");
         let unlabelled: Vec<_> =
             self.up_stores().filter(|info| domain(info.id).is_none()).map(|info| &info.name).collect();
         if !unlabelled.is_empty() {

@@ -5,7 +5,7 @@ use super::{Diagnosis, MemberPollStatus, ProphetLeaderStatus, shards::ObservedSh
 use crate::{
     planted,
     types::{KeyRange, StoreId},
-    wire::{SelfReportedCondition, HealthReport, StoreInfo, StoreState},
+    wire::{HealthReport, SelfReportedCondition, StoreInfo, StoreState},
 };
 
 impl Diagnosis {
@@ -49,8 +49,10 @@ impl Diagnosis {
             let mut others = self.stores().filter(|info| info.name_and_address() != own.name_and_address());
             return others.all(|info| info.state == StoreState::Down);
         }
-        let is_unready = |node: &HealthReport| node.store.is_none() || node.note(SelfReportedCondition::NotReady).is_some();
-        let waits = |node: &HealthReport| node.note(SelfReportedCondition::NotRejoined).is_some() && own.node < node.node;
+        let is_unready =
+            |node: &HealthReport| node.store.is_none() || node.note(SelfReportedCondition::NotReady).is_some();
+        let waits =
+            |node: &HealthReport| node.note(SelfReportedCondition::NotRejoined).is_some() && own.node < node.node;
         others.into_iter().all(|node| is_unready(node) || waits(node))
     }
 

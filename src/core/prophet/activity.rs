@@ -75,8 +75,10 @@ impl ClusterRequestRates {
     pub fn lighter_side_load_fraction(&self, shard: ShardId, candidate: &SplitCandidate) -> Option<f64> {
         let mut left = 0.0_f64;
         let mut right = 0.0;
-        for (report, _) in
-            self.activity_reports_by_store.values().filter(|(report, at)| at.since(candidate.chosen_at) >= report.measurement_period)
+        for (report, _) in self
+            .activity_reports_by_store
+            .values()
+            .filter(|(report, at)| at.since(candidate.chosen_at) >= report.measurement_period)
         {
             for (_, key) in report.sampled_keys.iter().filter(|(sampled, _)| *sampled == shard) {
                 let side = if *key < candidate.key { &mut left } else { &mut right };

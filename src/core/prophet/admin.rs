@@ -315,7 +315,8 @@ impl Prophet {
 
     /// Whether the store may still be running: its heartbeat is not overdue, and no newer store has replaced it.
     fn may_be_running(&self, store: StoreId) -> bool {
-        self.store_responsiveness(store) == Responsiveness::Responsive && !self.successors_by_replaced_store().contains_key(&store)
+        self.store_responsiveness(store) == Responsiveness::Responsive
+            && !self.successors_by_replaced_store().contains_key(&store)
     }
 
     /// Checks that `store` may be declared lost. A store that still sends heartbeats has its data, so it is rejected.
@@ -337,7 +338,11 @@ impl Prophet {
             return vec![format!("it is not moved for balance or location: {reason}")];
         }
         let reasons = [
-            ("leadership", OperatorKind::BalanceLeaders, scheduler::leaders::explain_no_leader_transfer(cluster, heartbeat)),
+            (
+                "leadership",
+                OperatorKind::BalanceLeaders,
+                scheduler::leaders::explain_no_leader_transfer(cluster, heartbeat),
+            ),
             ("replica", OperatorKind::BalanceShards, scheduler::shards::explain_no_replica_move(cluster, heartbeat)),
         ];
         let reasons = reasons.into_iter().map(|(what, kind, reason)| match cluster.exhausted_limit_name(kind) {

@@ -114,8 +114,9 @@ impl Prophet {
         else {
             return false;
         };
-        let is_down =
-            |peer: &Peer| cluster.store_state(peer.store) == StoreState::Down || self.is_store_lost_or_removed(peer.store);
+        let is_down = |peer: &Peer| {
+            cluster.store_state(peer.store) == StoreState::Down || self.is_store_lost_or_removed(peer.store)
+        };
         planted!(RemoveNeededVoter | RemoveHealthyVoter, return false);
         operator.kind != OperatorKind::Admin
             && leaving.role == PeerRole::Voter

@@ -53,7 +53,13 @@ impl Prophet {
         let mut orders = self.schedule_merges(store, &std::mem::take(&mut activity.idle_shards));
         match activity.sampled_keys.is_empty() {
             true => drop(self.leader_state.view_mut().request_rates.activity_reports_by_store.remove(&store)),
-            false => drop(self.leader_state.view_mut().request_rates.activity_reports_by_store.insert(store, (activity, self.now))),
+            false => drop(
+                self.leader_state
+                    .view_mut()
+                    .request_rates
+                    .activity_reports_by_store
+                    .insert(store, (activity, self.now)),
+            ),
         }
         let view = self.leader_state.view_mut();
         let leader = |shard| view.shards.get(&shard).and_then(|heartbeat| heartbeat.route.leader);
@@ -91,7 +97,9 @@ impl Prophet {
         let view = self.leader_state.view_mut();
         let traffic = &mut view.request_rates;
         traffic.next_load_check_at = now + interval;
-        traffic.activity_reports_by_store.retain(|_, (report, at)| split_load > 0.0 && now.since(*at) <= report.measurement_period * 2);
+        traffic
+            .activity_reports_by_store
+            .retain(|_, (report, at)| split_load > 0.0 && now.since(*at) <= report.measurement_period * 2);
         traffic.last_busy_at.retain(|_, at| now.since(*at) <= merge_after + interval * HOT_ROUNDS_BEFORE_SPLIT);
         let rates = traffic.key_rates();
         let mut was_hot = std::mem::take(&mut traffic.split_candidates);
@@ -144,7 +152,9 @@ impl Prophet {
             traffic.split_candidates.insert(shard, candidate);
         }
         traffic.hot_keys.sort_by_key(|hot| std::cmp::Reverse(hot.per_second));
-        if let Some((shard, draft)) = self.plan_hot_leader_transfer().filter(|_| self.has_enough_heartbeats_to_schedule()) {
+        if let Some((shard, draft)) =
+            self.plan_hot_leader_transfer().filter(|_| self.has_enough_heartbeats_to_schedule())
+        {
             probe!(SplitsAndMerges, "Prophet moves the leader of a busy shard");
             let _ = self.start_operator(shard, draft);
         }

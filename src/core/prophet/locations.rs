@@ -20,7 +20,10 @@ pub(super) fn location<'a>(
 
 /// Counts the distinct locations of the Up stores. Element `n` of the result considers only the first `n` location
 /// labels.
-pub(super) fn count_locations_by_label_depth(settings: &ClusterSettings, stores: &BTreeMap<StoreId, StoreInfo>) -> Vec<usize> {
+pub(super) fn count_locations_by_label_depth(
+    settings: &ClusterSettings,
+    stores: &BTreeMap<StoreId, StoreInfo>,
+) -> Vec<usize> {
     let up = || stores.values().filter(|store| store.state == StoreState::Up);
     let labels = settings.placement_labels(up().all(|store| has_zone(&store.labels)));
     let by = |first: usize| up().map(move |store| location(&labels[..first], Some(store)).collect::<Vec<_>>());

@@ -7,7 +7,7 @@
 //! two never both vote.
 
 use super::{
-    MetaMachine, PendingRequest, Prophet, Send, ReplyTicket,
+    MetaMachine, PendingRequest, Prophet, ReplyTicket, Send,
     access::JoinDecision,
     meta::{Command, build_too_old_error},
 };

@@ -54,7 +54,7 @@ use std::{
     time::Duration,
 };
 
-pub use io::{Input, MemberExit, ProphetConfig, ProphetReady, ProphetStatus, Send, ReplyTicket};
+pub use io::{Input, MemberExit, ProphetConfig, ProphetReady, ProphetStatus, ReplyTicket, Send};
 pub use meta::{Command, MetaMachine, Reply};
 #[doc(hidden)]
 pub use removal::ESTABLISHED_CLUSTER_STORES_MIN;
@@ -66,7 +66,7 @@ use crate::{
     engine::{Batch, EngineError, View},
     log, planted,
     probe::probe,
-    raft::{Group, ProposalOutcome, OutgoingRaftMessage},
+    raft::{Group, OutgoingRaftMessage, ProposalOutcome},
     threshold::{Threshold, threshold},
     types::{ClusterId, ClusterVersion, Incarnation, Instant, NodeToken, ReplicaId, Rng, ShardId, TraceEvent},
     wire::{JoinReply, LeaderlessReplica, MemberInfo, ProphetReply, RaftMessage, StoreHeartbeat},
@@ -421,9 +421,13 @@ impl Prophet {
                         ProphetReply::Accepted
                     }
                     ProposalOutcome::Applied(Reply::Refused(reason)) => ProphetReply::Refused(reason),
-                    ProposalOutcome::Applied(_) => ProphetReply::Refused("the store's state was changed concurrently".into()),
+                    ProposalOutcome::Applied(_) => {
+                        ProphetReply::Refused("the store's state was changed concurrently".into())
+                    }
                     ProposalOutcome::Refused(reason) => ProphetReply::RetryLater(reason.to_string()),
-                    ProposalOutcome::Unknown => ProphetReply::OutcomeUnknown("Prophet's leadership changed meanwhile".into()),
+                    ProposalOutcome::Unknown => {
+                        ProphetReply::OutcomeUnknown("Prophet's leadership changed meanwhile".into())
+                    }
                 };
                 Some(Send::Reply { ticket, reply })
             }

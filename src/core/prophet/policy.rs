@@ -57,7 +57,9 @@ impl Prophet {
             PolicyQuery::Users => ProphetReply::Users(Some(meta.users().to_vec())),
             // Send no policy to an unknown store. If that store was absent while Prophet recovered from a quorum loss,
             // its cached users may be newer than Prophet's, and must not be overwritten.
-            PolicyQuery::FullPolicy(node) if meta.store_of(node).is_none_or(|store| store.state.is_lost_or_removed()) => {
+            PolicyQuery::FullPolicy(node)
+                if meta.store_of(node).is_none_or(|store| store.state.is_lost_or_removed()) =>
+            {
                 return ProphetReply::Refused("this data directory has no active store".into());
             }
             PolicyQuery::FullPolicy(_) => ProphetReply::Policy(Some(Box::new(meta.policy()))),

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::{Command, MemberExit, ProposalOutcome, PendingRequest, Prophet, Reply, Send, ReplyTicket};
+use super::{Command, MemberExit, PendingRequest, Prophet, ProposalOutcome, Reply, ReplyTicket, Send};
 use crate::{
     Rejection,
     probe::probe,
@@ -106,7 +106,12 @@ impl Prophet {
         });
     }
 
-    fn propose_removal(&mut self, ticket: Option<ReplyTicket>, member: MemberInfo, reason: String) -> Result<(), Rejection> {
+    fn propose_removal(
+        &mut self,
+        ticket: Option<ReplyTicket>,
+        member: MemberInfo,
+        reason: String,
+    ) -> Result<(), Rejection> {
         // There is a ticket only if an administrator requested the removal, and only such a removal is permanent.
         // Without a ticket, Prophet is replacing the member on its own, and the member's data directory may rejoin
         // later.

@@ -96,7 +96,8 @@ impl Prophet {
         // When a store destroys a replica, it keeps the rows that no shard serves, but discards the unapplied log
         // entries. A restore must preserve the writes in those entries, so it keeps the replica until all of its keys
         // are served.
-        let needs_log = self.is_restoring() && self.cluster_metadata().is_some_and(|meta| meta.predates_restore(replica));
+        let needs_log =
+            self.is_restoring() && self.cluster_metadata().is_some_and(|meta| meta.predates_restore(replica));
         planted!(RestoreDestroysMergedReplica, let needs_log = false);
         let (range, epoch) = match reported {
             Some(own) => (&own.shard.range, own.shard.epoch),

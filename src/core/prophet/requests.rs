@@ -1,7 +1,7 @@
 //! Handles requests from stores and routers. Only the leader serves them, and other members redirect to it.
 
 use super::{
-    Command, PendingRequest, Prophet, Send, ReplyTicket, access::JoinDecision, meta::build_too_old_error,
+    Command, PendingRequest, Prophet, ReplyTicket, Send, access::JoinDecision, meta::build_too_old_error,
     recovery::lost_store_message,
 };
 use crate::{
@@ -10,8 +10,8 @@ use crate::{
     probe::probe,
     types::{ClusterVersion, NodeToken, Peer, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{
-        SchedulingDecision, LeaderlessReplica, OperatorCommand, ProphetReply, ProphetRequest, ShardHeartbeat, StoreHeartbeat,
-        StoreHeartbeatResponse, StoreInfo, StoreState,
+        LeaderlessReplica, OperatorCommand, ProphetReply, ProphetRequest, SchedulingDecision, ShardHeartbeat,
+        StoreHeartbeat, StoreHeartbeatResponse, StoreInfo, StoreState,
     },
 };
 
@@ -43,7 +43,12 @@ impl Prophet {
 
     /// Handles a request on the leader. Returns `None` if the response is deferred until a proposal or a quorum check
     /// completes.
-    fn serve_as_leader(&mut self, ticket: ReplyTicket, node: NodeToken, request: ProphetRequest) -> Option<ProphetReply> {
+    fn serve_as_leader(
+        &mut self,
+        ticket: ReplyTicket,
+        node: NodeToken,
+        request: ProphetRequest,
+    ) -> Option<ProphetReply> {
         Some(match request {
             ProphetRequest::Register(info) => return self.register(ticket, node, *info),
             ProphetRequest::StoreHeartbeat(heartbeat) => {
@@ -61,7 +66,8 @@ impl Prophet {
                 let orders = self.handle_shard_heartbeats(store, heartbeats);
                 ProphetReply::Shards {
                     orders,
-                    report_all: !self.has_enough_heartbeats_to_schedule() || self.leader_state.get().recovery_round().is_some(),
+                    report_all: !self.has_enough_heartbeats_to_schedule()
+                        || self.leader_state.get().recovery_round().is_some(),
                 }
             }
             ProphetRequest::ReportStoreActivity(activity) => {
@@ -72,7 +78,9 @@ impl Prophet {
             ProphetRequest::SlowStores(condition) => self.handle_latency_report(condition),
             ProphetRequest::Cluster => self.cluster_reply(),
             ProphetRequest::AllocateSplitIds { shard, replicas } => self.allocate_split_ids(shard, replicas),
-            ProphetRequest::CheckShardMembership(queries) => ProphetReply::RemovedReplicas(self.removed_replicas(node, &queries)),
+            ProphetRequest::CheckShardMembership(queries) => {
+                ProphetReply::RemovedReplicas(self.removed_replicas(node, &queries))
+            }
             ProphetRequest::Settings | ProphetRequest::Users { .. } | ProphetRequest::Policy { .. } => {
                 return self.handle_policy_read(ticket, node, &request);
             }
@@ -108,7 +116,9 @@ impl Prophet {
                 let command = Command::RaiseGeneration(generation);
                 return self.propose_if_supported(ClusterVersion::SAFE_DEFAULTS, ticket, &command);
             }
-            ProphetRequest::LastRestorePoint => ProphetReply::LastBackup(self.cluster_metadata()?.last_restore_point_unix_secs()),
+            ProphetRequest::LastRestorePoint => {
+                ProphetReply::LastBackup(self.cluster_metadata()?.last_restore_point_unix_secs())
+            }
             ProphetRequest::LastBackup => ProphetReply::LastBackup(self.cluster_metadata()?.last_backup_unix_secs()),
             ProphetRequest::HealthView => ProphetReply::HealthView(Box::new(self.health_view())),
             ProphetRequest::LastLogPosition

@@ -51,8 +51,9 @@ impl Prophet {
 
     /// Returns a store that may be alive but has not sent this new leader a heartbeat yet, if any.
     fn store_awaiting_first_heartbeat(&self) -> Option<StoreId> {
-        let meta =
-            self.cluster_metadata().filter(|_| self.now.since(self.leader_state.view().leader_since) <= self.warmup_timeout())?;
+        let meta = self
+            .cluster_metadata()
+            .filter(|_| self.now.since(self.leader_state.view().leader_since) <= self.warmup_timeout())?;
         let mut used =
             meta.stores().values().filter(|store| store.state != StoreState::Down && !store.state.is_lost_or_removed());
         used.find(|store| !self.leader_state.view().stores.contains_key(&store.id)).map(|store| store.id)

@@ -146,7 +146,12 @@ impl SlowStoreDetector {
         self.slow_marking_history
             .retain(|store, (_, at)| self.suspects.contains_key(store) || now.since(*at) < SLOW_HISTORY_RESET_AFTER);
         for (&store, &slowness) in &found {
-            let new = SuspectedSlowStore { evidence: slowness, first_exceeded_at: now, last_exceeded_at: now, slow_since: None };
+            let new = SuspectedSlowStore {
+                evidence: slowness,
+                first_exceeded_at: now,
+                last_exceeded_at: now,
+                slow_since: None,
+            };
             let suspect = self.suspects.entry(store).or_insert(new);
             (suspect.evidence, suspect.last_exceeded_at) = (slowness, now);
         }
@@ -209,7 +214,7 @@ fn median(delays: impl Iterator<Item = Duration>) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use LeaderPreference::{Avoided, Neutral, ExplicitlyConfigured};
+    use LeaderPreference::{Avoided, ExplicitlyConfigured, Neutral};
 
     use super::*;
 
@@ -253,8 +258,9 @@ mod tests {
 
     #[test]
     fn expected_network_latency_is_not_slow() {
-        let slow =
-            |stores: &[StorePreferenceAndLatencies]| simulate_reports(&mut SlowStoreDetector::default(), &mut Instant::default(), stores, 10);
+        let slow = |stores: &[StorePreferenceAndLatencies]| {
+            simulate_reports(&mut SlowStoreDetector::default(), &mut Instant::default(), stores, 10)
+        };
         assert_eq!(slow(&[FAST, FAST, (Neutral, 1, 30)]), [2]);
         assert!(slow(&[FAST, FAST, (Avoided, 1, 300)]).is_empty());
         assert!(slow(&[FAST, FAST, (ExplicitlyConfigured, 1, 30)]).is_empty());

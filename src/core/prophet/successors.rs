@@ -22,7 +22,10 @@ impl Prophet {
     /// Maps each store whose node has restarted with another data directory to the store that the node now runs.
     pub(super) fn successors_by_replaced_store(&self) -> BTreeMap<StoreId, StoreId> {
         let in_use = || {
-            self.cluster_metadata().into_iter().flat_map(|meta| meta.stores().values()).filter(|s| !s.state.is_lost_or_removed())
+            self.cluster_metadata()
+                .into_iter()
+                .flat_map(|meta| meta.stores().values())
+                .filter(|s| !s.state.is_lost_or_removed())
         };
         let mut latest: BTreeMap<_, &StoreHeartbeatState> = BTreeMap::new();
         for report in in_use().filter_map(|store| self.leader_state.view().stores.get(&store.id)) {

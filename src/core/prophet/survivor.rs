@@ -8,7 +8,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{MemberExit, Prophet, Send, ReplyTicket, requests::STORES_MAX};
+use super::{MemberExit, Prophet, ReplyTicket, Send, requests::STORES_MAX};
 use crate::{
     engine::{Batch, EngineError, View},
     log, planted,
@@ -79,7 +79,9 @@ impl Prophet {
     /// Responds with what this member knows about the cluster, for rebuilding Prophet after a quorum loss: its metadata
     /// and, while it has no leader, the stores that sent it heartbeats.
     pub(super) fn cluster_knowledge_reply(&self) -> ProphetReply {
-        let Some((meta, own)) = self.cluster_metadata().zip(self.own_member_info()) else { return ProphetReply::NotLeader(None) };
+        let Some((meta, own)) = self.cluster_metadata().zip(self.own_member_info()) else {
+            return ProphetReply::NotLeader(None);
+        };
         let mut knowledge = meta.export_cluster_knowledge();
         if self.group.leadership().0.is_none() {
             if self.now.since(self.heartbeat_senders.member_started_at) < self.store_discovery_time() {
@@ -182,7 +184,9 @@ impl Prophet {
     /// While this member rebuilds Prophet's group with itself as the only member, writes that new group to `batch`.
     /// Does nothing until the old group's log is fully applied.
     pub(super) fn write_single_member_group(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        let Some(survivor) = self.sole_member_recovery.take_if(|_| self.group.has_applied_whole_log()) else { return Ok(()) };
+        let Some(survivor) = self.sole_member_recovery.take_if(|_| self.group.has_applied_whole_log()) else {
+            return Ok(());
+        };
         let Some(mut machine) = self.cluster_metadata().cloned() else { return Ok(()) };
         let (own, ticket) = match survivor {
             SoleMemberRecovery::Recovering(ticket, knowledge) => {

@@ -67,8 +67,11 @@ impl StoreHeartbeatState {
     /// new heartbeat reports. Any increase since the previous heartbeat counts as already freed.
     fn remaining_reclaimable_space(&self, available: u64, now: Instant) -> ReclaimableSpace {
         let freed = available.saturating_sub(self.info.available_disk_bytes);
-        let bytes =
-            if now < self.reclaimable_space.estimate_expires_at { self.reclaimable_space.bytes.saturating_sub(freed) } else { 0 };
+        let bytes = if now < self.reclaimable_space.estimate_expires_at {
+            self.reclaimable_space.bytes.saturating_sub(freed)
+        } else {
+            0
+        };
         ReclaimableSpace { bytes, ..self.reclaimable_space }
     }
 }
@@ -166,7 +169,8 @@ impl ClusterView {
         let last = self.stores.get(&id);
         let is_receiving = !incoming.is_empty() || self.store_load(id).pending_learners > 0;
         let last_progress_at = last.filter(|_| is_receiving).map_or(now, |last| last.last_transfer_progress_at);
-        let reclaimable = last.map(|last| last.remaining_reclaimable_space(info.available_disk_bytes, now)).unwrap_or_default();
+        let reclaimable =
+            last.map(|last| last.remaining_reclaimable_space(info.available_disk_bytes, now)).unwrap_or_default();
         let newly_used_bytes =
             last.map_or(0, |last| last.info.available_disk_bytes.saturating_sub(info.available_disk_bytes));
         self.capacity_totals
@@ -357,7 +361,8 @@ fn record_voter_moves(stores: &mut BTreeMap<StoreId, StoreHeartbeatState>, befor
         if let Some(report) = stores.get_mut(&removed.store) {
             // Expect the removed replica's disk space to be reclaimed within `REMOVED_REPLICA_RECLAIM_TIME`. Add one heartbeat
             // interval, since the replica may have been removed that long after the store's last heartbeat.
-            let until = report.last_heartbeat_at + report.info.heartbeat_interval().saturating_add(REMOVED_REPLICA_RECLAIM_TIME);
+            let until = report.last_heartbeat_at
+                + report.info.heartbeat_interval().saturating_add(REMOVED_REPLICA_RECLAIM_TIME);
             report.reclaimable_space = ReclaimableSpace {
                 bytes: report.reclaimable_space.bytes.saturating_add(heartbeat.size_bytes),
                 estimate_expires_at: until,

@@ -25,7 +25,9 @@ mod windows;
 
 use std::{fmt::Debug, time::Duration};
 
-pub use group::{Group, GroupReady, LogDivergence, OutgoingRaftMessage, ReplicaStatus, SnapshotVerdict, TimestampedEntry};
+pub use group::{
+    Group, GroupReady, LogDivergence, OutgoingRaftMessage, ReplicaStatus, SnapshotVerdict, TimestampedEntry,
+};
 pub(crate) use group::{PrefetchOutcome, keeps_live_majority};
 pub use log::unapplied_commands;
 pub use row::ApplyState;

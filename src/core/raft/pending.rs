@@ -57,7 +57,8 @@ impl Proposals {
         let Some((proposed, tokens)) = self.appended_by_log_index.remove(&index) else { return };
         self.appended_proposal_count -= tokens.len();
         if proposed != term {
-            outcomes.extend(tokens.into_iter().map(|token| (token, ProposalOutcome::Refused(RejectionReason::NotLeader))));
+            outcomes
+                .extend(tokens.into_iter().map(|token| (token, ProposalOutcome::Refused(RejectionReason::NotLeader))));
         }
     }
 
@@ -65,7 +66,9 @@ impl Proposals {
     /// leader may still commit them. Queued ones are rejected.
     pub fn abort_all<R>(&mut self, outcomes: &mut Vec<(Token, ProposalOutcome<R>)>) {
         let queued = std::mem::take(&mut self.awaiting_append);
-        outcomes.extend(queued.into_iter().map(|(token, ..)| (token, ProposalOutcome::Refused(RejectionReason::NotLeader))));
+        outcomes.extend(
+            queued.into_iter().map(|(token, ..)| (token, ProposalOutcome::Refused(RejectionReason::NotLeader))),
+        );
         for (_, (_, tokens)) in std::mem::take(&mut self.appended_by_log_index) {
             outcomes.extend(tokens.into_iter().map(|token| (token, ProposalOutcome::Unknown)));
         }
@@ -148,7 +151,8 @@ impl PendingReads {
     /// round of raft-rs. Returns whether any read was requeued.
     pub fn fall_back_to_read_index(&mut self, mut is_over: impl FnMut(&DirectReadRound) -> bool) -> bool {
         let before = self.queued.len();
-        self.queued.extend(self.direct_read_rounds.extract_if(.., |round| is_over(round)).flat_map(|round| round.tokens));
+        self.queued
+            .extend(self.direct_read_rounds.extract_if(.., |round| is_over(round)).flat_map(|round| round.tokens));
         self.needs_read_index_fallback |= self.queued.len() > before;
         self.queued.len() > before
     }
@@ -157,7 +161,9 @@ impl PendingReads {
     /// bypassing raft-rs, do not. Neither do confirmed reads whose read index is at most `committed`.
     pub fn need_ticks(&self, committed: u64) -> bool {
         let lacks_entries = self.confirmed_by_read_index.last_key_value().is_some_and(|(index, _)| *index > committed);
-        lacks_entries || !self.queued.is_empty() || self.read_index_rounds_in_flight.values().any(|(_, tokens)| !tokens.is_empty())
+        lacks_entries
+            || !self.queued.is_empty()
+            || self.read_index_rounds_in_flight.values().any(|(_, tokens)| !tokens.is_empty())
     }
 
     /// Returns the number of reads that are being confirmed with messages between stores, bypassing raft-rs.
@@ -234,8 +240,14 @@ impl PendingReads {
     }
 
     pub fn confirm(&mut self, context: &[u8], index: u64) {
-        probe!(Raft, !self.read_index_rounds_in_flight.contains_key(context), "a read index arrives for a round that is over");
-        if let Some((at, tokens)) = self.read_index_rounds_in_flight.remove(context).filter(|(_, tokens)| !tokens.is_empty()) {
+        probe!(
+            Raft,
+            !self.read_index_rounds_in_flight.contains_key(context),
+            "a read index arrives for a round that is over"
+        );
+        if let Some((at, tokens)) =
+            self.read_index_rounds_in_flight.remove(context).filter(|(_, tokens)| !tokens.is_empty())
+        {
             self.confirmed_by_read_index.entry(index).or_insert((at, Vec::new())).1.extend(tokens);
         }
     }
@@ -279,7 +291,8 @@ impl PendingReads {
     pub fn abort_all_but_direct(&mut self) -> Vec<Token> {
         self.needs_read_index_fallback = false;
         let queued = std::mem::take(&mut self.queued).into_iter();
-        let in_flight = std::mem::take(&mut self.read_index_rounds_in_flight).into_values().flat_map(|(_, tokens)| tokens);
+        let in_flight =
+            std::mem::take(&mut self.read_index_rounds_in_flight).into_values().flat_map(|(_, tokens)| tokens);
         let confirmed = std::mem::take(&mut self.confirmed_by_read_index).into_values().flat_map(|(_, tokens)| tokens);
         queued.chain(in_flight).chain(confirmed).chain(std::mem::take(&mut self.waiting_for_disk)).collect()
     }

@@ -209,7 +209,10 @@ mod tests {
         /// Writes the key `k` with a write id derived from `number`. Returns the key's new version, or the reason why
         /// the write was rejected.
         fn write(&mut self, number: u64, may_spill: bool) -> Result<u64, BusyKey> {
-            let put = Write { reply_detail: WriteReplyDetail::Version, ..Write::unconditional("k".into(), Edit::Put("v".into())) };
+            let put = Write {
+                reply_detail: WriteReplyDetail::Version,
+                ..Write::unconditional("k".into(), Edit::Put("v".into()))
+            };
             let mut write = put.with_deduplication_id(&number.to_be_bytes());
             write.id = write.id.map(|id| id.with_overflow_bucket_allowed(may_spill));
             match self
@@ -228,7 +231,10 @@ mod tests {
         /// Writes `k` with the idempotency key `number`, as a node at cluster version 18 does. Returns the write's
         /// version, or `None` if the idempotency key is rejected as reused.
         fn write_with_idempotency_key(&mut self, number: u64, value: &'static str) -> Option<u64> {
-            let put = Write { reply_detail: WriteReplyDetail::Version, ..Write::unconditional("k".into(), Edit::Put(value.into())) };
+            let put = Write {
+                reply_detail: WriteReplyDetail::Version,
+                ..Write::unconditional("k".into(), Edit::Put(value.into()))
+            };
             let mut write = put.with_idempotency_key(&number.to_be_bytes());
             write.id = write.id.map(|id| id.with_overflow_bucket_allowed(true));
             match self

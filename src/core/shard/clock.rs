@@ -9,7 +9,7 @@
 
 use super::{
     KvMachine, Reply,
-    offsets::{ReplicatedClockState, CLOCK_OFFSET_TOLERANCE_MILLIS, WallClockBounds, wall_clock_offset_millis},
+    offsets::{CLOCK_OFFSET_TOLERANCE_MILLIS, ReplicatedClockState, WallClockBounds, wall_clock_offset_millis},
 };
 use crate::planted;
 
@@ -39,8 +39,11 @@ impl KvMachine {
     /// Returns whether the offsets between the shard's TTL clock and Unix time that this state machine has recorded are
     /// still accurate. `wall` is what the voters' wall clocks show when the shard's clock shows `time`.
     pub(crate) fn are_wall_clock_offsets_accurate(&self, time: u64, wall: WallClockBounds) -> bool {
-        let Some(ReplicatedClockState { wall_clock_offset_lower_bound: Some(low), latest_wall_clock_offset: Some(high), .. }) =
-            self.clock
+        let Some(ReplicatedClockState {
+            wall_clock_offset_lower_bound: Some(low),
+            latest_wall_clock_offset: Some(high),
+            ..
+        }) = self.clock
         else {
             return false;
         };

@@ -134,7 +134,10 @@ mod tests {
         assert_eq!([1, 2].map(|number| commits.has_txn_committed(id(number), number)), [Some(false), Some(true)]);
         assert_eq!(commits.has_txn_committed(TxnId { incarnation: Incarnation(2), ..id(2) }, 2), Some(false));
         (100_000..200_000).for_each(|number| commits.add(id(number), number, 0));
-        assert_eq!((commits.has_txn_committed(id(2), 2), commits.committed_txn_bitmaps.len()), (None, COMMIT_BITMAPS_MAX.get()));
+        assert_eq!(
+            (commits.has_txn_committed(id(2), 2), commits.committed_txn_bitmaps.len()),
+            (None, COMMIT_BITMAPS_MAX.get())
+        );
         commits.add(id(300_000), 200_000, COMMIT_RECORD_RETENTION_MILLIS + 1);
         assert_eq!([199_999, 200_000].map(|number| commits.has_txn_committed(id(number), number)), [None, Some(false)]);
     }

@@ -7,7 +7,7 @@ use super::{KvMachine, Row, RowHeader, ShardStats, VersionedValue, kv::RowSummar
 use crate::{
     engine::{Batch, CorruptValue, EngineError, Table, View, row_hash},
     log, planted,
-    types::{RowChangeCause, KeyRange, abbreviate_key},
+    types::{KeyRange, RowChangeCause, abbreviate_key},
 };
 
 impl KvMachine {

@@ -14,7 +14,7 @@ use crate::{
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    types::{RowChangeCause, KeyRange},
+    types::{KeyRange, RowChangeCause},
     wire::{ChangeEvent, ChangeKind},
 };
 

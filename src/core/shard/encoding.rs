@@ -10,7 +10,7 @@ use crate::{
     types::{Epoch, KeyRange, Peer, ReplicaId, ShardId},
     wire::{
         FrozenShard, TxnOp,
-        encoding::{ConditionalWrite, Delete, EncodedGeneralWrite, EncodedWrite, EncodedIdempotentWrite, Set},
+        encoding::{ConditionalWrite, Delete, EncodedGeneralWrite, EncodedIdempotentWrite, EncodedWrite, Set},
     },
 };
 

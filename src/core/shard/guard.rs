@@ -67,12 +67,22 @@ pub struct ShardView<'a> {
 impl<'a> ShardView<'a> {
     /// Creates a reader for `shard` in `view`.
     pub fn new(view: &View, shard: ShardId) -> ShardView<'_> {
-        ShardView { view, shard, machine: OnceCell::new(), preloaded_machine: None, is_installing_snapshot: OnceCell::new() }
+        ShardView {
+            view,
+            shard,
+            machine: OnceCell::new(),
+            preloaded_machine: None,
+            is_installing_snapshot: OnceCell::new(),
+        }
     }
 
     /// Returns a copy of this view that uses the caller's `machine` instead of loading it. The machine must be at the
     /// view's `applied` index.
-    pub(crate) fn with_preloaded_machine(&self, applied: u64, machine: &'a KvMachine) -> Result<ShardView<'a>, EngineError> {
+    pub(crate) fn with_preloaded_machine(
+        &self,
+        applied: u64,
+        machine: &'a KvMachine,
+    ) -> Result<ShardView<'a>, EngineError> {
         let is_installing = self.is_installing_snapshot()?.into();
         Ok(ShardView {
             preloaded_machine: Some((applied, machine)),
@@ -392,7 +402,11 @@ impl ReadCheckedRow {
         if deleted_at.is_some() {
             row.content = None;
         }
-        ReadCheckedRow { row, tombstone_revision: deleted_at.unwrap_or(0), last_applied_timestamp: machine.shard_time_millis() }
+        ReadCheckedRow {
+            row,
+            tombstone_revision: deleted_at.unwrap_or(0),
+            last_applied_timestamp: machine.shard_time_millis(),
+        }
     }
 
     fn state(&self) -> KeyState {

@@ -21,7 +21,7 @@ use crate::{
     probe::{self, probe},
     tagged::HasTaggedFields,
     threshold::{Threshold, threshold},
-    types::{RowChangeCause, KeyRange, Peer, RowChange, TracedRowSummary, Shard, ShardId},
+    types::{KeyRange, Peer, RowChange, RowChangeCause, Shard, ShardId, TracedRowSummary},
     wire::{ChangeEvent, ChangeKind, RangeReply},
 };
 
@@ -138,7 +138,11 @@ impl RowSummary {
         let expiry = content.and_then(|content| content.expiry);
         let value = content.map(|content| &content.value);
         let long_value = value.filter(|value| value.len() >= LONG_LIVED_HEADER_VALUE_BYTES_MIN.get()).cloned();
-        RowSummary { stats, state: TracedRowSummary { hash: stats.checksum, bytes: stats.bytes, version, expiry }, long_value }
+        RowSummary {
+            stats,
+            state: TracedRowSummary { hash: stats.checksum, bytes: stats.bytes, version, expiry },
+            long_value,
+        }
     }
 }
 
@@ -356,7 +360,9 @@ impl KvMachine {
             Some(bytes) if cause == RowChangeCause::Lock && old.stats == ShardStats::default() => {
                 batch.put_new(Table::Data, &key, bytes)
             }
-            Some(bytes) if cause == RowChangeCause::Lock && is_locked => batch.update_row_header(&key, bytes, value_bytes),
+            Some(bytes) if cause == RowChangeCause::Lock && is_locked => {
+                batch.update_row_header(&key, bytes, value_bytes)
+            }
             Some(bytes) if old.long_value.is_some() && old.long_value == new.long_value => {
                 batch.put_long_lived_header(&key, bytes, value_bytes)
             }

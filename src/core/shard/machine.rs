@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Command, ApplySideEffect, KvMachine, Reply, ShardStats, encoding};
+use super::{ApplySideEffect, Command, KvMachine, Reply, ShardStats, encoding};
 use crate::{
     engine::{Batch, EngineError, Table, View},
     migrate::format6,
@@ -182,7 +182,9 @@ fn row_access_of_write(write: &Write) -> RowAccess {
         // The write's idempotency id is stored in the key's row. That rewrites the whole row, including the old value
         // if the condition fails.
         (Some(_), ..) => RowAccess::CopiesOldValue,
-        _ if write.reply_detail == WriteReplyDetail::OldValue || write.edit.may_copy_old_value() => RowAccess::CopiesOldValue,
+        _ if write.reply_detail == WriteReplyDetail::OldValue || write.edit.may_copy_old_value() => {
+            RowAccess::CopiesOldValue
+        }
         (_, When::Always, Edit::Put(_) | Edit::Remove) | (_, When::Present, Edit::Remove) => RowAccess::ReplacesRow,
         _ => RowAccess::ReadsRow,
     }

@@ -7,12 +7,14 @@
 //! - a shard is absorbed only once, even if `Absorb` is duplicated or delayed;
 //! - no counter of either shard decreases, and no TTL is shortened.
 
-use super::{ApplySideEffect, KvMachine, Reply, Row, ShardStats, VersionedValue, kv::RowSummary, removals::RecentKeyRemovals};
+use super::{
+    ApplySideEffect, KvMachine, Reply, Row, ShardStats, VersionedValue, kv::RowSummary, removals::RecentKeyRemovals,
+};
 use crate::{
     engine::{Batch, EngineError},
     planted,
     probe::probe,
-    types::{RowChangeCause, Epoch, Shard},
+    types::{Epoch, RowChangeCause, Shard},
     wire::{FrozenShard, RangeReply},
 };
 
@@ -144,7 +146,11 @@ impl KvMachine {
             planted!(MergeKeepsExpiries, let row = Row::decode(&bytes)?);
             self.replace_row(key, before, &row, RowChangeCause::Merge, batch);
         }
-        self.events.push(ApplySideEffect::Absorbed { left: self.shard.clone(), right: right.shard, revision: right.revision });
+        self.events.push(ApplySideEffect::Absorbed {
+            left: self.shard.clone(),
+            right: right.shard,
+            revision: right.revision,
+        });
         Ok(Reply::RangeOpResult(self.merge_status_response()))
     }
 

@@ -44,7 +44,9 @@ mod write;
 pub(crate) use boundary::valid_split_key;
 pub use command::{Command, ProposalContext, Reply, TxnCommandResult};
 pub use corruption::{rebuild_row_with_header, row_header_bytes, version_of_corrupt_value};
-pub(crate) use guard::{LinearizableKeyState, EXPIRY_GRACE_MILLIS, ReadCheckedRow, LinearizableReadBounds, PointInTimeValue};
+pub(crate) use guard::{
+    EXPIRY_GRACE_MILLIS, LinearizableKeyState, LinearizableReadBounds, PointInTimeValue, ReadCheckedRow,
+};
 pub use guard::{NotOwned, ShardView};
 pub(crate) use header::RowHeader;
 pub use kv::{ApplySideEffect, KvMachine, PreparedSplit};

@@ -270,7 +270,9 @@ fn read_linearizable_page<T>(
     })?;
     let Ok((next, end)) = scanned else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
     Ok(match obstacle {
-        Some((key, LinearizableKeyState::Locked(owner))) => Err(ReadBlocker::Locked(Box::new(BlockingLock(key, owner)))),
+        Some((key, LinearizableKeyState::Locked(owner))) => {
+            Err(ReadBlocker::Locked(Box::new(BlockingLock(key, owner))))
+        }
         Some(_) => Err(expired_keys(shard, range, order, bytes_max, since, detail)?),
         // If the page's only key was locked after the scan began, the page has that key's value from before the lock,
         // which may be older than the rest of the view. In that case always set `next`, the position of the following

@@ -97,7 +97,8 @@ impl RecentWrites {
     /// Returns whether a different request with the same `Idempotency-Key` as `id` is still retained at `time`.
     pub fn has_idempotency_key_conflict(&self, id: WriteId, time: u64) -> bool {
         planted!(AcceptChangedRetry, return false);
-        self.unexpired(time).any(|entry| matches!(entry.write, RecentWrite::IdAndResult(known, _) if known.conflicts_with(id)))
+        self.unexpired(time)
+            .any(|entry| matches!(entry.write, RecentWrite::IdAndResult(known, _) if known.conflicts_with(id)))
     }
 
     /// Returns the number of entries that have not expired at `time`.
@@ -132,7 +133,9 @@ impl RecentWrites {
         self.0.retain(|entry| entry.overflow_bucket_selector() != Some(selector));
         let marker = match selector {
             OverflowBucketSelector::RequestHash => RecentWrite::IdInOverflowBucket,
-            OverflowBucketSelector::IdempotencyKey => RecentWrite::IdAndResult(id.with_overflow_bucket_allowed(true), result),
+            OverflowBucketSelector::IdempotencyKey => {
+                RecentWrite::IdAndResult(id.with_overflow_bucket_allowed(true), result)
+            }
         };
         self.push(marker, time);
     }

@@ -247,7 +247,12 @@ impl StoredResultsSummary {
 
     /// Writes the transaction results in `table`, which arrived with a raft snapshot or a split, as the replica's rows.
     /// Fails if they do not match this summary.
-    pub fn install_results_table(&self, shard: ShardId, table: StoredResultsTable, batch: &mut Batch) -> Result<(), EngineError> {
+    pub fn install_results_table(
+        &self,
+        shard: ShardId,
+        table: StoredResultsTable,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
         self.verify_table_checksum(shard, &table)?;
         probe!(Retries, !table.is_empty(), "a split or a snapshot carries the results of transactions");
         delete_stored_results(shard, batch)?;
@@ -276,8 +281,9 @@ impl StoredResultsSummary {
         let mut entries = Vec::from_iter(self.load_stored_results(shard, batch)?.0);
         // Evict by size times age, so that a few long results do not displace short ones, such as counters or fencing
         // tokens.
-        let cost =
-            |entry: &TimestampedTxnResults| entry.bytes().saturating_mul(time.saturating_sub(entry.committed_at_millis) + 1);
+        let cost = |entry: &TimestampedTxnResults| {
+            entry.bytes().saturating_mul(time.saturating_sub(entry.committed_at_millis) + 1)
+        };
         entries.sort_by_key(|(_, entry)| Reverse((entry.is_expired(time), cost(entry))));
         for (entry_key, entry) in entries {
             if entry.is_expired(time) || self.stored_result_bytes > bytes_kept {

@@ -90,7 +90,11 @@ impl KvMachine {
     /// split delivers them packed inside the state machine instead.
     pub(crate) fn unpack_deduplication_state(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         self.session_summary.install_session_table(self.shard.id, std::mem::take(&mut self.packed_sessions), batch)?;
-        self.stored_results_summary.install_results_table(self.shard.id, std::mem::take(&mut self.packed_txn_results), batch)
+        self.stored_results_summary.install_results_table(
+            self.shard.id,
+            std::mem::take(&mut self.packed_txn_results),
+            batch,
+        )
     }
 
     /// Returns this machine, which replaces `source` after a quorum loss, with all client sessions of `source` expired.

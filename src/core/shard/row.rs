@@ -101,7 +101,9 @@ impl Row {
     /// Encodes the row. Returns `None` if it has nothing to store.
     pub fn encode(&self) -> Option<Bytes> {
         if self.lock.is_some() || self.unix_expiry().is_some() {
-            return Some(self.encode_with_extra_header_fields(HEADER_WITH_LOCK_OR_DEADLINE, &(&self.lock, self.unix_expiry())));
+            return Some(
+                self.encode_with_extra_header_fields(HEADER_WITH_LOCK_OR_DEADLINE, &(&self.lock, self.unix_expiry())),
+            );
         }
         planted!(ForgetIdsOfDeleted if self.content.is_none(), return None);
         if self.content.is_none() && self.recent_writes.is_empty() {

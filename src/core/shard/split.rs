@@ -27,7 +27,8 @@ impl KvMachine {
             return Reply::StaleEpoch(self.shard.clone());
         }
         probe!(SplitsAndMerges, self.prepared_split.is_some(), "a split is prepared over one that was abandoned");
-        self.prepared_split = Some(PreparedSplit { key, new_shard_id: shard, left_half_stats_delta: ShardStats::default() });
+        self.prepared_split =
+            Some(PreparedSplit { key, new_shard_id: shard, left_half_stats_delta: ShardStats::default() });
         Reply::SplitPrepared
     }
 
@@ -48,7 +49,8 @@ impl KvMachine {
         if is_stale || is_merging || !is_prepared || replicas.len() != self.shard.peers.len() {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
-        let PreparedSplit { key, left_half_stats_delta: left_delta, .. } = self.prepared_split.take().expect("checked above");
+        let PreparedSplit { key, left_half_stats_delta: left_delta, .. } =
+            self.prepared_split.take().expect("checked above");
         let left = left.plus(left_delta);
         if left.bytes > self.stats.bytes {
             let part = left.bytes;

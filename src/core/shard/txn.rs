@@ -204,7 +204,10 @@ impl TxnApplier<'_> {
                 Ok(Some((id, result))) => {
                     let results =
                         self.machine.find_earlier_results(id, self.batch)?.and_then(|replay| replay.results(program));
-                    return Ok(Ok(TxnReply::ProgramEvaluated(ProgramResult { conditions_held: result.is_applied, results })));
+                    return Ok(Ok(TxnReply::ProgramEvaluated(ProgramResult {
+                        conditions_held: result.is_applied,
+                        results,
+                    })));
                 }
                 Err(rejection) => return Ok(Err(rejection)),
             }
@@ -259,10 +262,15 @@ impl TxnApplier<'_> {
     }
 
     /// Runs each step of a program as a separate write. Each step gets its own revision, so that watches see every one.
-    fn run_steps_as_separate_writes(&mut self, program: Program, value_bytes_max: u64) -> Result<Result<TxnReply, Reply>, EngineError> {
+    fn run_steps_as_separate_writes(
+        &mut self,
+        program: Program,
+        value_bytes_max: u64,
+    ) -> Result<Result<TxnReply, Reply>, EngineError> {
         let Program { conditions, then: steps, .. } = program;
         if !conditions.is_empty() {
-            let tested = self.run_txn_program(&Program { conditions, ..Program::default() }, None, &[], value_bytes_max)?;
+            let tested =
+                self.run_txn_program(&Program { conditions, ..Program::default() }, None, &[], value_bytes_max)?;
             if !matches!(tested, Ok(TxnReply::ProgramEvaluated(ProgramResult { conditions_held: true, .. }))) {
                 return Ok(tested);
             }
@@ -271,7 +279,12 @@ impl TxnApplier<'_> {
         self.remaining_txn_step_bytes = steps.iter().map(encoded_bytes).sum();
         for step in steps {
             self.remaining_txn_step_bytes -= encoded_bytes(&step);
-            match self.run_txn_program(&Program { then: vec![step], ..Program::default() }, None, &[], value_bytes_max)? {
+            match self.run_txn_program(
+                &Program { then: vec![step], ..Program::default() },
+                None,
+                &[],
+                value_bytes_max,
+            )? {
                 Ok(TxnReply::ProgramEvaluated(evaluated)) => results.extend(evaluated.results.into_iter().flatten()),
                 refused if results.is_empty() => return Ok(refused),
                 _ => break,
@@ -505,7 +518,9 @@ impl TxnApplier<'_> {
             None => RowChangeCause::Lock,
         };
         self.update_row(loaded, cause, |row| {
-            effect.into_iter().for_each(|effect| apply_committed_change(effect, row, bucket.as_mut(), time, service_time))
+            effect
+                .into_iter()
+                .for_each(|effect| apply_committed_change(effect, row, bucket.as_mut(), time, service_time))
         });
         self.expiries.extend(
             loaded
@@ -539,8 +554,10 @@ fn apply_committed_change(
     }
     row.recent_writes.remove_expired(service_time);
     if let Some((id, is_done)) = retry_record.id_and_branch_taken().filter(|(id, _)| id.is_stored_in_key_row()) {
-        let result =
-            ConditionalWriteResult { is_applied: is_done, version: row.content.as_ref().map(|content| content.version) };
+        let result = ConditionalWriteResult {
+            is_applied: is_done,
+            version: row.content.as_ref().map(|content| content.version),
+        };
         buckets::record_write_id(&mut row.recent_writes, bucket, id, result, service_time);
     }
 }

@@ -63,7 +63,8 @@ impl KvMachine {
             Ok(changed) => changed,
             Err(error) => return Ok(Reply::Invalid(error.to_string())),
         };
-        let result = ConditionalWriteResult { is_applied: is_done, version: content.as_ref().map(|content| content.version) };
+        let result =
+            ConditionalWriteResult { is_applied: is_done, version: content.as_ref().map(|content| content.version) };
         let mut bucket = None;
         match id {
             Some(id) if id.is_stored_in_key_row() => {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::{
     Send,
     context::Context,
-    lifecycle::replica::{ShardIdlePeriod, Replicas},
+    lifecycle::replica::{Replicas, ShardIdlePeriod},
 };
 use crate::{
     planted,
@@ -84,7 +84,8 @@ impl LoadMeter {
             self.sampled_keys.push((shard, Bytes::copy_from_slice(key)));
         }
         // Randomise the stride: a fixed one could sample only one of two alternating keys.
-        self.request_count_at_next_sample = self.requests_since_report + self.rng.between(1, 2 * self.requests_per_sample - 1);
+        self.request_count_at_next_sample =
+            self.requests_since_report + self.rng.between(1, 2 * self.requests_per_sample - 1);
     }
 
     /// Sends Prophet a sample of the recently requested keys and the list of idle shards, from which it decides on
@@ -98,8 +99,7 @@ impl LoadMeter {
         let mut samples = std::mem::take(&mut self.sampled_keys);
         (self.window_start, self.requests_per_sample, self.request_count_at_next_sample) = (Some(cx.now), 1, 0);
         let split_load = cx.config.settings.split_load as f64;
-        if split_load == 0.0 || ((requests * SPLIT_TO_REPORT_LOAD_RATIO) as f64) < split_load * window.as_secs_f64()
-        {
+        if split_load == 0.0 || ((requests * SPLIT_TO_REPORT_LOAD_RATIO) as f64) < split_load * window.as_secs_f64() {
             samples.clear();
         }
         let idle_shards = self.idle_shards(replicas, cx);
@@ -121,12 +121,14 @@ impl LoadMeter {
         let merge_after = cx.config.settings.merge_after;
         let mut idle = Vec::new();
         for replica in replicas.iter_mut() {
-            let Some(machine) = replica.machine().filter(|machine| machine.bytes() <= FrozenShard::MERGEABLE_BYTES_MAX) else {
+            let Some(machine) = replica.machine().filter(|machine| machine.bytes() <= FrozenShard::MERGEABLE_BYTES_MAX)
+            else {
                 replica.idle_period = None;
                 continue;
             };
             let stats = machine.stats();
-            let unchanged = replica.idle_period.filter(|period| period.last_seen_stats.is_none_or(|before| before == stats));
+            let unchanged =
+                replica.idle_period.filter(|period| period.last_seen_stats.is_none_or(|before| before == stats));
             let since = unchanged.map_or(cx.now, |period| period.idle_since);
             let is_pinned = machine.is_start_boundary_pinned();
             planted!(MergePinned, let is_pinned = false);

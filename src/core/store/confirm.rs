@@ -31,7 +31,11 @@ impl Store {
     /// Queues the leadership confirmations for linearizable reads that arrived from `store`. The next ready cycle
     /// processes them only after it has proposed the removal of expired keys. Otherwise a confirmed read could return
     /// an expired key.
-    pub(super) fn queue_leadership_confirmations(&mut self, store: StoreId, confirmations: Vec<LeadershipCheckMessage>) {
+    pub(super) fn queue_leadership_confirmations(
+        &mut self,
+        store: StoreId,
+        confirmations: Vec<LeadershipCheckMessage>,
+    ) {
         self.record_contact(store);
         for LeadershipCheckMessage { shard, .. } in &confirmations {
             if self.replicas.get(*shard).is_some_and(|replica| replica.ttl.has_ttl_clock()) {
@@ -53,8 +57,9 @@ impl Store {
                 continue;
             };
             if confirmation.kind == LeadershipCheckKind::Request {
-                let response = group
-                    .handle_read_confirmation_request(&confirmation, || self.replicas[shard].ttl_clock_for_followers(self.cx.now));
+                let response = group.handle_read_confirmation_request(&confirmation, || {
+                    self.replicas[shard].ttl_clock_for_followers(self.cx.now)
+                });
                 self.peers.read_confirmations.outgoing.entry(store).or_default().push(response);
                 continue;
             }

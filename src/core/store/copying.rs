@@ -47,7 +47,8 @@ impl Store {
         let is_free = |kind| !self.jobs.background_reads.is_waiting_for_prefetch(kind);
         self.can_sweep_garbage() && is_free(BackgroundWork::GarbageDeletion)
             || self.jobs.incoming_snapshots.has_rows_to_copy()
-            || self.jobs.incoming_snapshots.has_staged_rows_to_delete() && is_free(BackgroundWork::AbortedSnapshotCleanup)
+            || self.jobs.incoming_snapshots.has_staged_rows_to_delete()
+                && is_free(BackgroundWork::AbortedSnapshotCleanup)
             || !self.replicas.in_state(StateKind::Installing).is_empty()
                 && is_free(BackgroundWork::SnapshotInstallations)
     }

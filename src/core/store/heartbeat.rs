@@ -157,10 +157,16 @@ impl Store {
             "a store learns that a setting has changed"
         );
         self.cx.config.settings = settings;
-        self.status_reporting_state.timers.next_store_heartbeat_at =
-            self.status_reporting_state.timers.next_store_heartbeat_at.min(self.cx.now + self.store_heartbeat_interval());
-        self.status_reporting_state.timers.next_shard_heartbeat_at =
-            self.status_reporting_state.timers.next_shard_heartbeat_at.min(self.cx.now + self.shard_heartbeat_interval());
+        self.status_reporting_state.timers.next_store_heartbeat_at = self
+            .status_reporting_state
+            .timers
+            .next_store_heartbeat_at
+            .min(self.cx.now + self.store_heartbeat_interval());
+        self.status_reporting_state.timers.next_shard_heartbeat_at = self
+            .status_reporting_state
+            .timers
+            .next_shard_heartbeat_at
+            .min(self.cx.now + self.shard_heartbeat_interval());
     }
 
     fn store_heartbeat_interval(&self) -> Duration {
@@ -173,8 +179,12 @@ impl Store {
 
     /// Returns the number of pending items for each kind of work, omitting the kinds with none.
     fn pending_work_counts(&self) -> Vec<(&'static str, u64)> {
-        let machines =
-            || self.jobs.shards_merging_or_deleting_ranges.iter().filter_map(|shard| self.replicas.group(*shard)?.machine());
+        let machines = || {
+            self.jobs
+                .shards_merging_or_deleting_ranges
+                .iter()
+                .filter_map(|shard| self.replicas.group(*shard)?.machine())
+        };
         let count_machines =
             |predicate: fn(&KvMachine) -> bool| machines().filter(|machine| predicate(machine)).count();
         let counts = [
@@ -197,7 +207,10 @@ impl Store {
             ("frozen replicas", count_machines(KvMachine::is_frozen)),
             ("grown replicas", count_machines(KvMachine::has_unconfirmed_merge)),
             ("replicas with deleted ranges", count_machines(KvMachine::has_deleted_ranges)),
-            ("removals of expired keys", self.cx.proposal_tokens.shards_awaiting_outcome(InternalProposer::KeyExpiry).count()),
+            (
+                "removals of expired keys",
+                self.cx.proposal_tokens.shards_awaiting_outcome(InternalProposer::KeyExpiry).count(),
+            ),
             ("recoveries", self.jobs.recoveries.len()),
             ("remnants", self.cx.key_space.orphaned_ranges.len()),
         ];
@@ -240,8 +253,7 @@ impl Store {
             // Record the shard as quiesced, which makes its heartbeats less frequent, only if a heartbeat is being sent
             // in that state. A shard may wake, change and quiesce again between two periodic heartbeats, and Prophet
             // still needs its new size.
-            *last_heartbeat =
-                Some(LastHeartbeat { reported_raft_state: summary, is_quiesced: is_quiesced && is_due });
+            *last_heartbeat = Some(LastHeartbeat { reported_raft_state: summary, is_quiesced: is_quiesced && is_due });
         }
         // Send the message even if it contains no shard heartbeats, because Prophet delivers its scheduling orders in
         // the response.

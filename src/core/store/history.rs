@@ -201,7 +201,8 @@ impl KeyChangeHistory {
         let Shard { id: right, range, .. } = right?;
         planted!(SplitLosesHistory, let changes = VecDeque::new());
         let changes = changes.iter().filter_map(|change| change.within(range)).collect();
-        let mut history = KeyChangeHistory { changes, complete_after_revision: floor, complete_after_revision_by_range: floors };
+        let mut history =
+            KeyChangeHistory { changes, complete_after_revision: floor, complete_after_revision_by_range: floors };
         invariant!(
             floor_before == Some(*history.complete_after_revision_mut(&range.start)),
             "{right}: split changed the revision above which the history is complete"

@@ -8,7 +8,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use super::{
     StoreConfig,
-    history::{AppendedChanges, ChangeHistories, KeyChangeHistory, ChangeBatchSummary},
+    history::{AppendedChanges, ChangeBatchSummary, ChangeHistories, KeyChangeHistory},
     lifecycle::replica::Replicas,
 };
 use crate::{
@@ -71,7 +71,11 @@ impl EvictionQueue {
 
     fn check_invariants(&self) {
         let bytes: usize = self.items.iter().map(|(_, extent)| extent.bytes).sum();
-        invariant!(bytes == self.total_change_bytes, "change histories use {bytes} bytes, but the counter says {}", self.total_change_bytes);
+        invariant!(
+            bytes == self.total_change_bytes,
+            "change histories use {bytes} bytes, but the counter says {}",
+            self.total_change_bytes
+        );
     }
 }
 

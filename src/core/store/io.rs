@@ -11,11 +11,11 @@ use crate::{
     raft::GroupConfig,
     types::{Instant, ReplicaId, ShardId, ShardRoute, StoreId, TraceEvent},
     wire::{
-        LeadershipCheckMessage, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, DataReply, DataRequest,
-        DiskReply, FrozenShard, Fullness, LeaderlessReplica, LockOwner, LongHeldLock, MembershipQuery, OperatorCommand,
-        OrphanedKeysServedElsewhere, RaftMessage, RangeReply, RemovalNotice, RepairState, ShardHeartbeat, SnapshotAck,
-        SnapshotChunk, SpanUpdate, SplitOrMergeCommand, StoreActivityReport, StoreHealthReport, StoreHeartbeatResponse,
-        WatchPoll,
+        ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, DataReply, DataRequest, DiskReply,
+        FrozenShard, Fullness, LeaderlessReplica, LeadershipCheckMessage, LockOwner, LongHeldLock, MembershipQuery,
+        OperatorCommand, OrphanedKeysServedElsewhere, RaftMessage, RangeReply, RemovalNotice, RepairState,
+        ShardHeartbeat, SnapshotAck, SnapshotChunk, SpanUpdate, SplitOrMergeCommand, StoreActivityReport,
+        StoreHealthReport, StoreHeartbeatResponse, WatchPoll,
     },
 };
 
@@ -331,7 +331,7 @@ pub struct OffloadedScan {
 
 impl fmt::Debug for OffloadedScan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DetachedScan").field("ticket", &self.ticket).field("request", &self.request).finish()
+        f.debug_struct("OffloadedScan").field("ticket", &self.ticket).field("request", &self.request).finish()
     }
 }
 

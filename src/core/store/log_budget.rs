@@ -23,7 +23,8 @@ impl Store {
         let total = self.replicas.groups().map(|(_, group)| group.log_bytes()).sum();
         if total > budget {
             probe!(Overload, "the raft logs of a store are over their budget");
-            let share = fair_log_bytes_limit(self.replicas.groups().map(|(_, group)| group.log_bytes()).collect(), budget);
+            let share =
+                fair_log_bytes_limit(self.replicas.groups().map(|(_, group)| group.log_bytes()).collect(), budget);
             self.with_each_active_group(|group| {
                 let is_over = group.log_bytes() > share;
                 if is_over {

@@ -58,7 +58,7 @@ pub use inspect::{
     rescue::{RescuedItem, RescuedRowTtl, rescue, rescue_past_corrupt_pages},
 };
 pub use io::{
-    CorruptionStatus, OffloadedScan, Input, OverdueTxnKeys, Send, StoreConfig, StoreReady, StoreStats, StoreStatus,
+    CorruptionStatus, Input, OffloadedScan, OverdueTxnKeys, Send, StoreConfig, StoreReady, StoreStats, StoreStatus,
     StoreStatusDelta,
 };
 pub use keyspace::orphaned_ranges::stored_orphaned_ranges;
@@ -71,7 +71,8 @@ pub use ticket::Ticket;
 use self::{
     activity::LoadMeter,
     change::{
-        absorb::ReplicasAwaitingMerge, last_copies::VoterRemovalScans, merge::Merges, recover::QuorumLossRecoveries, split::PendingSplits,
+        absorb::ReplicasAwaitingMerge, last_copies::VoterRemovalScans, merge::Merges, recover::QuorumLossRecoveries,
+        split::PendingSplits,
     },
     context::Context,
     copying::CopyPacer,
@@ -270,7 +271,12 @@ impl Store {
     }
 
     /// Proposes an internal command like [`Self::propose`], but returns the reason if the proposal is rejected.
-    fn try_propose(&mut self, shard: ShardId, command: &Command, proposer: InternalProposer) -> Result<u64, RejectionReason> {
+    fn try_propose(
+        &mut self,
+        shard: ShardId,
+        command: &Command,
+        proposer: InternalProposer,
+    ) -> Result<u64, RejectionReason> {
         let token = self.cx.proposal_tokens.issue();
         let proposed = self.with_group(shard, |group| group.propose(token, command));
         self.mark_dirty(shard);

@@ -99,8 +99,14 @@ impl Store {
                 .recent_alive_message_senders
                 .iter()
                 .filter(|store| lacks_peers && !self.peers.liveness.stores_sharing_a_shard.contains(store));
-            let messages: Vec<_> =
-                self.peers.liveness.stores_sharing_a_shard.iter().chain(callers).map(|to| self.alive_message(*to)).collect();
+            let messages: Vec<_> = self
+                .peers
+                .liveness
+                .stores_sharing_a_shard
+                .iter()
+                .chain(callers)
+                .map(|to| self.alive_message(*to))
+                .collect();
             self.cx.pending_output.send_before_commit.extend(messages);
             self.peers.liveness.recent_alive_message_senders.clear();
         }

@@ -71,7 +71,9 @@ impl Store {
                 orders.recoveries_to_run.into_iter().for_each(|recovery| self.recover(recovery));
             }
             Input::OperatorCommands(orders) => self.execute_operator_commands(orders),
-            Input::SplitIdsResponse { shard, ids } => self.jobs.splits.on_split_ids_allocated(shard, ids, &self.replicas, &mut self.cx),
+            Input::SplitIdsResponse { shard, ids } => {
+                self.jobs.splits.on_split_ids_allocated(shard, ids, &self.replicas, &mut self.cx)
+            }
             Input::RemovedByPeer(removal) => self.on_peer_removal_notice(removal),
             Input::RemovedByProphet(removal) => self.on_replica_removal_notice(removal, None),
             Input::OrphanedKeysServed(served) => self.cx.key_space.orphans_served_elsewhere.extend(served),
@@ -79,7 +81,9 @@ impl Store {
             Input::PeerDiskFullness(store, fullness) => {
                 self.peers.stores_low_on_disk.record(store, fullness, self.peers.liveness.ticks_since_start)
             }
-            Input::LeadershipConfirmations { store, confirmations } => self.queue_leadership_confirmations(store, confirmations),
+            Input::LeadershipConfirmations { store, confirmations } => {
+                self.queue_leadership_confirmations(store, confirmations)
+            }
             Input::ReadJobFinished(result) => self.on_read_result(*result),
             Input::ConsistentSnapshot(ticket, snapshot_id, step) => {
                 self.step_consistent_snapshot(ticket, snapshot_id, *step)
@@ -321,7 +325,9 @@ impl Store {
         BlockingMode::Blocking.run_in_this_mode(|| self.work_on_recoveries(batch))?;
         self.destroy_removed_replica(batch)?;
         self.drop_orphans_served_elsewhere(batch);
-        self.run_pausable_background_work(batch, |store, batch| store.sweep_garbage(batch).map(|()| BatchSyncMode::Deferred))?;
+        self.run_pausable_background_work(batch, |store, batch| {
+            store.sweep_garbage(batch).map(|()| BatchSyncMode::Deferred)
+        })?;
 
         // 7. Report the results of the earlier phases. Read confirmations are sent after the appends, so that a
         //    follower already has the entries up to its read index.
@@ -335,7 +341,12 @@ impl Store {
     /// Runs one ready cycle for the raft group of `shard`. If that hits a corrupt page on disk, the returned error
     /// names the shard. This applies to the whole cycle, because serving a read can hit a corrupt page just as applying
     /// an entry can.
-    fn run_shard_ready_cycle(&mut self, shard: ShardId, read_bytes_max: u64, batch: &mut Batch) -> Result<(), EngineError> {
+    fn run_shard_ready_cycle(
+        &mut self,
+        shard: ShardId,
+        read_bytes_max: u64,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
         self.process_raft_group(shard, read_bytes_max, batch)
             .map_err(|error| corruption::attribute_to_shard(error, shard))
     }

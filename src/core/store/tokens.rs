@@ -75,12 +75,16 @@ mod tests {
     #[test]
     fn proposer_is_returned_once_unless_replica_is_gone() {
         let mut tokens = RequestTokenAllocator::default();
-        let [split, lost, _] = [(1, InternalProposer::Split), (2, InternalProposer::TombstoneSweep), (3, InternalProposer::TombstoneSweep)]
-            .map(|(shard, by)| {
-                let token = tokens.issue();
-                tokens.record_proposer(token, ShardId(shard), by);
-                token
-            });
+        let [split, lost, _] = [
+            (1, InternalProposer::Split),
+            (2, InternalProposer::TombstoneSweep),
+            (3, InternalProposer::TombstoneSweep),
+        ]
+        .map(|(shard, by)| {
+            let token = tokens.issue();
+            tokens.record_proposer(token, ShardId(shard), by);
+            token
+        });
         tokens.remove_shard(ShardId(2));
         assert!(tokens.shards_awaiting_outcome(InternalProposer::TombstoneSweep).eq([ShardId(3)]));
         assert_eq!(tokens.take(split), Some((ShardId(1), InternalProposer::Split)));

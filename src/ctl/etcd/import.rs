@@ -91,14 +91,21 @@ pub(super) async fn import(keyspaces: &Keyspaces<'_>, name: &str, from: Endpoint
     Ok(())
 }
 
-async fn copy_leases(source: &SourceEtcdCluster, state: &SourceClusterState, closed: &mut Closed<'_>) -> Result<(), Failure> {
+async fn copy_leases(
+    source: &SourceEtcdCluster,
+    state: &SourceClusterState,
+    closed: &mut Closed<'_>,
+) -> Result<(), Failure> {
     let rows = &closed.rows;
     let row = |id: i64| async move {
         let ttl = source.granted_ttl(id).await?.unwrap_or(EXPIRED_LEASE_TTL_SECONDS);
         Ok::<_, Failure>((rows.lease_key(id), Some(encode_lease_row_value(id, ttl))))
     };
-    let changes: Vec<_> =
-        stream::iter(state.leases.iter().copied()).map(row).buffered(CONCURRENT_LEASE_REQUESTS_MAX).try_collect().await?;
+    let changes: Vec<_> = stream::iter(state.leases.iter().copied())
+        .map(row)
+        .buffered(CONCURRENT_LEASE_REQUESTS_MAX)
+        .try_collect()
+        .await?;
     closed.write(&changes).await
 }
 

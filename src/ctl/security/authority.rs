@@ -92,7 +92,12 @@ pub fn issue(
 }
 
 /// Verifies a new certificate against the `authorities` from the file `ca`. `hosts` is empty for a client certificate.
-pub fn verify(ca: &Path, authorities: &CertificateAuthorities, certificate: &CertificateDer, hosts: &[String]) -> Result<()> {
+pub fn verify(
+    ca: &Path,
+    authorities: &CertificateAuthorities,
+    certificate: &CertificateDer,
+    hosts: &[String],
+) -> Result<()> {
     let is_named = |host: &&String| is_valid_for_host(certificate, &host.replacen("*.", "any.", 1));
     if let Some(host) = hosts.iter().find(|host| !is_named(host)) {
         bail!("{host:?} is no host name or IP address; write it without a port and without brackets");

@@ -16,7 +16,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use time::OffsetDateTime;
 
-use super::authority::{self, CLOCK_SKEW_TOLERANCE, IssuedCertificate, CertificateSubject};
+use super::authority::{self, CLOCK_SKEW_TOLERANCE, CertificateSubject, IssuedCertificate};
 
 /// The PEM label of the token's section. The section's text is the token itself, so that a person can copy it.
 const TOKEN_LABEL: &str = "MATRIXKV ADMIN TOKEN";

@@ -30,7 +30,8 @@ const fn protocol_number(needed: ClusterVersion) -> u32 {
 
 /// Fails unless this build supports the protocol number `theirs` from a peer's hello.
 pub(super) fn check_protocol(theirs: u32) -> Result<(), LinkRefusal> {
-    let mut known = (ClusterVersion::FIRST.0..=ClusterVersion::NEWEST_SUPPORTED.0).map(ClusterVersion).map(protocol_number);
+    let mut known =
+        (ClusterVersion::FIRST.0..=ClusterVersion::NEWEST_SUPPORTED.0).map(ClusterVersion).map(protocol_number);
     if known.any(|protocol| protocol == theirs) { Ok(()) } else { Err(LinkRefusal::ProtocolMismatch { theirs }) }
 }
 

@@ -43,7 +43,15 @@ impl EnvelopeSequencer {
 /// incarnation (process run) of this node. The cluster ids are compared again, since this node may have learned its own
 /// after the handshake.
 pub fn check_envelope(ours: &Identity, theirs: &Identity, envelope: &Envelope) -> Result<EnvelopeSender, LinkRefusal> {
-    let Envelope { from, from_store, from_incarnation, to_incarnation, seq, sender_last_durable_batch: durable_batch, .. } = *envelope;
+    let Envelope {
+        from,
+        from_store,
+        from_incarnation,
+        to_incarnation,
+        seq,
+        sender_last_durable_batch: durable_batch,
+        ..
+    } = *envelope;
     if (from, from_store, from_incarnation, to_incarnation)
         != (theirs.node, theirs.store, theirs.incarnation, ours.incarnation)
     {

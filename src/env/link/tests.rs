@@ -62,7 +62,10 @@ fn link() -> Link {
 }
 
 /// Feeds `chunks` to `link`. Returns the decoded events, and the reason if the link closed.
-fn decode_chunks<'a>(link: &mut Link, chunks: impl IntoIterator<Item = &'a [u8]>) -> (Vec<LinkEvent>, Option<CloseReason>) {
+fn decode_chunks<'a>(
+    link: &mut Link,
+    chunks: impl IntoIterator<Item = &'a [u8]>,
+) -> (Vec<LinkEvent>, Option<CloseReason>) {
     let mut events = Vec::new();
     for chunk in chunks {
         link.receive_buffer().extend_from_slice(chunk);
@@ -253,7 +256,10 @@ fn second_hello_may_only_fill_in_missing_ids() {
 fn long_refusal_is_truncated_and_delivered() {
     let mut bytes = Vec::new();
     put_refusal(&mut bytes, &"ä".repeat(1000));
-    assert_eq!(decode_chunks(&mut link(), [bytes.as_slice()]), (vec![], Some(CloseReason::RejectedByPeer("ä".repeat(256)))));
+    assert_eq!(
+        decode_chunks(&mut link(), [bytes.as_slice()]),
+        (vec![], Some(CloseReason::RejectedByPeer("ä".repeat(256))))
+    );
 }
 
 #[test]

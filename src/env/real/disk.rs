@@ -12,7 +12,7 @@ use matrixkv_base::log;
 use rustix::io::Errno;
 
 use super::{cache_guess::PageCacheEstimator, os};
-use crate::{Disk, File, Lock, ReadFault, DiskSpaceStats};
+use crate::{Disk, DiskSpaceStats, File, Lock, ReadFault};
 
 /// The maximum size in bytes of one write system call. Linux sizes each page cache folio by the first write to it, up
 /// to 2 MB, and a sync visits all blocks of a dirty folio. Larger writes would therefore slow down later syncs.

@@ -85,7 +85,7 @@ mod linux {
     /// Arranges for `command` to be killed when the thread that spawns it exits, and for this process to adopt its
     /// orphaned descendants.
     #[allow(unsafe_code, reason = "only the child can ask to be killed with its parent")]
-    pub fn tie_to_this_process(command: &mut Command) -> std::io::Result<()> {
+    pub fn tie_child_to_parent(command: &mut Command) -> std::io::Result<()> {
         set_child_subreaper(Some(getpid()))?;
         let tie = || Ok(rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?);
         // SAFETY: the closure makes one system call, and neither allocates nor locks.
@@ -136,7 +136,7 @@ mod portable {
     }
 
     /// Does nothing. Without prefetching, uncached pages are read one at a time.
-    pub fn advise_reading(_: &File, _offset: u64, _bytes: u64) -> Result<()> {
+    pub fn advise_will_need(_: &File, _offset: u64, _bytes: u64) -> Result<()> {
         Ok(())
     }
 
@@ -202,7 +202,7 @@ mod tests {
             set_ack_timeout,
             route_socket,
             terminate_with_parent,
-            tie_to_this_process,
+            tie_child_to_parent,
             refuse_huge_pages
         );
         let calls = include_str!("os.rs").lines().filter(|line| line.starts_with("    pub fn ")).count();

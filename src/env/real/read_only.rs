@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::disk::{RealDisk, RealFile, open, path_error};
-use crate::{Disk, File, Lock, DiskSpaceStats};
+use crate::{Disk, DiskSpaceStats, File, Lock};
 
 /// The size in bytes of a page in the in-memory overlay.
 const PAGE_BYTES: u64 = 4096;

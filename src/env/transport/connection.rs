@@ -132,10 +132,14 @@ impl Connection {
             && channels == [Channel::Member]
             && lock(&shared.foreign_cluster_to_inspect).take_if(|cluster| *cluster == peer.cluster).is_some()
         {
-            if within(&shared.env, FOREIGN_CONNECTION_INSPECTION_TIMEOUT, wait_for_foreign_raft_message(shared, &mut reader, &mut writer))
-                .await
-                .flatten()
-                .is_some()
+            if within(
+                &shared.env,
+                FOREIGN_CONNECTION_INSPECTION_TIMEOUT,
+                wait_for_foreign_raft_message(shared, &mut reader, &mut writer),
+            )
+            .await
+            .flatten()
+            .is_some()
             {
                 shared.report(NetworkEvent::RaftMessageFromOtherCluster { peer: *peer }).await;
             }

@@ -10,7 +10,7 @@ use std::{
 
 use matrixkv_base::{
     types::CallId,
-    wire::{Body, ShutdownNotice, Request},
+    wire::{Body, Request, ShutdownNotice},
 };
 
 use super::lock;
@@ -50,7 +50,8 @@ impl WriteRequestTracker {
         if let Body::Response { call, .. } = body {
             lock(&self.0).pending.remove(call);
         } else if let Some(call) = write_call_id(body) {
-            let WriteRequestTrackerState { sent_write_requests: sent, highest_evicted_call_id: evicted_max, .. } = &mut *lock(&self.0);
+            let WriteRequestTrackerState { sent_write_requests: sent, highest_evicted_call_id: evicted_max, .. } =
+                &mut *lock(&self.0);
             if sent.len() == TRACKED_WRITES_MAX
                 && let Some((_, oldest)) = sent.pop_front()
             {
@@ -104,6 +105,11 @@ impl WriteRequestTracker {
 
     /// Returns the call ids of the sent writes that the peer did not accept, according to its goodbye.
     pub fn not_accepted(&self, ShutdownNotice { last_accepted_seq }: ShutdownNotice) -> Vec<CallId> {
-        lock(&self.0).sent_write_requests.iter().filter(|(seq, _)| *seq > last_accepted_seq).map(|(_, call)| *call).collect()
+        lock(&self.0)
+            .sent_write_requests
+            .iter()
+            .filter(|(seq, _)| *seq > last_accepted_seq)
+            .map(|(_, call)| *call)
+            .collect()
     }
 }

@@ -48,7 +48,7 @@ use std::{
 
 use matrixkv_base::{
     log,
-    types::{CallId, ClusterId, ClusterVersion, OFFLINE_UPGRADE_ADVICE, NodeToken},
+    types::{CallId, ClusterId, ClusterVersion, NodeToken, OFFLINE_UPGRADE_ADVICE},
     wire::{Body, JoinReply, ProphetReply, Response},
 };
 use outbox::Outbox;
@@ -224,7 +224,13 @@ impl Transport {
 
     /// Records whether `node`, which is at the other end of the outbound connection to `address`, is the expected peer.
     /// If not, the connection is closed, so that the host name is resolved again for the next envelope.
-    pub fn record_peer_identity_match(&self, channel: Channel, address: &str, node: NodeToken, verdict: PeerIdentityMatch) {
+    pub fn record_peer_identity_match(
+        &self,
+        channel: Channel,
+        address: &str,
+        node: NodeToken,
+        verdict: PeerIdentityMatch,
+    ) {
         let must_close =
             lock(&self.shared.failures).record_verdict(self.shared.env.now(), channel, address, node, verdict);
         if let Some(outbox) = self.shared.existing_outbox(channel, address).filter(|_| must_close) {

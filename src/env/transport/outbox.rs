@@ -133,7 +133,8 @@ impl Outbox {
 impl OutboxState {
     fn has_capacity(&self, bytes: u64, limits: &NetworkLimits) -> bool {
         self.queued_messages.is_empty()
-            || (self.queued_messages.len() < limits.queue_messages_max && self.queued_bytes + bytes <= limits.queue_bytes_max)
+            || (self.queued_messages.len() < limits.queue_messages_max
+                && self.queued_bytes + bytes <= limits.queue_bytes_max)
     }
 }
 

@@ -277,7 +277,14 @@ impl HealthChecker {
     /// Polls the nodes that Prophet listed, or those in the address book if Prophet did not respond.
     async fn poll_nodes(&self, health_view: Result<ProphetHealthView, Error>) -> HealthPoll {
         let prophet_error = health_view.as_ref().err().map(Error::to_string);
-        let ExpectedClusterTopology { prophet_leader: leader, settings, routes, stores, prophet_members: members, silent_prophet_members: silent_members } = match health_view {
+        let ExpectedClusterTopology {
+            prophet_leader: leader,
+            settings,
+            routes,
+            stores,
+            prophet_members: members,
+            silent_prophet_members: silent_members,
+        } = match health_view {
             Ok(health_view) => ExpectedClusterTopology::from_prophet(health_view),
             Err(_) => {
                 let address_book = self.router.address_book().clone();
@@ -388,7 +395,14 @@ impl ExpectedClusterTopology {
         } = health_view;
         let leader =
             repairs.map_or(ProphetLeaderStatus::WarmingUp, |repairs| ProphetLeaderStatus::Active { repairs, blocked });
-        ExpectedClusterTopology { prophet_leader: leader, settings: Some(settings), routes, stores, prophet_members: members, silent_prophet_members: silent_members }
+        ExpectedClusterTopology {
+            prophet_leader: leader,
+            settings: Some(settings),
+            routes,
+            stores,
+            prophet_members: members,
+            silent_prophet_members: silent_members,
+        }
     }
 
     /// Builds the expected cluster from this node's address book, because Prophet has not responded for the duration

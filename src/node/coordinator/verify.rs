@@ -137,14 +137,16 @@ impl ReplicaVerifier {
     /// Starts a verification on all responding stores, waits for it to finish, and returns the verified stores. Stores
     /// with a corrupt file are skipped. Fails if a store stops responding, or finds corruption that it cannot repair.
     pub async fn verify_all(&self) -> Result<BTreeSet<StoreId>, Rejection> {
-        let reports = self.disk_reports(DiskRequest::StartFullSpeedScrub).await.into_iter().filter_map(|(_, report)| report);
+        let reports =
+            self.disk_reports(DiskRequest::StartFullSpeedScrub).await.into_iter().filter_map(|(_, report)| report);
         let verifying: BTreeSet<_> =
             reports.filter(|report| report.corrupt_file.is_none()).map(|report| report.store).collect();
         let mut polls_left = REPAIR_WAIT_POLLS_MAX;
         loop {
             self.router.env().sleep(PROGRESS_POLL_INTERVAL).await;
             buggify!(QuarantineRecovery, "verification-poll-late");
-            let reports = self.disk_reports(DiskRequest::GetDiskReport).await.into_iter().filter_map(|(_, report)| report);
+            let reports =
+                self.disk_reports(DiskRequest::GetDiskReport).await.into_iter().filter_map(|(_, report)| report);
             let reports: BTreeMap<_, _> = reports.map(|report| (report.store, report)).collect();
             let mut is_done = true;
             let mut corrupt_store = None;
@@ -200,7 +202,12 @@ impl ReplicaVerifier {
 impl ReplicaComparison {
     /// Adds the result of one poll for the state hashes of all replicas, and compares the replicas of each shard.
     /// `earlier` holds the hashes from previous polls, which are included in the comparison.
-    fn add_polled_hashes(&mut self, poll: Vec<(StoreId, ReplicaHashes)>, voters: &VotersByShard, earlier: &mut HashHistory) {
+    fn add_polled_hashes(
+        &mut self,
+        poll: Vec<(StoreId, ReplicaHashes)>,
+        voters: &VotersByShard,
+        earlier: &mut HashHistory,
+    ) {
         let mut stores_by_shard: BTreeMap<ShardId, BTreeSet<StoreId>> = BTreeMap::new();
         for (store, ReplicaHashes { shard, hashes }) in poll {
             if !hashes.is_empty() {

@@ -10,7 +10,7 @@ use matrixkv_base::{
     wire::{DiskReply, DiskReport, DiskRequest, Response, VerificationProgress},
 };
 use matrixkv_core::{
-    engine::{CorruptValue, Engine, EngineError, Table, RowKeyAndHash},
+    engine::{CorruptValue, Engine, EngineError, RowKeyAndHash, Table},
     shard::{rebuild_row_with_header, row_header_bytes},
     store::{self, LogSearchResult, StoredReplica},
 };

@@ -78,7 +78,10 @@ impl DiskState {
     }
 
     /// Returns the data directory's engines, each with the name of its data file.
-    pub(super) fn engines_with_file_names<'a>(&'a self, store: &'a Engine) -> impl Iterator<Item = (&'static str, &'a Engine)> {
+    pub(super) fn engines_with_file_names<'a>(
+        &'a self,
+        store: &'a Engine,
+    ) -> impl Iterator<Item = (&'static str, &'a Engine)> {
         std::iter::once((STORE_FILE, store)).chain(self.prophet_engine.as_ref().map(|prophet| (PROPHET_FILE, prophet)))
     }
 
@@ -89,8 +92,9 @@ impl DiskState {
 
     /// Describes a corrupt block that a scrub has found, and whose repair is waiting for disk space.
     pub(super) fn pending_block_repair_message(&self, store: &Engine) -> Option<String> {
-        let (name, bytes) =
-            self.engines_with_file_names(store).find_map(|(name, engine)| Some((name, engine.space_needed_for_rewrite()?)))?;
+        let (name, bytes) = self
+            .engines_with_file_names(store)
+            .find_map(|(name, engine)| Some((name, engine.space_needed_for_rewrite()?)))?;
         Some(format!(
             "{name} has a wrong block, and its rewrite waits for {} MB of free space",
             bytes.div_ceil(1 << 20)

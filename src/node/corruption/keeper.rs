@@ -13,8 +13,8 @@ use matrixkv_base::{
 };
 use matrixkv_core::{
     data_dir_lifecycle::{
-        Action, ClusterSurvey, CorruptionMarker, DataDirLifecycle, DataDirState, DataDirStatus, LifecycleEvent, NodeExitAction, FileFault,
-        FILE_AND_PEER_POLL_INTERVAL,
+        Action, ClusterSurvey, CorruptionMarker, DataDirLifecycle, DataDirState, DataDirStatus,
+        FILE_AND_PEER_POLL_INTERVAL, FileFault, LifecycleEvent, NodeExitAction,
     },
     engine::{EngineError, FailedRead},
 };
@@ -78,7 +78,9 @@ impl DataDirLifecycleDriver {
                         assert!(matches!(next, Action::AwaitStore), "`run` begins with this action, not {next:?}");
                         return Ok(Some(opened_dir));
                     }
-                    Err(NodeError::CorruptOrUnreadableFile(fault, read)) => LifecycleEvent::OpenFailed { fault, message: read.message },
+                    Err(NodeError::CorruptOrUnreadableFile(fault, read)) => {
+                        LifecycleEvent::OpenFailed { fault, message: read.message }
+                    }
                     Err(error) => return Err(error),
                 },
                 action if action.changes_files() => self.change_files(action).await?,
@@ -182,7 +184,11 @@ impl DataDirLifecycleDriver {
 
     /// Executes an action of the data directory's state machine while the storage engines cannot be opened. `surveyor`
     /// is the client for querying the other nodes. It is created on first use, and reused by later calls.
-    async fn perform_action_without_engines(&self, action: Action, surveyor: &mut Option<ClusterHealthPoller>) -> LifecycleEvent {
+    async fn perform_action_without_engines(
+        &self,
+        action: Action,
+        surveyor: &mut Option<ClusterHealthPoller>,
+    ) -> LifecycleEvent {
         if let Action::Sleep(pause) = action {
             self.env.sleep(pause).await;
             return LifecycleEvent::ActionCompleted;
@@ -194,7 +200,9 @@ impl DataDirLifecycleDriver {
             // because the health check is always the first of its actions that needs a connection.
             None => match self.connect_to_peers().await {
                 Ok(connected) => surveyor.insert(connected),
-                Err(error) => return LifecycleEvent::ClusterHealthSurveyed(ClusterSurvey::incomplete(error.to_string())),
+                Err(error) => {
+                    return LifecycleEvent::ClusterHealthSurveyed(ClusterSurvey::incomplete(error.to_string()));
+                }
             },
         };
         surveyor.perform_action(action).await

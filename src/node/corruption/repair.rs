@@ -401,7 +401,8 @@ impl Repairer {
             let mut report = self.disk_state.report();
             (report.corrupt_values, report.corrupt_keys) = (all.len() as u64, keys);
         }
-        self.last_reported_corruption = self.store_mailbox.send(store::Input::CorruptValues(all.clone())).then_some(all);
+        self.last_reported_corruption =
+            self.store_mailbox.send(store::Input::CorruptValues(all.clone())).then_some(all);
         if saved != self.persisted_corrupt_keys {
             put_meta(&self.context.env, &self.context.engine, CORRUPT_KEYS_ROW_KEY, encode(&saved)).await?;
             self.persisted_corrupt_keys = saved;

@@ -24,7 +24,7 @@ use super::disk_state::DiskState;
 use crate::{
     NodeError,
     context::Context,
-    data::data_dir::{ProphetMembership, PROPHET_FILE, STORE_FILE, SharedDataDir, put_meta},
+    data::data_dir::{PROPHET_FILE, ProphetMembership, STORE_FILE, SharedDataDir, put_meta},
     driver::mailbox::StoreMailbox,
 };
 

@@ -32,7 +32,7 @@ use crate::{
     NodeError,
     data::{
         corruption_files::CorruptionFiles,
-        data_dir::{self, ProphetMembership, PROPHET_FILE, STORE_FILE},
+        data_dir::{self, PROPHET_FILE, ProphetMembership, STORE_FILE},
         fencing_errors,
     },
 };
@@ -87,7 +87,9 @@ pub async fn restore_quarantined_files(
     let mut lifecycle = DataDirLifecycle::default();
     // The node may have decided to abandon its corrupt files, and not have restarted since to move them into
     // quarantine. Do that first.
-    if let Action::QuarantineFiles(permit) = lifecycle.step(env.now(), LifecycleEvent::ActionCompleted, &files.status()?) {
+    if let Action::QuarantineFiles(permit) =
+        lifecycle.step(env.now(), LifecycleEvent::ActionCompleted, &files.status()?)
+    {
         files.quarantine(permit).await?;
     }
     let number = files.quarantined_file_set_numbers()?.pop_last();
@@ -118,7 +120,8 @@ pub async fn restore_quarantined_files(
     record.append_data_dir_version(&engine, prophet.as_ref());
     // Collect the peers' addresses from the quarantined `store.peers` file as well as from the address book. The
     // address book is persisted a few seconds later than that file, so it may lack some peers.
-    let addresses = files.read_quarantined_peer_addresses(number).map(|contacts| contacts.addresses).unwrap_or_default();
+    let addresses =
+        files.read_quarantined_peer_addresses(number).map(|contacts| contacts.addresses).unwrap_or_default();
     let mut known: PeerNames = addresses.into_iter().map(|address| (address.clone(), address)).collect();
     for store in address_book.stores.into_values() {
         add_peer(&mut known, store, record.store);
@@ -203,7 +206,8 @@ async fn query_peers(
         let (knowledge, more) = client.fetch_inventories(&new).await;
         let is_successor =
             |store: &&StoreInfo| store.raft_address == config.addr_advertise_raft && store.id > own.store;
-        evidence.replacement_node_description = knowledge.stores.iter().find(is_successor).map(|store| store.id.to_string());
+        evidence.replacement_node_description =
+            knowledge.stores.iter().find(is_successor).map(|store| store.id.to_string());
         evidence.is_store_lost_or_removed =
             knowledge.stores.iter().any(|store| store.id == own.store && store.state.is_lost_or_removed());
         if evidence.is_store_lost_or_removed || evidence.replacement_node_description.is_some() {

@@ -117,8 +117,9 @@ mod tests {
         address_book.stores.insert(store.id, store);
         let of = |node| saved_own_addresses(&address_book, Identity { node: NodeToken(node), ..Identity::default() });
         assert_eq!([of(3), of(4)], [Some(["node:1".into(), "node:2".into()]), None]);
-        let saved_by =
-            |node| addresses_safe_to_persist(address_book.clone(), Identity { node: NodeToken(node), ..Identity::default() });
+        let saved_by = |node| {
+            addresses_safe_to_persist(address_book.clone(), Identity { node: NodeToken(node), ..Identity::default() })
+        };
         assert_eq!([saved_by(3), saved_by(4)], [address_book.clone(), AddressBook::default()]);
     }
 }

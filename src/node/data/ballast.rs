@@ -69,7 +69,8 @@ pub(crate) fn ensure_exists(disk: &dyn Disk, dir: &Path, reserve: u64) -> io::Re
 /// Fills the file with random bytes, because a compressing file system would not reserve space for compressible ones.
 fn write_random_file(disk: &dyn Disk, path: &Path, length: u64) -> io::Result<()> {
     let mut rng = Rng::new(length);
-    let chunk: Vec<u8> = (0..=BALLAST_WRITE_CHUNK_BYTES.min(length) / 8).flat_map(|_| rng.nonzero_id().to_le_bytes()).collect();
+    let chunk: Vec<u8> =
+        (0..=BALLAST_WRITE_CHUNK_BYTES.min(length) / 8).flat_map(|_| rng.nonzero_id().to_le_bytes()).collect();
     let file = disk.create(path)?;
     while file.len()? < length {
         file.write_at(file.len()?, &chunk)?;

@@ -254,7 +254,10 @@ impl CorruptionFiles {
     }
 
     /// Deletes every quarantined file set that belongs to the cluster in `permit`.
-    pub async fn remove_quarantined_files(&self, permit: FileChangePermit<RemoveQuarantinedFilesPermit>) -> Result<(), NodeError> {
+    pub async fn remove_quarantined_files(
+        &self,
+        permit: FileChangePermit<RemoveQuarantinedFilesPermit>,
+    ) -> Result<(), NodeError> {
         for number in self.quarantined_file_set_numbers()? {
             if self.read_quarantined_peer_addresses(number).is_some_and(|contacts| contacts.cluster == permit.cluster) {
                 probe!(QuarantineRecovery, "a node removes its damaged files after it is refilled");

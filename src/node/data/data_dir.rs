@@ -73,8 +73,10 @@ impl NodeRecord {
         let found = prophet.map_or(0, Engine::batch_number_at_open);
         let is_member = matches!(self.membership, ProphetMembership::Member(_));
         let prophet_batches = if is_member { found } else { found.max(self.prophet_batches) };
-        let version =
-            DataDirVersion { incarnation: self.incarnation, batch_count: store.batch_number_at_open() + prophet_batches };
+        let version = DataDirVersion {
+            incarnation: self.incarnation,
+            batch_count: store.batch_number_at_open() + prophet_batches,
+        };
         fencing::append_version(&mut self.versions, version);
     }
 }
@@ -508,7 +510,10 @@ pub(crate) fn prepare_node_record(
     // Refuse to start if the data directory holds a Prophet member, but the configuration disables Prophet. The
     // exception is a configuration with `peers`: the node then still has the addresses that a member needs, and
     // continues as one.
-    if matches!(record.membership, ProphetMembership::Member(_)) && !config.prophet.prophet_node && config.peers.is_empty() {
+    if matches!(record.membership, ProphetMembership::Member(_))
+        && !config.prophet.prophet_node
+        && config.peers.is_empty()
+    {
         return Err(NodeError::StartupFailed(format!(
             "prophet.prophet-node = false, but this data folder holds a Prophet member; it cannot be left out silently. \
              Start the node as a member, and run `matrixkv ctl prophet remove {}` first, or again",

@@ -16,7 +16,7 @@ use matrixkv_base::{
     types::{DiskEvent, Instant, SteadyClock, TraceEvent},
 };
 use matrixkv_core::engine::{Batch, Engine, EngineError, FlushLag, LiveDataSize, View, rows_scanned};
-use matrixkv_env::{BlockingPool, CpuWork, Platform, DiskSpaceStats, within};
+use matrixkv_env::{BlockingPool, CpuWork, DiskSpaceStats, Platform, within};
 use tokio::sync::mpsc;
 
 use super::{
@@ -304,7 +304,9 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         if self.options.flusher.is_flushing_or_shrinking() {
             self.last_flush_activity_at = now;
         }
-        let Some(began) = self.disk_sync_queue.in_flight_since().filter(|began| now.since(*began) >= tick) else { return false };
+        let Some(began) = self.disk_sync_queue.in_flight_since().filter(|began| now.since(*began) >= tick) else {
+            return false;
+        };
         // Check whether a flush was writing at any time since this sync began. Even if that flush has finished, the
         // sync may still be queued on the disk behind its last write.
         let waits_for_flush = self.last_flush_activity_at >= began;
@@ -328,7 +330,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         self.engine.check_disk_health().inspect_err(|error| self.report_disk_error(error))?;
         let now = self.advance_state_machine_clock(clock);
         self.machine.step(now, M::tick());
-        if let Some(slack) = self.options.flusher.poll_reusable_bytes(&self.env, &self.engine, self.machine.live_bytes())
+        if let Some(slack) =
+            self.options.flusher.poll_reusable_bytes(&self.env, &self.engine, self.machine.live_bytes())
         {
             self.machine
                 .report_reclaimable_space(slack, self.engine.space_needed_for_flush(self.options.disk_reserve_bytes));
@@ -350,7 +353,9 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         self.pending_cpu_work.processed_bytes += batch.bytes();
         // Report the trace events that do not depend on the commit before any time passes. The simulator's checks
         // assume that an event happened at the time at which it is reported.
-        trace_events.extract_if(.., |event| event.is_visible_before_batch_commit()).for_each(|event| self.env.observe(&event));
+        trace_events
+            .extract_if(.., |event| event.is_visible_before_batch_commit())
+            .for_each(|event| self.env.observe(&event));
         let work = std::mem::take(&mut self.pending_cpu_work);
         self.env.simulate_cpu_work(work).await;
         self.options
@@ -411,7 +416,9 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         // Collect the messages of all write batches that have become durable, and deliver them in one call, so that
         // messages to the same node can be sent together.
         let mut all = Vec::new();
-        while let Some(OutputAwaitingSync { awaited_batch_number: batch, outgoing_messages: sends, trace_events }) = self.disk_sync_queue.pop_durable_output() {
+        while let Some(OutputAwaitingSync { awaited_batch_number: batch, outgoing_messages: sends, trace_events }) =
+            self.disk_sync_queue.pop_durable_output()
+        {
             invariant!(batch <= self.engine.last_durable_batch(), "messages released before batch {batch} is durable");
             trace_events
                 .iter()

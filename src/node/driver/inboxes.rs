@@ -51,8 +51,11 @@ impl<I> InboxSender<I> {
     /// Queues a client request, or returns `false` if there is no room. A large request must leave half of the byte
     /// limit free for other inputs, and a small one a quarter.
     pub fn send_request(&self, bytes: usize, input: I) -> bool {
-        let headroom =
-            if bytes > self.bytes_max / SMALL_REQUEST_INBOX_SIZE_DIVISOR { self.bytes_max / 2 } else { self.bytes_max / 4 };
+        let headroom = if bytes > self.bytes_max / SMALL_REQUEST_INBOX_SIZE_DIVISOR {
+            self.bytes_max / 2
+        } else {
+            self.bytes_max / 4
+        };
         let fits = self.byte_permits.available_permits() >= (bytes + headroom).min(self.bytes_max);
         fits && self.try_enqueue(&self.requests, bytes, input)
     }

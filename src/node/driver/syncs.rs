@@ -11,7 +11,7 @@ use matrixkv_base::{
     types::{Instant, TraceEvent},
 };
 use matrixkv_core::engine::{Engine, EngineError};
-use matrixkv_env::{Platform, DiskSpaceStats};
+use matrixkv_env::{DiskSpaceStats, Platform};
 
 /// The result of a sync, with the free disk space measured afterwards.
 pub(super) type SyncResult = Result<Option<DiskSpaceStats>, EngineError>;

@@ -25,7 +25,7 @@ use matrixkv_base::{
 use super::Gateway;
 use crate::{
     error::{Cause, Error},
-    router::{PageCollector, ScanPageRequest, PageRevisionRequirement, ScanPage, ShardScanPage, total_row_bytes},
+    router::{PageCollector, PageRevisionRequirement, ScanPage, ScanPageRequest, ShardScanPage, total_row_bytes},
 };
 
 /// Maximum number of rounds in which an atomic scan reads its pages and checks them for changes, before it falls back
@@ -161,7 +161,13 @@ impl AtomicScanState {
             let (CollectedPage { range, revision, is_atomic, .. }, rows) = first.remove();
             if fits {
                 request.range = range;
-                return Some(ShardScanPage { rows, next_page_key: None, revision, is_atomic, ends_at_locked_key: false });
+                return Some(ShardScanPage {
+                    rows,
+                    next_page_key: None,
+                    revision,
+                    is_atomic,
+                    ends_at_locked_key: false,
+                });
             }
         }
         None
@@ -256,12 +262,18 @@ impl Gateway {
                     // unchanged. That check is skipped if the whole scan turns out to be one atomic page. So for the
                     // first page, fetch the revision only if that takes no extra request.
                     let is_optional = is_first_round && parts.is_empty();
-                    let revision_need =
-                        if is_optional { PageRevisionRequirement::BestEffort } else { PageRevisionRequirement::Required };
-                    self.router.read_page_from_one_shard(self.fair_queueing_origin(), request.clone(), revision_need).await?
+                    let revision_need = if is_optional {
+                        PageRevisionRequirement::BestEffort
+                    } else {
+                        PageRevisionRequirement::Required
+                    };
+                    self.router
+                        .read_page_from_one_shard(self.fair_queueing_origin(), request.clone(), revision_need)
+                        .await?
                 }
             };
-            let ShardScanPage { rows, next_page_key: next, revision, is_atomic, ends_at_locked_key: ends_at_lock } = part;
+            let ShardScanPage { rows, next_page_key: next, revision, is_atomic, ends_at_locked_key: ends_at_lock } =
+                part;
             rounds.lock_waits += usize::from(ends_at_lock);
             if rounds.lock_waits > LOCK_WAITS_PER_SCAN_MAX {
                 return Ok(None);

@@ -18,7 +18,11 @@ impl Gateway {
         let text = format!("{command:?}");
         // Most commands are strings. Parsing their `Debug` output as JSON removes its quotes and escapes.
         let description = serde_json::from_str::<String>(&text).unwrap_or(text);
-        self.metrics.telemetry.record_event(self.env.now(), EventKind::AdminCommand, self.timeline_message(&description));
+        self.metrics.telemetry.record_event(
+            self.env.now(),
+            EventKind::AdminCommand,
+            self.timeline_message(&description),
+        );
         self.log_command(command);
     }
 

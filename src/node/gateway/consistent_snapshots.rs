@@ -14,7 +14,7 @@ use super::{Gateway, key_and_size::RequestKeyAndSize};
 use crate::{
     coordinator::wall_clock::majority_wall_time,
     error::{Cause, Error},
-    router::{ScanPageRequest, RequestOrigin, ScanPage, collect_pages},
+    router::{RequestOrigin, ScanPage, ScanPageRequest, collect_pages},
 };
 
 /// Placeholder for the [`PinnedViewId`] (a store's point-in-time view of one shard) in the position of an export's next
@@ -33,7 +33,11 @@ impl Gateway {
         if may_back_up && is_restored && self.router.is_etcd_range_reserved().await? {
             self.wait_for_post_restore_repair().await?;
         }
-        self.run_with_metrics("cut", self.consistent_snapshots.begin(&KeyRange::default(), self.caller.name(), may_back_up)).await
+        self.run_with_metrics(
+            "cut",
+            self.consistent_snapshots.begin(&KeyRange::default(), self.caller.name(), may_back_up),
+        )
+        .await
     }
 
     /// Returns the Unix time in milliseconds according to a majority of the nodes. Loading a backup file uses it to
@@ -105,7 +109,10 @@ impl Gateway {
         snapshot: ConsistentSnapshotId,
         ScanPageRequest { range, order, rows_max, bytes_max, detail }: ScanPageRequest,
     ) -> Result<(Vec<(Bytes, Bytes)>, Option<Bytes>), Error> {
-        let page = self.consistent_snapshots.read_page_with_detail(snapshot, detail, range, order, rows_max, bytes_max).await?;
+        let page = self
+            .consistent_snapshots
+            .read_page_with_detail(snapshot, detail, range, order, rows_max, bytes_max)
+            .await?;
         let row_value = |(value, millis_left)| match detail {
             ScanDetail::Values => value,
             ScanDetail::ValuesWithTtls => {
@@ -162,7 +169,9 @@ impl Gateway {
                 let only = only.clone();
                 let page = match order {
                     Order::Ascending => self.router.page(origin, only, rows_max, bytes_max, detail).await?,
-                    Order::Descending => self.router.scan_last_shard_descending(origin, only, rows_max, bytes_max, detail).await?,
+                    Order::Descending => {
+                        self.router.scan_last_shard_descending(origin, only, rows_max, bytes_max, detail).await?
+                    }
                 };
                 if let whole @ ScanPage { next_page_key: None, .. } = page {
                     return Ok((whole, None));
@@ -196,7 +205,13 @@ impl Gateway {
     ) -> Result<ExportedPage, Error> {
         let range = KeyRange { start: from.to_vec(), end: Vec::new() };
         let mut page = self
-            .export_snapshot_page(self.consistent_snapshots.read_page(snapshot, range, Order::Ascending, u32::MAX, bytes_max))
+            .export_snapshot_page(self.consistent_snapshots.read_page(
+                snapshot,
+                range,
+                Order::Ascending,
+                u32::MAX,
+                bytes_max,
+            ))
             .await?;
         page.next_page_cursor.take_if(|(next, _)| *next == page.shard_end_key);
         self.hide_etcd_range_in_export(page).await

@@ -73,7 +73,10 @@ impl Exporter {
     }
 
     /// Returns the revisions and locked keys of all shards in a consistent snapshot.
-    pub async fn snapshot_shard_revisions(&self, snapshot: ConsistentSnapshotId) -> Result<ConsistentSnapshotRevisions, Error> {
+    pub async fn snapshot_shard_revisions(
+        &self,
+        snapshot: ConsistentSnapshotId,
+    ) -> Result<ConsistentSnapshotRevisions, Error> {
         self.consistent_snapshots.revisions(snapshot).await
     }
 
@@ -105,8 +108,14 @@ impl Exporter {
         range: KeyRange,
         bytes_max: u32,
     ) -> Result<ExportedPage, Error> {
-        self.export_snapshot_page(self.consistent_snapshots.read_page(snapshot, range, Order::Ascending, u32::MAX, bytes_max))
-            .await
+        self.export_snapshot_page(self.consistent_snapshots.read_page(
+            snapshot,
+            range,
+            Order::Ascending,
+            u32::MAX,
+            bytes_max,
+        ))
+        .await
     }
 
     /// Returns the cluster's users and settings. Falls back to this node's cache if Prophet is unavailable, because a

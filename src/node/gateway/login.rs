@@ -44,8 +44,12 @@ impl Gateway {
         match (&self.caller, &caller) {
             (Caller::Anonymous, Caller::Anonymous) => true,
             (Caller::User(before), Caller::User(now)) => {
-                (&before.name, &before.keyspace, before.grants_restrict_etcd_keys, self.caller.restrict_to_writable().is_ok())
-                    == (&now.name, &now.keyspace, now.grants_restrict_etcd_keys, caller.restrict_to_writable().is_ok())
+                (
+                    &before.name,
+                    &before.keyspace,
+                    before.grants_restrict_etcd_keys,
+                    self.caller.restrict_to_writable().is_ok(),
+                ) == (&now.name, &now.keyspace, now.grants_restrict_etcd_keys, caller.restrict_to_writable().is_ok())
             }
             _ => false,
         }

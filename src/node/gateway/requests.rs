@@ -345,8 +345,8 @@ impl Gateway {
         let Limits { requests_in_flight_max: node_max, requests_per_client_max: client_max, .. } = self.limits;
         // Take the node's slot first, and try the client's only if that succeeded. If two requests competed for the
         // last slot of each kind and each won one of them, both would be refused.
-        let node_slot =
-            CounterGuard::try_increment(&self.requests_in_flight, node_max).ok_or(Overloaded::NodeRequestLimitReached(node_max))?;
+        let node_slot = CounterGuard::try_increment(&self.requests_in_flight, node_max)
+            .ok_or(Overloaded::NodeRequestLimitReached(node_max))?;
         let client_slot = CounterGuard::try_increment(&self.client_counters.in_flight, client_max)
             .ok_or(Overloaded::ClientRequestLimitReached(client_max))?;
         Ok(InFlightRequestGuard([node_slot, client_slot]))

@@ -136,6 +136,9 @@ impl Gateway {
     pub(super) async fn delete_outside_etcd_range(&self, ranges: &[KeyRange]) -> Result<(), Error> {
         self.router.delete_ranges(&Vec::from_iter(ranges.iter().filter_map(part_before_reserved))).await?;
         let Some(inside) = ranges.last().and_then(part_in_reserved) else { return Ok(()) };
-        self.router.delete_unless_reserved(inside).await.map_err(|error| error.partially_applied(PARTIAL_DELETION_MESSAGE))
+        self.router
+            .delete_unless_reserved(inside)
+            .await
+            .map_err(|error| error.partially_applied(PARTIAL_DELETION_MESSAGE))
     }
 }

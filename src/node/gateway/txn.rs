@@ -184,8 +184,11 @@ impl Gateway {
         self.check_keys([(&key, true)].into_iter(), PROGRAM_KEYS_MAX)?;
         let when = version.map_or(When::Absent, When::Version);
         let then = vec![Step::Write(key.clone(), edit, ttl)];
-        let program =
-            Program { conditions: vec![(key.clone(), KeyCondition::ExistenceOrVersion(when))], then, otherwise: Vec::new() };
+        let program = Program {
+            conditions: vec![(key.clone(), KeyCondition::ExistenceOrVersion(when))],
+            then,
+            otherwise: Vec::new(),
+        };
         let kind = if program.only_deletes_keys() { "delete" } else { "set" };
         let subject = RequestKeyAndSize(key.clone(), program.bytes());
         let is_guarded = is_reserved_key(&key);

@@ -65,7 +65,8 @@ impl Dedup {
         }
         invariant!(
             window.incarnation == envelope_id.incarnation
-                && (envelope_id.seq <= window.all_seen_through_seq || window.seen_sequence_numbers.contains(&envelope_id.seq)),
+                && (envelope_id.seq <= window.all_seen_through_seq
+                    || window.seen_sequence_numbers.contains(&envelope_id.seq)),
             "an accepted envelope was not recorded as seen"
         );
         invariant!(

@@ -426,7 +426,9 @@ impl Dispatcher {
                     .reply(&via, Body::Response { call, response: self.health_reporter.top_load_sources() });
             }
             (Channel::Client, Request::RequestCountsByShard) => {
-                self.context.network.reply(&via, Body::Response { call, response: self.health_reporter.shard_load_response() });
+                self.context
+                    .network
+                    .reply(&via, Body::Response { call, response: self.health_reporter.shard_load_response() });
             }
             (Channel::Client, Request::Telemetry(cursor)) => {
                 self.context
@@ -437,7 +439,9 @@ impl Dispatcher {
                 let response = Response::IsTxnActive(self.transactions.is_coordinating(id));
                 self.context.network.reply(&via, Body::Response { call, response });
             }
-            (Channel::Client, request @ Request::ResolveScanCursor(_)) => self.dispatch_to_protocol_service(via, call, &request),
+            (Channel::Client, request @ Request::ResolveScanCursor(_)) => {
+                self.dispatch_to_protocol_service(via, call, &request)
+            }
             (Channel::Client, Request::LongHeldLocks) => {
                 let response = Response::LongLocks(self.transactions.local_long_held_locks());
                 self.context.network.reply(&via, Body::Response { call, response });

@@ -10,7 +10,7 @@ use matrixkv_base::{
     wire::{Body, Request, Response, encoded_bytes},
 };
 use matrixkv_core::{
-    fencing::{Caller, CallerStatus, MessageDisposition, FencingDecision},
+    fencing::{Caller, CallerStatus, FencingDecision, MessageDisposition},
     health::IGNORED_NODE_HELP,
 };
 use matrixkv_env::{Channel, EnvelopeSender, Identity, ReplyPath};
@@ -19,7 +19,7 @@ use crate::{
     context::Context,
     data::fencing_errors,
     router::AddressBook,
-    watch::{TokenIssuerRegistry, TokenIssuer},
+    watch::{TokenIssuer, TokenIssuerRegistry},
 };
 
 /// Limits on the count, bytes and age of the messages that are buffered until the fencing handshake with their sender
@@ -69,7 +69,8 @@ impl FencingGate {
         // do not advance the recorded versions of the peers' data directories.
         if matches!(
             message.body,
-            Body::Request { request: Request::GetRestoreState(_), .. } | Body::Response { response: Response::RestoreState(_), .. }
+            Body::Request { request: Request::GetRestoreState(_), .. }
+                | Body::Response { response: Response::RestoreState(_), .. }
         ) {
             return vec![message];
         }

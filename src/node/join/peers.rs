@@ -47,7 +47,10 @@ impl DialledPeers {
     pub fn reaches_wrong_node(&self, address_book: &AddressBook, channel: Channel, address: &str) -> bool {
         let peer = self.lock().get(&(channel, address.to_owned())).copied();
         peer.is_some_and(|peer| {
-            matches!(check_peer(address_book, channel, address, peer.node_token), PeerIdentityMatch::UnexpectedNode { .. })
+            matches!(
+                check_peer(address_book, channel, address, peer.node_token),
+                PeerIdentityMatch::UnexpectedNode { .. }
+            )
         })
     }
 

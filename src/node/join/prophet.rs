@@ -9,7 +9,7 @@ use matrixkv_base::{
 };
 use matrixkv_core::{
     engine::{Batch, Engine, EngineError},
-    prophet::{Input, MemberExit, Prophet, ProphetConfig, ProphetStatus, Send, ReplyTicket},
+    prophet::{Input, MemberExit, Prophet, ProphetConfig, ProphetStatus, ReplyTicket, Send},
 };
 use matrixkv_env::{Channel, Identity, Signal, Transport};
 use tokio::sync::watch;
@@ -19,7 +19,7 @@ use crate::{
     NodeError,
     context::Context,
     data::{
-        data_dir::{ProphetMembership, PROPHET_FILE, SharedDataDir, conflicting_cluster_error},
+        data_dir::{PROPHET_FILE, ProphetMembership, SharedDataDir, conflicting_cluster_error},
         fencing_errors,
     },
     driver::{

@@ -139,7 +139,8 @@ impl PeerObservations {
         // Report nothing if this node belongs to no cluster yet. In that case its Prophet client already explains why
         // it has not joined one.
         let is_other = |peer: &&BootstrapStatus| own.cluster_id != 0 && ![0, own.cluster_id].contains(&peer.cluster_id);
-        let hosts: Vec<_> = self.bootstrap_status_by_host.values().filter(is_other).map(|peer| peer.host.as_str()).collect();
+        let hosts: Vec<_> =
+            self.bootstrap_status_by_host.values().filter(is_other).map(|peer| peer.host.as_str()).collect();
         (!hosts.is_empty()).then(|| PeersInOtherClusters {
             description: format!(
                 "peers belong to another cluster than this node, and have other data: {}",

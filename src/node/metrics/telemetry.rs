@@ -20,7 +20,10 @@ use std::{
 
 use matrixkv_base::{
     types::{DecisionKind, Instant, ShardId, StoreId, TraceEvent},
-    wire::{EventKind, LoadSample, NodeRunInfo, RecordContent, ProcessRunId, TelemetryCursor, TelemetryPage, TelemetryRecord},
+    wire::{
+        EventKind, LoadSample, NodeRunInfo, ProcessRunId, RecordContent, TelemetryCursor, TelemetryPage,
+        TelemetryRecord,
+    },
 };
 
 /// Interval between two load samples of a node.
@@ -48,9 +51,11 @@ fn events_per_sample_max(kind: EventKind) -> u64 {
         // Record only a few events of these kinds. Prophet's operators (scheduled changes to shards) that start
         // together usually have the same reason, so a few examples are enough.
         EventKind::Repair | EventKind::ReplicaOrLeaderMove | EventKind::Split | EventKind::Merge => 3,
-        EventKind::Node | EventKind::Election | EventKind::ProphetDecision | EventKind::AdminCommand | EventKind::Outage => {
-            20
-        }
+        EventKind::Node
+        | EventKind::Election
+        | EventKind::ProphetDecision
+        | EventKind::AdminCommand
+        | EventKind::Outage => 20,
     }
 }
 
@@ -450,7 +455,8 @@ mod tests {
     fn event_flood_is_bounded_and_evicts_no_other_kind() {
         let telemetry = new_node_telemetry(1, at(0));
         for round in 1..=1000 {
-            (0..10).for_each(|_| telemetry.record_event(at(round * 5), EventKind::ReplicaOrLeaderMove, "é".repeat(400)));
+            (0..10)
+                .for_each(|_| telemetry.record_event(at(round * 5), EventKind::ReplicaOrLeaderMove, "é".repeat(400)));
             sample(&telemetry, round * 5);
         }
         let events = telemetry.events();

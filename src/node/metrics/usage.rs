@@ -114,8 +114,10 @@ impl UsageTracker {
         let mut counts = self.lock();
         let age = now.since(counts.current_period.started_at);
         if age >= USAGE_COUNTING_PERIOD {
-            let ended =
-                std::mem::replace(&mut counts.current_period, UsagePeriod { started_at: now, ..UsagePeriod::default() });
+            let ended = std::mem::replace(
+                &mut counts.current_period,
+                UsagePeriod { started_at: now, ..UsagePeriod::default() },
+            );
             counts.previous_period = (age < 2 * USAGE_COUNTING_PERIOD).then_some(ended);
             self.period_requests.store(0, Relaxed);
         }
@@ -169,8 +171,10 @@ impl UsageTracker {
         let counts = self.lock_current_counts(now);
         let busiest = std::array::from_fn(|nth| {
             let mut table = counts.current_period.usage_tables[nth].busiest(BUSIEST_ENTRIES_KEPT);
-            let before =
-                counts.previous_period.iter().flat_map(|before| before.usage_tables[nth].busiest(BUSIEST_ENTRIES_KEPT).0);
+            let before = counts
+                .previous_period
+                .iter()
+                .flat_map(|before| before.usage_tables[nth].busiest(BUSIEST_ENTRIES_KEPT).0);
             before.for_each(|(name, counts)| table.add(&name, counts));
             let busy = |(name, (requests, bytes))| TopEntry { name, requests, transferred_bytes: bytes };
             table.busiest(TOP_ENTRIES_REPORTED).0.into_iter().map(busy).collect()
@@ -188,7 +192,10 @@ impl UsageTracker {
         for (shard, more) in counts.previous_period.iter().flat_map(|before| &before.requests_by_shard) {
             *requests.entry(*shard).or_default() += more;
         }
-        ShardLoad { measurement_period: counts.measured_duration(now), requests_by_shard: requests.into_iter().collect() }
+        ShardLoad {
+            measurement_period: counts.measured_duration(now),
+            requests_by_shard: requests.into_iter().collect(),
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use matrixkv_base::{
     types::Instant,
-    wire::{SelfReportedCondition, HealthReport, Response, StoreHealthReport, Traffic},
+    wire::{HealthReport, Response, SelfReportedCondition, StoreHealthReport, Traffic},
 };
 use matrixkv_core::store;
 use matrixkv_env::LinkFailure;
@@ -48,10 +48,21 @@ impl HealthReporter {
                 .config
                 .volatile_data_reason
                 .map(|reason| SelfReportedCondition::DataDirNotPersistent.with_message(reason)),
-            self.context.status().why_writes_refused().map(|reason| SelfReportedCondition::NotAcceptingWritesYet.with_message(&reason)),
+            self.context
+                .status()
+                .why_writes_refused()
+                .map(|reason| SelfReportedCondition::NotAcceptingWritesYet.with_message(&reason)),
             self.context.status().is_stopping().then(|| SelfReportedCondition::ShuttingDown.with_message("")),
-            self.context.status().rejoin.why_not_rejoined().map(|reason| SelfReportedCondition::NotRejoined.with_message(&reason)),
-            self.context.status().rejoin.has_failed_basic_readiness().then(|| SelfReportedCondition::NotReady.with_message("")),
+            self.context
+                .status()
+                .rejoin
+                .why_not_rejoined()
+                .map(|reason| SelfReportedCondition::NotRejoined.with_message(&reason)),
+            self.context
+                .status()
+                .rejoin
+                .has_failed_basic_readiness()
+                .then(|| SelfReportedCondition::NotReady.with_message("")),
             self.context
                 .status()
                 .peers_in_other_clusters()
@@ -60,10 +71,15 @@ impl HealthReporter {
                 .status()
                 .why_waiting_for_restore()
                 .map(|reason| SelfReportedCondition::RestorePending.with_message(&reason)),
-            self.describe_ignored_stores().map(|stores| SelfReportedCondition::IgnoresOtherStores.with_message(&stores)),
-            self.config_warnings().map(|warnings| SelfReportedCondition::LikelyMisconfiguration.with_message(&warnings)),
+            self.describe_ignored_stores()
+                .map(|stores| SelfReportedCondition::IgnoresOtherStores.with_message(&stores)),
+            self.config_warnings()
+                .map(|warnings| SelfReportedCondition::LikelyMisconfiguration.with_message(&warnings)),
             self.context.config.is_standalone().then(|| SelfReportedCondition::Standalone.with_message("")),
-            self.context.config.console_address().map(|address| SelfReportedCondition::ConsoleAddress.with_message(&address)),
+            self.context
+                .config
+                .console_address()
+                .map(|address| SelfReportedCondition::ConsoleAddress.with_message(&address)),
         ];
         let health_report = HealthReport {
             name: self.context.config.prophet.name.clone(),

@@ -34,7 +34,9 @@ pub(super) async fn monitor_outages(context: Arc<Context>) {
         troubled_since = is_troubled.then(|| troubled_since.unwrap_or(now));
         let is_due = match log.is_ongoing() {
             true => now >= next_diagnosis || was_troubled && !is_troubled,
-            false => now >= next_diagnosis && troubled_since.is_some_and(|since| now.since(since) >= OUTAGE_DURATION_MIN),
+            false => {
+                now >= next_diagnosis && troubled_since.is_some_and(|since| now.since(since) >= OUTAGE_DURATION_MIN)
+            }
         };
         if !is_due {
             continue;

@@ -122,11 +122,16 @@ impl UnresponsiveNeighbours {
     fn record_result(&mut self, now: Instant, store: StoreId, has_responded: bool) -> Option<(Instant, &'static str)> {
         let before = self.0.remove(&store);
         if has_responded {
-            return matches!(before, Some(UnresponsiveNeighbourState::ConfirmedAndReported)).then_some((now, "answers again"));
+            return matches!(before, Some(UnresponsiveNeighbourState::ConfirmedAndReported))
+                .then_some((now, "answers again"));
         }
         self.0.insert(
             store,
-            if before.is_none() { UnresponsiveNeighbourState::Suspected(now) } else { UnresponsiveNeighbourState::ConfirmedAndReported },
+            if before.is_none() {
+                UnresponsiveNeighbourState::Suspected(now)
+            } else {
+                UnresponsiveNeighbourState::ConfirmedAndReported
+            },
         );
         match before {
             Some(UnresponsiveNeighbourState::Suspected(since)) => Some((since, "does not answer")),

@@ -65,7 +65,11 @@ impl AuthorityRewriter {
                     _ => begin_hpack_integer(HpackIntegerKind::NameIndex, *byte, 4),
                 },
                 HpackState::String { is_name, is_authority } => begin_hpack_integer(
-                    HpackIntegerKind::Length(StringLiteral { is_header_name: is_name, is_huffman: *byte >= 0x80, is_authority }),
+                    HpackIntegerKind::Length(StringLiteral {
+                        is_header_name: is_name,
+                        is_huffman: *byte >= 0x80,
+                        is_authority,
+                    }),
                     *byte,
                     7,
                 ),
@@ -102,7 +106,8 @@ fn state_after_integer(kind: HpackIntegerKind, value: u64) -> HpackState {
             HpackState::String { is_name: value == 0, is_authority: value <= HPACK_AUTHORITY_INDEX }
         }
         HpackIntegerKind::Length(text) => {
-            let fits = !text.is_header_name || value == AUTHORITY_HEADER_ENCODINGS[usize::from(text.is_huffman)].len() as u64;
+            let fits =
+                !text.is_header_name || value == AUTHORITY_HEADER_ENCODINGS[usize::from(text.is_huffman)].len() as u64;
             state_for_remaining_literal(StringLiteral { is_authority: text.is_authority && fits, ..text }, value)
         }
     }

@@ -106,7 +106,8 @@ fn is_cross_site(request: &Parts) -> bool {
     let is_read = matches!(request.method, Method::GET | Method::HEAD);
     if let Some(site) = text(FETCH_SITE_HEADER) {
         let is_console = matches!(request.uri.path(), "/" | "/ui" | "/ui/");
-        let follows_link = is_read && is_console && text(FETCH_DESTINATION_HEADER).is_none_or(|kind| kind == "document");
+        let follows_link =
+            is_read && is_console && text(FETCH_DESTINATION_HEADER).is_none_or(|kind| kind == "document");
         return !matches!(site, "same-origin" | "none") && !follows_link;
     }
     // Over plain HTTP, the only sign of a cross-origin request is an `Origin` header that differs from `Host`. That

@@ -50,7 +50,7 @@ pub trait DynHandler: Send + Sync + 'static {
     fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response>;
 
     /// Rejects `request` unless it is a health probe. See [`Handler::reject_unless_health_probe`].
-    fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response>;
+    fn reject_unless_health_probe(&self, request: &Request, error: Error) -> Option<Response>;
 
     /// Returns whether `request` is cancelled when its client half-closes. See [`Handler::cancels_on_half_close`].
     fn cancels_on_close(&self, _: &Request) -> bool {
@@ -70,7 +70,7 @@ impl Handler for ErasedHandler {
     }
 
     fn reject_unless_health_probe(&self, request: &Request, error: Error) -> Option<Response> {
-        self.0.refuse_unless_probe(request, error)
+        self.0.reject_unless_health_probe(request, error)
     }
 
     fn cancels_on_half_close(&self, request: &Request) -> bool {

@@ -143,7 +143,8 @@ impl Http1Server {
         } else {
             self.keep_alive.is_some().then_some(limits.header_timeout)
         };
-        let mut metered = MemoryAccountedStream::new(stream, self.buffers.clone(), &progress, H::closes_connection_on_overload);
+        let mut metered =
+            MemoryAccountedStream::new(stream, self.buffers.clone(), &progress, H::closes_connection_on_overload);
         let result = {
             let service = service_fn(|request| exchange.respond(request).map(Ok::<_, Infallible>));
             let served = http1::Builder::new()

@@ -96,8 +96,11 @@ impl Port {
         let Port { env, port_type, address, mut listener } = self;
         let PortContext { limits, status, metrics, stop, .. } = context;
         let total_max = port_type.fixed_connection_limit().unwrap_or(limits.connections_max);
-        let limiter =
-            ConnectionLimiter::new(total_max, limits.connections_per_client_max, port_type.excess_health_probe_connections());
+        let limiter = ConnectionLimiter::new(
+            total_max,
+            limits.connections_per_client_max,
+            port_type.excess_health_probe_connections(),
+        );
         loop {
             let closing = SignalSender::new();
             let accepting = async {
@@ -129,7 +132,12 @@ impl Port {
             let _closed = status.track_closed_port();
             metrics.record_redis_event(RedisMetricEvent::PortClosed);
             log::warn!("closed the Redis port until this node can reach a shard again; see `ctl status`");
-            listener = match select(pin!(stop.raised()), pin!(rebind_after_isolation(&env, port_type, &address, status))).await {
+            listener = match select(
+                pin!(stop.raised()),
+                pin!(rebind_after_isolation(&env, port_type, &address, status)),
+            )
+            .await
+            {
                 Either::Left(_) => break,
                 Either::Right((listener, _)) => listener,
             };
@@ -145,7 +153,12 @@ impl Port {
 }
 
 /// Waits until the node is no longer isolated, and then binds `address` again.
-async fn rebind_after_isolation(env: &Platform, port_type: PortType, address: &str, status: &NodeStatus) -> Box<dyn Listener> {
+async fn rebind_after_isolation(
+    env: &Platform,
+    port_type: PortType,
+    address: &str,
+    status: &NodeStatus,
+) -> Box<dyn Listener> {
     loop {
         status.wait_for_isolation_state(false).await;
         match port_type.listen(env, address).await {

@@ -101,8 +101,9 @@ impl FileDescriptorLimits {
         let mut ports = 0;
         let mut free = descriptors.saturating_sub(RESERVED_DESCRIPTORS);
         for port_type in PortType::VARIANTS.iter().filter(|port_type| port_type.is_enabled(config)) {
-            free = free
-                .saturating_sub(port_type.excess_health_probe_connections() + port_type.fixed_connection_limit().unwrap_or_default());
+            free = free.saturating_sub(
+                port_type.excess_health_probe_connections() + port_type.fixed_connection_limit().unwrap_or_default(),
+            );
             ports += usize::from(port_type.fixed_connection_limit().is_none());
         }
         let Limits { connections_max, watchers_max, .. } = config.limits;
@@ -128,7 +129,8 @@ mod tests {
                 let shares = FileDescriptorLimits::of(&config, descriptors);
                 let open = PortType::VARIANTS.iter().filter(|port_type| port_type.is_enabled(&config));
                 let full = open.map(|port| {
-                    port.fixed_connection_limit().unwrap_or(shares.connections_max) + port.excess_health_probe_connections()
+                    port.fixed_connection_limit().unwrap_or(shares.connections_max)
+                        + port.excess_health_probe_connections()
                 });
                 assert!(full.sum::<usize>() + shares.watchers_max + RESERVED_DESCRIPTORS <= descriptors, "{shares:?}");
                 assert!(shares.connections_max >= 16 && shares.watchers_max >= 16, "{shares:?}");

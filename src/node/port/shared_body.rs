@@ -73,7 +73,9 @@ impl SharedRequestBody {
 
 impl SharedBodyState {
     fn report_if_body_ended(&mut self) {
-        if let Some(progress) = self.request_progress.take_if(|_| self.body.as_ref().is_none_or(Incoming::is_end_stream)) {
+        if let Some(progress) =
+            self.request_progress.take_if(|_| self.body.as_ref().is_none_or(Incoming::is_end_stream))
+        {
             progress.end_streamed_request();
         }
     }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use matrixkv_base::{
-    types::{WriteAttemptHistory, Instant},
+    types::{Instant, WriteAttemptHistory},
     wire::{ExportedPage, FoundValue, Op, OpResult, TxnOp, TxnReply, WriteResult},
 };
 
@@ -36,12 +36,12 @@ impl Router {
         retry_time: Duration,
         deadline: Instant,
     ) -> impl Future<Output = Result<(TxnReply, WriteAttemptHistory), Error>> {
-        self.send_with_time_limits(Op::Txn(op.into()), RequestOrigin::default(), Some(deadline), retry_time).map(|result| {
-            match result? {
+        self.send_with_time_limits(Op::Txn(op.into()), RequestOrigin::default(), Some(deadline), retry_time).map(
+            |result| match result? {
                 (OpResult::Txn(response), attempts) => Ok((response, attempts)),
                 _ => Err(Error::unexpected_reply("a transaction").with_unknown_outcome()),
-            }
-        })
+            },
+        )
     }
 
     /// Sends `op` like [`Self::send`], but with an explicit `deadline`, such as that of a transaction.

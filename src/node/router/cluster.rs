@@ -55,8 +55,11 @@ pub struct ClusterStatus {
 impl RouterState {
     /// Returns the quarantined replicas that Prophet last reported, plus those of the local store.
     fn known_quarantined(&self) -> BTreeSet<ReplicaId> {
-        let routes =
-            self.route_cache.all().into_iter().filter(|route| self.local_quarantine_reasons.contains_key(&route.shard.id));
+        let routes = self
+            .route_cache
+            .all()
+            .into_iter()
+            .filter(|route| self.local_quarantine_reasons.contains_key(&route.shard.id));
         let own = routes.filter_map(|route| route.shard.peer_on(self.store).map(|peer| peer.replica));
         self.cluster_quarantined_replicas.iter().copied().chain(own).collect()
     }
@@ -296,8 +299,11 @@ impl Router {
     /// Returns the routes of this node's replicas as its store reports them, and all known quarantined replicas.
     pub async fn local_replicas(&self) -> (Vec<ShardRoute>, BTreeSet<ReplicaId>) {
         let state = lock(&self.state);
-        let quarantined =
-            state.route_cache.all().into_iter().filter(|route| state.local_quarantine_reasons.contains_key(&route.shard.id));
+        let quarantined = state
+            .route_cache
+            .all()
+            .into_iter()
+            .filter(|route| state.local_quarantine_reasons.contains_key(&route.shard.id));
         let local_quarantined = quarantined.filter(|route| route.shard.peer_on(state.store).is_some());
         (state.local_routes.values().cloned().chain(local_quarantined).collect(), state.known_quarantined())
     }

@@ -7,7 +7,7 @@ use matrixkv_base::{
     mutex::lock,
     probe::probe,
     types::{
-        StalenessBound, Instant, KeyRange, Order, Peer, ShardId, ShardRoute, StaleRead, StoreId,
+        Instant, KeyRange, Order, Peer, ShardId, ShardRoute, StaleRead, StalenessBound, StoreId,
         reserved::{is_reserved_key, keyspaces_range},
     },
     wire::{Op, OpResult, ScanDetail},
@@ -105,7 +105,11 @@ impl Router {
     /// linearizable read that it served must be recent enough for `freshness`. The result holds the shard's route, the
     /// replica, its address, and the start time of that linearizable read. Starts another linearizable read in the
     /// background when one is due.
-    fn fresh_local_replica(&self, op: &Op, freshness: StalenessBound) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
+    fn fresh_local_replica(
+        &self,
+        op: &Op,
+        freshness: StalenessBound,
+    ) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
         let now = self.env.now();
         let mut state = lock(&self.state);
         let route = state.route_cache.find_route_arc_before(op.key())?.clone();

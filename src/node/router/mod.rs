@@ -52,7 +52,7 @@ pub use discovery::{BootstrapStatus, DiscoveredMembers};
 pub(crate) use discovery::{fetch_bootstrap_status, fetch_members};
 use futures_util::{FutureExt, future::BoxFuture};
 use late::LateAttempt;
-use liveness::{LastResponses, LastResponseAge};
+use liveness::{LastResponseAge, LastResponses};
 pub use matrixkv_base::wire::OpResult;
 use matrixkv_base::{
     buggify::buggify,
@@ -61,12 +61,13 @@ use matrixkv_base::{
     planted,
     probe::probe,
     types::{
-        WriteAttemptHistory, ClusterId, ClusterVersion, Instant, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId,
+        ClusterId, ClusterVersion, Instant, Peer, PeerRole, ReplicaId, Rng, ShardId, ShardRoute, StoreId,
+        WriteAttemptHistory,
     },
     wire::{DataReply, DataRequest, ForwardedRequest, Op, RangeReply, Refusal, RefusalCause, Response},
 };
 use matrixkv_env::{Backoff, Channel, Platform};
-pub(crate) use parts::{ScanPageRequest, PageRevisionRequirement, ShardScanPage};
+pub(crate) use parts::{PageRevisionRequirement, ScanPageRequest, ShardScanPage};
 use piggyback::RequestStartNotifier;
 use pings::PingTracker;
 pub use prophet::ProphetClient;
@@ -77,7 +78,7 @@ pub(crate) use reserved::{overlaps_reserved, part_before_reserved, part_in_reser
 use rotation::ReplicaRotation;
 pub use routes::RouteCache;
 pub use rpc::{CallError, LocalCall, RpcClient};
-pub use scans::{VersionedScanPage, PageCollector, ScanPage, WATCH_LIST_PAGE_BYTES, collect_pages, total_row_bytes};
+pub use scans::{PageCollector, ScanPage, VersionedScanPage, WATCH_LIST_PAGE_BYTES, collect_pages, total_row_bytes};
 use slow::{RetryState, SlowRequestLog};
 use successor::{LEADER_SEARCH_DELAY, LeaderQueryLimiter};
 
@@ -525,7 +526,9 @@ impl Router {
         let is_outside_range = !route.shard.range.contains(op.key());
         let has_failed = match &outcome {
             AttemptOutcome::Failed(error) => error.is_outcome_unknown(),
-            outcome => matches!(outcome, AttemptOutcome::RetryAfterBackoff(_) | AttemptOutcome::RetryAfterUnknownOutcome(_)),
+            outcome => {
+                matches!(outcome, AttemptOutcome::RetryAfterBackoff(_) | AttemptOutcome::RetryAfterUnknownOutcome(_))
+            }
         };
         planted!(KeepRouteToSilentReplica, let has_failed = has_failed && route.shard.peers.len() > 1);
         if has_failed && (all_tried || is_outside_range) {
@@ -552,7 +555,8 @@ impl Router {
         let mut now = retry_state.last_attempt_at;
         let mut permit = None;
         (retry_state.store, retry_state.queue_time) = (peer.store, Duration::ZERO);
-        if let Some(cost) = admission::admission_cost_bytes(op).filter(|_| retry_state.origin != RequestOrigin::BYPASSES_ADMISSION)
+        if let Some(cost) =
+            admission::admission_cost_bytes(op).filter(|_| retry_state.origin != RequestOrigin::BYPASSES_ADMISSION)
         {
             let started_at = self.env.now();
             let admitted = Box::pin(self.admit((peer.store, op.is_read()), retry_state.origin, cost, remaining)).await;
@@ -598,7 +602,8 @@ impl Router {
         if let Some(outcome) = late_outcome {
             return outcome;
         }
-        let is_in_doubt = matches!(response, Err(CallError::NoResponse) | Ok(Response::Data(DataReply::OutcomeUnknown(_))));
+        let is_in_doubt =
+            matches!(response, Err(CallError::NoResponse) | Ok(Response::Data(DataReply::OutcomeUnknown(_))));
         let outcome = match response {
             Ok(Response::Data(reply)) => self.handle_reply(op, route.shard.id, peer, reply),
             Ok(_) => AttemptOutcome::RetryAfterBackoff(Error::unexpected_reply(op.name())),

@@ -79,7 +79,13 @@ impl Router {
             let response = self.send_with_origin(origin, op).await?;
             let mut part = match response {
                 OpResult::Range(RangeReply::ScanPageWithRevision { rows, next, revision, ends_at_lock }) => {
-                    ShardScanPage { rows, next_page_key: next, revision, is_atomic: revision.is_some(), ends_at_locked_key: ends_at_lock }
+                    ShardScanPage {
+                        rows,
+                        next_page_key: next,
+                        revision,
+                        is_atomic: revision.is_some(),
+                        ends_at_locked_key: ends_at_lock,
+                    }
                 }
                 OpResult::Rows { rows, next } => {
                     // This response does not say whether the page was read atomically, so infer it. A page is not

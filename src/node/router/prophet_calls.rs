@@ -3,7 +3,7 @@
 use matrixkv_base::{
     config::ClusterSettings,
     types::{ShardId, User},
-    wire::{SchedulingDecision, OperatorInfo, ProphetReply, ProphetRequest},
+    wire::{OperatorInfo, ProphetReply, ProphetRequest, SchedulingDecision},
 };
 
 use super::Router;
@@ -65,7 +65,12 @@ impl Router {
     pub(crate) async fn fetch_operators(&self) -> Result<OperatorReport, Error> {
         let extract = |reply| {
             let ProphetReply::Operators { running, recent, decisions, total } = reply else { return None };
-            Some(OperatorReport { running, recently_finished: recent, recent_store_decisions: decisions, started_operator_count: total })
+            Some(OperatorReport {
+                running,
+                recently_finished: recent,
+                recent_store_decisions: decisions,
+                started_operator_count: total,
+            })
         };
         self.call_prophet(ProphetRequest::Operators, extract).await
     }

@@ -44,7 +44,9 @@ impl Router {
         let results = stream::iter(shard_ranges).map(|piece| self.delete_range_sequentially(piece, &progress));
         let first_failure = async |first: Result<(), Error>, result| first.and(result);
         match results.buffer_unordered(CONCURRENT_SHARD_REQUESTS_MAX.get()).fold(Ok(()), first_failure).await {
-            Err(error) if progress.may_have_deleted.load(Relaxed) => Err(error.partially_applied(PARTIAL_DELETION_MESSAGE)),
+            Err(error) if progress.may_have_deleted.load(Relaxed) => {
+                Err(error.partially_applied(PARTIAL_DELETION_MESSAGE))
+            }
             result => result,
         }
     }

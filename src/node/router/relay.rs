@@ -68,7 +68,13 @@ struct RelaySearch {
 
 impl RelayClient {
     pub fn new(env: Platform, rpc: RpcClient, channel: Channel, address_book: Arc<Mutex<AddressBook>>) -> Self {
-        RelayClient(Arc::new(RelayClientInner { env, rpc, channel, address_book, searches_by_target_address: Mutex::default() }))
+        RelayClient(Arc::new(RelayClientInner {
+            env,
+            rpc,
+            channel,
+            address_book,
+            searches_by_target_address: Mutex::default(),
+        }))
     }
 
     /// Makes a call like [`Rpc::call`], either directly or through a relay.

@@ -100,7 +100,9 @@ impl RouteCache {
     /// Inserts `route` and evicts the routes that it overlaps, unless one of them is newer. Returns whether the cache
     /// changed.
     pub fn insert_if_newer(&mut self, route: &ShardRoute) -> bool {
-        if self.shards_with_inferred_leader.contains(&route.shard.id) && self.find(&route.shard.range.start) == Some(route) {
+        if self.shards_with_inferred_leader.contains(&route.shard.id)
+            && self.find(&route.shard.range.start) == Some(route)
+        {
             self.shards_with_inferred_leader.remove(&route.shard.id);
         }
         if self.overlapping(&route.shard.range).any(|known| is_newer_route(known, route) || known == route) {

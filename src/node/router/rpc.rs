@@ -337,7 +337,8 @@ mod tests {
         let response =
             |batch| Response::DataDirVersion(Some(DataDirVersion { batch_count: batch, ..DataDirVersion::default() }));
         let responses = async {
-            for (batch, via) in [(1, ReplyPath::InboundConnection(1)), (2, dialled("127.0.0.1:2")), (3, dialled("127.0.0.1:1"))]
+            for (batch, via) in
+                [(1, ReplyPath::InboundConnection(1)), (2, dialled("127.0.0.1:2")), (3, dialled("127.0.0.1:1"))]
             {
                 rpc.on_response(&via, CallId(1), response(batch));
             }

@@ -10,7 +10,7 @@ use matrixkv_base::{
     wire::{FoundValue, Op, RangeOp, RangeReply, RevisionSpan, ScanDetail},
 };
 
-use super::{OpResult, ScanPageRequest, RequestOrigin, PageRevisionRequirement, Router};
+use super::{OpResult, PageRevisionRequirement, RequestOrigin, Router, ScanPageRequest};
 use crate::{budget::PAGE_BYTES_MAX, error::Error};
 
 /// Maximum number of keys that a store counts per request, so that a long count does not block other scans.
@@ -53,12 +53,16 @@ pub struct VersionedScanPage {
 impl Router {
     /// Lists the first rows of `range` with their versions, from a single shard.
     pub(crate) async fn list_first_page(&self, range: &KeyRange, rows_max: u32) -> Result<VersionedScanPage, Error> {
-        let op = RangeOp::ListForWatch { range: range.clone(), rows_max, bytes_max: WATCH_LIST_PAGE_BYTES.get() as u32 };
+        let op =
+            RangeOp::ListForWatch { range: range.clone(), rows_max, bytes_max: WATCH_LIST_PAGE_BYTES.get() as u32 };
         let OpResult::Range(RangeReply::ListedRows { rows, next, revision }) = self.send(op.into()).await? else {
             return Err(Error::unexpected_reply("a list"));
         };
         let end = next.map_or_else(|| range.end.clone(), Into::into);
-        Ok(VersionedScanPage { rows, range_and_revision: RevisionSpan { range: KeyRange { start: range.start.clone(), end }, revision } })
+        Ok(VersionedScanPage {
+            rows,
+            range_and_revision: RevisionSpan { range: KeyRange { start: range.start.clone(), end }, revision },
+        })
     }
 
     /// Scans `range` in ascending order across shards, returning at most `rows_max` rows and about `bytes_max` bytes.

@@ -5,7 +5,7 @@ use std::{collections::VecDeque, time::Duration};
 use matrixkv_base::{
     log,
     mutex::lock,
-    types::{WriteAttemptHistory, Instant, StoreId},
+    types::{Instant, StoreId, WriteAttemptHistory},
     wire::{Op, SlowAttempts},
 };
 use tracing::field::display;

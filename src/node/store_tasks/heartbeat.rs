@@ -97,7 +97,9 @@ impl HeartbeatClient {
                     self.save_version(version).await?;
                     // If fetching the users or the addresses fails, register again. Prophet may have lost its quorum
                     // meanwhile, and the member from which it is recovered may not have this registration.
-                    if self.policy_sync.refresh().await? && addresses::fetch_and_save_store_addresses(&self.context).await? {
+                    if self.policy_sync.refresh().await?
+                        && addresses::fetch_and_save_store_addresses(&self.context).await?
+                    {
                         self.save_registration(cluster, store, version).await?;
                         return Ok((cluster, store));
                     }
@@ -334,7 +336,8 @@ impl HeartbeatClient {
         while let Some(query) = queries.recv().await {
             match query {
                 ProphetQuery::Membership(queries) => {
-                    let response = self.context.router.prophet().call(ProphetRequest::CheckShardMembership(queries)).await;
+                    let response =
+                        self.context.router.prophet().call(ProphetRequest::CheckShardMembership(queries)).await;
                     let Ok(ProphetReply::RemovedReplicas(removals)) = response else { continue };
                     for removal in removals {
                         buggify!(Membership, "replica-removal-late");

@@ -95,7 +95,11 @@ impl ReaderPool {
         read: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let _permits = (self.scan_permits.acquire().await, self.request_permits.acquire().await);
-        if self.context.env.now() >= until { None } else { Some(self.offload(ReadQueue::ClientReadPrefetches, read).await) }
+        if self.context.env.now() >= until {
+            None
+        } else {
+            Some(self.offload(ReadQueue::ClientReadPrefetches, read).await)
+        }
     }
 
     fn queue_permits(&self, queue: ReadQueue) -> &Semaphore {

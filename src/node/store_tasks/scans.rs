@@ -11,7 +11,7 @@ use matrixkv_base::{
 };
 use matrixkv_core::{
     engine::{BlockingMode, rows_scanned},
-    store::{OffloadedScan, Input, ScanResult, Ticket},
+    store::{Input, OffloadedScan, ScanResult, Ticket},
 };
 use matrixkv_env::CpuWork;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

@@ -11,7 +11,7 @@ use matrixkv_core::{
     engine::{Batch, EngineError, FlushLag, LiveDataSize},
     store::{Input, Send, Store, StoreConfig},
 };
-use matrixkv_env::{Signal, DiskSpaceStats};
+use matrixkv_env::{DiskSpaceStats, Signal};
 use tokio::sync::mpsc;
 
 use super::{
@@ -69,8 +69,13 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
         config.first_replica_after_restore = ReplicaId(plan.first_allocated_id());
     }
     let readers = ReaderPool::new(context.clone(), mailbox.clone(), disk_state.clone());
-    let scans =
-        ScanRunner::new(context.clone(), mailbox.clone(), disk_state.clone(), readers.clone(), config.pending_requests_max);
+    let scans = ScanRunner::new(
+        context.clone(),
+        mailbox.clone(),
+        disk_state.clone(),
+        readers.clone(),
+        config.pending_requests_max,
+    );
     let mut store = Store::open(id, incarnation, config, context.env.rng(), &context.engine.view())?;
     if let Some(marker) = corruption_marker.filter(CorruptionMarker::must_stop_applying_entries) {
         store.stop_applying_corrupt_shards(marker.shards(), marker.adjacent_replicas_to_suspend());
@@ -165,7 +170,9 @@ impl DrivenMachine for Store {
     }
 
     /// Reports the free disk space after every commit, because a single commit may use up most of it.
-    fn disk_space_input(DiskSpaceStats { capacity_bytes: capacity, available_bytes: available }: DiskSpaceStats) -> Option<Input> {
+    fn disk_space_input(
+        DiskSpaceStats { capacity_bytes: capacity, available_bytes: available }: DiskSpaceStats,
+    ) -> Option<Input> {
         Some(Input::DiskSpace { capacity, available })
     }
 

@@ -19,7 +19,7 @@ use matrixkv_base::{
     invariant::invariant,
     planted,
     probe::probe,
-    types::{WriteAttemptHistory, ClusterVersion, Instant},
+    types::{ClusterVersion, Instant, WriteAttemptHistory},
     wire::{
         KeyCondition, KeyUse, LockRequest, ObservedKey, PROGRAM_KEYS_MAX, Program, StoredTxnResults, TxnOp, TxnReply,
         When, WriteId,
@@ -177,7 +177,10 @@ impl Transactions {
             match gathered {
                 Ok(mut observed) => {
                     attempt.revision = observed.remove(before.len()).revision;
-                    return Ok(LockOutcome::Locked(AttemptHoldingLocks { attempt, deadline, _memory: memory }, observed));
+                    return Ok(LockOutcome::Locked(
+                        AttemptHoldingLocks { attempt, deadline, _memory: memory },
+                        observed,
+                    ));
                 }
                 // A shard has already seen this sequence number of the client's session, so the request is a retry.
                 // Every shard that the transaction wrote has recorded the number, but only the first one in key order
@@ -215,7 +218,8 @@ impl Transactions {
                 }
                 Err(KeyFetchStopReason::Stalled(key)) => {
                     drop((attempt, memory));
-                    Box::pin(self.stall_detector.wait_until_key_is_readable(&key, self.lock_wait_deadline(deadline))).await?;
+                    Box::pin(self.stall_detector.wait_until_key_is_readable(&key, self.lock_wait_deadline(deadline)))
+                        .await?;
                     // Retry with two changes. Disable stall detection, since over very slow links every attempt would
                     // look stalled. Also wait for locked keys instead of failing with a conflict, since the locks of
                     // the attempt that was just abandoned may not have been released yet.
@@ -251,8 +255,10 @@ impl Transactions {
     pub(super) async fn wait_for_lock_owners(&self, LockPlan { key_uses: uses, deadline, .. }: LockPlan<'_>) {
         let until = self.lock_wait_deadline(deadline);
         let wait = |part: Range<usize>| {
-            let conditions =
-                uses[part].iter().map(|(key, _)| (key.clone(), KeyCondition::ExistenceOrVersion(When::Present))).collect();
+            let conditions = uses[part]
+                .iter()
+                .map(|(key, _)| (key.clone(), KeyCondition::ExistenceOrVersion(When::Present)))
+                .collect();
             let program = Program { conditions, then: Vec::new(), otherwise: Vec::new() };
             // Ignore errors, because this request only waits for locks to be released. If an error persists, the
             // transaction's next attempt reports it.
@@ -309,7 +315,9 @@ impl Transactions {
                     || attempt.keys_with_maybe_locked_flag[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
                 "an attempt waits for a lock while it may hold one on a later key"
             );
-            attempt.keys_with_maybe_locked_flag[part].iter_mut().for_each(|(_, may_be_locked)| *may_be_locked = is_requested)
+            attempt.keys_with_maybe_locked_flag[part]
+                .iter_mut()
+                .for_each(|(_, may_be_locked)| *may_be_locked = is_requested)
         };
         let gathered = self.scatter_gather(&mut locking, op, mark_locked).await.map_err(Error::mark_not_done)?;
         Ok((gathered, locking.memory))

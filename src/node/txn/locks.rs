@@ -11,7 +11,7 @@ use matrixkv_base::{
 
 use super::{
     Transactions,
-    gather::{LockPlan, AttemptHoldingLocks},
+    gather::{AttemptHoldingLocks, LockPlan},
 };
 use crate::error::Error;
 
@@ -41,7 +41,12 @@ impl Transactions {
                 })
                 .await?;
             let observed = uses.iter().map(|(key, _)| key.clone()).zip(observed).collect();
-            Ok(HeldLocks { txn_attempt: locked, access_mode_by_key: uses, observed_key_states: observed, locked_at: self.router.env().now() })
+            Ok(HeldLocks {
+                txn_attempt: locked,
+                access_mode_by_key: uses,
+                observed_key_states: observed,
+                locked_at: self.router.env().now(),
+            })
         })
     }
 
@@ -49,7 +54,8 @@ impl Transactions {
     /// measured from when [`HeldLocks::observed_key_states`] was read, so that a slow script does not extend a TTL that it copies.
     pub fn commit(&self, locks: HeldLocks, mut changes: BTreeMap<Bytes, Change>) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            let HeldLocks { txn_attempt: locked, access_mode_by_key: uses, observed_key_states: observed, locked_at } = locks;
+            let HeldLocks { txn_attempt: locked, access_mode_by_key: uses, observed_key_states: observed, locked_at } =
+                locks;
             let elapsed = self.router.env().now().since(locked_at).as_millis() as u64;
             let settlements = uses.into_iter().zip(observed.into_values()).map(|((key, key_use), observed)| {
                 let change = key_use

@@ -159,7 +159,9 @@ impl Transactions {
     /// Returns the number of attempts that this node is coordinating, cleaning up after, or resolving for another
     /// coordinator.
     pub fn unfinished_count(&self) -> usize {
-        lock(&self.active_attempts).count() + self.cleanup_worker.queued_count() + lock(&self.overdue_locks).resolving_count()
+        lock(&self.active_attempts).count()
+            + self.cleanup_worker.queued_count()
+            + lock(&self.overdue_locks).resolving_count()
     }
 
     /// Returns the deadline for a transaction that starts now.

@@ -8,7 +8,7 @@ use matrixkv_base::{
     buggify::buggify,
     planted,
     probe::probe,
-    types::{WriteAttemptHistory, Instant},
+    types::{Instant, WriteAttemptHistory},
     wire::{
         Change, CommittedKeyChange, KeyEvaluationState, KeyUse, KeysToUnlock, ObservedKey, Program, ProgramResult,
         RetryRecord, StoredTxnResults, TxnReply, WriteId, encoded_bytes,
@@ -18,7 +18,7 @@ use matrixkv_base::{
 use super::{
     PreparedTxn, Transactions,
     commit::CommitOutcome,
-    gather::{EarlierExecutionResult, LockOutcome, LockPlan, AttemptHoldingLocks},
+    gather::{AttemptHoldingLocks, EarlierExecutionResult, LockOutcome, LockPlan},
     strategy::{CommitStrategy, fits_fast_path},
     unexpected_reply,
 };
@@ -79,8 +79,8 @@ impl Transactions {
             let observed = self.read_atomically(&keys, false).await?;
             return Ok(self.evaluate(program, &keys, &observed)?.0);
         };
-        let may_grow =
-            !txn.uses_disk_reserve && (txn.id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_deletes_keys());
+        let may_grow = !txn.uses_disk_reserve
+            && (txn.id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_deletes_keys());
         let id = txn.id.map(|id| (id_index, id));
         let mut plan = LockPlan {
             key_uses: &uses,
@@ -291,8 +291,10 @@ impl Transactions {
                     deadline,
                 };
                 let (locked, observed) = Box::pin(self.lock_all_without_id(plan)).await?;
-                if let CommitOutcome::Committed =
-                    self.commit_locked_attempt(locked, keys_to_unlock_without_writes(keys)).await.map_err(Error::mark_not_done)?
+                if let CommitOutcome::Committed = self
+                    .commit_locked_attempt(locked, keys_to_unlock_without_writes(keys))
+                    .await
+                    .map_err(Error::mark_not_done)?
                 {
                     return Ok(observed);
                 }
@@ -301,10 +303,16 @@ impl Transactions {
     }
 
     /// Checks the sizes of the writes, and commits an attempt that has locked all its keys.
-    async fn commit_locked_attempt(&self, locked: AttemptHoldingLocks, settlements: KeysToUnlock) -> Result<CommitOutcome, Error> {
+    async fn commit_locked_attempt(
+        &self,
+        locked: AttemptHoldingLocks,
+        settlements: KeysToUnlock,
+    ) -> Result<CommitOutcome, Error> {
         let mut bytes = 0;
         for (key, effect) in &settlements {
-            self.check_value_size(effect.as_ref().and_then(|effect| effect.change.as_ref()).map_or(0, Change::written_value_bytes))?;
+            self.check_value_size(
+                effect.as_ref().and_then(|effect| effect.change.as_ref()).map_or(0, Change::written_value_bytes),
+            )?;
             bytes += key.len() + effect.as_ref().map_or(0, CommittedKeyChange::bytes);
         }
         self.check_write_size(bytes)?;
@@ -314,7 +322,11 @@ impl Transactions {
 
     /// Commits the transaction that holds the locks in `locked`, like [`Self::commit_locked_attempt`], but returns an error if it
     /// turns out to have been aborted. Used for transactions that are not retried after an abort.
-    pub(super) async fn commit_or_fail(&self, locked: AttemptHoldingLocks, settlements: KeysToUnlock) -> Result<(), Error> {
+    pub(super) async fn commit_or_fail(
+        &self,
+        locked: AttemptHoldingLocks,
+        settlements: KeysToUnlock,
+    ) -> Result<(), Error> {
         let is_read = settlements.iter().all(|(_, effect)| effect.is_none());
         let result = self.commit_locked_attempt(locked, settlements).await.and_then(|decision| match decision {
             CommitOutcome::Committed => Ok(()),

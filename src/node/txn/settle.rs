@@ -162,7 +162,9 @@ impl TxnCleanupWorker {
         let bytes_max = SECONDARY_WRITE_BATCH_BYTES_MAX.get().min(self.router.entry_bytes_max() / 2) as usize;
         let commands =
             shards.into_iter().flat_map(|shard| split_into_batches(all.by_ref().take(shard.len()), bytes_max));
-        stream::iter(Vec::from_iter(commands)).for_each_concurrent(None, |batch| self.apply_and_unlock_batch(batch)).await;
+        stream::iter(Vec::from_iter(commands))
+            .for_each_concurrent(None, |batch| self.apply_and_unlock_batch(batch))
+            .await;
     }
 
     async fn apply_and_unlock_batch(&self, batch: Vec<(LockOwner, KeysToUnlock)>) {
@@ -272,7 +274,9 @@ impl TxnCleanupWorker {
         keys.retain(|key| *key != owner.primary);
         let deadline = self.router.env().now() + self.router.request_deadline();
         match self.router.send_txn_op(TxnOp::Resolve(owner.clone()), deadline).await?.0 {
-            TxnReply::NoPrimaryLock => self.apply_and_unlock(owner.id, keys_to_unlock_without_writes(keys)).await.map(|()| false),
+            TxnReply::NoPrimaryLock => {
+                self.apply_and_unlock(owner.id, keys_to_unlock_without_writes(keys)).await.map(|()| false)
+            }
             TxnReply::Committed(effects) => {
                 let all: BTreeMap<_, _> = keys_to_unlock_without_writes(keys).into_iter().chain(effects).collect();
                 self.finish_committed_txn(owner, all.into_iter().collect(), true).await.map(|()| true)
@@ -328,7 +332,8 @@ mod tests {
     #[test]
     fn batches_hold_whole_transactions_within_the_size_limit() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
-        let txn = |bytes| (LockOwner { id, primary: Bytes::new() }, keys_to_unlock_without_writes([vec![0; bytes].into()]));
+        let txn =
+            |bytes| (LockOwner { id, primary: Bytes::new() }, keys_to_unlock_without_writes([vec![0; bytes].into()]));
         let commands = split_into_batches([400, 400, 400, 2000, 10, 10].map(txn).into_iter(), 1000);
         assert_eq!(commands.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 1, 2]);
     }

@@ -98,7 +98,11 @@ impl CompressedResumeToken {
             start: token.start.clone(),
             end_shared_prefix_len,
             end_suffix: token.end[end_shared_prefix_len..].to_vec(),
-            unwatched_digest: hash_revision_spans(unwatched_ranges(&token.delivered_revisions_by_range, &token.start, &token.end)),
+            unwatched_digest: hash_revision_spans(unwatched_ranges(
+                &token.delivered_revisions_by_range,
+                &token.start,
+                &token.end,
+            )),
             boundaries: Vec::new(),
             keys: Vec::new(),
             revisions: Vec::new(),
@@ -145,7 +149,14 @@ impl CompressedResumeToken {
             return Err(BadToken::Corrupt);
         }
         Ok((
-            Token { cluster, start, end, has_initial_list, is_listing, delivered_revisions_by_range: RevisionsByRange::default() },
+            Token {
+                cluster,
+                start,
+                end,
+                has_initial_list,
+                is_listing,
+                delivered_revisions_by_range: RevisionsByRange::default(),
+            },
             Some(Box::new(abridged)),
         ))
     }
@@ -168,7 +179,9 @@ impl CompressedResumeToken {
             let expected = if revision == HASHED_GROUP_SENTINEL_REVISION { digests.next() } else { None };
             let [Some(start), Some(end)] = *ends else { continue };
             match revision {
-                HASHED_GROUP_SENTINEL_REVISION if expected == Some(hash_revision_spans(current_spans.within(start, end))) => {
+                HASHED_GROUP_SENTINEL_REVISION
+                    if expected == Some(hash_revision_spans(current_spans.within(start, end))) =>
+                {
                     current_spans.within(start, end).for_each(|(start, end, position)| spans.set(start, end, position));
                 }
                 NOT_YET_LISTED_REVISION if token.is_listing => spans.set(start, end, None),
@@ -256,14 +269,24 @@ mod tests {
         let mut spans = RevisionsByRange::default();
         spans.set(&start, &end, Some(UNWATCHED_REVISION));
         current.iter().for_each(|span| spans.set(&span.range.start, &span.range.end, Some(span.revision)));
-        Token { cluster: u64::MAX, start, end, has_initial_list: true, is_listing: true, delivered_revisions_by_range: spans }
+        Token {
+            cluster: u64::MAX,
+            start,
+            end,
+            has_initial_list: true,
+            is_listing: true,
+            delivered_revisions_by_range: spans,
+        }
     }
 
     fn round_trip_token(token: &Token, current: &[RevisionSpan]) -> Token {
         let text = encode_length_limited_token(token, &|key| key.len() == KEY_BYTES);
         assert!(text.len() <= EVENT_ID_BYTES_MAX, "{}", text.len());
         let (decoded, abridged) = CompressedResumeToken::decode(&text).unwrap();
-        Token { delivered_revisions_by_range: abridged.unwrap().reconstruct_range_revisions(&decoded, current), ..decoded }
+        Token {
+            delivered_revisions_by_range: abridged.unwrap().reconstruct_range_revisions(&decoded, current),
+            ..decoded
+        }
     }
 
     /// Resumes from the compressed form of `token`, and returns the shards whose position is lost, so that a watcher
@@ -306,9 +329,15 @@ mod tests {
         current.remove(500);
         let token = token_at(&current);
         current.iter_mut().for_each(|span| span.revision += 1);
-        assert_eq!(round_trip_token(&token, &current).delivered_revisions_by_range.get(&key(500)), Some(UNWATCHED_REVISION));
+        assert_eq!(
+            round_trip_token(&token, &current).delivered_revisions_by_range.get(&key(500)),
+            Some(UNWATCHED_REVISION)
+        );
         current.remove(100);
-        assert_eq!(round_trip_token(&token, &current).delivered_revisions_by_range.get(&key(100)), Some(UNKNOWN_POSITION_REVISION));
+        assert_eq!(
+            round_trip_token(&token, &current).delivered_revisions_by_range.get(&key(100)),
+            Some(UNKNOWN_POSITION_REVISION)
+        );
     }
 
     #[test]

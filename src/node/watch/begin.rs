@@ -47,12 +47,16 @@ impl Watches {
         if is_reserved && let Some(hidden) = part_in_reserved(&whole) {
             token.delivered_revisions_by_range.set(&hidden.start, &hidden.end, Some(UNWATCHED_REVISION));
         }
-        let ranges =
-            merge_adjacent(matching_ranges(&token.delivered_revisions_by_range, &whole, |position| position != Some(UNWATCHED_REVISION)));
+        let ranges = merge_adjacent(matching_ranges(&token.delivered_revisions_by_range, &whole, |position| {
+            position != Some(UNWATCHED_REVISION)
+        }));
         require_readable(caller, &ranges)?;
         let mut permit = WatcherPermit::acquire(self, &subscriber)?;
         let (subscription, current, feed_positions) = self.change_feed.subscribe(ranges).await?;
-        permit.reserve_resume_token_memory(&whole, token.delivered_revisions_by_range.boundary_count().max(feed_positions.len()))?;
+        permit.reserve_resume_token_memory(
+            &whole,
+            token.delivered_revisions_by_range.boundary_count().max(feed_positions.len()),
+        )?;
         buggify!(Watches, "watch-start-late");
         // A resume token records the node incarnation that issued it. If no node knows that incarnation, the cluster
         // was restored from earlier copies, and the token's revisions are invalid. Check that before `set_token_issuer`
@@ -155,7 +159,9 @@ impl Watches {
     /// Returns the ranges of a watch that `caller` may read now, but could not read when the watch began.
     pub(super) fn newly_readable_ranges(&self, caller: &Caller, token: &Token) -> Vec<KeyRange> {
         let whole = KeyRange { start: token.start.clone(), end: token.end.clone() };
-        let unwatched = matching_ranges(&token.delivered_revisions_by_range, &whole, |position| position == Some(UNWATCHED_REVISION));
+        let unwatched = matching_ranges(&token.delivered_revisions_by_range, &whole, |position| {
+            position == Some(UNWATCHED_REVISION)
+        });
         self.router.exclude_reserved_range(
             unwatched.into_iter().flat_map(|range| caller.readable_ranges(range).unwrap_or_default()).collect(),
         )

@@ -151,10 +151,12 @@ impl WatchCursor {
     /// the stores.
     pub fn catch_up_spans(&self) -> impl Iterator<Item = RevisionSpan> {
         self.catch_up_targets.iter().rev().flat_map(|target| {
-            self.token.delivered_revisions_by_range.within(&target.range.start, &target.range.end).filter_map(|(start, end, position)| {
-                let revision = position.filter(|position| *position < target.revision)?;
-                Some(RevisionSpan { range: KeyRange { start: start.to_vec(), end: end.to_vec() }, revision })
-            })
+            self.token.delivered_revisions_by_range.within(&target.range.start, &target.range.end).filter_map(
+                |(start, end, position)| {
+                    let revision = position.filter(|position| *position < target.revision)?;
+                    Some(RevisionSpan { range: KeyRange { start: start.to_vec(), end: end.to_vec() }, revision })
+                },
+            )
         })
     }
 
@@ -174,7 +176,9 @@ impl WatchCursor {
 
     /// Returns the first key range whose existing keys the watch still has to list.
     pub fn next_unlisted_range(&self) -> Option<KeyRange> {
-        let Token { start, end, is_listing: true, delivered_revisions_by_range: spans, .. } = &self.token else { return None };
+        let Token { start, end, is_listing: true, delivered_revisions_by_range: spans, .. } = &self.token else {
+            return None;
+        };
         let (start, end, _) = spans.within(start, end).find(|(.., position)| position.is_none())?;
         Some(KeyRange { start: start.to_vec(), end: end.to_vec() })
     }
@@ -255,9 +259,8 @@ impl WatchCursor {
     fn advance_past_event(&mut self, event: &EncodedEvent, end: Option<&Vec<u8>>) {
         match end {
             None => self.advance(&event.polled_key_range, event.revision),
-            Some(end) => {
-                self.advance(&KeyRange { start: event.polled_key_range.start.clone(), end: end.clone() }, event.revision)
-            }
+            Some(end) => self
+                .advance(&KeyRange { start: event.polled_key_range.start.clone(), end: end.clone() }, event.revision),
         }
     }
 
@@ -299,7 +302,10 @@ impl WatchCursor {
             position < revision
         };
         for behind in self.watched_ranges_where(range, |position| position.is_some_and(is_behind)) {
-            invariant!(self.token.delivered_revisions_by_range.get(&behind.start) <= Some(revision), "a watcher's revision moved backwards");
+            invariant!(
+                self.token.delivered_revisions_by_range.get(&behind.start) <= Some(revision),
+                "a watcher's revision moved backwards"
+            );
             self.set_position(behind, Some(revision));
         }
     }
@@ -307,7 +313,10 @@ impl WatchCursor {
     /// Returns the parts of `range` that lie within the watch and whose revision in the resume token satisfies `fits`.
     fn watched_ranges_where(&self, range: &KeyRange, fits: impl Fn(Option<u64>) -> bool) -> Vec<KeyRange> {
         let watched = KeyRange { start: self.token.start.clone(), end: self.token.end.clone() };
-        watched.intersection(range).map(|shared| matching_ranges(&self.token.delivered_revisions_by_range, &shared, fits)).unwrap_or_default()
+        watched
+            .intersection(range)
+            .map(|shared| matching_ranges(&self.token.delivered_revisions_by_range, &shared, fits))
+            .unwrap_or_default()
     }
 
     fn set_position(&mut self, range: KeyRange, revision: Option<u64>) {

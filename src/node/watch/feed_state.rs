@@ -89,14 +89,19 @@ impl FeedState {
     /// Queues the revisions that the change feed has reached in `ranges`, so that a watcher's resume token advances
     /// even if none of its keys changed.
     pub fn queue_progress_event(&self, ranges: &[KeyRange], queue: &WatcherQueue) {
-        queue
-            .push(QueueEntry::Progress(ranges.iter().flat_map(|range| self.revision_spans(range)).collect()), self.current_store_response_seq);
+        queue.push(
+            QueueEntry::Progress(ranges.iter().flat_map(|range| self.revision_spans(range)).collect()),
+            self.current_store_response_seq,
+        );
     }
 
     /// Returns whether the key range `shard` contains so many separately watched ranges that the change feed should
     /// fetch the changes of the whole shard for the next watch, instead of tracking one more range.
     pub fn should_follow_whole_shard(&self, shard: &KeyRange) -> bool {
-        self.last_queued_revision_by_range.within(&shard.start, &shard.end).nth(2 * WATCHED_RANGES_PER_SHARD_MAX.get() - 1).is_some()
+        self.last_queued_revision_by_range
+            .within(&shard.start, &shard.end)
+            .nth(2 * WATCHED_RANGES_PER_SHARD_MAX.get() - 1)
+            .is_some()
     }
 
     /// Returns the watched key ranges in `shard` for its next poll, each with the revision that the change feed has
@@ -170,7 +175,10 @@ impl FeedState {
                     || Arc::new(EncodedEvent::from_change(change, changes.get(index + 1), &part, &self.event_memory));
                 let mut event = None;
                 for queue in self.watchers.watchers(&affected_keys(change)) {
-                    queue.push(QueueEntry::Change(event.get_or_insert_with(new).clone()), self.current_store_response_seq);
+                    queue.push(
+                        QueueEntry::Change(event.get_or_insert_with(new).clone()),
+                        self.current_store_response_seq,
+                    );
                 }
             }
         }
@@ -181,7 +189,9 @@ impl FeedState {
     /// missed changes.
     pub fn skip_lost_changes(&mut self, from: u64, current: &RevisionSpan) {
         self.begin_response_dispatch();
-        for range in matching_ranges(&self.last_queued_revision_by_range, &current.range, |position| position == Some(from)) {
+        for range in
+            matching_ranges(&self.last_queued_revision_by_range, &current.range, |position| position == Some(from))
+        {
             self.last_queued_revision_by_range.set(&range.start, &range.end, Some(current.revision));
             let gap = Arc::new(MissedRevisions { range, last_delivered_revision: from, to_revision: current.revision });
             self.watchers

@@ -25,7 +25,7 @@ use matrixkv_base::{
 use tokio::sync::{Notify, Semaphore};
 
 use super::{
-    feed_state::{RangeFetchTask, FeedState},
+    feed_state::{FeedState, RangeFetchTask},
     queue::{QueuedEventMemory, WatcherQueue},
     stores::{POLL_SPANS_MAX, WatchStoreClient},
 };
@@ -331,7 +331,8 @@ impl FeedWorker {
                     .for_each(|released| self.start_leader_search(state, released, NO_LEADER_BACKOFF)),
             }
         }
-        let mut rest: Vec<_> = spans.iter().flat_map(|span| state.unassign_range_from_task(&span.range, poll)).collect();
+        let mut rest: Vec<_> =
+            spans.iter().flat_map(|span| state.unassign_range_from_task(&span.range, poll)).collect();
         if has_failed {
             rest.drain(..).for_each(|released| self.start_leader_search(state, &released, NO_RESPONSE_BACKOFF));
         } else if !is_busy {
@@ -342,14 +343,17 @@ impl FeedWorker {
 
     fn start_leader_search(&mut self, state: &mut FeedState, range: &KeyRange, min_duration: Duration) {
         state.assign_range_to_task(range, RangeFetchTask::ReplicaSearch);
-        self.in_flight
-            .extend(state.revision_spans(range).map(|span| self.change_feed.clone().find_leader(span, min_duration).boxed()));
+        self.in_flight.extend(
+            state.revision_spans(range).map(|span| self.change_feed.clone().find_leader(span, min_duration).boxed()),
+        );
     }
 
     fn start_fetching_missed_changes(&mut self, state: &mut FeedState, range: &KeyRange) {
         state.assign_range_to_task(range, RangeFetchTask::ReplicaSearch);
         self.in_flight.extend(
-            state.revision_spans(range).map(|span| self.change_feed.clone().recover_changes_from_replicas(span).boxed()),
+            state
+                .revision_spans(range)
+                .map(|span| self.change_feed.clone().recover_changes_from_replicas(span).boxed()),
         );
     }
 }

@@ -34,7 +34,7 @@ use matrixkv_base::{config::Limits, types::KeyRange};
 use matrixkv_client::api::watch::Token;
 use matrixkv_env::Signal;
 
-pub(crate) use self::issuers::{TokenIssuerRegistry, TokenIssuer};
+pub(crate) use self::issuers::{TokenIssuer, TokenIssuerRegistry};
 pub use self::{abridged::CompressedResumeToken, watcher::Watcher};
 use self::{admission::WatchResourcePools, feeds::ChangeFeed, stores::WatchStoreClient};
 use crate::{

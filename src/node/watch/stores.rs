@@ -13,7 +13,7 @@ use matrixkv_base::{
 
 use crate::{
     error::Error,
-    router::{VersionedScanPage, Router, WATCH_LIST_PAGE_BYTES},
+    router::{Router, VersionedScanPage, WATCH_LIST_PAGE_BYTES},
 };
 
 /// Approximate maximum number of spans (key ranges with a revision) in one poll for changes. Kept small, because all of

@@ -32,7 +32,14 @@ fn new_event_memory() -> Arc<QueuedEventMemory> {
 fn token(revisions: impl IntoIterator<Item = Option<u64>>, has_initial_list: bool) -> Token {
     let mut spans = RangeMap::default();
     (0..KEYS).zip(revisions).for_each(|(key, revision)| spans.set(&[key], &[key + 1], revision));
-    Token { cluster: 1, start: vec![0], end: vec![KEYS], has_initial_list, is_listing: has_initial_list, delivered_revisions_by_range: spans }
+    Token {
+        cluster: 1,
+        start: vec![0],
+        end: vec![KEYS],
+        has_initial_list,
+        is_listing: has_initial_list,
+        delivered_revisions_by_range: spans,
+    }
 }
 
 /// Returns the messages that `entries` produce in a watch that starts at `token`, each with the client's resulting
@@ -166,8 +173,14 @@ fn read_again_up_to_the_etcd_range_reports_the_end_key_of_the_watch() {
     let before = KeyRange { start: Vec::new(), end: RESERVED_RANGE_START.to_vec() };
     spans.set(&[], RESERVED_RANGE_START, Some(5));
     spans.set(RESERVED_RANGE_START, &[], Some(UNWATCHED_REVISION));
-    let all =
-        Token { cluster: 1, start: Vec::new(), end: Vec::new(), has_initial_list: false, is_listing: false, delivered_revisions_by_range: spans };
+    let all = Token {
+        cluster: 1,
+        start: Vec::new(),
+        end: Vec::new(),
+        has_initial_list: false,
+        is_listing: false,
+        delivered_revisions_by_range: spans,
+    };
     let gap = QueueEntry::Gap(Arc::new(MissedRevisions { range: before, last_delivered_revision: 5, to_revision: 9 }));
     assert_eq!(events(all, &[gap]), [Event::ReadAgain { start: Bytes::new(), end: Bytes::new() }]);
 }

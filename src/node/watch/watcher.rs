@@ -278,8 +278,10 @@ impl Watcher {
         self.has_resume_token_changed |= self.watches.set_token_issuer(&mut self.cursor, self.token_format);
         self.cursor.send_with_full_token(&Event::Position, mem::take(&mut self.has_resume_token_changed));
         let token = &self.cursor.token;
-        self.permit
-            .reserve_resume_token_memory(&KeyRange { start: token.start.clone(), end: token.end.clone() }, token.delivered_revisions_by_range.boundary_count())
+        self.permit.reserve_resume_token_memory(
+            &KeyRange { start: token.start.clone(), end: token.end.clone() },
+            token.delivered_revisions_by_range.boundary_count(),
+        )
     }
 
     /// Waits for a permit to fetch one page of events, and for memory for that page's large values. Returns the memory
@@ -290,7 +292,10 @@ impl Watcher {
         // Reserve the memory for large values before the permit for the page. Otherwise a watcher that is waiting for
         // that memory would hold a permit that other watchers need.
         let both = async {
-            (pools.large_value_bytes.reserve(self.bytes_needed_to_refetch_page).await, pools.unsent_page_slots.reserve(1).await)
+            (
+                pools.large_value_bytes.reserve(self.bytes_needed_to_refetch_page).await,
+                pools.unsent_page_slots.reserve(1).await,
+            )
         };
         let (large_value_memory, page) = within(env, self.next_position_event_at.since(env.now()), both).await?;
         self.fetched_page_permit = Some(page);
@@ -322,7 +327,8 @@ impl Watcher {
         // Cap the reservation at half the pool, so that one slow watcher cannot block all others. A page that is larger
         // than twice the pool takes the whole pool instead, because two such pages at once would use far too much
         // memory.
-        self.bytes_needed_to_refetch_page = if bytes > 2 * pool.size() { pool.size() } else { bytes.min(pool.size() / 2) };
+        self.bytes_needed_to_refetch_page =
+            if bytes > 2 * pool.size() { pool.size() } else { bytes.min(pool.size() / 2) };
         if pool.resize(reserved, self.bytes_needed_to_refetch_page.max(reserved.size())).is_err() {
             return false;
         }
@@ -350,8 +356,9 @@ impl Watcher {
     /// Stores the page in `fetched`.
     async fn fetch_list_page(&mut self, range: KeyRange) -> Result<(), Error> {
         if let Some(mut reserved) = self.reserve_page_memory().await {
-            let (page, _permit) =
-                self.fetch_with_memory_permit(self.watches.router.list_first_page(&range, INITIAL_LIST_PAGE_ROWS.get())).await;
+            let (page, _permit) = self
+                .fetch_with_memory_permit(self.watches.router.list_first_page(&range, INITIAL_LIST_PAGE_ROWS.get()))
+                .await;
             buggify!(Watches, "watch-list-late", page);
             let VersionedScanPage { rows, range_and_revision: span } = page?;
             let has_reached = starts_or_ends_in_reserved_range(&span.range)

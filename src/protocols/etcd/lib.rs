@@ -44,14 +44,14 @@ mod mvcc;
 mod watch;
 mod write;
 
-pub use api::{Caller, Connection, KeyspaceReport, KeyspaceSizes, EtcdLayer, ConnectedClient, client};
+pub use api::{Caller, ConnectedClient, Connection, EtcdLayer, KeyspaceReport, KeyspaceSizes, client};
 pub use format::{
     Cause, Code, Error, Status, fence_off_log_appliers,
     grpc::{Socket, Spawner},
     proto, rows,
 };
 pub use host::{
-    DiskSpacePolicy, StalenessBound, Host, Node, ResultFuture, Permit, MemoryPoolKind, RowPage, Scan, ScanQueue, StaleRead, Storage,
-    WRITE_REQUEST_BYTES_MAX,
+    DiskSpacePolicy, Host, MemoryPoolKind, Node, Permit, ResultFuture, RowPage, Scan, ScanQueue, StaleRead,
+    StalenessBound, Storage, WRITE_REQUEST_BYTES_MAX,
 };
 pub use prost::Message;

@@ -107,7 +107,8 @@ pub(super) async fn events(gateway: ViewerGateway) -> Response {
             Some((traffic_events(&gateway, &mut sent, &mut cursor).await, (gateway, sent, cursor)))
         },
     );
-    (event_source::EVENT_STREAM_HEADERS, Body::from_stream(stream::select(state, traffic).map(Ok::<_, Infallible>))).into_response()
+    (event_source::EVENT_STREAM_HEADERS, Body::from_stream(stream::select(state, traffic).map(Ok::<_, Infallible>)))
+        .into_response()
 }
 
 /// Waits until it is time to poll the cluster again for a web console. Returns `None` if the user has lost access or
@@ -159,7 +160,10 @@ async fn traffic_events(gateway: &ViewerGateway, sent: &mut SentEventHashes, cur
         join(gateway.health_checker().request_counts_by_store(), timeline::collect_timeline(gateway)).await;
     let mut text = format_sse_event("traffic", &nodes.into_iter().map(NodeTraffic::new).collect::<Vec<_>>());
     // The call to `timeline::collect` has also fetched the other nodes' latest load samples into the local telemetry.
-    text += &format_sse_event("samples", &SamplesEvent::collect_after(&gateway.metrics.telemetry, gateway.env.now(), cursor));
+    text += &format_sse_event(
+        "samples",
+        &SamplesEvent::collect_after(&gateway.metrics.telemetry, gateway.env.now(), cursor),
+    );
     keep_latest_of_each_kind(&mut timeline.events);
     append_event_if_changed(&mut text, sent, "timeline", &timeline);
     text

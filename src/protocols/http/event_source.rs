@@ -48,7 +48,8 @@ impl EventSource {
             return None;
         }
         let headers = request.headers();
-        let accepts_only_events = headers.get(header::ACCEPT)?.as_bytes().eq_ignore_ascii_case(EVENT_STREAM_MEDIA_TYPE.as_bytes());
+        let accepts_only_events =
+            headers.get(header::ACCEPT)?.as_bytes().eq_ignore_ascii_case(EVENT_STREAM_MEDIA_TYPE.as_bytes());
         accepts_only_events.then(|| EventSource { last_event_id: headers.get(LAST_EVENT_ID).cloned() })
     }
 

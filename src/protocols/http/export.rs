@@ -123,7 +123,9 @@ pub(super) async fn metadata(gateway: Exporter) -> Result<Response, ApiError> {
 /// Handles `GET /time`: returns the latest Unix time that the clocks of a majority of the nodes have reached.
 pub(super) async fn get_cluster_time(Authorized(gateway): Authorized) -> Result<Response, ApiError> {
     if gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS) {
-        return Err(ApiError::needs_newer_cluster_version("some nodes run a build without /time, or hold the upgrade open"));
+        return Err(ApiError::needs_newer_cluster_version(
+            "some nodes run a build without /time, or hold the upgrade open",
+        ));
     }
     Ok(json(StatusCode::OK, &ClusterTime { unix_ms: gateway.majority_unix_millis().await?, error: String::new() }))
 }
@@ -166,7 +168,9 @@ fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<
             }
             "view" if snapshot.is_some() && value.is_empty() => {}
             "view" if snapshot.is_some() => return Err(ApiError::bad_request("", "view and cut exclude each other")),
-            "view" => view = Some(parse_pinned_view_id(&value).ok_or_else(|| invalid("the view id from the previous page"))?),
+            "view" => {
+                view = Some(parse_pinned_view_id(&value).ok_or_else(|| invalid("the view id from the previous page"))?)
+            }
             "bytes" => {
                 let bytes = value.parse().ok().filter(|bytes| (1..=BYTES_MAX).contains(bytes));
                 bytes_max = bytes.ok_or_else(|| invalid(&format!("1 to {BYTES_MAX}")))?;

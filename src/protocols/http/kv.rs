@@ -23,7 +23,8 @@ use super::{
     parse::{self, TTL_HEADER, check_key_bytes, check_value_bytes},
     request::{conditions::Conditions, ranges},
     responses::{
-        add_route_hint, conditional_read_response, error_response, format_etag, key_read_error, key_response, wants_route_hint,
+        add_route_hint, conditional_read_response, error_response, format_etag, key_read_error, key_response,
+        wants_route_hint,
     },
     routing::{is_success_or_redirect, join_methods},
     write::WriteOptions,

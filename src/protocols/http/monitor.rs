@@ -50,7 +50,7 @@ impl DynHandler for MonitorHandler {
     }
 
     /// All routes are cheap, so they are served even beyond the port's connection limits.
-    fn refuse_unless_probe(&self, _: &Request, _: Error) -> Option<Response> {
+    fn reject_unless_health_probe(&self, _: &Request, _: Error) -> Option<Response> {
         None
     }
 

@@ -34,7 +34,7 @@ macro_rules! endpoints {
         &[$($crate::routing::Endpoint {
             method: http::Method::$method,
             call_handler: |_head, _body, _state| {
-                Ok($crate::routing::boxed($($handler)::+(
+                Ok($crate::routing::box_response_future($($handler)::+(
                     $(<$argument as $crate::routing::HandlerArgument<_>>::extract(_head, _body, _state)?),*
                 )))
             },
@@ -119,7 +119,8 @@ pub(super) async fn dispatch<S>(endpoints: &[Endpoint<S>], state: &S, request: R
     };
     let start = |request: Request| {
         let (head, mut body) = request.into_parts();
-        (endpoint.call_handler)(&head, &mut body, state).unwrap_or_else(|error| box_response_future(ready(unauthorized(&error))))
+        (endpoint.call_handler)(&head, &mut body, state)
+            .unwrap_or_else(|error| box_response_future(ready(unauthorized(&error))))
     };
     let response = call_route_handler(request, start).await;
     (endpoint.fire_coverage_probe)(&response);

@@ -70,16 +70,26 @@ fn parse_user_change(change: Change, now: Duration) -> Result<ParsedUserChange, 
         Change::Remove { name } => ParsedUserChange::PutOrRemove(name, None),
         Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup } => {
             if let Some(invalid) = keyspace.as_ref().filter(|keyspace| !User::is_valid_name(keyspace)) {
-                return Err(ApiError::bad_request("", format!("the keyspace {invalid:.100?}: {}", User::VALID_NAME_HINT)));
+                return Err(ApiError::bad_request(
+                    "",
+                    format!("the keyspace {invalid:.100?}: {}", User::VALID_NAME_HINT),
+                ));
             }
             let is_shared = users::is_shared_keyspace(&name, keyspace.as_deref());
             let prefixes_apply = prefixes_apply.unwrap_or(is_shared);
             if prefixes_apply && !is_shared {
                 return Err(ApiError::bad_request("", "prefixes-apply: requires the keyspace of another user"));
             }
-            let user =
-                User::new(name.clone(), parse_token_hash(&token_hash)?, to_stored_role(role), grants_from_prefixes(read, write));
-            ParsedUserChange::PutOrRemove(name, Some(User { may_back_up: backup, keyspace, grants_restrict_etcd_keys: prefixes_apply, ..user }))
+            let user = User::new(
+                name.clone(),
+                parse_token_hash(&token_hash)?,
+                to_stored_role(role),
+                grants_from_prefixes(read, write),
+            );
+            ParsedUserChange::PutOrRemove(
+                name,
+                Some(User { may_back_up: backup, keyspace, grants_restrict_etcd_keys: prefixes_apply, ..user }),
+            )
         }
         Change::Rotate { name, token_hash, keep_old } => {
             let keep_old = parse_user_duration(&keep_old)
@@ -93,7 +103,8 @@ fn parse_user_change(change: Change, now: Duration) -> Result<ParsedUserChange, 
 
 /// Converts the rights of a grant or revoke command. Fails if they are empty.
 fn non_empty_rights(users::Rights { role, read, write, backup }: users::Rights) -> Result<Rights, ApiError> {
-    let rights = Rights { role: role.map(to_stored_role), grants: grants_from_prefixes(read, write), may_back_up: backup };
+    let rights =
+        Rights { role: role.map(to_stored_role), grants: grants_from_prefixes(read, write), may_back_up: backup };
     if rights.role.is_none() && rights.grants.is_empty() && !backup {
         return Err(ApiError::bad_request("", "rights: a role, a prefix to read or write, or backup is needed"));
     }

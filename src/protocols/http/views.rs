@@ -126,9 +126,7 @@ fn hot_key_json(wire::HotKey { key, shard, per_second }: &wire::HotKey) -> HotKe
     HotKey { key: text, key_base64: base64_if_binary(key), shard: shard.0, per_second: *per_second }
 }
 
-fn problem_json(
-    wire::Problem { code, severity, what, since_ms, under_way, remedy }: wire::Problem,
-) -> Problem {
+fn problem_json(wire::Problem { code, severity, what, since_ms, under_way, remedy }: wire::Problem) -> Problem {
     let severity = match severity {
         wire::Severity::Outage => Severity::Outage,
         wire::Severity::Risk => Severity::Risk,

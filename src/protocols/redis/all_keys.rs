@@ -162,7 +162,8 @@ impl KeyFilter for MatchingKeys<'_> {
 
 /// Handles `KEYS`.
 pub(super) async fn keys(batch: &CommandBatch, pattern: &GlobPattern) -> Result<ReservedReply, CommandError> {
-    let matching = MatchingKeys { command_batch: batch, pattern, memory_reservation: Mutex::new(Ok(Reservation::default())) };
+    let matching =
+        MatchingKeys { command_batch: batch, pattern, memory_reservation: Mutex::new(Ok(Reservation::default())) };
     let found = batch.gateway.all_keys(pattern.range(batch.gateway.limits.key_bytes_max), &matching).await;
     let memory = matching.memory_reservation.into_inner().expect("lock poisoned")?;
     let keys = found?.into_iter().map(empty_key::to_client_key).map(Reply::Text);

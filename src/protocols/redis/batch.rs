@@ -267,7 +267,10 @@ impl CommandBatch {
         // Leave half of the memory pool free while several lanes (independent command sequences) of a pipeline run
         // concurrently. Replies are sent in order, so this reply keeps its memory until all earlier commands have
         // replied. If it took the last memory, an earlier command in another lane could never get any.
-        if self.parallel_command_sequence_count > 1 && more > 0 && !self.gateway.budget.response_bytes.would_stay_half_free(more) {
+        if self.parallel_command_sequence_count > 1
+            && more > 0
+            && !self.gateway.budget.response_bytes.would_stay_half_free(more)
+        {
             return Err(CommandError::NeedsMemory(bytes));
         }
         self.gateway.budget.response_bytes.resize(memory, charged_bytes).map_err(|_| CommandError::NeedsMemory(bytes))

@@ -160,7 +160,10 @@ impl UnansweredRequests {
                 None => {
                     let is_short =
                         self.buffered_request_bytes + self.reader.partial_request_bytes() < BATCH_BYTES_MAX.get();
-                    if !(fits && is_short && gateway.budget.request_body_bytes.would_stay_half_free(0) && socket.try_read())
+                    if !(fits
+                        && is_short
+                        && gateway.budget.request_body_bytes.would_stay_half_free(0)
+                        && socket.try_read())
                     {
                         break;
                     }

@@ -86,14 +86,16 @@ impl CursorTable {
     /// Stores the resume `key` of a new cursor, evicting other cursors if necessary, and returns the cursor's serial
     /// number. If the table is empty, numbering starts at `first`.
     fn add_cursor(&mut self, key: Bytes, first: u64, recent: &RecentCursors) -> u64 {
-        let serial = self.resume_keys_by_serial.last_key_value().map_or(first, |(last, _)| last + 1) % CURSOR_SERIAL_MODULUS;
+        let serial =
+            self.resume_keys_by_serial.last_key_value().map_or(first, |(last, _)| last + 1) % CURSOR_SERIAL_MODULUS;
         if serial == 0 {
             // Clear the table when the serial wraps around, since eviction relies on ascending serials.
             *self = CursorTable::default();
         }
         let mut recent = lock(&recent.0);
         if recent.len() == RECENT_CURSORS_MAX {
-            self.stale_cursor_serials.extend(recent.pop_front().filter(|oldest| self.resume_keys_by_serial.contains_key(oldest)));
+            self.stale_cursor_serials
+                .extend(recent.pop_front().filter(|oldest| self.resume_keys_by_serial.contains_key(oldest)));
         }
         recent.push_back(serial);
         self.bytes += key.len();
@@ -164,7 +166,10 @@ mod tests {
         for _ in 0..CURSORS_MAX {
             cursors.add_cursor("b".into(), 7, &RecentCursors::default());
         }
-        assert_eq!((cursors.resume_keys_by_serial.get(&first), cursors.resume_keys_by_serial.len()), (None, CURSORS_MAX));
+        assert_eq!(
+            (cursors.resume_keys_by_serial.get(&first), cursors.resume_keys_by_serial.len()),
+            (None, CURSORS_MAX)
+        );
         for _ in 0..5 {
             cursors.add_cursor(vec![0; CURSOR_TABLE_BYTES_MAX / 4].into(), 7, &RecentCursors::default());
         }
@@ -179,7 +184,10 @@ mod tests {
         for _ in 0..2 * CURSORS_MAX {
             cursors.add_cursor("b".into(), 7, &busy);
         }
-        assert_eq!((&cursors.resume_keys_by_serial[&slow][..], cursors.resume_keys_by_serial.len()), (&b"a"[..], CURSORS_MAX));
+        assert_eq!(
+            (&cursors.resume_keys_by_serial[&slow][..], cursors.resume_keys_by_serial.len()),
+            (&b"a"[..], CURSORS_MAX)
+        );
     }
 
     #[test]

@@ -200,7 +200,8 @@ impl TxnWorkingSet {
         let run = |(key, command): &(Bytes, SingleKeyCommand)| {
             let before = self.working_keys[key].value_length();
             let reply = self.edit(key, |working_key| command.apply(working_key, clock, value_bytes_max));
-            self.value_growth_bytes += self.working_keys[key].value_length().saturating_sub(before + command.value_argument_bytes());
+            self.value_growth_bytes +=
+                self.working_keys[key].value_length().saturating_sub(before + command.value_argument_bytes());
             reply
         };
         parts.iter().map(run).collect()

@@ -44,7 +44,14 @@ impl GlobPattern {
             let bit = 1 << (elements % 64);
             let mut take = |byte: u8| byte_masks[usize::from(byte) * words + word] |= bit;
             pattern = match pattern {
-                [] => return Ok(GlobPattern { prefix, element_count: elements, state_masks_by_byte: byte_masks, star_mask }),
+                [] => {
+                    return Ok(GlobPattern {
+                        prefix,
+                        element_count: elements,
+                        state_masks_by_byte: byte_masks,
+                        star_mask,
+                    });
+                }
                 [b'*', rest @ ..] => {
                     star_mask[word] |= bit;
                     pattern = rest;

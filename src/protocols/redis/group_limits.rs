@@ -120,7 +120,8 @@ mod tests {
     /// Simulates one attempt of a multi-shard group of commands of the maximum size, and returns the new size limit.
     fn key_limit_after_attempt(pipeline_limits: &mut PipelineLimits, succeeds: bool, waited: Duration) -> usize {
         let keys = pipeline_limits.keys_max(false);
-        let group = CommandGroup { command_count: keys, key_count: keys, is_one_shard: false, has_repeated_key_writes: false };
+        let group =
+            CommandGroup { command_count: keys, key_count: keys, is_one_shard: false, has_repeated_key_writes: false };
         pipeline_limits.adjust_after_attempts([(group, if succeeds { keys } else { 0 })].into_iter(), waited);
         pipeline_limits.keys_max(false)
     }
@@ -128,11 +129,17 @@ mod tests {
     #[test]
     fn groups_shrink_quickly_on_conflicts_and_grow_slowly() {
         let mut pipeline_limits = PipelineLimits::new(PipelineOrder::PerConnection);
-        assert_eq!([(); 5].map(|()| key_limit_after_attempt(&mut pipeline_limits, false, Duration::ZERO)), [16, 8, 4, 2, 1]);
+        assert_eq!(
+            [(); 5].map(|()| key_limit_after_attempt(&mut pipeline_limits, false, Duration::ZERO)),
+            [16, 8, 4, 2, 1]
+        );
         assert_eq!(pipeline_limits.keys_max(true), PROGRAM_KEYS_MAX, "one shard's commands still share a request");
         let limits = [(); 130].map(|()| key_limit_after_attempt(&mut pipeline_limits, true, Duration::ZERO));
         assert_eq!((limits[10], limits[129]), (1, PROGRAM_KEYS_MAX));
-        assert_eq!(key_limit_after_attempt(&mut pipeline_limits, true, SLOW_COMMAND_GROUP_THRESHOLD), PROGRAM_KEYS_MAX / 2);
+        assert_eq!(
+            key_limit_after_attempt(&mut pipeline_limits, true, SLOW_COMMAND_GROUP_THRESHOLD),
+            PROGRAM_KEYS_MAX / 2
+        );
         assert_eq!(key_limit_after_attempt(&mut pipeline_limits, false, COMMAND_GROUP_RETRY_TIMEOUT), 1);
     }
 }

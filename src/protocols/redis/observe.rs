@@ -138,7 +138,12 @@ pub(super) fn slowlog(args: &[Bytes], gateway: &Gateway) -> Reply {
     let entry = |SlowRequest { id, started_at: began, took, kind, user, address, key, .. }| {
         let numbers = [id, began.as_secs(), took.as_micros() as u64].map(|number| Reply::Number(number as i64));
         let request = Reply::List(vec![Reply::text(kind), Reply::Text(key)]);
-        Reply::List(numbers.into_iter().chain([request, Reply::text(with_placeholder_port(&address)), Reply::text(user)]).collect())
+        Reply::List(
+            numbers
+                .into_iter()
+                .chain([request, Reply::text(with_placeholder_port(&address)), Reply::text(user)])
+                .collect(),
+        )
     };
     Reply::List(gateway.slow_requests().into_iter().take(count).map(entry).collect())
 }

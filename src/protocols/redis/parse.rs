@@ -173,8 +173,9 @@ impl CommandArgs<'_> {
     /// Parses the key-value pairs of `MSET` or `MSETNX`. If a key is repeated, its last value wins.
     fn parse_mset_pairs(&self) -> Result<Vec<(Bytes, SingleKeyCommand)>, InvalidCommand> {
         let (pairs, rest) = self.args.as_chunks::<2>();
-        let set =
-            |[key, value]: &[Bytes; 2]| (to_stored_key(key), set(value, When::Always, Expiry::Forever, SetReplyKind::Ok));
+        let set = |[key, value]: &[Bytes; 2]| {
+            (to_stored_key(key), set(value, When::Always, Expiry::Forever, SetReplyKind::Ok))
+        };
         let pairs: BTreeMap<_, _> = pairs.iter().map(set).collect();
         if rest.is_empty() { Ok(pairs.into_iter().collect()) } else { Err(wrong_arity_error(self.name)) }
     }
@@ -308,9 +309,9 @@ impl CommandArgs<'_> {
         Ok(match ttl_option {
             None => SingleKeyCommand::Get,
             Some((_, None)) => SingleKeyCommand::GetAndExpire(Expiry::Forever),
-            Some((unit, Some(length))) => {
-                self.parse_expiry(&unit, length).map_or_else(SingleKeyCommand::InvalidGetEx, SingleKeyCommand::GetAndExpire)
-            }
+            Some((unit, Some(length))) => self
+                .parse_expiry(&unit, length)
+                .map_or_else(SingleKeyCommand::InvalidGetEx, SingleKeyCommand::GetAndExpire),
         })
     }
 

@@ -21,7 +21,10 @@ pub(super) struct AdvertisedRedisAddress {
 impl AdvertisedRedisAddress {
     fn parse(address: &str) -> AdvertisedRedisAddress {
         let (host, port) = address.rsplit_once(':').unwrap_or_default();
-        AdvertisedRedisAddress { host: host.trim_matches(['[', ']']).to_owned(), port: port.parse().unwrap_or_default() }
+        AdvertisedRedisAddress {
+            host: host.trim_matches(['[', ']']).to_owned(),
+            port: port.parse().unwrap_or_default(),
+        }
     }
 
     fn is_loopback(&self) -> bool {

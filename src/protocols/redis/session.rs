@@ -237,9 +237,10 @@ impl Session {
         };
         let (name, result) = match command {
             Command::Invalid(reason) => return Reply::from(reason).into(),
-            Command::OnKeys(name, command) => {
-                (name, batch.retry_on_memory_shortage(|| batch.run_command_as_txn(TxnCommand::OnKeys(command.clone()))).await)
-            }
+            Command::OnKeys(name, command) => (
+                name,
+                batch.retry_on_memory_shortage(|| batch.run_command_as_txn(TxnCommand::OnKeys(command.clone()))).await,
+            ),
             Command::Other(name, args) => (name, self.run_non_key_command(name, &args, batch).await),
         };
         self.is_script_outcome_unknown = name.runs_script() && result.as_ref().is_err_and(Error::is_outcome_unknown);
@@ -306,7 +307,9 @@ impl Session {
                     Err(reason) => reason.into(),
                 }
             }
-            CommandName::Script => scripts.handle_script_command(args, batch).await.map_err(CommandError::into_failure)?,
+            CommandName::Script => {
+                scripts.handle_script_command(args, batch).await.map_err(CommandError::into_failure)?
+            }
             CommandName::Info => info::info(args, &batch.gateway, stats, scripts).await,
             CommandName::Sentinel => sentinel::sentinel(args, addresses, &batch.gateway).await,
             CommandName::Client if to_keyword(&args[0]) == "LIST" => {

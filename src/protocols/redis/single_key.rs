@@ -10,7 +10,7 @@ use super::{
     decimal,
     parse::InvalidCommand,
     resp::Reply,
-    slot::{WallClockReading, Expiry, WorkingKey, expires_at_ms, millis_left},
+    slot::{Expiry, WallClockReading, WorkingKey, expires_at_ms, millis_left},
 };
 
 /// Bytes of the longest integer, with its sign.
@@ -98,7 +98,9 @@ impl ExpireCondition {
     fn holds(self, old: Ttl, new: Option<Ttl>, clock: WallClockReading) -> bool {
         // Compare the new expiry with the old one. The result is `None` if the key has no TTL.
         let order = match (new, old) {
-            (Some(Ttl::ExpiresAt { expires_at_ms: new, .. }), Ttl::ExpiresAt { expires_at_ms: old, .. }) => Some(new.cmp(&old)),
+            (Some(Ttl::ExpiresAt { expires_at_ms: new, .. }), Ttl::ExpiresAt { expires_at_ms: old, .. }) => {
+                Some(new.cmp(&old))
+            }
             _ => millis_left(old, clock).map(|old| new.and_then(|new| millis_left(new, clock)).cmp(&Some(old))),
         };
         match self {

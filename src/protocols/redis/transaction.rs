@@ -201,8 +201,10 @@ impl CommandBatch {
                 is_optimistic = false;
             } else {
                 let locked = Box::pin(self.with_deadline(true, self.gateway.lock(keys.clone())));
-                let locked =
-                    self.with_precommit_deadline(locked).await.map_err(|error| self.make_memory_error_retryable(error))?;
+                let locked = self
+                    .with_precommit_deadline(locked)
+                    .await
+                    .map_err(|error| self.make_memory_error_retryable(error))?;
                 let outcome = self.evaluate(transaction, locked.observed_key_states(), memory).await?;
                 if let Err(bytes) = self.reserve_generated_values(transaction, &outcome, &mut values) {
                     drop((locked, outcome));
@@ -222,7 +224,10 @@ impl CommandBatch {
         let clock = self.clock();
         let mut program = Program::default();
         for (key, observed) in &transaction.watched {
-            program.conditions.push((key.clone(), KeyCondition::ExistenceOrVersion(When::Version(observed.found_value.as_ref()?.version))));
+            program.conditions.push((
+                key.clone(),
+                KeyCondition::ExistenceOrVersion(When::Version(observed.found_value.as_ref()?.version)),
+            ));
         }
         for txn_command in &transaction.txn_commands {
             let parts = match txn_command {
@@ -253,7 +258,7 @@ impl CommandBatch {
                 combine.merge(parts.iter().map(|(_, command)| command.step_result_to_reply(results.next())).collect())
             }
             TxnCommand::Replied(reply) => reply.clone(),
-            _ => unreachable!("compile_program rejects this kind of command"),
+            _ => unreachable!("compile_txn_program rejects this kind of command"),
         };
         Ok(ran.conditions_held.then(|| transaction.txn_commands.iter().map(reply).collect()))
     }
@@ -342,7 +347,8 @@ impl CommandBatch {
     ) -> Result<(), usize> {
         let sent = UNCHARGED_BUFFER_BYTES_MAX / self.parallel_command_sequence_count
             + transaction.commands().map(KeyCommand::bytes).sum::<usize>();
-        let generated_bytes = outcome.changes.values().map(Change::written_value_bytes).sum::<usize>().saturating_sub(sent);
+        let generated_bytes =
+            outcome.changes.values().map(Change::written_value_bytes).sum::<usize>().saturating_sub(sent);
         self.gateway.budget.request_body_bytes.resize(values, generated_bytes).map_err(|_| {
             *values = Reservation::default();
             generated_bytes

@@ -8,7 +8,7 @@ use matrixkv_base::{
     types::{Instant, KeyRange, StoreId},
     wire::{EtcdMessage, EtcdPort, ForwardedRequest, Response, StoreInfo},
 };
-use matrixkv_etcd::{Error, Host, Node, ResultFuture, Permit, MemoryPoolKind, rows::RESERVED_RANGE_START};
+use matrixkv_etcd::{Error, Host, MemoryPoolKind, Node, Permit, ResultFuture, rows::RESERVED_RANGE_START};
 use matrixkv_node::{
     gateway::Gateway,
     router::{CallError, Router},
@@ -82,7 +82,9 @@ impl Host for NodeHost {
     fn reserve_memory(&self, pool: MemoryPoolKind, bytes: usize) -> Option<Permit<'static>> {
         let pool = match pool {
             MemoryPoolKind::Requests => &self.gateway.budget.request_body_bytes,
-            MemoryPoolKind::RangeReads if !self.gateway.budget.response_bytes.would_stay_quarter_free(bytes) => return None,
+            MemoryPoolKind::RangeReads if !self.gateway.budget.response_bytes.would_stay_quarter_free(bytes) => {
+                return None;
+            }
             MemoryPoolKind::Responses | MemoryPoolKind::RangeReads => &self.gateway.budget.response_bytes,
             MemoryPoolKind::Events => &self.gateway.budget.queued_response_bytes,
         };

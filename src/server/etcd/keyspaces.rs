@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use matrixkv_base::wire::Program;
 use matrixkv_client::api::keyspaces::Keyspace;
 use matrixkv_etcd::{
-    KeyspaceReport, EtcdLayer, fence_off_log_appliers,
+    EtcdLayer, KeyspaceReport, fence_off_log_appliers,
     rows::{self, RESTORE_REVISION_BUMP},
 };
 use matrixkv_node::{

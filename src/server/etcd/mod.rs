@@ -127,7 +127,7 @@ impl DynHandler for Handler {
         Box::pin(self.0.clone().respond(request))
     }
 
-    fn refuse_unless_probe(&self, request: &Request, error: Error) -> Option<Response> {
+    fn reject_unless_health_probe(&self, request: &Request, error: Error) -> Option<Response> {
         // API calls always use POST. All other requests are treated as health probes.
         (request.method() == Method::POST)
             .then(|| Connection::error_response(request.headers(), &to_etcd_error(error).into()))

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use matrixkv_base::{mutex::lock, types::User};
 use matrixkv_client::api::keyspaces::Keyspace;
-use matrixkv_etcd::{ConnectedClient, ResultFuture, Permit, Status};
+use matrixkv_etcd::{ConnectedClient, Permit, ResultFuture, Status};
 use matrixkv_node::{
     access::{Caller, Token},
     gateway::{Gateway, UserSyncResult},

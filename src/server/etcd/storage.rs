@@ -10,7 +10,7 @@ use matrixkv_base::{
     types::{KeyRange, Order},
     wire::{Edit, Op, OpResult, Program, ProgramResult, ScanDetail},
 };
-use matrixkv_etcd::{DiskSpacePolicy, StalenessBound, ResultFuture, RowPage, Scan, ScanQueue, StaleRead, Storage};
+use matrixkv_etcd::{DiskSpacePolicy, ResultFuture, RowPage, Scan, ScanQueue, StaleRead, StalenessBound, Storage};
 use matrixkv_node::{
     budget::PAGE_BYTES_MAX,
     error::Error,

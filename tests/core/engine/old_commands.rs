@@ -8,7 +8,7 @@ use matrixkv::{
     engine::{Batch, Engine, EngineError, Table},
     prophet::{MetaMachine, Prophet},
     raft::{ApplyState, Machine},
-    shard::{Command, ApplySideEffect, KvMachine, ProposalContext, Row, ShardStats},
+    shard::{ApplySideEffect, Command, KvMachine, ProposalContext, Row, ShardStats},
     types::{ClusterId, ClusterVersion, Epoch, KeyRange, NodeToken, ReplicaId, Shard, ShardId},
     wire::{Edit, MemberInfo, StoreState, Write, encode},
 };

@@ -5,7 +5,9 @@ mod search;
 use std::{collections::VecDeque, time::Duration};
 
 use matrixkv::{
-    fencing::{Caller, CallerStatus, MessageDisposition, FenceReason, Fencing, FencingDecision, IgnoreReason, LocalDataDir},
+    fencing::{
+        Caller, CallerStatus, FenceReason, Fencing, FencingDecision, IgnoreReason, LocalDataDir, MessageDisposition,
+    },
     types::{CallId, DataDirVersion, Incarnation, Instant, NodeToken, StoreId},
     wire::{Body, Request, Response},
 };
@@ -110,7 +112,11 @@ fn a_restarted_node_is_admitted_and_an_old_copy_exits() {
         // A copy stays one after it has written more than its original.
         returning.caller.durable_batch_count = 10_000;
         assert_eq!(greet(&mut returning, &mut witness), [refusal, None]);
-        assert_eq!(witness.admission.to_saved_state().data_dirs[&NodeToken(2)], version(1, 512), "greetings move no memory");
+        assert_eq!(
+            witness.admission.to_saved_state().data_dirs[&NodeToken(2)],
+            version(1, 512),
+            "greetings move no memory"
+        );
         assert_eq!([witness.takes(returning.caller), returning.takes(witness.caller)], [refusal.is_none(); 2]);
     }
 }

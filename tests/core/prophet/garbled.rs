@@ -54,7 +54,11 @@ fn healthy() -> (Member, Vec<Body>) {
         ProphetRequest::Register(Box::new(store(0, 30, 1))),
         ProphetRequest::Cluster,
         ProphetRequest::AllocateSplitIds { shard: left.id, replicas: 3 },
-        ProphetRequest::CheckShardMembership(vec![MembershipQuery { shard: left.id, replica: ReplicaId(5), conf_ver: 1 }]),
+        ProphetRequest::CheckShardMembership(vec![MembershipQuery {
+            shard: left.id,
+            replica: ReplicaId(5),
+            conf_ver: 1,
+        }]),
         ProphetRequest::Settings,
         ProphetRequest::Operators,
         ProphetRequest::Explain(left.id),

@@ -112,7 +112,10 @@ impl Group {
     fn ask_to_join(&mut self, node: u64, name: &str) -> JoinReply {
         match self.ask(|ticket| Input::Join {
             ticket,
-            request: JoinRequest { member: member(node, name), supported_cluster_version: ClusterVersion::NEWEST_SUPPORTED },
+            request: JoinRequest {
+                member: member(node, name),
+                supported_cluster_version: ClusterVersion::NEWEST_SUPPORTED,
+            },
         }) {
             Send::JoinReply { reply, .. } => reply,
             other => panic!("{other:?}"),

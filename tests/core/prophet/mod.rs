@@ -16,7 +16,7 @@ use matrixkv::{
     config::{ClusterSettings, Config},
     engine::{Batch, Engine, Table},
     env::MemoryDisk,
-    prophet::{Input, MemberExit, Prophet, ProphetConfig, Send, ReplyTicket},
+    prophet::{Input, MemberExit, Prophet, ProphetConfig, ReplyTicket, Send},
     types::{
         ClusterId, ClusterVersion, Incarnation, Instant, NodeToken, Peer, PeerRole, ReplicaId, Rng, Shard, ShardRoute,
         StoreId,
@@ -771,7 +771,8 @@ fn a_second_founding_leaves_the_rows_of_a_single_one() {
         for _ in 0..foundings {
             let mut batch = Batch::new(engine.view());
             let founder = member(1, "first");
-            Prophet::write_bootstrap(CLUSTER, &founder, ClusterVersion::NEWEST_SUPPORTED, settings(), &mut batch).unwrap();
+            Prophet::write_bootstrap(CLUSTER, &founder, ClusterVersion::NEWEST_SUPPORTED, settings(), &mut batch)
+                .unwrap();
             engine.commit(batch).unwrap();
         }
         let view = engine.view();

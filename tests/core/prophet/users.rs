@@ -109,7 +109,8 @@ fn of_founder(ticket: ReplyTicket, request: ProphetRequest) -> Input {
     Input::Request { ticket, node: NodeToken(FOUNDER), request }
 }
 
-const PUT_ROOT: fn(ReplyTicket) -> Input = |ticket| of_founder(ticket, ProphetRequest::PutUser(user("root", Role::Admin)));
+const PUT_ROOT: fn(ReplyTicket) -> Input =
+    |ticket| of_founder(ticket, ProphetRequest::PutUser(user("root", Role::Admin)));
 const REGISTER: fn(ReplyTicket) -> Input = |ticket| Input::Request { ticket, node: NodeToken(2), request: register(2) };
 const JOIN: fn(ReplyTicket) -> Input = |ticket| Input::Join {
     ticket,
@@ -162,7 +163,10 @@ fn several_untrusted_nodes_get_users_only_by_a_restore() {
 #[test]
 fn of_a_first_user_and_a_new_node_that_come_together_only_the_first_is_accepted() {
     for inputs in [[PUT_ROOT, REGISTER], [REGISTER, PUT_ROOT], [PUT_ROOT, JOIN], [JOIN, PUT_ROOT]] {
-        assert_eq!(Member::single(ClusterVersion::NEWEST_SUPPORTED, default_settings()).accepts_together(inputs), [true, false]);
+        assert_eq!(
+            Member::single(ClusterVersion::NEWEST_SUPPORTED, default_settings()).accepts_together(inputs),
+            [true, false]
+        );
         assert_eq!(Member::single(ClusterVersion::NEWEST_SUPPORTED, config()).accepts_together(inputs), [true, true]);
     }
     // The log of a new leader may have either of them.

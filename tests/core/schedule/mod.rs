@@ -198,7 +198,10 @@ fn a_missing_voter_is_added() {
     let mut made = Made::new(3);
     let heartbeat = made.shard(1, &[1, 2]);
     let draft = draft(made.check(&heartbeat));
-    assert_eq!((draft.kind, draft.add_replica_on, draft.replica_to_remove), (OperatorKind::Repair, Some(StoreId(3)), None));
+    assert_eq!(
+        (draft.kind, draft.add_replica_on, draft.replica_to_remove),
+        (OperatorKind::Repair, Some(StoreId(3)), None)
+    );
     let replicated = made.shard(2, &[1, 2, 3]);
     assert_eq!(made.check(&replicated), CheckResult::Healthy);
 }

@@ -209,7 +209,8 @@ fn any(rng: &mut Rng) -> Made {
 pub fn steps(made: &Made, shard: ShardId, draft: &OperatorDraft) -> Vec<ShardStep> {
     let known = &made.view.shards[&shard].route.shard;
     let peer = |replica: Option<ReplicaId>| replica.and_then(|replica| known.peer(replica)).copied();
-    let new = draft.add_replica_on.map(|store| Peer { replica: replica(shard.0, store.0), store, role: PeerRole::Learner });
+    let new =
+        draft.add_replica_on.map(|store| Peer { replica: replica(shard.0, store.0), store, role: PeerRole::Learner });
     let put = new.map(ShardStep::PutPeer);
     put.into_iter()
         .chain(peer(draft.transfer_to).map(ShardStep::TransferLeader))

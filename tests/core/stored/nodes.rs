@@ -6,7 +6,7 @@ use matrixkv::{
     config::{ClusterSettings, Config},
     stored::saved_versions::{SavedFenceReason, SavedFencingState},
     types::{ClusterVersion, DataDirVersion, Incarnation, NodeToken, ShardId, StoreId},
-    wire::{EtcdPort, SelfReportedCondition, HealthReport, OperatorInfo, StoreInfo, StoreState, decode, encode},
+    wire::{EtcdPort, HealthReport, OperatorInfo, SelfReportedCondition, StoreInfo, StoreState, decode, encode},
 };
 use proptest::{collection::vec, option, prelude::*, sample::subsequence};
 

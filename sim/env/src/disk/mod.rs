@@ -34,7 +34,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::env::{Disk, File, Lock, DiskSpaceStats};
+use matrixkv::env::{Disk, DiskSpaceStats, File, Lock};
 
 pub use file::SimFile;
 

@@ -7,8 +7,8 @@ use madsim::{
 };
 use matrixkv::{
     env::{
-        Channel, Identity, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup, PeerIdentityMatch, Platform, PortKind,
-        SharedIdentity, Transport, failures,
+        Channel, Identity, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup, PeerIdentityMatch, Platform,
+        PortKind, SharedIdentity, Transport, failures,
     },
     types::{CallId, ClusterId, Incarnation, NodeToken},
     wire::{Body, Request, Response},

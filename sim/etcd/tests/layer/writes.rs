@@ -110,9 +110,10 @@ fn a_late_write_of_an_applier_does_not_enter_a_restored_keyspace() {
         let write = |key, edit| Step::Write(key, edit, Ttl::Forever);
         cluster.tamper(|stored| {
             let copy = |lane: Bytes| write(lane.clone(), Edit::Put(stored.get(&lane).unwrap()));
-            for then in
-                [vec![write(layout().applier_id_key(), Edit::Remove)], layout().fencing_token_keys().map(copy).collect()]
-            {
+            for then in [
+                vec![write(layout().applier_id_key(), Edit::Remove)],
+                layout().fencing_token_keys().map(copy).collect(),
+            ] {
                 stored.run(&fence_off_log_appliers(Program { then, ..Program::default() }));
             }
         });

@@ -6,7 +6,7 @@ use matrixkv::{
     config::{ClusterSettings, Config},
     engine::{Batch, Engine},
     env::Disk,
-    prophet::{Input, Prophet, ProphetConfig, Send, ReplyTicket},
+    prophet::{Input, Prophet, ProphetConfig, ReplyTicket, Send},
     types::{ClusterId, ClusterVersion, Incarnation, Instant, NodeToken, ReplicaId, Rng},
     wire::{MemberInfo, ProphetReply, ProphetRequest},
 };
@@ -44,7 +44,8 @@ impl Member {
             rpc_address: "prophet:2".into(),
             voter: true,
         };
-        Prophet::write_bootstrap(ClusterId(1), &founder, ClusterVersion::NEWEST_SUPPORTED, settings, &mut batch).map_err(text)?;
+        Prophet::write_bootstrap(ClusterId(1), &founder, ClusterVersion::NEWEST_SUPPORTED, settings, &mut batch)
+            .map_err(text)?;
         engine.commit(batch).map_err(text)?;
         let (now, config) = (Instant(1), ProphetConfig { initial_split_keys: cuts, ..ProphetConfig::new(&config) });
         let prophet = Prophet::open(now, Incarnation(1), config, Rng::new(1), &engine.view()).map_err(text)?;

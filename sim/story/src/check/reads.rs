@@ -236,7 +236,7 @@ fn explain(key: &[u8], changes: &[Applied], found: Option<u64>, asked: Duration)
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{RowChangeCause, Epoch, ReplicaId, RowChange, TracedRowSummary, ShardId, TraceEvent};
+    use matrixkv::types::{Epoch, ReplicaId, RowChange, RowChangeCause, ShardId, TraceEvent, TracedRowSummary};
 
     use super::*;
 

@@ -329,7 +329,10 @@ impl History {
                 self.read_rows(call, &rows, next.as_deref().unwrap_or(&range.end));
             }
             (Op::Txn(op), OpResult::Txn(answer)) => self.read_in_transaction(call, op, answer),
-            (Op::Export { view, .. }, OpResult::Exported(ExportedPage { rows, shard_end_key: end, next_page_cursor: next, .. })) => {
+            (
+                Op::Export { view, .. },
+                OpResult::Exported(ExportedPage { rows, shard_end_key: end, next_page_cursor: next, .. }),
+            ) => {
                 let holds_view = |other: &&Call| match other.answer {
                     Some((_, OpResult::Exported(ExportedPage { next_page_cursor: Some((_, held)), .. }))) => {
                         Some(*held) == *view

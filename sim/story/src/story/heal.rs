@@ -143,7 +143,9 @@ impl Cluster {
             cluster.deliver(WAVES_MAX, &[]);
             match cluster.requests.all.last().and_then(|request| request.answer.clone()) {
                 Some((_, DataReply::Refused(why))) => Some(format!("store {leader} refuses key {key}: {why}")),
-                Some((_, DataReply::OutcomeUnknown(_))) | None => Some(format!("store {leader} does not serve key {key}")),
+                Some((_, DataReply::OutcomeUnknown(_))) | None => {
+                    Some(format!("store {leader} does not serve key {key}"))
+                }
                 Some((_, DataReply::Done(answer))) => {
                     done = Some(answer);
                     None

@@ -52,7 +52,9 @@ impl Kind {
             Input::SnapshotChunkAck(_) => Kind::ChunkAck,
             Input::RemovedByPeer(_) | Input::RemovedByProphet(_) => Kind::Removed,
             Input::StoreAlive { .. } => Kind::Alive,
-            Input::LeadershipConfirmations { confirmations, .. } if confirmations[0].kind == LeadershipCheckKind::Request => {
+            Input::LeadershipConfirmations { confirmations, .. }
+                if confirmations[0].kind == LeadershipCheckKind::Request =>
+            {
                 Kind::Confirm
             }
             Input::LeadershipConfirmations { .. } => Kind::ConfirmAck,

@@ -43,7 +43,9 @@ impl Cluster {
         let key = || Bytes::copy_from_slice(words.word(2).as_bytes());
         let op = match words.word(0) {
             "clear" => RangeOp::Delete(range(words, 2)),
-            "list" => RangeOp::ListForWatch { range: range(words, 2), rows_max: words.number(4) as u32, bytes_max: u32::MAX },
+            "list" => {
+                RangeOp::ListForWatch { range: range(words, 2), rows_max: words.number(4) as u32, bytes_max: u32::MAX }
+            }
             "merge" => RangeOp::Merge(key()),
             "absorb" => {
                 let (count, ticket) = (self.requests.offers.len(), self.requests.next_ticket());

@@ -119,7 +119,11 @@ impl Cluster {
     fn begin_last_turn(&mut self, id: u64) {
         let node = self.node(id);
         let ready = node.store.ready(&mut Batch::new(node.disk.view())).unwrap();
-        ready.trace_events.iter().filter(|fact| fact.is_visible_before_batch_commit()).for_each(|fact| self.observe(id, fact));
+        ready
+            .trace_events
+            .iter()
+            .filter(|fact| fact.is_visible_before_batch_commit())
+            .for_each(|fact| self.observe(id, fact));
         ready.send_before_commit.into_iter().for_each(|send| self.dispatch(id, send));
     }
 

@@ -6,9 +6,10 @@ use matrixkv::{
     store::Send,
     types::{Shard, TraceEvent},
     wire::{
-        ChangeEvent, ChangeKind, ConditionalWriteResult, LeadershipCheckMessage, ConsistentSnapshotReply, ConsistentSnapshotRow,
-        DataReply, ExportedPage, FoundValue, ObservedKey, OpResult, PollOutcome, ProgramResult, RaftMessage,
-        RangeReply, ReadDetail, Refusal, RefusalCause, SpanUpdate, StepResult, TxnReply, WriteReplyDetail, WriteResult,
+        ChangeEvent, ChangeKind, ConditionalWriteResult, ConsistentSnapshotReply, ConsistentSnapshotRow, DataReply,
+        ExportedPage, FoundValue, LeadershipCheckMessage, ObservedKey, OpResult, PollOutcome, ProgramResult,
+        RaftMessage, RangeReply, ReadDetail, Refusal, RefusalCause, SpanUpdate, StepResult, TxnReply, WriteReplyDetail,
+        WriteResult,
     },
 };
 use protobuf::Message as _;

@@ -182,8 +182,10 @@ fn a_start_that_is_short_of_space_changes_few_pages() {
     let image = disk.image();
     let [few, all] = [50, 5000].map(|segment_rows| {
         disk.put_back(&image);
-        let (before, sizes) =
-            (disk.counters().bytes_written, EngineOptions { rows_per_flush_max: segment_rows, ..EngineOptions::default() });
+        let (before, sizes) = (
+            disk.counters().bytes_written,
+            EngineOptions { rows_per_flush_max: segment_rows, ..EngineOptions::default() },
+        );
         let engine =
             Engine::open_with(&disk.mount(), &path(), &EngineOptions { checkpoint_on_open: true, ..sizes }).unwrap();
         let written = disk.counters().bytes_written - before;

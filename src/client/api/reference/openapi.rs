@@ -67,7 +67,8 @@ impl OpenApiBuilder {
 
     pub fn finish(mut self, text: &str) -> Value {
         let content = json!({ "application/json": { "schema": self.response_schemas.subschema_for::<Written>() } });
-        let errors = SHARED_ERROR_RESPONSES.map(|(_, name, text)| (name.into(), json!({ "description": text, "content": content })));
+        let errors = SHARED_ERROR_RESPONSES
+            .map(|(_, name, text)| (name.into(), json!({ "description": text, "content": content })));
         let mut schemas = self.response_schemas.take_definitions(true);
         for (name, schema) in self.request_schemas.take_definitions(true) {
             let other = schemas.insert(name.clone(), schema.clone());

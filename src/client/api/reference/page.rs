@@ -35,7 +35,9 @@ pub(super) fn page(api: &Value) -> String {
     for tag in array_items(&api["tags"]).iter().filter(|tag| tag["name"] != KEYS_GROUP) {
         page.text += &format!("\n## {}\n\n{}\n", expect_str(&tag["name"]), expect_str(&tag["description"]));
         for (path, methods) in json_object_entries(&api["paths"]) {
-            for (method, operation) in json_object_entries(methods).filter(|(_, operation)| operation["tags"][0] == tag["name"]) {
+            for (method, operation) in
+                json_object_entries(methods).filter(|(_, operation)| operation["tags"][0] == tag["name"])
+            {
                 page.render_route(&format!("{} {path}", method.to_uppercase()), operation);
             }
         }
@@ -103,7 +105,8 @@ impl<'a> Page<'a> {
     fn fields(&mut self, object: &'a Value) {
         // Sort by position in `required`, the only list that preserves the declaration order of the fields.
         let position = |field: &str| array_items(&object["required"]).iter().position(|other| other == field);
-        let mut fields: Vec<_> = json_object_entries(&object["properties"]).filter(|(_, field)| field["const"].is_null()).collect();
+        let mut fields: Vec<_> =
+            json_object_entries(&object["properties"]).filter(|(_, field)| field["const"].is_null()).collect();
         fields.sort_by_key(|(field, _)| position(field).unwrap_or(usize::MAX));
         let row = |(field, schema): (&String, &'a Value)| {
             [

@@ -179,8 +179,12 @@ impl Route<'_> {
 }
 
 fn add_text_key_routes(api: &mut OpenApiBuilder) {
-    api.route("POST /set", "set", "Writes a key.").takes_json_body(Pair { key: "greeting", value: "hello" }).with_value_write_parameters();
-    api.route("POST /delete", "delete", "Removes a key.").takes_json_body(Key { key: "farewell" }).with_common_write_headers();
+    api.route("POST /set", "set", "Writes a key.")
+        .takes_json_body(Pair { key: "greeting", value: "hello" })
+        .with_value_write_parameters();
+    api.route("POST /delete", "delete", "Removes a key.")
+        .takes_json_body(Key { key: "farewell" })
+        .with_common_write_headers();
     api.route("GET /get", "get", "Reads a key.")
         .required_parameter("query", "key", key_schema(), "greeting", "The key.")
         .with_conditional_read_responses()
@@ -245,7 +249,9 @@ fn add_binary_key_routes(api: &mut OpenApiBuilder) {
         .with_key_in_path()
         .takes_binary_body("hello", "The value.")
         .with_value_write_parameters();
-    api.route("DELETE /kv/{key}", "deleteBytes", "Removes a key of any bytes.").with_key_in_path().with_common_write_headers();
+    api.route("DELETE /kv/{key}", "deleteBytes", "Removes a key of any bytes.")
+        .with_key_in_path()
+        .with_common_write_headers();
     api.route("POST /import", "import", "Writes a key that is too long for a URL.")
         .required_parameter(
             "query",
@@ -261,7 +267,9 @@ fn add_binary_key_routes(api: &mut OpenApiBuilder) {
 fn add_batch_routes(api: &mut OpenApiBuilder) {
     let example = concat!(r#"{"op":"set","key":"a","value":"1"}"#, "\n", r#"{"op":"get","key":"b"}"#, "\n");
     api.route("POST /batch", "batch", "Runs up to 1,000 independent gets, sets and deletions.")
-        .with_description("The parts are not atomic, and have no order. docs/reference/batches.md describes their fields.")
+        .with_description(
+            "The parts are not atomic, and have no order. docs/reference/batches.md describes their fields.",
+        )
         .requires_role(Role::Client)
         .optional_parameter(
             "header",
@@ -270,7 +278,11 @@ fn add_batch_routes(api: &mut OpenApiBuilder) {
             "With any value, lines name the nodes that lead their keys.",
         )
         .takes_json_lines_body(example, "A part in each line.")
-        .responds_with_media_type(200, MEDIA_TYPE, "A line with the status of each part, in the order in which they end.")
+        .responds_with_media_type(
+            200,
+            MEDIA_TYPE,
+            "A line with the status of each part, in the order in which they end.",
+        )
         .responds_json::<Written>(404, "The node runs a build without this route.")
         .with_error_statuses(&[504]);
 }
@@ -281,7 +293,9 @@ fn add_transaction_routes(api: &mut OpenApiBuilder) {
         "then": [{ "op": "get", "key": "greeting" }, { "op": "add", "key": "visits", "by": 1 }]
     }"#;
     api.route("POST /txn", "txn", "Reads and writes several keys at one moment.")
-        .with_description("Transactions are strictly serializable. The user needs the rights for the keys of both branches.")
+        .with_description(
+            "Transactions are strictly serializable. The user needs the rights for the keys of both branches.",
+        )
         .requires_role(Role::Client)
         .with_idempotency_headers(
             "A random name of this transaction. A copy within ten minutes gets its branch, and changes nothing.",
@@ -322,8 +336,9 @@ fn add_range_routes(api: &mut OpenApiBuilder) {
             .responds_json::<Written>(404, "Some nodes run a build without this route.")
     }
     let route = api.route("GET /watch", "watch", "Sends the changes of keys, as server-sent events.");
-    let mut route =
-        route.with_description("It takes a key, a prefix or a range. Without any it watches all keys, or those of its token.");
+    let mut route = route.with_description(
+        "It takes a key, a prefix or a range. Without any it watches all keys, or those of its token.",
+    );
     for (name, meaning) in [
         ("key", "One key"),
         ("prefix", "The beginning of the keys"),
@@ -347,7 +362,11 @@ fn add_range_routes(api: &mut OpenApiBuilder) {
             "The `id` of the last event that has arrived. The watch goes on behind it.",
         );
     let route = api.route("POST /watch", "watchFrom", "Sends these changes for a token that is too long for a URL.");
-    describe_watch_route(route.takes_json_body(Watch { prefix: Some("jobs/".into()), list: Some(true), ..Watch::default() }));
+    describe_watch_route(route.takes_json_body(Watch {
+        prefix: Some("jobs/".into()),
+        list: Some(true),
+        ..Watch::default()
+    }));
     api.route("POST /delete-range", "deleteRange", "Removes the keys of a prefix or a range, or all keys.")
         .with_description(
             "Each shard removes its keys by itself. After 504 a part may be removed, and a repetition finishes it.",
@@ -397,7 +416,9 @@ fn add_cluster_state_routes(api: &mut OpenApiBuilder) {
         .requires_role(Role::Viewer)
         .responds_json::<Operators>(200, "The operators and decisions.");
     api.route("GET /explain", "explain", "Says why the replicas of a shard are where they are.")
-        .with_description("A shard that does not exist gets 400, and one that has not reported to Prophet yet gets 503.")
+        .with_description(
+            "A shard that does not exist gets 400, and one that has not reported to Prophet yet gets 503.",
+        )
         .requires_role(Role::Viewer)
         .required_parameter(
             "query",
@@ -471,7 +492,9 @@ fn add_admin_command_routes(api: &mut OpenApiBuilder) {
     .requires_role(Role::Viewer)
     .responds_json::<Upgrade>(200, "The versions.");
     api.route("POST /upgrade", "finishUpgrade", "Finishes an upgrade that nodes hold open.")
-        .with_description("It gets 400 while a node runs an older build. Repeat it if the asked node restarts before the end.")
+        .with_description(
+            "It gets 400 while a node runs an older build. Repeat it if the asked node restarts before the end.",
+        )
         .requires_role(Role::Admin)
         .takes_json_body(UpgradeCommand::Finish {})
         .responds_json::<Upgrade>(200, "The version of the cluster rises within a few heartbeats.");
@@ -483,7 +506,9 @@ fn add_admin_command_routes(api: &mut OpenApiBuilder) {
         .requires_role(Role::Viewer)
         .responds_json::<Restored>(200, "The restore for which the node waits, or its last one.");
     api.route("POST /restored", "confirmRestore", "Lets a waiting restore go on without some stores, or with a loss.")
-        .with_description("The waiting nodes keep this in memory only, so repeat it if all of them restart before the decision.")
+        .with_description(
+            "The waiting nodes keep this in memory only, so repeat it if all of them restart before the decision.",
+        )
         .requires_role(Role::Admin)
         .takes_json_body(ConfirmRestore { name: "monday".into(), without: vec!["node2".into()], accept_loss: false })
         .responds_json::<Restored>(200, "The restore afterwards.");
@@ -647,7 +672,11 @@ fn add_console_routes(api: &mut OpenApiBuilder) {
         "text/css",
         "The styles.",
     );
-    api.route("GET /ui/icon.svg", "consoleIcon", "Gives its icon.").responds_with_media_type(200, "image/svg+xml", "The icon.");
+    api.route("GET /ui/icon.svg", "consoleIcon", "Gives its icon.").responds_with_media_type(
+        200,
+        "image/svg+xml",
+        "The icon.",
+    );
     api.route("GET /ui/events", "consoleEvents", "Sends the page what changes, as server-sent events.")
         .with_description("The stream has no end. Its events serve the console alone, and may change with any release.")
         .requires_role(Role::Viewer)

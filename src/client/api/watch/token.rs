@@ -100,13 +100,24 @@ impl Token {
         if parts.is_empty() || is_listing && !has_initial_list {
             return Err(BadToken::Corrupt);
         }
-        Ok(Token { cluster, start: start.to_vec(), end: from.to_vec(), has_initial_list, is_listing, delivered_revisions_by_range: spans })
+        Ok(Token {
+            cluster,
+            start: start.to_vec(),
+            end: from.to_vec(),
+            has_initial_list,
+            is_listing,
+            delivered_revisions_by_range: spans,
+        })
     }
 
     /// Encodes the token for use as the `id` of an event.
     pub fn encode(&self) -> String {
         let Token { cluster, has_initial_list, is_listing, .. } = *self;
-        let spans = self.delivered_revisions_by_range.within(&self.start, &self.end).map(|(_, end, revision)| (end, revision)).collect();
+        let spans = self
+            .delivered_revisions_by_range
+            .within(&self.start, &self.end)
+            .map(|(_, end, revision)| (end, revision))
+            .collect();
         encode_with_checksum(
             TOKEN_FORMAT_VERSION,
             &EncodedToken { cluster, lists: has_initial_list, is_listing, start: &self.start, spans },

@@ -297,7 +297,8 @@ impl Engine {
 
     /// Returns whether a flush or rewrite requested by a scrub is still pending, and is not waiting for disk space.
     pub fn is_scrub_repair_pending(&self) -> bool {
-        self.0.scrub_repairs.pending_repair() != ScrubRepairAction::None && self.0.scrub_repairs.required_free_bytes() == 0
+        self.0.scrub_repairs.pending_repair() != ScrubRepairAction::None
+            && self.0.scrub_repairs.required_free_bytes() == 0
     }
 
     /// Returns the free disk space in bytes that is needed to repair a corrupt block, or `None` if no repair is waiting

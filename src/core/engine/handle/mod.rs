@@ -169,7 +169,8 @@ impl Engine {
             // Any further redb commit frees them, so make one by incrementing the stored count of startups.
             return if sizes.checkpoint_on_open { self.increment_start_count().map(drop) } else { Ok(()) };
         }
-        wal.resume_appending(&recovered, &startup_marker_batch(self.increment_start_count()?)).map_err(EngineError::from_redb)?;
+        wal.resume_appending(&recovered, &startup_marker_batch(self.increment_start_count()?))
+            .map_err(EngineError::from_redb)?;
         let mut memtable = self.memtable();
         let mut segments = recovered.into_iter().peekable();
         while let Some(RecoveredSegment { rows, wal_position, .. }) = segments.next() {

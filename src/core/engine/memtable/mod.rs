@@ -177,7 +177,8 @@ impl Memtable {
     }
 
     pub fn backlog(&self) -> FlushBacklog {
-        let rows = (self.keys_per_flush_multiplier * self.estimated_flush_pages() + self.flushed_tables.deferred_rows.len()) as u64;
+        let rows = (self.keys_per_flush_multiplier * self.estimated_flush_pages()
+            + self.flushed_tables.deferred_rows.len()) as u64;
         FlushBacklog { rows, bytes: self.bytes, has_frozen_segment: self.is_frozen() }
     }
 

@@ -17,7 +17,7 @@ use super::{
     EngineError,
     health::DiskHealth,
     memtable::FlushBacklog,
-    repair::scrub::{ScrubRepairAction, PendingScrubRepair},
+    repair::scrub::{PendingScrubRepair, ScrubRepairAction},
     tree::{
         FILE_TO_ROW_RATIO, Tree,
         files::{occupied_bytes, parent_dir},
@@ -125,7 +125,11 @@ impl Reclaimer {
         let repair = engine.scrub_repairs.pending_repair();
         let needed = engine.scrub_repairs.required_free_bytes().max(self.disk_reserve_bytes / 2);
         let has_space = available >= needed;
-        engine.scrub_repairs.set_required_free_bytes(if has_space || repair == ScrubRepairAction::None { 0 } else { needed });
+        engine.scrub_repairs.set_required_free_bytes(if has_space || repair == ScrubRepairAction::None {
+            0
+        } else {
+            needed
+        });
         let for_scrub = match repair {
             _ if !has_space => None,
             ScrubRepairAction::None => None,
@@ -172,8 +176,8 @@ impl Reclaimer {
         let DiskUsage { occupied_bytes: occupied, reclaimable_bytes: slack } =
             DiskUsage::estimate(tree, disk, path, live, pages)?;
         self.lowest_reclaimable_bytes = self.lowest_reclaimable_bytes.min(slack);
-        let is_lightly_loaded = count_calls_since_change(&mut self.flush_idle_tracker, tree.last_flush().0)
-            >= ACTIVITY_WINDOW_CHECKS;
+        let is_lightly_loaded =
+            count_calls_since_change(&mut self.flush_idle_tracker, tree.last_flush().0) >= ACTIVITY_WINDOW_CHECKS;
         let is_idle =
             count_calls_since_change(&mut self.flush_backlog_idle_tracker, backlog.rows) == ACTIVITY_WINDOW_CHECKS;
         let shrink_job =
@@ -191,7 +195,8 @@ impl Reclaimer {
         // Start a postponed rewrite as soon as it can no longer wait. The check below might never start it: that check
         // considers only the reclaimable space gained since the last shrink job, and the space that this rewrite would
         // free was already there (`lowest_reclaimable_bytes`).
-        if self.is_file_rewrite_postponed && !may_postpone_file_rewrite(tree, pages, available, self.disk_reserve_bytes) {
+        if self.is_file_rewrite_postponed && !may_postpone_file_rewrite(tree, pages, available, self.disk_reserve_bytes)
+        {
             return Ok((slack, shrink_job(SHRINK_GC_LIVE_RATIO_MAX)));
         }
         // Detect whether a bulk deletion is in progress. Rewriting the data file at such a time would waste work on

@@ -16,7 +16,7 @@ use crate::{
         memtable::FlushBacklog,
         numbers::FlushNumber,
         reclaim::usage::{LiveDataSize, live_tree_bytes, space_needed_for_flush},
-        repair::scrub::{ScrubRepairAction, PendingScrubRepair},
+        repair::scrub::{PendingScrubRepair, ScrubRepairAction},
         tree::{
             FILE_TO_ROW_RATIO, Tree,
             files::{occupied_bytes, parent_dir, temp_path},
@@ -157,7 +157,11 @@ impl ShrinkJob {
         }
         planted!(
             ScrubReportsFalseRepair,
-            scrub_repairs.mark_repair_done(if self.is_done() { self.repair_requested_by_scrub } else { ScrubRepairAction::None })
+            scrub_repairs.mark_repair_done(if self.is_done() {
+                self.repair_requested_by_scrub
+            } else {
+                ScrubRepairAction::None
+            })
         );
     }
 
@@ -175,7 +179,8 @@ impl ShrinkJob {
             self.disk_reserve_bytes / 4 + (tree.engine_options().segment_bytes as u64).min(self.disk_reserve_bytes / 4);
         let has_space = disk.space(parent_dir(path)).map_err(EngineError::from_redb)?.available_bytes >= needed;
         planted!(GcUsesLastSpace, let has_space = true);
-        let awaited_flush = if tree.flushed_tables().deferred_rows.oldest_flush.is_some_and(|oldest| oldest <= awaited) {
+        let awaited_flush = if tree.flushed_tables().deferred_rows.oldest_flush.is_some_and(|oldest| oldest <= awaited)
+        {
             tree.begin_merging_deferred_rows();
             awaited
         } else if tree.begin_garbage_collection(self.gc_live_ratio_max.filter(|_| has_space), flush_at_start.next()) {
@@ -214,8 +219,9 @@ impl ShrinkJob {
             let is_wasteful = before.saturating_sub(copy)
                 > self.reclaimable_bytes_max.min(slack_max).max(copy / REWRITE_WASTE_THRESHOLD_DIVISOR);
             let is_repair = self.repair_requested_by_scrub == ScrubRepairAction::RewriteFile;
-            let is_postponed =
-                is_wasteful && !is_repair && may_postpone_file_rewrite(tree, before, available, self.disk_reserve_bytes);
+            let is_postponed = is_wasteful
+                && !is_repair
+                && may_postpone_file_rewrite(tree, before, available, self.disk_reserve_bytes);
             probe!(DiskSpace, is_postponed, "a rewrite waits for the views of the file that the last one replaced");
             if !is_wasteful && !is_repair || is_postponed || available < kept + needed {
                 if is_repair {

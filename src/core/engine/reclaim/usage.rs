@@ -47,8 +47,11 @@ impl DiskUsage {
         pages: u64,
     ) -> Result<DiskUsage, EngineError> {
         let live_pages = (live_tree_bytes(tree, live)? as f64 * tree.lowest_file_to_row_ratio()) as u64;
-        let long =
-            if tree.flushed_tables().value_log.is_some() { occupied_bytes(disk, &value_log::value_log_path(path))? } else { 0 };
+        let long = if tree.flushed_tables().value_log.is_some() {
+            occupied_bytes(disk, &value_log::value_log_path(path))?
+        } else {
+            0
+        };
         // Garbage collection skips extents that are almost fully live, so their garbage does not count as reclaimable.
         let live_long = tree
             .value_log_extents()

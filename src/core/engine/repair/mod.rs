@@ -85,7 +85,11 @@ impl<'a> RepairView<'a> {
         let values = Vec::from_iter(self.health.corrupt_values.values().values().cloned());
         values
             .into_iter()
-            .map(|(key, pointer)| CorruptValue { summary_with_updated_header: self.summary_with_updated_header(&key), key, pointer })
+            .map(|(key, pointer)| CorruptValue {
+                summary_with_updated_header: self.summary_with_updated_header(&key),
+                key,
+                pointer,
+            })
             .collect()
     }
 

@@ -44,7 +44,9 @@ impl SalvagedRows {
     /// time on a disk from `new_disk`. redb also writes its header on every open, so that disk should keep writes away
     /// from the real one.
     pub fn open<D: Disk>(new_disk: impl Fn() -> D, path: &Path) -> Result<SalvagedRows, EngineError> {
-        let open = |health| open_database(new_disk().open(path).map_err(EngineError::from_redb)?, DEFAULT_PAGE_CACHE_BYTES, health);
+        let open = |health| {
+            open_database(new_disk().open(path).map_err(EngineError::from_redb)?, DEFAULT_PAGE_CACHE_BYTES, health)
+        };
         let health = Arc::<DiskHealth>::default();
         let database = open(health.clone())?;
         let read = database.begin_read().map_err(EngineError::from_redb)?;

@@ -29,7 +29,10 @@ impl Tree {
             for row in rows.iter().map_err(EngineError::from_redb)? {
                 let (key, row) = row.map_err(EngineError::from_redb)?;
                 let StoredValue::Pointer(pointer) = StoredValue::parse(row.value())? else { continue };
-                let extent = self.value_log_extents.start_of_extent_containing(pointer.offset).expect("a row points into a free extent");
+                let extent = self
+                    .value_log_extents
+                    .start_of_extent_containing(pointer.offset)
+                    .expect("a row points into a free extent");
                 recounted.entry(extent).or_default().1 += pointer.record_bytes(key.value());
             }
         }
@@ -44,7 +47,10 @@ impl Tree {
         );
         for value in saved.rows().filter_map(|row| row.value) {
             if let StoredValue::Pointer(pointer) = StoredValue::parse(value)? {
-                assert!(self.value_log_extents.start_of_extent_containing(pointer.offset).is_some(), "a deferred row points into a free extent");
+                assert!(
+                    self.value_log_extents.start_of_extent_containing(pointer.offset).is_some(),
+                    "a deferred row points into a free extent"
+                );
             }
         }
         let Some(index) = &self.flushed_tables.index else { return Ok(()) };

@@ -129,8 +129,9 @@ fn contiguous_block_ranges(blocks: Range<usize>) -> impl Iterator<Item = Range<u
     let mut next = blocks.start;
     std::iter::from_fn(move || {
         let start = next;
-        let end_of_group =
-            start.checked_sub(1).map_or(1, |block| (block / BLOCKS_PER_CHECKSUM_GROUP + 1) * BLOCKS_PER_CHECKSUM_GROUP + 1);
+        let end_of_group = start
+            .checked_sub(1)
+            .map_or(1, |block| (block / BLOCKS_PER_CHECKSUM_GROUP + 1) * BLOCKS_PER_CHECKSUM_GROUP + 1);
         next = end_of_group.min(blocks.end);
         (start < blocks.end).then_some(start..next)
     })
@@ -525,7 +526,14 @@ mod tests {
     #[test]
     fn any_length_round_trips_and_regrown_blocks_are_zeroed() {
         let block = |n: usize| vec![n as u8 | 1; BLOCK_BYTES];
-        for count in [1, 2, BLOCKS_PER_CHECKSUM_GROUP, BLOCKS_PER_CHECKSUM_GROUP + 1, BLOCKS_PER_CHECKSUM_GROUP + 2, 2 * BLOCKS_PER_CHECKSUM_GROUP + 3] {
+        for count in [
+            1,
+            2,
+            BLOCKS_PER_CHECKSUM_GROUP,
+            BLOCKS_PER_CHECKSUM_GROUP + 1,
+            BLOCKS_PER_CHECKSUM_GROUP + 2,
+            2 * BLOCKS_PER_CHECKSUM_GROUP + 3,
+        ] {
             let backend = backend(count as u64);
             let data: Vec<u8> = (0..count).flat_map(block).collect();
             backend.write(0, &data).unwrap();

@@ -297,7 +297,8 @@ impl DeferredRows {
 
     pub fn find(&self, key: &Key) -> Option<DeferredRow<'_>> {
         let hash = xxh3_64(key) as u8;
-        let candidates = self.row_locations[self.candidate_location_range(key)].iter().filter(|slot| slot.key_hash == hash);
+        let candidates =
+            self.row_locations[self.candidate_location_range(key)].iter().filter(|slot| slot.key_hash == hash);
         candidates.map(|slot| self.row_at(*slot)).find(|row| row.key == &key[..])
     }
 
@@ -340,7 +341,8 @@ impl DeferredRows {
         let first = next.unwrap_or(0);
         let end = all.len().min(first + count);
         let wrapped = (first + count).saturating_sub(all.len());
-        remaining.merge_pass_first_flush = if next.is_some() && end < all.len() { self.merge_pass_first_flush } else { flush };
+        remaining.merge_pass_first_flush =
+            if next.is_some() && end < all.len() { self.merge_pass_first_flush } else { flush };
 
         let mut slice = RowsToMerge { rows: Vec::with_capacity(count), merged_key_ranges: Vec::new() };
         for part in [&all[..wrapped], &all[first..end]] {

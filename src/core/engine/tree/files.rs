@@ -71,7 +71,8 @@ pub fn create_temp(
 ) -> Result<(), EngineError> {
     let temp = temp_path(path);
     let health = Arc::<DiskHealth>::default();
-    let database = create_database(disk.create(&temp).map_err(EngineError::from_redb)?, DEFAULT_PAGE_CACHE_BYTES, health.clone())?;
+    let database =
+        create_database(disk.create(&temp).map_err(EngineError::from_redb)?, DEFAULT_PAGE_CACHE_BYTES, health.clone())?;
     fill(&database)?;
     close(disk, &temp, database, &health)
 }

@@ -240,15 +240,18 @@ impl Flush {
                     return Ok(false);
                 }
                 if end > offset {
-                    tree.value_log_extents.add(offset..end, self.number, tree.storage_pending_release.next_tree_version());
+                    tree.value_log_extents.add(
+                        offset..end,
+                        self.number,
+                        tree.storage_pending_release.next_tree_version(),
+                    );
                 }
                 // Sorted runs (flushed rows that are not merged into the B-tree yet) have a memory limit. Old read
                 // views may keep runs in memory that are otherwise obsolete, and a backup may hold such a view for
                 // hours. So count those runs against the limit too.
-                let bytes_left = tree
-                    .options
-                    .sorted_run_bytes_max
-                    .saturating_sub(tree.storage_pending_release.retained_sorted_run_bytes(&self.base_tables.deferred_rows));
+                let bytes_left = tree.options.sorted_run_bytes_max.saturating_sub(
+                    tree.storage_pending_release.retained_sorted_run_bytes(&self.base_tables.deferred_rows),
+                );
                 self.move_user_keys_to_sorted_run(
                     bytes_left.max(tree.options.sorted_run_bytes_max.min(self.wal_segment_bytes)),
                 )?;
@@ -374,7 +377,8 @@ impl Flush {
         self.is_dense_by_row = vec![false; keys.start];
         self.is_dense_by_row.extend(moved.iter().map(|(_, is_dense)| is_dense));
         self.rows.splice(keys.start..keys.start, moved.into_iter().map(|(row, _)| row));
-        (self.next_row_index, self.phase) = (0, FlushPhase::WriteTree(run, slice.merged_key_ranges, Arc::new(remaining)));
+        (self.next_row_index, self.phase) =
+            (0, FlushPhase::WriteTree(run, slice.merged_key_ranges, Arc::new(remaining)));
         Ok(())
     }
 
@@ -414,7 +418,9 @@ impl Flush {
             runs::remove_sorted_runs_before(oldest, &transaction).map_err(EngineError::from_redb)?;
             planted!(FreeExtentOfDeferredRows, let oldest = FlushNumber::MAX);
             free = tree.value_log_extents.free_empty_extents(oldest);
-            self.extents_to_garbage_collect.iter().for_each(|(offset, _)| tree.value_log_extents.mark_garbage_collected(*offset, self.number));
+            self.extents_to_garbage_collect
+                .iter()
+                .for_each(|(offset, _)| tree.value_log_extents.mark_garbage_collected(*offset, self.number));
         }
         if has_pointers {
             tree.value_log_extents.save(&transaction).map_err(EngineError::from_redb)?;

@@ -13,7 +13,7 @@ use crate::{
         tree::{
             deferred::DeferredRows,
             format::read_format,
-            index::{self, RowMetadataSearchPage, RowMetadataIndex},
+            index::{self, RowMetadataIndex, RowMetadataSearchPage},
             table::{RedbTableDefinition, TreeTable},
         },
         value_log::{RowPreview, StoredValue, ValueLog, pointer::ValuePointer},
@@ -68,7 +68,12 @@ impl From<Bytes> for IntegrityCheckedValue {
 }
 
 impl FromStoredValue for IntegrityCheckedValue {
-    fn read(tables: &FlushedTables, table: Table, key: &[u8], row: StoredValue) -> Result<IntegrityCheckedValue, EngineError> {
+    fn read(
+        tables: &FlushedTables,
+        table: Table,
+        key: &[u8],
+        row: StoredValue,
+    ) -> Result<IntegrityCheckedValue, EngineError> {
         match row {
             StoredValue::Inline(value) => Ok(IntegrityCheckedValue(Bytes::copy_from_slice(value))),
             StoredValue::Pointer(pointer) => {
@@ -141,12 +146,19 @@ impl FlushedTables {
     }
 
     /// Adds the keys of flagged rows (those with a lock, a TTL or a write id) to `found`, starting at `start`.
-    pub fn find_keys_with_row_metadata(&self, start: &[u8], found: &mut RowMetadataSearchPage) -> Result<(), EngineError> {
+    pub fn find_keys_with_row_metadata(
+        &self,
+        start: &[u8],
+        found: &mut RowMetadataSearchPage,
+    ) -> Result<(), EngineError> {
         let deferred =
             self.deferred_rows.index_range(start, found.search_end_key()).map(|nth| self.deferred_rows.row(nth));
         found.add(deferred.map(|row| (row.key, row.value.is_some_and(index::stored_row_needs_indexing))));
         if self.header_count > Some(0) {
-            found.add_keys_from_cursor(self.btree_table(Table::Headers).cursor(start, found.search_end_key()), |_| true)?;
+            found
+                .add_keys_from_cursor(self.btree_table(Table::Headers).cursor(start, found.search_end_key()), |_| {
+                    true
+                })?;
         }
         match self.index.as_ref().filter(|index| index.is_fully_built()) {
             Some(index) => found.add_keys_from_cursor(index.keys().cursor(start, found.search_end_key()), |_| true),

@@ -116,7 +116,11 @@ pub struct FlushProgress {
 impl Tree {
     /// Opens only the B-tree, which files of every format have. [`Self::open_value_log`] then adds the value log and
     /// the sorted runs, if the file has them.
-    pub fn open_btree_only(database: Database, sizes: EngineOptions, health: Arc<DiskHealth>) -> Result<Tree, EngineError> {
+    pub fn open_btree_only(
+        database: Database,
+        sizes: EngineOptions,
+        health: Arc<DiskHealth>,
+    ) -> Result<Tree, EngineError> {
         Ok(Tree {
             flushed_tables: FlushedTables::open(&database, Arc::default(), None)?,
             database,
@@ -186,7 +190,13 @@ impl Tree {
                 .map_err(EngineError::from_redb)?;
             let mut transaction = self.database.begin_write().map_err(EngineError::from_redb)?;
             transaction.set_quick_repair(true);
-            prefetch_and_write_rows(&transaction, (&rows, &[]), &self.flushed_tables, &mut self.value_log_extents, &self.health)?;
+            prefetch_and_write_rows(
+                &transaction,
+                (&rows, &[]),
+                &self.flushed_tables,
+                &mut self.value_log_extents,
+                &self.health,
+            )?;
             self.value_log_extents.save(&transaction).map_err(EngineError::from_redb)?;
             if rows.is_empty() {
                 runs::remove_sorted_runs_before(FlushNumber::MAX, &transaction).map_err(EngineError::from_redb)?;
@@ -215,8 +225,11 @@ impl Tree {
     /// Reopens the flushed tables so that they reflect redb's last commit. The sorted runs stay the same.
     fn reopen_tables(&mut self) -> Result<(), EngineError> {
         assert!(!self.is_flushing(), "cannot reopen the tables during a flush");
-        let tables =
-            FlushedTables::open(&self.database, self.flushed_tables.deferred_rows.clone(), self.flushed_tables.value_log.clone())?;
+        let tables = FlushedTables::open(
+            &self.database,
+            self.flushed_tables.deferred_rows.clone(),
+            self.flushed_tables.value_log.clone(),
+        )?;
         self.install_flushed_tables(tables, Vec::new());
         Ok(())
     }
@@ -280,7 +293,9 @@ impl Tree {
 
     /// Adds the next portion of rows to the [`index`] of rows with locks and TTLs, if it is incomplete.
     pub fn continue_row_metadata_index_build(&mut self) -> Result<(), EngineError> {
-        let Some(index) = self.flushed_tables.index.as_ref().filter(|index| !index.is_fully_built()) else { return Ok(()) };
+        let Some(index) = self.flushed_tables.index.as_ref().filter(|index| !index.is_fully_built()) else {
+            return Ok(());
+        };
         probe!(Engine, "rows from before format 14 are added to the index");
         let mut transaction = self.database.begin_write().map_err(EngineError::from_redb)?;
         transaction.set_quick_repair(true);
@@ -393,7 +408,10 @@ impl Tree {
     /// Returns the total size in bytes of the value log extents that cannot be freed yet, because rows in the sorted
     /// runs may point into them.
     pub fn bytes_pinned_by_deferred_rows(&self) -> u64 {
-        self.flushed_tables.deferred_rows.oldest_flush.map_or(0, |oldest| self.value_log_extents.bytes_since_flush(oldest))
+        self.flushed_tables
+            .deferred_rows
+            .oldest_flush
+            .map_or(0, |oldest| self.value_log_extents.bytes_since_flush(oldest))
     }
 
     /// Returns the total size in bytes of the files that rewrites have replaced, but that views still keep open.
@@ -442,7 +460,9 @@ impl Tree {
         // Release the unused extents of the value log in descending order of offset, so that each one at the end of the
         // file can be freed by truncating the file.
         for offset in self.storage_pending_release.take_unreferenced_extents().into_iter().rev() {
-            self.value_log_extents.release(offset, self.flushed_tables.expect_value_log()).map_err(EngineError::from_redb)?;
+            self.value_log_extents
+                .release(offset, self.flushed_tables.expect_value_log())
+                .map_err(EngineError::from_redb)?;
         }
         Ok(())
     }
@@ -453,7 +473,8 @@ impl Tree {
 
     /// Starts a rewrite of this tree's file, which is located at `path`.
     pub fn begin_rewrite(&mut self, disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
-        self.file_rewrite = Some(FileRewrite::begin(disk, path, self.options.file_rewrite_cache_bytes(), &self.health)?);
+        self.file_rewrite =
+            Some(FileRewrite::begin(disk, path, self.options.file_rewrite_cache_bytes(), &self.health)?);
         Ok(())
     }
 
@@ -467,7 +488,9 @@ impl Tree {
     pub fn rewrite_step(&mut self, disk: &dyn Disk, path: &Path, bytes: u64) -> Result<bool, EngineError> {
         assert!(!self.is_flushing(), "cannot copy rows for a rewrite during a flush");
         let mut rewrite = self.file_rewrite.take().expect("a rewrite is in progress");
-        if rewrite.copy_step(&self.flushed_tables, (self.options.segment_bytes / FILE_REWRITE_STEPS_PER_SEGMENT).max(1))? {
+        if rewrite
+            .copy_step(&self.flushed_tables, (self.options.segment_bytes / FILE_REWRITE_STEPS_PER_SEGMENT).max(1))?
+        {
             self.file_rewrite = Some(rewrite);
             return Ok(false);
         }

@@ -74,7 +74,14 @@ pub struct ReadAhead<I> {
 
 impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
     pub fn new(rows: I, tables: Arc<FlushedTables>, table: Table) -> Self {
-        ReadAhead { rows, tables, table, read_ahead_rows: VecDeque::new(), next_read_ahead_row_count: 1, buffer: Vec::new() }
+        ReadAhead {
+            rows,
+            tables,
+            table,
+            read_ahead_rows: VecDeque::new(),
+            next_read_ahead_row_count: 1,
+            buffer: Vec::new(),
+        }
     }
 
     /// Fills the look-ahead window, starting with `first`. Returns the value pointers in it, each with the index of its
@@ -97,7 +104,8 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
                 break;
             }
         }
-        self.next_read_ahead_row_count = self.next_read_ahead_row_count.max(READ_AHEAD_ROWS_MAX.min(2 * self.next_read_ahead_row_count));
+        self.next_read_ahead_row_count =
+            self.next_read_ahead_row_count.max(READ_AHEAD_ROWS_MAX.min(2 * self.next_read_ahead_row_count));
         pointers
     }
 
@@ -120,10 +128,12 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
         if cold_runs.is_empty() || BlockingMode::for_table(self.table) != BlockingMode::Blocking {
             return Ok(());
         }
-        self.next_read_ahead_row_count = (2 * self.next_read_ahead_row_count).clamp(READ_AHEAD_ROWS_MAX, UNCACHED_READ_AHEAD_ROWS_MAX);
+        self.next_read_ahead_row_count =
+            (2 * self.next_read_ahead_row_count).clamp(READ_AHEAD_ROWS_MAX, UNCACHED_READ_AHEAD_ROWS_MAX);
         // Once a scan has proved to be long, read ahead further in the value log, because the values of its later rows
         // are stored right after the values that it reads now.
-        let bytes_min = if self.next_read_ahead_row_count == UNCACHED_READ_AHEAD_ROWS_MAX { VALUE_READ_AHEAD_BYTES } else { 0 };
+        let bytes_min =
+            if self.next_read_ahead_row_count == UNCACHED_READ_AHEAD_ROWS_MAX { VALUE_READ_AHEAD_BYTES } else { 0 };
         for run in &cold_runs {
             let start = run[0].0.offset;
             self.tables.expect_value_log().read_ahead(start, bytes_min.max(end(&run[run.len() - 1].0) - start));

@@ -212,7 +212,10 @@ pub fn save_sorted_run(
 }
 
 /// Removes the sorted runs of all flushes before `flush`, and the records of the key spans that those flushes merged.
-pub fn remove_sorted_runs_before(FlushNumber(flush): FlushNumber, transaction: &WriteTransaction) -> Result<(), redb::Error> {
+pub fn remove_sorted_runs_before(
+    FlushNumber(flush): FlushNumber,
+    transaction: &WriteTransaction,
+) -> Result<(), redb::Error> {
     let mut runs = transaction.open_table(SORTED_RUNS_TABLE)?;
     let mut slices = transaction.open_table(RUN_MERGE_PROGRESS_TABLE)?;
     while runs.first()?.is_some_and(|(key, _)| key.value().0 < flush) {

@@ -24,7 +24,8 @@ impl RecentScanReads {
     /// read, and otherwise only the page.
     pub fn byte_range_to_read_on_miss(&mut self, page: Range<u64>) -> Range<u64> {
         let is_near = |read: &Range<u64>| {
-            read.start <= page.end + SEQUENTIAL_READ_GAP_BYTES_MAX && page.start <= read.end + SEQUENTIAL_READ_GAP_BYTES_MAX
+            read.start <= page.end + SEQUENTIAL_READ_GAP_BYTES_MAX
+                && page.start <= read.end + SEQUENTIAL_READ_GAP_BYTES_MAX
         };
         // Look for a recent read near this page, other than a read of the page itself. A scan can have a second cache
         // miss on a page while its first read is still in flight, and that is no evidence of sequential access.

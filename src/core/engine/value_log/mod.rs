@@ -101,7 +101,11 @@ impl ValuePointer {
     }
 
     pub fn summary(&self) -> ValueSummary {
-        ValueSummary { prefix: self.value_prefix, value_bytes: self.value_bytes as usize, hash: u64::from_le_bytes(self.hash) }
+        ValueSummary {
+            prefix: self.value_prefix,
+            value_bytes: self.value_bytes as usize,
+            hash: u64::from_le_bytes(self.hash),
+        }
     }
 }
 
@@ -147,8 +151,10 @@ pub fn put_record(records: &mut Vec<u8>, offset: u64, table: Table, key: &[u8], 
     let hash = row_hash(key, value).to_le_bytes();
     records.put_slice(value);
     let prefix = std::array::from_fn(|at| value.get(at).copied().unwrap_or(0));
-    let row =
-        (VALUE_POINTER_OR_ESCAPE_PREFIX, ValuePointer { offset, value_bytes: value.len() as u32, hash, value_prefix: prefix });
+    let row = (
+        VALUE_POINTER_OR_ESCAPE_PREFIX,
+        ValuePointer { offset, value_bytes: value.len() as u32, hash, value_prefix: prefix },
+    );
     Bytes::copy_from_slice(postcard::to_slice(&row, &mut [0; 2 * size_of::<ValuePointer>()]).expect("any pointer fits"))
 }
 
@@ -261,8 +267,9 @@ impl ValueLog {
         let offset = pointer.record_offset(key);
         let mut bytes = vec![0; pointer.record_bytes(key) as usize];
         let is_readable = self.is_read_successful(self.file.read_at(offset, &mut bytes))?;
-        let is_expected =
-            |record: Record| (record.table, record.key, record.value.len()) == (table, key, pointer.value_bytes as usize);
+        let is_expected = |record: Record| {
+            (record.table, record.key, record.value.len()) == (table, key, pointer.value_bytes as usize)
+        };
         let has_valid_header = Record::parse(&bytes, offset).is_ok_and(is_expected);
         let value = Bytes::from(bytes).slice((pointer.offset - offset) as usize..);
         if !is_readable || !pointer.matches_hash(key, &value) {

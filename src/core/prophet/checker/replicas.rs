@@ -91,9 +91,9 @@ fn compare_removal_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Pe
 
 fn plan_remove_surplus(cluster: &Cluster, heartbeat: &ShardHeartbeat, reason: String) -> CheckResult {
     let removable = heartbeat.route.shard.voters().filter(|peer| cluster.may_remove(heartbeat, peer));
-    match removable
-        .min_by(|a, b| compare_removal_urgency(cluster, heartbeat, a, b).then_with(|| compare_removal_cost(cluster, heartbeat, a, b)))
-    {
+    match removable.min_by(|a, b| {
+        compare_removal_urgency(cluster, heartbeat, a, b).then_with(|| compare_removal_cost(cluster, heartbeat, a, b))
+    }) {
         Some(peer) => CheckResult::NeedsOperator(OperatorDraft {
             replica_to_remove: Some(peer.replica),
             ..OperatorDraft::new(OperatorKind::Repair, reason)

@@ -43,7 +43,11 @@ impl MetaMachine {
 
     /// Removes the member `id` from Prophet's raft group, and records it as replaced. Unlike after a plain removal, its
     /// node may join again with the same data directory.
-    pub(super) fn remove_member_allowing_rejoin(&mut self, id: ReplicaId, batch: &mut Batch) -> Result<Reply, EngineError> {
+    pub(super) fn remove_member_allowing_rejoin(
+        &mut self,
+        id: ReplicaId,
+        batch: &mut Batch,
+    ) -> Result<Reply, EngineError> {
         let reply = self.remove_member(id, batch)?;
         if reply == (Reply::Member { changed: true }) {
             self.put_row(REPLACED_MEMBER_ROW_PREFIX, id.0, &id, batch)?;

@@ -114,7 +114,8 @@ impl MetaMachine {
     ) -> MetaMachine {
         assert!(founder.voter && !founder.id.is_none(), "the first member must be a voter with a valid id");
         let next_id = founder.id.0 + 1;
-        let mut machine = MetaMachine::empty(ClusterMetadataHeader { cluster, next_id, version, settings, checksum: 0 });
+        let mut machine =
+            MetaMachine::empty(ClusterMetadataHeader { cluster, next_id, version, settings, checksum: 0 });
         // A bootstrap that was interrupted by a crash may have left the first member's row behind. Delete that row
         // before writing it again, because the metadata's checksum starts at zero here and does not account for the old
         // row.
@@ -251,7 +252,8 @@ impl MetaMachine {
     }
 
     fn recount_locations(&mut self) {
-        self.location_counts_by_label_depth = locations::count_locations_by_label_depth(&self.header.settings, &self.stores);
+        self.location_counts_by_label_depth =
+            locations::count_locations_by_label_depth(&self.header.settings, &self.stores);
     }
 
     fn allocate_id(&mut self) -> u64 {

@@ -59,8 +59,8 @@ impl MetaMachine {
     pub(super) fn put_stores(&mut self, infos: Vec<StoreInfo>, batch: &mut Batch) -> Result<Reply, EngineError> {
         for info in infos {
             let known = self.stores.get(&info.id);
-            let Some(known) =
-                known.filter(|known| known.node == info.node && info.incarnation.is_same_or_successor_of(known.incarnation))
+            let Some(known) = known
+                .filter(|known| known.node == info.node && info.incarnation.is_same_or_successor_of(known.incarnation))
             else {
                 continue;
             };

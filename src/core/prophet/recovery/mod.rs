@@ -38,7 +38,9 @@ pub(super) fn lost_store_message(store: &StoreInfo) -> String {
 
 impl Prophet {
     pub(super) fn is_store_lost_or_removed(&self, store: StoreId) -> bool {
-        self.cluster_metadata().and_then(|meta| meta.stores().get(&store)).is_some_and(|store| store.state.is_lost_or_removed())
+        self.cluster_metadata()
+            .and_then(|meta| meta.stores().get(&store))
+            .is_some_and(|store| store.state.is_lost_or_removed())
     }
 
     /// Runs the recovery of shards whose quorum was on lost stores. Works in [rounds](RecoveryRound) that are long
@@ -125,7 +127,8 @@ impl Prophet {
     /// Returns whether the cluster is being restored from volume snapshots, and this leader has not yet seen that every
     /// shard has been recovered from them.
     pub(super) fn is_restoring(&self) -> bool {
-        self.cluster_metadata().is_some_and(|meta| meta.is_restoring()) && !self.leader_state.get().has_recovered_all_shards
+        self.cluster_metadata().is_some_and(|meta| meta.is_restoring())
+            && !self.leader_state.get().has_recovered_all_shards
     }
 
     /// Marks the restore from volume snapshots as complete once all shards are fully replicated. Until then, new
@@ -154,8 +157,10 @@ impl Prophet {
     /// it predates a restore in progress, if its store has quarantined the replica from which the shard was to be
     /// recovered, or if its store reports that it no longer has the replica.
     pub(super) fn has_surviving_quorum(&self, shard: &Shard) -> bool {
-        let is_in_use =
-            |store| self.cluster_metadata().is_some_and(|meta| meta.stores().contains_key(&store)) && !self.is_store_lost_or_removed(store);
+        let is_in_use = |store| {
+            self.cluster_metadata().is_some_and(|meta| meta.stores().contains_key(&store))
+                && !self.is_store_lost_or_removed(store)
+        };
         let survives = |peer: &&Peer| {
             !self.predates_restore(peer)
                 && is_in_use(peer.store)
@@ -215,7 +220,8 @@ impl Prophet {
 
     /// Whether `store` has quarantined the replica from whose data the shard was to be recreated after its quorum loss.
     fn has_recovery_failed(&self, shard: ShardId, store: StoreId) -> bool {
-        let Some(report) = self.leader_state.view().stores.get(&store).filter(|report| !report.quarantined_replicas.is_empty())
+        let Some(report) =
+            self.leader_state.view().stores.get(&store).filter(|report| !report.quarantined_replicas.is_empty())
         else {
             return false;
         };
@@ -265,8 +271,9 @@ impl Prophet {
     /// Returns the recoveries that `store` must execute, each of which recreates shards that have lost their quorum.
     pub(super) fn recovery_orders_for(&self, store: StoreId) -> Vec<ShardRecoveryCommand> {
         let all = self.cluster_metadata().into_iter().flat_map(|meta| meta.unfinished_shard_recoveries());
-        let is_due =
-            |shard: &Shard| shard.peer_on(store).is_some() && !self.is_recovered(shard) && !self.is_recovery_superseded(shard);
+        let is_due = |shard: &Shard| {
+            shard.peer_on(store).is_some() && !self.is_recovered(shard) && !self.is_recovery_superseded(shard)
+        };
         let withheld = || self.leader_state.get().recovery_round().into_iter().flat_map(|round| &round.withheld);
         let due = all.filter(|recovery| recovery.new_shards.iter().any(is_due));
         due.filter(|recovery| withheld().all(|withheld| withheld.order != **recovery)).cloned().collect()

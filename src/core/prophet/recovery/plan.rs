@@ -53,7 +53,9 @@ struct RecoveryPlanWithoutIds {
 impl Prophet {
     /// Plans recoveries for all shards that have lost their quorum and reported no leader during `round`.
     pub(super) fn plan_recoveries(&mut self, round: &RecoveryRound) -> RecoveryPlan {
-        let (Some(meta), Some(cluster)) = (self.cluster_metadata(), self.scheduling_view()) else { return RecoveryPlan::default() };
+        let (Some(meta), Some(cluster)) = (self.cluster_metadata(), self.scheduling_view()) else {
+            return RecoveryPlan::default();
+        };
         let emptiest = cluster.usable_stores().min_by(|a, b| cluster.load_score(*a).total_cmp(&cluster.load_score(*b)));
         let has_reported = |store: &StoreId| {
             self.leader_state
@@ -85,8 +87,11 @@ impl Prophet {
         let mut without_quorum = BTreeSet::new();
         let mut previous = LeftNeighbourStatus::HasLeader;
         for shard in &shards {
-            let state =
-                if shard.epoch.quorum_losses() > 0 { LeftNeighbourStatus::QuorumLost } else { LeftNeighbourStatus::HasLeader };
+            let state = if shard.epoch.quorum_losses() > 0 {
+                LeftNeighbourStatus::QuorumLost
+            } else {
+                LeftNeighbourStatus::HasLeader
+            };
             let left_neighbour = previous;
             previous = state;
             if self.had_leader_since(shard.id, round.started_at) {
@@ -127,9 +132,11 @@ impl Prophet {
                 continue;
             }
             match best {
-                Some((store, source)) => {
-                    drafts.push(RecoveryPlanWithoutIds { target_store: store, source_replica: source.clone(), shards_to_create: vec![shard.clone()] })
-                }
+                Some((store, source)) => drafts.push(RecoveryPlanWithoutIds {
+                    target_store: store,
+                    source_replica: source.clone(),
+                    shards_to_create: vec![shard.clone()],
+                }),
                 None => without_data.push_back(shard.clone()),
             }
         }
@@ -143,7 +150,8 @@ impl Prophet {
             .iter()
             .any(|(shard, _)| !without_quorum.contains(shard) && !round.queried_shards.contains(shard))
         {
-            let waiting = drafts.iter().flat_map(|draft: &RecoveryPlanWithoutIds| &draft.shards_to_create).chain(&without_data);
+            let waiting =
+                drafts.iter().flat_map(|draft: &RecoveryPlanWithoutIds| &draft.shards_to_create).chain(&without_data);
             plan.blocked_shards.extend(
                 waiting.map(|shard| {
                     (shard.id, "its majority is lost, and the stores are being asked for its data".into())
@@ -223,7 +231,10 @@ impl Prophet {
         let waiting = plan.blocked_shards.iter().map(|(shard, _)| *shard);
         let needed: BTreeSet<_> = needed.map(|replica| replica.shard.id).chain(waiting).collect();
         drafts.retain(|draft| !needed.contains(&draft.source_replica.shard.id));
-        let drafts = drafts.into_iter().rev().map(|draft| (draft.target_store, Some(draft.source_replica), draft.shards_to_create));
+        let drafts = drafts
+            .into_iter()
+            .rev()
+            .map(|draft| (draft.target_store, Some(draft.source_replica), draft.shards_to_create));
         let planned = empty.into_iter().filter_map(|shard| Some((emptiest?, None, vec![shard]))).chain(drafts);
         plan.recoveries = planned.map_while(|(store, source, into)| self.build_recovery(store, source, into)).collect();
         plan
@@ -244,7 +255,8 @@ impl Prophet {
         if let Some(store) = silent.iter().find(is_needed) {
             return Some(format!("{} was not given up, and does not answer", store.full_name()));
         }
-        let (store, _) = reported.iter().find(|(store, reported)| may_have_unreported_data(shard, *store, reported, has_data))?;
+        let (store, _) =
+            reported.iter().find(|(store, reported)| may_have_unreported_data(shard, *store, reported, has_data))?;
         Some(format!("{} may have its data, and has not reported that yet", self.store_name(*store)))
     }
 
@@ -323,11 +335,20 @@ fn choose_source<'a>(
 /// Plans to recreate `shard` from the rows of `source`, a replica of another shard that owned the keys before a split
 /// or a merge. If one of the planned recoveries in `drafts` already uses `source`, adds `shard` to it. Otherwise adds a
 /// new one.
-fn add_shard_to_recovery(drafts: &mut Vec<RecoveryPlanWithoutIds>, store: StoreId, source: &LeaderlessReplica, shard: Shard) {
+fn add_shard_to_recovery(
+    drafts: &mut Vec<RecoveryPlanWithoutIds>,
+    store: StoreId,
+    source: &LeaderlessReplica,
+    shard: Shard,
+) {
     probe!(Recovery, "a shard goes on with the rows of a replica that has missed its split");
     match drafts.iter_mut().find(|draft| draft.source_replica == *source) {
         Some(draft) => draft.shards_to_create.push(shard),
-        None => drafts.push(RecoveryPlanWithoutIds { target_store: store, source_replica: source.clone(), shards_to_create: vec![shard] }),
+        None => drafts.push(RecoveryPlanWithoutIds {
+            target_store: store,
+            source_replica: source.clone(),
+            shards_to_create: vec![shard],
+        }),
     }
 }
 

@@ -75,7 +75,8 @@ impl Prophet {
         for target in &round.pending_targets {
             let shard = target.id;
             let store = target.peers[0].store;
-            if self.is_recovered(target) || self.is_recovery_superseded(target) || self.is_store_lost_or_removed(store) {
+            if self.is_recovered(target) || self.is_recovery_superseded(target) || self.is_store_lost_or_removed(store)
+            {
                 continue;
             }
             let reason = format!(

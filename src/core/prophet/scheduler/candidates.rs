@@ -30,8 +30,10 @@ pub(super) struct TargetCandidates {
 impl TargetCandidates {
     /// Builds the candidate lists from (store, load) pairs in ascending order of load.
     pub fn new(cluster: &Cluster, stores: impl Iterator<Item = (StoreId, f64)>) -> TargetCandidates {
-        let all: Vec<_> =
-            stores.enumerate().map(|(rank, (store, load))| ReplicaTargetStore { store, load, load_rank: rank }).collect();
+        let all: Vec<_> = stores
+            .enumerate()
+            .map(|(rank, (store, load))| ReplicaTargetStore { store, load, load_rank: rank })
+            .collect();
         let one_of_each = |labels: usize| {
             let mut covered = BTreeSet::new();
             let is_first = |ReplicaTargetStore { store, .. }: &ReplicaTargetStore| {

@@ -6,7 +6,7 @@ use std::{cmp::Reverse, collections::BTreeSet, iter::once};
 
 use super::{
     BALANCE_TOLERANCE, StoreScanProgress,
-    candidates::{TargetCandidates, ReplicaTargetStore},
+    candidates::{ReplicaTargetStore, TargetCandidates},
     is_movable, move_blocker, other_replica_stores,
 };
 use crate::{
@@ -120,7 +120,11 @@ fn pick_replica_move_from(
     let remove = shard.peer_on(source).map(|old| old.replica);
     Some((
         shard.id,
-        OperatorDraft { add_replica_on: add, replica_to_remove: remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) },
+        OperatorDraft {
+            add_replica_on: add,
+            replica_to_remove: remove,
+            ..OperatorDraft::new(OperatorKind::BalanceShards, reason)
+        },
     ))
 }
 
@@ -137,7 +141,8 @@ fn best_move(
     let weight = cluster.replica_weight(heartbeat.size_bytes);
     let lower =
         candidates.for_shard(cluster, heartbeat, source).iter().copied().take_while(|target| load - target.load > gap);
-    let lower = lower.filter(|target| load_gap_required_to_move(cluster, weight, source, target.store) <= load - target.load);
+    let lower =
+        lower.filter(|target| load_gap_required_to_move(cluster, weight, source, target.store) <= load - target.load);
     let mut allowed = lower
         .filter(|target| balance_move_blocker(cluster, heartbeat, source, target.store, load - target.load).is_none());
     let lowest = allowed.next()?;

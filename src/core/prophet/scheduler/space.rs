@@ -42,17 +42,23 @@ fn pick_largest_move(
 ) -> Option<(ShardId, OperatorDraft)> {
     let mut shards: Vec<_> = cluster.view.shards_on(source).collect();
     shards.sort_by_key(|heartbeat| Reverse(heartbeat.size_bytes));
-    shards.into_iter().filter(|heartbeat| pending_conf_change_reason(cluster, heartbeat).is_none()).find_map(|heartbeat| {
-        let mut stores = candidates.for_shard(cluster, heartbeat, source).iter().map(|target| target.store);
-        let target =
-            stores.find(|target| move_blocker(cluster, heartbeat, source, *target, SpaceLevel::Ample).is_none())?;
-        let shard = &heartbeat.route.shard;
-        let reason = format!("the disk of {source} is above low-space-ratio, and {target} has space");
-        let add = Some(target);
-        let remove = shard.peer_on(source).map(|old| old.replica);
-        Some((
-            shard.id,
-            OperatorDraft { add_replica_on: add, replica_to_remove: remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) },
-        ))
-    })
+    shards.into_iter().filter(|heartbeat| pending_conf_change_reason(cluster, heartbeat).is_none()).find_map(
+        |heartbeat| {
+            let mut stores = candidates.for_shard(cluster, heartbeat, source).iter().map(|target| target.store);
+            let target =
+                stores.find(|target| move_blocker(cluster, heartbeat, source, *target, SpaceLevel::Ample).is_none())?;
+            let shard = &heartbeat.route.shard;
+            let reason = format!("the disk of {source} is above low-space-ratio, and {target} has space");
+            let add = Some(target);
+            let remove = shard.peer_on(source).map(|old| old.replica);
+            Some((
+                shard.id,
+                OperatorDraft {
+                    add_replica_on: add,
+                    replica_to_remove: remove,
+                    ..OperatorDraft::new(OperatorKind::BalanceShards, reason)
+                },
+            ))
+        },
+    )
 }

@@ -36,8 +36,8 @@ impl<M: Machine> Group<M> {
         let raft = &self.raft;
         let is_steady = raft.commit_to_current_term() && !raft.has_pending_conf();
         planted!(ConfirmTooSoon, let is_steady = true);
-        let is_fenced =
-            self.read_index_fence.must_raise_read_index || self.read_index_fence.read_index_min > raft.raft_log.committed;
+        let is_fenced = self.read_index_fence.must_raise_read_index
+            || self.read_index_fence.read_index_min > raft.raft_log.committed;
         (self.is_leader() && is_steady && !self.is_transferring() && !is_fenced).then_some(raft.raft_log.committed)
     }
 
@@ -77,7 +77,14 @@ impl<M: Machine> Group<M> {
         for Peer { replica: to, store, .. } in peers {
             send(
                 store,
-                LeadershipCheckMessage { shard: self.shard, from, to, term: raft.term, round_id: round, kind: LeadershipCheckKind::Request },
+                LeadershipCheckMessage {
+                    shard: self.shard,
+                    from,
+                    to,
+                    term: raft.term,
+                    round_id: round,
+                    kind: LeadershipCheckKind::Request,
+                },
             );
         }
         if self.is_leader() {
@@ -86,7 +93,11 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns the response to a read confirmation request. On a leader, `time` returns the shard's current time.
-    pub(crate) fn handle_read_confirmation_request(&self, request: &LeadershipCheckMessage, time: impl FnOnce() -> u64) -> LeadershipCheckMessage {
+    pub(crate) fn handle_read_confirmation_request(
+        &self,
+        request: &LeadershipCheckMessage,
+        time: impl FnOnce() -> u64,
+    ) -> LeadershipCheckMessage {
         let has_term = request.term == self.raft.term;
         planted!(ConfirmReadsInAnyTerm, let has_term = has_term || !self.is_leader());
         let is_quorum = self.forms_quorum_with(&[request.from]);
@@ -103,7 +114,11 @@ impl<M: Machine> Group<M> {
 
     /// Handles the response to a read confirmation request. If the response carries the shard's current time according
     /// to the leader, calls `on_time` with that time for each confirmed read.
-    pub(crate) fn handle_read_confirmation_response(&mut self, response: &LeadershipCheckMessage, mut on_time: impl FnMut(Token, u64)) {
+    pub(crate) fn handle_read_confirmation_response(
+        &mut self,
+        response: &LeadershipCheckMessage,
+        mut on_time: impl FnMut(Token, u64),
+    ) {
         let number = response.round_id.1;
         planted!(ConfirmLaterReads, let number = self.pending_reads.last_confirmation_round);
         let is_own = response.round_id.0 == self.incarnation && response.term == self.raft.term;

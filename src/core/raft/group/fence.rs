@@ -56,7 +56,12 @@ impl<M: Machine> Group<M> {
     /// Sends the held ReadIndex responses whose index is now committed.
     pub(super) fn send_held_read_index_responses(&mut self, to: &mut Vec<OutgoingRaftMessage>) {
         let committed = self.raft.raft_log.committed;
-        while self.read_index_fence.held_read_index_responses.first().is_some_and(|response| response.index <= committed) {
+        while self
+            .read_index_fence
+            .held_read_index_responses
+            .first()
+            .is_some_and(|response| response.index <= committed)
+        {
             let response = self.read_index_fence.held_read_index_responses.remove(0);
             to.extend(self.to_outgoing(&response));
         }

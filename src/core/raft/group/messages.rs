@@ -182,7 +182,8 @@ impl<M: Machine> Group<M> {
                     // field that raft-rs does not use in appends.
                     message.reject_hint = self.fully_replicated_index();
                     to.extend(
-                        self.to_outgoing(&message).map(|outgoing| OutgoingRaftMessage { uses_bulk_channel: bulk, ..outgoing }),
+                        self.to_outgoing(&message)
+                            .map(|outgoing| OutgoingRaftMessage { uses_bulk_channel: bulk, ..outgoing }),
                     );
                     continue;
                 }

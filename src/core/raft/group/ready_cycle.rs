@@ -38,7 +38,12 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    fn propose_membership(&mut self, token: Token, change: MemberChange, encoded: Vec<u8>) -> Result<(), RejectionReason> {
+    fn propose_membership(
+        &mut self,
+        token: Token,
+        change: MemberChange,
+        encoded: Vec<u8>,
+    ) -> Result<(), RejectionReason> {
         // Reject the proposal if another membership change is still pending. raft-rs would silently append an empty
         // entry in its place, and the proposal would appear to have succeeded.
         if self.raft.has_pending_conf() {
@@ -46,7 +51,9 @@ impl<M: Machine> Group<M> {
             return Err(RejectionReason::ChangePending);
         }
         let (change_type, replica) = match change {
-            MemberChange::AddOrChangeRole(peer) if peer.role == PeerRole::Voter => (ConfChangeType::AddNode, peer.replica),
+            MemberChange::AddOrChangeRole(peer) if peer.role == PeerRole::Voter => {
+                (ConfChangeType::AddNode, peer.replica)
+            }
             MemberChange::AddOrChangeRole(peer) => (ConfChangeType::AddLearnerNode, peer.replica),
             MemberChange::Remove(replica) if replica == self.apply_state.replica => {
                 return Err(RejectionReason::LeaderRemovesItself);
@@ -287,7 +294,8 @@ impl<M: Machine> Group<M> {
             match self.raft.propose(encode(&commands)) {
                 Ok(()) => self.record_appended_proposals(tokens),
                 Err(_) => {
-                    let refused = tokens.into_iter().map(|token| (token, ProposalOutcome::Refused(RejectionReason::Overloaded)));
+                    let refused =
+                        tokens.into_iter().map(|token| (token, ProposalOutcome::Refused(RejectionReason::Overloaded)));
                     self.next_ready.outcomes.extend(refused);
                 }
             }

@@ -163,7 +163,8 @@ impl<M: Machine> Group<M> {
             // forever, and never be promoted.
             self.peers.clear_heartbeat_round_trips();
         }
-        let context = self.pending_reads.start_read_index_round(self.apply_state.replica.0, self.incarnation.0, self.now());
+        let context =
+            self.pending_reads.start_read_index_round(self.apply_state.replica.0, self.incarnation.0, self.now());
         self.raft.read_index(context);
     }
 

@@ -116,7 +116,8 @@ impl<M: Machine> Group<M> {
         let row = ApplyState::read(view, self.shard)?.filter(|row| row.is_initialised());
         let row =
             row.ok_or_else(|| EngineError::CorruptRow(format!("{}: the leader has no apply state", self.shard)))?;
-        let snapshot = build_raft_snapshot(&row, encode(&(row.rolling_hash, M::snapshot(&row.machine_metadata, view)?)));
+        let snapshot =
+            build_raft_snapshot(&row, encode(&(row.rolling_hash, M::snapshot(&row.machine_metadata, view)?)));
         for mut message in placeholders.into_iter().filter(|message| message.term == self.raft.term) {
             message.set_snapshot(snapshot.clone());
             self.peers.begin_snapshot(message.to);

@@ -95,7 +95,9 @@ impl<M: Machine> Group<M> {
     /// Passes a snapshot message to raft-rs. The snapshot's rows must already be stored.
     pub(super) fn step_snapshot(&mut self, message: Message) {
         let index = message.get_snapshot().get_metadata().index;
-        if self.can_snapshot_replace_log(index) && self.machine.as_ref().is_some_and(|machine| machine.range().is_some()) {
+        if self.can_snapshot_replace_log(index)
+            && self.machine.as_ref().is_some_and(|machine| machine.range().is_some())
+        {
             probe!(Corruption, "a snapshot takes the place of entries that a replica cannot apply");
             self.raft.force_install_snapshot(message);
         } else {

@@ -70,7 +70,9 @@ impl SessionSummary {
     ) -> Result<Result<Option<ConditionalWriteResult>, StaleSequenceNumber>, EngineError> {
         let entries = self.matching_session_entries(shard, sequence, batch)?;
         planted!(ForgetWriteIds, let entries = Vec::new());
-        if let Some((_, result)) = entries.iter().filter_map(|entry| entry.write_hash_and_result).find(|(known, _)| *known == hash) {
+        if let Some((_, result)) =
+            entries.iter().filter_map(|entry| entry.write_hash_and_result).find(|(known, _)| *known == hash)
+        {
             probe!(Retries, "a retry in a session meets the result of its first try");
             return Ok(Ok(Some(result)));
         }
@@ -151,7 +153,8 @@ impl SessionSummary {
             }),
             batch,
         );
-        if self.entry_count >= SESSION_ENTRIES_MAX || time >= self.last_pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS) {
+        if self.entry_count >= SESSION_ENTRIES_MAX || time >= self.last_pruned_at.saturating_add(PRUNE_INTERVAL_MILLIS)
+        {
             self.add_sessions_and_prune(shard, SessionTable::default(), time, batch)?;
         }
         Ok(last.and_then(|last| last.write_hash_and_result).map(|(hash, _)| hash))
@@ -203,7 +206,12 @@ impl SessionSummary {
 
     /// Writes the client sessions in `table`, which arrived with a raft snapshot or a split, as the replica's rows.
     /// Fails if they do not match this summary.
-    pub fn install_session_table(&self, shard: ShardId, table: SessionTable, batch: &mut Batch) -> Result<(), EngineError> {
+    pub fn install_session_table(
+        &self,
+        shard: ShardId,
+        table: SessionTable,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
         self.verify_table_checksum(shard, &table)?;
         if self.has_session_writes() {
             probe!(Retries, "a split or a snapshot carries client sessions");

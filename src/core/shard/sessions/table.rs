@@ -91,7 +91,11 @@ impl SessionTable {
                 self.0.remove(&owner);
                 self.insert_if_higher(
                     owner.expired_sessions_key(),
-                    SessionWatermark { last_sequence_number: number, last_change_millis: time, write_hash_and_result: None },
+                    SessionWatermark {
+                        last_sequence_number: number,
+                        last_change_millis: time,
+                        write_hash_and_result: None,
+                    },
                 );
             }
         }

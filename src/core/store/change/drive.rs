@@ -142,7 +142,8 @@ impl Store {
     #[inline]
     pub(in crate::store) fn is_merging(&self, shard: ShardId) -> bool {
         let is_frozen = || self.replicas.group(shard).and_then(Group::machine).is_some_and(KvMachine::is_frozen);
-        self.jobs.merges.is_merging(shard) || self.jobs.shards_merging_or_deleting_ranges.contains(&shard) && is_frozen()
+        self.jobs.merges.is_merging(shard)
+            || self.jobs.shards_merging_or_deleting_ranges.contains(&shard) && is_frozen()
     }
 
     /// Advances the merge jobs that are ready to read their rows. `view` must contain everything that the raft groups
@@ -167,8 +168,11 @@ impl Store {
                 Ok(Some(MergeAction::Done) | None) => {}
                 Ok(Some(MergeAction::TooLarge)) => self.replicas[shard].idle_period = None,
                 Ok(Some(MergeAction::Freeze { epoch_version, stats })) => {
-                    let token =
-                        self.propose(shard, &Command::Freeze { epoch_version, stats }, InternalProposer::FreezeForMerge);
+                    let token = self.propose(
+                        shard,
+                        &Command::Freeze { epoch_version, stats },
+                        InternalProposer::FreezeForMerge,
+                    );
                     self.jobs.merges.on_proposed(shard, token, &mut self.cx);
                 }
                 Err(EngineError::CorruptValue(_)) => {
@@ -198,7 +202,11 @@ impl Store {
             let removal = RemovalNotice { shard, replica: peer.replica, epoch };
             match peer.store == self.cx.store_id {
                 true => self.on_peer_removal_notice(removal),
-                false => self.cx.pending_output.send_before_commit.push(Send::ReplicaRemovedNotice { to: peer.store, removal }),
+                false => self
+                    .cx
+                    .pending_output
+                    .send_before_commit
+                    .push(Send::ReplicaRemovedNotice { to: peer.store, removal }),
             }
         }
     }
@@ -216,7 +224,9 @@ impl Store {
     pub(in crate::store) fn free_ranges_for_merges(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let mut budget = CycleWorkBudget::with_bytes(self.cx.config.snapshot_chunk_bytes);
         for shard in self.jobs.replicas_awaiting_merge.shards_awaiting_free_range(&self.replicas) {
-            let Some(right) = self.merge_range_takeover_checker().awaited_merge_source(shard).cloned() else { continue };
+            let Some(right) = self.merge_range_takeover_checker().awaited_merge_source(shard).cloned() else {
+                continue;
+            };
             let owners = self.merge_range_takeover_checker().replicas_to_destroy_for(&right);
             probe!(SplitsAndMerges, !owners.is_empty(), "a store destroys the replica of a shard that is merged");
             self.jobs.replicas_awaiting_merge.trace_merge_awaiting_range(shard, &right, &mut self.cx.pending_output);
@@ -271,7 +281,11 @@ impl Store {
             && !self.jobs.consistent_snapshots.is_paused()
         {
             replica.member_epoch_versions = None;
-            self.propose(shard, &Command::ConfirmMerge { epoch_version: merged.epoch.version }, InternalProposer::ConfirmMerge);
+            self.propose(
+                shard,
+                &Command::ConfirmMerge { epoch_version: merged.epoch.version },
+                InternalProposer::ConfirmMerge,
+            );
         } else {
             self.with_group(shard, Group::wake);
         }

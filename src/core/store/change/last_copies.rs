@@ -93,16 +93,18 @@ impl VoterRemovalScans {
                 Ok(VoterRemovalScanProgress::Done)
             };
             let rows = (view, &range.end[..], cx.config.snapshot_chunk_bytes);
-            check.progress =
-                match readers.try_work_without_blocking(BackgroundWork::LastCopyChecks, rows, || catch_replica_fault(read)) {
-                    Ok(None) => break,
-                    Ok(Some(Ok(progress))) => progress,
-                    Ok(Some(Err(_))) => VoterRemovalScanProgress::PausedAtKey(from.clone()),
-                    Err(EngineError::CorruptValue(key)) => VoterRemovalScanProgress::PausedAtKey(key.into()),
-                    Err(error) => return Err(error),
-                };
+            check.progress = match readers
+                .try_work_without_blocking(BackgroundWork::LastCopyChecks, rows, || catch_replica_fault(read))
+            {
+                Ok(None) => break,
+                Ok(Some(Ok(progress))) => progress,
+                Ok(Some(Err(_))) => VoterRemovalScanProgress::PausedAtKey(from.clone()),
+                Err(EngineError::CorruptValue(key)) => VoterRemovalScanProgress::PausedAtKey(key.into()),
+                Err(error) => return Err(error),
+            };
             let (order, received_at) = check.voter_removal_command;
-            if matches!(check.progress, VoterRemovalScanProgress::Done) && cx.now.since(received_at) < cx.config.group.tick
+            if matches!(check.progress, VoterRemovalScanProgress::Done)
+                && cx.now.since(received_at) < cx.config.group.tick
             {
                 ready_orders.push(order);
             }

@@ -210,8 +210,11 @@ impl Store {
     /// local replica occupies keys that another shard needs. That replica may be obsolete because its shard was merged
     /// into another one, which only Prophet can tell.
     pub(in crate::store) fn check_membership_soon(&mut self) {
-        self.status_reporting_state.timers.next_membership_check_at =
-            self.status_reporting_state.timers.next_membership_check_at.min(self.cx.now + self.shard_heartbeat_interval());
+        self.status_reporting_state.timers.next_membership_check_at = self
+            .status_reporting_state
+            .timers
+            .next_membership_check_at
+            .min(self.cx.now + self.shard_heartbeat_interval());
     }
 
     /// Periodically checks with Prophet that the local replicas are still members of their shards.

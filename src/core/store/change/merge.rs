@@ -152,9 +152,9 @@ impl Merges {
     pub fn abort(&mut self, shard: ShardId, reason: &str, out: &mut StoreReady) {
         let reply = match self.jobs.get(&shard).map(|job| &job.stage) {
             Some(MergeStage::CheckingSize) => DataReply::Refused(Refusal::unavailable(format!("{shard} {reason}"))),
-            _ => {
-                DataReply::OutcomeUnknown(format!("{shard} {reason}; if it is already frozen, the merge will still complete"))
-            }
+            _ => DataReply::OutcomeUnknown(format!(
+                "{shard} {reason}; if it is already frozen, the merge will still complete"
+            )),
         };
         self.respond(shard, reply, out);
         self.jobs.remove(&shard);
@@ -204,7 +204,8 @@ impl Merges {
             return Ok(MergeAction::Done);
         };
         let is_pinned = || {
-            machine.is_start_boundary_pinned() || cx.pending_requests.ops_of(shard).any(|op| matches!(op, Op::Split { .. }))
+            machine.is_start_boundary_pinned()
+                || cx.pending_requests.ops_of(shard).any(|op| matches!(op, Op::Split { .. }))
         };
         let must_keep_boundary = !machine.is_frozen() && job.ticket.is_none() && is_pinned();
         planted!(MergePinned, let must_keep_boundary = false);
@@ -249,12 +250,23 @@ impl Merges {
     fn send_absorb_request(&mut self, shard: ShardId, right: FrozenShard, is_status_check: bool, cx: &mut Context) {
         assert!(self.jobs[&shard].machine.is_frozen(), "{shard} is sent to its neighbour before it is frozen");
         let start = Bytes::from(self.jobs[&shard].machine.shard().range.start.clone());
-        cx.pending_output.send_before_commit.push(Send::AbsorbRequest { shard, start, right: Box::new(right), is_status_check });
+        cx.pending_output.send_before_commit.push(Send::AbsorbRequest {
+            shard,
+            start,
+            right: Box::new(right),
+            is_status_check,
+        });
         self.set_stage(shard, MergeStage::AwaitingResponse, cx.now);
     }
 
     /// Handles the outcome of a `Freeze` proposal.
-    pub fn on_proposal_outcome(&mut self, shard: ShardId, token: u64, outcome: &ProposalOutcome<Reply>, cx: &mut Context) {
+    pub fn on_proposal_outcome(
+        &mut self,
+        shard: ShardId,
+        token: u64,
+        outcome: &ProposalOutcome<Reply>,
+        cx: &mut Context,
+    ) {
         let is_awaited = |job: &MergeJob| matches!(job.stage, MergeStage::AwaitingFreezeProposal(own) if own == token);
         if !self.jobs.get(&shard).is_some_and(is_awaited) {
             return;
@@ -283,7 +295,8 @@ impl Merges {
         let is_absorbed = matches!(response, Some(RangeReply::Done | RangeReply::MergeUnconfirmed));
         job.absorbed_at = is_absorbed.then(|| job.absorbed_at.unwrap_or(cx.now));
         let frozen = replicas.descriptor(shard).unwrap_or(job.machine.shard()).clone();
-        let unknown = || DataReply::OutcomeUnknown(format!("{shard} is frozen, but its left neighbour has not responded yet"));
+        let unknown =
+            || DataReply::OutcomeUnknown(format!("{shard} is frozen, but its left neighbour has not responded yet"));
         self.respond(shard, if is_absorbed { RangeReply::Done.into() } else { unknown() }, &mut cx.pending_output);
         if response != Some(RangeReply::Done) {
             self.set_stage(shard, MergeStage::BackingOff, cx.now);
@@ -307,7 +320,9 @@ impl Merges {
                     job.stage = MergeStage::SendingFrozenShard
                 }
                 (MergeStage::CheckingSize, age) if age > WRITE_DRAIN_TIMEOUT => timed_out.push(*shard),
-                (MergeStage::AwaitingFreezeProposal(_), _) if replicas.group(*shard).is_none() => timed_out.push(*shard),
+                (MergeStage::AwaitingFreezeProposal(_), _) if replicas.group(*shard).is_none() => {
+                    timed_out.push(*shard)
+                }
                 (MergeStage::AwaitingResponse, age) if age > ABSORB_RESPONSE_TIMEOUT => timed_out.push(*shard),
                 _ => {}
             }

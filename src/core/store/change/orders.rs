@@ -16,7 +16,8 @@ impl Store {
     /// Executes Prophet's orders. More are likely to follow, so the store polls for orders at every tick for a while.
     pub(in crate::store) fn execute_operator_commands(&mut self, orders: Vec<OperatorCommand>) {
         if !orders.is_empty() {
-            self.status_reporting_state.timers.fast_operator_polling_until = self.cx.now + self.shard_heartbeat_interval() * 2;
+            self.status_reporting_state.timers.fast_operator_polling_until =
+                self.cx.now + self.shard_heartbeat_interval() * 2;
         }
         orders.into_iter().for_each(|order| self.execute_operator_command(order));
     }

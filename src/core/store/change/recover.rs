@@ -82,7 +82,9 @@ impl QuorumLossRecoveries {
         let group = &config.group;
         let live_period = group.tick * group.election_ticks as u32 * SHARD_LIVENESS_ELECTION_TIMEOUTS;
         self.shards_with_live_leader.retain(|_, (_, until)| now < *until);
-        if let Some(range) = message.range.clone().filter(|_| self.shards_with_live_leader.len() < TRACKED_LIVE_SHARDS_MAX) {
+        if let Some(range) =
+            message.range.clone().filter(|_| self.shards_with_live_leader.len() < TRACKED_LIVE_SHARDS_MAX)
+        {
             self.shards_with_live_leader.insert(message.shard, (range, now + live_period));
         }
     }
@@ -92,7 +94,10 @@ impl QuorumLossRecoveries {
     /// replica.
     fn conflicting_live_shard(&self, recovery: &ShardRecoveryCommand, now: Instant) -> Option<ShardId> {
         let is_wanted = |range: &KeyRange| recovery.new_shards.iter().any(|target| target.range.overlaps(range));
-        self.shards_with_live_leader.iter().find(|(_, (range, until))| now < *until && is_wanted(range)).map(|(shard, _)| *shard)
+        self.shards_with_live_leader
+            .iter()
+            .find(|(_, (range, until))| now < *until && is_wanted(range))
+            .map(|(shard, _)| *shard)
     }
 }
 
@@ -224,7 +229,8 @@ impl Store {
             }
             let is_unfinished = |shard: ShardId| match self.replicas.active(shard) {
                 Some(group) => {
-                    !group.has_applied_whole_log() && !self.merge_range_takeover_checker().is_next_entry_unplanned_merge(shard)
+                    !group.has_applied_whole_log()
+                        && !self.merge_range_takeover_checker().is_next_entry_unplanned_merge(shard)
                 }
                 None => self.replicas.get(shard).is_some(),
             };

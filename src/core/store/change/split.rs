@@ -294,7 +294,13 @@ impl PendingSplits {
     }
 
     /// Handles Prophet's response to [`Send::RequestSplitIds`].
-    pub fn on_split_ids_allocated(&mut self, shard: ShardId, ids: Option<SplitIds>, replicas: &Replicas, cx: &mut Context) {
+    pub fn on_split_ids_allocated(
+        &mut self,
+        shard: ShardId,
+        ids: Option<SplitIds>,
+        replicas: &Replicas,
+        cx: &mut Context,
+    ) {
         let Some(job) = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, SplitStage::AwaitingIds)) else {
             return;
         };
@@ -325,7 +331,13 @@ impl PendingSplits {
     }
 
     /// Handles the outcome of a `PrepareSplit` or `Split` proposal.
-    pub fn on_proposal_outcome(&mut self, shard: ShardId, token: u64, outcome: &ProposalOutcome<Reply>, cx: &mut Context) {
+    pub fn on_proposal_outcome(
+        &mut self,
+        shard: ShardId,
+        token: u64,
+        outcome: &ProposalOutcome<Reply>,
+        cx: &mut Context,
+    ) {
         // Ignore the outcome unless the shard's current split is waiting for this proposal. A late outcome from an
         // abandoned split must not advance a newer one.
         let Some(job) = self.jobs.get_mut(&shard).filter(|job| job.pending_proposal_token == Some(token)) else {
@@ -375,7 +387,9 @@ impl PendingSplits {
     /// Returns the view that the split job of `shard` is scanning, if it has started a scan.
     pub fn view_being_scanned(&self, shard: ShardId) -> Option<&View> {
         match &self.jobs.get(&shard)?.stage {
-            SplitStage::FindingSplitKey(Some(scan)) | SplitStage::ComputingLeftStats(_, Some((scan, _))) => Some(&scan.view),
+            SplitStage::FindingSplitKey(Some(scan)) | SplitStage::ComputingLeftStats(_, Some((scan, _))) => {
+                Some(&scan.view)
+            }
             _ => None,
         }
     }
@@ -446,7 +460,8 @@ impl PendingSplits {
             self.abort(shard, Refusal::invalid(reason.into()), cx);
             return Ok(());
         };
-        (job.split_key, job.stage, job.stage_timer_started_at) = (Some(boundary.into()), SplitStage::AwaitingIds, cx.now);
+        (job.split_key, job.stage, job.stage_timer_started_at) =
+            (Some(boundary.into()), SplitStage::AwaitingIds, cx.now);
         cx.pending_output.send_before_commit.push(Send::RequestSplitIds { shard, replicas: peer_count });
         Ok(())
     }

@@ -142,7 +142,10 @@ pub(super) fn collect_range_owners(
                 // range. Both start at the same key, and the snapshot's is longer if it includes a merge that the
                 // replica has not applied.
                 let old = &machine.shard().range;
-                (installing.range().filter(|new| new.covers(old)).unwrap_or(old).clone(), RangeOwner::InstallingSnapshot)
+                (
+                    installing.range().filter(|new| new.covers(old)).unwrap_or(old).clone(),
+                    RangeOwner::InstallingSnapshot,
+                )
             }
             (Ok(Some(machine)), None) => (machine.shard().range.clone(), RangeOwner::Replica(shard, machine.stats())),
             (Ok(None), Some(installing)) => match installing.range() {

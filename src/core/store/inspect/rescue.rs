@@ -92,8 +92,10 @@ pub fn rescue_past_corrupt_pages(
         match remaining_owners.peek().filter(|(range, _)| range.contains(&key)) {
             Some((_, RangeOwner::Replica(shard, _))) => {
                 let (time, stamp) = times[shard];
-                let ttl = expiry
-                    .map(|expiry| RescuedRowTtl { remaining_millis: expiry.saturating_sub(time).max(1), as_of_unix_millis: stamp });
+                let ttl = expiry.map(|expiry| RescuedRowTtl {
+                    remaining_millis: expiry.saturating_sub(time).max(1),
+                    as_of_unix_millis: stamp,
+                });
                 emit(RescuedItem::Row(key, value, ttl))
             }
             Some((_, RangeOwner::Garbage | RangeOwner::Orphaned | RangeOwner::InstallingSnapshot)) | None => {

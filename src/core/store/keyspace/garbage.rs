@@ -190,7 +190,12 @@ impl GarbageRanges {
 
     /// Deletes as many garbage rows as `budget` allows, starting with garbage whose key range is known. Garbage with an
     /// unknown range is deleted by clearing all of `unowned`, the key ranges that have no owner on this store.
-    pub fn sweep(&mut self, unowned: Vec<KeyRange>, batch: &mut Batch, budget: &mut CycleWorkBudget) -> Result<(), EngineError> {
+    pub fn sweep(
+        &mut self,
+        unowned: Vec<KeyRange>,
+        batch: &mut Batch,
+        budget: &mut CycleWorkBudget,
+    ) -> Result<(), EngineError> {
         let next = self.ranges.iter().min_by_key(|(_, range)| range.is_none());
         let Some((owner, range)) = next.map(|(owner, range)| (*owner, range.clone())) else { return Ok(()) };
         let swept = self.sweep_cursor.clone().filter(|(of, _)| *of == owner).map_or_else(Vec::new, |(_, next)| next);

@@ -79,7 +79,9 @@ impl KeySpace {
         // Do not delete the range as a whole if it overlaps an orphaned range, whose rows may be the last copy. That
         // happens if a replica is quarantined while it installs a snapshot from after a split: the split-off rows are
         // already orphaned, but the replica still holds their keys.
-        if self.orphaned_ranges.overlapping(&range).next().is_some() || self.garbage.has_undeleted_replica_range(shard, replica) {
+        if self.orphaned_ranges.overlapping(&range).next().is_some()
+            || self.garbage.has_undeleted_replica_range(shard, replica)
+        {
             self.garbage.schedule_unowned_row_sweep(shard, batch);
         } else {
             self.garbage.add(shard, replica, range, batch);

@@ -119,11 +119,7 @@ impl OrphanedRanges {
 
     /// Returns the orphaned range (rows kept from a former replica) that contains the start key of `range`, but only if
     /// that former replica is `replica`.
-    pub fn find_at_range_start<'a>(
-        &'a self,
-        range: &'a KeyRange,
-        replica: ReplicaId,
-    ) -> Option<&'a OrphanedRange> {
+    pub fn find_at_range_start<'a>(&'a self, range: &'a KeyRange, replica: ReplicaId) -> Option<&'a OrphanedRange> {
         let first = self.overlapping(range).next()?;
         (first.former_replica.replica == replica && first.range().contains(&range.start)).then_some(first)
     }

@@ -33,8 +33,8 @@ pub mod replica;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::replica::{
-    ReplicaBeingCreated, InitialLeadershipMode, OpenReplica, QuarantinedReplica, Replica, ReplicaState, SnapshotInstallRecord,
-    StateKind,
+    InitialLeadershipMode, OpenReplica, QuarantinedReplica, Replica, ReplicaBeingCreated, ReplicaState,
+    SnapshotInstallRecord, StateKind,
 };
 use super::{
     Store,
@@ -132,7 +132,11 @@ impl Store {
 
     /// Registers a replica of `shard` that the current batch creates over existing rows. This replaces the state of any
     /// replica of the shard that is awaiting a snapshot; that replica's persisted vote is kept.
-    pub(super) fn create_replica_over_existing_rows(&mut self, shard: Shard, first_leader: Option<InitialLeadershipMode>) -> &mut Replica {
+    pub(super) fn create_replica_over_existing_rows(
+        &mut self,
+        shard: Shard,
+        first_leader: Option<InitialLeadershipMode>,
+    ) -> &mut Replica {
         let id = shard.id;
         self.jobs.incoming_snapshots.abort(id, &mut self.cx.key_space);
         self.cx.key_space.set_owner(id, &shard.range);
@@ -214,7 +218,9 @@ impl Store {
             return Err(ReplicaFault(format!("its keys {:?} belong to another replica as well", descriptor.range)));
         }
         self.cx.key_space.set_owner(shard, &descriptor.range);
-        self.replicas[shard].change_histories.init_at_revision(machine.revision(), self.jobs.history_budget.is_backup_active());
+        self.replicas[shard]
+            .change_histories
+            .init_at_revision(machine.revision(), self.jobs.history_budget.is_backup_active());
         // The replica may have applied its own removal before the store stopped.
         let is_member = descriptor.peer(replica).is_some();
         self.cx.pending_output.trace_events.push(TraceEvent::DescriptorChanged {
@@ -279,7 +285,11 @@ impl Store {
                  that this one was removed"
             );
         }
-        self.cx.pending_output.trace_events.push(TraceEvent::Quarantined { shard, replica: *replica, reason: reason.clone() });
+        self.cx.pending_output.trace_events.push(TraceEvent::Quarantined {
+            shard,
+            replica: *replica,
+            reason: reason.clone(),
+        });
         let retired = self.replicas.remove(shard);
         self.replicas.insert(shard, ReplicaState::Quarantined(Box::new(quarantined)));
         self.on_quarantine_changed();
@@ -322,8 +332,11 @@ impl Store {
                 });
                 continue;
             }
-            let replica =
-                if is_quarantined { self.erase_quarantined_replica(shard, batch)? } else { self.erase_removed_replica(shard, batch) };
+            let replica = if is_quarantined {
+                self.erase_quarantined_replica(shard, batch)?
+            } else {
+                self.erase_removed_replica(shard, batch)
+            };
             erase_sessions(shard, batch)?;
             self.write_tombstone(replica, batch);
         }

@@ -463,9 +463,10 @@ fn refusal(refused: RejectionReason, local_route: ShardRoute) -> Refusal {
     match refused {
         RejectionReason::NotLeader => RefusalCause::NotLeader(Box::new(local_route)).into(),
         RejectionReason::Overloaded => Refusal::overloaded(refused.to_string()),
-        RejectionReason::Transferring | RejectionReason::ChangePending | RejectionReason::LeaderRemovesItself | RejectionReason::WouldLoseQuorum => {
-            Refusal::unavailable(refused.to_string())
-        }
+        RejectionReason::Transferring
+        | RejectionReason::ChangePending
+        | RejectionReason::LeaderRemovesItself
+        | RejectionReason::WouldLoseQuorum => Refusal::unavailable(refused.to_string()),
         RejectionReason::TooLarge => Refusal::invalid(format!("the request is {refused}")),
     }
 }

@@ -43,7 +43,9 @@ pub fn prefetch_for_read(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Resul
             page(&KeyRange { start: from.to_vec(), end: Vec::new() }, u32::MAX, *bytes_max, PrefetchDepth::WholeRow)
         }
         Op::Range(op) => match &**op {
-            RangeOp::ListForWatch { range, rows_max, bytes_max } => page(range, *rows_max, *bytes_max, PrefetchDepth::WholeRow),
+            RangeOp::ListForWatch { range, rows_max, bytes_max } => {
+                page(range, *rows_max, *bytes_max, PrefetchDepth::WholeRow)
+            }
             RangeOp::CheckUnchanged(span) => {
                 rows.prefetch_lock_and_ttl_rows((&span.range.start, &span.range.end), page_bytes / ASSUMED_ROW_BYTES)
             }
@@ -101,7 +103,10 @@ pub fn prefetch_for_entries(
                 break;
             }
             let commands = decode::<Vec<&[u8]>>(entry).unwrap_or_default();
-            commands.into_iter().filter_map(|command| decode(command).ok()).for_each(|c| add_keys_to_prefetch(c, &mut wanted));
+            commands
+                .into_iter()
+                .filter_map(|command| decode(command).ok())
+                .for_each(|c| add_keys_to_prefetch(c, &mut wanted));
         }
         let mut wanted: Vec<_> = wanted.iter().map(|(key, depth)| (&key[..], *depth)).collect();
         match &miss.scan_end {

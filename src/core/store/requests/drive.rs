@@ -26,8 +26,9 @@ impl Store {
     pub(in crate::store) fn process_pending_lock_work(&mut self, view: &View) -> Result<(), EngineError> {
         let mut failed = Vec::new();
         // Blocking is acceptable: these rows were written or read a moment ago, so they are likely cached.
-        let reports = BlockingMode::Blocking
-            .run_in_this_mode(|| self.jobs.lock_scheduler.take_overdue_lock_reports(&mut self.replicas, view, self.cx.now, &mut failed))?;
+        let reports = BlockingMode::Blocking.run_in_this_mode(|| {
+            self.jobs.lock_scheduler.take_overdue_lock_reports(&mut self.replicas, view, self.cx.now, &mut failed)
+        })?;
         self.quarantine_all(failed);
         self.cx.pending_output.send_before_commit.extend(reports);
         while let Some((shard, key, reads)) =
@@ -212,7 +213,9 @@ impl Store {
             && let Some((request, pinned)) = self.jobs.consistent_snapshots.next_page_request()
         {
             planted!(ConsistentSnapshotReadsLatest, let pinned = Some(view.clone()));
-            if let Some(page) = self.jobs.consistent_snapshots.begin_page_read(request, pinned, &mut self.cx.pending_output) {
+            if let Some(page) =
+                self.jobs.consistent_snapshots.begin_page_read(request, pinned, &mut self.cx.pending_output)
+            {
                 self.read_page(page.shard(), || ReadOutput::ConsistentSnapshotPage(page.read()))?;
             }
         }

@@ -19,8 +19,8 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    lock_queues::{KnownLock, LockQueue, TermAndEpochVersion, ShardLockQueues},
-    waiting::{PendingDataRequest, LockWaitState},
+    lock_queues::{KnownLock, LockQueue, ShardLockQueues, TermAndEpochVersion},
+    waiting::{LockWaitState, PendingDataRequest},
 };
 use crate::{
     engine::{EngineError, View},
@@ -117,7 +117,8 @@ impl Replica {
     /// Records that `owner` has locked `key`.
     pub fn record_lock(&mut self, key: Bytes, owner: &LockOwner, cx: &mut Context) {
         let now = cx.now;
-        if let Some(queue) = self.get_or_create_lock_queue(key, cx).filter(|queue| !queue.is_locked_by(Some(owner.id))) {
+        if let Some(queue) = self.get_or_create_lock_queue(key, cx).filter(|queue| !queue.is_locked_by(Some(owner.id)))
+        {
             queue.lock = Some(KnownLock {
                 owner: owner.clone(),
                 first_seen_at: now,
@@ -193,8 +194,7 @@ impl Replica {
     /// key for just as long. If the node is alive, it resends the requests, which regain their positions because the
     /// queue is ordered by deadline.
     fn refuse_coordinator_requests(&mut self, key: &[u8], id: TxnId, cx: &mut Context) {
-        let is_overdue =
-            |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.first_seen_at) >= OVERDUE_LOCK_AGE;
+        let is_overdue = |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.first_seen_at) >= OVERDUE_LOCK_AGE;
         let Some(queue) = self.queue_mut(key).filter(|queue| queue.lock.as_ref().is_some_and(is_overdue)) else {
             return;
         };
@@ -291,7 +291,10 @@ impl LockScheduler {
         let ticket = request.ticket;
         if replica.get_or_create_lock_queue(key.clone(), cx).is_none() {
             probe!(Transactions, request.op.is_read(), "a follower refuses the read of a held key");
-            return Some(Send::Reply { ticket, reply: DataReply::Refused(replica.to_refusal(RejectionReason::NotLeader)) });
+            return Some(Send::Reply {
+                ticket,
+                reply: DataReply::Refused(replica.to_refusal(RejectionReason::NotLeader)),
+            });
         }
         // Reject the write now if its deadline may pass before the next tick checks the queue. Otherwise the sender
         // would time out without learning that the write had no effect.
@@ -539,7 +542,14 @@ mod tests {
             let op = Op::Split { key: key.clone(), pins_boundary: true };
             queue.writes.insert(
                 (deadline, ticket),
-                PendingDataRequest { ticket, shard, op, accepted_at: Instant(0), deadline, wait_state: LockWaitState::New },
+                PendingDataRequest {
+                    ticket,
+                    shard,
+                    op,
+                    accepted_at: Instant(0),
+                    deadline,
+                    wait_state: LockWaitState::New,
+                },
             );
         }
         let queues = ShardLockQueues {

@@ -21,7 +21,7 @@ use self::{
     limits::{check_limits, check_load},
     locks::WriteLockCheckResult,
     read::{ReadContext, read, response_bytes},
-    waiting::{PendingDataRequest, LockWaitState},
+    waiting::{LockWaitState, PendingDataRequest},
 };
 use super::{Send, Store, Ticket, change::absorb::precheck_absorb, panic_guard::catch_panic, tokens::InternalProposer};
 use crate::{
@@ -30,7 +30,9 @@ use crate::{
     planted,
     probe::probe,
     raft::{Group, ProposalOutcome, RejectionReason},
-    shard::{BlockingLock, Command, ProposalContext, ReadBlocker, Reply, ShardView, TxnCommandResult, deduct_wait_from_ttls},
+    shard::{
+        BlockingLock, Command, ProposalContext, ReadBlocker, Reply, ShardView, TxnCommandResult, deduct_wait_from_ttls,
+    },
     threshold::{Threshold, threshold},
     types::{ClusterVersion, KeyRange, Shard, ShardId, ShardRoute, StaleMessageKind, TraceEvent},
     wire::{
@@ -44,7 +46,8 @@ const ROUTES_PER_REFUSAL_MAX: Threshold<usize> = threshold!("routes-in-refusal",
 impl Store {
     pub(super) fn handle_request(&mut self, ticket: Ticket, request: DataRequest) {
         let DataRequest { shard, epoch, timeout, op, is_local_read: is_local } = request;
-        let wait_state = if is_local && op.allows_follower_read() { LockWaitState::LocalRead } else { LockWaitState::New };
+        let wait_state =
+            if is_local && op.allows_follower_read() { LockWaitState::LocalRead } else { LockWaitState::New };
         self.jobs.copy_pacer.record_client_activity(self.cx.now);
         let request = PendingDataRequest {
             ticket,
@@ -72,7 +75,10 @@ impl Store {
         let since = op.min_version();
         if since > self.cx.max_required_cluster_version {
             self.cx.max_required_cluster_version = since;
-            self.cx.pending_output.trace_events.push(TraceEvent::ClusterVersionRequired { version: self.cx.max_required_cluster_version });
+            self.cx
+                .pending_output
+                .trace_events
+                .push(TraceEvent::ClusterVersionRequired { version: self.cx.max_required_cluster_version });
         }
         let is_late = deadline <= self.cx.now;
         if is_late {
@@ -322,8 +328,12 @@ impl Store {
                 }
                 InternalProposer::ClockUpdate => self.replicas[shard].ttl.on_clock_update_outcome(&outcome),
                 InternalProposer::Split => self.jobs.splits.on_proposal_outcome(shard, token, &outcome, &mut self.cx),
-                InternalProposer::FreezeForMerge => self.jobs.merges.on_proposal_outcome(shard, token, &outcome, &mut self.cx),
-                InternalProposer::TombstoneSweep => self.jobs.is_tombstone_sweep_due |= matches!(outcome, ProposalOutcome::Applied(_)),
+                InternalProposer::FreezeForMerge => {
+                    self.jobs.merges.on_proposal_outcome(shard, token, &outcome, &mut self.cx)
+                }
+                InternalProposer::TombstoneSweep => {
+                    self.jobs.is_tombstone_sweep_due |= matches!(outcome, ProposalOutcome::Applied(_))
+                }
                 // Ignore the outcome of a proposal to confirm a merge. If the proposal failed, the shard proposes the
                 // confirmation again on a later tick.
                 InternalProposer::ConfirmMerge => {}
@@ -391,11 +401,15 @@ impl Store {
                 DataReply::Refused(RefusalCause::IdempotencyKeyReused.into())
             }
             ProposalOutcome::Applied(Reply::Invalid(reason)) => DataReply::Refused(Refusal::invalid(reason)),
-            ProposalOutcome::Applied(Reply::StaleEpoch(current) | Reply::DescriptorChanged(current)) => DataReply::Refused(
-                RefusalCause::StaleEpoch(self.routes_for_misrouted_key(Some(&current), op.key())).into(),
-            ),
+            ProposalOutcome::Applied(Reply::StaleEpoch(current) | Reply::DescriptorChanged(current)) => {
+                DataReply::Refused(
+                    RefusalCause::StaleEpoch(self.routes_for_misrouted_key(Some(&current), op.key())).into(),
+                )
+            }
             ProposalOutcome::Refused(refused) => DataReply::Refused(self.replicas.to_refusal(shard, refused)),
-            ProposalOutcome::Unknown => DataReply::OutcomeUnknown("leadership was lost before the write was decided".into()),
+            ProposalOutcome::Unknown => {
+                DataReply::OutcomeUnknown("leadership was lost before the write was decided".into())
+            }
         };
         Some(Send::Reply { ticket, reply })
     }
@@ -453,7 +467,8 @@ impl Store {
         let op = &self.cx.pending_requests.get(token).expect("read is pending").op;
         let export_view = self.jobs.exports.next_view_id(self.cx.store_id, self.cx.incarnation);
         let replica = &self.replicas[shard];
-        let reader = ReadContext { replica, export_view_id: export_view, ttl_timestamps: times, waited_for_txn: waited_for };
+        let reader =
+            ReadContext { replica, export_view_id: export_view, ttl_timestamps: times, waited_for_txn: waited_for };
         let own = replica.group().filter(|_| is_view_current).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| rows.with_preloaded_machine(applied, machine)).transpose()?;
         // If the rows of this read were already prefetched twice, block on the disk instead of prefetching again: the
@@ -503,7 +518,12 @@ impl Store {
             && (read.is_ok() || !rows.is_frozen())
         {
             assert!(own.is_none_or(|(own, _)| own == applied), "{shard}: the view has another applied index");
-            self.cx.pending_output.trace_events.push(TraceEvent::ReadServed { shard, replica: group.replica(), token, applied });
+            self.cx.pending_output.trace_events.push(TraceEvent::ReadServed {
+                shard,
+                replica: group.replica(),
+                token,
+                applied,
+            });
         }
         let PendingDataRequest { op, .. } = self.cx.pending_requests.remove(token).expect("read is pending");
         let read = read.map(|mut reply| {
@@ -528,6 +548,9 @@ impl Store {
         let Some(PendingDataRequest { ticket, shard, .. }) = self.cx.pending_requests.remove(token) else {
             return self.jobs.consistent_snapshots.on_leadership_confirmation(token, false);
         };
-        Some(Send::Reply { ticket, reply: DataReply::Refused(self.replicas.to_refusal(shard, RejectionReason::NotLeader)) })
+        Some(Send::Reply {
+            ticket,
+            reply: DataReply::Refused(self.replicas.to_refusal(shard, RejectionReason::NotLeader)),
+        })
     }
 }

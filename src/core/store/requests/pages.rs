@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::read::{SCAN_BYTES_MAX, read_export_page};
 use crate::{
     engine::{EngineError, View},
-    shard::{ReadCheckedRow, NotOwned, PointInTimeValue, ShardView},
+    shard::{NotOwned, PointInTimeValue, ReadCheckedRow, ShardView},
     store::{
         Ticket,
         panic_guard::{ReplicaFault, catch_panic},
@@ -70,7 +70,10 @@ fn read_snapshot_step(
         ConsistentSnapshotStep::ReadCommittedWrites(owner) => shard.row(&owner.primary)?.map(|row| {
             let effects = row.lock().filter(|lock| lock.owner == *owner).and_then(|lock| lock.unapplied_writes.clone());
             let effects = effects.unwrap_or_default();
-            *bytes = effects.iter().filter_map(|(_, effect)| Some(effect.as_ref()?.change.as_ref()?.written_value_bytes())).sum();
+            *bytes = effects
+                .iter()
+                .filter_map(|(_, effect)| Some(effect.as_ref()?.change.as_ref()?.written_value_bytes()))
+                .sum();
             ConsistentSnapshotReply::CommittedWrites(effects)
         }),
         ConsistentSnapshotStep::ReadPage { range, rows_max, bytes_max }
@@ -184,7 +187,15 @@ impl ExportPageReadJob {
     }
 
     pub fn read(self) -> ExportPageResult {
-        let ExportPageReadJob { ticket, view_id: held, shard, start_key: from, bytes_max, ttl_clock_millis: time, view } = self;
+        let ExportPageReadJob {
+            ticket,
+            view_id: held,
+            shard,
+            start_key: from,
+            bytes_max,
+            ttl_clock_millis: time,
+            view,
+        } = self;
         let reply = catch_panic(|| read_export_page(&ShardView::new(&view, shard), &from, bytes_max, held, time));
         ExportPageResult { ticket, pinned_view_id: held, reply }
     }

@@ -141,7 +141,10 @@ impl PendingWatchPolls {
         let mut poll = PendingPoll { watched_ranges_by_shard: parts, deadline, bytes_max, allows_followers };
         if wait.is_zero()
             || !unknown.is_empty()
-            || !poll.watched_ranges_by_shard.iter_mut().all(|part| sources.advance_revision_if_unchanged(part, allows_followers))
+            || !poll
+                .watched_ranges_by_shard
+                .iter_mut()
+                .all(|part| sources.advance_revision_if_unchanged(part, allows_followers))
         {
             unknown.extend(sources.collect_changes(poll));
             return reply(Ok(unknown));
@@ -201,7 +204,8 @@ impl PendingWatchPolls {
 
     /// Asserts that the index by shard lists exactly the waiting watch requests.
     pub fn check_invariants(&self) {
-        let waiting: BTreeSet<_> = self.watched_ranges_by_request().map(|(ticket, part)| (part.shard, ticket)).collect();
+        let waiting: BTreeSet<_> =
+            self.watched_ranges_by_request().map(|(ticket, part)| (part.shard, ticket)).collect();
         invariant!(waiting == self.by_shard, "shard index does not match the waiting polls");
     }
 }
@@ -229,11 +233,18 @@ impl<'a> WatchHistorySources<'a> {
     /// Returns the state machine and change history of the shard that contains `part`, a piece of a watched key range.
     /// Returns `None` if the shard's range has changed since the watch request arrived, or if its history no longer has
     /// all changes that the request needs.
-    fn machine_and_history_for(&self, part: &WatchedShardRange, allows_followers: bool) -> Option<(&KvMachine, &KeyChangeHistory)> {
+    fn machine_and_history_for(
+        &self,
+        part: &WatchedShardRange,
+        allows_followers: bool,
+    ) -> Option<(&KvMachine, &KeyChangeHistory)> {
         self.machine_and_history(part.shard, allows_followers).filter(|(machine, history)| {
             let is_known = |(_, is_known): &(KeyRange, bool)| *is_known;
             machine.shard().epoch.version == part.epoch_version
-                && history.split_range_by_history_coverage(&part.range, part.unchanged_until_revision).iter().all(is_known)
+                && history
+                    .split_range_by_history_coverage(&part.range, part.unchanged_until_revision)
+                    .iter()
+                    .all(is_known)
         })
     }
 

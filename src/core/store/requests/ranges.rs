@@ -100,9 +100,10 @@ impl Store {
         probe!(RangeDeletions, end.is_some(), "the deletion of a range ends before a held key");
         match end {
             Some(end) if *end == *range.start => DeletablePrefix::FirstKeyLocked,
-            _ => {
-                DeletablePrefix::UnlockedRange(KeyRange { start: range.start.clone(), end: end.unwrap_or(&range.end).to_vec() })
-            }
+            _ => DeletablePrefix::UnlockedRange(KeyRange {
+                start: range.start.clone(),
+                end: end.unwrap_or(&range.end).to_vec(),
+            }),
         }
     }
 
@@ -123,7 +124,8 @@ impl Store {
         {
             return;
         }
-        let sweeping: Vec<_> = self.cx.proposal_tokens.shards_awaiting_outcome(InternalProposer::TombstoneSweep).collect();
+        let sweeping: Vec<_> =
+            self.cx.proposal_tokens.shards_awaiting_outcome(InternalProposer::TombstoneSweep).collect();
         let is_due = |shard: &ShardId| {
             self.replicas.machine_if_leader(*shard).is_some_and(KvMachine::has_deleted_ranges)
                 && !sweeping.contains(shard)

@@ -6,7 +6,7 @@
 
 use super::{
     read::{SCAN_BYTES_MAX, TtlReadTimestamps, page_limits},
-    waiting::{PendingDataRequest, LockWaitState},
+    waiting::{LockWaitState, PendingDataRequest},
 };
 use crate::{
     engine::{BlockingMode, EngineError},
@@ -41,8 +41,9 @@ impl OffloadedScan {
         let rows = ShardView::new(&self.view, self.request.shard);
         let since = LinearizableReadBounds { expiry_cutoff: self.expiry_cutoff_millis, waited_for_txn: None };
         match catch_panic(|| {
-            blocking_mode
-                .run_in_this_mode(|| shard::scan(&rows, range, *order, limits, since, (*detail, self.shard_time_millis), *is_verifiable))
+            blocking_mode.run_in_this_mode(|| {
+                shard::scan(&rows, range, *order, limits, since, (*detail, self.shard_time_millis), *is_verifiable)
+            })
         }) {
             Ok(Ok(Ok(page))) => ScanResult::Page(page),
             Ok(Err(EngineError::NotCached(_))) => ScanResult::NotCached,

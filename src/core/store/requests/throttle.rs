@@ -89,7 +89,9 @@ impl Store {
     pub(in crate::store) fn throttle_append(&mut self, append: RaftMessage) {
         probe!(Overload, "an append waits for a late flush");
         let WriteThrottle { appends, append_bytes, .. } = &mut self.disk_state.write_throttle;
-        if appends.is_empty() || *append_bytes + append_message_bytes(&append) <= self.cx.config.pending_request_bytes_max / 2 {
+        if appends.is_empty()
+            || *append_bytes + append_message_bytes(&append) <= self.cx.config.pending_request_bytes_max / 2
+        {
             *append_bytes += append_message_bytes(&append);
             appends.push_back(append);
         }
@@ -141,7 +143,8 @@ impl Store {
         let is_throttling = lag >= FlushLag::Late;
         let is_due = |write: &PendingDataRequest| {
             !is_throttling
-                || now.since(write.accepted_at) >= write.deadline.since(write.accepted_at) / THROTTLE_DELAY_TIMEOUT_DIVISOR
+                || now.since(write.accepted_at)
+                    >= write.deadline.since(write.accepted_at) / THROTTLE_DELAY_TIMEOUT_DIVISOR
                 || !self.replicas.group(write.shard).is_some_and(Group::is_leader)
         };
         let mut bytes = 0;

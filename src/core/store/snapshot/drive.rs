@@ -71,14 +71,22 @@ impl Store {
             if (*id, header.from) == (chunk.id, chunk.raft_message.from) {
                 planted!(InstallSilently, return);
                 probe!(Snapshots, "the sender of a snapshot hears that its installation goes on");
-                respond(&chunk, SnapshotState::ChunksStaged(chunk.number.saturating_add(1)), &mut self.cx.pending_output);
+                respond(
+                    &chunk,
+                    SnapshotState::ChunksStaged(chunk.number.saturating_add(1)),
+                    &mut self.cx.pending_output,
+                );
             }
             return;
         }
         match self.with_group(shard, |group| group.check_snapshot(&chunk.raft_message)) {
             Some(SnapshotVerdict::Needed) => {}
-            Some(SnapshotVerdict::Redundant) => return respond(&chunk, SnapshotState::Done, &mut self.cx.pending_output),
-            Some(SnapshotVerdict::Outdated) | None => return respond(&chunk, SnapshotState::Refused, &mut self.cx.pending_output),
+            Some(SnapshotVerdict::Redundant) => {
+                return respond(&chunk, SnapshotState::Done, &mut self.cx.pending_output);
+            }
+            Some(SnapshotVerdict::Outdated) | None => {
+                return respond(&chunk, SnapshotState::Refused, &mut self.cx.pending_output);
+            }
         }
         if let Err(SnapshotRejected) =
             self.jobs.incoming_snapshots.accept_chunk(chunk, &mut self.cx.key_space, &mut self.cx.pending_output)
@@ -89,7 +97,10 @@ impl Store {
 
     /// Writes as many received snapshot chunks as the ready cycle's budget allows, and starts installing each snapshot
     /// that is complete.
-    pub(in crate::store) fn stage_incoming_snapshots(&mut self, batch: &mut Batch) -> Result<BatchSyncMode, EngineError> {
+    pub(in crate::store) fn stage_incoming_snapshots(
+        &mut self,
+        batch: &mut Batch,
+    ) -> Result<BatchSyncMode, EngineError> {
         let mut sync_mode = BatchSyncMode::Deferred;
         let mut budget = CycleWorkBudget::with_bytes(self.cx.config.snapshot_chunk_bytes);
         for shard in self.jobs.incoming_snapshots.shards_with_ready_chunks() {
@@ -106,9 +117,11 @@ impl Store {
         }
         if self.jobs.incoming_snapshots.has_staged_rows_to_delete() {
             let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
-            self.jobs.background_reads.try_work_without_blocking(BackgroundWork::AbortedSnapshotCleanup, rows, || {
-                self.jobs.incoming_snapshots.delete_stale_staged_rows(batch, &mut budget)
-            })?;
+            self.jobs.background_reads.try_work_without_blocking(
+                BackgroundWork::AbortedSnapshotCleanup,
+                rows,
+                || self.jobs.incoming_snapshots.delete_stale_staged_rows(batch, &mut budget),
+            )?;
         }
         Ok(sync_mode)
     }
@@ -143,24 +156,39 @@ impl Store {
 
     /// Validates a fully staged snapshot, and starts installing it if raft still needs it. Returns whether the
     /// installation started.
-    fn validate_and_install_snapshot(&mut self, incoming: IncomingSnapshot, batch: &mut Batch) -> Result<bool, EngineError> {
+    fn validate_and_install_snapshot(
+        &mut self,
+        incoming: IncomingSnapshot,
+        batch: &mut Batch,
+    ) -> Result<bool, EngineError> {
         let shard = incoming.snapshot_message.shard;
         let range = incoming.snapshot_message.range.clone().expect("snapshot header has a range");
         let may_install = is_intact(&incoming, batch.view())?
             && self.cx.key_space.orphaned_ranges.are_superseded_by(&range, incoming.snapshot_message.epoch)
-            && self.with_group(shard, |group| group.check_snapshot(&incoming.snapshot_message)) == Some(SnapshotVerdict::Needed)
+            && self.with_group(shard, |group| group.check_snapshot(&incoming.snapshot_message))
+                == Some(SnapshotVerdict::Needed)
             && !self.replicas.is_in_state(shard, StateKind::Removing);
         if !may_install {
             probe!(Snapshots, "a snapshot is not needed any more when its last chunk is staged");
             self.jobs.incoming_snapshots.clean_up_aborted(&incoming, &mut self.cx.key_space);
-            self.cx.pending_output.send_after_commit.push(build_snapshot_ack(&incoming.snapshot_message, incoming.snapshot_id, SnapshotState::Refused));
+            self.cx.pending_output.send_after_commit.push(build_snapshot_ack(
+                &incoming.snapshot_message,
+                incoming.snapshot_id,
+                SnapshotState::Refused,
+            ));
             return Ok(false);
         }
         self.cx.key_space.drop_orphaned_ranges(&range, None, batch);
         if replica_missed_split(&incoming.snapshot_message, &self.replicas) {
             self.keep_split_off_rows(shard, &range, batch);
         }
-        let IncomingSnapshot { snapshot_message: header, snapshot_id: id, staging_id: stage_id, bypasses_staging: is_in_place, .. } = incoming;
+        let IncomingSnapshot {
+            snapshot_message: header,
+            snapshot_id: id,
+            staging_id: stage_id,
+            bypasses_staging: is_in_place,
+            ..
+        } = incoming;
         let to_clear = if is_in_place {
             // The snapshot's rows were written directly to the data table, so there are no staged rows to move and no
             // old rows to clear. Remove the record that marks the snapshot as unfinished, which would have its rows
@@ -222,7 +250,11 @@ impl Store {
             let installing = self.replicas.installing_mut(shard).expect("it is listed as installing");
             let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
             let work = || catch_replica_fault(|| installing.advance_install(batch, &mut budget));
-            match self.jobs.background_reads.try_work_without_blocking(BackgroundWork::SnapshotInstallations, rows, work)? {
+            match self.jobs.background_reads.try_work_without_blocking(
+                BackgroundWork::SnapshotInstallations,
+                rows,
+                work,
+            )? {
                 Some(Ok(true)) => in_place.push(shard),
                 Some(Ok(false)) | None => {}
                 Some(Err(fault)) => failed.push((shard, fault.0)),
@@ -245,7 +277,11 @@ impl Store {
     ///
     /// A replica that was quarantined while raft processed the snapshot has the new rows but its old metadata. Its
     /// record in `Table::Install` is kept, so that the installation resumes when the replica is reopened.
-    pub(in crate::store) fn acknowledge_installed_snapshots(&mut self, installed: Vec<SnapshotInstallRecord>, batch: &mut Batch) {
+    pub(in crate::store) fn acknowledge_installed_snapshots(
+        &mut self,
+        installed: Vec<SnapshotInstallRecord>,
+        batch: &mut Batch,
+    ) {
         for SnapshotInstallRecord { header, id, snapshot_staging_id: stage_id, .. } in installed {
             if let Some(quarantined) = self.replicas.quarantined_mut(header.shard) {
                 quarantined.snapshot_staging_id = Some(stage_id);

@@ -42,7 +42,11 @@ impl SnapshotInstallRecord {
 
     /// Continues installing a raft snapshot until `budget` is exhausted: deletes the replica's old rows, and then moves
     /// the snapshot's rows from the staging table into the data table. Returns true once all rows are moved.
-    pub(super) fn advance_install(&mut self, batch: &mut Batch, budget: &mut CycleWorkBudget) -> Result<bool, EngineError> {
+    pub(super) fn advance_install(
+        &mut self,
+        batch: &mut Batch,
+        budget: &mut CycleWorkBudget,
+    ) -> Result<bool, EngineError> {
         planted!(KeepOldRows, self.ranges_to_clear.clear());
         while let Some(range) = self.ranges_to_clear.first_mut().filter(|_| !budget.is_exhausted()) {
             match delete_within_budget(Table::Data, &range.start, &range.end, batch, budget)? {

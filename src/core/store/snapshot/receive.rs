@@ -94,7 +94,10 @@ fn raft_message_term(header: &RaftMessage) -> u64 {
 }
 
 pub fn build_snapshot_ack(header: &RaftMessage, id: SnapshotId, state: SnapshotState) -> Send {
-    Send::ChunkAck { to: header.from.store, ack: SnapshotAck { shard: header.shard, replica: header.to, id, receiver_state: state } }
+    Send::ChunkAck {
+        to: header.from.store,
+        ack: SnapshotAck { shard: header.shard, replica: header.to, id, receiver_state: state },
+    }
 }
 
 /// Acknowledges or rejects `chunk` with `state`, without waiting for the batch to commit.
@@ -136,7 +139,11 @@ impl IncomingSnapshots {
             let is_within = header.range.as_ref().is_some_and(|range| range.overlaps(&right.range));
             is_within && header.epoch.version <= right.epoch.version
         };
-        self.by_shard.iter().filter(|(_, incoming)| is_older(&incoming.snapshot_message)).map(|(shard, _)| *shard).collect()
+        self.by_shard
+            .iter()
+            .filter(|(_, incoming)| is_older(&incoming.snapshot_message))
+            .map(|(shard, _)| *shard)
+            .collect()
     }
 
     /// Finds the staged rows on disk at startup, and schedules them for deletion unless their staging id is in
@@ -314,7 +321,11 @@ impl IncomingSnapshots {
             if let Err(error) = catch_panic(|| write_chunk_rows(incoming, &chunk, has_data, batch, budget))? {
                 log::warn!(%shard, %error, "aborted an incoming snapshot");
                 self.abort(shard, &mut cx.key_space);
-                cx.pending_output.send_after_commit.push(build_snapshot_ack(&chunk.raft_message, chunk.id, SnapshotState::Refused));
+                cx.pending_output.send_after_commit.push(build_snapshot_ack(
+                    &chunk.raft_message,
+                    chunk.id,
+                    SnapshotState::Refused,
+                ));
                 break;
             }
             cx.pending_output.trace_events.push(TraceEvent::ChunkStaged {
@@ -335,7 +346,11 @@ impl IncomingSnapshots {
     }
 
     /// Deletes the staged rows of aborted snapshots, as many as `budget` allows.
-    pub fn delete_stale_staged_rows(&mut self, batch: &mut Batch, budget: &mut CycleWorkBudget) -> Result<(), EngineError> {
+    pub fn delete_stale_staged_rows(
+        &mut self,
+        batch: &mut Batch,
+        budget: &mut CycleWorkBudget,
+    ) -> Result<(), EngineError> {
         while let Some(mut stage) = self.staging_cleanup_cursors.first_entry().filter(|_| !budget.is_exhausted()) {
             match delete_within_budget(Table::Stage, stage.get(), &staged_row_key(stage.key() + 1, &[]), batch, budget)?
             {

@@ -229,7 +229,11 @@ impl OutgoingSnapshots {
     }
 
     fn bytes_in_flight_to(&self, store: StoreId) -> u64 {
-        self.jobs.values().filter(|job| job.snapshot_message.to.store == store).map(OutgoingSnapshot::bytes_in_flight).sum()
+        self.jobs
+            .values()
+            .filter(|job| job.snapshot_message.to.store == store)
+            .map(OutgoingSnapshot::bytes_in_flight)
+            .sum()
     }
 
     fn may_send_chunk(&self, job: &OutgoingSnapshot, maximum: u32) -> bool {
@@ -238,7 +242,12 @@ impl OutgoingSnapshots {
 
     /// Starts sending the snapshot that a leader requested, as of `view`, replacing any earlier snapshot for the same
     /// replica. If too many snapshots are in progress, returns the receiver as the error.
-    pub fn begin(&mut self, placeholder: OutgoingRaftMessage, view: &View, cx: &mut Context) -> Result<(), (ShardId, ReplicaId)> {
+    pub fn begin(
+        &mut self,
+        placeholder: OutgoingRaftMessage,
+        view: &View,
+        cx: &mut Context,
+    ) -> Result<(), (ShardId, ReplicaId)> {
         let header = placeholder.message;
         let to = (header.shard, header.to.replica);
         let Some(range) = header.range.clone() else { return Ok(()) };
@@ -305,7 +314,9 @@ impl OutgoingSnapshots {
         for job in self.jobs.values_mut().filter(|job| job.must_read_next_chunk()) {
             if readers.uses_reader_threads() {
                 let chunk = job.begin_read(chunk_bytes);
-                readers.submit(ReadQueue::Bulk, Some(job.snapshot_message.shard), || (ReadOutput::Chunk(chunk.read()), Ok(())));
+                readers.submit(ReadQueue::Bulk, Some(job.snapshot_message.shard), || {
+                    (ReadOutput::Chunk(chunk.read()), Ok(()))
+                });
             }
         }
         invariant!(
@@ -346,7 +357,8 @@ impl OutgoingSnapshots {
             replicas.group(*shard).is_some_and(|group| group.is_sending_snapshot(*replica))
         });
         let mut expired = Vec::new();
-        let queued: Vec<_> = self.jobs.values().map(|job| self.bytes_in_flight_to(job.snapshot_message.to.store)).collect();
+        let queued: Vec<_> =
+            self.jobs.values().map(|job| self.bytes_in_flight_to(job.snapshot_message.to.store)).collect();
         for ((to, job), queued) in self.jobs.iter_mut().zip(queued) {
             assert!(job.acked_chunks <= job.next_chunk_number, "a chunk is acknowledged before it is sent");
             if job.view.is_expired() {
@@ -361,7 +373,8 @@ impl OutgoingSnapshots {
             // Estimate how many ticks the queued snapshot bytes need to reach the receiver. Assume that the network
             // link carries one send window of bytes per election timeout. Double the result, because raft appends may
             // be queued on the same link.
-            let transfer_ticks = 2 * timeout * queued / job.send_window_bytes.max(SLOWEST_LINK_BYTES_PER_ELECTION_TIMEOUT);
+            let transfer_ticks =
+                2 * timeout * queued / job.send_window_bytes.max(SLOWEST_LINK_BYTES_PER_ELECTION_TIMEOUT);
             if job.view.idle_ticks() >= timeout + transfer_ticks {
                 job.resend();
             } else if job.view.idle_ticks() < transfer_ticks && job.chunks_in_flight() > 0 && !job.is_stalled {

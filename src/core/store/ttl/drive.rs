@@ -9,7 +9,10 @@ use crate::{
     engine::{EngineError, View},
     raft::{Group, RejectionReason},
     shard::Command,
-    store::{Store, budget::CycleWorkBudget, lifecycle::replica::Replica, readers::job::BackgroundWork, tokens::InternalProposer},
+    store::{
+        Store, budget::CycleWorkBudget, lifecycle::replica::Replica, readers::job::BackgroundWork,
+        tokens::InternalProposer,
+    },
     types::{ClusterVersion, Instant, ShardId},
 };
 

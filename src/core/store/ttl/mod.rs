@@ -277,7 +277,13 @@ impl TtlScheduler {
     }
 
     /// Handles the outcome of an `Expire` proposal, and requeues the keys that were not removed.
-    pub fn on_removal_outcome(&mut self, replica: &mut Replica, token: u64, outcome: &ProposalOutcome<Reply>, cx: &Context) {
+    pub fn on_removal_outcome(
+        &mut self,
+        replica: &mut Replica,
+        token: u64,
+        outcome: &ProposalOutcome<Reply>,
+        cx: &Context,
+    ) {
         let Some((expiries, _)) = self.leader_expiry_state(replica, cx) else { return };
         let keys = expiries.key_removals_in_flight.remove(&token).unwrap_or_default();
         let ProposalOutcome::Applied(Reply::Expired(remaining)) = outcome else {
@@ -347,7 +353,8 @@ fn scan_rows(
     locks: &mut Vec<(Bytes, LockOwner)>,
 ) -> Result<bool, EngineError> {
     let end = &machine.shard().range.end;
-    let RowMetadataSearchPage { keys, search_resume_key: next_key, examined_row_count: rows_seen, .. } = view.keys_with_row_metadata(from, end, budget.rows_left())?;
+    let RowMetadataSearchPage { keys, search_resume_key: next_key, examined_row_count: rows_seen, .. } =
+        view.keys_with_row_metadata(from, end, budget.rows_left())?;
     let skipped_rows = rows_seen.saturating_sub(keys.len());
     for key in keys {
         from.clone_from(&key);

@@ -176,8 +176,8 @@ impl ExpiryState {
     /// the last timestamp in the log.
     pub fn next_removal(&mut self, logged_time: u64, bytes_max: usize) -> Option<Vec<(Bytes, u64)>> {
         let is_urgent = self.queue.earliest_expiry().is_some_and(|expiry| self.is_overdue(expiry));
-        let may_add =
-            is_urgent && self.key_removals_in_flight.values().map(Vec::len).sum::<usize>() < KEY_REMOVALS_IN_FLIGHT_MAX.get();
+        let may_add = is_urgent
+            && self.key_removals_in_flight.values().map(Vec::len).sum::<usize>() < KEY_REMOVALS_IN_FLIGHT_MAX.get();
         if !self.key_removals_in_flight.is_empty() && !may_add {
             return None;
         }

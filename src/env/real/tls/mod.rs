@@ -166,7 +166,10 @@ impl Tls {
             clients_need_certificate,
             Some(hosts.into()),
         )?;
-        tls.state().hosts_missing_from_certificate.iter().for_each(|host| log::warn!("{}", tls.uncovered_host_error(host)));
+        tls.state()
+            .hosts_missing_from_certificate
+            .iter()
+            .for_each(|host| log::warn!("{}", tls.uncovered_host_error(host)));
         Ok(tls)
     }
 
@@ -260,7 +263,10 @@ impl Tls {
         if self.accepts_self_signed {
             new.accept_self_signed();
         }
-        let newly_uncovered = new.hosts_missing_from_certificate.iter().find(|host| !self.state().hosts_missing_from_certificate.contains(host));
+        let newly_uncovered = new
+            .hosts_missing_from_certificate
+            .iter()
+            .find(|host| !self.state().hosts_missing_from_certificate.contains(host));
         newly_uncovered.map(|host| self.uncovered_host_error(host)).map_or(Ok(new), Err)
     }
 

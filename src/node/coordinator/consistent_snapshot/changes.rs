@@ -89,7 +89,11 @@ impl ConsistentSnapshotCoordinator {
     ) -> Result<ChangedKeys, Error> {
         self.router.require_registered()?;
         match self
-            .call_store_for_key(snapshot, &range.start.clone(), ConsistentSnapshotStep::ListChangedKeys { range, after })
+            .call_store_for_key(
+                snapshot,
+                &range.start.clone(),
+                ConsistentSnapshotStep::ListChangedKeys { range, after },
+            )
             .await?
         {
             ConsistentSnapshotReply::ChangedKeys(changed) => Ok(changed),

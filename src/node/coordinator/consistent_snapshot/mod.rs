@@ -33,7 +33,7 @@ use matrixkv_base::{
     },
 };
 use matrixkv_env::Backoff;
-use pause::{WritePauseHistory, PauseRefusal};
+use pause::{PauseRefusal, WritePauseHistory};
 use shard_views::{ConsistentSnapshotCache, ShardViewLocations};
 use shared::SnapshotSharingState;
 
@@ -173,15 +173,16 @@ impl ConsistentSnapshotCoordinator {
         deadline: Instant,
     ) -> Result<ConsistentSnapshotId, Error> {
         let snapshot = ConsistentSnapshotId::new(self.router.rng().nonzero_id(), user);
-        let attempt =
-            match self.snapshot_during_write_pause(snapshot, |length| ConsistentSnapshotStep::PauseWrites(length, is_admin)).await
-            {
-                Ok(attempt) => attempt,
-                Err(PauseRefusal::RetryLater(reason)) => return Err(unavailable(reason)),
-                Err(PauseRefusal::MustUseSharedSnapshot) => {
-                    return self.copy_next_shared_snapshot(needed, user, is_admin, deadline).await;
-                }
-            };
+        let attempt = match self
+            .snapshot_during_write_pause(snapshot, |length| ConsistentSnapshotStep::PauseWrites(length, is_admin))
+            .await
+        {
+            Ok(attempt) => attempt,
+            Err(PauseRefusal::RetryLater(reason)) => return Err(unavailable(reason)),
+            Err(PauseRefusal::MustUseSharedSnapshot) => {
+                return self.copy_next_shared_snapshot(needed, user, is_admin, deadline).await;
+            }
+        };
         let is_complete = attempt.shard_views.covers(needed);
         self.adjust_write_pause_duration(&attempt, is_complete);
         if !is_complete {
@@ -218,13 +219,18 @@ impl ConsistentSnapshotCoordinator {
         let cached = lock(&self.cache).record_key_read(snapshot, key, self.router.env().now());
         if let Some((address, needs_keep_alive)) = cached {
             if needs_keep_alive {
-                self.send_in_background(self.router.store_addresses(), snapshot, ConsistentSnapshotStep::ListShardViews);
+                self.send_in_background(
+                    self.router.store_addresses(),
+                    snapshot,
+                    ConsistentSnapshotStep::ListShardViews,
+                );
             }
             return Ok(address);
         }
         probe!(ConsistentSnapshots, "a node asks the stores for the pieces of a cut");
-        let (shard_views, have_all_responded) =
-            self.gather_shard_views(&self.router.store_addresses(), snapshot, ConsistentSnapshotStep::ListShardViews).await;
+        let (shard_views, have_all_responded) = self
+            .gather_shard_views(&self.router.store_addresses(), snapshot, ConsistentSnapshotStep::ListShardViews)
+            .await;
         let shard_views = lock(&self.cache).insert(snapshot, shard_views, self.router.env().now());
         match shard_views.find(key) {
             Some((_, address)) => Ok(address.clone()),

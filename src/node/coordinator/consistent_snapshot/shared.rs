@@ -92,11 +92,13 @@ impl ConsistentSnapshotCoordinator {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let mut host = self.choose_snapshot_host();
         loop {
-            let reason =
-                match self.request_snapshot_from_chosen_host(host.clone(), needed, deadline + self.longest_snapshot_interval()).await {
-                    Ok(handle) => return Ok(handle),
-                    Err(reason) => reason,
-                };
+            let reason = match self
+                .request_snapshot_from_chosen_host(host.clone(), needed, deadline + self.longest_snapshot_interval())
+                .await
+            {
+                Ok(handle) => return Ok(handle),
+                Err(reason) => reason,
+            };
             self.back_off(&mut backoff, deadline, &reason).await?;
             // Alternate between asking the node that takes the cluster's shared snapshots and taking one on this node.
             // The other node may be down, or cut off from a store that this node can reach.
@@ -141,7 +143,10 @@ impl ConsistentSnapshotCoordinator {
             }));
         });
         let timeout = deadline.since(self.router.env().now());
-        within(self.router.env(), timeout, receiver).await.and_then(Result::ok).unwrap_or_else(|| Err(snapshot_cooldown_error()))
+        within(self.router.env(), timeout, receiver)
+            .await
+            .and_then(Result::ok)
+            .unwrap_or_else(|| Err(snapshot_cooldown_error()))
     }
 
     async fn request_shared_snapshot_from(&self, address: &str, needed: KeyRange) -> Result<SharedSnapshot, Error> {
@@ -246,8 +251,9 @@ impl ConsistentSnapshotCoordinator {
     /// and all others would have paused for nothing.
     async fn announce_snapshot_to_stores(&self, id: ConsistentSnapshotId) -> Duration {
         let (stores, _) = self.stores_to_pause_and_skip();
-        let replies =
-            self.call_stores(&stores, id, ConsistentSnapshotStep::AnnounceSharedSnapshot, self.next_write_pause_duration()).await;
+        let replies = self
+            .call_stores(&stores, id, ConsistentSnapshotStep::AnnounceSharedSnapshot, self.next_write_pause_duration())
+            .await;
         let cooldowns = replies.into_iter().filter_map(|reply| match reply {
             Some(ConsistentSnapshotReply::RetryAfter(cooldown)) => Some(cooldown),
             _ => None,

@@ -39,8 +39,9 @@ impl ClusterInventory {
 
     /// Returns Prophet's members, except those whose store is removed or lost.
     pub fn members(&self) -> impl Iterator<Item = &MemberInfo> {
-        let is_gone =
-            |node| self.cluster_knowledge.stores.iter().any(|store| store.node == node && store.state.is_lost_or_removed());
+        let is_gone = |node| {
+            self.cluster_knowledge.stores.iter().any(|store| store.node == node && store.state.is_lost_or_removed())
+        };
         self.cluster_knowledge.members.iter().filter(move |member| !is_gone(member.node))
     }
 

@@ -39,7 +39,9 @@ pub(super) async fn find_at_risk_keys(
         return KeysAtRiskInRecovery::default();
     }
     let deadline = router.env().now() + LOCK_SEARCH_TIMEOUT;
-    let found = join_all(preview.survivors.iter().map(|store| find_at_risk_keys_on_store(router, store, preview, deadline))).await;
+    let found =
+        join_all(preview.survivors.iter().map(|store| find_at_risk_keys_on_store(router, store, preview, deadline)))
+            .await;
     KeysAtRiskInRecovery {
         is_search_complete: preview.unresponsive_stores.is_empty()
             && found.iter().all(|found| found.is_search_complete),
@@ -47,7 +49,12 @@ pub(super) async fn find_at_risk_keys(
     }
 }
 
-async fn find_at_risk_keys_on_store(router: &Router, store: &StoreInfo, preview: &RecoveryPreview, deadline: Instant) -> KeysAtRiskInRecovery {
+async fn find_at_risk_keys_on_store(
+    router: &Router,
+    store: &StoreInfo,
+    preview: &RecoveryPreview,
+    deadline: Instant,
+) -> KeysAtRiskInRecovery {
     let mut found = KeysAtRiskInRecovery::default();
     let mut from = Bytes::new();
     while found.keys.len() < LOCKED_KEYS_PER_STORE_MAX && router.env().now() < deadline {

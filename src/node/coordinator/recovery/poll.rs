@@ -61,7 +61,8 @@ pub(super) fn collect_health_reports<'a>(
     inventory: &'a mut ClusterInventory,
 ) -> BoxFuture<'a, BTreeSet<ShardId>> {
     Box::pin(async move {
-        let stores = inventory.cluster_knowledge.stores.iter().filter(|store| inventory.replicas.contains_key(&store.id));
+        let stores =
+            inventory.cluster_knowledge.stores.iter().filter(|store| inventory.replicas.contains_key(&store.id));
         let responses = join_all(stores.map(async |store| {
             (
                 store.id,
@@ -99,7 +100,12 @@ async fn find_quarantined_stores(router: &Router, inventory: &ClusterInventory) 
     let responses = inventory.cluster_knowledge.stores.iter().filter(is_missing).map(async |store| {
         match router
             .rpc()
-            .call(Channel::Client, &store.client_address, Request::Disk(DiskRequest::GetDiskReport), QUARANTINE_QUERY_TIMEOUT)
+            .call(
+                Channel::Client,
+                &store.client_address,
+                Request::Disk(DiskRequest::GetDiskReport),
+                QUARANTINE_QUERY_TIMEOUT,
+            )
             .await
         {
             Ok(Response::Disk(DiskReply::Report(report))) if report.has_quarantined_files => Some(store.id),

@@ -58,7 +58,8 @@ impl RecoveryPreview {
             .filter(|store| !store.state.is_lost_or_removed() && !is_named(store))
             .cloned()
             .partition(|store| inventory.replicas.contains_key(&store.id));
-        let has_files = |store: &&StoreInfo| is_named(store) && inventory.stores_with_quarantined_files.contains(&store.id);
+        let has_files =
+            |store: &&StoreInfo| is_named(store) && inventory.stores_with_quarantined_files.contains(&store.id);
         let with_quarantined_files = stores.iter().filter(has_files).cloned().collect();
         let running = stores.iter().filter(|store| is_named(store) && inventory.replicas.contains_key(&store.id));
         let still_running = running.cloned().collect();
@@ -195,7 +196,11 @@ impl SurvivingReplicas<'_> {
             // because they have not applied the merge. The prediction for these ranges may still change: the merge may
             // be in a replica's log, and applying it would give the replica those keys.
             let parts = merged.iter().flat_map(|range| self.predict_quorum_loss_outcomes(range, None, &kept));
-            predictions.extend(parts.map(|part| RangeRecoveryPrediction { shard_id: Some(shard.id), is_outcome_final: false, ..part }));
+            predictions.extend(parts.map(|part| RangeRecoveryPrediction {
+                shard_id: Some(shard.id),
+                is_outcome_final: false,
+                ..part
+            }));
         }
         predictions.extend(gaps.iter().flat_map(|range| self.predict_quorum_loss_outcomes(range, None, &kept)));
         predictions.sort_by(|a, b| a.range.start.cmp(&b.range.start));
@@ -311,7 +316,11 @@ mod tests {
             are_descriptors_current: false,
             shards_with_leader: led.iter().copied().collect(),
         };
-        surviving.predict(KeySpaceLayout::new(known)).pop().map(|last| (last.predicted_outcome, last.is_outcome_final)).unwrap()
+        surviving
+            .predict(KeySpaceLayout::new(known))
+            .pop()
+            .map(|last| (last.predicted_outcome, last.is_outcome_final))
+            .unwrap()
     }
 
     #[test]
@@ -320,7 +329,10 @@ mod tests {
         let left = shard(1, ["", "m"], 2, [1, 2, 7]);
         let right = shard(2, ["m", ""], 2, [2, 7, 8]);
         assert_eq!(predict_last_shard_fate([&left, &right], [&[&left], &[&unsplit]], &[]), (Fate::Empty, false));
-        assert_eq!(predict_last_shard_fate([&left, &right], [&[&left], &[&left, &right]], &[]), (Fate::OneReplica, true));
+        assert_eq!(
+            predict_last_shard_fate([&left, &right], [&[&left], &[&left, &right]], &[]),
+            (Fate::OneReplica, true)
+        );
         let moved = shard(2, ["m", ""], 2, [7, 8, 9]);
         assert_eq!(predict_last_shard_fate([&left, &moved], [&[&left], &[&left]], &[]), (Fate::Empty, true));
     }

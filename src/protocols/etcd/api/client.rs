@@ -84,7 +84,11 @@ impl Connection {
     }
 
     /// Starts a call with one request and a stream of responses.
-    pub async fn call_server_streaming(&self, method: &str, request: &impl Message) -> Result<ResponseReceiver, Status> {
+    pub async fn call_server_streaming(
+        &self,
+        method: &str,
+        request: &impl Message,
+    ) -> Result<ResponseReceiver, Status> {
         self.send(method, Full::new(grpc::frame(request)).boxed_unsync()).await
     }
 

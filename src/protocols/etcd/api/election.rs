@@ -162,10 +162,16 @@ impl Session {
     /// Handles the non-blocking calls of the Lock and Election services: `Unlock`, `Leader`, `Proclaim` and `Resign`.
     pub async fn handle_election_call(&self, method: Method, request: Bytes) -> Result<Bytes, Status> {
         let response = match method {
-            Method::Unlock => self.run_txn(TxnRequest::from_op(delete_op(&decode::<UnlockRequest>(request)?.key))).await?,
+            Method::Unlock => {
+                self.run_txn(TxnRequest::from_op(delete_op(&decode::<UnlockRequest>(request)?.key))).await?
+            }
             Method::Leader => {
                 let read = self
-                    .run_txn(TxnRequest::from_op(candidate_range_request(&decode::<LockRequest>(request)?.name, SORT_ASCEND, 0)))
+                    .run_txn(TxnRequest::from_op(candidate_range_request(
+                        &decode::<LockRequest>(request)?.name,
+                        SORT_ASCEND,
+                        0,
+                    )))
                     .await?;
                 let kv = Some(read.first_kv().ok_or(Status::NO_ELECTED_LEADER)?.clone());
                 return Ok(frame(&LeaderResponse { header: self.header(read.revision()), kv }));
@@ -176,8 +182,11 @@ impl Session {
                 if method == Method::Proclaim {
                     self.proclaim(&leader_key, value).await?
                 } else {
-                    self.run_txn(only_if(vec![create_revision_equals(&leader_key.key, leader_key.rev)], delete_op(&leader_key.key)))
-                        .await?
+                    self.run_txn(only_if(
+                        vec![create_revision_equals(&leader_key.key, leader_key.rev)],
+                        delete_op(&leader_key.key),
+                    ))
+                    .await?
                 }
             }
         };
@@ -213,7 +222,10 @@ impl Session {
     async fn proclaim(&self, leader_key: &LeaderKey, value: Bytes) -> Result<TxnResponse, Status> {
         // Compare with revision 1 at least, because a create revision of zero would match a missing key.
         let response = self
-            .run_txn(only_if(vec![create_revision_equals(&leader_key.key, leader_key.rev.max(1))], put_op(leader_key, value)))
+            .run_txn(only_if(
+                vec![create_revision_equals(&leader_key.key, leader_key.rev.max(1))],
+                put_op(leader_key, value),
+            ))
             .await?;
         if response.succeeded { Ok(response) } else { Err(Status::NOT_ELECTED) }
     }
@@ -292,11 +304,7 @@ impl Session {
 
     /// Arms `subscriptions`, so that the next change in their ranges wakes their listener, and then runs `read`.
     /// Retries while the keyspace is unavailable, such as during a failover.
-    async fn watch_then_read(
-        &self,
-        subscriptions: &[&Subscription],
-        read: TxnRequest,
-    ) -> Result<TxnResponse, Status> {
+    async fn watch_then_read(&self, subscriptions: &[&Subscription], read: TxnRequest) -> Result<TxnResponse, Status> {
         loop {
             // Make each subscription wait for its next event before reading the keys. If this were done after the read,
             // a change between the two steps would wake nobody.

@@ -18,7 +18,7 @@ use crate::{
         grpc::{self, decode},
         schema::Field,
     },
-    host::{MemoryBudget, Permit, MemoryPoolKind},
+    host::{MemoryBudget, MemoryPoolKind, Permit},
     mvcc::SharedResources,
 };
 
@@ -136,8 +136,12 @@ impl RequestReader {
             if self.buffer.len() <= MemoryBudget::UNCHARGED_BYTES {
                 self.buffer_memory_permits.clear();
             }
-            self.buffer_memory_permits
-                .push(self.shared.host.reserve_memory(MemoryPoolKind::Requests, data.len()).ok_or(Status::TOO_MANY_REQUESTS)?);
+            self.buffer_memory_permits.push(
+                self.shared
+                    .host
+                    .reserve_memory(MemoryPoolKind::Requests, data.len())
+                    .ok_or(Status::TOO_MANY_REQUESTS)?,
+            );
         }
         self.buffer.extend_from_slice(&data);
         Ok(true)

@@ -19,7 +19,7 @@ use crate::{
         grpc::decode,
         rows::RowKeyBuilder,
     },
-    host::{MemoryBudget, Host, Limits, MemoryPoolKind, Storage},
+    host::{Host, Limits, MemoryBudget, MemoryPoolKind, Storage},
     mvcc::{SharedResources, restore},
     write::{handover, routing},
 };

@@ -15,9 +15,9 @@ use crate::{
         grpc::{self, PREFIX_BYTES},
         proto::{KeyValue, RangeRequest, RangeResponse},
     },
-    host::{MemoryBudget, Permit, MemoryPoolKind, attach_permit},
+    host::{MemoryBudget, MemoryPoolKind, Permit, attach_permit},
     mvcc::{
-        UncommittedKeyspace, KeyspaceCache, View,
+        KeyspaceCache, UncommittedKeyspace, View,
         range::{RangeCursor, bytes_of},
     },
 };
@@ -54,8 +54,11 @@ pub(crate) async fn evaluate_range_request(
     request.check_revision(&draft.view).await?;
     let mut cursor = RangeCursor::new(draft, request, request.key_read_limit());
     let mut response = RangeResponse::default();
-    let mut budget =
-        Some(MemoryBudget::new(cache.host(), MemoryPoolKind::RangeReads, BUFFERED_PAGES_MAX * cache.limits().row_and_page_bytes_max));
+    let mut budget = Some(MemoryBudget::new(
+        cache.host(),
+        MemoryPoolKind::RangeReads,
+        BUFFERED_PAGES_MAX * cache.limits().row_and_page_bytes_max,
+    ));
     let mut keys = 0;
     let mut bytes = 0;
     loop {

@@ -15,7 +15,11 @@ use crate::format::{
     proto::{AuthenticateRequest, AuthenticateResponse},
 };
 
-pub(crate) async fn authenticate(layer: &EtcdLayer, peer: &dyn ConnectedClient, request: Bytes) -> Result<Bytes, Status> {
+pub(crate) async fn authenticate(
+    layer: &EtcdLayer,
+    peer: &dyn ConnectedClient,
+    request: Bytes,
+) -> Result<Bytes, Status> {
     let AuthenticateRequest { name, password } = decode(request)?;
     match peer.sign_in(Some((&name, password.as_bytes()))).await {
         Ok(caller) if caller.user().is_empty() => Err(Status::AUTH_NOT_ENABLED),
@@ -29,7 +33,10 @@ pub(crate) async fn authenticate(layer: &EtcdLayer, peer: &dyn ConnectedClient, 
 }
 
 /// Authenticates a request by the auth token in its `headers`, if it has one.
-pub(crate) async fn authenticate_request(peer: &dyn ConnectedClient, headers: &HeaderMap) -> Result<Box<dyn Caller>, Status> {
+pub(crate) async fn authenticate_request(
+    peer: &dyn ConnectedClient,
+    headers: &HeaderMap,
+) -> Result<Box<dyn Caller>, Status> {
     let Some(token) = ["token", "grpc-metadata-token", "authorization"].into_iter().find_map(|name| headers.get(name))
     else {
         return peer.sign_in(None).await;

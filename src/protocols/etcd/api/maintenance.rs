@@ -108,8 +108,11 @@ pub(crate) async fn status(
     let revision = layer.known_revision(caller.keyspace());
     let errors = vec![Status::NO_LEADER.message.into()];
     let timeout = host.scale_timeout(STATUS_QUORUM_TIMEOUT);
-    let outcome =
-        if host.is_isolated() { None } else { host.with_timeout(timeout, read_linearizable_status(layer, caller, route)).await };
+    let outcome = if host.is_isolated() {
+        None
+    } else {
+        host.with_timeout(timeout, read_linearizable_status(layer, caller, route)).await
+    };
     let (mut status, keyspace) = match outcome {
         Some(Ok(found)) => found,
         Some(Err(status)) if status.code != Code::UNAVAILABLE => return Err(status),

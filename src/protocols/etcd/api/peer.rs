@@ -7,7 +7,7 @@ use matrixkv_base::types::User;
 
 use crate::{
     format::Status,
-    host::{ResultFuture, Permit},
+    host::{Permit, ResultFuture},
 };
 
 /// The client at the other end of a connection.

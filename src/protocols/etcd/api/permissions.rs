@@ -14,7 +14,7 @@ use crate::{
         call::{Command, LimitedRevoke},
         proto::{Op, TxnRequest, WatchCreateRequest, key_range},
     },
-    mvcc::{UncommittedKeyspace, LeasedKeys, View},
+    mvcc::{LeasedKeys, UncommittedKeyspace, View},
 };
 
 /// A set of keys, stored as ranges that neither overlap nor touch.

@@ -115,7 +115,8 @@ impl Connection {
         }
         let timeout = grpc::parse_timeout(headers)?;
         let deadline = timeout.map(|timeout| host.now() + timeout);
-        let options = CallOptions { needs_leader, deadline, json_response_schema: (!is_grpc).then(route.response_fields) };
+        let options =
+            CallOptions { needs_leader, deadline, json_response_schema: (!is_grpc).then(route.response_fields) };
         let requests =
             RequestReader::new(self.etcd_layer.shared_resources.clone(), body, (!is_grpc).then(route.request_fields));
         let response = pin!(self.dispatch(headers, route, requests, options));
@@ -191,7 +192,10 @@ impl Connection {
             return Some(response);
         }
         let permit = self.etcd_layer.shared_resources.reserve_memory(pool, response.len())?;
-        Some(self.backlog.track_until_written(attach_permit(response, permit), self.etcd_layer.shared_resources.host.now()))
+        Some(
+            self.backlog
+                .track_until_written(attach_permit(response, permit), self.etcd_layer.shared_resources.host.now()),
+        )
     }
 
     /// Handles a call that has a single request.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Host, Permit, MemoryPoolKind};
+use super::{Host, MemoryPoolKind, Permit};
 use crate::format::{Cause, Error};
 
 /// Tracks the growing size of a request or response, and charges it to a memory pool until the budget is dropped.
@@ -21,7 +21,14 @@ impl<'a> MemoryBudget<'a> {
     pub const UNCHARGED_BYTES: usize = 4 << 10;
 
     pub fn new(host: &'a dyn Host, pool: MemoryPoolKind, bytes_max: usize) -> MemoryBudget<'a> {
-        MemoryBudget { host, pool, used_bytes: 0, bytes_max, reserved_bytes: Self::UNCHARGED_BYTES, memory_permits: Vec::new() }
+        MemoryBudget {
+            host,
+            pool,
+            used_bytes: 0,
+            bytes_max,
+            reserved_bytes: Self::UNCHARGED_BYTES,
+            memory_permits: Vec::new(),
+        }
     }
 
     /// Charges `bytes` more. Fails if the total exceeds the budget's limit, or if the pool is exhausted.

@@ -17,7 +17,7 @@ pub(crate) use self::{
 };
 pub use self::{
     limits::WRITE_REQUEST_BYTES_MAX,
-    storage::{DiskSpacePolicy, StalenessBound, RowPage, Scan, ScanQueue, StaleRead, Storage},
+    storage::{DiskSpacePolicy, RowPage, Scan, ScanQueue, StaleRead, StalenessBound, Storage},
 };
 use crate::format::Error;
 

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-pub use matrixkv_base::types::{StalenessBound, StaleRead};
+pub use matrixkv_base::types::{StaleRead, StalenessBound};
 use matrixkv_base::{
     types::KeyRange,
     wire::{Edit, Program, ProgramResult, ScanDetail},

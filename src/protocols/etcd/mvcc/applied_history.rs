@@ -52,7 +52,10 @@ impl AppliedRevisionHistory {
     pub fn stale_read_bounds(&self) -> Option<StaleReadBounds> {
         let (required, oldest) = *self.0.front()?;
         Some(StaleReadBounds {
-            freshness: StalenessBound { last_read_required_after: required, last_read_preferred_after: self.0.back()?.0 },
+            freshness: StalenessBound {
+                last_read_required_after: required,
+                last_read_preferred_after: self.0.back()?.0,
+            },
             oldest_applied_revision: oldest,
         })
     }

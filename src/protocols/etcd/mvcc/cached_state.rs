@@ -11,7 +11,7 @@ use matrixkv_base::{invariant::invariant, types::Instant};
 use super::{
     applied_history::AppliedRevisionHistory,
     batch::LogBatch,
-    log::{HistoryCache, LogTail, KeyspaceCacheLimits},
+    log::{HistoryCache, KeyspaceCacheLimits, LogTail},
     overlay::OverlayCache,
 };
 use crate::format::rows::Head;
@@ -118,7 +118,13 @@ impl CachedState {
 
     /// Updates the cache with a head (the keyspace's metadata row) from the same commit history, and with the log rows
     /// that were read with it.
-    pub fn update_from_head_and_log(&mut self, head: &Head, batches: Vec<Arc<LogBatch>>, size: KeyspaceCacheLimits, now: Instant) {
+    pub fn update_from_head_and_log(
+        &mut self,
+        head: &Head,
+        batches: Vec<Arc<LogBatch>>,
+        size: KeyspaceCacheLimits,
+        now: Instant,
+    ) {
         let cached = self.head_row.as_mut().expect("the first head is stored by reset, before any advance");
         if cached.commits < head.commits {
             invariant!(cached.revision <= head.revision, "the keyspace's revision decreased from {}", cached.revision);

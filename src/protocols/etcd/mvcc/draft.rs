@@ -65,7 +65,9 @@ impl<'a> UncommittedKeyspace<'a> {
     /// Returns the keyspace's revision including the uncommitted changes. A revision counts as soon as it has its first
     /// change, even if more changes may follow.
     pub async fn revision(&self) -> Result<i64, Error> {
-        Ok(self.view.head_row().await?.revision + self.completed_revision_count + i64::from(self.is_revision_in_progress))
+        Ok(self.view.head_row().await?.revision
+            + self.completed_revision_count
+            + i64::from(self.is_revision_in_progress))
     }
 
     /// Returns whether the request being evaluated has already made a change. If that request then fails, all
@@ -155,7 +157,12 @@ impl<'a> UncommittedKeyspace<'a> {
 
     /// Returns the first page of `range` as of the committed `revision`. If `revision` is `None`, returns the latest
     /// contents instead, including the uncommitted changes collected in `self`.
-    pub async fn page(&self, range: &KeyRange, spec: PageReadMode, revision: Option<i64>) -> Result<KeyValuePage, Error> {
+    pub async fn page(
+        &self,
+        range: &KeyRange,
+        spec: PageReadMode,
+        revision: Option<i64>,
+    ) -> Result<KeyValuePage, Error> {
         if revision.is_none() && matches!(spec, PageReadMode::SingleKey) {
             return Ok(KeyValuePage { kvs: Vec::from_iter(self.get(&range.start).await?), next_page_start: None });
         }

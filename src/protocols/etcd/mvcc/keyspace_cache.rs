@@ -358,7 +358,11 @@ impl KeyspaceCache {
         let (now, mut state) = (self.host().now(), self.lock());
         state.history.used_at = now;
         let batches = state.history.contiguous_batches_after(revision, self.limits().row_and_page_bytes_max);
-        if state.has_same_keyspace_generation(head) && !batches.is_empty() { Ok(batches) } else { Err(state.history.clear_count) }
+        if state.has_same_keyspace_generation(head) && !batches.is_empty() {
+            Ok(batches)
+        } else {
+            Err(state.history.clear_count)
+        }
     }
 
     /// Frees the cache of older log rows if no reader has used it recently.

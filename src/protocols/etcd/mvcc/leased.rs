@@ -73,7 +73,11 @@ impl LeasedKeys {
     }
 
     /// Returns whether every key attached to `lease` begins with one of `prefixes`.
-    pub async fn all_have_prefix(draft: &mut UncommittedKeyspace<'_>, lease: i64, prefixes: &[Bytes]) -> Result<bool, Error> {
+    pub async fn all_have_prefix(
+        draft: &mut UncommittedKeyspace<'_>,
+        lease: i64,
+        prefixes: &[Bytes],
+    ) -> Result<bool, Error> {
         let mut keys = LeasedKeys::for_lease(draft, lease).await?;
         loop {
             // The candidates are the keys that may be attached to the lease, and each must be read to find out whether

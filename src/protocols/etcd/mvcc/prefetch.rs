@@ -66,8 +66,10 @@ async fn prefetch_read_set(view: &View<'_>, txn: &TxnRequest) -> Result<(), Erro
     read_set.add(txn);
     read_set.has_explicit_revision_by_key.retain(|key, is_old| *is_old || !view.cache.has_cached_key(key));
     let mut bytes_left = view.cache.limits().row_and_page_bytes_max;
-    let ranges = Vec::from_iter(read_set.has_explicit_revision_by_key.into_keys().take(PREFETCH_KEYS_MAX).map(KeyRange::of_key));
-    let mut reads = FuturesUnordered::from_iter(ranges.iter().map(|range| view.prefetch(range, PageReadMode::SingleKey)));
+    let ranges =
+        Vec::from_iter(read_set.has_explicit_revision_by_key.into_keys().take(PREFETCH_KEYS_MAX).map(KeyRange::of_key));
+    let mut reads =
+        FuturesUnordered::from_iter(ranges.iter().map(|range| view.prefetch(range, PageReadMode::SingleKey)));
     while bytes_left > 0
         && let Some(read) = reads.next().await
     {

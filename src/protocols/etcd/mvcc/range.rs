@@ -141,12 +141,14 @@ impl<'a> RangeCursor<'a> {
         let (Some(range), request) = (&self.remaining_range, self.request) else { return Ok(None) };
         let revision = (request.revision > 0).then_some(request.revision);
         if !request.range_end.is_empty() && (request.count_only || self.keys_left_to_return == 0) {
-            self.seen_key_count += Box::pin(count_remaining(self.uncommitted_keyspace, range.clone(), revision)).await?;
+            self.seen_key_count +=
+                Box::pin(count_remaining(self.uncommitted_keyspace, range.clone(), revision)).await?;
             self.remaining_range = None;
             return Ok(None);
         }
         let spec = request.next_page_spec(self.keys_left_to_return);
-        let KeyValuePage { mut kvs, next_page_start: next } = self.uncommitted_keyspace.page(range, spec, revision).await?;
+        let KeyValuePage { mut kvs, next_page_start: next } =
+            self.uncommitted_keyspace.page(range, spec, revision).await?;
         self.remaining_range = next.map(|start| KeyRange { start, end: range.end.clone() });
         self.seen_key_count += kvs.len() as i64;
         kvs.retain(|kv| request.passes_filters(kv) && !request.count_only);
@@ -210,7 +212,12 @@ pub(crate) async fn read(
     if request.keys_only {
         kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
     }
-    Ok(RangeResponse { header: ResponseHeader::with_revision(draft.revision().await?), kvs, more, count: cursor.seen_key_count })
+    Ok(RangeResponse {
+        header: ResponseHeader::with_revision(draft.revision().await?),
+        kvs,
+        more,
+        count: cursor.seen_key_count,
+    })
 }
 
 /// Sorts `kvs` in the request's order and keeps the first `count`. Ties stay in key order.
@@ -221,7 +228,11 @@ fn sort_and_truncate(kvs: &mut Vec<KeyValue>, count: usize, request: &RangeReque
 
 /// Returns the number of keys in `range`, reusing the cached count from an earlier page of the same range read if
 /// possible.
-async fn count_remaining(draft: &UncommittedKeyspace<'_>, range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
+async fn count_remaining(
+    draft: &UncommittedKeyspace<'_>,
+    range: KeyRange,
+    revision: Option<i64>,
+) -> Result<i64, Error> {
     if draft.view.is_for_sequencer() {
         return count_keys(draft, range, revision).await;
     }

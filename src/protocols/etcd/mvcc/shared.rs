@@ -19,7 +19,7 @@ use crate::{
         proto::ResponseHeader,
         rows::{self, RowKeyBuilder},
     },
-    host::{Host, Limits, Permit, MemoryPoolKind, Scan, Storage},
+    host::{Host, Limits, MemoryPoolKind, Permit, Scan, Storage},
 };
 
 /// The maximum number of concurrent log reads that a node sends to the cluster.
@@ -152,7 +152,9 @@ impl SharedResources {
     /// therefore counts as the longest.
     pub fn retention(&self) -> Duration {
         let announced = self.host.nodes().into_iter().filter_map(|node| node.auto_compaction_retention);
-        announced.max_by_key(|retention| (retention.is_zero(), *retention)).unwrap_or(self.limits.auto_compaction_retention)
+        announced
+            .max_by_key(|retention| (retention.is_zero(), *retention))
+            .unwrap_or(self.limits.auto_compaction_retention)
     }
 
     /// Returns whether an etcd client or an admin tool has reserved the layer's key range. Fails until this node has

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     format::{Error, proto::KeyValue, rows::Head},
-    host::{StalenessBound, Scan, ScanQueue, StaleRead},
+    host::{Scan, ScanQueue, StaleRead, StalenessBound},
 };
 
 /// A page of per-key rows as they are stored. The rows may be older or newer than the revision being read, and still

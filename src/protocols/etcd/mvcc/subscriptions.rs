@@ -117,7 +117,10 @@ impl Subscriptions {
     pub fn advance_to_revision(&self, revision: i64, batches: &[Arc<LogBatch>]) {
         let mut table = self.lock();
         for batch in batches {
-            if table.subscription_count == 0 || batch.row.last > revision || batch.row.after > table.last_dispatched_revision {
+            if table.subscription_count == 0
+                || batch.row.last > revision
+                || batch.row.after > table.last_dispatched_revision
+            {
                 break;
             }
             if batch.row.last > table.last_dispatched_revision {
@@ -145,7 +148,11 @@ impl SubscriptionTable {
     fn wake(&self, range: &KeyRange) {
         for SubscriptionEntry { id, wakeup, is_awaiting_event: is_parked } in self.index.watchers(range) {
             if is_parked.swap(false, SeqCst) {
-                wakeup.pending_revision_by_subscription.lock().expect("lock poisoned").insert(*id, self.last_dispatched_revision + 1);
+                wakeup
+                    .pending_revision_by_subscription
+                    .lock()
+                    .expect("lock poisoned")
+                    .insert(*id, self.last_dispatched_revision + 1);
                 wakeup.notify.notify_one();
             }
         }

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     format::{Cause, Error, proto::*},
-    host::{MemoryBudget, ResultFuture, MemoryPoolKind},
+    host::{MemoryBudget, MemoryPoolKind, ResultFuture},
 };
 
 const COMPARE_VALUE: i32 = 3;
@@ -192,7 +192,11 @@ fn execute<'a>(
     .boxed()
 }
 
-async fn put(draft: &mut UncommittedKeyspace<'_>, request: &PutRequest, budget: &mut MemoryBudget<'_>) -> Result<PutResponse, Error> {
+async fn put(
+    draft: &mut UncommittedKeyspace<'_>,
+    request: &PutRequest,
+    budget: &mut MemoryBudget<'_>,
+) -> Result<PutResponse, Error> {
     let before = draft.get(&request.key).await?;
     let kept = || before.as_ref().ok_or(Cause::KeyNotFound);
     let value = if request.ignore_value { kept()?.value.clone() } else { request.value.clone() };

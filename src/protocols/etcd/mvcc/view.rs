@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     format::{Cause, Error, proto::KeyValue, rows::Head},
-    host::{MemoryBudget, Permit, MemoryPoolKind, ScanQueue},
+    host::{MemoryBudget, MemoryPoolKind, Permit, ScanQueue},
 };
 
 /// The maximum number of attempts of a read. A read is retried if the log is trimmed while it runs.
@@ -67,7 +67,13 @@ impl<'a> View<'a> {
     /// Returns a linearizable view, whose revision is fixed by a read of the head (the keyspace's metadata row) that
     /// begins after this call.
     pub fn new(cache: &'a KeyspaceCache, memory_timeout: Duration) -> View<'a> {
-        View { cache, head_row: OnceLock::new(), sequencer_progress_observer: None, memory_timeout, prefetched: Mutex::default() }
+        View {
+            cache,
+            head_row: OnceLock::new(),
+            sequencer_progress_observer: None,
+            memory_timeout,
+            prefetched: Mutex::default(),
+        }
     }
 
     /// Returns a view for the keyspace's write sequencer, as of `head` (the keyspace's metadata row). What is read
@@ -219,7 +225,12 @@ impl<'a> View<'a> {
     }
 
     /// Returns the first page of `range` at `revision`, or at the view's revision if that is `None`.
-    pub async fn page(&self, range: &KeyRange, spec: PageReadMode, revision: Option<i64>) -> Result<KeyValuePage, Error> {
+    pub async fn page(
+        &self,
+        range: &KeyRange,
+        spec: PageReadMode,
+        revision: Option<i64>,
+    ) -> Result<KeyValuePage, Error> {
         for _ in 0..READ_ATTEMPTS {
             let (StoredPage { mut page, keyspace_generation: generation, applied_revision: applied }, after) =
                 self.read_page_and_head_row(range, spec).await?;

@@ -142,7 +142,8 @@ impl<'a> WatchStream<'a> {
             self.next_progress_notify_at = now + PROGRESS_NOTIFY_INTERVAL;
             self.notify_idle_watchers(&head);
         }
-        self.awake_watcher_ids.retain(|id| !self.watchers[id].subscription.try_await_next_event(self.watchers[id].next_revision));
+        self.awake_watcher_ids
+            .retain(|id| !self.watchers[id].subscription.try_await_next_event(self.watchers[id].next_revision));
         Ok(match (has_all, self.awake_watcher_ids.is_empty()) {
             (false, _) => NextRoundTiming::AfterDelay,
             (true, false) => NextRoundTiming::Immediately,
@@ -298,7 +299,8 @@ impl<'a> WatchStream<'a> {
                     // additional rows, so reserve memory before reading those. Ordinary rows of the log need no
                     // reservation, because their size is bounded.
                     let staged = watcher.staged_event_bytes(cache, &batches);
-                    let granted = (staged > 0).then(|| cache.shared_resources.reserve_memory(MemoryPoolKind::Events, staged));
+                    let granted =
+                        (staged > 0).then(|| cache.shared_resources.reserve_memory(MemoryPoolKind::Events, staged));
                     if matches!(granted, Some(None)) {
                         has_all = false;
                         break;
@@ -311,11 +313,12 @@ impl<'a> WatchStream<'a> {
                         }
                     };
                     if responses.event_count > 0 {
-                        let enough =
-                            granted.flatten().filter(|_| responses.encoded_bytes <= staged && staged <= 2 * responses.encoded_bytes);
-                        let Some(permit) =
-                            enough.or_else(|| cache.shared_resources.reserve_memory(MemoryPoolKind::Events, responses.encoded_bytes))
-                        else {
+                        let enough = granted
+                            .flatten()
+                            .filter(|_| responses.encoded_bytes <= staged && staged <= 2 * responses.encoded_bytes);
+                        let Some(permit) = enough.or_else(|| {
+                            cache.shared_resources.reserve_memory(MemoryPoolKind::Events, responses.encoded_bytes)
+                        }) else {
                             probe!(Etcd, "an etcd watcher finds no memory for its events");
 
                             has_all = false;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use matrixkv_base::{
     planted,
     probe::probe,
-    types::{WriteAttemptHistory, Instant},
+    types::{Instant, WriteAttemptHistory},
     wire::{Edit, KeyCondition, Program, Step, StepResult, Ttl, When},
 };
 use prost::Message;
@@ -187,7 +187,8 @@ impl<'a> Committer<'a> {
         let elapsed = began.since(self.committed_at);
         writes.extend(row.clone().map(|row| (rows.log_row_key(next.revision), Edit::Put(row))));
         writes.push((rows.head_row_key(), Edit::Put(next_row.clone())));
-        let unchanged = self.encoded_head_row.clone().map_or(KeyCondition::ExistenceOrVersion(When::Absent), KeyCondition::Value);
+        let unchanged =
+            self.encoded_head_row.clone().map_or(KeyCondition::ExistenceOrVersion(When::Absent), KeyCondition::Value);
         planted!(EtcdCommitWithoutConflictCheck, let unchanged = KeyCondition::ExistenceOrVersion(When::Always));
         let mut conditions = vec![(rows.head_row_key(), unchanged)];
         if row.is_some() && self.head.is_open_and_never_written() && !self.cache.keyspace_name.is_empty() {
@@ -195,7 +196,9 @@ impl<'a> Committer<'a> {
             // keyspace to a user. If both succeeded, the user would have two keyspaces.
             match self.cache.shared_resources.read_default_keyspace_owner().await? {
                 None => conditions.push((default_keyspace_owner_key(), KeyCondition::ExistenceOrVersion(When::Absent))),
-                Some(owner) if *owner == self.cache.keyspace_name => return Err(KeyspaceCache::keyspace_replaced_error()),
+                Some(owner) if *owner == self.cache.keyspace_name => {
+                    return Err(KeyspaceCache::keyspace_replaced_error());
+                }
                 Some(_) => {}
             }
         }

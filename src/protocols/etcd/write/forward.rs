@@ -128,7 +128,11 @@ async fn send_oldest_batch(writer: Arc<KeyspaceWriter>) {
 }
 
 /// Submits a forwarded batch of writes to the write sequencer on this node, and collects their results.
-pub(crate) async fn execute_forwarded_writes(writer: &Arc<KeyspaceWriter>, writes: Vec<Bytes>, timeout: Duration) -> Result<Reply, Error> {
+pub(crate) async fn execute_forwarded_writes(
+    writer: &Arc<KeyspaceWriter>,
+    writes: Vec<Bytes>,
+    timeout: Duration,
+) -> Result<Reply, Error> {
     let writes = writes.into_iter().map(decode).collect::<Result<Vec<ForwardedWrite>, _>>()?;
     let cache = &writer.cache;
     let deadline = cache.host().now() + timeout;

@@ -78,7 +78,11 @@ pub(crate) fn take_resign_request(jobs: &mut VecDeque<SequencerJob>, sequencer_i
 
 /// Removes the next batch of runnable jobs from `jobs`. Writes stay queued while the log applier lags, and jobs that
 /// are past their deadline are failed.
-pub(crate) fn take_runnable_jobs(jobs: &mut VecDeque<SequencerJob>, capacity: WriteAdmissionState, now: Instant) -> VecDeque<SequencerJob> {
+pub(crate) fn take_runnable_jobs(
+    jobs: &mut VecDeque<SequencerJob>,
+    capacity: WriteAdmissionState,
+    now: Instant,
+) -> VecDeque<SequencerJob> {
     let mut batch = VecDeque::new();
     let mut deferred = Vec::new();
     while batch.len() < COMMANDS_PER_COMMIT_MAX

@@ -398,13 +398,18 @@ mod tests {
 
     #[test]
     fn a_lease_that_is_renewed_in_an_outage_gains_no_more_than_its_ttl() {
-        let clock = |time, since| Some(LeaseClock { id: 1, clock_time_millis: time, reading_taken_at: instant_at_millis(since) });
+        let clock = |time, since| {
+            Some(LeaseClock { id: 1, clock_time_millis: time, reading_taken_at: instant_at_millis(since) })
+        };
         let mut leases = Leases::new(clock(0, 0), instant_at_millis(0));
         leases.start_timer(LeaseRow { ttl: 20, ..short_lease(7) }, None, instant_at_millis(9000));
         let row = leases.take_checkpoints(instant_at_millis(9000), 9, |_| 0)[0];
         leases.record_cluster_available(instant_at_millis(10_000));
         assert_eq!(leases.next_expiry(instant_at_millis(10_000)), Some(instant_at_millis(30_000)));
-        let mut successor = Leases::new(clock(leases.lease_clock_millis(instant_at_millis(10_000)).unwrap(), 10_000), instant_at_millis(10_000));
+        let mut successor = Leases::new(
+            clock(leases.lease_clock_millis(instant_at_millis(10_000)).unwrap(), 10_000),
+            instant_at_millis(10_000),
+        );
         successor.start_timer(row, None, instant_at_millis(10_000));
         assert_eq!(successor.next_expiry(instant_at_millis(10_000)), Some(instant_at_millis(30_000)));
     }
@@ -418,7 +423,11 @@ mod tests {
         let restarts = [7, 8, 9].map(|id| leases.renew(id, instant_at_millis(200)));
         assert!(matches!(
             restarts,
-            [LeaseTimerRestartResult::CommitPending, LeaseTimerRestartResult::Restarted(2), LeaseTimerRestartResult::Restarted(0)]
+            [
+                LeaseTimerRestartResult::CommitPending,
+                LeaseTimerRestartResult::Restarted(2),
+                LeaseTimerRestartResult::Restarted(0)
+            ]
         ));
     }
 }

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, mem, time::Duration};
 
 use matrixkv_base::types::Instant;
 
-use super::leases::{Leases, LeaseTimerRestartResult};
+use super::leases::{LeaseTimerRestartResult, Leases};
 use crate::format::rows::LeaseRow;
 
 /// A sequencer (the task that orders a keyspace's writes) counts as stalled after making no progress for a fixed
@@ -203,7 +203,9 @@ impl SequencerState {
             SequencerPhase::NotRunning => LeaseRenewalResult::NoSequencer,
             SequencerPhase::TakingOver | SequencerPhase::Resigned => LeaseRenewalResult::MustWait,
             SequencerPhase::Idle | SequencerPhase::ProcessingJobs => match self.leases.renew(id, now) {
-                LeaseTimerRestartResult::Restarted(ttl) => LeaseRenewalResult::Renewed { sequencer: self.sequencer_id, ttl },
+                LeaseTimerRestartResult::Restarted(ttl) => {
+                    LeaseRenewalResult::Renewed { sequencer: self.sequencer_id, ttl }
+                }
                 LeaseTimerRestartResult::CommitPending => LeaseRenewalResult::MustWait,
                 LeaseTimerRestartResult::AwaitsCheckpointRemoval(row) => LeaseRenewalResult::HasCheckpoint(row),
             },

@@ -56,7 +56,8 @@ impl ProgressState {
     fn next_trim_revision(&self) -> Option<i64> {
         // Trim the log only up to the applied revision in the committed head (metadata) row, not the newer one in
         // memory. Other nodes, and a new sequencer after a failover, replay the log from the committed revision.
-        Some(self.committed_head_row.compacted.min(self.committed_head_row.applied)).filter(|bound| *bound > self.log_trimmed_to_revision)
+        Some(self.committed_head_row.compacted.min(self.committed_head_row.applied))
+            .filter(|bound| *bound > self.log_trimmed_to_revision)
     }
 }
 

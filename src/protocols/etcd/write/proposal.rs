@@ -21,7 +21,7 @@ use crate::{
         rows::Head,
     },
     host::{MemoryBudget, MemoryPoolKind},
-    mvcc::{UncommittedKeyspace, LeasedKeys, View, txn},
+    mvcc::{LeasedKeys, UncommittedKeyspace, View, txn},
 };
 
 /// The maximum number of leases that expire in one commit. Their reads are batched, so preparing the commit takes only
@@ -47,7 +47,12 @@ impl<'a> CommitProposal<'a> {
     /// of its last commit.
     pub fn new(writer: &'a KeyspaceWriter, head: &Head) -> CommitProposal<'a> {
         let draft = UncommittedKeyspace::new(View::for_sequencer(&writer.cache, head.clone(), writer));
-        CommitProposal { writer, uncommitted_keyspace: draft, lease_changes: BTreeMap::new(), compacted_revision: head.compacted }
+        CommitProposal {
+            writer,
+            uncommitted_keyspace: draft,
+            lease_changes: BTreeMap::new(),
+            compacted_revision: head.compacted,
+        }
     }
 
     /// Evaluates a prefix of `batch` and returns one result per evaluated job. Stops early if the commit has reached
@@ -66,7 +71,9 @@ impl<'a> CommitProposal<'a> {
             // A read at an explicit revision sees only committed data, and would miss the uncommitted changes of
             // earlier jobs in the same commit. It must therefore be the first job of its commit.
             let must_be_first = matches!(&job.command, Command::Txn(txn) if txn.has_explicit_revision());
-            if self.uncommitted_keyspace.is_full() || must_be_first && (!results.is_empty() || self.uncommitted_keyspace.has_completed_revisions()) {
+            if self.uncommitted_keyspace.is_full()
+                || must_be_first && (!results.is_empty() || self.uncommitted_keyspace.has_completed_revisions())
+            {
                 break;
             }
             let outcome = self.execute(&job.command).await;
@@ -207,7 +214,8 @@ impl<'a> CommitProposal<'a> {
         };
         let mut reply = Reply { ttl: remaining.as_secs() as i64, granted_ttl, ..Reply::default() };
         if request.keys {
-            let mut budget = MemoryBudget::new(cache.host(), MemoryPoolKind::Responses, cache.limits().write_response_bytes_max);
+            let mut budget =
+                MemoryBudget::new(cache.host(), MemoryPoolKind::Responses, cache.limits().write_response_bytes_max);
             let mut keys = LeasedKeys::for_lease(&self.uncommitted_keyspace, request.id).await?;
             while let Some(kvs) = keys.next(&mut self.uncommitted_keyspace).await? {
                 budget.charge(kvs.iter().map(|kv| size_of::<Bytes>() + kv.key.len()).sum())?;

@@ -122,7 +122,8 @@ pub(crate) async fn send_to_sequencer(writer: &Arc<KeyspaceWriter>, command: Com
     }
     loop {
         let remaining = deadline.since(host.now());
-        let attempt_timeout = if command.is_idempotent() { remaining.min(timeout / IDEMPOTENT_COMMAND_ATTEMPTS_MIN) } else { remaining };
+        let attempt_timeout =
+            if command.is_idempotent() { remaining.min(timeout / IDEMPOTENT_COMMAND_ATTEMPTS_MIN) } else { remaining };
         let error = match locator.send(writer, locator.next_node_to_try(writer), &command, attempt_timeout).await {
             Err(error) if error.may_have_happened() && command.is_idempotent() => error,
             Err(error) if !error.may_have_happened() && error.is_transient() => error,

@@ -21,7 +21,7 @@ use super::{
     applier::Applier,
     commit::Committer,
     handover,
-    jobs::{SequencerJob, Jobs, take_resign_request, take_runnable_jobs},
+    jobs::{Jobs, SequencerJob, take_resign_request, take_runnable_jobs},
     lessor,
     lifecycle::WriteAdmissionState,
     proposal::CommitProposal,
@@ -135,7 +135,8 @@ impl<'a> Sequencer<'a> {
             }
             let now = host.now();
             self.writer.state().record_progress(now);
-            let capacity = self.writer.state().write_admission_state(self.committer.progress().is_apply_backlog_full(), now);
+            let capacity =
+                self.writer.state().write_admission_state(self.committer.progress().is_apply_backlog_full(), now);
             if capacity != WriteAdmissionState::DiskFull
                 && now >= next_checkpoints
                 && self.writer.state().leases.is_checkpoint_due(now)
@@ -149,7 +150,8 @@ impl<'a> Sequencer<'a> {
                 continue;
             }
             jobs.current_batch = take_runnable_jobs(&mut jobs.queue, capacity, now);
-            let expiry = self.writer.state().leases.next_expiry(now).filter(|_| capacity == WriteAdmissionState::Available);
+            let expiry =
+                self.writer.state().leases.next_expiry(now).filter(|_| capacity == WriteAdmissionState::Available);
             let compacted = self.committer.head_row().compacted;
             let outcome = if !jobs.current_batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
                 self.writer.state().begin_job_batch();
@@ -175,7 +177,12 @@ impl<'a> Sequencer<'a> {
 
     /// Evaluates and commits the current batch of `jobs`, and the lease expiries up to `now`. Jobs that do not fit are
     /// returned to the queue.
-    async fn commit_job_batch(&mut self, jobs: &mut Jobs, capacity: WriteAdmissionState, now: Instant) -> Result<(), Error> {
+    async fn commit_job_batch(
+        &mut self,
+        jobs: &mut Jobs,
+        capacity: WriteAdmissionState,
+        now: Instant,
+    ) -> Result<(), Error> {
         let is_full = capacity == WriteAdmissionState::DiskFull;
         let mut proposal = CommitProposal::new(self.writer, self.committer.head_row());
         let may_expire = capacity == WriteAdmissionState::Available

@@ -45,7 +45,11 @@ pub(super) struct CompactedHistoryTrimmer<'a> {
 }
 
 impl<'a> CompactedHistoryTrimmer<'a> {
-    pub fn new(cache: &'a KeyspaceCache, sequencer_id: u64, progress: &'a ApplyProgress) -> CompactedHistoryTrimmer<'a> {
+    pub fn new(
+        cache: &'a KeyspaceCache,
+        sequencer_id: u64,
+        progress: &'a ApplyProgress,
+    ) -> CompactedHistoryTrimmer<'a> {
         CompactedHistoryTrimmer {
             cache,
             progress,
@@ -126,8 +130,9 @@ impl<'a> CompactedHistoryTrimmer<'a> {
     async fn remove_first_rows(&mut self, range: KeyRange) -> Result<Option<Bytes>, Error> {
         let host = self.cache.host();
         let storage = self.cache.storage();
-        let (rows, next) =
-            storage.scan(Scan::keys(range, self.rows_per_delete_txn, self.cache.limits().row_and_page_bytes_max)).await?;
+        let (rows, next) = storage
+            .scan(Scan::keys(range, self.rows_per_delete_txn, self.cache.limits().row_and_page_bytes_max))
+            .await?;
         let mut removals = Vec::from_iter(rows.into_iter().map(|(key, _)| (key, Edit::Remove)));
         let Some(first_shard) = storage.group_by_shard(&removals).first().cloned() else { return Ok(next) };
         let next = removals.drain(first_shard.end..).next().map(|(key, _)| key).or(next);

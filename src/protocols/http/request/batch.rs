@@ -10,7 +10,7 @@ use matrixkv_base::{
     config::Limits,
     wire::{Edit, Op, Read, ReadDetail, Ttl, When, Write, WriteReplyDetail},
 };
-use matrixkv_client::api::batch::{BorrowedJsonString, BATCH_OPERATIONS_MAX, BatchOperation, BatchOperationKind};
+use matrixkv_client::api::batch::{BATCH_OPERATIONS_MAX, BatchOperation, BatchOperationKind, BorrowedJsonString};
 use matrixkv_node::access::Caller;
 
 use super::{json::BYTE_ORDER_MARK, session::ClientSession};

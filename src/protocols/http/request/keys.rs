@@ -65,7 +65,11 @@ pub fn watch_start(watch: Watch, headers: &HeaderMap, limits: &Limits) -> Result
     };
     let Some(token) = last_event_id(headers)?.or(watch.token.as_deref()) else {
         let range = range.unwrap_or_default();
-        return Ok(if watch.list == Some(true) { WatchStart::ListThenChanges(range) } else { WatchStart::ChangesFromNow(range) });
+        return Ok(if watch.list == Some(true) {
+            WatchStart::ListThenChanges(range)
+        } else {
+            WatchStart::ChangesFromNow(range)
+        });
     };
     let (token, abridged) = CompressedResumeToken::decode(token).map_err(|error| bad_request(error.to_string()))?;
     if range.is_some_and(|range| range.start != token.start || range.end != token.end) {

@@ -56,7 +56,9 @@ fn convert_list_items<T, U>(
 fn parse_condition(entry: Condition, limits: &Limits) -> Result<(Bytes, KeyCondition), ApiError> {
     let key = checked_key(required_field("key", field_bytes("key", entry.key, entry.key_base64)?)?, limits)?;
     let test = match (entry.exists, entry.version, field_bytes("value", entry.value, entry.value_base64)?) {
-        (Some(exists), None, None) => KeyCondition::ExistenceOrVersion(if exists { When::Present } else { When::Absent }),
+        (Some(exists), None, None) => {
+            KeyCondition::ExistenceOrVersion(if exists { When::Present } else { When::Absent })
+        }
         (None, Some(digits), None) => KeyCondition::ExistenceOrVersion(When::Version(parse_key_version(&digits)?)),
         (None, None, Some(wanted)) => KeyCondition::Value(checked_value(wanted, limits)?),
         _ => return Err(bad_request("a condition has one of exists, version and value")),
@@ -135,7 +137,10 @@ mod tests {
     use super::*;
 
     fn read(body: &str) -> Result<Program, ApiError> {
-        parse_txn_program(body.as_bytes(), &Limits { key_bytes_max: 8, value_bytes_max: 10, ..Config::default().limits })
+        parse_txn_program(
+            body.as_bytes(),
+            &Limits { key_bytes_max: 8, value_bytes_max: 10, ..Config::default().limits },
+        )
     }
 
     #[test]

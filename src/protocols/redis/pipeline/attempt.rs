@@ -48,7 +48,10 @@ impl CommandBatch {
         );
         let commands = &lane[..group.command_count];
         if let [command] = commands {
-            return CommandGroupOutcome { group, results: Vec::from_iter(self.run_ungrouped_command(command.command).await) };
+            return CommandGroupOutcome {
+                group,
+                results: Vec::from_iter(self.run_ungrouped_command(command.command).await),
+            };
         }
         let results = match Box::pin(self.run_atomically(commands, group)).await {
             Ok(None) => Vec::from_iter(self.run_ungrouped_command(commands[0].command).await),
@@ -105,7 +108,8 @@ impl CommandBatch {
         let _in_flight = self.acquire_request_slot(commands.iter().all(|command| is_read(command.command))).await?;
         let keys = keys_to_read(commands);
         let UnlockedRead { key_states: observed, is_atomic } = self.read_unlocked_keys(&keys).await?;
-        let mut plan = CommandGroupPlan::new(commands, &keys, observed, self.clock(), self.gateway.limits.value_bytes_max);
+        let mut plan =
+            CommandGroupPlan::new(commands, &keys, observed, self.clock(), self.gateway.limits.value_bytes_max);
         if plan.command_count() == 0 {
             return Ok(None);
         }
@@ -115,8 +119,9 @@ impl CommandBatch {
         let mut results = Vec::new();
         let done = if let Some(program) = plan.take_program() {
             let mut values = Reservation::default();
-            let grown_bytes =
-                plan.write_amplification_bytes.saturating_sub(UNCHARGED_BUFFER_BYTES_MAX / self.parallel_command_sequence_count);
+            let grown_bytes = plan
+                .write_amplification_bytes
+                .saturating_sub(UNCHARGED_BUFFER_BYTES_MAX / self.parallel_command_sequence_count);
             self.gateway.budget.request_body_bytes.resize(&mut values, grown_bytes).map_err(Error::from)?;
             let is_conditional = !program.conditions.is_empty();
             results = self

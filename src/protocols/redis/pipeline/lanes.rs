@@ -59,7 +59,7 @@ impl ShardUnionFind {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::group::tests::{to_pipelined_commands, parsed},
+        super::group::tests::{parsed, to_pipelined_commands},
         *,
     };
 

@@ -24,7 +24,7 @@ use matrixkv_node::error::Error;
 
 use self::{attempt::CommandGroupOutcome, group::PipelinedCommand};
 use super::{
-    batch::{PARALLEL_COMMAND_SEQUENCES_MAX, CommandBatch, ReservedReply},
+    batch::{CommandBatch, PARALLEL_COMMAND_SEQUENCES_MAX, ReservedReply},
     draft::{PerKeyCommand, is_read},
     name::CommandName,
     socket::Socket,
@@ -77,9 +77,10 @@ impl Pipeline {
             let lacks_memory = outcomes.iter().any(|(_, outcome)| outcome.lacks_memory());
             lanes_max = if lacks_memory { 1 } else { PARALLEL_COMMAND_SEQUENCES_MAX.get().min(2 * lanes_max) };
             let waited = batch.elapsed();
-            batch
-                .pipeline_limits
-                .adjust_after_attempts(outcomes.iter().map(|(_, outcome)| (outcome.group, outcome.results.len())), waited);
+            batch.pipeline_limits.adjust_after_attempts(
+                outcomes.iter().map(|(_, outcome)| (outcome.group, outcome.results.len())),
+                waited,
+            );
             for (lane, outcome) in outcomes {
                 let (completed, rest) = lanes[lane].split_at(outcome.results.len());
                 lanes[lane] = rest;
@@ -118,7 +119,11 @@ async fn try_next_group_per_sequence(
     running.collect().await
 }
 
-fn result_to_reply(command: &PerKeyCommand, result: Result<ReservedReply, Error>, batch: &mut CommandBatch) -> ReservedReply {
+fn result_to_reply(
+    command: &PerKeyCommand,
+    result: Result<ReservedReply, Error>,
+    batch: &mut CommandBatch,
+) -> ReservedReply {
     result.unwrap_or_else(|failure| {
         if !is_read(command) {
             batch.record_failed_write(&failure);

@@ -139,7 +139,8 @@ impl CommandGroupPlan {
             return false;
         }
         self.reply_bytes += reply.bytes();
-        self.planned_key_commands.push(PlannedKeyCommand { precomputed_reply: Some(reply), has_txn_step: change.is_some() });
+        self.planned_key_commands
+            .push(PlannedKeyCommand { precomputed_reply: Some(reply), has_txn_step: change.is_some() });
         if let Some(change) = change {
             self.write_amplification_bytes += change.written_value_bytes().saturating_sub(part.value_argument_bytes());
             let (edit, ttl) = to_edit_and_ttl(change);
@@ -162,7 +163,8 @@ impl CommandGroupPlan {
         let mut program = Program { then: std::mem::take(&mut self.steps), ..Program::default() };
         for read in &self.prefetched_keys {
             if read.first_command_index.is_some_and(|index| index < self.command_count()) {
-                let when = read.observed.found_value.as_ref().map_or(When::Absent, |found| When::Version(found.version));
+                let when =
+                    read.observed.found_value.as_ref().map_or(When::Absent, |found| When::Version(found.version));
                 program.conditions.push((read.key.clone(), KeyCondition::ExistenceOrVersion(when)));
             }
         }
@@ -198,7 +200,9 @@ impl CommandGroupPlan {
         for command in commands {
             let (parts, combine) = command.command;
             let mut key_replies = Vec::with_capacity(parts.len());
-            for ((_, part), PlannedKeyCommand { precomputed_reply: reply, has_txn_step: has_step }) in parts.iter().zip(&mut planned) {
+            for ((_, part), PlannedKeyCommand { precomputed_reply: reply, has_txn_step: has_step }) in
+                parts.iter().zip(&mut planned)
+            {
                 let result = if has_step { results.next() } else { None };
                 key_replies.push(reply.unwrap_or_else(|| part.step_result_to_reply(result)));
             }
@@ -213,7 +217,7 @@ mod tests {
     use matrixkv_base::wire::{Edit, FoundValue, Ttl};
 
     use super::{
-        super::group::tests::{CLOCK, to_pipelined_commands, parsed},
+        super::group::tests::{CLOCK, parsed, to_pipelined_commands},
         *,
     };
 

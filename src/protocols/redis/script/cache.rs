@@ -107,7 +107,10 @@ impl ScriptThreadLimiter {
 
 impl Default for Scripts {
     fn default() -> Scripts {
-        Scripts { caches: Mutex::default(), threads: ScriptThreadLimiter(semaphore("running scripts", RUNNING_SCRIPTS_MAX)) }
+        Scripts {
+            caches: Mutex::default(),
+            threads: ScriptThreadLimiter(semaphore("running scripts", RUNNING_SCRIPTS_MAX)),
+        }
     }
 }
 
@@ -254,7 +257,10 @@ mod tests {
         assert_eq!((cache.by_sha.len(), cache.by_sha.contains_key("0")), (SCRIPTS_MAX, false));
         let long = Bytes::from(vec![b' '; SCRIPT_SOURCE_BYTES_MAX]);
         (0..100).for_each(|number| cache.add(&format!("long {number}"), &long, true));
-        assert_eq!((cache.bytes, cache.by_rank.len()), (SCRIPT_CACHE_BYTES_MAX, SCRIPT_CACHE_BYTES_MAX / SCRIPT_SOURCE_BYTES_MAX));
+        assert_eq!(
+            (cache.bytes, cache.by_rank.len()),
+            (SCRIPT_CACHE_BYTES_MAX, SCRIPT_CACHE_BYTES_MAX / SCRIPT_SOURCE_BYTES_MAX)
+        );
     }
 
     #[test]

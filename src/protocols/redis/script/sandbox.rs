@@ -92,11 +92,13 @@ fn load_function(lua: &Lua, source: &[u8]) -> mlua::Result<Function> {
 fn evaluate(script: &Script, draft: &mut TxnWorkingSet, budget: &Rc<ScriptBudget>) -> mlua::Result<Reply> {
     let lua = new_state(StdLib::STRING | StdLib::TABLE | StdLib::MATH, budget)?;
     let mut reply_builder = ReplyBuilder { budget, bytes_left: draft.limits.body_bytes_max };
-    let commands = RefCell::new(CommandRunner { script, declared_keys: script.keys.iter().collect(), working_set: draft, budget });
+    let commands =
+        RefCell::new(CommandRunner { script, declared_keys: script.keys.iter().collect(), working_set: draft, budget });
     let host = host_function_table(&lua, script, budget)?;
     let (is_done, result): (bool, Value) = lua.scope(|scope| {
-        let command =
-            |lua: &Lua, (words, must_be_known)| to_lua(lua, budget, commands.borrow_mut().run_redis_command(&words, must_be_known)?);
+        let command = |lua: &Lua, (words, must_be_known)| {
+            to_lua(lua, budget, commands.borrow_mut().run_redis_command(&words, must_be_known)?)
+        };
         host.raw_set("command", scope.create_function(command)?)?;
         let runner: Function = lua.load(include_str!("prelude.lua")).set_name("=library").call(&host)?;
         let counted = budget.clone();

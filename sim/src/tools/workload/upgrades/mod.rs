@@ -37,7 +37,9 @@ impl Workload for Upgrades {
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
         match knobs.old_version {
             Some(_) if !knobs.old_builds => Err("old-version: it needs old-builds".into()),
-            Some(version) if !(ClusterVersion::OLDEST_SUPPORTED..=ClusterVersion::NEWEST_SUPPORTED).contains(&version) => {
+            Some(version)
+                if !(ClusterVersion::OLDEST_SUPPORTED..=ClusterVersion::NEWEST_SUPPORTED).contains(&version) =>
+            {
                 let (oldest, newest) = (ClusterVersion::OLDEST_SUPPORTED.0, ClusterVersion::NEWEST_SUPPORTED.0);
                 Err(format!("old-version: {}, must be {oldest} to {newest}", version.0))
             }

@@ -110,8 +110,7 @@ impl Users {
             let (called, ()) = join(call.at(world, address.to_owned(), PATIENCE * 2), change).await;
             let messages = messages(&called.text());
             messages.iter().try_for_each(|message| position.apply(message)).map_err(|why| why.to_string())?;
-            let is_more =
-                |one: &EventWithResumeToken| matches!(&one.event, Event::Put { key, .. } if key.starts_with(MORE.as_bytes()));
+            let is_more = |one: &EventWithResumeToken| matches!(&one.event, Event::Put { key, .. } if key.starts_with(MORE.as_bytes()));
             let has_ended = messages.last().is_some_and(|last| matches!(last.event, Event::Error { .. }));
             if !has_ended || messages.iter().any(is_more) != may_read_more {
                 return Err(format!("does not follow the right to read {MORE}: {called}"));

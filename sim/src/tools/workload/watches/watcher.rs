@@ -330,7 +330,9 @@ impl Watch {
             return Ok(());
         };
         for (start, end, had) in old.delivered_revisions_by_range.within(&old.start, &old.end) {
-            if let Some((key, _, has)) = new.delivered_revisions_by_range.within(start, end).find(|(.., has)| *has < had) {
+            if let Some((key, _, has)) =
+                new.delivered_revisions_by_range.within(start, end).find(|(.., has)| *has < had)
+            {
                 return Err(format!("its token goes back from revision {had:?} to {has:?} at {}", show::bytes(key)));
             }
         }

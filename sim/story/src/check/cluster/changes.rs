@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, fmt, ops::Bound, time::Duration};
 
 use bytes::Bytes;
-use matrixkv::types::{RowChangeCause, KeyRange, RowChange, ShardId, TraceEvent};
+use matrixkv::types::{KeyRange, RowChange, RowChangeCause, ShardId, TraceEvent};
 
 use super::rows::Place;
 

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::{RowChangeCause, RowChange, ShardId, TraceEvent};
+use matrixkv::types::{RowChange, RowChangeCause, ShardId, TraceEvent};
 
 #[derive(Clone)]
 pub(super) struct Removals {
@@ -29,7 +29,8 @@ impl Removals {
     pub fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
         let TraceEvent::RowChanged { shard, change: RowChange { cause, before, after, .. }, .. } = fact else { return };
         // A key may come and go within one transaction.
-        if after.version.is_none() && (before.version.is_some() || matches!(cause, RowChangeCause::Transaction { .. })) {
+        if after.version.is_none() && (before.version.is_some() || matches!(cause, RowChangeCause::Transaction { .. }))
+        {
             self.add(node, *shard, at);
         }
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Bound};
 use bytes::Bytes;
 use matrixkv::{
     read_trace::ReadPosition,
-    types::{RowChangeCause, Epoch, KeyRange, RowChange, ShardId, TraceEvent},
+    types::{Epoch, KeyRange, RowChange, RowChangeCause, ShardId, TraceEvent},
 };
 
 use crate::show;

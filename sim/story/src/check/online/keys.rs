@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use matrixkv::types::{RowChangeCause, KeyRange, ReplicaId, RowChange, TracedRowSummary, ShardId, TraceEvent};
+use matrixkv::types::{KeyRange, ReplicaId, RowChange, RowChangeCause, ShardId, TraceEvent, TracedRowSummary};
 
 use super::{Check, Found, Invariant, Seen};
 use crate::{check::cluster::Place, show};

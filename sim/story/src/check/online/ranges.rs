@@ -223,7 +223,7 @@ fn counts_others(replica: ReplicaId, shard: &Shard, voters: &[ReplicaId]) -> Opt
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{RowChangeCause, Peer, PeerRole, RowChange, TracedRowSummary};
+    use matrixkv::types::{Peer, PeerRole, RowChange, RowChangeCause, TracedRowSummary};
 
     use super::*;
     use crate::check::online::tests::Rig;

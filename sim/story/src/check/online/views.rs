@@ -132,7 +132,7 @@ fn judge_walk(model: &ClusterModel, walk: &Walk, as_of: ReadPosition, end: &[u8]
 
 #[cfg(test)]
 mod tests {
-    use matrixkv::types::{RowChangeCause, Epoch, ReplicaId, RowChange, TracedRowSummary, TraceEvent};
+    use matrixkv::types::{Epoch, ReplicaId, RowChange, RowChangeCause, TraceEvent, TracedRowSummary};
 
     use super::*;
     use crate::check::online::tests::Rig;
@@ -142,7 +142,8 @@ mod tests {
     /// The key `k` gets version 1 with a TTL at index 6, and is deleted with a range at index 8.
     fn judge(claims: &[ReadTrace]) -> Option<String> {
         let (mut views, replica, epoch) = (Rig::<Views>::default(), ReplicaId(1), Epoch::FIRST);
-        let (before, after) = (TracedRowSummary::default(), TracedRowSummary { hash: 1, bytes: 1, version: Some(1), expiry: Some(9) });
+        let (before, after) =
+            (TracedRowSummary::default(), TracedRowSummary { hash: 1, bytes: 1, version: Some(1), expiry: Some(9) });
         let cause = RowChangeCause::Write { id: None, is_done: true };
         let change = RowChange {
             key: "k".into(),

@@ -59,7 +59,9 @@ impl ConsistentSnapshots {
             // Reserve this store's next write pause for the administrator, even if the current request is granted.
             // Another store may reject the snapshot, and the retry succeeds only if no store has paused for someone
             // else in the meantime and is still in the cooldown that follows a pause.
-            SnapshotPurpose::Admin => self.admin_pause_reservation = Some((id, cx.now + ADMIN_PAUSE_RESERVATION_TIMEOUT)),
+            SnapshotPurpose::Admin => {
+                self.admin_pause_reservation = Some((id, cx.now + ADMIN_PAUSE_RESERVATION_TIMEOUT))
+            }
             SnapshotPurpose::User if self.admin_pause_reservation.is_some_and(|(_, until)| cx.now < until) => {
                 return Some(ConsistentSnapshotReply::RetryLater(format!(
                     "{} keeps its next pause for an administrator's cut",

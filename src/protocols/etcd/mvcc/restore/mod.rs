@@ -141,7 +141,9 @@ impl RepairFence<'_> {
         let program = Program {
             conditions: vec![(
                 rows::repair_status_key(),
-                self.expected_status_row.clone().map_or(KeyCondition::ExistenceOrVersion(When::Absent), KeyCondition::Value),
+                self.expected_status_row
+                    .clone()
+                    .map_or(KeyCondition::ExistenceOrVersion(When::Absent), KeyCondition::Value),
             )],
             then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect(),
             otherwise: Vec::new(),

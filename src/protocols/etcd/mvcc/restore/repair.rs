@@ -164,7 +164,8 @@ impl<'a> KeyspaceRepair<'a> {
     async fn buffer_events(&mut self, events: &[Event]) -> Result<(), Error> {
         for event in events {
             self.pending_event_bytes += event.encoded_len();
-            self.unverified_events_by_row_key.insert(self.row_keys.current_value_key(&event.key_value().key), event.clone());
+            self.unverified_events_by_row_key
+                .insert(self.row_keys.current_value_key(&event.key_value().key), event.clone());
             if self.unverified_events_by_row_key.len() >= ROWS_PER_BATCH
                 || self.pending_event_bytes >= self.shared_resources.limits.row_and_page_bytes_max
             {
