@@ -5,8 +5,8 @@
 //! A site may only inject faults that its caller must handle anyway: a rejection before the call, an error after the
 //! call that reports an unknown outcome, or a delay, which can happen to any task.
 //!
-//! A site is identified by its name and its [`Area`]. Injectors are thread-local, since the simulator runs each seed on
-//! its own thread.
+//! A site is identified by its name and its [`Subsystem`]. Injectors are thread-local, since the simulator runs each
+//! seed on its own thread.
 
 use std::{
     cell::RefCell,

@@ -1,8 +1,9 @@
 //! Assertions that fail a simulated run at the first invalid state, but never crash a production node.
 //!
-//! Invariants are compiled into every build, but only evaluated on a thread that is inside [`checked`]. Elsewhere each
-//! one costs a single load. A failure does not unwind, so it is safe in a destructor or under a lock, and cannot be
-//! masked by a replica quarantine. Use `assert!` instead where continuing would corrupt data.
+//! Invariants are compiled into every build, but only evaluated on a thread that is inside
+//! [`run_with_invariant_checks`]. Elsewhere each one costs a single load. A failure does not unwind, so it is safe in a
+//! destructor or under a lock, and cannot be masked by a replica quarantine. Use `assert!` instead where continuing
+//! would corrupt data.
 
 use std::{
     cell::{Cell, RefCell},
@@ -26,7 +27,8 @@ macro_rules! assert_invariant {
 }
 pub use assert_invariant as invariant;
 
-/// The invariant failures collected during one call of [`checked`], at most one for each source location.
+/// The invariant failures collected during one call of [`run_with_invariant_checks`], at most one for each source
+/// location.
 struct InvariantFailures {
     locations: BTreeSet<&'static Location<'static>>,
     messages: Vec<String>,

@@ -20,19 +20,19 @@
 //! 3. **Wrap it.** The [`wire::Body`] carries a [`types::CallId`], which the response repeats. The [`wire::Envelope`]
 //!    identifies the sender, and specifies the receiver's [`types::Incarnation`], a number that changes with each start
 //!    of a node. A request that is delayed across a restart of B is therefore never proposed.
-//! 4. **Encode it.** The encoding is the byte [`wire::VERSION`] followed by postcard, which identifies fields and
-//!    variants by position. The previous release must be able to decode it, so enums grow only at their end, and
+//! 4. **Encode it.** The encoding is the byte [`wire::ENCODING_VERSION`] followed by postcard, which identifies fields
+//!    and variants by position. The previous release must be able to decode it, so enums grow only at their end, and
 //!    structs only by [`tagged`](mod@tagged) fields. [`wire::encoding`] selects the shortest format that can express
 //!    the write.
 //! 5. **Decode it.** B calls [`wire::decode`], which returns an error for malformed bytes. B then replicates and
 //!    applies the write, and persists it through the traits of [`disk`](mod@disk).
 //! 6. **Respond.** The [`wire::DataReply`] states one of three outcomes. `Done` carries the result, here a
-//!    [`wire::Written`]. `Refused` means that the write had no effect. `Unknown` means that it may have taken effect,
-//!    for example because B lost its leadership after proposing it.
+//!    [`wire::WriteResult`]. `Refused` means that the write had no effect. `Unknown` means that it may have taken
+//!    effect, for example because B lost its leadership after proposing it.
 //! 7. **Retry, if that is safe.** Suppose that the shard has split in the meantime. The [`wire::Refusal`] then has the
 //!    cause [`wire::RefusalCause::StaleEpoch`], which contains newer routes, and A returns to step 2. Retries that have
-//!    to wait take their delays from a [`backoff::Backoff`]. [`types::Attempts`] remembers whether any attempt had an
-//!    unknown outcome, so that a later rejection is never reported as "did not happen".
+//!    to wait take their delays from a [`backoff::Backoff`]. [`types::WriteAttemptHistory`] remembers whether any
+//!    attempt had an unknown outcome, so that a later rejection is never reported as "did not happen".
 //!
 //! The modules `probe`, `invariant`, `buggify`, `planted`, `threshold`, `gauge` and `read_trace` let the simulator
 //! observe and disturb the code that handles such a request.

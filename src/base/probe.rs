@@ -3,8 +3,8 @@
 //! never hit.
 //!
 //! A probe has no side effects, and no node reads it. Counts are thread-local, since the simulator runs each seed on
-//! its own thread, and are only kept after [`listen`]. In production a probe costs a single load, and its condition is
-//! not evaluated.
+//! its own thread, and are only kept after [`start_counting_hits`]. In production a probe costs a single load, and its
+//! condition is not evaluated.
 //!
 //! A probe is identified by its description and its [`Subsystem`]. No seed depends on the file or line, so moving code does
 //! not change trace hashes.

@@ -12,7 +12,7 @@ use crate::types::{Epoch, KeyRange, ShardId};
 
 /// The point in a shard's history at which a traced read happened.
 #[derive(Clone, Copy, Debug)]
-pub struct ReadPosition {
+pub struct ShardHistoryPosition {
     /// The shard that was read.
     pub shard: ShardId,
     /// The shard's epoch at the time of the read.
@@ -35,7 +35,7 @@ pub struct KeyState {
 #[derive(Clone, Debug)]
 pub enum ReadTrace {
     /// A read of the given key range, at the given position in the shard's log, found exactly these rows.
-    Read(ReadPosition, KeyRange, Vec<(Bytes, KeyState)>),
+    Read(ShardHistoryPosition, KeyRange, Vec<(Bytes, KeyState)>),
     /// While scanning its shard after an election, a leader found a TTL or a lock at this key. A
     /// [`ReadTrace::TtlScanStep`] follows.
     TtlOrLockFound(Bytes),
@@ -43,7 +43,7 @@ pub enum ReadTrace {
     /// covered the beginning of the key range `remaining`, or all of it.
     TtlScanStep {
         /// The shard, its epoch and the replica's applied index at the time of this step of the TTL scan.
-        as_of: ReadPosition,
+        as_of: ShardHistoryPosition,
         /// The term of the leader.
         term: u64,
         /// The part of the shard's key range that the leader's scan for TTLs and locks had not covered before this

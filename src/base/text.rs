@@ -61,7 +61,7 @@ pub fn read(path: &Path) -> io::Result<String> {
     read_limited(path, SMALL_FILE_BYTES_MAX)
 }
 
-/// Reads a text file of at most `bytes_max` bytes with [`open_limited`], and decodes it with [`decode`].
+/// Reads a text file of at most `bytes_max` bytes with [`open_limited`], and decodes it with [`read_normalized_text`].
 pub fn read_limited(path: &Path, bytes_max: u64) -> io::Result<String> {
     read_normalized_text(open_limited(path, bytes_max)?)
 }

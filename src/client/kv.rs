@@ -193,7 +193,7 @@ impl<E: Env> Client<E> {
     }
 
     /// Returns up to `rows_max` rows of a range or prefix, in descending key order. To get the next page, use
-    /// [`Page::next_page_start`] as the end of `keys`. Each page is read at a single point in time.
+    /// [`Page::next`] as the end of `keys`. Each page is read at a single point in time.
     ///
     /// ```no_run
     /// # mod matrixkv { pub use {matrixkv_client as client, matrixkv_env as env}; }

@@ -90,7 +90,7 @@ pub fn escape(bytes: &[u8]) -> String {
     })
 }
 
-/// Prints a message through [`line()`], with the syntax of `println!`.
+/// Prints a message through [`print_message`], with the syntax of `println!`.
 #[macro_export]
 macro_rules! print_line {
     ($($line:tt)*) => { $crate::out::print_message(format_args!($($line)*)) };

@@ -18,7 +18,7 @@ pub fn parse_duration(text: &str) -> Result<Duration> {
     Ok(text.parse().map(Duration::from_secs).or_else(|_| parse_user_duration(text))?)
 }
 
-/// Parses a [`duration`] that must be a whole number of seconds, and returns that number.
+/// Parses a [duration](parse_duration) that must be a whole number of seconds, and returns that number.
 pub fn parse_seconds(text: &str) -> Result<u64> {
     let duration = parse_duration(text)?;
     ensure!(duration.subsec_nanos() == 0, "expected whole seconds");

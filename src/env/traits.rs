@@ -1,5 +1,6 @@
-//! The traits for the parts of a [`Platform`]. [`real`](super::real) implements them with tokio, and the simulator with
-//! madsim. The fourth part, [`Disk`](super::Disk), is defined in `matrixkv-base`, since the engine needs it too.
+//! The traits for the parts of a [`Platform`](crate::Platform). [`real`](super::real) implements them with tokio, and
+//! the simulator with madsim. The fourth part, [`Disk`](super::Disk), is defined in `matrixkv-base`, since the engine
+//! needs it too.
 
 use std::{io, time::Duration};
 

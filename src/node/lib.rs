@@ -19,7 +19,7 @@
 //!    router is private, so the HTTP and Redis handlers cannot skip these steps.
 //! 4. **Route.** `Router::send_with_time_limits` runs the retry loop. Each attempt looks up the key's shard and its leader in the
 //!    `RouteCache`, and builds a `DataRequest` with the shard's epoch.
-//! 5. **Send.** `Rpc::call_until` registers a call id, passes the request to the `Transport`, and waits. If A
+//! 5. **Send.** `RpcClient::call_until` registers a call id, passes the request to the `Transport`, and waits. If A
 //!    were the leader, the request would take an in-process channel instead.
 //! 6. **Dispatch.** On B, `queue_in_store` records under a ticket where the response must go, and puts the request into
 //!    the store's inbox. A full inbox rejects the request.

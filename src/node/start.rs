@@ -65,7 +65,7 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for finishing in-flight client requests during shutdown.
 const DRAIN_TIMEOUT: Duration = port::SHUTDOWN_GRACE.saturating_add(Duration::from_secs(1));
 /// The shutdown timeout for sending the last responses to other nodes, and for those nodes to close their connections.
-const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(6);
+const PEER_DISCONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 /// The interval at which a starting node is checked for readiness.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval at which a stopping node retries and checks its leadership transfers.
@@ -388,7 +388,7 @@ impl Node {
         planted!(CloseConnectionsWithWritesInFlight, return);
         // Close the connections gracefully, because other nodes may not know yet that the leaderships have moved, and
         // still send requests here.
-        within(&self.context.env, DISCONNECT_TIMEOUT, self.context.network.stop_accepting_requests()).await;
+        within(&self.context.env, PEER_DISCONNECT_TIMEOUT, self.context.network.stop_accepting_requests()).await;
     }
 
     /// Returns whether this node leads Prophet and another voter could take over.

@@ -1,4 +1,4 @@
-//! Assembles a MatrixKV server: a [node](matrixkv_node) and the protocols that it serves. The command line and the
+//! Assembles a MatrixKV server: a node ([`matrixkv_node`]) and the protocols that it serves. The command line and the
 //! simulator both start their nodes with [`run`].
 //!
 //! # Example: a Redis client sends `GET k` to a starting server

@@ -4,7 +4,8 @@
 //! result into a [`Config`] with defaults, and [`check`] validates the constraints between keys. The node opens nothing
 //! until all three steps have succeeded.
 //!
-//! - [`Sources`] combines the file with environment variables and flags, which can also replace the file entirely.
+//! - [`ConfigSources`] combines the file with environment variables and flags, which can also replace the file
+//!   entirely.
 //! - [`KEYS`] is the only place that defines defaults and ranges. Tests compare `tests/snapshots/configuration.md` and
 //!   [`default_toml()`] with it.
 //! - [`ClusterSettings`] apply to the whole cluster. A node's file only provides the values with which the node would

@@ -281,8 +281,8 @@ bugs! {
     ConfirmReadsInAnyTerm = "agree-in-any-term",
     /// A leader treats itself and the requesting follower as a quorum, regardless of the number of voters.
     AssumeLeaderAndFollowerAreQuorum = "asker-is-majority",
-    /// A leader confirms reads with `Confirmation` messages, which bypass raft-rs, before it has committed an entry in
-    /// its term.
+    /// A leader confirms reads with `LeadershipCheckMessage`s, which bypass raft-rs, before it has committed an entry
+    /// in its term.
     ConfirmTooSoon = "confirm-too-soon",
     /// The response to an earlier round of read confirmation also confirms the reads of the latest round.
     ConfirmLaterReads = "confirm-later-reads",

@@ -294,12 +294,12 @@ pub enum TraceEvent {
     },
     /// Prophet acknowledged an administrator's command.
     AdminCommandAcknowledged {
-        /// A version of Prophet's [policy](crate::wire::Policy) (its users, settings and drains). Every policy with
-        /// this version or a higher one reflects the command.
+        /// A version of Prophet's [policy](crate::wire::ClusterPolicy) (its users, settings and drains). Every policy
+        /// with this version or a higher one reflects the command.
         stamp: u64,
     },
-    /// A node has persisted its copy of the cluster [policy](crate::wire::Policy), which it received from Prophet. The
-    /// policy consists of the users, the cluster settings and the list of stores that are being drained.
+    /// A node has persisted its copy of the cluster [policy](crate::wire::ClusterPolicy), which it received from
+    /// Prophet. The policy consists of the users, the cluster settings and the list of stores that are being drained.
     PolicyPersisted {
         /// The version of the persisted users, settings and drains. A higher version never has older contents.
         stamp: u64,

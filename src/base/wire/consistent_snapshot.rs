@@ -183,8 +183,8 @@ pub enum ConsistentSnapshotReply {
     /// copy the next shared snapshot with [`ConsistentSnapshotStep::CopySharedSnapshot`]. Sent only by a store that has
     /// received [`ConsistentSnapshotStep::AnnounceSharedSnapshot`].
     MustUseSharedSnapshot,
-    /// A [`Self::ReadPage`] together with its [`ConsistentSnapshotPage::ttl_base_unix_millis`]. Shards have a timestamp only from
-    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on, so an older build never receives this variant or
+    /// A [`Self::Page`] together with its [`ConsistentSnapshotPage::ttl_base_unix_millis`]. Shards have a timestamp
+    /// only from [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on, so an older build never receives this variant or
     /// [`Self::RevisionsWithTimes`].
     PageWithTimestamp(ConsistentSnapshotPage, u64),
     /// The response that lists the revisions of the store's shards, extended by their TTL clock readings. Sent instead

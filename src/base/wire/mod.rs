@@ -314,8 +314,8 @@ pub enum Request {
     Telemetry(TelemetryCursor),
     /// Requests a node's state in a restore from volume snapshots.
     GetRestoreState(Box<RestoreQuery>),
-    /// Checks whether a store's node enforces this version of the [`Policy`] (users, settings and drains), or a later
-    /// one. If not, that node immediately fetches the policy from Prophet.
+    /// Checks whether a store's node enforces this version of the [`ClusterPolicy`] (users, settings and drains), or a
+    /// later one. If not, that node immediately fetches the policy from Prophet.
     HasPolicyVersion(u64),
     /// Requests the number of recent client requests per shard on a store's node.
     RequestCountsByShard,

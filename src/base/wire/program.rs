@@ -59,7 +59,7 @@ pub enum Step {
 pub struct KeyUse {
     /// Whether the transaction may change the key.
     pub may_write: bool,
-    /// Whether the transaction needs the key's value. If not, [`Found::value`] is left empty.
+    /// Whether the transaction needs the key's value. If not, [`FoundValue::value`] is left empty.
     pub needs_value: bool,
 }
 

@@ -150,11 +150,11 @@ pub enum ProphetRequest {
     RemoveUser(String),
     /// Requests the leader's view of the cluster, for the health diagnosis.
     HealthView,
-    /// Requests the current [`Policy`] (users, settings and drains). The response omits it if the sender's copy is
-    /// current.
+    /// Requests the current [`ClusterPolicy`] (users, settings and drains). The response omits it if the sender's copy
+    /// is current.
     Policy {
-        /// The version ([`Policy::stamp`]) of the sender's copy of the users, settings and drains, or zero if it has no
-        /// copy.
+        /// The version ([`ClusterPolicy::version`]) of the sender's copy of the users, settings and drains, or zero if
+        /// it has no copy.
         known: u64,
     },
     /// Requests a Prophet member's copy of the cluster metadata, even if the member is not the leader. The response

@@ -39,7 +39,8 @@ pub(super) fn deserialize_shared_bytes<'de, D: Deserializer<'de>>(reader: D) -> 
     })
 }
 
-/// Deserializes a list of keys that are each paired with a `T`, sharing the keys' memory like [`bytes()`].
+/// Deserializes a list of keys that are each paired with a `T`, sharing the keys' memory like
+/// [`deserialize_shared_bytes`].
 pub(super) fn deserialize_shared_key_pairs<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     reader: D,
 ) -> Result<Vec<(Bytes, T)>, D::Error> {

@@ -65,8 +65,8 @@ pub enum Action {
     AwaitStore,
     /// Do nothing until a read fails, which is reported as [`LifecycleEvent::ReadFailed`].
     Idle,
-    /// Wait for about [`POLL_INTERVAL`](super::POLL_INTERVAL). The delay is jittered, so that two nodes do not act in
-    /// lockstep.
+    /// Wait for about [`FILE_AND_PEER_POLL_INTERVAL`](super::FILE_AND_PEER_POLL_INTERVAL). The delay is jittered, so
+    /// that two nodes do not act in lockstep.
     WaitPollInterval,
     /// Wait for the given duration.
     Sleep(Duration),

@@ -22,19 +22,20 @@
 //! The engine replaces a file with a complete copy when it shrinks, repairs or migrates that file. Apart from that,
 //! renaming or deleting a data file requires a [`FileChangePermit`], which only this module can create:
 //!
-//! - [`AbandonFiles`] requires a cluster that is built to survive the loss of a node ([`DataDirStatus::has_peers_file`],
-//!   maintained by `node::corruption::contacts`). A data directory that fails to open because of wrong bytes is then
-//!   abandoned without consulting the peers, since its node cannot run and so contributes to no quorum. All other cases
-//!   require persistent corruption, a quorum for every shard and for Prophet without this node, and a *verification*:
-//!   every other store that responds and knows of no corrupt file has read all its data, and has no corruption left.
-//! - [`QuarantineFiles`] follows at the next start.
-//! - [`ClearMarker`] requires an error-free pass over the files that a running node reads, which are all except the
-//!   WALs.
-//! - [`RemoveQuarantinedFiles`] requires a healthy cluster or, if the disk is low on space, one that serves all keys and can
-//!   spare this node. It also requires a verification, and that no shard has ever been recovered without its quorum,
-//!   because a recovery makes a cluster healthy by losing writes. Only files that carry this cluster's id are deleted.
-//!   Their rows are not compared with the cluster's, so an administrator who starts a quorum from stale copies of its
-//!   data directories loses the later writes.
+//! - [`AbandonFilesPermit`] requires a cluster that is built to survive the loss of a node
+//!   ([`DataDirStatus::has_peers_file`], maintained by `node::corruption::contacts`). A data directory that fails to
+//!   open because of wrong bytes is then abandoned without consulting the peers, since its node cannot run and so
+//!   contributes to no quorum. All other cases require persistent corruption, a quorum for every shard and for Prophet
+//!   without this node, and a *verification*: every other store that responds and knows of no corrupt file has read all
+//!   its data, and has no corruption left.
+//! - [`QuarantineFilesPermit`] follows at the next start.
+//! - [`ClearMarkerPermit`] requires an error-free pass over the files that a running node reads, which are all except
+//!   the WALs.
+//! - [`RemoveQuarantinedFilesPermit`] requires a healthy cluster or, if the disk is low on space, one that serves all
+//!   keys and can spare this node. It also requires a verification, and that no shard has ever been recovered without
+//!   its quorum, because a recovery makes a cluster healthy by losing writes. Only files that carry this cluster's id
+//!   are deleted. Their rows are not compared with the cluster's, so an administrator who starts a quorum from stale
+//!   copies of its data directories loses the later writes.
 //! - [`UnquarantineFilesPermit`] requires an administrator, and an [`UnquarantineEvidence`] showing that the store has no
 //!   successor, was not given up, and has all writes that the other nodes know of. `node::corruption::take_back` starts
 //!   one only for intact files.
@@ -216,9 +217,9 @@ impl Default for DataDirLifecycle {
 }
 
 impl DataDirLifecycle {
-    /// Takes the result of the previous action, and returns the next action. The first event must be [`Event::ActionCompleted`].
-    /// [`Event::ReadFailed`] may occur once, instead of the result of an action that [changes no
-    /// files](Action::changes_files).
+    /// Takes the result of the previous action, and returns the next action. The first event must be
+    /// [`LifecycleEvent::ActionCompleted`]. [`LifecycleEvent::ReadFailed`] may occur once, instead of the result of an
+    /// action that [changes no files](Action::changes_files).
     pub fn step(&mut self, now: Instant, event: LifecycleEvent, local: &DataDirStatus) -> Action {
         match (self.state, event) {
             (DataDirState::Closed, LifecycleEvent::ActionCompleted) => {

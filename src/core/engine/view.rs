@@ -113,8 +113,10 @@ impl View {
         self.get_raw(table, key)
     }
 
-    /// Returns the row of `key` with its header replaced by the update in [`Table::Headers`], or `None` if that table
-    /// has no update for the key. See [`headers::read_with_header`].
+    /// Returns the row of `key` if it has a separately stored header. A row's header is the metadata before its value,
+    /// such as its lock and TTL. To avoid rewriting a long value, a changed header is stored in [`Table::Headers`], and
+    /// this puts it in place of the outdated one. `None` means that there is no such header, which is always so outside
+    /// [`Table::Data`]. The row may still exist: read it with [`Self::get_raw`].
     fn get_with_header<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         if table == Table::Data {
             headers::read_with_header(key, |table, key| self.get_raw(table, key))

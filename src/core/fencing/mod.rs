@@ -6,8 +6,8 @@
 //! which together form a *version* of its data directory. In the handshake, a node sends a *challenge* with the last
 //! version that it remembers of the peer. If the peer's data directory contains that version ([`contains_version`]),
 //! the peer echoes it as *proof*. Otherwise the challenge is an *objection* to the peer: it shows that the peer runs on
-//! a stale copy. The response `GivenUp`, which is sent to a store that was removed or declared lost, is an objection
-//! too.
+//! a stale copy. The response `RequesterDeclaredLost`, which is sent to a store that was removed or declared lost, is
+//! an objection too.
 //!
 //! Ignoring a peer is always safe, and needs no evidence. Exiting requires an objection from a peer that has passed the
 //! same check:

@@ -169,7 +169,7 @@ impl LeaderState {
         batch
     }
 
-    /// Returns how far the `nth` scheduler in [`scheduler::ALL`] has got in its scan of the stores.
+    /// Returns how far the `nth` scheduler in [`scheduler::SCHEDULERS`] has got in its scan of the stores.
     pub fn scheduler_scan_progress(&mut self, nth: usize) -> &mut scheduler::StoreScanProgress {
         &mut self.scheduler_scans[nth]
     }

@@ -22,7 +22,7 @@ use crate::{
     planted,
     probe::probe,
     raft::ApplyState,
-    read_trace::{self, KeyState, ReadPosition, ReadTrace},
+    read_trace::{self, KeyState, ReadTrace, ShardHistoryPosition},
     types::{KeyRange, Order, ShardId},
     wire::{LockOwner, ObservedKey, ScanDetail, TxnId, WriteId},
 };
@@ -168,9 +168,9 @@ impl<'a> ShardView<'a> {
     }
 
     /// Returns the shard, epoch and applied index for a read trace. `machine` must come from [`Self::machine_if_serving`].
-    fn read_position(&self, machine: &KvMachine) -> ReadPosition {
+    fn read_position(&self, machine: &KvMachine) -> ShardHistoryPosition {
         let applied = self.applied_index().expect("the state machine is already loaded");
-        ReadPosition { shard: self.shard, epoch: machine.shard().epoch, applied_index: applied }
+        ShardHistoryPosition { shard: self.shard, epoch: machine.shard().epoch, applied_index: applied }
     }
 
     /// Passes the rows of `range` to `take`, until it returns false or the rows total about `bytes_max` bytes. Returns

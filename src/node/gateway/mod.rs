@@ -1,7 +1,7 @@
 //! The gateway, which is the only path from a client protocol to the cluster. A [`Gateway`] acts for one caller: it
 //! checks the permissions of each request, enforces limits and records metrics. The gateway's router is private, so no
-//! protocol can bypass these checks. Administrative routes use a [`Viewer`], an [`Exporter`] or an [`Admin`], which
-//! only a caller with the matching permission can create.
+//! protocol can bypass these checks. Administrative routes use a [`ViewerGateway`], an [`Exporter`] or an
+//! [`AdminGateway`], which only a caller with the matching permission can create.
 //!
 //! Invariant: request bodies, responses and requests in flight are limited before they take memory, across all
 //! protocols (test `some_requests_stay_under_the_cap`).

@@ -77,7 +77,7 @@ impl RelayClient {
         }))
     }
 
-    /// Makes a call like [`Rpc::call`], either directly or through a relay.
+    /// Makes a call like [`RpcClient::call`], either directly or through a relay.
     pub async fn call(
         &self,
         address: &str,

@@ -7,12 +7,12 @@
 //!
 //! # Example: `etcdctl put k v` at revision 7
 //!
-//! 1. **Accept.** [`Connection::respond`] looks up the gRPC method. The [`Layer`] opens a `Session` in the keyspace of
-//!    the [`Caller`]. `Session::handle_unary_call` decodes the put into a transaction with one operation, which `Session::transact`
-//!    validates and wraps in a `Command::Put`.
+//! 1. **Accept.** [`Connection::respond`] looks up the gRPC method. The [`EtcdLayer`] opens a `Session` in the keyspace
+//!    of the [`Caller`]. `Session::handle_unary_call` decodes the put into a transaction with one operation, which
+//!    `Session::transact` validates and wraps in a `Command::Put`.
 //! 2. **Route.** One node runs the keyspace's *sequencer*, which orders all its writes. `routing::send` queues the
 //!    command there as a `Job`. If that is another node, the command travels through [`Host::call`] to
-//!    [`Layer::handle_call`].
+//!    [`EtcdLayer::handle_call`].
 //! 3. **Evaluate.** `Sequencer::commit_job_batch` runs a batch of jobs against a `Draft`, which holds uncommitted changes on
 //!    top of revision 7. `Draft::put` records an event with revision 8 and the previous value of `k`.
 //! 4. **Commit.** `Committer::commit` writes the log row and the new head in one [`Storage::transact`], on the
@@ -22,7 +22,7 @@
 //!    still be stale, so a read goes through a `View`, which corrects the rows with the log. Watchers get the event
 //!    from the log too.
 //! 6. **Apply.** In the background, the `Applier` writes the current row of `k`. A later commit records in the head
-//!    that revision 8 is applied. Once it is also compacted, the `Trimmer` can delete its log row.
+//!    that revision 8 is applied. Once it is also compacted, the `CompactedHistoryTrimmer` can delete its log row.
 //!
 //! # Modules
 //!

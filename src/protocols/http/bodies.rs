@@ -1,4 +1,4 @@
-//! Reads request bodies and wraps response bodies, charging their memory to the node's [`Budget`].
+//! Reads request bodies and wraps response bodies, charging their memory to the node's [`ClientResourcePools`].
 
 use std::ops::Deref;
 

@@ -173,8 +173,8 @@ pub(super) fn parse_can_stop_node(uri: &Uri) -> Result<Option<String>, ApiError>
     Ok(node)
 }
 
-/// Returns the decoded query parameters by name. Unlike [`query`], rejects a parameter that is repeated with different
-/// values.
+/// Returns the decoded query parameters by name. Unlike [`decode_query_parameters`], rejects a parameter that is
+/// repeated with different values.
 pub(super) fn parameters(uri: &Uri) -> Result<BTreeMap<String, String>, ApiError> {
     let mut parameters = BTreeMap::new();
     for (name, value) in decode_query_parameters(uri)? {

@@ -19,7 +19,7 @@ use super::{
 /// The limit on the zero padding that the `SETRANGE` commands of one transaction may generate, as a multiple of the
 /// maximum value size. Without it, a short transaction could generate huge values over and over, deleting each in
 /// between.
-const SETRANGE_PADDING_FACTOR_MAX: usize = 4;
+const SETRANGE_PADDING_TO_VALUE_LIMIT_RATIO_MAX: usize = 4;
 
 /// How the per-key replies of a command are combined into one reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -164,9 +164,10 @@ impl TxnWorkingSet {
             KeyCommand::Rename { from, to, may_replace } => self.rename(from, to, *may_replace),
             KeyCommand::Copy { from, to, may_replace } => Reply::Number(self.copy(from, to, *may_replace).into()),
         };
-        if self.value_growth_bytes > SETRANGE_PADDING_FACTOR_MAX * self.limits.value_bytes_max {
+        if self.value_growth_bytes > SETRANGE_PADDING_TO_VALUE_LIMIT_RATIO_MAX * self.limits.value_bytes_max {
             let reason = format!(
-                "the commands would fill in more than {SETRANGE_PADDING_FACTOR_MAX} times limits.value-bytes-max"
+                "the commands would fill in more than {SETRANGE_PADDING_TO_VALUE_LIMIT_RATIO_MAX} times \
+                 limits.value-bytes-max"
             );
             return Err(Error::invalid(reason));
         }

@@ -166,7 +166,8 @@ impl Net {
         self.with(|fabric, now| fabric.reset_between(now, a, b));
     }
 
-    /// `node` is dead from now on, until a [`super::Platform`] is made for it. To be called before its tasks are dropped.
+    /// `node` is dead from now on, until a [`matrixkv::env::Platform`] is made for it. To be called before its tasks
+    /// are dropped.
     pub fn kill_node(&self, node: usize, kill_kind: KillKind) {
         self.with(|fabric, now| fabric.kill_node(now, node, kill_kind));
     }

@@ -1,7 +1,7 @@
 //! The watch API: the request, its server-sent events, and the token from which a watch resumes.
 //!
-//! A client feeds the response bytes to a [`Parser`], and applies each [`Message`] to a [`Position`]. If the stream
-//! breaks, that position's token resumes it without gaps or duplicates.
+//! A client feeds the response bytes to a [`Parser`], and applies each [`EventWithResumeToken`] to a [`Position`]. If
+//! the stream breaks, that position's token resumes it without gaps or duplicates.
 
 mod event;
 mod range_map;

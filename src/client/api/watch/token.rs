@@ -192,7 +192,7 @@ pub fn encode_with_checksum(format: u8, content: &impl Serialize) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(bytes)
 }
 
-/// Decodes a text from [`seal`], verifies its checksum and format, and returns the serialized content.
+/// Decodes a text from [`encode_with_checksum`], verifies its checksum and format, and returns the serialized content.
 pub fn decode_with_checksum(format: u8, text: &str) -> Result<Vec<u8>, BadToken> {
     let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).map_err(|_| BadToken::Corrupt)?;
     let (sealed, _) = (bytes.split_last_chunk())

@@ -32,9 +32,9 @@ pub fn merge_into_layer(layer: &mut Layer, changes: BatchChanges) {
 }
 
 /// Merges `changes` into a memtable layer that no flush has started to write, and returns the size in bytes of the
-/// changes that became obsolete. Unlike in [`add`], a deletion of a row that was newly inserted in this layer removes
-/// both the insertion and the deletion. This saves the next flush from writing most raft log entries, since they are
-/// deleted again before it starts.
+/// changes that became obsolete. Unlike in [`merge_into_layer`], a deletion of a row that was newly inserted in this
+/// layer removes both the insertion and the deletion. This saves the next flush from writing most raft log entries,
+/// since they are deleted again before it starts.
 pub fn merge(layer: &mut Layer, changes: BatchChanges) -> usize {
     let mut eliminated_bytes = 0;
     for (table, changes) in changes {

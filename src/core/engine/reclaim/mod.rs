@@ -102,7 +102,7 @@ impl Reclaimer {
     }
 
     /// Returns the multiplier for the maximum number of user keys in one flush. It grows with the data file, and is the
-    /// last value computed by [`growth::factor`].
+    /// last value computed by [`growth::wal_segment_growth_factor`].
     pub(super) fn flush_key_limit_factor(&self) -> usize {
         self.keys_per_flush_multiplier
     }

@@ -1,8 +1,8 @@
 //! Plans recoveries: chooses the data from which each shard that has lost its quorum is recreated.
 //!
-//! Descriptors may predate splits, so the plan is based on the [`Layout`] of all descriptors that Prophet knows. A
-//! replica whose log lacks a split holds the rows of several shards. Rows that no recovered shard takes over become an
-//! orphaned range.
+//! Descriptors may predate splits, so the plan is based on the [`KeySpaceLayout`] of all descriptors that Prophet
+//! knows. A replica whose log lacks a split holds the rows of several shards. Rows that no recovered shard takes over
+//! become an orphaned range.
 
 use std::collections::{BTreeSet, VecDeque};
 

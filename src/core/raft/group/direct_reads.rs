@@ -17,7 +17,7 @@ use crate::{
 const DIRECT_READ_ROUND_TIMEOUT_TICKS: u64 = 2;
 
 impl<M: Machine> Group<M> {
-    /// Lets reads be confirmed with [`Confirmation`] messages between stores, instead of ReadIndex rounds of raft-rs.
+    /// Lets reads be confirmed with [`LeadershipCheckMessage`]s between stores, instead of ReadIndex rounds of raft-rs.
     /// Only shards enable this, because Prophet's members do not respond to these messages.
     pub(crate) fn allow_direct_reads(&mut self) {
         self.pending_reads.allows_read_index_bypass = true;

@@ -12,8 +12,8 @@ impl<M: Machine> Group<M> {
     }
 
     /// Passes a raft snapshot message to raft-rs, after the store has written the snapshot's rows. Unlike
-    /// [`Self::step`], this does not drop the message if the replica has [stopped participating](Self::leave) in its
-    /// group. The snapshot has already replaced the replica's rows, so its raft log must be reset to the snapshot's
+    /// [`Self::step`], this does not drop the message if the replica has [stopped participating](Self::leave_group) in
+    /// its group. The snapshot has already replaced the replica's rows, so its raft log must be reset to the snapshot's
     /// index to be consistent with them.
     pub fn step_installed_snapshot(&mut self, snapshot: RaftMessage) {
         let had_left = std::mem::take(&mut self.has_left_group);

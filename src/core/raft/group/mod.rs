@@ -210,8 +210,8 @@ pub struct Group<M: Machine> {
     /// Whether a replica has joined, reconnected or received a snapshot since the last call of
     /// [`Self::take_has_new_follower`].
     has_new_follower: bool,
-    /// Whether this replica has [stopped participating](Self::leave) in its group, for a recovery from quorum loss or
-    /// because its log has diverged. If so, it ignores messages and does not campaign.
+    /// Whether this replica has [stopped participating](Self::leave_group) in its group, for a recovery from quorum
+    /// loss or because its log has diverged. If so, it ignores messages and does not campaign.
     has_left_group: bool,
     /// Whether the simulator is checking this group's trace events.
     is_observed_by_simulator: bool,
@@ -422,7 +422,7 @@ impl<M: Machine> Group<M> {
         self.apply_queue.allow_range_takeover();
     }
 
-    /// Returns whether this replica has [stopped participating](Self::leave) in its group.
+    /// Returns whether this replica has [stopped participating](Self::leave_group) in its group.
     pub(crate) fn has_left_group(&self) -> bool {
         self.has_left_group
     }

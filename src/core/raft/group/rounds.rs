@@ -4,8 +4,8 @@
 //! Ongaro's dissertation (section 6.2) requires a heartbeat round to succeed within an election timeout. raft-rs
 //! instead counts any message, even the response to a very old heartbeat. A leader with a slow machine or slow links
 //! would thus hear from all followers late, and stay leader forever without serving a request. Here each round is
-//! identified by a ReadIndex context ([`Reads::start_read_index_round`]). A leader without reads starts a round once per election
-//! timeout, unless its group is quiesced.
+//! identified by a ReadIndex context ([`crate::raft::pending::PendingReads::start_read_index_round`]). A leader without
+//! reads starts a round once per election timeout, unless its group is quiesced.
 //!
 //! A leader steps down after two election timeouts without a successful round. (If all replicas are that slow, no
 //! candidate could win either.) A follower that takes longer than one timeout is *slow*: it does not count as caught

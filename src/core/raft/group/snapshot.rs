@@ -1,8 +1,8 @@
 //! Raft snapshots. When raft-rs requests a snapshot, it gets an empty placeholder. The next ready cycle fills the
 //! message with the index, term, membership and state machine metadata from its view.
 //!
-//! The store streams the rows separately. It recognises the message by [`Outgoing::is_snapshot`], reads the rows from
-//! the same view, and reports when the transfer ends.
+//! The store streams the rows separately. It recognises the message by [`super::OutgoingRaftMessage::is_snapshot`],
+//! reads the rows from the same view, and reports when the transfer ends.
 
 use super::*;
 use crate::probe::probe;

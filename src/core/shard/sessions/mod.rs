@@ -60,7 +60,7 @@ impl SessionSummary {
     }
 
     /// Returns the stored result if the write with this `hash` is a retry, `None` if it should be executed, or
-    /// [`StaleNumber`] if its sequence number may have been used.
+    /// [`StaleSequenceNumber`] if its sequence number may have been used.
     pub fn find_earlier_result(
         &self,
         shard: ShardId,

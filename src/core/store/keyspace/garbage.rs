@@ -4,7 +4,7 @@
 //!
 //! If the key range of a destroyed replica is unreadable, all rows without an owner are eventually deleted. The same
 //! happens to the rows that a replica loses when a snapshot skips a split, but those are
-//! [spared](Garbage::add_with_grace_period) for a grace period first.
+//! [spared](GarbageRanges::add_with_grace_period) for a grace period first.
 //!
 //! Invariant: a range becomes garbage in the batch that removes its owner. The range of an unfinished snapshot is
 //! marked as garbage on disk from its first row on (check R).

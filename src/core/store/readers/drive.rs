@@ -1,5 +1,5 @@
-//! Connects [`Readers`](super::Readers) to the store: starts the read jobs for requests, entries and pages, and handles
-//! the results of all jobs.
+//! Connects [`ReadJobScheduler`](super::ReadJobScheduler) to the store: starts the read jobs for requests, entries and
+//! pages, and handles the results of all jobs.
 
 use super::{
     job::{ReadOutput, ReadQueue, ReadResult},

@@ -55,8 +55,8 @@ pub fn prefetch_for_read(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Resul
     })
 }
 
-/// Prefetches more rows for a read that still hit an uncached row after [`request`]. That happens when a scan skips
-/// deleted rows and locks, which count towards its byte limit but not its row limit.
+/// Prefetches more rows for a read that still hit an uncached row after [`prefetch_for_read`]. That happens when a scan
+/// skips deleted rows and locks, which count towards its byte limit but not its row limit.
 pub fn prefetch_after_cache_miss(
     rows: &Prefetcher,
     op: &Op,

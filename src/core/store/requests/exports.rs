@@ -44,7 +44,7 @@ struct ActiveExport {
     /// The time on the shard's TTL clock when the view was pinned, if the pages include TTLs.
     ttl_clock_millis: Option<u64>,
     /// An upper bound for the Unix time in milliseconds at which the shard's TTL clock showed `ttl_clock_millis`. See
-    /// [`crate::wire::Exported::ttl_base_unix_millis`].
+    /// [`crate::wire::ExportedPage::ttl_base_unix_millis`].
     ttl_base_unix_millis: Option<u64>,
     pending_request: Option<ExportPageRequest>,
 }

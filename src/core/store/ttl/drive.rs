@@ -1,4 +1,4 @@
-//! Connects the store to TTL expiry: proposes the removal of the keys that [`super::Ttls`] reports as expired.
+//! Connects the store to TTL expiry: proposes the removal of the keys that [`super::TtlScheduler`] reports as expired.
 
 use std::time::Duration;
 

@@ -39,7 +39,7 @@ use crate::{
     planted,
     probe::probe,
     raft::{Group, ProposalOutcome},
-    read_trace::{self, ReadPosition, ReadTrace},
+    read_trace::{self, ReadTrace, ShardHistoryPosition},
     shard::{KvMachine, Reply, RowHeader},
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange, ShardId},
@@ -207,7 +207,7 @@ impl TtlScheduler {
         let epoch = machine.shard().epoch;
         read_trace::report_read_trace(|| {
             let (_, applied) = replica.group().expect("leader has a raft group").last_applied_position();
-            let as_of = ReadPosition { shard, epoch, applied_index: applied };
+            let as_of = ShardHistoryPosition { shard, epoch, applied_index: applied };
             ReadTrace::TtlScanStep { as_of, term, remaining, is_done: matches!(is_done, Ok(true)) }
         });
         self.shards_to_check.insert(shard);

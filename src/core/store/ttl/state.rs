@@ -114,7 +114,7 @@ pub(super) struct ExpiryState {
     pub may_have_had_write_outage: bool,
     /// The number of pending `SetClock` proposals.
     pub pending_clock_proposals: usize,
-    /// The time on the shard's TTL clock at the last call of [`super::Ttls::leader_expiry_state`].
+    /// The time on the shard's TTL clock at the last call of [`super::TtlScheduler::leader_expiry_state`].
     pub ttl_clock_millis: u64,
     pub queue: ExpiryQueue,
     /// The capacity of `queue`, in keys.

@@ -101,8 +101,8 @@ impl ConsistentSnapshotCoordinator {
         }
     }
 
-    /// Reads the rows of `keys` from one shard of a consistent snapshot, like [`Self::page`]. `keys` must be ascending
-    /// and not empty.
+    /// Reads the rows of `keys` from one shard of a consistent snapshot, like [`Self::read_page`]. `keys` must be
+    /// ascending and not empty.
     pub async fn read_rows_by_key(
         &self,
         snapshot: ConsistentSnapshotId,

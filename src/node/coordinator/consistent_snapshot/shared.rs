@@ -28,8 +28,9 @@ use crate::error::{Error, unavailable};
 
 /// Maximum number of scans that can wait at one node for the next consistent snapshot, which they will all share.
 const WAITING_SCANS_MAX: usize = 1 << 16;
-/// Maximum number of consistent snapshots whose readers (the scans that share them) a node counts. If a reader's
-/// release is lost, the stores expire the snapshot themselves.
+/// Maximum number of shared snapshots that a node tracks. For each, it counts the scans that still read it, so that it
+/// can tell the stores to free the snapshot after the last one. Past this limit, the node forgets the oldest snapshot.
+/// That snapshot stays readable, and the stores free it themselves once it has been idle for too long.
 const TRACKED_SNAPSHOTS_MAX: usize = 64;
 /// The minimum interval between the starts of two consistent snapshots, as a multiple of the time for which each pauses
 /// writes. With a ratio of 10, a store that has paused writes refuses further pauses for nine times the length of that

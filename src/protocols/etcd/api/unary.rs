@@ -71,8 +71,8 @@ impl Session {
         Err(Error::unavailable("the revision was repeatedly compacted during this read; request fewer keys"))
     }
 
-    /// Prefetches the rows that the read-only transaction `txn` needs, and returns a [`Draft`] against which to
-    /// evaluate it. A `Draft` is a view of the keyspace plus uncommitted changes, of which this one has none.
+    /// Prefetches the rows that the read-only transaction `txn` needs, and returns an [`UncommittedKeyspace`] against
+    /// which to evaluate it. That is a view of the keyspace plus uncommitted changes, of which this one has none.
     async fn prepare_read_only_txn(&self, txn: &TxnRequest) -> Result<UncommittedKeyspace<'_>, Error> {
         let view = View::new(self.cache(), self.memory_timeout);
         prefetch(&view, txn).await?;

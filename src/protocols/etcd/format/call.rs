@@ -151,7 +151,8 @@ pub(crate) struct Reply {
     /// The node's number of watchers, by keyspace name.
     #[prost(btree_map = "string, uint64", tag = 11)]
     pub watchers: BTreeMap<String, u64>,
-    /// The encoded result of each of the [`ForwardedWrites`], in order. Results at the end are missing if the call timed out.
+    /// The encoded result of each write of a [`Command::ForwardedWrites`], in order. Results at the end are missing if
+    /// the call timed out.
     #[prost(bytes = "bytes", repeated, tag = 12)]
     pub outcomes: Vec<Bytes>,
 }

@@ -88,7 +88,7 @@ pub trait Host: Send + Sync + 'static {
     fn leadership_change_stamp(&self) -> u64;
     /// Extends the timeout `usual`, which suits nearby nodes, to allow for the network latency of this cluster.
     fn scale_timeout(&self, usual: Duration) -> Duration;
-    /// Delivers `message` to [`crate::Layer::handle_call`] on another node, at most once, and returns the response.
+    /// Delivers `message` to [`crate::EtcdLayer::handle_call`] on another node, at most once, and returns the response.
     fn call(&self, node: u64, message: Bytes, timeout: Duration) -> ResultFuture<'_, Bytes>;
 }
 

@@ -30,8 +30,8 @@ pub(super) struct StaleReadBounds {
     /// read.
     pub freshness: StalenessBound,
     /// If the local replica satisfies `freshness`, its per-key rows are guaranteed to include all of the keyspace's
-    /// events up to this revision. [`Freshness::last_read_required_after`] is the time at which this node saw that the
-    /// revision had been applied.
+    /// events up to this revision. [`StalenessBound::last_read_required_after`] is the time at which this node saw that
+    /// the revision had been applied.
     pub oldest_applied_revision: i64,
 }
 

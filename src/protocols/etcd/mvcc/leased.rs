@@ -1,4 +1,4 @@
-//! Lists the keys attached to a lease, including the uncommitted changes of a [`Draft`].
+//! Lists the keys attached to a lease, including the uncommitted changes of an [`UncommittedKeyspace`].
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! Evaluates an etcd transaction on a [`Draft`], a view of the keyspace that collects uncommitted changes. A single
-//! range, put or delete request is treated as a transaction with one operation.
+//! Evaluates an etcd transaction on an [`UncommittedKeyspace`], a view of the keyspace that collects uncommitted
+//! changes. A single range, put or delete request is treated as a transaction with one operation.
 //!
 //! As in etcd, all compares, including those of nested transactions, see the keyspace as it was before the transaction.
 //! All selected operations are validated before the first one runs.

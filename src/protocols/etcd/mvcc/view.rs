@@ -48,7 +48,7 @@ pub(crate) struct View<'a> {
     /// from the cluster, because the sequencer's commit verifies that the head is unchanged.
     sequencer_progress_observer: Option<&'a dyn SequencerProgressObserver>,
     /// The maximum time to wait for the memory for a page.
-    memory_timeout: Duration,
+    page_memory_timeout: Duration,
     /// Rows that were fetched for the request before the keyspace's metadata row (`head`) was read. Stored rows must be
     /// validated against a later read of the metadata row, so fetching them first lets one such read validate them all.
     prefetched: Mutex<Vec<PrefetchedPage>>,
@@ -66,12 +66,12 @@ struct PrefetchedPage {
 impl<'a> View<'a> {
     /// Returns a linearizable view, whose revision is fixed by a read of the head (the keyspace's metadata row) that
     /// begins after this call.
-    pub fn new(cache: &'a KeyspaceCache, memory_timeout: Duration) -> View<'a> {
+    pub fn new(cache: &'a KeyspaceCache, page_memory_timeout: Duration) -> View<'a> {
         View {
             cache,
             head_row: OnceLock::new(),
             sequencer_progress_observer: None,
-            memory_timeout,
+            page_memory_timeout,
             prefetched: Mutex::default(),
         }
     }
@@ -87,7 +87,7 @@ impl<'a> View<'a> {
             cache,
             head_row: head.into(),
             sequencer_progress_observer: Some(observer),
-            memory_timeout: Duration::ZERO,
+            page_memory_timeout: Duration::ZERO,
             prefetched: Mutex::default(),
         }
     }
@@ -145,7 +145,7 @@ impl<'a> View<'a> {
         let page_permit = match spec {
             PageReadMode::SingleKey => None,
             _ if self.prefetched().iter().all(|entry| entry.spec == PageReadMode::SingleKey) => {
-                Some(self.cache.read_queues().acquire_page_memory(self.memory_timeout).await?)
+                Some(self.cache.read_queues().acquire_page_memory(self.page_memory_timeout).await?)
             }
             _ => match self.cache.read_queues().try_acquire_page_memory() {
                 None => return Ok(None),
@@ -217,7 +217,7 @@ impl<'a> View<'a> {
         let mut page_permit = None;
         if spec != PageReadMode::SingleKey {
             self.prefetched().retain(|entry| entry.spec == PageReadMode::SingleKey);
-            page_permit = Some(self.cache.read_queues().acquire_page_memory(self.memory_timeout).await?);
+            page_permit = Some(self.cache.read_queues().acquire_page_memory(self.page_memory_timeout).await?);
         }
         let entry = self.read_rows(range, spec, page_permit).await?;
         let head = self.cache.read_linearizable_head().await?;

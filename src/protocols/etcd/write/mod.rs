@@ -1,6 +1,6 @@
 //! The write path of a keyspace. One node runs the keyspace's *sequencer*, which evaluates and commits writes, applies
-//! the log, and keeps the lease timers. Every node has a [`Writer`], whose [`lifecycle`] tracks whether the sequencer
-//! runs there.
+//! the log, and keeps the lease timers. Every node has a [`KeyspaceWriter`], whose [`lifecycle`] tracks whether the
+//! sequencer runs there.
 
 mod applier;
 mod commit;

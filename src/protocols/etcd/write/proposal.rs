@@ -107,7 +107,7 @@ impl<'a> CommitProposal<'a> {
     }
 
     /// Executes one command, adding its changes to the next commit. A failed command has changed nothing, unless
-    /// [`Draft::is_revision_in_progress`] holds afterwards.
+    /// [`UncommittedKeyspace::is_revision_in_progress`] holds afterwards.
     async fn execute(&mut self, command: &Command) -> Result<Reply, Error> {
         let mut reply = Reply::default();
         match command {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
 use matrixkv::{
-    read_trace::ReadPosition,
+    read_trace::ShardHistoryPosition,
     types::{Epoch, KeyRange, RowChange, RowChangeCause, ShardId, TraceEvent},
 };
 
@@ -27,7 +27,7 @@ impl Place {
     }
 
     /// The place behind the last command that a replica has applied.
-    pub fn behind(ReadPosition { epoch, applied_index: applied, .. }: ReadPosition) -> Place {
+    pub fn behind(ShardHistoryPosition { epoch, applied_index: applied, .. }: ShardHistoryPosition) -> Place {
         Place::of_command(epoch, applied, u32::MAX)
     }
 

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use matrixkv::{
-    read_trace::{KeyState, ReadPosition, ReadTrace},
+    read_trace::{KeyState, ReadTrace, ShardHistoryPosition},
     types::{KeyRange, ShardId},
 };
 
@@ -52,7 +52,7 @@ impl Check for Views {
             }
             ReadTrace::OrphanedRangeDropped(_) => return None,
         };
-        let (ReadPosition { shard, applied_index: applied, .. }, damage) = (as_of, &model.intents.damage);
+        let (ShardHistoryPosition { shard, applied_index: applied, .. }, damage) = (as_of, &model.intents.damage);
         let is_damaged = damage.destroys_values || damage.replicas.contains(&(node, *shard));
         (!is_damaged).then(|| (Invariant::Linearizable, format!("{shard}, index {applied}: node{node} {wrong}")))
     }
@@ -64,7 +64,14 @@ impl Check for Views {
 
 impl Views {
     /// Gives the walk if this step is its last one.
-    fn step(&mut self, node: usize, as_of: ReadPosition, term: u64, rest: &KeyRange, is_done: bool) -> Option<Walk> {
+    fn step(
+        &mut self,
+        node: usize,
+        as_of: ShardHistoryPosition,
+        term: u64,
+        rest: &KeyRange,
+        is_done: bool,
+    ) -> Option<Walk> {
         let earlier = self.walks.remove(&(node, as_of.shard));
         let mut walk = earlier.filter(|walk| walk.term == term && walk.reached <= rest.start).unwrap_or_else(|| Walk {
             term,
@@ -85,7 +92,7 @@ impl Views {
 
 fn judge_read(
     model: &ClusterModel,
-    as_of: ReadPosition,
+    as_of: ShardHistoryPosition,
     range: &KeyRange,
     rows: &[(Bytes, KeyState)],
 ) -> Option<String> {
@@ -117,7 +124,7 @@ fn words(KeyState { version, is_locked }: KeyState) -> String {
     if is_locked { value + " with a lock" } else { value }
 }
 
-fn judge_walk(model: &ClusterModel, walk: &Walk, as_of: ReadPosition, end: &[u8]) -> Option<String> {
+fn judge_walk(model: &ClusterModel, walk: &Walk, as_of: ShardHistoryPosition, end: &[u8]) -> Option<String> {
     let is_flagged =
         |left: &Left| left.losses == as_of.epoch.quorum_losses() && (left.is_locked || left.ttl_left.is_some());
     let range = KeyRange { start: walk.start.clone(), end: end.into() };
@@ -163,8 +170,8 @@ mod tests {
         claims.iter().find_map(|claim| views.check.claim(1, claim, &views.model)).map(|(_, why)| why)
     }
 
-    fn at(applied: u64) -> ReadPosition {
-        ReadPosition { shard: SHARD, epoch: Epoch::FIRST, applied_index: applied }
+    fn at(applied: u64) -> ShardHistoryPosition {
+        ShardHistoryPosition { shard: SHARD, epoch: Epoch::FIRST, applied_index: applied }
     }
 
     #[test]
