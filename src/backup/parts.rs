@@ -1,7 +1,7 @@
-//! The files of a backup. Each has the rows of one shard, as [`matrixkv_client::row_format`] writes them. Its first line names
-//! the range of its keys; its last line has the number of rows and a checksum. Comments name the cluster, the cut,
-//! the TTLs and their stamp. The last file has the users and settings too, so no copy of the keys can lose them
-//! unnoticed.
+//! The files of a backup. Each has the rows of one shard, as [`matrixkv_client::row_format`] writes them. Its first
+//! line names the range of its keys; its last line has the number of rows and a checksum. Comments name the cluster,
+//! the cut, the TTLs and their stamp. The last file has the users and settings too, so no copy of the keys can lose
+//! them unnoticed.
 //!
 //! A file gets its name when it is complete, and begins where the one before it ends. So the files of a folder are
 //! always the beginning of a backup, and all of it if the last one ends at the end of all keys.

@@ -11,8 +11,8 @@
 //! B to A:  Envelope > Body::Response > Response::Data > DataReply   > OpResult::Written
 //! ```
 //!
-//! 1. **Describe the write.** [`wire::Write::unconditional`] combines the key with [`wire::Edit::Put`]. Other writes add a
-//!    condition, a TTL, or a [`wire::WriteId`] that deduplicates retries.
+//! 1. **Describe the write.** [`wire::Write::unconditional`] combines the key with [`wire::Edit::Put`]. Other writes
+//!    add a condition, a TTL, or a [`wire::WriteId`] that deduplicates retries.
 //! 2. **Address it.** A has cached a [`types::ShardRoute`], which holds the leader and the descriptor
 //!    ([`types::Shard`]) of the shard whose range contains `k`. A copies the shard's id and its [`types::Epoch`] into a
 //!    [`wire::DataRequest`]. The epoch is the version of the shard's range and membership, so B can detect that the

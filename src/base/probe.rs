@@ -6,8 +6,8 @@
 //! its own thread, and are only kept after [`start_counting_hits`]. In production a probe costs a single load, and its
 //! condition is not evaluated.
 //!
-//! A probe is identified by its description and its [`Subsystem`]. No seed depends on the file or line, so moving code does
-//! not change trace hashes.
+//! A probe is identified by its description and its [`Subsystem`]. No seed depends on the file or line, so moving code
+//! does not change trace hashes.
 //!
 //! The probes for HTTP routes and Redis commands are generated from the tables and enums that dispatch requests
 //! ([`probe_each`]), so a new route or command gets a probe automatically.

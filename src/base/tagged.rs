@@ -11,8 +11,8 @@
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Implements [`HasTaggedFields`] for a struct. The invocation must list every field, so a new field does not compile until it
-/// is declared as tagged or untagged.
+/// Implements [`HasTaggedFields`] for a struct. The invocation must list every field, so a new field does not compile
+/// until it is declared as tagged or untagged.
 ///
 /// ```text
 /// tagged_fields!(User {

@@ -1,8 +1,8 @@
 //! The client's state for one node: idle connections, queued [batches](super::batch), and the node's recent health.
 //!
 //! The kernel of a paused node still accepts connections and requests, so a pause shows only as silence. A node is
-//! therefore ranked as unresponsive while a request to it is still pending, without waiting for the timeout. This also works
-//! for callers that cancel their requests after a timeout of their own.
+//! therefore ranked as unresponsive while a request to it is still pending, without waiting for the timeout. This also
+//! works for callers that cancel their requests after a timeout of their own.
 
 use std::{
     cmp::Reverse,
@@ -174,8 +174,8 @@ impl NodeClient {
         }
     }
 
-    /// Sends a request that [can be batched](BatchedRequest::is_batchable). The request joins a batch only if others are in
-    /// flight, so a single caller pays nothing for batching.
+    /// Sends a request that [can be batched](BatchedRequest::is_batchable). The request joins a batch only if others
+    /// are in flight, so a single caller pays nothing for batching.
     pub async fn send_batchable(
         self: &Arc<Self>,
         env: &Platform,

@@ -19,10 +19,11 @@
 //! 2. **Append.** The driver calls [`store::Store::ready`] with an empty [`engine::Batch`]. The shard's raft group
 //!    packs its queued commands into a log entry, and adds the entry to the batch. The appends for B and C are returned
 //!    in `send_before_commit` of the [`store::StoreReady`], so all three disks can write in parallel.
-//! 3. **Commit the batch.** [`engine::Engine::commit_to_memory`] adds the batch to the write-ahead log and the memtable, and
-//!    [`store::Store::advance_with_unsynced_batch`] ends the ready cycle. The store keeps working while [`engine::Engine::sync`]
-//!    runs. A counts itself towards the quorum only after [`store::Store::on_batch_synced`]. A batch that cannot be staged, such
-//!    as one with a vote, takes [`engine::Engine::commit`] and [`store::Store::advance`] instead.
+//! 3. **Commit the batch.** [`engine::Engine::commit_to_memory`] adds the batch to the write-ahead log and the
+//!    memtable, and [`store::Store::advance_with_unsynced_batch`] ends the ready cycle. The store keeps working while
+//!    [`engine::Engine::sync`] runs. A counts itself towards the quorum only after [`store::Store::on_batch_synced`]. A
+//!    batch that cannot be staged, such as one with a vote, takes [`engine::Engine::commit`] and
+//!    [`store::Store::advance`] instead.
 //! 4. **Replicate.** B and C pass the append to `step`, and write the entry in a ready cycle of their own. Their
 //!    acknowledgements are in `send_after_commit`, which the driver holds back until the batch is durable.
 //! 5. **Apply.** A passes the acknowledgements to `step`. Once two of the three stores have the entry, it is committed,

@@ -102,8 +102,8 @@ pub(super) async fn bench(env: &Platform, nodes: &[String], options: BenchOption
     print_bench_report(&results, options, retries, &splits, [before, after], env.now().since(began))
 }
 
-/// Polls for splits until `deadline`, then waits for all clients to finish. Returns the time and number of the splits that
-/// each poll found, and the final shard count, which also reflects merges.
+/// Polls for splits until `deadline`, then waits for all clients to finish. Returns the time and number of the splits
+/// that each poll found, and the final shard count, which also reflects merges.
 async fn poll_splits(
     env: &Platform,
     nodes: &[String],

@@ -66,8 +66,8 @@ enum GoalWaitResult {
 }
 
 impl AdminClient<'_> {
-    /// Runs a command on the replica of `shard` on `store`. `build_command` builds the command and its goal from the resolved
-    /// store.
+    /// Runs a command on the replica of `shard` on `store`. `build_command` builds the command and its goal from the
+    /// resolved store.
     pub async fn run_replica_command(
         &self,
         shard: u64,

@@ -100,8 +100,8 @@ impl RecoveryImpact {
 }
 
 impl AdminClient<'_> {
-    /// Previews the loss of the stores in `wanted`. If `is_confirmed` is set, gives them up and waits until every shard is
-    /// available.
+    /// Previews the loss of the stores in `wanted`. If `is_confirmed` is set, gives them up and waits until every shard
+    /// is available.
     pub async fn recover(&self, wanted: &[String], is_confirmed: bool) -> CommandStatus {
         // Fetch the preview first. The node queries all other nodes for it, so its `/stores` is complete afterwards.
         let preview = match self.fetch_recovery_preview(wanted).await {

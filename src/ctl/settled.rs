@@ -271,8 +271,8 @@ impl PlacementSettings {
     }
 }
 
-/// Describes the first store whose replica or leader count is more than `tolerance_percent` percent off the average of the stores
-/// that should hold as many.
+/// Describes the first store whose replica or leader count is more than `tolerance_percent` percent off the average of
+/// the stores that should hold as many.
 fn why_unbalanced(
     shards: &[Shard],
     stores: &[&Store],

@@ -33,8 +33,8 @@ struct FailureRecord {
     last_attempt_at: Instant,
     /// The unexpected node that was found at the address. Reconnecting to the same node does not clear the failure.
     unexpected_node: Option<NodeToken>,
-    /// Whether the unexpected node that was found at the address (`unexpected_node`) has a new data directory and has not
-    /// registered as a store yet.
+    /// Whether the unexpected node that was found at the address (`unexpected_node`) has a new data directory and has
+    /// not registered as a store yet.
     has_new_data_dir: bool,
     /// Whether this failure has been logged with its current cause.
     is_logged: bool,

@@ -65,8 +65,8 @@ pub struct SharedIdentity {
     /// The number of the last durable write batch, for each engine file in the data directory.
     durable_batch_counters: Vec<Arc<AtomicU64>>,
     /// Recent write batches that this node does not announce to its peers yet, see
-    /// [`Self::omit_batch_from_announced_count`]. Each outgoing envelope carries the node's count of durable batches. While
-    /// the real count equals this range's `end`, envelopes carry its `start` instead.
+    /// [`Self::omit_batch_from_announced_count`]. Each outgoing envelope carries the node's count of durable batches.
+    /// While the real count equals this range's `end`, envelopes carry its `start` instead.
     unannounced_write_batches: Arc<Mutex<std::ops::Range<u64>>>,
     /// Whether this node locks out old builds. If so, it sends a handshake message that every build older than
     /// [`matrixkv_base::types::ClusterVersion::OLDEST_SUPPORTED`] rejects.

@@ -9,7 +9,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::error::{Cause, Error};
 
 /// Responses smaller than this many bytes are not charged to a memory pool, since their connection already takes more
-/// memory. Requests up to this size may fall back on `ClientResourcePools::short_request_reserve_bytes` when the main request pool is exhausted.
+/// memory. Requests up to this size may fall back on `ClientResourcePools::short_request_reserve_bytes` when the main
+/// request pool is exhausted.
 pub const CHARGED_RESPONSE_BYTES_MIN: u64 = 4 << 10;
 /// Maximum size of one page of a scan or an export, in bytes.
 pub const PAGE_BYTES_MAX: u32 = matrixkv_client::api::export::BYTES_MAX;

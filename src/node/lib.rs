@@ -17,8 +17,8 @@
 //!    rejects the request if too many are in flight.
 //! 3. **Authorize.** `Gateway::execute` checks that the user may write the key, and measures the request. The gateway's
 //!    router is private, so the HTTP and Redis handlers cannot skip these steps.
-//! 4. **Route.** `Router::send_with_time_limits` runs the retry loop. Each attempt looks up the key's shard and its leader in the
-//!    `RouteCache`, and builds a `DataRequest` with the shard's epoch.
+//! 4. **Route.** `Router::send_with_time_limits` runs the retry loop. Each attempt looks up the key's shard and its
+//!    leader in the `RouteCache`, and builds a `DataRequest` with the shard's epoch.
 //! 5. **Send.** `RpcClient::call_until` registers a call id, passes the request to the `Transport`, and waits. If A
 //!    were the leader, the request would take an in-process channel instead.
 //! 6. **Dispatch.** On B, `queue_in_store` records under a ticket where the response must go, and puts the request into
@@ -34,8 +34,8 @@
 //! effect. The router then retries only a write that has an id, such as an `Idempotency-Key`. Otherwise it returns an
 //! `error::Error` with an unknown outcome.
 //!
-//! The futures that several protocols await, such as those of the router and of transactions, are boxed. An `async fn` is
-//! compiled again in each crate that awaits it, together with all that it awaits.
+//! The futures that several protocols await, such as those of the router and of transactions, are boxed. An `async fn`
+//! is compiled again in each crate that awaits it, together with all that it awaits.
 //!
 //! Invariants:
 //! - the new incarnation (start count) is durable before the node sends the first byte (by construction);
@@ -93,7 +93,8 @@ pub struct NodeOptions {
     pub config: Config,
     /// `--addr`: the address of the HTTP API.
     pub http_address: String,
-    /// The newest cluster version that the node supports: [`ClusterVersion::NEWEST_SUPPORTED`], or an older one in a simulation.
+    /// The newest cluster version that the node supports: [`ClusterVersion::NEWEST_SUPPORTED`], or an older one in a
+    /// simulation.
     pub newest_supported_version: ClusterVersion,
 }
 

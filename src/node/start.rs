@@ -116,8 +116,8 @@ async fn run_until_exit(
     let disk_state = node.disk_state.clone();
     let (report_failure, failure) = oneshot::channel();
     let (report_end, mut ended) = mpsc::channel(1);
-    // The `DataDirLifecycleDriver` gets its own task because its I/O may hang on a stalled disk, and this task must still be
-    // able to exit the node.
+    // The `DataDirLifecycleDriver` gets its own task because its I/O may hang on a stalled disk, and this task must
+    // still be able to exit the node.
     let keeper_task = keeper.run(context.clone(), disk_state.clone(), failure);
     context.env.spawn("keep the data folder", async move { drop(report_end.try_send(keeper_task.await)) });
     tokio::select! {
@@ -399,8 +399,8 @@ impl Node {
     }
 }
 
-/// Runs the startup checks, and raises `startup_checks_passed` once they pass: the node has decided which addresses it may dial, no
-/// restore is pending, and no peer has reported that the data directory is a stale copy.
+/// Runs the startup checks, and raises `startup_checks_passed` once they pass: the node has decided which addresses it
+/// may dial, no restore is pending, and no peer has reported that the data directory is a stale copy.
 async fn run_startup_checks(
     context: Arc<Context>,
     data_dir: SharedDataDir,
@@ -419,8 +419,8 @@ async fn run_startup_checks(
         restore::wait_for_pending_restore(&context).await
     };
     if let Err(error) = prepared.await {
-        // Leak `startup_checks_passed`, because dropping it would signal the store to start, and the store could then start before
-        // the node has exited with this error.
+        // Leak `startup_checks_passed`, because dropping it would signal the store to start, and the store could then
+        // start before the node has exited with this error.
         std::mem::forget(may_start);
         return Err(error);
     }

@@ -1,5 +1,5 @@
-//! The types of configuration values. Each [`SettingType`] parses and validates a value, and describes the valid values for
-//! errors and for the reference.
+//! The types of configuration values. Each [`SettingType`] parses and validates a value, and describes the valid values
+//! for errors and for the reference.
 
 use std::collections::BTreeSet;
 use std::fmt;

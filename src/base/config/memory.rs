@@ -12,8 +12,8 @@ const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
 const PAGE_CACHE_BYTES_MIN: u64 = 4 << 20;
 /// A cap on the page cache for simulations. In production only the memory limit applies.
 const PAGE_CACHE_BYTES_MAX: Threshold<u64> = threshold!("page-cache-bytes", u64::MAX);
-/// The maximum size of the [deferred rows](Limits::deferred_rows_bytes_max) (flushed rows that are not in redb's B-tree yet), as
-/// a multiple of the WAL segment size. Limited because a node has to read all of them at startup.
+/// The maximum size of the [deferred rows](Limits::deferred_rows_bytes_max) (flushed rows that are not in redb's B-tree
+/// yet), as a multiple of the WAL segment size. Limited because a node has to read all of them at startup.
 const DEFERRED_ROWS_WAL_SEGMENTS_MAX: usize = 32;
 /// The size in bytes below which a small `disk-reserve` does not shrink a WAL segment.
 const WAL_SEGMENT_BYTES_MIN: u64 = 1 << 20;

@@ -63,8 +63,8 @@ impl HandshakeMessage {
 /// because the challenge may reach a different one: the node at the dialed address may have restarted with a new
 /// directory.
 pub fn challenge_call_id(node: NodeToken) -> CallId {
-    // Clear the two highest bits of the node token, so that the resulting call id never equals the reserved ids `CHALLENGE_RESPONSE_CALL_ID`
-    // or `ASK_FOR_CHALLENGE_CALL_ID`.
+    // Clear the two highest bits of the node token, so that the resulting call id never equals the reserved ids
+    // `CHALLENGE_RESPONSE_CALL_ID` or `ASK_FOR_CHALLENGE_CALL_ID`.
     CallId(CHALLENGE_CALL_ID_BIT | (node.0 & (u64::MAX >> 2)))
 }
 

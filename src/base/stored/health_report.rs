@@ -28,8 +28,8 @@ const NOTE_WIRE_NAMES: [(SelfReportedCondition, &str); 12] = [
     (SelfReportedCondition::RestorePending, "a decided restore"),
 ];
 
-/// The fixed text of [`SelfReportedCondition::ProtectedMode`]. Released builds recognize the note only if it has exactly this
-/// text.
+/// The fixed text of [`SelfReportedCondition::ProtectedMode`]. Released builds recognize the note only if it has
+/// exactly this text.
 const PROTECTED_MODE: &str = "protected mode";
 
 impl ReleasedEncoding for HealthReport {

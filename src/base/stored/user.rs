@@ -69,9 +69,9 @@ impl User {
         backup.into_iter().chain(keyspace).chain(old_tokens)
     }
 
-    /// The released encoding stores some fields of a user as pseudo-grants; see [`Self::extra_fields_as_grants`]. Returns the
-    /// position of each pseudo-grant within the encoded `grants`, or an empty list if they come last and in their
-    /// default order.
+    /// The released encoding stores some fields of a user as pseudo-grants; see [`Self::extra_fields_as_grants`].
+    /// Returns the position of each pseudo-grant within the encoded `grants`, or an empty list if they come last and in
+    /// their default order.
     fn find_pseudo_grant_positions(&self, grants: &[Grant]) -> Vec<usize> {
         let positions: Vec<_> = self
             .extra_fields_as_grants()

@@ -25,10 +25,11 @@ const STORED_RESULTS_SENTINEL: [u8; 16] = [0xfe; 16];
 /// [scoped to a user](WriteId::scoped_to_user).
 const USER_SCOPED_SENTINEL: [u8; 16] = [0xfd; 16];
 /// A reserved value that is encoded in place of a write id's hash. It signals that an `Idempotency-Key` follows that
-/// [may be stored in an overflow row](WriteId::with_overflow_bucket_allowed) when the written key's own row holds too many
-/// ids.
+/// [may be stored in an overflow row](WriteId::with_overflow_bucket_allowed) when the written key's own row holds too
+/// many ids.
 const OVERFLOW_ALLOWED_SENTINEL: [u8; 16] = [0xfc; 16];
-/// The sentinel hash that encodes [`RecentWrite::IdInOverflowBucket`], the marker that a key has more write ids in overflow rows.
+/// The sentinel hash that encodes [`RecentWrite::IdInOverflowBucket`], the marker that a key has more write ids in
+/// overflow rows.
 const OVERFLOWED_SENTINEL: [u8; 16] = [0xfb; 16];
 /// A reserved value that is encoded in place of a write id's hash. It signals that the encoded write id has tagged
 /// fields, which were added after the original encoding was released.

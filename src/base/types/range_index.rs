@@ -22,7 +22,8 @@ pub struct WatchedRange<W> {
 pub struct RangeIndex<W> {
     /// The watched ranges, by the longest prefix that all keys of a range share (its stem).
     by_common_prefix: BTreeMap<Vec<u8>, Vec<WatchedRange<W>>>,
-    /// The number of prefixes of each length in `by_common_prefix`, so that a lookup only tries prefix lengths that exist.
+    /// The number of prefixes of each length in `by_common_prefix`, so that a lookup only tries prefix lengths that
+    /// exist.
     prefix_counts_by_length: BTreeMap<usize, usize>,
 }
 

@@ -29,7 +29,8 @@ pub struct SteadyClock {
 }
 
 impl SteadyClock {
-    /// Creates a clock that starts at `now`, and advances by at most `advance_max` between two calls of [`Self::advance`].
+    /// Creates a clock that starts at `now`, and advances by at most `advance_max` between two calls of
+    /// [`Self::advance`].
     pub fn new(now: Instant, step_max: Duration) -> Self {
         SteadyClock { steady_now: now, last_reading: now, advance_max: step_max }
     }

@@ -314,7 +314,8 @@ pub enum TraceEvent {
         /// The stores that the node knows to have permanently left the cluster.
         gone: Vec<StoreId>,
     },
-    /// A committed command deleted all values in a range. The rows are removed later, with [`RowChangeCause::RangeTombstoneSweep`].
+    /// A committed command deleted all values in a range. The rows are removed later, with
+    /// [`RowChangeCause::RangeTombstoneSweep`].
     RangeDeleted {
         /// The shard that owns the range.
         shard: ShardId,

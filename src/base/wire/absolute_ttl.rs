@@ -34,7 +34,8 @@ impl Change {
 }
 
 impl TxnOp {
-    /// Returns whether the operation sets a TTL with an absolute expiry, which [`Self::deduct_elapsed_millis`] would shorten.
+    /// Returns whether the operation sets a TTL with an absolute expiry, which [`Self::deduct_elapsed_millis`] would
+    /// shorten.
     pub fn has_absolute_expiry(&self) -> bool {
         let has_absolute_ttl = |effect: &Option<CommittedKeyChange>| {
             let change = effect.as_ref().and_then(|effect| effect.change.as_ref());

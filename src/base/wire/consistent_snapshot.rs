@@ -113,8 +113,8 @@ pub enum ConsistentSnapshotStep {
         bytes_max: u32,
     },
     /// Announces a snapshot that the scans of all nodes will share, and asks how long it is until the store would
-    /// accept [`Self::PauseForSharedSnapshot`]. From then on, the store tells other requesters to copy the shared snapshot instead
-    /// of pausing writes. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// accept [`Self::PauseForSharedSnapshot`]. From then on, the store tells other requesters to copy the shared
+    /// snapshot instead of pausing writes. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     AnnounceSharedSnapshot,
     /// Pauses writes for a snapshot that is shared by the scans of all nodes. A store holds a limited number of
     /// snapshots, and reserves one slot for a shared one. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
@@ -175,11 +175,11 @@ pub enum ConsistentSnapshotReply {
     Revisions(StoreId, Incarnation, Vec<ShardViewRevision>),
     /// Response to [`ConsistentSnapshotStep::ListChangedKeys`].
     ChangedKeys(ChangedKeys),
-    /// Response to [`ConsistentSnapshotStep::AnnounceSharedSnapshot`]: how long to wait before retrying, or zero if the store
-    /// is ready to pause.
+    /// Response to [`ConsistentSnapshotStep::AnnounceSharedSnapshot`]: how long to wait before retrying, or zero if the
+    /// store is ready to pause.
     RetryAfter(Duration),
-    /// Response to [`ConsistentSnapshotStep::PauseWrites`]: the store refuses a separate write pause for this snapshot. It
-    /// currently pauses writes only for the snapshots that the scans of all nodes share. The requester must instead
+    /// Response to [`ConsistentSnapshotStep::PauseWrites`]: the store refuses a separate write pause for this snapshot.
+    /// It currently pauses writes only for the snapshots that the scans of all nodes share. The requester must instead
     /// copy the next shared snapshot with [`ConsistentSnapshotStep::CopySharedSnapshot`]. Sent only by a store that has
     /// received [`ConsistentSnapshotStep::AnnounceSharedSnapshot`].
     MustUseSharedSnapshot,

@@ -30,11 +30,11 @@ pub enum Op {
         /// What to return for each row.
         detail: ScanDetail,
         /// The direction of the scan. A descending scan is also routed to the shard that contains the start of the
-        /// range. If the range extends beyond that shard, the response is [`RangeReply::ContinueAt`] with the shard's end
-        /// key.
+        /// range. If the range extends beyond that shard, the response is [`RangeReply::ContinueAt`] with the shard's
+        /// end key.
         order: Order,
-        /// Whether to return the page as [`RangeReply::ScanPageWithRevision`], which includes its revision. A scan over several pages
-        /// uses that to verify later that the page has not changed. Requires
+        /// Whether to return the page as [`RangeReply::ScanPageWithRevision`], which includes its revision. A scan over
+        /// several pages uses that to verify later that the page has not changed. Requires
         /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
         is_verifiable: bool,
     },
@@ -46,7 +46,8 @@ pub enum Op {
         view: Option<PinnedViewId>,
         /// Approximate limit on the total size of the returned keys and values, in bytes.
         bytes_max: u32,
-        /// Whether to include [`ExportedPage::ttl_millis_by_row_index`]. The value in the first request applies to all pages.
+        /// Whether to include [`ExportedPage::ttl_millis_by_row_index`]. The value in the first request applies to all
+        /// pages.
         wants_ttls: bool,
     },
     /// Splits the shard that contains `key`.
@@ -86,8 +87,8 @@ impl ScanDetail {
     }
 }
 
-/// A value with its TTL, as returned by a [`ScanDetail::ValuesWithTtls`] scan. The struct is encoded into the row's value, so
-/// that pages of such rows can be combined and verified by the same code as pages of plain values.
+/// A value with its TTL, as returned by a [`ScanDetail::ValuesWithTtls`] scan. The struct is encoded into the row's
+/// value, so that pages of such rows can be combined and verified by the same code as pages of plain values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ValueWithTtl {
     /// The key's value.

@@ -59,7 +59,8 @@ pub enum DiskReply {
     Report(Box<DiskReport>),
     /// The state hashes of each replica that has data.
     Hashes(Vec<ReplicaHashes>),
-    /// The store's first [`LeaderlessReplica::PER_HEARTBEAT_MAX`] orphaned ranges (rows kept from former replicas), in key order.
+    /// The store's first [`LeaderlessReplica::PER_HEARTBEAT_MAX`] orphaned ranges (rows kept from former replicas), in
+    /// key order.
     OrphanedRanges(Vec<LeaderlessReplica>),
     /// Response to [`DiskRequest::ListLocks`].
     Locks(LockPage),
@@ -132,7 +133,8 @@ pub struct DiskReport {
     pub is_quarantine_pending: bool,
     /// Whether the data directory contains corrupt files that were quarantined.
     pub has_quarantined_files: bool,
-    /// The progress of the scrub started by [`DiskRequest::StartFullSpeedScrub`], if there has been one since the node started.
+    /// The progress of the scrub started by [`DiskRequest::StartFullSpeedScrub`], if there has been one since the node
+    /// started.
     pub verification: Option<VerificationProgress>,
 }
 

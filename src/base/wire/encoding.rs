@@ -200,8 +200,8 @@ enum EncodedOp<'a> {
 }
 
 impl Op {
-    /// Returns the first cluster version in which all nodes can decode the operation, or [`ClusterVersion::OLDEST_SUPPORTED`] if
-    /// that is later.
+    /// Returns the first cluster version in which all nodes can decode the operation, or
+    /// [`ClusterVersion::OLDEST_SUPPORTED`] if that is later.
     #[inline]
     pub fn min_version(&self) -> ClusterVersion {
         match EncodedOp::from_op(self) {

@@ -181,7 +181,8 @@ pub enum Body {
     RequestAddresses,
     /// The response to [`Self::RequestAddresses`]: Prophet's latest record of the sending store.
     StoreAddresses(Box<StoreInfo>),
-    /// How full the sending store's disk is. Sent on each change, and with each [`Self::StoreAlive`] while the disk is full.
+    /// How full the sending store's disk is. Sent on each change, and with each [`Self::StoreAlive`] while the disk is
+    /// full.
     Fullness(Fullness),
     /// Notifies a member of Prophet's raft group that it was removed from the group, and that its node should join
     /// again as a new member. After [`Self::MemberRemoved`], in contrast, the node does not rejoin.

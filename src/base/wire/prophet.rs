@@ -271,8 +271,8 @@ pub enum ProphetReply {
         /// The ids of the new shard's replicas.
         replicas: Vec<ReplicaId>,
     },
-    /// Response to [`ProphetRequest::CheckShardMembership`]: those of the queried replicas that are no longer members of their
-    /// shards.
+    /// Response to [`ProphetRequest::CheckShardMembership`]: those of the queried replicas that are no longer members
+    /// of their shards.
     RemovedReplicas(Vec<RemovalNotice>),
     /// Response to an administrator's command: Prophet has accepted the change and starts to carry it out.
     Accepted,

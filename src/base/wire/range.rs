@@ -42,8 +42,8 @@ pub enum RangeOp {
         /// [`crate::config::ClusterSettings::first_generation`].
         generation: u64,
     },
-    /// Checks, as a linearizable read, whether the keys of a [scanned page](RangeReply::ScanPageWithRevision) are unchanged since the
-    /// page's revision. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Checks, as a linearizable read, whether the keys of a [scanned page](RangeReply::ScanPageWithRevision) are
+    /// unchanged since the page's revision. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     CheckUnchanged(RevisionSpan),
 }
 
@@ -69,8 +69,8 @@ impl FrozenShard {
 
 impl RangeOp {
     /// The highest generation (the high bits of a key's version) that a restore from a backup may set. Each recovery
-    /// from quorum loss increments the generation. The limit leaves room for another `KEY_VERSION_GENERATION_MAX` such recoveries
-    /// before versions need all 64 bits.
+    /// from quorum loss increments the generation. The limit leaves room for another `KEY_VERSION_GENERATION_MAX` such
+    /// recoveries before versions need all 64 bits.
     pub const KEY_VERSION_GENERATION_MAX: u64 = 1 << 18;
 
     /// Returns the key by which the operation is routed.

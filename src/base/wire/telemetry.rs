@@ -10,7 +10,8 @@ use crate::types::{Incarnation, NodeToken, StoreId};
 /// Identifies one run of a node's process, from its start to its exit.
 pub type ProcessRunId = (NodeToken, Incarnation);
 
-/// The sequence number of the last telemetry record that a reader has, for each run of a node's process ([`ProcessRunId`]).
+/// The sequence number of the last telemetry record that a reader has, for each run of a node's process
+/// ([`ProcessRunId`]).
 pub type TelemetryCursor = BTreeMap<ProcessRunId, u64>;
 
 /// A page of the records that follow a [`TelemetryCursor`].
@@ -45,7 +46,8 @@ pub struct NodeRunInfo {
 pub struct TelemetryRecord {
     /// The record's sequence number since the node's process started, beginning at 1.
     pub sequence_number: u64,
-    /// The time of the event or the end of the sample, in milliseconds on the clock of [`TelemetryPage::sender_clock_ms`].
+    /// The time of the event or the end of the sample, in milliseconds on the clock of
+    /// [`TelemetryPage::sender_clock_ms`].
     pub timestamp_ms: i64,
     /// The sample or the event.
     pub content: RecordContent,

@@ -60,9 +60,9 @@ pub struct ObservedKey {
     /// Whether the observed state may be stale, because a transaction may have a write to the key that is not visible
     /// yet, or because the key's TTL has expired. Never set for the transaction that holds the lock.
     pub may_be_stale: bool,
-    /// The current Unix time according to the shard, in milliseconds. Set in responses to [`TxnOp::ReadWithUnixTime`] and
-    /// [`TxnOp::Lock`], from the cluster version [`ClusterVersion::SAFE_DEFAULTS`] on. The field is not serialized with
-    /// each key: a response carries the time once for all its keys, and it is never written to the raft log.
+    /// The current Unix time according to the shard, in milliseconds. Set in responses to [`TxnOp::ReadWithUnixTime`]
+    /// and [`TxnOp::Lock`], from the cluster version [`ClusterVersion::SAFE_DEFAULTS`] on. The field is not serialized
+    /// with each key: a response carries the time once for all its keys, and it is never written to the raft log.
     #[serde(skip)]
     pub unix_time: Option<u64>,
 }
@@ -166,16 +166,16 @@ pub enum TxnOp {
         Program,
         #[serde(deserialize_with = "shared::deserialize_shared_key_pairs")] Vec<(Bytes, ObservedKey)>,
     ),
-    /// Applies the writes of committed transactions and unlocks their keys, like [`TxnOp::ApplyAndUnlock`] but for several
-    /// transactions in one command. The same key may occur for more than one of them.
+    /// Applies the writes of committed transactions and unlocks their keys, like [`TxnOp::ApplyAndUnlock`] but for
+    /// several transactions in one command. The same key may occur for more than one of them.
     SettleMany(
         #[serde(deserialize_with = "shared::deserialize_shared_key_pairs")]
         Vec<(Bytes, (TxnId, Option<CommittedKeyChange>))>,
     ),
     /// Aborts a transaction that has not committed yet, like [`TxnOp::Resolve`], and reports whether it had committed.
     /// The outcome is reported even if the transaction's primary lock is already gone, provided that it was committed
-    /// by [`TxnOp::CommitPrimary`], or by a [`TxnOp::Commit`] [without earlier locks](TxnOp::is_commit_without_locks). The
-    /// `u64` is a lower bound on the revision that the shard has after that commit.
+    /// by [`TxnOp::CommitPrimary`], or by a [`TxnOp::Commit`] [without earlier locks](TxnOp::is_commit_without_locks).
+    /// The `u64` is a lower bound on the revision that the shard has after that commit.
     QueryOutcomeOrAbort(LockOwner, u64),
     /// Runs a program's steps in order, each as a separate write, if its conditions hold. Execution stops before a
     /// failing step, unless that is the first step, and the response has the results of the completed steps. The
@@ -186,15 +186,16 @@ pub enum TxnOp {
 }
 
 impl TxnOp {
-    /// Returns the first cluster version in which all nodes support the operation, or [`ClusterVersion::OLDEST_SUPPORTED`] if
-    /// that is later.
+    /// Returns the first cluster version in which all nodes support the operation, or
+    /// [`ClusterVersion::OLDEST_SUPPORTED`] if that is later.
     pub fn min_version(&self) -> ClusterVersion {
         match self {
             TxnOp::ReadWithUnixTime(_) => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::RunSteps(program) if !program.conditions.is_empty() => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::CommitPrimary(_, keys) if keys.len() > PROGRAM_KEYS_MAX + 1 => ClusterVersion::SAFE_DEFAULTS,
-            // A write id that includes the hash of its `Idempotency-Key` requires `SAFE_DEFAULTS`. The ids in `CommitPrimary`
-            // and `ApplyAndUnlock` need no such check, since the transaction has already used the same id in `Lock`.
+            // A write id that includes the hash of its `Idempotency-Key` requires `SAFE_DEFAULTS`. The ids in
+            // `CommitPrimary` and `ApplyAndUnlock` need no such check, since the transaction has already used the same
+            // id in `Lock`.
             TxnOp::Run(_, Some(id)) | TxnOp::Lock(LockRequest { write_id: Some((_, id)), .. })
                 if id.has_idempotency_key_hash() =>
             {
@@ -354,8 +355,8 @@ pub enum TxnReply {
     /// Whether the transaction has committed, or `None` if the shard's leader no longer remembers the outcome. A
     /// transaction that has not committed by the time of this response can never commit.
     CommitStatus(Option<bool>),
-    /// An earlier request with the same id was already executed, as with [`TxnReply::AlreadyExecuted`]. Contains whether
-    /// its conditions held, and its stored results.
+    /// An earlier request with the same id was already executed, as with [`TxnReply::AlreadyExecuted`]. Contains
+    /// whether its conditions held, and its stored results.
     AlreadyExecutedWithResults(bool, StoredTxnResults),
 }
 

@@ -154,8 +154,8 @@ impl WriteId {
         self.stores_txn_results
     }
 
-    /// Sets whether the id may be stored in an overflow [bucket](Self::overflow_bucket_key) when the written key's own row holds too
-    /// many ids. Has no effect on an id in a client session, which is not stored with the key.
+    /// Sets whether the id may be stored in an overflow [bucket](Self::overflow_bucket_key) when the written key's own
+    /// row holds too many ids. Has no effect on an id in a client session, which is not stored with the key.
     pub fn with_overflow_bucket_allowed(self, may_spill: bool) -> WriteId {
         WriteId { may_use_overflow_bucket: may_spill && self.is_stored_in_key_row(), ..self }
     }

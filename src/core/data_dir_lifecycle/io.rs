@@ -55,8 +55,8 @@ pub struct UnquarantineFilesPermit {
     pub file_set_number: u32,
 }
 
-/// The next action that the node must perform on its data directory. An action completes with [`LifecycleEvent::ActionCompleted`] unless it
-/// specifies another event.
+/// The next action that the node must perform on its data directory. An action completes with
+/// [`LifecycleEvent::ActionCompleted`] unless it specifies another event.
 #[derive(Debug)]
 pub enum Action {
     /// Open the engines. Completes with [`LifecycleEvent::EnginesOpened`] or [`LifecycleEvent::OpenFailed`].
@@ -143,13 +143,13 @@ pub enum LifecycleEvent {
         /// The error as an entry for the [`CorruptionMarker`] file.
         line: FileFault,
     },
-    /// [`Action::RecheckDataFiles`] has reread the data files. Carries the fault that it found, or `None` if the files are
-    /// healthy.
+    /// [`Action::RecheckDataFiles`] has reread the data files. Carries the fault that it found, or `None` if the files
+    /// are healthy.
     DataFilesRechecked(Option<ReadFault>),
     /// The health poll of all nodes ([`Action::SurveyClusterHealth`]) has finished with this result.
     ClusterHealthSurveyed(ClusterSurvey),
-    /// [`Action::VerifyAllStores`] has finished. Carries the stores that read all their data and have no corruption left, or the
-    /// reason why a store failed.
+    /// [`Action::VerifyAllStores`] has finished. Carries the stores that read all their data and have no corruption
+    /// left, or the reason why a store failed.
     StoresVerified(Result<BTreeSet<StoreId>, Rejection>),
 }
 

@@ -15,9 +15,9 @@
 //! any state of a running node ───▶ Corrupt      a read has failed in this run
 //! ```
 //!
-//! A node that may not abandon its files returns to `CorruptionSuspected`, or restarts with the same files. So does a node whose
-//! read error may be transient. The store's and Prophet's files are treated as a unit, because the data directory has a
-//! single identity: corruption in either abandons both.
+//! A node that may not abandon its files returns to `CorruptionSuspected`, or restarts with the same files. So does a
+//! node whose read error may be transient. The store's and Prophet's files are treated as a unit, because the data
+//! directory has a single identity: corruption in either abandons both.
 //!
 //! The engine replaces a file with a complete copy when it shrinks, repairs or migrates that file. Apart from that,
 //! renaming or deleting a data file requires a [`FileChangePermit`], which only this module can create:
@@ -36,9 +36,9 @@
 //!   its quorum, because a recovery makes a cluster healthy by losing writes. Only files that carry this cluster's id
 //!   are deleted. Their rows are not compared with the cluster's, so an administrator who starts a quorum from stale
 //!   copies of its data directories loses the later writes.
-//! - [`UnquarantineFilesPermit`] requires an administrator, and an [`UnquarantineEvidence`] showing that the store has no
-//!   successor, was not given up, and has all writes that the other nodes know of. `node::corruption::take_back` starts
-//!   one only for intact files.
+//! - [`UnquarantineFilesPermit`] requires an administrator, and an [`UnquarantineEvidence`] showing that the store has
+//!   no successor, was not given up, and has all writes that the other nodes know of. `node::corruption::take_back`
+//!   starts one only for intact files.
 //!
 //! Invariants, which `tests/core/data_dir_lifecycle.rs` checks for all interleavings of the steps and crashes of three
 //! nodes. In that test each survey is atomic and all corruption exists from the start; simulation seeds cover the rest.
@@ -505,10 +505,10 @@ impl DataDirLifecycle {
                     Err(reason) => reason,
                 }
             }
-            // From the `RecheckingClusterHealth` phase on, this node's disk report tells other nodes that it is about to abandon its
-            // files. It then polls the cluster once more, so if two nodes reach this phase together, the later poll
-            // sees the other node's report, and its node backs off. A node whose files do not open sends no such
-            // report, but the other nodes count it as down.
+            // From the `RecheckingClusterHealth` phase on, this node's disk report tells other nodes that it is about
+            // to abandon its files. It then polls the cluster once more, so if two nodes reach this phase together, the
+            // later poll sees the other node's report, and its node backs off. A node whose files do not open sends no
+            // such report, but the other nodes count it as down.
             (RedundancyCheckPhase::VerifyingAllStores, LifecycleEvent::StoresVerified(Ok(stores))) => {
                 (self.state, self.verified_stores) =
                     (DataDirState::Leaving(cause, RedundancyCheckPhase::RecheckingClusterHealth), stores);
@@ -618,8 +618,8 @@ impl DataDirLifecycle {
     }
 
     /// Deletes the quarantined files, unless the cluster has ever been recovered from a quorum loss, since they may
-    /// then hold the only copy of lost writes. `survey` was taken after [`Action::VerifyAllStores`], so it also reveals a
-    /// recovery that happened in the meantime.
+    /// then hold the only copy of lost writes. `survey` was taken after [`Action::VerifyAllStores`], so it also reveals
+    /// a recovery that happened in the meantime.
     fn remove_quarantined_files(&mut self, survey: &ClusterSurvey, local: &DataDirStatus) -> Action {
         planted!(RemoveFilesAfterRecovery, let survey = &ClusterSurvey { was_recovered: false, ..survey.clone() });
         if survey.was_recovered {

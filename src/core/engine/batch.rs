@@ -187,8 +187,9 @@ impl Batch {
     }
 
     /// Narrows down where the values of the following writes are located within the raft command given to
-    /// [`Self::set_source_raft_entry`], so that the WAL can refer to them instead of storing a second copy. `later_bytes`
-    /// is the number of bytes of the command that follow the part with these values, and may be a slight underestimate.
+    /// [`Self::set_source_raft_entry`], so that the WAL can refer to them instead of storing a second copy.
+    /// `later_bytes` is the number of bytes of the command that follow the part with these values, and may be a slight
+    /// underestimate.
     pub(crate) fn set_remaining_command_bytes(&mut self, later_bytes: usize) {
         self.remaining_command_bytes = later_bytes as u32;
     }
@@ -228,8 +229,8 @@ impl Batch {
         self.may_have_separate_row_headers = true;
     }
 
-    /// Writes a row whose value is unchanged but whose header (its metadata) is new, like [`Self::update_row_header`]. Use
-    /// this method if the new header may stay indefinitely, as when it sets a new TTL.
+    /// Writes a row whose value is unchanged but whose header (its metadata) is new, like [`Self::update_row_header`].
+    /// Use this method if the new header may stay indefinitely, as when it sets a new TTL.
     pub fn put_long_lived_header(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
         let stored = self.get_raw::<RowPreview>(Table::Data, key).ok().flatten();
         // Store the header separately only if both the old and the new header fit in the prefix that a value pointer
@@ -246,8 +247,8 @@ impl Batch {
         }
     }
 
-    /// Writes a row of [`Table::Data`]. If `row` merely undoes an earlier [`Self::update_row_header`], as releasing a lock
-    /// does, only the separately stored header is deleted, and the value is not rewritten.
+    /// Writes a row of [`Table::Data`]. If `row` merely undoes an earlier [`Self::update_row_header`], as releasing a
+    /// lock does, only the separately stored header is deleted, and the value is not rewritten.
     pub fn put_skipping_unchanged_value(&mut self, key: &[u8], row: Bytes) {
         if self.may_have_separate_row_header(key)
             && is_same_row(self.get_raw(Table::Data, key).ok().flatten(), key, &row)

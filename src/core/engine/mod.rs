@@ -69,8 +69,8 @@ pub use view::{View, rows_scanned};
 use self::tree::files::DEFAULT_PAGE_CACHE_BYTES;
 
 /// The format version of a store's file, which has the *full* layout: a value log, a table of row headers, and an index
-/// of the rows with locks and TTLs. The engine also opens the formats between [`REDB_ONLY_FORMAT_VERSION`] and this one, which lack
-/// some of these parts until [`Engine::upgrade_format`] adds them.
+/// of the rows with locks and TTLs. The engine also opens the formats between [`REDB_ONLY_FORMAT_VERSION`] and this
+/// one, which lack some of these parts until [`Engine::upgrade_format`] adds them.
 pub const FORMAT_VERSION: u64 = 15;
 
 /// The format version of Prophet's file and of every new file. These have the *plain* layout, in which all rows are
@@ -103,8 +103,8 @@ pub struct EngineOptions {
     /// budget reduces write amplification.
     pub sorted_run_bytes_max: usize,
     /// Whether opening the engine immediately writes the WAL's batches to redb, however long that takes. To limit the
-    /// disk space that this needs, at most `rows_per_flush_max` rows go into the B-tree. The rest go into a sorted run, to be
-    /// merged later. Rows of a kind that a sorted run cannot hold go into the B-tree even beyond that limit.
+    /// disk space that this needs, at most `rows_per_flush_max` rows go into the B-tree. The rest go into a sorted run,
+    /// to be merged later. Rows of a kind that a sorted run cannot hold go into the B-tree even beyond that limit.
     pub checkpoint_on_open: bool,
 }
 

@@ -119,8 +119,8 @@ impl Prefetcher {
         self.prefetch_values(&pointers)
     }
 
-    /// Prefetches the pages that [`View::keys_with_row_metadata`](super::View::keys_with_row_metadata) reads to find the rows with a lock
-    /// or a TTL in this range, and the headers of those rows.
+    /// Prefetches the pages that [`View::keys_with_row_metadata`](super::View::keys_with_row_metadata) reads to find
+    /// the rows with a lock or a TTL in this range, and the headers of those rows.
     pub fn prefetch_lock_and_ttl_rows(&self, (start, end): (&[u8], &[u8]), rows_max: usize) -> Result<(), EngineError> {
         if !end.is_empty() && start >= end {
             return Ok(());

@@ -6,8 +6,8 @@
 //!   its first byte ([`is_format6`]), and applies it as if the migration had run after that entry
 //!   (`Machine::apply_format6`);
 //! - format 6 kept the cluster settings in each node's configuration file. Each Prophet member starts with the settings
-//!   from its own file, and the row [`UNSYNCED_SETTINGS_MARKER_PREFIX`] makes the first leader replicate its settings to the
-//!   others.
+//!   from its own file, and the row [`UNSYNCED_SETTINGS_MARKER_PREFIX`] makes the first leader replicate its settings
+//!   to the others.
 //!
 //! postcard encodes a struct as its fields in order, so tuples stand in for the types of higher modules here. The
 //! tuples stay valid because the fields of stored types never change.

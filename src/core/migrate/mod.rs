@@ -1,5 +1,5 @@
-//! Migrates data written by releases below [`ClusterVersion::OLDEST_SUPPORTED`], after a full stop of the cluster. Apart from the
-//! decoders of stored bytes, no other module knows about those versions.
+//! Migrates data written by releases below [`ClusterVersion::OLDEST_SUPPORTED`], after a full stop of the cluster.
+//! Apart from the decoders of stored bytes, no other module knows about those versions.
 //!
 //! A migration contacts no other node, since a copy of a data directory must not contact the original cluster. The
 //! steps are:

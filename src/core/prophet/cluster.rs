@@ -224,8 +224,8 @@ impl Cluster<'_> {
     }
 
     /// Returns the labels that define failure domains for replica placement. These are the labels in `location-labels`.
-    /// If that setting is unset, the zone label is used, provided that all Up stores have it. `location_counts_by_depth` shows
-    /// whether any label applies: only then does it have more than one element.
+    /// If that setting is unset, the zone label is used, provided that all Up stores have it.
+    /// `location_counts_by_depth` shows whether any label applies: only then does it have more than one element.
     pub fn location_labels(&self) -> &[String] {
         self.settings.placement_labels(self.location_counts_by_depth.len() > 1)
     }

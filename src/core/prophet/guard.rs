@@ -1,8 +1,8 @@
 //! Safety checks for removals: never remove a voter or a store that a raft group needs for a live quorum.
 //!
 //! Repairs, balancing, drains and admin commands all result in orders, and each order is checked by
-//! [`Prophet::is_operator_command_safe`] every time it is sent. Heartbeats are always slightly stale, so the shard's leader checks
-//! again before it proposes the removal. Both checks use [`keeps_live_majority`].
+//! [`Prophet::is_operator_command_safe`] every time it is sent. Heartbeats are always slightly stale, so the shard's
+//! leader checks again before it proposes the removal. Both checks use [`keeps_live_majority`].
 //!
 //! Invariant: a learner is promoted only after the replicated metadata contains it. Every Prophet leader therefore
 //! knows all stores that may have a voter, however stale the heartbeats it receives.

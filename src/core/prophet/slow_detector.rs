@@ -23,7 +23,8 @@ const SLOW_MARK_DELAY: Duration = Duration::from_secs(4);
 /// `PROBATION_DOUBLINGS_MAX` times.
 const SLOW_STORE_PROBATION: Duration = Duration::from_secs(30);
 const PROBATION_DOUBLINGS_MAX: u32 = 6;
-/// After a store has not been slow for this long, its earlier slow periods no longer lengthen its [`SLOW_STORE_PROBATION`].
+/// After a store has not been slow for this long, its earlier slow periods no longer lengthen its
+/// [`SLOW_STORE_PROBATION`].
 const SLOW_HISTORY_RESET_AFTER: Duration = Duration::from_secs(3600);
 /// When the `prefer-leaders` setting decides where leaders are placed, round-trip times up to this value do not mark a
 /// store as slow. An administrator who sets that preference is assumed to accept the network latency that comes with

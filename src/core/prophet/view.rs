@@ -359,8 +359,8 @@ fn record_voter_moves(stores: &mut BTreeMap<StoreId, StoreHeartbeatState>, befor
     }
     for removed in before.voters().filter(|peer| after.peer(peer.replica).is_none()) {
         if let Some(report) = stores.get_mut(&removed.store) {
-            // Expect the removed replica's disk space to be reclaimed within `REMOVED_REPLICA_RECLAIM_TIME`. Add one heartbeat
-            // interval, since the replica may have been removed that long after the store's last heartbeat.
+            // Expect the removed replica's disk space to be reclaimed within `REMOVED_REPLICA_RECLAIM_TIME`. Add one
+            // heartbeat interval, since the replica may have been removed that long after the store's last heartbeat.
             let until = report.last_heartbeat_at
                 + report.info.heartbeat_interval().saturating_add(REMOVED_REPLICA_RECLAIM_TIME);
             report.reclaimable_space = ReclaimableSpace {

@@ -1,8 +1,8 @@
 //! Restores a whole cluster from volume snapshots that were taken at different times. Each data directory has then lost
 //! votes and entries that it had acknowledged, so no raft group may simply resume.
 //!
-//! 1. All nodes start with `restored = NAME`, and ask each other what their data directories contain ([`RestorePlanWaiter`]).
-//!    They run neither their stores nor Prophet, and modify nothing.
+//! 1. All nodes start with `restored = NAME`, and ask each other what their data directories contain
+//!    ([`RestorePlanWaiter`]). They run neither their stores nor Prophet, and modify nothing.
 //! 2. Once every store is waiting or declared lost, and an administrator has accepted every loss, the node with
 //!    Prophet's most up-to-date log decides on a plan. Each node persists the plan, and only then clears the fencing
 //!    state of [`crate::fencing`].

@@ -39,7 +39,8 @@ enum LoggedCommand<'a> {
     SetClock { time: u64, ends_outage: bool, wall: Option<WallClockBounds> },
 }
 
-/// Returns whether an encoded command is an `AbsorbRightNeighbour`. This runs for every entry, so it checks the tag without decoding.
+/// Returns whether an encoded command is an `AbsorbRightNeighbour`. This runs for every entry, so it checks the tag
+/// without decoding.
 #[inline]
 pub(super) fn is_absorb_command(command: &[u8]) -> bool {
     command.starts_with(&[crate::wire::ENCODING_VERSION, 11])

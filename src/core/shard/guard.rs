@@ -1,10 +1,10 @@
 //! The checks that every read applies to stored rows. `src/core/shard/README.md` lists each read path against each
 //! guard.
 //!
-//! A [`ShardView`] returns rows only if the shard serves them, and only wrapped in a [`ReadCheckedRow`]. That type's fields
-//! are private to this file, so a read must get the value through one of three methods, each of which handles locks and
-//! TTLs: [`ReadCheckedRow::linearizable_value`], [`ReadCheckedRow::into_point_in_time_value`] and [`ReadCheckedRow::for_txn_read`]. The `tidy` test forbids
-//! reading the data table directly.
+//! A [`ShardView`] returns rows only if the shard serves them, and only wrapped in a [`ReadCheckedRow`]. That type's
+//! fields are private to this file, so a read must get the value through one of three methods, each of which handles
+//! locks and TTLs: [`ReadCheckedRow::linearizable_value`], [`ReadCheckedRow::into_point_in_time_value`] and
+//! [`ReadCheckedRow::for_txn_read`]. The `tidy` test forbids reading the data table directly.
 //!
 //! Invariants:
 //! - the view and the descriptor come from the same commit, so a read never returns a key that the shard did not own;
@@ -167,7 +167,8 @@ impl<'a> ShardView<'a> {
         Ok(Ok(row))
     }
 
-    /// Returns the shard, epoch and applied index for a read trace. `machine` must come from [`Self::machine_if_serving`].
+    /// Returns the shard, epoch and applied index for a read trace. `machine` must come from
+    /// [`Self::machine_if_serving`].
     fn read_position(&self, machine: &KvMachine) -> ShardHistoryPosition {
         let applied = self.applied_index().expect("the state machine is already loaded");
         ShardHistoryPosition { shard: self.shard, epoch: machine.shard().epoch, applied_index: applied }

@@ -223,8 +223,8 @@ impl KvMachine {
         self.recent_key_removals.last_removal_revision(key)
     }
 
-    /// Returns this machine with the `fenced_txn_number_max` of `other`, so that transactions which `other` has aborted cannot take
-    /// a primary lock here and commit.
+    /// Returns this machine with the `fenced_txn_number_max` of `other`, so that transactions which `other` has aborted
+    /// cannot take a primary lock here and commit.
     pub(crate) fn with_txn_fence_from(self, other: &KvMachine) -> KvMachine {
         KvMachine { fenced_txn_number_max: other.fenced_txn_number_max, ..self }
     }

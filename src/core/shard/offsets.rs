@@ -44,12 +44,12 @@ impl WallClockBounds {
 pub(super) struct ReplicatedClockState {
     /// The total shard time in milliseconds during which the shard could not accept writes.
     pub outage_millis: u64,
-    /// The highest value so far of the wall-clock time ([`WallClockBounds::earliest_unix_millis`]) minus the shard time. It never
-    /// decreases. If it did, and the wall clocks fell behind and were then corrected while the shard was down, their
-    /// jump forward would be mistaken for downtime.
+    /// The highest value so far of the wall-clock time ([`WallClockBounds::earliest_unix_millis`]) minus the shard
+    /// time. It never decreases. If it did, and the wall clocks fell behind and were then corrected while the shard was
+    /// down, their jump forward would be mistaken for downtime.
     pub wall_clock_offset_lower_bound: Option<i64>,
-    /// The offset from the shard time to the upper bound of the Unix time ([`WallClockBounds::latest_unix_millis`]), as last measured.
-    /// `None` if the leader had no readings from a majority of the voters' wall clocks.
+    /// The offset from the shard time to the upper bound of the Unix time ([`WallClockBounds::latest_unix_millis`]), as
+    /// last measured. `None` if the leader had no readings from a majority of the voters' wall clocks.
     pub latest_wall_clock_offset: Option<i64>,
     /// The Unix time minus the time on the shard's TTL clock, as measured when the voters' wall clocks last agreed.
     /// While the clocks disagree, this offset is not measured anew, because their lowest or highest reading may be

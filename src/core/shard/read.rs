@@ -112,8 +112,8 @@ pub(crate) fn export(
 /// Reads the first page of `range` in `order`, within the row and byte `limits` and within this shard.
 ///
 /// The page ends before a locked or expired key, and the read has to wait only if the range [begins
-/// with](Order::is_first_key_of) that key. If that key was locked after the scan started, the page contains only that key.
-/// `time` is the shard time, which [`ScanDetail::ValuesWithTtls`] needs.
+/// with](Order::is_first_key_of) that key. If that key was locked after the scan started, the page contains only that
+/// key. `time` is the shard time, which [`ScanDetail::ValuesWithTtls`] needs.
 pub(crate) fn scan(
     shard: &ShardView,
     range: &KeyRange,

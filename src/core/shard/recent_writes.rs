@@ -26,8 +26,8 @@ struct ExpiringWriteRecord {
     expires_at: u64,
 }
 
-/// The part of a write id that selects the [bucket](WriteId::overflow_bucket_key) (overflow row) in which the id is stored: the
-/// request hash, or the idempotency key.
+/// The part of a write id that selects the [bucket](WriteId::overflow_bucket_key) (overflow row) in which the id is
+/// stored: the request hash, or the idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OverflowBucketSelector {
     RequestHash,

@@ -177,8 +177,8 @@ impl TxnApplier<'_> {
         }
         let (before, after) =
             locked.split_at(locked.partition_point(|(locked, _)| keys.first().is_some_and(|(own, _)| locked < *own)));
-        // Store the write id without its `stores_txn_results` flag. A retry may come through a node with an older cluster
-        // version, which does not set the flag, and the ids must still match.
+        // Store the write id without its `stores_txn_results` flag. A retry may come through a node with an older
+        // cluster version, which does not set the flag, and the ids must still match.
         let keeps_results = id.is_some_and(WriteId::stores_txn_results);
         let id = id
             .map(|id| id.with_stored_results(false))
@@ -293,10 +293,10 @@ impl TxnApplier<'_> {
         Ok(Ok(TxnReply::ProgramEvaluated(ProgramResult { conditions_held: true, results: Some(results) })))
     }
 
-    /// Applies [`TxnOp::Commit`], which does the work of [`Self::lock`] and [`Self::commit_at_primary`] in one command. `locked`
-    /// lists the keys that the transaction has already locked. The command evaluates the transaction and writes all
-    /// other keys directly. The writes to the `locked` keys are stored in the transaction's primary lock, to be applied
-    /// later.
+    /// Applies [`TxnOp::Commit`], which does the work of [`Self::lock`] and [`Self::commit_at_primary`] in one command.
+    /// `locked` lists the keys that the transaction has already locked. The command evaluates the transaction and
+    /// writes all other keys directly. The writes to the `locked` keys are stored in the transaction's primary lock, to
+    /// be applied later.
     fn commit(
         &mut self,
         owner: LockOwner,

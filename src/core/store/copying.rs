@@ -74,7 +74,8 @@ impl Store {
     }
 
     /// Runs `work`, which writes snapshot rows or deletes garbage rows in `batch`, unless such background I/O is
-    /// paused. If `work` returns [`BatchSyncMode::Deferred`], the store keeps running while those writes are synced to disk.
+    /// paused. If `work` returns [`BatchSyncMode::Deferred`], the store keeps running while those writes are synced to
+    /// disk.
     pub(super) fn run_pausable_background_work(
         &mut self,
         batch: &mut Batch,

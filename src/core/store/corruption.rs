@@ -94,8 +94,8 @@ impl CorruptionTracker {
             return Ok(());
         }
         // Reject a write to a key whose stored value is corrupt. A write that does not read the old value is accepted
-        // in two cases: the corrupt value may be overwritten (`can_overwrite_value`), or an administrator has discarded it
-        // because it is corrupt on all replicas. Applying such a write stalls the replica on purpose, so that
+        // in two cases: the corrupt value may be overwritten (`can_overwrite_value`), or an administrator has discarded
+        // it because it is corrupt on all replicas. Applying such a write stalls the replica on purpose, so that
         // `resume_stalled_replicas` removes the unreadable row.
         let needs = |key: &[u8], is_plain: bool| {
             let corrupt = self.corrupt_values.get(key);

@@ -139,8 +139,8 @@ pub enum Input {
     StatsMismatch(ShardId),
     /// A request for the store's part of the disk report or, if the flag is set, for the hashes of its replicas.
     DiskReportRequest(Ticket, bool),
-    /// A scan from [`Send::RunOffloadedScan`] that hit a lock, an expired key or corruption. The store must execute it again
-    /// itself.
+    /// A scan from [`Send::RunOffloadedScan`] that hit a lock, an expired key or corruption. The store must execute it
+    /// again itself.
     RetryOffloadedScan(Ticket, Box<DataRequest>),
 }
 

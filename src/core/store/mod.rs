@@ -4,9 +4,9 @@
 //!
 //! A [`Replica`](lifecycle::replica::Replica) owns the state of its shard, and the store keeps what spans shards.
 //! Locks, consistent snapshots, exports, watches, TTLs, raft snapshots, splits and merges each have their own type in
-//! [`BackgroundJobs`]. These types have no access to the store and make no raft call that may fail, because a failure quarantines
-//! the replica, which changes the state of all of them. Instead, they return the command to propose or the corruption
-//! that they found, and the `drive.rs` of their directory acts on that.
+//! [`BackgroundJobs`]. These types have no access to the store and make no raft call that may fail, because a failure
+//! quarantines the replica, which changes the state of all of them. Instead, they return the command to propose or the
+//! corruption that they found, and the `drive.rs` of their directory acts on that.
 //!
 //! Invariants:
 //! - a shard has at most one replica on a store ([`lifecycle`]), and each key has at most one owner ([`keyspace`])

@@ -548,8 +548,8 @@ impl Store {
     /// Finishes a ready cycle like [`Self::advance`], when its write batch is not synced to disk yet and the driver
     /// [need not wait for the sync](Batch::must_wait_for_sync). `batch` is the number of that write batch.
     ///
-    /// The batch is visible in views, but is not durable until [`Self::on_batch_synced`]. The caller must hold back the messages
-    /// that depend on the commit until then.
+    /// The batch is visible in views, but is not durable until [`Self::on_batch_synced`]. The caller must hold back the
+    /// messages that depend on the commit until then.
     pub fn advance_with_unsynced_batch(&mut self, batch: u64) -> Vec<Send> {
         for &shard in &self.ready_cycle_state.shards_in_current_batch {
             let own_entries = self.replicas.group_mut(shard).and_then(Group::on_batch_written_unsynced);

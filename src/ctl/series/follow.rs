@@ -57,7 +57,8 @@ const REFUSAL_MAX: Duration = Duration::from_secs(10);
 const NOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a signal, a last point that fails is retried for this time.
 const LAST_POINT_RETRIES: Duration = Duration::from_secs(4);
-/// After a signal, the last point must be stored within this time, which ends before [`interrupt::WORK_AFTER_SIGNAL_TIMEOUT`].
+/// After a signal, the last point must be stored within this time, which ends before
+/// [`interrupt::WORK_AFTER_SIGNAL_TIMEOUT`].
 const LAST_POINT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Runs until a signal comes, unless its start fails or its token is refused. After the signal it makes a last point,

@@ -144,9 +144,9 @@ impl Connection {
                 shared.report(NetworkEvent::RaftMessageFromOtherCluster { peer: *peer }).await;
             }
             writer.send_refusal(shared, &mut reader, end).await;
-            // Report a broken connection instead of `NetworkEvent::ConnectionRejected`. The node reacts to `Refused` by asking to
-            // inspect (read before rejecting) the next connection from the foreign cluster. This connection was already
-            // inspected, so reporting `Refused` again would repeat the inspection forever.
+            // Report a broken connection instead of `NetworkEvent::ConnectionRejected`. The node reacts to `Refused` by
+            // asking to inspect (read before rejecting) the next connection from the foreign cluster. This connection
+            // was already inspected, so reporting `Refused` again would repeat the inspection forever.
             return Err(ConnectionEnd::Broken("the peer belongs to another cluster".into()));
         }
         Self::finish_handshake(shared, reader, writer, link, handshake_result).await

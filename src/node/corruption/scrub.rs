@@ -36,8 +36,8 @@ const SCRUB_STEP_BYTES: Threshold<u64> = threshold!("scrub-step-bytes", 256 << 1
 const BLOCK_CHECK_STEP_BYTES: u64 = 1 << 20;
 /// The maximum time that a verification (`ctl verify`) waits for a WAL flush, which a steady load may postpone.
 const FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
-/// The background scrub's pause after a step, as a multiple of the step's duration and at least [`SCRUB_STEP_PAUSE_MIN`]. This
-/// makes the scrub yield when clients keep the disk or the CPU busy.
+/// The background scrub's pause after a step, as a multiple of the step's duration and at least
+/// [`SCRUB_STEP_PAUSE_MIN`]. This makes the scrub yield when clients keep the disk or the CPU busy.
 const PAUSE_TO_WORK_RATIO: u32 = 19;
 const SCRUB_STEP_PAUSE_MIN: Duration = Duration::from_millis(5);
 /// The scrub's position is persisted only if the wait before the next replica is longer than this. With shorter waits
@@ -129,7 +129,8 @@ impl Scrubber {
             buggify!(Corruption, "scrub-late");
             let step_began = env.now();
             (scrub, _) = self.run_scrub_step(engine, scrub).await?;
-            // Measure the step's duration before calling `verify_data_file_blocks`, whose own pauses must not count as work.
+            // Measure the step's duration before calling `verify_data_file_blocks`, whose own pauses must not count as
+            // work.
             let step_duration = env.now().since(step_began);
             if let Some(from) = scrub.resume_key_between_replicas() {
                 return Ok(ScrubPosition { from: from.to_vec(), due });

@@ -29,8 +29,8 @@ impl SavedAddressBook {
         self.address_book.lock().expect("lock poisoned")
     }
 
-    /// Takes the write lock, then calls `read_current` for the address book and persists its [`addresses_safe_to_persist`]. The
-    /// other `rows` are committed in the same batch.
+    /// Takes the write lock, then calls `read_current` for the address book and persists its
+    /// [`addresses_safe_to_persist`]. The other `rows` are committed in the same batch.
     pub async fn write(
         &self,
         env: &Platform,

@@ -9,8 +9,8 @@
 //! | `displaced-N.*` | Files that were moved away when quarantined ones were taken back. |
 //!
 //! Invariants:
-//! - this module renames or deletes a data file only with a [`FileChangePermit`] from [`matrixkv_core::data_dir_lifecycle`]
-//!   (by construction);
+//! - this module renames or deletes a data file only with a [`FileChangePermit`] from
+//!   [`matrixkv_core::data_dir_lifecycle`] (by construction);
 //! - `store.given-up` is durable before the first file is renamed, and is itself renamed last. So a power failure never
 //!   leaves only some of the old files in use (test `a_refill_survives_a_power_cut_at_each_step`).
 

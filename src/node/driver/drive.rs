@@ -34,8 +34,8 @@ const INPUTS_PER_CYCLE: Threshold<usize> = threshold!("turn-inputs", 1024);
 /// The input bytes after which a ready cycle accepts no more inputs. The cycle's write batch and messages hold several
 /// copies of these bytes.
 const INPUT_BYTES_PER_CYCLE: Threshold<usize> = threshold!("turn-input-bytes", 4 << 20);
-/// A ready cycle normally accepts up to [`INPUT_BYTES_PER_CYCLE`] bytes of input. That limit is reduced if the WAL segments
-/// are small, but never below this value.
+/// A ready cycle normally accepts up to [`INPUT_BYTES_PER_CYCLE`] bytes of input. That limit is reduced if the WAL
+/// segments are small, but never below this value.
 const INPUT_BYTES_PER_CYCLE_MIN: usize = 128 << 10;
 
 /// The maximum number of ticks by which the state machine's time advances between two clock readings. Without this cap,

@@ -202,8 +202,8 @@ impl Gateway {
         })
     }
 
-    /// Reads a page from each shard and then checks all pages for changes, in up to [`ATOMIC_SCAN_ROUNDS_MAX`] rounds. Returns
-    /// `None` if the keys keep changing.
+    /// Reads a page from each shard and then checks all pages for changes, in up to [`ATOMIC_SCAN_ROUNDS_MAX`] rounds.
+    /// Returns `None` if the keys keep changing.
     async fn scan_optimistically(
         &self,
         ranges: &[KeyRange],

@@ -195,8 +195,8 @@ impl Gateway {
     }
 
     /// Exports one page of rows and their TTLs from a consistent snapshot, starting at `from` and staying within that
-    /// key's shard. The position of the next page has [`PLACEHOLDER_VIEW_ID`] in place of a view id, because the snapshot already
-    /// fixes the rows.
+    /// key's shard. The position of the next page has [`PLACEHOLDER_VIEW_ID`] in place of a view id, because the
+    /// snapshot already fixes the rows.
     pub(super) async fn export_from_snapshot(
         &self,
         snapshot: ConsistentSnapshotId,

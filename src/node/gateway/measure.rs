@@ -86,8 +86,8 @@ impl Gateway {
         self.run_with_key_metrics(kind, RequestKeyAndSize::default(), |_| 0, request)
     }
 
-    /// Runs and measures `request` like [`Self::run_with_metrics`], and also records its key and size. `bytes` computes the size
-    /// of the response.
+    /// Runs and measures `request` like [`Self::run_with_metrics`], and also records its key and size. `bytes` computes
+    /// the size of the response.
     pub(super) fn run_with_key_metrics<T>(
         &self,
         kind: &'static str,

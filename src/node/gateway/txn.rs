@@ -107,8 +107,8 @@ impl Gateway {
         let mut result = self
             .guard_etcd_range(may_write, || self.run_with_key_metrics("txn", subject, encoded_bytes, request))
             .await?;
-        // Drop the results of the steps that `with_etcd_write_fence` appended to the program. The client did not send those
-        // steps, and expects no results for them.
+        // Drop the results of the steps that `with_etcd_write_fence` appended to the program. The client did not send
+        // those steps, and expects no results for them.
         if let Some(results) = result.results.as_mut().filter(|_| result.conditions_held) {
             results.truncate(steps);
         }

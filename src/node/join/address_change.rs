@@ -112,8 +112,8 @@ pub(crate) struct PendingAddressChange {
 }
 
 /// Restricts the addresses that this node may dial if it has moved to new addresses, at this start or an earlier one.
-/// If the addresses changed at this start, returns a [`PendingAddressChange`] on which the caller must call `decide`. Must run
-/// before any task dials another node.
+/// If the addresses changed at this start, returns a [`PendingAddressChange`] on which the caller must call `decide`.
+/// Must run before any task dials another node.
 pub(crate) async fn restrict_dialling_if_moved(
     context: &Context,
     data_dir: &SharedDataDir,

@@ -78,9 +78,9 @@ pub(crate) async fn save_peer_data_dir_versions(context: &Context) {
     }
 }
 
-/// Asks all known stores whether this data directory is a stale copy or was removed. Raises `startup_checks_passed` once each has
-/// been tried, unless one of them says so. Stores that are discovered later are queried too, so that they also check
-/// and record this directory's version.
+/// Asks all known stores whether this data directory is a stale copy or was removed. Raises `startup_checks_passed`
+/// once each has been tried, unless one of them says so. Stores that are discovered later are queried too, so that they
+/// also check and record this directory's version.
 pub(crate) async fn check_data_dir_with_peers(context: Arc<Context>, peers: DialledPeers, may_start: SignalSender) {
     let (completion_sender, mut completions) = mpsc::channel(FINISHED_QUERY_CHANNEL_CAPACITY);
     let mut queried = BTreeSet::from([context.config.addr_advertise_client.clone()]);

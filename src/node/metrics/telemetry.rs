@@ -140,9 +140,9 @@ impl Telemetry {
         }
     }
 
-    /// Records an administrator's command on the timeline, unless it is a retry of one that [`Self::mark_admin_command_finished`] has
-    /// not finished yet. A tool retries a command until the cluster can execute it, and those retries would displace
-    /// all other commands.
+    /// Records an administrator's command on the timeline, unless it is a retry of one that
+    /// [`Self::mark_admin_command_finished`] has not finished yet. A tool retries a command until the cluster can
+    /// execute it, and those retries would displace all other commands.
     pub fn record_admin_command_start(&self, at: Instant, text: &str) {
         let mut state = self.lock();
         let open = &mut state.retryable_admin_commands;

@@ -56,8 +56,8 @@ pub(super) struct Http1Server {
     buffers: ReadBufferPools,
     /// Value of the `Keep-Alive` response header. `None` if the port does not close idle connections.
     keep_alive: Option<HeaderValue>,
-    /// Each response that has taken over its connection to stream events (see [`ConnectionTakeover`]) holds a clone of this
-    /// sender, so that a shutdown can wait for all of them.
+    /// Each response that has taken over its connection to stream events (see [`ConnectionTakeover`]) holds a clone of
+    /// this sender, so that a shutdown can wait for all of them.
     streaming_response_guard: mpsc::Sender<Infallible>,
 }
 
@@ -100,7 +100,8 @@ struct Http1Connection<'a, H> {
 }
 
 impl Http1Server {
-    /// Creates a server, and a receiver that closes once the server is dropped and every [`ConnectionTakeover`] has finished.
+    /// Creates a server, and a receiver that closes once the server is dropped and every [`ConnectionTakeover`] has
+    /// finished.
     pub fn new(port_type: PortType, context: &PortContext) -> (Arc<Http1Server>, mpsc::Receiver<Infallible>) {
         let limits = context.limits.clone();
         let status = context.status.clone();

@@ -139,8 +139,8 @@ impl ProphetClient {
                     }
                     Ok(_) => reason = format!("{address} sent an unexpected response"),
                     Err(error) => {
-                        // Forget the cached leader if it is the member that just failed, so that the next request does not
-                        // wait for the same timeout again.
+                        // Forget the cached leader if it is the member that just failed, so that the next request does
+                        // not wait for the same timeout again.
                         if last_leader.as_ref() == Some(&address) {
                             self.set_leader(None);
                         }

@@ -96,8 +96,8 @@ impl Router {
         ReadinessCheck { name: "shards", is_required: true, problem }
     }
 
-    /// Returns whether a randomly chosen shard can be read. Unlike [`Self::check_can_serve_requests`], this detects a node that
-    /// receives messages from its leaders but cannot reach them.
+    /// Returns whether a randomly chosen shard can be read. Unlike [`Self::check_can_serve_requests`], this detects a
+    /// node that receives messages from its leaders but cannot reach them.
     pub(crate) async fn can_read_some_shard(&self) -> bool {
         let mut rng = self.rng().fork();
         let start = {

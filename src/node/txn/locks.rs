@@ -51,7 +51,8 @@ impl Transactions {
     }
 
     /// Commits `changes` and releases all locks. Success also proves that the locks were held until now. TTLs are
-    /// measured from when [`HeldLocks::observed_key_states`] was read, so that a slow script does not extend a TTL that it copies.
+    /// measured from when [`HeldLocks::observed_key_states`] was read, so that a slow script does not extend a TTL that
+    /// it copies.
     pub fn commit(&self, locks: HeldLocks, mut changes: BTreeMap<Bytes, Change>) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             let HeldLocks { txn_attempt: locked, access_mode_by_key: uses, observed_key_states: observed, locked_at } =

@@ -71,8 +71,8 @@ impl Transactions {
         response == Ok(Response::IsTxnActive(true))
     }
 
-    /// Finishes or aborts an abandoned transaction that this task has claimed with `begin_resolving_txn`. Returns whether
-    /// it has committed, or `None` on an error.
+    /// Finishes or aborts an abandoned transaction that this task has claimed with `begin_resolving_txn`. Returns
+    /// whether it has committed, or `None` on an error.
     async fn resolve(&self, owner: &LockOwner) -> Option<bool> {
         let target = LockResolutionTarget::PrimaryLock(self.router.shard_of(&owner.primary));
         let queue = lock(&self.overdue_locks).request_semaphore_for(target);

@@ -320,8 +320,8 @@ impl Transactions {
         self.send_decision(locked.attempt, settlements, locked.deadline).await
     }
 
-    /// Commits the transaction that holds the locks in `locked`, like [`Self::commit_locked_attempt`], but returns an error if it
-    /// turns out to have been aborted. Used for transactions that are not retried after an abort.
+    /// Commits the transaction that holds the locks in `locked`, like [`Self::commit_locked_attempt`], but returns an
+    /// error if it turns out to have been aborted. Used for transactions that are not retried after an abort.
     pub(super) async fn commit_or_fail(
         &self,
         locked: AttemptHoldingLocks,

@@ -4,8 +4,8 @@
 //! boundary with a fingerprint. If that is still too long, it groups adjacent spans and keeps one digest of their
 //! revisions. Such a group can resume only if its shards are still at those revisions.
 //!
-//! Invariant: expanding a token restores each key's exact position, or sets it to [`UNKNOWN_POSITION_REVISION`], for which the
-//! watcher receives `read-again` (test `hundreds_of_shards_resume_exactly_unless_they_were_merged`).
+//! Invariant: expanding a token restores each key's exact position, or sets it to [`UNKNOWN_POSITION_REVISION`], for
+//! which the watcher receives `read-again` (test `hundreds_of_shards_resume_exactly_unless_they_were_merged`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,8 +67,8 @@ pub struct CompressedResumeToken {
     digests: Vec<[u8; 8]>,
 }
 
-/// Encodes a watch's resume `token`, in compressed form if it would be longer than [`EVENT_ID_BYTES_MAX`]. Returns the full
-/// token if its start and end keys alone exceed the limit.
+/// Encodes a watch's resume `token`, in compressed form if it would be longer than [`EVENT_ID_BYTES_MAX`]. Returns the
+/// full token if its start and end keys alone exceed the limit.
 pub(super) fn encode_length_limited_token(token: &Token, is_shard_boundary: &ShardBoundaryFn) -> String {
     let whole = token.encode();
     if whole.len() <= EVENT_ID_BYTES_MAX {
@@ -131,8 +131,8 @@ impl CompressedResumeToken {
         abridged
     }
 
-    /// Decodes a full or a compressed resume token. A compressed one has no per-range revisions until [`Self::reconstruct_range_revisions`]
-    /// reconstructs them.
+    /// Decodes a full or a compressed resume token. A compressed one has no per-range revisions until
+    /// [`Self::reconstruct_range_revisions`] reconstructs them.
     pub fn decode(text: &str) -> Result<(Token, Option<Box<CompressedResumeToken>>), BadToken> {
         match Token::decode(text) {
             Err(BadToken::NewerFormat) if text.len() <= EVENT_ID_BYTES_MAX => {}

@@ -37,7 +37,8 @@ pub(super) enum RangeFetchTask {
 /// the watchers' queues.
 pub(super) struct FeedState {
     watchers: RangeIndex<Arc<WatcherQueue>>,
-    /// For each key, the revision up to which its changes have been queued. `Unassigned` if the feed does not follow the key.
+    /// For each key, the revision up to which its changes have been queued. `Unassigned` if the feed does not follow
+    /// the key.
     last_queued_revision_by_range: RangeMap<Option<u64>>,
     assignments: RangeMap<RangeFetchTask>,
     /// Watched key ranges that are waiting for their next poll for changes.

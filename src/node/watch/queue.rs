@@ -174,8 +174,8 @@ pub(crate) struct MissedRevisions {
     pub range: KeyRange,
     /// The last revision that was delivered to the watch before the revisions whose changes are missing.
     pub last_delivered_revision: u64,
-    /// The revision at which the gap ends: delivery resumes with the changes after it. It is lower than `last_delivered_revision`
-    /// if a recovery from quorum loss has rolled back writes.
+    /// The revision at which the gap ends: delivery resumes with the changes after it. It is lower than
+    /// `last_delivered_revision` if a recovery from quorum loss has rolled back writes.
     pub to_revision: u64,
 }
 

@@ -39,8 +39,8 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
 const WRITE_BATCH_BYTES: Threshold<usize> = threshold!("watch-output-bytes", 16 << 10);
 /// Maximum number of rows in one page of a watch's initial list.
 const INITIAL_LIST_PAGE_ROWS: Threshold<u32> = threshold!("list-page-rows", 1000);
-/// A page fetch that takes longer than this releases its permit from [`WatchResourcePools::page_request_permits`], so that an unavailable
-/// shard does not block watchers of other shards.
+/// A page fetch that takes longer than this releases its permit from [`WatchResourcePools::page_request_permits`], so
+/// that an unavailable shard does not block watchers of other shards.
 const PAGE_FETCH_PERMIT_HOLD_MAX: Duration = Duration::from_millis(500);
 /// Delay before a watcher retries a catch-up poll that returned nothing.
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(20);

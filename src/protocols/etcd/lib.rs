@@ -13,8 +13,8 @@
 //! 2. **Route.** One node runs the keyspace's *sequencer*, which orders all its writes. `routing::send` queues the
 //!    command there as a `Job`. If that is another node, the command travels through [`Host::call`] to
 //!    [`EtcdLayer::handle_call`].
-//! 3. **Evaluate.** `Sequencer::commit_job_batch` runs a batch of jobs against a `Draft`, which holds uncommitted changes on
-//!    top of revision 7. `Draft::put` records an event with revision 8 and the previous value of `k`.
+//! 3. **Evaluate.** `Sequencer::commit_job_batch` runs a batch of jobs against a `Draft`, which holds uncommitted
+//!    changes on top of revision 7. `Draft::put` records an event with revision 8 and the previous value of `k`.
 //! 4. **Commit.** `Committer::commit` writes the log row and the new head in one [`Storage::transact`], on the
 //!    condition that the head is unchanged. A sequencer that has been replaced fails this condition, so no revision is
 //!    assigned twice.

@@ -226,8 +226,8 @@ impl BatchResponseWriter {
         self.json.write_fmt(json).expect("writing to a Vec cannot fail");
     }
 
-    /// Accounts for `bytes` more bytes of the response. The first [`UNCHARGED_RESPONSE_BYTES_MAX`] of a response need no
-    /// reservation. Bytes that do not fit into what is left of that allowance are reserved from the memory pool for
+    /// Accounts for `bytes` more bytes of the response. The first [`UNCHARGED_RESPONSE_BYTES_MAX`] of a response need
+    /// no reservation. Bytes that do not fit into what is left of that allowance are reserved from the memory pool for
     /// responses.
     fn reserve(&mut self, gateway: &Gateway, bytes: usize) -> Result<(), PoolExhausted> {
         if let Some(rest) = self.uncharged_bytes_left.checked_sub(bytes) {

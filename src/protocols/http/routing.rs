@@ -26,9 +26,9 @@ const PATHS_WITH_PARAMETERS: [&str; 8] =
 /// Maximum length of a placeholder body such as `{}` or `null`, which is treated as no body.
 const IGNORABLE_BODY_BYTES_MAX: u64 = 4;
 
-/// Builds the [`Endpoint`]s of a path from a list such as `GET show(Viewer), POST change(Admin, Body)`. Each entry has a
-/// method, an async handler, and the types of the handler's [`HandlerArgument`]s. It also declares a coverage probe for the
-/// simulator, whose name starts with `$title`. GET handlers serve HEAD too.
+/// Builds the [`Endpoint`]s of a path from a list such as `GET show(Viewer), POST change(Admin, Body)`. Each entry has
+/// a method, an async handler, and the types of the handler's [`HandlerArgument`]s. It also declares a coverage probe
+/// for the simulator, whose name starts with `$title`. GET handlers serve HEAD too.
 macro_rules! endpoints {
     ($title:literal, $path:literal, $($method:ident $($handler:ident)::+ ($($argument:ty),*)),+) => {
         &[$($crate::routing::Endpoint {

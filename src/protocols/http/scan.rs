@@ -70,8 +70,8 @@ fn encode_page(
     Ok(json.finish()?)
 }
 
-/// Decodes a [`ValueWithTtl`], and appends to `json` its value, its remaining TTL, and the Unix time from which that TTL
-/// counts.
+/// Decodes a [`ValueWithTtl`], and appends to `json` its value, its remaining TTL, and the Unix time from which that
+/// TTL counts.
 fn write_value_with_ttl(json: &mut JsonBuilder<'_>, row: &Bytes) -> Result<(), Error> {
     let ValueWithTtl { value, millis_left, ttl_base_unix_millis: stamp } =
         decode(row).map_err(|_| Error::unexpected_reply("a scan"))?;

@@ -66,7 +66,8 @@ pub(super) struct PipelineLimits {
     cross_shard_key_limit: GroupKeyLimit,
 }
 
-/// The maximum number of keys in a group of pipelined commands, as a fixed-point number scaled by [`KEY_LIMIT_FIXED_POINT_SCALE`].
+/// The maximum number of keys in a group of pipelined commands, as a fixed-point number scaled by
+/// [`KEY_LIMIT_FIXED_POINT_SCALE`].
 #[derive(Clone, Copy, Debug)]
 struct GroupKeyLimit(usize);
 

@@ -17,9 +17,9 @@
 //! 4. **Execute.** The pipeline has only this command, so it calls `CommandBatch::run_per_key_command`, which checks
 //!    the user's permission and the size limits. `SingleKeyCommand::to_op` converts the command into one write with a
 //!    TTL, and `Gateway::execute` sends that write to the leader of the key's shard.
-//! 5. **Reply.** `SingleKeyCommand::op_result_to_reply` converts the result into `Reply::OK`, and `Socket::flush` sends `+OK`. After
-//!    a failure, `error::reply` chooses the error code: `UNKNOWN` if the write may have happened, and `LOADING` or
-//!    `NOTDONE` if it did not happen and can be retried.
+//! 5. **Reply.** `SingleKeyCommand::op_result_to_reply` converts the result into `Reply::OK`, and `Socket::flush` sends
+//!    `+OK`. After a failure, `error::reply` chooses the error code: `UNKNOWN` if the write may have happened, and
+//!    `LOADING` or `NOTDONE` if it did not happen and can be retried.
 //!
 //! A command that has no equivalent single operation, such as `SETRANGE` or `RENAME`, runs as a transaction. This node
 //! reads or locks the keys, evaluates the command on a working copy of them, and commits the changes. Several pipelined

@@ -94,7 +94,7 @@ fn unpacked(input: impl Read) -> io::Result<String> {
     if start.get(TAR_MARK..) == Some(b"ustar") && start.contains(&0) {
         return Err(invalid("the file is a tar archive; unpack it, and check the folder".into()));
     }
-    text::decode(Limited { input, limits: LIMITS, seen: Limits::default(), last: 0 })
+    text::read_normalized_text(Limited { input, limits: LIMITS, seen: Limits::default(), last: 0 })
 }
 
 /// The first bytes of `input`, and all of it.
@@ -169,7 +169,9 @@ mod tests {
     fn endless_input_is_refused_at_its_limit() {
         let refusal = |input: &mut dyn Read, bytes| {
             let limits = Limits { line_bytes: 1 << 20, bytes, lines: 1000 };
-            text::decode(Limited { input, limits, seen: Limits::default(), last: 0 }).unwrap_err().to_string()
+            text::read_normalized_text(Limited { input, limits, seen: Limits::default(), last: 0 })
+                .unwrap_err()
+                .to_string()
         };
         let mut third = "a\r\nb\r".as_bytes().chain(io::repeat(b'c'));
         assert_eq!(refusal(&mut third, 2 << 20), "line 3 is longer than the limit of 1 MiB");

@@ -1,6 +1,6 @@
-//! The write path from a batch to the WAL. [`Engine::commit`] returns once the batch is durable. [`Engine::commit_to_memory`]
-//! returns immediately, and [`Engine::sync`] later makes all staged batches durable while the caller prepares further
-//! ones.
+//! The write path from a batch to the WAL. [`Engine::commit`] returns once the batch is durable.
+//! [`Engine::commit_to_memory`] returns immediately, and [`Engine::sync`] later makes all staged batches durable while
+//! the caller prepares further ones.
 //!
 //! Invariant: only one call at a time writes the WAL file. A sync covers all batches that were staged when it began
 //! (test `a_commit_is_atomic_and_durable`).

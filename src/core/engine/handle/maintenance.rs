@@ -279,7 +279,8 @@ impl Engine {
     }
 
     /// Verifies blocks like [`Self::verify_blocks`], as one step of a scrub that started at offset zero. Returns the
-    /// next offset if there is more to check. Later calls of [`Self::check_reclaimable_space`] schedule any repair that is needed.
+    /// next offset if there is more to check. Later calls of [`Self::check_reclaimable_space`] schedule any repair that
+    /// is needed.
     pub fn scrub_blocks(
         &self,
         disk: &dyn Disk,

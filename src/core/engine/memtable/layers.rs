@@ -84,9 +84,9 @@ pub fn bytes(layer: &Layer) -> usize {
     layer.values().flat_map(TableChanges::iter).map(|(key, value)| row_bytes(key, value)).sum()
 }
 
-/// Returns how many user keys [`estimated_flush_pages`] counts as one B-tree page when it estimates the size of a flush,
-/// before any [growth factor](crate::engine::reclaim::growth) is applied. `are_deferred` says whether a flush can keep
-/// keys in a sorted run instead of writing them to the B-tree, which requires a value log.
+/// Returns how many user keys [`estimated_flush_pages`] counts as one B-tree page when it estimates the size of a
+/// flush, before any [growth factor](crate::engine::reclaim::growth) is applied. `are_deferred` says whether a flush
+/// can keep keys in a sorted run instead of writing them to the B-tree, which requires a value log.
 pub fn estimated_keys_per_page(are_deferred: bool) -> usize {
     if are_deferred { 2 } else { 1 }
 }

@@ -124,8 +124,8 @@ impl Memtable {
         self.unfrozen_layers().iter().map(|layer| self.estimated_flush_pages_for(layer)).sum()
     }
 
-    /// Returns how much `changes` would add to [`Self::estimated_flush_pages`], the estimated number of B-tree pages that
-    /// flushing the memtable writes.
+    /// Returns how much `changes` would add to [`Self::estimated_flush_pages`], the estimated number of B-tree pages
+    /// that flushing the memtable writes.
     pub fn estimated_flush_pages_for(&self, changes: &BatchChanges) -> usize {
         layers::estimated_flush_pages(
             changes,

@@ -37,9 +37,9 @@ const REPEAT_SHRINK_FILE_SIZE_DIVISOR: u64 = 16;
 /// A bulk deletion is assumed to be in progress if the live bytes fall by more than one part in this many between two
 /// calls of [`Reclaimer::check_reclaimable_space`].
 const BULK_DELETE_LIVE_BYTES_DIVISOR: u64 = 256;
-/// The number of consecutive calls of [`Reclaimer::check_reclaimable_space`] (about one per second) over which an engine's activity
-/// is judged. If no flush has run during that many calls, the engine counts as lightly loaded. If the number of rows
-/// that are not merged into the B-tree has not changed, it counts as idle.
+/// The number of consecutive calls of [`Reclaimer::check_reclaimable_space`] (about one per second) over which an
+/// engine's activity is judged. If no flush has run during that many calls, the engine counts as lightly loaded. If the
+/// number of rows that are not merged into the B-tree has not changed, it counts as idle.
 const ACTIVITY_WINDOW_CHECKS: u32 = 3;
 /// An idle engine is flushed once this many deletions have not reached the B-tree yet, because until then every scan
 /// has to skip over them.
@@ -66,14 +66,14 @@ pub struct Reclaimer {
     /// The lowest slack (reclaimable bytes) seen since the last shrink job. That job left this much behind, so only
     /// slack above it justifies another one.
     lowest_reclaimable_bytes: u64,
-    /// The sequence number of the last flush, and how many calls of [`Self::check_reclaimable_space`] have passed without a new
-    /// one.
+    /// The sequence number of the last flush, and how many calls of [`Self::check_reclaimable_space`] have passed
+    /// without a new one.
     flush_idle_tracker: (u64, u32),
-    /// The number of rows that had not reached the B-tree at the last call of [`Self::check_reclaimable_space`], and how many calls
-    /// have passed since that number changed.
+    /// The number of rows that had not reached the B-tree at the last call of [`Self::check_reclaimable_space`], and
+    /// how many calls have passed since that number changed.
     flush_backlog_idle_tracker: (u64, u32),
-    /// The size of the live data when the last shrink job started. The next call of [`Self::check_reclaimable_space`] uses it to
-    /// compute how much reclaimable space that job left behind.
+    /// The size of the live data when the last shrink job started. The next call of [`Self::check_reclaimable_space`]
+    /// uses it to compute how much reclaimable space that job left behind.
     live_bytes_at_last_shrink: Option<LiveDataSize>,
     /// Whether the last job to shrink the data files postponed rewriting the redb file, which it would do by copying
     /// the live rows to a new, smaller file.
@@ -216,8 +216,8 @@ impl Reclaimer {
         Ok((slack, is_due.then(ShrinkJob::flush_only)))
     }
 
-    /// Records that a shrink job has finished. The next [`Self::check_reclaimable_space`] measures the reclaimable space that the
-    /// job left.
+    /// Records that a shrink job has finished. The next [`Self::check_reclaimable_space`] measures the reclaimable
+    /// space that the job left.
     pub fn on_shrink_done(&mut self, job: &ShrinkJob) {
         self.live_bytes_at_last_shrink = job.collects_garbage().then_some(job.live_bytes);
         if job.collects_garbage() {

@@ -192,8 +192,8 @@ impl ShrinkJob {
         Ok(ShrinkStep::CollectGarbage { flush_at_start, awaited_flush })
     }
 
-    /// Starts, continues or abandons the rewrite of the redb file. `bytes_needed_for_flush` is the free space that the next flush
-    /// may need.
+    /// Starts, continues or abandons the rewrite of the redb file. `bytes_needed_for_flush` is the free space that the
+    /// next flush may need.
     fn rewrite(
         &self,
         tree: &mut Tree,

@@ -39,8 +39,8 @@ pub struct CorruptValue {
 }
 
 impl CorruptValue {
-    /// Returns the hash of the correct value, to pass to [`Engine::find_value_by_hash`](super::Engine::find_value_by_hash) on another
-    /// store.
+    /// Returns the hash of the correct value, to pass to
+    /// [`Engine::find_value_by_hash`](super::Engine::find_value_by_hash) on another store.
     pub fn hash(&self) -> u64 {
         self.summary().hash
     }

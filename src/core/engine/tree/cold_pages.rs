@@ -46,8 +46,8 @@ const CACHED_LEAVES_MAX: usize = 2;
 
 thread_local! {
     static CACHE_MISS_POLICY: Cell<CacheMissPolicy> = const { Cell::new(CacheMissPolicy::Wait) };
-    /// Selects which neighbouring key a B-tree lookup through [`PageLoader`] records in [`NEAREST_COMPARED_KEY`]: the nearest
-    /// greater key if ascending, and the nearest smaller key if descending.
+    /// Selects which neighbouring key a B-tree lookup through [`PageLoader`] records in [`NEAREST_COMPARED_KEY`]: the
+    /// nearest greater key if ascending, and the nearest smaller key if descending.
     static NEAREST_KEY_DIRECTION: Cell<Order> = const { Cell::new(Order::Ascending) };
     /// The nearest stored key that the last B-tree lookup encountered while comparing keys: the next greater or the
     /// next smaller one than the searched key, depending on [`NEAREST_KEY_DIRECTION`]. An equal key counts as greater.
@@ -95,12 +95,14 @@ impl CacheMissPolicy {
     }
 }
 
-/// Unwinds out of redb to the enclosing [`CacheMissPolicy::run_read_with_policy`]. Unlike a panic, this runs no hook and prints nothing.
+/// Unwinds out of redb to the enclosing [`CacheMissPolicy::run_read_with_policy`]. Unlike a panic, this runs no hook
+/// and prints nothing.
 pub fn unwind_out_of_redb() -> ! {
     resume_unwind(Box::new(CacheMissPanicPayload))
 }
 
-/// A key type that redb treats as `&[u8]`, but whose comparisons record the nearest stored key in [`NEAREST_COMPARED_KEY`].
+/// A key type that redb treats as `&[u8]`, but whose comparisons record the nearest stored key in
+/// [`NEAREST_COMPARED_KEY`].
 #[derive(Debug)]
 struct InstrumentedRedbKey;
 

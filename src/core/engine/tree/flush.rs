@@ -214,9 +214,9 @@ impl Flush {
         Ok(())
     }
 
-    /// Performs the next step of the flush. Returns true if the flush is complete, in which case [`Tree::flushed_tables`]
-    /// includes the flushed rows. If `is_divided` is set, writing the rows to redb is spread over several steps.
-    /// Otherwise one step writes them all.
+    /// Performs the next step of the flush. Returns true if the flush is complete, in which case
+    /// [`Tree::flushed_tables`] includes the flushed rows. If `is_divided` is set, writing the rows to redb is spread
+    /// over several steps. Otherwise one step writes them all.
     pub fn step(&mut self, tree: &mut Tree, is_divided: bool) -> Result<bool, EngineError> {
         self.steps_done_and_total.0 += 1;
         if let Some(values) = self.base_tables.value_log.clone() {

@@ -3,8 +3,8 @@
 //!
 //! The index is updated together with the B-tree, so it adds no cost to a commit, and a lock that is released before
 //! its flush is never indexed. It needs no raft command either: snapshots, splits and merges keep it correct simply by
-//! moving rows. A file from before format 14 is indexed incrementally, and [`INDEX_BUILD_CURSOR`] holds the next key until that
-//! is done.
+//! moving rows. A file from before format 14 is indexed incrementally, and [`INDEX_BUILD_CURSOR`] holds the next key
+//! until that is done.
 //!
 //! Invariant: the index contains only keys of flagged rows in the B-tree, and all of them once it is complete (asserted
 //! in `tree/audit.rs`).

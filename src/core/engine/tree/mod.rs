@@ -1,6 +1,6 @@
 //! The flushed state of an engine: redb's B-tree, the deferred rows, and the extents of the value log. Only one flush
-//! runs at a time. Each change produces a new immutable version, [`Tree::flushed_tables`], which the caller passes to the
-//! memtable.
+//! runs at a time. Each change produces a new immutable version, [`Tree::flushed_tables`], which the caller passes to
+//! the memtable.
 
 mod audit;
 pub mod backend;

@@ -94,8 +94,8 @@ fn truncated_run_error() -> redb::Error {
 }
 
 /// Returns the rows of the sorted `runs` that still have to be merged into the B-tree. A row is left out if a later run
-/// overwrites it, or if one of `flushes_with_slice` has already merged it. [`RUN_MERGE_PROGRESS_TABLE`] records the key spans that each
-/// of those flushes merged.
+/// overwrites it, or if one of `flushes_with_slice` has already merged it. [`RUN_MERGE_PROGRESS_TABLE`] records the key
+/// spans that each of those flushes merged.
 pub fn load_unmerged_rows(
     transaction: &ReadTransaction,
     runs: Vec<SortedRun>,

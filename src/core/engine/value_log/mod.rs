@@ -10,8 +10,9 @@
 //! - a value is synced before its pointer is written to redb (test `a_commit_is_atomic_and_durable`);
 //! - a pointer contains the hash of the key and the value, so corruption is detected when the value is read (test
 //!   `long_values_that_are_damaged_or_missing_are_noticed`);
-//! - a short value is stored inline in redb, as in the plain layout. It is escaped if it starts with [`VALUE_POINTER_OR_ESCAPE_PREFIX`], which no
-//!   store's row in the plain layout does (test `a_commit_is_atomic_and_durable`).
+//! - a short value is stored inline in redb, as in the plain layout. It is escaped if it starts with
+//!   [`VALUE_POINTER_OR_ESCAPE_PREFIX`], which no store's row in the plain layout does (test
+//!   `a_commit_is_atomic_and_durable`).
 
 pub mod extents;
 pub mod pointer;
@@ -37,8 +38,9 @@ use crate::{
 
 /// The prefix that marks a redb row as a value pointer or an escaped inline value.
 const VALUE_POINTER_OR_ESCAPE_PREFIX: [u8; 2] = [0xff, 0];
-/// The byte after [`VALUE_POINTER_OR_ESCAPE_PREFIX`] that marks the row as an escaped inline value rather than a pointer into
-/// the value log. A pointer starts with the value's offset, which is never zero, so it never starts with this byte.
+/// The byte after [`VALUE_POINTER_OR_ESCAPE_PREFIX`] that marks the row as an escaped inline value rather than a
+/// pointer into the value log. A pointer starts with the value's offset, which is never zero, so it never starts with
+/// this byte.
 const ESCAPED_VALUE_BYTE: u8 = 0;
 /// The size of a record's header: table id, key length and value length.
 pub const RECORD_HEADER_BYTES: usize = 1 + 4 + 4;

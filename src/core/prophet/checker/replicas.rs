@@ -74,8 +74,8 @@ fn removal_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -
 
 /// Orders voters by how urgently they should be removed, most urgent first. Among dead voters, one whose node has a new
 /// data directory comes first, because it can never return. If another dead voter were replaced first, by a replica on
-/// that same node, [`plan_remove_superseded_voter`] would then remove this one without a replacement, and leave the shard
-/// one voter short.
+/// that same node, [`plan_remove_superseded_voter`] would then remove this one without a replacement, and leave the
+/// shard one voter short.
 fn compare_removal_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Peer, b: &Peer) -> Ordering {
     let has_new_data_dir = |peer: &Peer| {
         let identity = cluster.stores.get(&peer.store).map(StoreInfo::name_and_address);

@@ -79,9 +79,9 @@ fn must_finish_started_moves(cluster: &Cluster, stores: &[(StoreId, f64)], avera
     stores.len() >= 2 * replicas && remaining_moves > 0 && remaining_moves as f64 >= surplus
 }
 
-/// Returns the replica move from `source` with the highest [`ReplicaMove::copyset_affinity_gain`], which keeps shards on few
-/// distinct sets of stores (copysets). Once one replica of a shard has moved to another copyset, moving the others
-/// after it has a high gain, so they follow next.
+/// Returns the replica move from `source` with the highest [`ReplicaMove::copyset_affinity_gain`], which keeps shards
+/// on few distinct sets of stores (copysets). Once one replica of a shard has moved to another copyset, moving the
+/// others after it has a high gain, so they follow next.
 fn pick_replica_move_from(
     cluster: &Cluster,
     source: StoreId,

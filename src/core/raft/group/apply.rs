@@ -74,8 +74,8 @@ impl<M: Machine> Group<M> {
         self.apply_queue.defer(entries, self.config.compact_bytes.min(APPLY_BYTES_MAX.get()));
     }
 
-    /// Applies one entry. An entry that [takes over](Machine::shard_taken_over_by) another shard's key range, as a merge
-    /// does, is left unapplied unless `is_granted` says that the store has confirmed the range to be free.
+    /// Applies one entry. An entry that [takes over](Machine::shard_taken_over_by) another shard's key range, as a
+    /// merge does, is left unapplied unless `is_granted` says that the store has confirmed the range to be free.
     fn apply_entry(
         &mut self,
         entry: &Entry,

@@ -1,7 +1,7 @@
 //! The queue of committed entries that are not applied yet. Entries wait when the ready cycle (one call of
 //! `Group::ready`) has used up its budget for reading rows, or when the next entry
-//! [claims](crate::raft::Machine::shard_taken_over_by) a key range, needs an [uncached row](super::cold), or needs a [corrupt
-//! value](super::stall).
+//! [claims](crate::raft::Machine::shard_taken_over_by) a key range, needs an [uncached row](super::cold), or needs a
+//! [corrupt value](super::stall).
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
@@ -149,16 +149,16 @@ impl ApplyQueue {
     }
 
     /// Starts a ready cycle of the group. Returns whether the store has confirmed that the key range which the first
-    /// entry [takes over](crate::raft::Machine::shard_taken_over_by) in a merge is free. That confirmation is valid for one
-    /// ready cycle only.
+    /// entry [takes over](crate::raft::Machine::shard_taken_over_by) in a merge is free. That confirmation is valid for
+    /// one ready cycle only.
     #[inline]
     pub fn begin_cycle(&mut self) -> bool {
         self.has_backlog = false;
         std::mem::take(&mut self.is_range_takeover_allowed)
     }
 
-    /// Postpones applying the committed `entries` until the next ready cycle. If their size exceeds `apply_backlog_bytes`,
-    /// also marks the queue as having a backlog.
+    /// Postpones applying the committed `entries` until the next ready cycle. If their size exceeds
+    /// `apply_backlog_bytes`, also marks the queue as having a backlog.
     #[cold]
     pub fn defer(&mut self, entries: Vec<Entry>, backlog_bytes: u64) {
         assert!(self.entries.is_empty(), "entries are applied in order");

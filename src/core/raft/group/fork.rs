@@ -5,9 +5,9 @@
 //! history. raft-rs compares nothing below its commit index, so that replica would acknowledge entries that it does not
 //! have, and serve stale reads.
 //!
-//! Only terms can reveal a fork, so the new history must not reuse the terms of the old one; see `Node::jump_to_later_term`. A
-//! forked replica stops participating, and its node exits. It persists and deletes nothing, because it may hold the
-//! last copy of a write.
+//! Only terms can reveal a fork, so the new history must not reuse the terms of the old one; see
+//! `Node::jump_to_later_term`. A forked replica stops participating, and its node exits. It persists and deletes
+//! nothing, because it may hold the last copy of a write.
 
 use super::*;
 use crate::probe::probe;

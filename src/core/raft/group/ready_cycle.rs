@@ -329,8 +329,8 @@ impl<M: Machine> Group<M> {
     /// [`Self::advance`].
     ///
     /// The entries may be applied once other replicas have committed them, because their rows follow them in the WAL. A
-    /// leader counts itself towards the quorum only after [`Self::on_batch_synced`], so it returns the term and index of its
-    /// last entry for that call.
+    /// leader counts itself towards the quorum only after [`Self::on_batch_synced`], so it returns the term and index
+    /// of its last entry for that call.
     pub(crate) fn on_batch_written_unsynced(&mut self) -> Option<(u64, u64)> {
         let last = self.last_log_position();
         let leads = self.is_leader();
@@ -343,8 +343,8 @@ impl<M: Machine> Group<M> {
         leads.then_some(last)
     }
 
-    /// Reports that the log is durable up to the position that [`Self::on_batch_written_unsynced`] returned. Returns whether
-    /// the commit index advanced.
+    /// Reports that the log is durable up to the position that [`Self::on_batch_written_unsynced`] returned. Returns
+    /// whether the commit index advanced.
     pub(crate) fn on_batch_synced(&mut self, (term, index): (u64, u64)) -> bool {
         let leads = self.is_leader() && self.raft.term == term;
         probe!(

@@ -15,8 +15,8 @@
 //!   linearizable;
 //! - `group::snapshot` fills the placeholder snapshot from a later view, which can only cover more of the log.
 //!
-//! `group::ready_cycle` handles a `Ready` differently from what the raft-rs documentation prescribes, and explains why at each
-//! place:
+//! `group::ready_cycle` handles a `Ready` differently from what the raft-rs documentation prescribes, and explains why
+//! at each place:
 //! - a leader's messages wait for the batch to commit while its own vote or a membership change is not durable;
 //! - a witness leaves committed entries unapplied;
 //! - a batch that only applies entries is not synced, and the sync of a batch that only appends may overlap with later

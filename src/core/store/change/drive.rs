@@ -188,8 +188,8 @@ impl Store {
         Ok(())
     }
 
-    /// Handles the left shard's response to [`Send::AbsorbRequest`]. Once the merge is confirmed, notifies all replicas of
-    /// `shard` that they are removed.
+    /// Handles the left shard's response to [`Send::AbsorbRequest`]. Once the merge is confirmed, notifies all replicas
+    /// of `shard` that they are removed.
     pub(in crate::store) fn on_absorb_response(&mut self, shard: ShardId, response: Option<RangeReply>) {
         let Some(frozen) = self.jobs.merges.on_absorb_response(shard, response, &self.replicas, &mut self.cx) else {
             return;

@@ -244,8 +244,8 @@ impl PendingSplits {
     }
 
     /// Starts splitting the shard of `replica` at `key`. `ticket` identifies an administrator's request, and is `None`
-    /// for a split that Prophet ordered. If `is_boundary_pinned` is set, the boundary is exactly `key`. Otherwise it is adjusted
-    /// to [a legal boundary](valid_split_key).
+    /// for a split that Prophet ordered. If `is_boundary_pinned` is set, the boundary is exactly `key`. Otherwise it is
+    /// adjusted to [a legal boundary](valid_split_key).
     pub fn split_at(
         &mut self,
         ticket: Option<Ticket>,

@@ -353,8 +353,8 @@ impl Store {
         replica
     }
 
-    /// Deletes the raft state of a replica that is marked as removed. Unlike [`Self::erase_raft_state`], this also gives up the
-    /// replica's key range, and either discards its rows or keeps them as an orphaned range.
+    /// Deletes the raft state of a replica that is marked as removed. Unlike [`Self::erase_raft_state`], this also
+    /// gives up the replica's key range, and either discards its rows or keeps them as an orphaned range.
     fn erase_removed_replica(&mut self, shard: ShardId, batch: &mut Batch) -> Replica {
         let replica = self.replicas.remove(shard);
         let ReplicaState::Removing(open, copied) = replica.state() else {
@@ -369,8 +369,8 @@ impl Store {
     }
 
     /// Deletes the raft state of a quarantined replica, and any interrupted snapshot installation. Unlike in
-    /// [`Self::erase_removed_replica`], all rows become garbage, because a recovery could not trust the rows of a corrupt
-    /// replica.
+    /// [`Self::erase_removed_replica`], all rows become garbage, because a recovery could not trust the rows of a
+    /// corrupt replica.
     fn erase_quarantined_replica(&mut self, shard: ShardId, batch: &mut Batch) -> Result<Replica, EngineError> {
         let erased = self.replicas.remove(shard);
         let ReplicaState::Quarantined(quarantined) = erased.state() else {

@@ -243,9 +243,9 @@ impl ConsistentSnapshots {
         ConsistentSnapshotReply::RevisionsWithTimes(cx.store_id, cx.incarnation, revisions.collect(), times)
     }
 
-    /// Builds the response to [`ConsistentSnapshotStep::ListChangedKeys`]. Since the snapshot was taken, the replica may
-    /// have split off keys or evicted changes from its history. Ranges that it can no longer vouch for are reported as
-    /// changed.
+    /// Builds the response to [`ConsistentSnapshotStep::ListChangedKeys`]. Since the snapshot was taken, the replica
+    /// may have split off keys or evicted changes from its history. Ranges that it can no longer vouch for are reported
+    /// as changed.
     pub fn changed_keys(
         &self,
         id: ConsistentSnapshotId,

@@ -9,7 +9,8 @@ use crate::{
 /// A write counts as small, and gets extra headroom under overload, if its size is at most `requests_bytes_max` divided
 /// by this.
 const SMALL_WRITE_SIZE_DIVISOR: usize = 1024;
-/// Small writes are still accepted until the pending bytes exceed `requests_bytes_max` by `1 / SMALL_WRITE_HEADROOM_DIVISOR` of it.
+/// Small writes are still accepted until the pending bytes exceed `requests_bytes_max` by `1 /
+/// SMALL_WRITE_HEADROOM_DIVISOR` of it.
 const SMALL_WRITE_HEADROOM_DIVISOR: usize = 8;
 
 /// Rejects `op` as overloaded if the store has too many pending requests or bytes.

@@ -29,9 +29,9 @@ const THROTTLE_DELAY_TIMEOUT_DIVISOR: u32 = 4;
 /// The maximum total size in bytes of the throttled writes that one ready cycle lets through. The last write may exceed
 /// the limit. Letting all delayed writes through at once could fill the WAL.
 const RELEASED_BYTES_PER_CYCLE_MAX: Threshold<usize> = threshold!("throttle-release-bytes", 1 << 20);
-/// The bytes of throttled raft appends released in one ready cycle are limited to [`RELEASED_BYTES_PER_CYCLE_MAX`] divided by
-/// this. The limit is lower because appends are not bounded by the clients' requests in flight, and because their data
-/// is written a second time when the entries are applied.
+/// The bytes of throttled raft appends released in one ready cycle are limited to [`RELEASED_BYTES_PER_CYCLE_MAX`]
+/// divided by this. The limit is lower because appends are not bounded by the clients' requests in flight, and because
+/// their data is written a second time when the entries are applied.
 const THROTTLED_APPEND_BYTES_DIVISOR: usize = 8;
 
 /// The writes and raft appends that are delayed until the engine's flush catches up.

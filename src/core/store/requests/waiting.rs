@@ -66,7 +66,8 @@ impl PendingDataRequests {
         self.by_token.len() + self.requests_waiting_outside_raft
     }
 
-    /// Counts a request that waits outside raft, such as for a lock, towards the load limits, until [`Self::stop_counting_as_waiting`].
+    /// Counts a request that waits outside raft, such as for a lock, towards the load limits, until
+    /// [`Self::stop_counting_as_waiting`].
     pub fn count_as_waiting(&mut self, request: &PendingDataRequest) {
         (self.requests_waiting_outside_raft, self.bytes) =
             (self.requests_waiting_outside_raft + 1, self.bytes + write_bytes(&request.op));

@@ -93,7 +93,8 @@ async fn fetch_orphaned_ranges(router: &Router, inventory: &ClusterInventory) ->
     join_all(responses).await.concat()
 }
 
-/// Finds the missing stores whose nodes have quarantined their files; see [`ClusterInventory::stores_with_quarantined_files`].
+/// Finds the missing stores whose nodes have quarantined their files; see
+/// [`ClusterInventory::stores_with_quarantined_files`].
 async fn find_quarantined_stores(router: &Router, inventory: &ClusterInventory) -> BTreeSet<StoreId> {
     let is_missing =
         |store: &&StoreInfo| store.state != StoreState::Removed && !inventory.replicas.contains_key(&store.id);

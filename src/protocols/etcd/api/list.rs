@@ -102,8 +102,8 @@ impl StreamedRangeResponse {
         self.encoded_bytes
     }
 
-    /// Streams the whole response. `response_prefix` is the framed response without the key-value pairs, which can be appended
-    /// because protobuf allows any field order.
+    /// Streams the whole response. `response_prefix` is the framed response without the key-value pairs, which can be
+    /// appended because protobuf allows any field order.
     pub async fn send(
         &self,
         cache: &KeyspaceCache,

@@ -1,8 +1,8 @@
 //! The rows that store etcd keyspaces. Data directories and backups contain them, so their keys and field numbers must
 //! never change.
 //!
-//! Every row key begins with [`RESERVED_RANGE_START`]. For a keyspace, this is followed by `s`, the keyspace's name, a zero byte
-//! and one of these suffixes:
+//! Every row key begins with [`RESERVED_RANGE_START`]. For a keyspace, this is followed by `s`, the keyspace's name, a
+//! zero byte and one of these suffixes:
 //!
 //! | suffix | row | value |
 //! |---|---|---|
@@ -43,7 +43,8 @@ pub fn repair_status_key() -> Bytes {
 }
 
 /// Returns whether `key` and `value` form a valid row of some keyspace. Such a row proves that the etcd layer's key
-/// range is reserved, even if a recovery or a rescue has lost the row at [`RESERVED_RANGE_START`] that records the reservation.
+/// range is reserved, even if a recovery or a rescue has lost the row at [`RESERVED_RANGE_START`] that records the
+/// reservation.
 pub fn is_keyspace_row(key: &[u8], value: &[u8]) -> bool {
     let Some(name) = RowKeyBuilder::keyspace_of(key) else { return false };
     let Some((kind, rest)) = key[RowKeyBuilder::for_keyspace(name).prefix.len()..].split_first() else { return false };

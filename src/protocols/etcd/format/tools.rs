@@ -8,10 +8,10 @@ use super::rows::RowKeyBuilder;
 /// Extends an admin tool's `program` so that it stops all appliers (the tasks that copy a keyspace's log to its per-key
 /// rows) from writing.
 ///
-/// A tool closes a keyspace by removing its [applier row](RowKeyBuilder::applier_id_key). An applier's writes are conditional not on
-/// that row but on the tokens in its [fence rows](RowKeyBuilder::fencing_token_keys), so those must be removed in the same
-/// transaction. Fence rows are also never restored from a backup, because an old token would let a delayed write from
-/// that time succeed.
+/// A tool closes a keyspace by removing its [applier row](RowKeyBuilder::applier_id_key). An applier's writes are
+/// conditional not on that row but on the tokens in its [fence rows](RowKeyBuilder::fencing_token_keys), so those must
+/// be removed in the same transaction. Fence rows are also never restored from a backup, because an old token would let
+/// a delayed write from that time succeed.
 pub fn fence_off_log_appliers(mut program: Program) -> Program {
     let mut lanes = Vec::new();
     for step in &mut program.then {

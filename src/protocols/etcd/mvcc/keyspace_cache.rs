@@ -43,8 +43,8 @@ use crate::{
 /// loads into the cache. Any further rows of that log are fetched when a read needs them.
 const LOG_PAGES_PER_REFRESH_MAX: usize = 8;
 
-/// A node's cache of one keyspace: its head (metadata) row, recent log rows and recently used keys. [`Self::read_linearizable_head`]
-/// refreshes the cache from the cluster.
+/// A node's cache of one keyspace: its head (metadata) row, recent log rows and recently used keys.
+/// [`Self::read_linearizable_head`] refreshes the cache from the cluster.
 pub(crate) struct KeyspaceCache {
     pub shared_resources: Arc<SharedResources>,
     pub keyspace_name: String,
@@ -133,7 +133,8 @@ impl KeyspaceCache {
             && self.may_be_replaced_by_default()
     }
 
-    /// Returns the error for a request to a keyspace that [was replaced](Self::is_replaced_by_default) by the default keyspace.
+    /// Returns the error for a request to a keyspace that [was replaced](Self::is_replaced_by_default) by the default
+    /// keyspace.
     pub fn keyspace_replaced_error() -> Error {
         Error::unavailable("the user has got the keyspace default in place of this one")
     }

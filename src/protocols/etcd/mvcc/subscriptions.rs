@@ -60,7 +60,8 @@ pub(crate) struct EventListener {
 }
 
 /// A registration for the events in a key range, which lasts until it is dropped. It wakes its listener only while it
-/// is *parked*, that is, waiting for its next event after [`Self::try_await_next_event`]. A new subscription is not parked.
+/// is *parked*, that is, waiting for its next event after [`Self::try_await_next_event`]. A new subscription is not
+/// parked.
 pub(crate) struct Subscription {
     subscriptions: Subscriptions,
     pub range: KeyRange,

@@ -29,8 +29,8 @@ use crate::{
 const NO_WATCH_ID: i64 = -1;
 /// The interval of the progress notifications for idle watchers that have set `progress_notify`.
 const PROGRESS_NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
-/// The response size after which [`WatchStream::queue_due_responses`] stops serving further watchers, so that the stream first
-/// waits for its client to read.
+/// The response size after which [`WatchStream::queue_due_responses`] stops serving further watchers, so that the
+/// stream first waits for its client to read.
 const RESPONSE_BYTES_PER_ROUND_MAX: usize = 1 << 20;
 
 /// The reason why a watcher was not created. The client receives the message as the cancel reason.
@@ -50,14 +50,14 @@ enum CreateError {
     TooManyWatchers,
 }
 
-/// The server side of one watch stream. Each call of [`Self::queue_due_responses`] turns the next rows of the keyspace's log into
-/// responses for the stream's watchers.
+/// The server side of one watch stream. Each call of [`Self::queue_due_responses`] turns the next rows of the
+/// keyspace's log into responses for the stream's watchers.
 pub(crate) struct WatchStream<'a> {
     cache: &'a KeyspaceCache,
     listener: EventListener,
     watchers: BTreeMap<i64, Watcher>,
-    /// The ids of the watchers that may have undelivered events. [`Self::queue_due_responses`] looks for events only for these.
-    /// The others sleep until their subscriptions wake them.
+    /// The ids of the watchers that may have undelivered events. [`Self::queue_due_responses`] looks for events only
+    /// for these. The others sleep until their subscriptions wake them.
     awake_watcher_ids: BTreeSet<i64>,
     next_id: i64,
     keyspace_generation: u64,

@@ -98,8 +98,8 @@ impl<'a> Committer<'a> {
         &self.apply_progress
     }
 
-    /// Reads the head (the keyspace's metadata row), and fails with [`Cause::SequencerReplaced`] if another writer has changed
-    /// it.
+    /// Reads the head (the keyspace's metadata row), and fails with [`Cause::SequencerReplaced`] if another writer has
+    /// changed it.
     pub async fn check_still_sequencer(&self) -> Result<(), Error> {
         if self.cache.read_linearizable_head().await? == self.head {
             Ok(())

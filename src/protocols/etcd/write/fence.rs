@@ -169,8 +169,8 @@ impl<'a> FencedWriter<'a> {
         space: DiskSpacePolicy,
     ) -> Result<(), Error> {
         let mut program = self.cache.fenced_write_txn(self.sequencer_id, rows);
-        // Replace the condition that `fenced_write_txn` has set. That condition fences off a deposed writer by checking a
-        // single row that the whole keyspace shares. Check for the fencing token in the row `fence` instead: each
+        // Replace the condition that `fenced_write_txn` has set. That condition fences off a deposed writer by checking
+        // a single row that the whole keyspace shares. Check for the fencing token in the row `fence` instead: each
         // concurrent transaction has its own such row, so they do not contend for a lock.
         program.conditions = vec![(fence.clone(), KeyCondition::Value(encode_number_row_value(token)))];
         probe!(Etcd, "an etcd applier sends a transaction");

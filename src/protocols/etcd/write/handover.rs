@@ -91,8 +91,8 @@ pub(super) fn resign(writer: &KeyspaceWriter, sequencer_id: u64) -> Reply {
 }
 
 /// Replies to a [`Command::Resign`] that the sequencer (the task that orders a keyspace's writes) has not handled
-/// within [`FINISH_BATCH_TIMEOUT`]. Fails with [`Cause::Busy`] if the sequencer is still making progress, and otherwise makes
-/// it resign.
+/// within [`FINISH_BATCH_TIMEOUT`]. Fails with [`Cause::Busy`] if the sequencer is still making progress, and otherwise
+/// makes it resign.
 pub(super) fn resign_if_stalled(writer: &KeyspaceWriter, sequencer_id: u64) -> Result<Reply, Error> {
     let host = writer.host();
     let timeout = host.scale_timeout(SEQUENCER_STALL_TIMEOUT);

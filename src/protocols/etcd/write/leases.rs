@@ -123,8 +123,8 @@ impl LeaseClock {
     }
 
     /// Returns the remaining time of a lease with this `checkpoint` after a failover or an outage. That is at least the
-    /// [`failover_grace_period`], but the lease never outlives its checkpoint by more than one such period. Otherwise frequent
-    /// failovers would keep it alive forever.
+    /// [`failover_grace_period`], but the lease never outlives its checkpoint by more than one such period. Otherwise
+    /// frequent failovers would keep it alive forever.
     fn remaining(self, checkpoint: LeaseCheckpoint, now: Instant) -> Duration {
         let deadline = Duration::from_millis(checkpoint.deadline);
         let time = Duration::from_millis(self.millis_at(now));
@@ -330,8 +330,8 @@ impl Leases {
         }
     }
 
-    /// Returns the earliest lease deadline. Returns `None` during an outage, because [`Self::record_cluster_available`] will
-    /// then extend all deadlines.
+    /// Returns the earliest lease deadline. Returns `None` during an outage, because [`Self::record_cluster_available`]
+    /// will then extend all deadlines.
     pub fn next_expiry(&self, now: Instant) -> Option<Instant> {
         self.by_deadline
             .first()

@@ -155,8 +155,8 @@ impl<'a> Sequencer<'a> {
             let compacted = self.committer.head_row().compacted;
             let outcome = if !jobs.current_batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
                 self.writer.state().begin_job_batch();
-                // Call `end_job_batch` only on success, because it unblocks the keep-alives that wait for this commit. A
-                // failed commit may still take effect, so they must wait until this task has exited.
+                // Call `end_job_batch` only on success, because it unblocks the keep-alives that wait for this commit.
+                // A failed commit may still take effect, so they must wait until this task has exited.
                 self.commit_job_batch(jobs, capacity, now).await.map(|()| self.writer.finish_job_batch())
             } else if now >= next_tick {
                 next_tick = now + now.since(began).min(TICK_INTERVAL);

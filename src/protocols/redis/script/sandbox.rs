@@ -108,8 +108,9 @@ fn evaluate(script: &Script, draft: &mut TxnWorkingSet, budget: &Rc<ScriptBudget
         lua.set_hook(HookTriggers::new().every_nth_instruction(INSTRUCTIONS_PER_BUDGET_CHECK), count)?;
         runner.call(load_function(&lua, &script.source)?)
     })?;
-    // Check the time limit once more after the script has ended. The Lua hook checks it only every `INSTRUCTIONS_PER_BUDGET_CHECK`
-    // instructions, so never for a very short script, and a transaction may have thousands of short scripts.
+    // Check the time limit once more after the script has ended. The Lua hook checks it only every
+    // `INSTRUCTIONS_PER_BUDGET_CHECK` instructions, so never for a very short script, and a transaction may have
+    // thousands of short scripts.
     budget.consume_steps(0)?;
     let (false, Value::Table(error)) = (is_done, &result) else { return reply_builder.convert_lua_value(&result, 0) };
     let reason = reply_builder.string_field(error, "err")?.unwrap_or_else(|| "ERR unknown error".into());

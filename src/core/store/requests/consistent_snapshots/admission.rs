@@ -79,8 +79,8 @@ impl ConsistentSnapshots {
         self.check_view_limit(purpose, cx)
     }
 
-    /// Handles [`crate::wire::ConsistentSnapshotStep::AnnounceSharedSnapshot`]: reserves the next write pause for a shared
-    /// snapshot, and returns how long the coordinator should wait for it.
+    /// Handles [`crate::wire::ConsistentSnapshotStep::AnnounceSharedSnapshot`]: reserves the next write pause for a
+    /// shared snapshot, and returns how long the coordinator should wait for it.
     pub fn reserve_next_write_pause(&mut self, cx: &mut Context) -> ConsistentSnapshotReply {
         self.reserved_for_scans_until = self.next_pause_allowed_at.max(cx.now) + SHARED_SNAPSHOT_RESERVATION_TIMEOUT;
         if cx.now < self.next_pause_allowed_at {

@@ -68,8 +68,8 @@ pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(),
 }
 
 /// Starts repairing the keyspaces, if this node leads the shard of the [row with the repair's
-/// status](rows::repair_status_key). Only that leader may start a repair, because starting one overwrites the row and so
-/// aborts any repair in progress. Several nodes would keep aborting each other.
+/// status](rows::repair_status_key). Only that leader may start a repair, because starting one overwrites the row and
+/// so aborts any repair in progress. Several nodes would keep aborting each other.
 pub(crate) fn start_repair(shared: &Arc<SharedResources>) {
     let host = &shared.host;
     let leads = host.leader_of(&rows::repair_status_key(), 0) == Some(host.cluster_and_node_id().1);
