@@ -4,14 +4,14 @@ use std::{io, sync::Mutex, time::Duration};
 
 use matrixkv_base::{buggify::buggify, types::Instant};
 use matrixkv_client::{
-    Client,
+    Client, ResponseError,
     api::{
         ErrorCode,
         export::{self, ETCD_ROWS_HEADER, Next, Page},
     },
     http::{Answer, ErrorFields, RequestError, format_error_response},
     row_format::{escape, unescape},
-    tool::{ResponseError, parse_json_response},
+    tool::parse_json_response,
 };
 use matrixkv_env::Platform;
 use matrixkv_etcd::rows::{Head, RESERVATION_VALUE, RESERVED_RANGE_START, RowKeyBuilder};

@@ -46,6 +46,7 @@ mod lock;
 mod node;
 mod nodes;
 mod request;
+mod response_error;
 mod retries;
 #[doc(hidden)]
 pub mod route_hint;
@@ -71,6 +72,8 @@ pub use kv::{Client, Page};
 pub use lock::Lock;
 pub use matrixkv_base::wire::{Versioned, When};
 pub use request::{KEY_PATH, key_path};
+#[doc(hidden)]
+pub use response_error::ResponseError;
 pub use rows::Rows;
 #[doc(hidden)]
 pub use sessions::parse_cluster_version;

@@ -13,7 +13,7 @@ use super::{
     http::{Answer, format_error_response},
     nodes::NodePool,
     request::Request,
-    tool::ResponseError,
+    response_error::ResponseError,
 };
 
 /// The pool of all sessions of one client.

@@ -7,7 +7,7 @@
 //! - a command, which has no session, is never resent after an attempt that may have taken effect (test
 //!   `a_single_command_is_sent_once_and_reports_its_unknown_outcome`).
 
-use std::{fmt::Display, sync::Mutex, time::Duration};
+use std::{sync::Mutex, time::Duration};
 
 use matrixkv_base::{
     buggify::buggify,
@@ -23,6 +23,7 @@ use super::{
     http::{Answer, RequestError, format_error_response},
     kv::failure_from_response,
     nodes::NodePool,
+    response_error::ResponseError,
     retries::RetryPolicy,
 };
 pub use super::{request::Request, retries::RetryCounts};
@@ -30,18 +31,6 @@ pub use super::{request::Request, retries::RetryCounts};
 /// Fixed delay between a benchmark's attempts. An exponential backoff would inflate the failover times that it
 /// measures.
 const BENCH_RETRY_DELAY: Duration = Duration::from_millis(2);
-
-/// A node's response is missing, reports an error, or cannot be parsed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct ResponseError(pub String);
-
-impl ResponseError {
-    /// Creates an error that displays `message`.
-    pub fn new(message: impl Display) -> ResponseError {
-        ResponseError(message.to_string())
-    }
-}
 
 /// A cluster client for command-line tools, with failover and retries on any route. Any number of tasks may use it
 /// concurrently.

@@ -32,8 +32,8 @@ use super::{
     node::NodeClient,
     nodes::NodePool,
     request::Request,
+    response_error::ResponseError,
     retries::{BACKOFF_MAX, BACKOFF_MIN},
-    tool::ResponseError,
 };
 use crate::api::watch::{self as api, Code, EventWithResumeToken, Parser, Position};
 

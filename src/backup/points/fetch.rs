@@ -15,10 +15,10 @@ use matrixkv_base::{
     wire::{ConsistentSnapshotId, RevisionSpan},
 };
 use matrixkv_client::{
-    Client,
+    Client, ResponseError,
     api::export::{ChangesPage, ChangesRequest, EscapedRange, Page, RowsRequest},
     row_format::{escape, unescape},
-    tool::{ResponseError, parse_json_response},
+    tool::parse_json_response,
 };
 use matrixkv_env::Platform;
 use serde::{Serialize, de::DeserializeOwned};

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{OpError, Program};
+use super::{OpError, check_value_size};
 
 /// A change to a key's value, which may depend on the old value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ impl Edit {
             Edit::Remove => Ok((None, 0)),
             Edit::Append(tail) => {
                 let value = [old.map_or(&[][..], |old| old), &tail].concat();
-                Program::check_value(value.len(), usize::try_from(bytes_max).unwrap_or(usize::MAX))?;
+                check_value_size(value.len(), usize::try_from(bytes_max).unwrap_or(usize::MAX))?;
                 let length = value.len() as i64;
                 Ok((Some(value.into()), length))
             }

@@ -66,7 +66,7 @@ pub use key::{
     WriteReplyDetail, WriteResult,
 };
 pub use nodes::{EtcdPort, MemberInfo, StoreInfo, StoreState};
-pub use op_error::OpError;
+pub use op_error::{OpError, check_key_size, check_value_size};
 pub use program::{
     Change, KeyCondition, KeyEvaluationState, KeyUse, PROGRAM_KEYS_MAX, Program, ProgramResult, REDIS_TXN_KEYS_MAX,
     Step, StepResult,

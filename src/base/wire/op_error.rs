@@ -37,3 +37,14 @@ pub enum OpError {
         reason: Box<OpError>,
     },
 }
+
+/// Returns an error if `key` is empty or longer than `max` bytes.
+pub fn check_key_size(key: &[u8], max: usize) -> Result<(), OpError> {
+    let bytes = key.len();
+    if (1..=max).contains(&bytes) { Ok(()) } else { Err(OpError::KeySize { bytes, max }) }
+}
+
+/// Returns an error if a value's size, `bytes`, exceeds `max`.
+pub fn check_value_size(bytes: usize, max: usize) -> Result<(), OpError> {
+    if bytes > max { Err(OpError::ValueSize { bytes, max }) } else { Ok(()) }
+}

@@ -148,17 +148,6 @@ fn key_state_mut<'a>(slots: &'a mut [KeyEvaluationState], key: &Bytes) -> &'a mu
 }
 
 impl Program {
-    /// Returns an error if `key` is empty or longer than `max` bytes.
-    pub fn check_key(key: &[u8], max: usize) -> Result<(), OpError> {
-        let bytes = key.len();
-        if (1..=max).contains(&bytes) { Ok(()) } else { Err(OpError::KeySize { bytes, max }) }
-    }
-
-    /// Returns an error if a value's size, `bytes`, exceeds `max`.
-    pub fn check_value(bytes: usize, max: usize) -> Result<(), OpError> {
-        if bytes > max { Err(OpError::ValueSize { bytes, max }) } else { Ok(()) }
-    }
-
     pub(super) fn steps(&self) -> impl DoubleEndedIterator<Item = &Step> {
         self.then.iter().chain(&self.otherwise)
     }

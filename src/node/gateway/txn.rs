@@ -10,7 +10,7 @@ use matrixkv_base::{
     types::{ClusterVersion, reserved::is_reserved_key},
     wire::{
         Change, KeyCondition, KeyUse, ObservedKey, PROGRAM_KEYS_MAX, Program, ProgramResult, REDIS_TXN_KEYS_MAX, Step,
-        When, Write, WriteId, encoded_bytes,
+        When, Write, WriteId, check_key_size, check_value_size, encoded_bytes,
     },
 };
 
@@ -166,7 +166,7 @@ impl Gateway {
     /// Locks one row of the etcd layer for writing. Unlike [`Self::lock`], this is an internal request, so it is
     /// neither authorized nor measured.
     pub(super) async fn lock_etcd_row(&self, key: Bytes) -> Result<LockedKeys, Error> {
-        Program::check_key(&key, self.limits.key_bytes_max).map_err(Error::invalid)?;
+        check_key_size(&key, self.limits.key_bytes_max).map_err(Error::invalid)?;
         self.router.require_store()?;
         let locks = self.transactions.lock(vec![(key, KeyUse::UPDATE)], self.transactions.deadline()).await?;
         Ok(LockedKeys { gateway: self.clone(), locks })
@@ -208,7 +208,7 @@ impl Gateway {
         if keys.len() > keys_max {
             return Err(Error::invalid(format!("a transaction has {} keys; the limit is {keys_max}", keys.len())));
         }
-        keys.try_for_each(|(key, _)| Program::check_key(key, self.limits.key_bytes_max)).map_err(Error::invalid)?;
+        keys.try_for_each(|(key, _)| check_key_size(key, self.limits.key_bytes_max)).map_err(Error::invalid)?;
         self.router.require_registered()?;
         self.router.require_store()
     }

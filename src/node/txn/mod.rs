@@ -28,7 +28,7 @@ use matrixkv_base::{
     config::Limits,
     mutex::lock,
     types::{Incarnation, Instant},
-    wire::{KeyUse, Program, TxnOp, WriteId},
+    wire::{KeyUse, Program, TxnOp, WriteId, check_value_size},
 };
 
 pub use self::gather::UnlockedRead;
@@ -171,7 +171,7 @@ impl Transactions {
 
     /// Returns an error if a value of `bytes` bytes exceeds the value size limit.
     pub fn check_value_size(&self, bytes: usize) -> Result<(), Error> {
-        Program::check_value(bytes, self.limits.value_bytes_max).map_err(Error::invalid)
+        check_value_size(bytes, self.limits.value_bytes_max).map_err(Error::invalid)
     }
 
     /// Returns an error if `bytes` bytes of keys and values do not fit into one raft entry.

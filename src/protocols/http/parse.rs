@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use matrixkv_base::{
     config::{Limits, parse_user_duration},
     types::ShardId,
-    wire::{ConsistentSnapshotId, Edit, Program, Ttl},
+    wire::{ConsistentSnapshotId, Edit, Ttl, check_key_size, check_value_size},
 };
 use serde_json::{Map, Value};
 
@@ -248,11 +248,11 @@ fn check_key(key: &str, limits: &Limits) -> Result<(), ApiError> {
 pub(super) fn check_key_bytes(name: &str, key: &[u8], limits: &Limits) -> Result<(), ApiError> {
     // Do not echo an oversized key in the response.
     let echo = if key.is_empty() { name } else { "" };
-    Program::check_key(key, limits.key_bytes_max).map_err(|error| ApiError::bad_request(echo, error.to_string()))
+    check_key_size(key, limits.key_bytes_max).map_err(|error| ApiError::bad_request(echo, error.to_string()))
 }
 
 pub(super) fn check_value_bytes(key: &str, bytes: usize, limits: &Limits) -> Result<(), ApiError> {
-    Program::check_value(bytes, limits.value_bytes_max)
+    check_value_size(bytes, limits.value_bytes_max)
         .map_err(|error| ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, key, error.to_string()))
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use matrixkv_base::{
     config::Limits,
-    wire::{Change, KeyUse, ObservedKey, OpError, Program},
+    wire::{Change, KeyUse, ObservedKey, OpError, check_key_size, check_value_size},
 };
 use matrixkv_node::error::Error;
 
@@ -104,8 +104,8 @@ impl KeyCommand {
     /// Checks the command's keys and values against the size limits.
     pub fn check_sizes(&self, limits: &Limits) -> Result<(), OpError> {
         if let KeyCommand::Rename { from, to, .. } | KeyCommand::Copy { from, to, .. } = self {
-            Program::check_key(from, limits.key_bytes_max)?;
-            Program::check_key(to, limits.key_bytes_max)?;
+            check_key_size(from, limits.key_bytes_max)?;
+            check_key_size(to, limits.key_bytes_max)?;
         }
         check_part_sizes(self.single_key_commands(), limits)
     }
@@ -114,9 +114,9 @@ impl KeyCommand {
 /// Checks the keys and values of single-key commands against the size limits.
 pub(super) fn check_part_sizes(parts: &[(Bytes, SingleKeyCommand)], limits: &Limits) -> Result<(), OpError> {
     for (key, command) in parts {
-        Program::check_key(key, limits.key_bytes_max)?;
+        check_key_size(key, limits.key_bytes_max)?;
         if let SingleKeyCommand::Set { value, .. } | SingleKeyCommand::SetIf { value, .. } = command {
-            Program::check_value(value.len(), limits.value_bytes_max)?;
+            check_value_size(value.len(), limits.value_bytes_max)?;
         }
     }
     Ok(())
@@ -124,7 +124,7 @@ pub(super) fn check_part_sizes(parts: &[(Bytes, SingleKeyCommand)], limits: &Lim
 
 /// Returns whether `key` has a length that the store accepts.
 pub(super) fn is_storable(key: &[u8], limits: &Limits) -> bool {
-    Program::check_key(key, limits.key_bytes_max).is_ok()
+    check_key_size(key, limits.key_bytes_max).is_ok()
 }
 
 /// The working copy of a transaction's keys, with the effects of the commands evaluated so far.

@@ -1,8 +1,35 @@
-//! Maps errors to Redis error replies. Clients act on the first word of the reply.
+//! The errors of commands, and their Redis error replies. Clients act on the first word of a reply.
 
 use matrixkv_node::error::{Cause, Error, Outcome};
 
 use super::resp::Reply;
+
+/// The reason why a command is rejected before it runs. It displays as the text of the error reply.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum InvalidCommand {
+    #[error("ERR syntax error")]
+    Syntax,
+    /// The command names a database other than 0.
+    #[error("ERR DB index is out of range")]
+    DbIndexOutOfRange,
+    #[error("ERR value is not an integer or out of range")]
+    NotInteger,
+    /// Any other reason. The text starts with an error code, such as `ERR`.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<&str> for InvalidCommand {
+    fn from(text: &str) -> InvalidCommand {
+        InvalidCommand::Other(text.to_owned())
+    }
+}
+
+impl From<InvalidCommand> for Reply {
+    fn from(error: InvalidCommand) -> Reply {
+        Reply::Error(error.to_string())
+    }
+}
 
 /// Returns the error reply for a failed command. `is_unpipelined` is whether the client waits for this reply before it
 /// sends anything else.

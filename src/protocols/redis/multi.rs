@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use matrixkv_base::wire::{FoundValue, ObservedKey, Program};
+use matrixkv_base::wire::{FoundValue, ObservedKey, check_key_size};
 use matrixkv_node::{budget::PoolExhausted, error::Error};
 
 use super::{
@@ -92,7 +92,7 @@ impl WatchedKeys {
     async fn read_keys(&self, keys: BTreeMap<Bytes, bool>, batch: &CommandBatch) -> Result<ObservedKeys, CommandError> {
         let bytes_max = batch.gateway.limits.key_bytes_max;
         keys.keys()
-            .try_for_each(|key| Program::check_key(key, bytes_max))
+            .try_for_each(|key| check_key_size(key, bytes_max))
             .map_err(|error| Error::invalid(error.to_string()))?;
         let count = self.observed_keys.len() + keys.len();
         batch.check_key_count(count)?;

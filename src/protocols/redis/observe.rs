@@ -13,11 +13,7 @@ use matrixkv_base::{
 };
 use matrixkv_node::gateway::Gateway;
 
-use super::{
-    name::CommandName,
-    parse::{InvalidCommand, to_keyword},
-    resp::Reply,
-};
+use super::{error::InvalidCommand, name::CommandName, parse::to_keyword, resp::Reply};
 
 /// The number of entries that `SLOWLOG GET` returns by default.
 const SLOWLOG_DEFAULT_COUNT: usize = 10;

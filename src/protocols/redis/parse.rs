@@ -8,6 +8,7 @@ use matrixkv_base::wire::{Ttl, When, parse_integer};
 use super::{
     draft::{KeyCommand, ReplyCombiner},
     empty_key::to_stored_key,
+    error::InvalidCommand,
     name::CommandName,
     resp::Reply,
     single_key::{ExpireCondition, SetReplyKind, SingleKeyCommand, TimeUnit},
@@ -27,33 +28,6 @@ pub(super) enum Command {
     /// A command without key arguments, or a script or `WATCH`, with its arguments. For [`CommandName::Unknown`], the
     /// list starts with the command name.
     Other(CommandName, Vec<Bytes>),
-}
-
-/// The reason why a command is rejected before it runs. It displays as the text of the error reply.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum InvalidCommand {
-    #[error("ERR syntax error")]
-    Syntax,
-    /// The command names a database other than 0.
-    #[error("ERR DB index is out of range")]
-    DbIndexOutOfRange,
-    #[error("ERR value is not an integer or out of range")]
-    NotInteger,
-    /// Any other reason. The text starts with an error code, such as `ERR`.
-    #[error("{0}")]
-    Other(String),
-}
-
-impl From<&str> for InvalidCommand {
-    fn from(text: &str) -> InvalidCommand {
-        InvalidCommand::Other(text.to_owned())
-    }
-}
-
-impl From<InvalidCommand> for Reply {
-    fn from(error: InvalidCommand) -> Reply {
-        Reply::Error(error.to_string())
-    }
 }
 
 /// The arguments of a command.

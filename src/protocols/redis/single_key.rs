@@ -4,11 +4,13 @@
 use std::{cmp::Ordering, fmt::Display};
 
 use bytes::Bytes;
-use matrixkv_base::wire::{Edit, KeyUse, Op, OpResult, Program, Step, StepResult, Ttl, When, Write, WriteReplyDetail};
+use matrixkv_base::wire::{
+    Edit, KeyUse, Op, OpResult, Step, StepResult, Ttl, When, Write, WriteReplyDetail, check_value_size,
+};
 
 use super::{
     decimal,
-    parse::InvalidCommand,
+    error::InvalidCommand,
     resp::Reply,
     slot::{Expiry, WallClockReading, WorkingKey, expires_at_ms, millis_left},
 };
@@ -347,7 +349,7 @@ fn increment_by(working_key: &mut WorkingKey, by: i64, value_bytes_max: usize) -
 
 fn write_at(working_key: &mut WorkingKey, at: usize, part: &[u8], value_bytes_max: usize) -> Reply {
     let length = working_key.value_length().max(at.saturating_add(part.len()));
-    if let Err(reason) = Program::check_value(length, value_bytes_max) {
+    if let Err(reason) = check_value_size(length, value_bytes_max) {
         // Include the Redis wording, which clients recognise.
         return error(format_args!("{reason} (string exceeds maximum allowed size)"));
     }

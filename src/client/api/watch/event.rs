@@ -6,7 +6,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::tool::ResponseError;
+use crate::response_error::ResponseError;
 
 /// The maximum size of one event that a [`Parser`] accepts. Escapes and base64 can make a value up to eight times
 /// longer.

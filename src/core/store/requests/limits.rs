@@ -3,7 +3,7 @@
 use super::waiting::PendingDataRequests;
 use crate::{
     store::StoreConfig,
-    wire::{Op, Program, RangeOp, Refusal, TxnOp},
+    wire::{Op, RangeOp, Refusal, TxnOp, check_key_size, check_value_size},
 };
 
 /// A write counts as small, and gets extra headroom under overload, if its size is at most `requests_bytes_max` divided
@@ -54,9 +54,9 @@ pub fn check_limits(op: &Op, config: &StoreConfig) -> Result<(), Refusal> {
     // lowered.
     let is_page = matches!(op, Op::Scan { .. } | Op::Export { .. });
     if !is_page {
-        Program::check_key(op.key(), config.key_bytes_max)?;
+        check_key_size(op.key(), config.key_bytes_max)?;
     }
-    Program::check_value(op.value_bytes(), config.value_bytes_max)?;
+    check_value_size(op.value_bytes(), config.value_bytes_max)?;
     match op {
         Op::Scan { range, .. } if !range.end.is_empty() && range.end < range.start => {
             Err(Refusal::invalid("the end of the scan is before its start".into()))
@@ -72,7 +72,7 @@ fn check_transaction(op: &TxnOp, config: &StoreConfig) -> Result<(), Refusal> {
     let key_max = config.key_bytes_max;
     let value_max = config.value_bytes_max;
     let mut keys = op.keys().filter(|key| Some(*key) != primary && !op.finishes_txn());
-    keys.try_for_each(|key| Program::check_key(key, key_max))?;
+    keys.try_for_each(|key| check_key_size(key, key_max))?;
     let Some(program) = op.program() else { return Ok(()) };
-    program.value_lengths().try_for_each(|bytes| Program::check_value(bytes, value_max)).map_err(Refusal::from)
+    program.value_lengths().try_for_each(|bytes| check_value_size(bytes, value_max)).map_err(Refusal::from)
 }

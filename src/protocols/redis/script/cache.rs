@@ -18,8 +18,9 @@ use super::{
 use crate::{
     batch::{CommandBatch, CommandError},
     empty_key,
+    error::InvalidCommand,
     name::CommandName,
-    parse::{InvalidCommand, integer_argument, to_keyword},
+    parse::{integer_argument, to_keyword},
     resp::Reply,
 };
 

@@ -20,9 +20,10 @@ use super::{
 use crate::{
     draft::{KeyCommand, TxnWorkingSet},
     empty_key,
+    error::InvalidCommand,
     name::CommandName,
     other_types::unsupported_type_hint,
-    parse::{Command, InvalidCommand, check_database, parse, printable_prefix},
+    parse::{Command, check_database, parse, printable_prefix},
     resp::Reply,
     server,
 };
