@@ -10,7 +10,7 @@ fn main() {
     let commit = env::var("MATRIXKV_COMMIT").ok().filter(|commit| !commit.is_empty()).or_else(commit_of_checkout);
     let commit = commit.map_or_else(String::new, |commit| format!(" ({commit})"));
     println!("cargo::rustc-env=MATRIXKV_VERSION={}{commit}", env!("CARGO_PKG_VERSION"));
-    println!("cargo::rustc-env=MATRIXKV_PROFILE={}", env::var("PROFILE").expect("cargo sets PROFILE"));
+    println!("cargo::rustc-env=BUILD_PROFILE={}", env::var("PROFILE").expect("cargo sets PROFILE"));
 }
 
 fn commit_of_checkout() -> Option<String> {

@@ -124,7 +124,7 @@ fn the_demo_serves_survives_a_kill_and_stops() {
     if is_redis_free {
         within("the usual port of Redis serves without node0", || reads_as_redis(REDIS_PORTS[0]));
     }
-    assert_eq!(printed.iter().any(|line| line.contains("development build")), env!("MATRIXKV_PROFILE") == "debug");
+    assert_eq!(printed.iter().any(|line| line.contains("development build")), env!("BUILD_PROFILE") == "debug");
 
     signal("-INT", demo.0.id());
     assert_eq!(wait(&mut demo.0).code(), Some(0));

@@ -247,7 +247,7 @@ fn print_instructions(nodes: &[Node], has_usual_redis_port: bool) {
         true => "redis-cli get k1".to_owned(),
         false => format!("redis-cli -p {} get k1", redis_port_of(second.number)),
     };
-    let build = match env!("MATRIXKV_PROFILE") == "debug" {
+    let build = match env!("BUILD_PROFILE") == "debug" {
         true => "This is a development build, which is slower: measure only one made with --release.\n",
         false => "",
     };
