@@ -32,7 +32,7 @@ fn ctl_merges_a_small_shard_and_refuses_others() {
     done(&node, &["set", "h", "right", "--ttl", "1h"]);
     let (version, merged) = (done(&node, &["get", "h", "--print-version"]), id(&shard_at(&node, "g")).to_string());
 
-    for (key, why) in [("h", "no border"), ("", "key"), ("t", "smaller")] {
+    for (key, why) in [("h", "no border"), ("", "key"), ("t", "too large to merge")] {
         let (code, _, stderr) = ctl(&node, &["merge", key, "--wait", "20"]);
         assert!(code == 1 && stderr.contains(why), "{key}: {code} {stderr}");
     }

@@ -58,7 +58,7 @@ fn the_check_tries_addresses_and_the_folder() {
 
     let address = format!("{}:20001", plan.host);
     let taken = TcpListener::bind(&address).unwrap();
-    assert_checked(&plan, 0, &format!("would fail: addr-raft: cannot listen on {address}"));
+    assert_checked(&plan, 0, &format!("would currently fail: addr-raft: cannot listen on {address}"));
     drop(taken);
     let mapped = format!("[::ffff:{}]:20001", plan.host);
     if TcpListener::bind(&mapped).is_ok() {
@@ -75,7 +75,7 @@ fn the_check_tries_addresses_and_the_folder() {
 fn the_check_compares_the_file_with_the_folder_and_spares_a_running_node() {
     let folder = Folder::new();
     let node = single(&folder, "");
-    assert_checked(&node.plan, 0, "would fail: dir-data");
+    assert_checked(&node.plan, 0, "would currently fail: dir-data");
     assert!(node.writes("k", "v"));
     let plan = node.kill();
     let before = fs::read(plan.data().join("store.redb")).unwrap();

@@ -370,7 +370,7 @@ async fn strangers_and_cut_frames_do_no_harm() {
     let last = frames.len() - 1;
     frames[last] ^= 1;
     talk(&b.address, frames).await;
-    assert!(b.refused().await.1.contains("damaged"));
+    assert!(b.refused().await.1.contains("checksum mismatch"));
 
     let mut a = Node::start(identity(3, 9, 1)).await;
     a.network.send(Channel::Client, &b.address, question(2));

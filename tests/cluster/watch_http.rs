@@ -276,7 +276,7 @@ fn a_wrong_watch_gets_a_clear_error() {
     for (query, part) in [
         (format!("token={}", &token[..token.len() - 1]), "cut off or altered"),
         (format!("token={altered}"), "cut off or altered"),
-        (format!("token={foreign}"), "of cluster 7"),
+        (format!("token={foreign}"), "belongs to cluster 7"),
         (format!("token={token}&prefix=b"), "other keys"),
         (format!("token={token}&list=true"), "list=false"),
         ("token=".into(), "cut off"),

@@ -10,7 +10,7 @@ use matrixkv_base::{
     types::{ClusterVersion, reserved::is_reserved_key},
     wire::{
         Change, KeyCondition, KeyUse, ObservedKey, PROGRAM_KEYS_MAX, Program, ProgramResult, REDIS_TXN_KEYS_MAX, Step,
-        When, Write, WriteId, check_key_size, check_value_size, encoded_bytes,
+        When, Write, WriteId, check_key_size, encoded_bytes,
     },
 };
 

@@ -10,7 +10,6 @@ use super::{
     empty_key::to_stored_key,
     error::InvalidCommand,
     name::CommandName,
-    resp::Reply,
     single_key::{ExpireCondition, SetReplyKind, SingleKeyCommand, TimeUnit},
     slot::Expiry,
 };

@@ -73,7 +73,7 @@ mod tests {
         };
         assert!(describe(NodeComponent::Store, &[("splits", 1)]).unwrap().contains("node2 still has splits: 1"));
         assert!(
-            describe(NodeComponent::Store, &[]).unwrap().contains("has not reported the unfinished work of its Calls")
+            describe(NodeComponent::Store, &[]).unwrap().contains("has not reported the unfinished work of its Rpcs")
         );
         assert_eq!(describe(NodeComponent::Rpcs, &[]), None);
         assert_eq!(describe(NodeComponent::Store, &[("splits", 1)]), None);
