@@ -110,7 +110,7 @@ fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<InspectionR
             return print_salvage(given, || SalvagedRows::open(new_disk, &path)).map(|()| None);
         }
         Err(EngineError::CorruptFile(_, reason)) => {
-            bail!("{} cannot be opened: {reason}; --rows prints what can be read", path.display());
+            bail!("{reason}; --rows prints what can be read");
         }
         opened => opened?,
     };

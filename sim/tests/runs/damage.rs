@@ -40,7 +40,7 @@ pub fn files_are_damaged_on_two_nodes() {
 
 /// A node that has met a damaged page may meet it again only in the turn of a shard, whose replica is a witness from
 /// then on. Any other read would end the node again and again. These seeds have disks whose cache misses.
-fn only_turns_meet_the_page_again(seed: u64) {
+fn only_ready_cycles_meet_the_page_again(seed: u64) {
     let knobs = Knobs::draw_lasting(COLD_SEED).enduring(LastingFault::DamagedFiles { nodes: 2 });
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("damage-{seed}-{}.log", std::process::id()));
     let options = Options::of_plan(Knobs { seed, ..knobs }, Plan::empty(millis(7500)));
@@ -49,7 +49,7 @@ fn only_turns_meet_the_page_again(seed: u64) {
     std::fs::remove_file(path).unwrap();
     assert_eq!(report.verdict(), Verdict::Passed, "{report}");
     let mut damaged = BTreeSet::new();
-    for line in log.lines().filter(|line| line.contains("ERROR a file is damaged")) {
+    for line in log.lines().filter(|line| line.contains("ERROR a data file is corrupt")) {
         let is_first = damaged.insert(line.split_whitespace().nth(1));
         assert!(is_first || line.contains("in a turn of shard-"), "{line}");
     }
@@ -60,14 +60,14 @@ fn only_turns_meet_the_page_again(seed: u64) {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_witness_reads_no_rows_ahead_of_its_entries() {
-    only_turns_meet_the_page_again(COLD_SEED);
+    only_ready_cycles_meet_the_page_again(COLD_SEED);
 }
 
 /// With an even seed the key is only read. Aims at recovery.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_witness_reads_no_rows_ahead_of_a_request() {
-    only_turns_meet_the_page_again(8);
+    only_ready_cycles_meet_the_page_again(8);
 }
 
 /// No copy is left, and a committed write needs the value. The shard has a second such value, which keeps the followers
