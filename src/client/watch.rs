@@ -1,7 +1,7 @@
 //! Client-side watches, which resume on another node when their current node fails.
 //!
 //! Invariant: a watch's position is right after the last event that the application has consumed. Events that were
-//! received but not consumed are dropped with their connection, and are delivered again (check W).
+//! received but not consumed are dropped with their connection, and are delivered again (simulator check `Watch`).
 
 use std::{
     pin::Pin,

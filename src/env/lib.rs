@@ -30,8 +30,8 @@
 //! - an envelope may be lost, delayed, duplicated or reordered; [`NetworkEvent`] reports the failures that are detected
 //!   (test `a_request_is_delivered_or_dropped_at_most_once`);
 //! - time is monotonic within one run of a node, and reaches replicated state only through a leader's log entries (test
-//!   `rngs_differ_and_clock_advances`, check A);
-//! - written data are durable after `sync`, and directory entries after `sync_dir` (check D).
+//!   `rngs_differ_and_clock_advances`, simulator check `Applied`);
+//! - written data are durable after `sync`, and directory entries after `sync_dir` (simulator check `Durable`).
 
 mod allow_list;
 mod dns_cache;

@@ -41,9 +41,9 @@
 //! - the new incarnation (start count) is durable before the node sends the first byte (by construction);
 //! - a message from another node reaches the store, Prophet or a pending call only through [`inbound::fencing`] (test
 //!   `strangers_are_refused_and_nothing_changes`);
-//! - a node that a running cluster has contacted never bootstraps another cluster (check R);
+//! - a node that a running cluster has contacted never bootstraps another cluster (simulator check `Ranges`);
 //! - the node exits if its disk fails or hangs, whereas corruption is handled by [`corruption`] (test
-//!   `watchdog_detects_a_hung_read`, check `stopped`).
+//!   `watchdog_detects_a_hung_read`, simulator check `Stopped`).
 
 mod accept_delay;
 pub mod access;

@@ -36,11 +36,11 @@ fn each_stated_invariant_names_a_check_that_exists() {
     let sources: Vec<_> = FOLDERS.iter().flat_map(|folder| files(folder, "rs")).collect();
     let tests = [sources.clone(), files("tests", "rs"), files("sim/tests", "rs"), files("sim/etcd", "rs")].concat();
     let tests: String = tests.iter().map(|path| read(path)).collect();
-    let letters = read(&root.join("sim/story/src/invariant.rs"));
+    let simulator_checks = read(&root.join("sim/story/src/invariant.rs"));
     let exists = |check: &str, path: &Path| match check.replace('`', "").split(' ').collect::<Vec<_>>()[..] {
         ["asserted"] => has_assertion(path),
         ["asserted", "in", file] => sources.iter().any(|other| other.ends_with(file) && has_assertion(other)),
-        ["check", letter] => letters.contains(&format!("=> \"{letter}\"")),
+        ["simulator", "check", name] => simulator_checks.contains(&format!("Invariant::{name} =>")),
         ["workload", name] => root.join("sim/src/tools/workload").join(name).is_dir(),
         ["story", name] => root.join(format!("tests/stories/{name}.txt")).exists(),
         ["test", name] => tests.contains(&format!("fn {name}(")),

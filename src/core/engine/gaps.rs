@@ -6,7 +6,7 @@
 //! and the rows stay in place, so snapshots, splits, merges and expiry are unaffected.
 //!
 //! Invariant: the gaps of a view contain only hollow rows in that view (test `scans_that_seek_past_gaps_miss_no_row`,
-//! check L).
+//! simulator check `Linearizable`).
 
 use std::{
     ops::Bound,

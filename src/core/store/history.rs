@@ -4,7 +4,7 @@
 //!
 //! The *floor* of a key is the revision above which its history is complete.
 //!
-//! Invariant: a history has every change of a key above the floor of that key (check W, workload `backups`).
+//! Invariant: a history has every change of a key above the floor of that key (simulator check `Watch`, workload `backups`).
 
 use std::{
     collections::{BTreeSet, VecDeque},

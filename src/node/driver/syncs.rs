@@ -1,7 +1,7 @@
 //! Syncs a driver's staged batches in the background, and holds back the messages that depend on them.
 //!
 //! Invariant: a message that must follow a commit is sent only after all earlier batches that need a sync have been
-//! synced (asserted in `driver/drive.rs`, check D).
+//! synced (asserted in `driver/drive.rs`, simulator check `Durable`).
 
 use std::{collections::VecDeque, future::pending, path::Path};
 

@@ -6,7 +6,7 @@
 //! changing falls back to the next shared consistent snapshot.
 //!
 //! Invariants:
-//! - a response equals the committed state at one moment during its request (check T);
+//! - a response equals the committed state at one moment during its request (simulator check `Transactions`);
 //! - a response with a single part takes one request, and a scan whose keys are not being written pauses no store (test
 //!   `scans_of_keys_that_nobody_writes_pause_no_store`).
 

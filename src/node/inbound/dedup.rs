@@ -1,7 +1,7 @@
 //! Deduplication: a request is proposed once, however often the network delivers its envelope.
 //!
 //! Invariants:
-//! - each sequence number of a sender's incarnation is accepted at most once (check L);
+//! - each sequence number of a sender's incarnation is accepted at most once (simulator check `Linearizable`);
 //! - an envelope from an earlier incarnation of its sender is never accepted (asserted);
 //! - memory is bounded: all sequence numbers up to a floor count as seen. That can lose a response, but never repeats a
 //!   write (asserted).

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - a request is relayed once, and never through a second relay (by construction);
-//! - [`Response::NotForwarded`] is returned only for a request that has not left this node (check L).
+//! - [`Response::NotForwarded`] is returned only for a request that has not left this node (simulator check `Linearizable`).
 
 use std::{sync::Arc, time::Duration};
 

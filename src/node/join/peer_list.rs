@@ -4,7 +4,7 @@
 //! Invariant: at most one of the nodes that share a list bootstraps a cluster. It is the first host in the list, and
 //! only after every other host has responded that it has the same list and no cluster. A missing response never counts,
 //! because an unreachable peer may hold all the data (test
-//! `only_first_peer_bootstraps_and_only_after_all_respond`, check R).
+//! `only_first_peer_bootstraps_and_only_after_all_respond`, simulator check `Ranges`).
 
 use std::time::Duration;
 

@@ -3,10 +3,10 @@
 //!
 //! Invariants:
 //! - a write is retried only if a response or the network proves that it had no effect, or if it has an id (asserted);
-//! - a read may be retried at any time (check L);
+//! - a read may be retried at any time (simulator check `Linearizable`);
 //! - refusals carry routes, so that a node learns them without Prophet (asserted in `requests/mod.rs`);
 //! - a request relayed through a third node has the same three outcomes as a direct one: done, not done or unknown
-//!   (check L).
+//!   (simulator check `Linearizable`).
 
 mod address_book;
 mod admission;

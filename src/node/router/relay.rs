@@ -7,7 +7,7 @@
 //! Invariants:
 //! - a call takes a single path, and is sent once on each hop (by construction);
 //! - a relayed call fails with [`CallError::NotSent`] only if this node or the relay knows that it was never sent
-//!   (check L).
+//!   (simulator check `Linearizable`).
 
 use std::{
     collections::BTreeMap,

@@ -3,7 +3,7 @@
 //!
 //! Invariant: users and settings never revert to an older state. Prophet's leader checks with a quorum before it sends
 //! them, this node has only one fetch in flight and accepts no older version, and no request is authorized by a user
-//! list that a restart would lose (asserted, check `access`).
+//! list that a restart would lose (asserted, simulator check `Access`).
 
 use std::{
     sync::{

@@ -4,7 +4,7 @@
 //!
 //! Invariants:
 //! - a watcher's queue receives, in order, every change to its keys after the position that its subscription returned,
-//!   or an entry that describes the gap (check W);
+//!   or an entry that describes the gap (simulator check `Watch`);
 //! - the feed takes its positions only from stores, so no client's resume token can make other watchers miss a change
 //!   (by construction);
 //! - the number of polls depends on the number of watched shards, not on the number of watchers (by construction);

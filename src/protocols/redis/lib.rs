@@ -33,7 +33,7 @@
 //! - the commands of a connection take effect in order, see `pipeline`. After a write fails with `UNKNOWN` or
 //!   `NOTDONE`, the later writes that have already arrived are rejected (test
 //!   `short_requests_take_little_memory_and_time`);
-//! - a command on explicit keys is either atomic or rejected, and so is `MULTI` (check T);
+//! - a command on explicit keys is either atomic or rejected, and so is `MULTI` (simulator check `Transactions`);
 //! - requests and replies are charged to the memory budget while they are built, except for a few kilobytes per
 //!   connection. A write reserves the memory for its reply before it takes effect (test
 //!   `pipelines_are_longer_than_the_memory_for_requests_and_replies`).

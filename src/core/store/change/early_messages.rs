@@ -4,7 +4,7 @@
 //! - memory is bounded by limits on the number of replicas, the messages per replica, and the size of a message (test
 //!   `memory_is_bounded`);
 //! - the latest message of each sender and type is kept (test `keeps_latest_message_per_sender_and_type`);
-//! - a dropped message only costs time, because its sender retries (check V).
+//! - a dropped message only costs time, because its sender retries (simulator check `Converged`).
 
 use std::collections::BTreeMap;
 

@@ -11,9 +11,9 @@
 //!   `lifecycle/mod.rs`);
 //! - a replica without data is created only over keys that no other replica holds. A vote request for a new shard can
 //!   arrive before this store has applied the split. In that case, vote requests and the leader's first append are
-//!   buffered, and other messages are dropped (check R);
+//!   buffered, and other messages are dropped (simulator check `Ranges`);
 //! - a removal specifies one replica id, and is honoured only if its `conf_ver` is newer than the newest membership
-//!   known to include that replica (check R);
+//!   known to include that replica (simulator check `Ranges`);
 //! - a removal proves that another copy exists only for the keys that its sender holds. A replica that has missed a
 //!   split holds more keys (story `a_removed_replica_keeps_the_keys_that_it_never_split_off`).
 

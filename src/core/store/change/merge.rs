@@ -3,7 +3,7 @@
 //! side.
 //!
 //! Invariants:
-//! - every leader of a frozen shard sends the rows, so a merge survives elections (check V);
+//! - every leader of a frozen shard sends the rows, so a merge survives elections (simulator check `Converged`);
 //! - the replicas of a frozen shard are told to remove themselves only once all members of the left shard have its rows
 //!   (test `shards_grow_and_shrink_while_their_merges_are_harmed`).
 

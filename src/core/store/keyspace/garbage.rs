@@ -7,7 +7,7 @@
 //! [spared](GarbageRanges::add_with_grace_period) for a grace period first.
 //!
 //! Invariant: a range becomes garbage in the batch that removes its owner. The range of an unfinished snapshot is
-//! marked as garbage on disk from its first row on (check R).
+//! marked as garbage on disk from its first row on (simulator check `Ranges`).
 
 use std::collections::BTreeMap;
 

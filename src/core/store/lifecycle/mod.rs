@@ -26,7 +26,7 @@
 //! - a shard has at most one replica on a store, in exactly one state (asserted in `lifecycle/replica.rs`);
 //! - a single batch deletes a replica's log, hard state and metadata and writes its tombstone, so no replica with that
 //!   id or a lower one can be recreated. The replica's rows become garbage where another copy of their keys is known,
-//!   and an [orphaned range](super::keyspace::orphaned_ranges) otherwise (asserted, check R).
+//!   and an [orphaned range](super::keyspace::orphaned_ranges) otherwise (asserted, simulator check `Ranges`).
 
 pub mod replica;
 

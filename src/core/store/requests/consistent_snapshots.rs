@@ -4,10 +4,10 @@
 //! Invariants:
 //! - a shard joins the snapshot only if its log has not changed between pinning the view and the coordinator's
 //!   `Resume`, and a quorum confirms its leader afterwards. A pause that ends early therefore causes a retry, but never
-//!   an inconsistency (story `a_deposed_leader_has_no_piece_of_a_cut`, check T);
-//! - writes are paused for at most a tenth of the time (asserted, check V);
+//!   an inconsistency (story `a_deposed_leader_has_no_piece_of_a_cut`, simulator check `Transactions`);
+//! - writes are paused for at most a tenth of the time (asserted, simulator check `Converged`);
 //! - while an administrator is requesting a snapshot, no other user's snapshot starts a pause (asserted);
-//! - the number of pinned views is limited, and an idle view is soon released (asserted, check V).
+//! - the number of pinned views is limited, and an idle view is soon released (asserted, simulator check `Converged`).
 
 mod admission;
 

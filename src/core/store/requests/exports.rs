@@ -4,7 +4,7 @@
 //! - all pages come from the view of the first page, whatever happens to the shard meanwhile (story
 //!   `an_export_shows_one_moment`);
 //! - the number of pinned views is limited, and an idle view is soon released, because a view prevents the reuse of
-//!   disk space and keeps rows in memory (asserted, check V).
+//!   disk space and keeps rows in memory (asserted, simulator check `Converged`).
 
 use std::collections::BTreeMap;
 

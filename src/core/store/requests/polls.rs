@@ -7,7 +7,7 @@
 //!   keys may change in the shard that takes them over (asserted);
 //! - a poll wakes no raft group and reads no row (by construction);
 //! - while a poll waits, its position advances with the revisions of its shards, so it is unaffected when changes of
-//!   other keys are evicted from the history (check W).
+//!   other keys are evicted from the history (simulator check `Watch`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

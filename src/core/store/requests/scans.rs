@@ -2,7 +2,7 @@
 //! and views are immutable, so any thread reads the same page.
 //!
 //! Invariant: a detached scan returns only a page that needs nothing but the view. A scan that finds a lock, an expired
-//! key or corruption goes back to the store as a new request, and is then read in a ready cycle (check L).
+//! key or corruption goes back to the store as a new request, and is then read in a ready cycle (simulator check `Linearizable`).
 
 use super::{
     read::{SCAN_BYTES_MAX, TtlReadTimestamps, page_limits},

@@ -6,7 +6,7 @@
 //! - a replica is inactive while its data is being replaced: it receives no ticks or messages, and rejects requests. It
 //!   is not destroyed either, unless it is quarantined (story `no_read_sees_a_half_installed_snapshot`);
 //! - an installation begins only if raft will accept the snapshot, and nothing can change that before it finishes
-//!   (check `quarantined`);
+//!   (simulator check `Quarantined`);
 //! - staged rows are moved only after all old rows are deleted. The batch that moves the first row also records that
 //!   the deletion is complete (story `an_installation_survives_crashes`);
 //! - the installation record is deleted in the batch in which raft accepts the snapshot, or in the batch that destroys

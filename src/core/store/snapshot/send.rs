@@ -8,7 +8,7 @@
 //!   store are roughly limited by its [window](SendWindows) (asserted);
 //! - a resent chunk contains the same rows (asserted);
 //! - a snapshot is aborted when its receiver makes no progress, or after a fixed time, because its view retains disk
-//!   space. Raft then starts a new one (check V).
+//!   space. Raft then starts a new one (simulator check `Converged`).
 
 use std::collections::BTreeMap;
 

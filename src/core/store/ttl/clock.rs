@@ -9,7 +9,7 @@
 //!
 //! Invariant: no clock counts more time than has passed since the proposal of any entry that its replica has applied. A
 //! leader's clock may lag behind a follower's, so each timestamped entry resets the follower's clock, even backwards.
-//! For the same reason, a leader proposes no timestamp until it has applied all entries of earlier leaders (check K).
+//! For the same reason, a leader proposes no timestamp until it has applied all entries of earlier leaders (simulator check `Keys`).
 
 use std::time::Duration;
 

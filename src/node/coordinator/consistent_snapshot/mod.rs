@@ -2,9 +2,9 @@
 //! the stores for their shard views, which are the snapshot's parts for the individual shards.
 //!
 //! Invariants:
-//! - a snapshot uses only stores whose write pauses all began before the first of them ended (check T);
+//! - a snapshot uses only stores whose write pauses all began before the first of them ended (simulator check `Transactions`);
 //! - a locked key shows its transaction's write if the primary lock is committed in the snapshot. So a snapshot never
-//!   shows part of a transaction, and never waits for one (check T).
+//!   shows part of a transaction, and never waits for one (simulator check `Transactions`).
 
 mod changes;
 mod pause;

@@ -7,7 +7,7 @@
 //! snapshots.
 //!
 //! Invariant: a scan gets a snapshot whose pause began after its request reached the host. An earlier one could lack
-//! acknowledged writes (check T).
+//! acknowledged writes (simulator check `Transactions`).
 
 use std::{collections::VecDeque, time::Duration};
 
