@@ -26,35 +26,35 @@ use crate::probe::Subsystem;
 /// | no further argument | The task is delayed. |
 /// | `variable` | The task is delayed. The variable is boxed meanwhile, so that the task's future does not grow. |
 /// | `return error` | The enclosing function returns `error`. |
-/// | `\|pause\| return error` | The function returns. The expression can await a [`InjectedDelay`], and then make the call. |
+/// | `\|pause\| return error` | The function returns. The expression can await `pause`, then make the call. |
 ///
 /// The last two forms accept a condition before the `return`.
 #[macro_export]
 macro_rules! declare_site {
-    ($area:ident, $name:literal) => {
-        $crate::declare_site!(@ $area, $name, Delay, true, pause, { pause.await } {})
+    ($subsystem:ident, $name:literal) => {
+        $crate::declare_site!(@ $subsystem, $name, Delay, true, pause, { pause.await } {})
     };
-    ($area:ident, $name:literal, return $value:expr) => {
-        $crate::declare_site!($area, $name, true, return $value)
+    ($subsystem:ident, $name:literal, return $value:expr) => {
+        $crate::declare_site!($subsystem, $name, true, return $value)
     };
-    ($area:ident, $name:literal, |$pause:ident| return $value:expr) => {
-        $crate::declare_site!($area, $name, true, |$pause| return $value)
+    ($subsystem:ident, $name:literal, |$pause:ident| return $value:expr) => {
+        $crate::declare_site!($subsystem, $name, true, |$pause| return $value)
     };
-    ($area:ident, $name:literal, $held:ident) => {
+    ($subsystem:ident, $name:literal, $held:ident) => {
         let $held = $crate::declare_site!(
-            @ $area, $name, Delay, true, pause, { $crate::buggify::yield_after(pause, $held).await } { $held }
+            @ $subsystem, $name, Delay, true, pause, { $crate::buggify::yield_after(pause, $held).await } { $held }
         );
     };
-    ($area:ident, $name:literal, $condition:expr, return $value:expr) => {
-        $crate::declare_site!(@ $area, $name, Failure, $condition, _pause, { return $value; } {})
+    ($subsystem:ident, $name:literal, $condition:expr, return $value:expr) => {
+        $crate::declare_site!(@ $subsystem, $name, Failure, $condition, _pause, { return $value; } {})
     };
-    ($area:ident, $name:literal, $condition:expr, |$pause:ident| return $value:expr) => {
-        $crate::declare_site!(@ $area, $name, Delay, $condition, $pause, { return $value; } {})
+    ($subsystem:ident, $name:literal, $condition:expr, |$pause:ident| return $value:expr) => {
+        $crate::declare_site!(@ $subsystem, $name, Delay, $condition, $pause, { return $value; } {})
     };
-    (@ $area:ident, $name:literal, $effect:ident, $condition:expr, $pause:ident, $on_fire:block $otherwise:block) => {{
+    (@ $subsystem:ident, $name:literal, $effect:ident, $condition:expr, $pause:ident, $on_fire:block $otherwise:block) => {{
         const SITE: $crate::buggify::FaultInjectionSite = $crate::buggify::FaultInjectionSite {
             name: $name,
-            subsystem: $crate::probe::Subsystem::$area,
+            subsystem: $crate::probe::Subsystem::$subsystem,
             effect: $crate::buggify::FaultKind::$effect,
             file: file!(),
             line: line!(),
@@ -74,7 +74,7 @@ pub struct FaultInjectionSite {
     pub subsystem: Subsystem,
     /// The kind of fault that the site injects.
     pub effect: FaultKind,
-    /// The source file that declares this fault injection site. Only used in reports.
+    /// The source file that declares the site. Only used in reports.
     pub file: &'static str,
     /// The source line that declares the site.
     pub line: u32,

@@ -43,13 +43,13 @@ thread_local! {
 /// Runs `work` with invariant checks enabled. Returns its result and the first failure of each invariant, with file and
 /// line.
 ///
-/// `report` receives the same failures as they occur. It may be called from a destructor, and must not call code that
+/// `on_failure` receives the same failures as they occur. It may be called from a destructor, and must not call code that
 /// checks invariants.
-pub fn run_with_invariant_checks<T>(report: impl Fn(&str) + 'static, work: impl FnOnce() -> T) -> (T, Vec<String>) {
+pub fn run_with_invariant_checks<T>(on_failure: impl Fn(&str) + 'static, work: impl FnOnce() -> T) -> (T, Vec<String>) {
     FAILURES.set(Some(InvariantFailures {
         locations: BTreeSet::new(),
         messages: Vec::new(),
-        on_failure: Box::new(report),
+        on_failure: Box::new(on_failure),
     }));
     ARE_INVARIANTS_ENABLED.set(true);
     let result = work();

@@ -27,8 +27,8 @@
 //! 5. **Decode it.** B calls [`wire::decode`], which returns an error for malformed bytes. B then replicates and
 //!    applies the write, and persists it through the traits of [`disk`](mod@disk).
 //! 6. **Respond.** The [`wire::DataReply`] states one of three outcomes. `Done` carries the result, here a
-//!    [`wire::WriteResult`]. `Refused` means that the write had no effect. `Unknown` means that it may have taken
-//!    effect, for example because B lost its leadership after proposing it.
+//!    [`wire::WriteResult`]. `Refused` means that the write had no effect. `OutcomeUnknown` means that it may have
+//!    taken effect, for example because B lost its leadership after proposing it.
 //! 7. **Retry, if that is safe.** Suppose that the shard has split in the meantime. The [`wire::Refusal`] then has the
 //!    cause [`wire::RefusalCause::StaleEpoch`], which contains newer routes, and A returns to step 2. Retries that have
 //!    to wait take their delays from a [`backoff::Backoff`]. [`types::WriteAttemptHistory`] remembers whether any

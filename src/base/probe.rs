@@ -22,17 +22,17 @@ use std::{
 #[doc(hidden)]
 pub use inventory::submit;
 
-/// Declares a probe, which is a situation that some simulator seed must reach, in an [`Subsystem`]:
-/// `probe!(Reads, "a read waits")`, or with a condition, `probe!(Reads, has_timed_out, "a read waits")`.
+/// Declares a probe, which is a situation that some simulator seed must reach, in a [`Subsystem`]: `probe!(Reads, "a
+/// read waits")`, or with a condition, `probe!(Reads, has_timed_out, "a read waits")`.
 #[macro_export]
 macro_rules! declare_probe {
-    ($area:ident, $situation:literal) => {
-        $crate::probe::probe!($area, true, $situation)
+    ($subsystem:ident, $situation:literal) => {
+        $crate::probe::probe!($subsystem, true, $situation)
     };
-    ($area:ident, $condition:expr, $situation:expr) => {{
+    ($subsystem:ident, $condition:expr, $situation:expr) => {{
         $crate::probe::submit!($crate::probe::Probe {
             description: $situation,
-            subsystem: $crate::probe::Subsystem::$area,
+            subsystem: $crate::probe::Subsystem::$subsystem,
             file: file!(),
             line: line!(),
         });
@@ -84,7 +84,7 @@ pub enum Subsystem {
     Backups,
     /// The Rust client.
     Client,
-    /// The subsystem that runs a store's ready cycles, commits their write batches and syncs them to disk.
+    /// A store's ready cycles, and the commits and syncs of their write batches.
     Commits,
     /// Consistent snapshots across several shards.
     ConsistentSnapshots,
@@ -136,7 +136,7 @@ pub enum Subsystem {
     Users,
     /// Watches of ordinary keys, as opposed to those of the etcd layer.
     Watches,
-    /// The code that applies client writes to a shard's state machine.
+    /// Applying client writes to a shard's state machine.
     Writes,
 }
 
@@ -155,11 +155,10 @@ inventory::collect!(ProbeGroup);
 
 impl ProbeGroup {
     fn probes(&self) -> impl Iterator<Item = Probe> {
-        let ProbeGroup { source_file: file, line, title, member_names: members } = *self;
-        let area = Subsystem::Protocols;
-        members().into_iter().map(move |member| Probe {
+        let ProbeGroup { source_file: file, line, title, member_names } = *self;
+        member_names().into_iter().map(move |member| Probe {
             description: probe_name_in_group(title, &member),
-            subsystem: area,
+            subsystem: Subsystem::Protocols,
             file,
             line,
         })

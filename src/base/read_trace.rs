@@ -42,12 +42,11 @@ pub enum ReadTrace {
     /// A shard's leader finished one step of the scan with which it finds the keys that have a TTL or a lock. The step
     /// covered the beginning of the key range `remaining`, or all of it.
     TtlScanStep {
-        /// The shard, its epoch and the replica's applied index at the time of this step of the TTL scan.
+        /// The replica's position in the shard's history at this step.
         as_of: ShardHistoryPosition,
         /// The term of the leader.
         term: u64,
-        /// The part of the shard's key range that the leader's scan for TTLs and locks had not covered before this
-        /// step.
+        /// The part of the shard's key range that the scan had not covered before this step.
         remaining: KeyRange,
         /// Whether the leader considers its scan of the shard's rows complete, meaning that it has found all keys with
         /// a TTL or a lock.

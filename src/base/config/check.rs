@@ -34,7 +34,7 @@ impl Config {
             check_proposals_fit_frame,
             check_split_keys,
             check_prophet,
-            check_services,
+            check_listen_ports,
             |config: &Config| config.security.check(),
             check_etcd_version,
         ];
@@ -87,25 +87,25 @@ impl Config {
 
     /// Returns the ports that this node listens on.
     fn listen_ports(&self) -> Vec<ListenPort<'_>> {
-        let mut services = vec![
+        let mut ports = vec![
             listen_port("addr-raft", &self.addr_raft, "addr-advertise-raft", &self.addr_advertise_raft),
             listen_port("addr-client", &self.addr_client, "addr-advertise-client", &self.addr_advertise_client),
         ];
         if self.prophet.prophet_node {
-            services.extend(self.prophet_services());
+            ports.extend(self.prophet_ports());
         }
         if let Some(bound) = &self.redis_addr {
             let advertised = self.redis_advertise_addr.as_deref().unwrap_or_default();
-            services.push(listen_port("redis.addr", bound, "redis.advertise-addr", advertised));
+            ports.push(listen_port("redis.addr", bound, "redis.advertise-addr", advertised));
         }
         if let Some(bound) = &self.etcd_addr {
             let advertised = self.etcd_advertise_addr.as_deref().unwrap_or_default();
-            services.push(listen_port("etcd.addr", bound, "etcd.advertise-addr", advertised));
+            ports.push(listen_port("etcd.addr", bound, "etcd.advertise-addr", advertised));
         }
         if let Some(bound) = &self.monitor_addr {
-            services.push(listen_port("monitor.addr", bound, "", ""));
+            ports.push(listen_port("monitor.addr", bound, "", ""));
         }
-        services
+        ports
     }
 
     /// Returns whether the node has no peers and uses the loopback host, so that no other machine can join it.
@@ -124,16 +124,16 @@ impl Config {
 
     /// Returns the configuration key and the `host:port` of each address that this node is configured to bind.
     pub fn bound_addresses(&self) -> Vec<(&'static str, &str)> {
-        self.listen_ports().into_iter().map(|service| (service.bind_config_key, bare_address(service.bind))).collect()
+        self.listen_ports().into_iter().map(|port| (port.bind_config_key, bare_address(port.bind))).collect()
     }
 
     /// Returns the host of each address that this node binds or advertises.
     pub(super) fn bound_and_advertised_hosts(&self) -> impl Iterator<Item = &str> {
-        let addresses = self.listen_ports().into_iter().flat_map(|service| [service.bind, service.advertise]);
+        let addresses = self.listen_ports().into_iter().flat_map(|port| [port.bind, port.advertise]);
         addresses.filter_map(|address| Some(split_address(bare_address(address))?.0))
     }
 
-    fn prophet_services(&self) -> [ListenPort<'_>; 3] {
+    fn prophet_ports(&self) -> [ListenPort<'_>; 3] {
         let prophet = &self.prophet;
         let etcd = &prophet.embed_etcd;
         [
@@ -160,12 +160,12 @@ impl Config {
 }
 
 fn listen_port<'a>(
-    bind_key: &'static str,
+    bind_config_key: &'static str,
     bind: &'a str,
-    advertise_key: &'static str,
+    advertise_config_key: &'static str,
     advertise: &'a str,
 ) -> ListenPort<'a> {
-    ListenPort { bind_config_key: bind_key, bind, advertise_config_key: advertise_key, advertise }
+    ListenPort { bind_config_key, bind, advertise_config_key, advertise }
 }
 
 fn check_hosts(config: &Config) -> Result<(), InvalidSetting> {
@@ -294,22 +294,22 @@ fn check_prophet(config: &Config) -> Result<(), InvalidSetting> {
     }
 }
 
-fn check_services(config: &Config) -> Result<(), InvalidSetting> {
-    let services = config.listen_ports();
-    for (index, service) in services.iter().enumerate() {
-        check_dialable(service)?;
-        for earlier in &services[..index] {
-            check_distinct_addresses(earlier, service)?;
+fn check_listen_ports(config: &Config) -> Result<(), InvalidSetting> {
+    let ports = config.listen_ports();
+    for (index, port) in ports.iter().enumerate() {
+        check_dialable(port)?;
+        for earlier in &ports[..index] {
+            check_distinct_addresses(earlier, port)?;
         }
     }
     Ok(())
 }
 
-fn check_dialable(service: &ListenPort<'_>) -> Result<(), InvalidSetting> {
-    match split_address(bare_address(service.advertise)) {
+fn check_dialable(port: &ListenPort<'_>) -> Result<(), InvalidSetting> {
+    match split_address(bare_address(port.advertise)) {
         Some((host, _)) if is_wildcard(host) => {
             let valid = format!("an address that others can dial; {host} can only be bound");
-            Err((service.advertise_config_key, quoted(service.advertise), valid))
+            Err((port.advertise_config_key, quoted(port.advertise), valid))
         }
         _ => Ok(()),
     }

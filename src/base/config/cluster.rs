@@ -12,8 +12,8 @@ use super::{
     units::TB,
 };
 
-/// The shortest heartbeat interval. A short [down-time](ClusterSettings::down_time), after which an unreachable replica
-/// is replaced, reduces the interval, but below this bound a store would do little but send heartbeats.
+/// The shortest heartbeat interval. A short [down-time](ClusterSettings::down_time) reduces the interval, but below
+/// this bound a store would do little but send heartbeats.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 
 /// The minimum number of heartbeats that are sent within the [down-time](ClusterSettings::down_time), which is how long

@@ -164,8 +164,8 @@ impl fmt::Display for Warning {
     }
 }
 
-/// Formats a parse `error` in the TOML `text`, adding a hint if the offending line contains a [`lookalike_hint`]
-/// character.
+/// Formats a parse `error` in the TOML `text`, adding a hint if the offending line contains a character that only
+/// [looks like ASCII](lookalike_hint).
 pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start));
     let line = before.and_then(|before| text[before.rfind('\n').map_or(0, |end| end + 1)..].lines().next());

@@ -65,17 +65,17 @@ fn has_multi_node_settings(settings: &Settings) -> bool {
 
 /// Adds the keys that derive from `host` and `peers` to `settings`. A file that sets addresses or a role, but neither
 /// `host` nor `peers`, is left unchanged.
-pub(super) fn derive_settings_from_hosts(settings: &mut Settings, mut start: NodeStartupFacts) {
+pub(super) fn derive_settings_from_hosts(settings: &mut Settings, mut facts: NodeStartupFacts) {
     let has_hosts = settings.is_set("host") || settings.is_set("peers");
-    let has_only_defaults = start.has_no_config_file && !has_multi_node_settings(settings);
-    start.has_no_config_file |= start.has_warning_free_config_file && !has_hosts && !has_multi_node_settings(settings);
-    if start.is_in_image && start.has_no_config_file {
+    let has_only_defaults = facts.has_no_config_file && !has_multi_node_settings(settings);
+    facts.has_no_config_file |= facts.has_warning_free_config_file && !has_hosts && !has_multi_node_settings(settings);
+    if facts.is_in_image && facts.has_no_config_file {
         settings.set_if_absent("dir-data", SettingValue::Text(IMAGE_DATA_DIR.into()), Origin::Derived("the image"));
     }
     normalize(settings);
     let peers = settings.get_list("peers");
     let is_host_explicit = settings.is_set("host");
-    if !is_host_explicit && peers.is_empty() && (!start.has_no_config_file || has_explicit_prophet_role(settings)) {
+    if !is_host_explicit && peers.is_empty() && (!facts.has_no_config_file || has_explicit_prophet_role(settings)) {
         return;
     }
     let host = resolve_host_and_name(settings, &peers);
@@ -84,8 +84,8 @@ pub(super) fn derive_settings_from_hosts(settings: &mut Settings, mut start: Nod
         true => (settings.get_string("bind"), settings.get_string("bind")),
         // Bind all interfaces in a container: published ports are forwarded to the container's own address, which may
         // differ from `host`.
-        false if start.is_in_image && !is_local => (ALL_INTERFACES.into(), ALL_INTERFACES.into()),
-        false if start.is_in_image && !is_host_explicit => (host.clone(), ALL_INTERFACES.into()),
+        false if facts.is_in_image && !is_local => (ALL_INTERFACES.into(), ALL_INTERFACES.into()),
+        false if facts.is_in_image && !is_host_explicit => (host.clone(), ALL_INTERFACES.into()),
         false => (host.clone(), host.clone()),
     };
     let by_host = || Origin::Derived("host");

@@ -14,7 +14,7 @@ const PAGE_CACHE_BYTES_MIN: u64 = 4 << 20;
 const PAGE_CACHE_BYTES_MAX: Threshold<u64> = threshold!("page-cache-bytes", u64::MAX);
 /// The maximum size of the [deferred rows](Limits::deferred_rows_bytes_max) (flushed rows that are not in redb's B-tree
 /// yet), as a multiple of the WAL segment size. Limited because a node has to read all of them at startup.
-const DEFERRED_ROWS_WAL_SEGMENTS_MAX: usize = 32;
+const DEFERRED_ROWS_SEGMENTS_MAX: usize = 32;
 /// The size in bytes below which a small `disk-reserve` does not shrink a WAL segment.
 const WAL_SEGMENT_BYTES_MIN: u64 = 1 << 20;
 /// The maximum number of raft snapshots that a store sends concurrently, regardless of memory. Each pins a read view of
@@ -85,7 +85,7 @@ impl Limits {
     pub fn deferred_rows_bytes_max(&self) -> usize {
         usize::try_from(self.memory_budget_bytes() / 8)
             .unwrap_or(usize::MAX)
-            .min(DEFERRED_ROWS_WAL_SEGMENTS_MAX * self.wal_segment_bytes())
+            .min(DEFERRED_ROWS_SEGMENTS_MAX * self.wal_segment_bytes())
     }
 
     /// Returns the maximum number of raft snapshots that a store sends concurrently. Further snapshots wait until raft

@@ -43,14 +43,14 @@ pub(super) fn hidden_data_dir_warnings(
     file: &str,
     file_settings: &Settings,
     variables: &BTreeMap<String, String>,
-    start: NodeStartupFacts,
+    facts: NodeStartupFacts,
     settings: &Settings,
 ) -> Vec<Warning> {
     let Some(source) = overriding_source(file, settings, "dir-data") else { return Vec::new() };
     let mut dirs = BTreeSet::new();
     if file_settings.is_set("dir-data") {
         dirs.insert(file_settings.get_string("dir-data"));
-    } else if start.is_in_image {
+    } else if facts.is_in_image {
         dirs.insert(host::IMAGE_DATA_DIR.into());
     }
     for (name, text) in variables {

@@ -71,11 +71,11 @@ impl ConfigSources {
             return Err(ConfigError::Missing { file: DEFAULT_FILE.into() });
         }
         let has_warning_free_config_file = warnings.is_empty() && KEYS.iter().any(|key| file_settings.is_set(key.path));
-        let start = NodeStartupFacts { has_no_config_file: file.is_none(), has_warning_free_config_file, is_in_image };
-        host::derive_settings_from_hosts(&mut settings, start);
+        let facts = NodeStartupFacts { has_no_config_file: file.is_none(), has_warning_free_config_file, is_in_image };
+        host::derive_settings_from_hosts(&mut settings, facts);
         let (mut config, mut warnings) = Config::from_settings(&settings, warnings, &name)?;
         warnings.extend(config.expand_paths(&name));
-        warnings.extend(overrides::hidden_data_dir_warnings(&name, &file_settings, &self.variables, start, &settings));
+        warnings.extend(overrides::hidden_data_dir_warnings(&name, &file_settings, &self.variables, facts, &settings));
         warnings.extend(overrides::changed_identity_warnings(&name, file_settings, &settings));
         if self.file.is_none() && file.as_deref() == Some(CONTAINER_CONFIG_FILE.as_ref()) {
             // In a container, listen on all interfaces by default. Published ports are forwarded to the container's own

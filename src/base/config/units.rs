@@ -7,13 +7,10 @@ use std::time::Duration;
 #[error("{0}")]
 pub struct InvalidValue(pub String);
 
-/// A kilobyte has 1,024 bytes.
+/// Size units are binary: a kilobyte has 1,024 bytes.
 pub(super) const KB: u64 = 1024;
-/// A megabyte.
 pub(super) const MB: u64 = 1024 * KB;
-/// A gigabyte.
 pub(super) const GB: u64 = 1024 * MB;
-/// A terabyte.
 pub(super) const TB: u64 = 1024 * GB;
 
 /// The size units in bytes. The largest comes first, so that formatting finds the shortest form.

@@ -72,9 +72,7 @@ pub(super) fn check_unknown_variable(name: &str, value: &str) -> Result<Option<W
         return Ok(None);
     }
     match suggest_security_variable(name, rest) {
-        Some(suggestion) => {
-            Err(ConfigError::UnknownVariable { name: name.escape_debug().to_string(), meant: suggestion })
-        }
+        Some(meant) => Err(ConfigError::UnknownVariable { name: name.escape_debug().to_string(), meant }),
         None => Ok(Some(unknown_variable_warning(name, rest))),
     }
 }

@@ -500,8 +500,8 @@ bugs! {
     /// When a draining store is replaced by an empty one on the same node, the new store accepts replicas instead of
     /// continuing the drain.
     ReplacementStoreEndsDrain = "refill-ends-drain",
-    /// A witness (a replica that keeps voting, but must not apply entries because of a corrupt page) serves a read, and
-    /// applies entries in order to do so.
+    /// A witness (a replica that still votes, but must not apply entries because of a corrupt page) applies entries in
+    /// order to serve a read.
     WitnessServesReads = "witness-serves-reads",
     /// A node that runs on a copied data directory contacts the nodes of the original cluster.
     CopyContactsOriginalCluster = "talk-to-copies",

@@ -5,11 +5,11 @@
 //! When reading production code, skip these statements: the code around them is complete and correct on its own.
 //!
 //! ```text
-//! planted!(SweepNewer, return Some(u64::MAX));               // runs an expression or a block, which may leave early
-//! planted!(AbsorbWithoutTime, let time = 0);                 // replaces a binding
-//! planted!(FlushNoRemovals if new.is_none(), continue);      // does either only under a condition
-//! planted!(FrozenWrites | FrozenAbsorbs, ...);               // belongs to several bugs
-//! planted!(MergeKeepsNext, keep next = tail.next);           // saves a value for a later statement of the bug
+//! planted!(RangeDeleteRemovesNewerValues, return Some(u64::MAX));       // runs code, which may return early
+//! planted!(MergeUsesStaleClock, let time = 0);                          // replaces a binding
+//! planted!(FlushNoRemovals if new.is_none(), continue);                 // does either only under a condition
+//! planted!(FrozenWrites | FrozenShardAbsorbsNeighbour, ...);            // belongs to several bugs
+//! planted!(MergeKeepsOldNeighbour, keep next = state.right_neighbour);  // saves a value for a later `planted!`
 //! ```
 //!
 //! `keep` runs even while its bug is disabled, so its expression must have no side effects, and its name must not
@@ -23,7 +23,7 @@ mod switch;
 
 pub use self::{bugs::Bug, switch::*};
 
-/// The environment variable `MATRIXKV_PLANT` holds this name, which no bug has.
+/// The error for an unknown bug name in the environment variable `MATRIXKV_PLANT`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("MATRIXKV_PLANT: there is no bug {0:?}")]
 pub struct PlantError(pub String);

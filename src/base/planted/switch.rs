@@ -23,7 +23,6 @@ thread_local!(static PLANTED_AT: Cell<Duration> = const { Cell::new(Duration::ZE
 /// most processes plant nothing.
 static IS_ANY_BUG_PLANTED: AtomicBool = AtomicBool::new(false);
 
-/// The deliberate bug, if any, that is enabled in all threads of the process, to verify that the tests detect it.
 static PROCESS_WIDE_PLANTED_BUG: OnceLock<Bug> = OnceLock::new();
 
 /// Plants `bug` on this thread, replacing any earlier one. Call this before a simulation starts, since some bugs

@@ -3,7 +3,7 @@
 
 use crate::types::{ReplicaId, ShardId};
 
-/// The reserved replica id for garbage rows that belong to no replica any more ([`GarbageOrigin::Unowned`]).
+/// The reserved replica id that encodes [`GarbageOrigin::Unowned`].
 const UNOWNED_ROWS_REPLICA_ID: ReplicaId = ReplicaId(u64::MAX);
 /// The reserved replica id that encodes [`GarbageOrigin::UnfinishedSnapshot`].
 const UNFINISHED_SNAPSHOT_ID: ReplicaId = ReplicaId(u64::MAX - 1);

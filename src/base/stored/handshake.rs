@@ -12,22 +12,22 @@ const CHALLENGE_CALL_ID_BIT: u64 = 1 << 63;
 /// The reserved call id that marks a response as a [`HandshakeMessage::ChallengeResponse`].
 const CHALLENGE_RESPONSE_CALL_ID: CallId = CallId(u64::MAX);
 /// The reserved call id that marks a response as a [`HandshakeMessage::RequestChallenge`].
-const ASK_FOR_CHALLENGE_CALL_ID: CallId = CallId(u64::MAX - 1);
+const REQUEST_CHALLENGE_CALL_ID: CallId = CallId(u64::MAX - 1);
 
 /// A message of the fencing handshake, in which a node proves that its data directory is not a stale copy.
 #[derive(Clone, Copy)]
 pub enum HandshakeMessage {
     /// The sender requests a [`Self::Challenge`], to be sent as the response to this call.
     RequestChallenge(CallId),
-    /// Asks the receiver to prove that its data directory contains the latest version of it that the sender has seen.
+    /// Asks the receiver to prove that its data directory contains `version`.
     Challenge {
-        /// The remembered version of the receiver's data directory, or `None` if the sender has none.
+        /// The latest version of the receiver's data directory that the sender has seen, if any.
         version: Option<DataDirVersion>,
         /// Whether this challenge is sent as the response to an RPC of the receiver, so that the receiver is waiting
         /// for it.
         is_awaited: bool,
     },
-    /// Tells the receiver that its store was removed from the cluster or abandoned. Sent instead of a `Challenge`,
+    /// Tells the receiver that its store was removed from the cluster or declared lost. Sent instead of a `Challenge`,
     /// which would ask it to prove that its data directory is not a stale copy.
     StoreRemoved,
     /// The reply to a [`Self::Challenge`]: the sender's data directory contains this version, so it is not a stale
@@ -45,7 +45,7 @@ impl HandshakeMessage {
         Some(match *body {
             Body::Request { call, request: Request::GetDataDirVersion } => HandshakeMessage::RequestChallenge(call),
             Body::Response { call, response: Response::DataDirVersion(version) } => match call {
-                ASK_FOR_CHALLENGE_CALL_ID => HandshakeMessage::RequestChallenge(challenge_call_id(from)),
+                REQUEST_CHALLENGE_CALL_ID => HandshakeMessage::RequestChallenge(challenge_call_id(from)),
                 CHALLENGE_RESPONSE_CALL_ID => HandshakeMessage::ChallengeResponse(version),
                 _ if is_stray(call) => HandshakeMessage::WrongRecipient,
                 _ => HandshakeMessage::Challenge { version, is_awaited: call.0 < CHALLENGE_CALL_ID_BIT },
@@ -64,14 +64,14 @@ impl HandshakeMessage {
 /// directory.
 pub fn challenge_call_id(node: NodeToken) -> CallId {
     // Clear the two highest bits of the node token, so that the resulting call id never equals the reserved ids
-    // `CHALLENGE_RESPONSE_CALL_ID` or `ASK_FOR_CHALLENGE_CALL_ID`.
+    // `CHALLENGE_RESPONSE_CALL_ID` or `REQUEST_CHALLENGE_CALL_ID`.
     CallId(CHALLENGE_CALL_ID_BIT | (node.0 & (u64::MAX >> 2)))
 }
 
 /// Builds the fencing handshake message that asks the receiver for a challenge. By answering the challenge, the sender
 /// proves that its data directory is not a stale copy.
 pub fn ask_for_challenge() -> Body {
-    Body::Response { call: ASK_FOR_CHALLENGE_CALL_ID, response: Response::DataDirVersion(None) }
+    Body::Response { call: REQUEST_CHALLENGE_CALL_ID, response: Response::DataDirVersion(None) }
 }
 
 /// Builds the reply to a challenge, which confirms that the sender's data directory contains `version`.

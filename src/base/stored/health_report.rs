@@ -40,12 +40,12 @@ impl ReleasedEncoding for HealthReport {
     fn to_encoded_form(&self, fields_follow: bool) -> Self::EncodedForm {
         let mut entries = self.unreachable.clone();
         for (note, text) in &self.notes {
-            let (_, topic) = NOTE_WIRE_NAMES
+            let (_, wire_name) = NOTE_WIRE_NAMES
                 .iter()
                 .find(|(known, _)| known == note)
                 .expect("note has no released encoding; add it as a tagged field");
             entries.push((
-                (*topic).into(),
+                (*wire_name).into(),
                 if *note == SelfReportedCondition::ProtectedMode { PROTECTED_MODE } else { text }.into(),
             ));
         }
@@ -68,7 +68,7 @@ impl ReleasedEncoding for HealthReport {
             ..HealthReport::with_default_fields()
         };
         for (address, text) in entries {
-            match NOTE_WIRE_NAMES.iter().find(|(_, topic)| *topic == address) {
+            match NOTE_WIRE_NAMES.iter().find(|(_, wire_name)| *wire_name == address) {
                 Some((SelfReportedCondition::ProtectedMode, _)) => {
                     health_report.notes.push((SelfReportedCondition::ProtectedMode, String::new()))
                 }

@@ -46,8 +46,8 @@ trait ReleasedEncoding: HasTaggedFields {
     fn to_encoded_form(&self, fields_follow: bool) -> Self::EncodedForm;
 
     /// Converts `form`, the encoding that released builds use, into the in-memory value. Returns that value, whose
-    /// tagged fields (those added in later releases) are not set yet, and whether such fields follow in the input.
-    /// Returns `None` if no build writes such an encoding.
+    /// tagged fields are not set yet, and whether such fields follow in the input. Returns `None` if no build writes
+    /// such an encoding.
     fn from_encoded_form(form: Self::EncodedForm) -> Option<(Self, bool)>;
 }
 

@@ -9,22 +9,22 @@ impl ReleasedEncoding for OperatorInfo {
     type EncodedForm = (ShardId, String, Vec<String>, u32, String, String, u64);
 
     fn to_encoded_form(&self, fields_follow: bool) -> Self::EncodedForm {
-        let OperatorInfo { shard, kind, mut steps, completed_steps: done, reason, outcome, age_ms, .. } = self.clone();
+        let OperatorInfo { shard, kind, mut steps, completed_steps, reason, outcome, age_ms, .. } = self.clone();
         if fields_follow {
             steps.push(TAGGED_FIELDS_SENTINEL.into());
         }
-        (shard, kind, steps, done, reason, outcome, age_ms)
+        (shard, kind, steps, completed_steps, reason, outcome, age_ms)
     }
 
     fn from_encoded_form(
-        (shard, kind, mut steps, done, reason, outcome, age_ms): Self::EncodedForm,
+        (shard, kind, mut steps, completed_steps, reason, outcome, age_ms): Self::EncodedForm,
     ) -> Option<(Self, bool)> {
         let fields_follow = steps.pop_if(|last| last == TAGGED_FIELDS_SENTINEL).is_some();
         let operator = OperatorInfo {
             shard,
             kind,
             steps,
-            completed_steps: done,
+            completed_steps,
             reason,
             outcome,
             age_ms,

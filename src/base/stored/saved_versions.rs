@@ -30,34 +30,34 @@ pub enum SavedFenceReason {
     /// The directory is a stale copy: it lacks write batches that this incarnation (one run of the node) wrote to the
     /// original.
     StaleCopy(Incarnation),
-    /// The directory's store was removed or abandoned. Holds the incarnation (the run of the node) that learned of it,
-    /// which is `None` if release 0.1.5 wrote the row.
+    /// The directory's store was removed or declared lost. Holds the incarnation (the run of the node) that learned of
+    /// it, which is `None` if release 0.1.5 wrote the row.
     StoreRemoved(Option<Incarnation>),
 }
 
 impl From<EncodedSavedFencingState> for SavedFencingState {
     fn from(mut data_dirs: EncodedSavedFencingState) -> SavedFencingState {
-        let refusal = data_dirs.remove(&FENCE_REASON_RESERVED_TOKEN).map(|version| match version {
+        let fence_reason = data_dirs.remove(&FENCE_REASON_RESERVED_TOKEN).map(|version| match version {
             DataDirVersion { incarnation: Incarnation::NONE, batch_count: 0 } => SavedFenceReason::StoreRemoved(None),
-            DataDirVersion { incarnation: Incarnation::NONE, batch_count: batch } => {
-                SavedFenceReason::StoreRemoved(Some(Incarnation(batch)))
+            DataDirVersion { incarnation: Incarnation::NONE, batch_count } => {
+                SavedFenceReason::StoreRemoved(Some(Incarnation(batch_count)))
             }
             DataDirVersion { incarnation, .. } => SavedFenceReason::StaleCopy(incarnation),
         });
-        SavedFencingState { data_dirs, fence_reason: refusal }
+        SavedFencingState { data_dirs, fence_reason }
     }
 }
 
 impl From<SavedFencingState> for EncodedSavedFencingState {
-    fn from(SavedFencingState { mut data_dirs, fence_reason: refusal }: SavedFencingState) -> EncodedSavedFencingState {
-        let (incarnation, batch) = match refusal {
+    fn from(SavedFencingState { mut data_dirs, fence_reason }: SavedFencingState) -> EncodedSavedFencingState {
+        let (incarnation, batch_count) = match fence_reason {
             None => return data_dirs,
             Some(SavedFenceReason::StaleCopy(incarnation)) => (incarnation, 0),
             Some(SavedFenceReason::StoreRemoved(notified)) => {
                 (Incarnation::NONE, notified.map_or(0, |notified| notified.0))
             }
         };
-        data_dirs.insert(FENCE_REASON_RESERVED_TOKEN, DataDirVersion { incarnation, batch_count: batch });
+        data_dirs.insert(FENCE_REASON_RESERVED_TOKEN, DataDirVersion { incarnation, batch_count });
         data_dirs
     }
 }

@@ -20,8 +20,7 @@ use crate::{
 /// The values of `merge_after` and `split_load` if the encoding omits them.
 const MERGE_AND_SPLIT_DEFAULTS: (Duration, u64) = (MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING);
 
-/// The cluster settings, encoded as released builds expect them, and a flag that tells whether tagged fields (those
-/// added later) follow.
+/// The cluster settings, encoded as released builds expect them, and a flag that tells whether tagged fields follow.
 pub(super) struct EncodedSettings(ClusterSettings, bool);
 
 impl ReleasedEncoding for ClusterSettings {

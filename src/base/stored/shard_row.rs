@@ -23,20 +23,20 @@ impl<T> TrailingField for Option<T> {
 /// The fields of a shard's state machine row, in encoding order. The struct is generic because the field types are
 /// defined in `matrixkv-core`.
 #[allow(missing_docs, reason = "the state machine describes its fields")]
-pub struct ShardRow<First, Tail, Sessions, SessionTable, Replays, ReplayTable> {
+pub struct ShardRow<Original, RangeState, Sessions, SessionTable, Results, ResultTable> {
     /// The fields that this row has had since the first release of MatrixKV. They are encoded first.
-    pub original_fields: First,
+    pub original_fields: Original,
     /// The shard's replicated clock, which measures TTLs, in milliseconds.
     pub shard_time_millis: u64,
     /// The shard rejects new primary locks of transactions whose number is at most this value, so that an aborted
     /// transaction cannot take its primary lock again.
     pub highest_rejected_txn_number: u64,
     /// The shard's bookkeeping for operations on whole key ranges: merges with its neighbours, and range deletions.
-    pub range_state: Tail,
+    pub range_state: RangeState,
     pub client_sessions_summary: Sessions,
     pub client_sessions_in_transfer: SessionTable,
-    pub stored_results_summary: Replays,
-    pub stored_results_in_transfer: ReplayTable,
+    pub stored_results_summary: Results,
+    pub stored_results_in_transfer: ResultTable,
     pub tagged_fields: EncodedFields,
 }
 

@@ -92,7 +92,7 @@ impl ReleasedEncoding for StoreInfo {
     fn from_encoded_form(form: EncodedStoreInfo) -> Option<(StoreInfo, bool)> {
         let mut labels = form.labels;
         let fields_follow = pop_trailing_label::<String>(&mut labels, TAGGED_FIELDS_SENTINEL).is_some();
-        let restore_first_id = pop_trailing_label(&mut labels, RESTORED_LABEL);
+        let first_id_after_restore = pop_trailing_label(&mut labels, RESTORED_LABEL);
         let etcd_retention = pop_trailing_label(&mut labels, ETCD_RETENTION_LABEL).map(Duration::from_millis);
         let etcd_port = match pop_trailing_label::<String>(&mut labels, ETCD_URL_LABEL) {
             None => EtcdPort::Unknown,
@@ -100,7 +100,7 @@ impl ReleasedEncoding for StoreInfo {
             Some(url) => EtcdPort::ServedAt(url),
         };
         let upgrade_target = pop_trailing_label(&mut labels, UPGRADE_FINISH_LABEL).map(ClusterVersion);
-        let held_build = pop_trailing_label(&mut labels, UPGRADE_HOLD_LABEL).map(ClusterVersion);
+        let held_back_cluster_version = pop_trailing_label(&mut labels, UPGRADE_HOLD_LABEL).map(ClusterVersion);
         let info = StoreInfo {
             id: form.id,
             node: form.node,
@@ -118,11 +118,11 @@ impl ReleasedEncoding for StoreInfo {
             heartbeat_ms: form.heartbeat_ms,
             state: form.state,
             heartbeat_age_ms: form.heartbeat_age_ms,
-            held_back_cluster_version: held_build,
+            held_back_cluster_version,
             upgrade_target,
             etcd_port,
             etcd_retention,
-            first_id_after_restore: restore_first_id,
+            first_id_after_restore,
             ..StoreInfo::with_default_fields()
         };
         Some((info, fields_follow))

@@ -1,6 +1,6 @@
 //! The released encoding of a user, which only has room for grants. The keyspace, the backup permission and the old
-//! tokens are encoded as *markers*: grants whose prefix begins with the byte 0xff. No command can grant such a prefix,
-//! since it is not valid UTF-8.
+//! tokens are encoded as *pseudo-grants*: grants whose prefix begins with the byte 0xff. No command can grant such a
+//! prefix, since it is not valid UTF-8.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ const BACKUP_GRANT_PREFIX: &[u8] = b"\xffbackup";
 /// The reserved prefix of the pseudo-grant that encodes a rotated token that is still valid. The token's hash and its
 /// expiry in milliseconds follow.
 const OLD_TOKEN_GRANT_PREFIX: &[u8] = b"\xffold-token:";
-/// A user's extra data is encoded as pseudo-grants, which have reserved key prefixes. The pseudo-grant with this prefix
-/// comes last, and signals that the user's tagged fields follow the list of grants.
+/// The reserved prefix of the pseudo-grant that signals that the user's tagged fields follow. It is always the last
+/// grant.
 const TAGGED_FIELDS_SENTINEL: &[u8] = b"\xfffields";
 
 fn pseudo_grant(parts: &[&[u8]]) -> Grant {
@@ -54,9 +54,8 @@ impl User {
         Ok(edited)
     }
 
-    /// Returns the marker grants: the pseudo-grants with reserved prefixes that encode the backup permission, the
-    /// keyspace and the old tokens.
-    fn extra_fields_as_grants(&self) -> impl Iterator<Item = Grant> {
+    /// Returns the pseudo-grants that encode the backup permission, the keyspace and the old tokens.
+    fn pseudo_grants(&self) -> impl Iterator<Item = Grant> {
         let backup = self.may_back_up.then(|| pseudo_grant(&[BACKUP_GRANT_PREFIX]));
         let keyspace = self.keyspace.as_ref().map(|name| pseudo_grant(&[KEYSPACE_GRANT_PREFIX, name.as_bytes()]));
         let old_tokens = self.old_tokens.iter().map(|OldToken { hash, expires_at }| {
@@ -69,14 +68,11 @@ impl User {
         backup.into_iter().chain(keyspace).chain(old_tokens)
     }
 
-    /// The released encoding stores some fields of a user as pseudo-grants; see [`Self::extra_fields_as_grants`].
-    /// Returns the position of each pseudo-grant within the encoded `grants`, or an empty list if they come last and in
-    /// their default order.
+    /// Returns the position of each of the user's [pseudo-grants](Self::pseudo_grants) within the encoded `grants`, or
+    /// an empty list if they come last and in their default order.
     fn find_pseudo_grant_positions(&self, grants: &[Grant]) -> Vec<usize> {
-        let positions: Vec<_> = self
-            .extra_fields_as_grants()
-            .filter_map(|marker| grants.iter().position(|grant| *grant == marker))
-            .collect();
+        let positions: Vec<_> =
+            self.pseudo_grants().filter_map(|pseudo| grants.iter().position(|grant| *grant == pseudo)).collect();
         if positions.iter().copied().eq(self.grants.len()..grants.len()) { Vec::new() } else { positions }
     }
 
@@ -84,12 +80,12 @@ impl User {
     /// user's other fields, each inserted at its recorded position.
     fn grants_in_stored_format(&self) -> Vec<Grant> {
         let position_of = |nth: usize| self.pseudo_grant_positions.get(nth).copied().unwrap_or(usize::MAX);
-        let mut markers: Vec<_> =
-            self.extra_fields_as_grants().enumerate().map(|(nth, marker)| (position_of(nth), marker)).collect();
-        markers.sort_by_key(|(position, _)| *position);
+        let mut positioned: Vec<_> =
+            self.pseudo_grants().enumerate().map(|(nth, pseudo)| (position_of(nth), pseudo)).collect();
+        positioned.sort_by_key(|(position, _)| *position);
         let mut grants = self.grants.clone();
-        for (position, marker) in markers {
-            grants.insert(position.min(grants.len()), marker);
+        for (position, pseudo) in positioned {
+            grants.insert(position.min(grants.len()), pseudo);
         }
         grants
     }

@@ -1,6 +1,6 @@
-//! The encoding of a write id that released builds use, and that must stay compatible with them. Originally, an id was
-//! encoded as just its 16-byte hash. Each encoding that was added later starts with a reserved 16-byte value in place
-//! of the hash. No real write has such a hash, so a decoder can tell the encodings apart.
+//! The encoding of a write id that released builds use. Originally, an id was encoded as just its 16-byte hash. Each
+//! encoding that was added later starts with a reserved 16-byte value in place of the hash. No real write has such a
+//! hash, so a decoder can tell the encodings apart.
 
 use std::fmt;
 
@@ -36,9 +36,8 @@ const OVERFLOWED_SENTINEL: [u8; 16] = [0xfb; 16];
 const TAGGED_FIELDS_SENTINEL: [u8; 16] = [0xfa; 16];
 
 impl WriteId {
-    /// Creates a write id (the id by which retries of a write are deduplicated) from `hash`. The id is recorded in the
-    /// row of the written key. A few hash values are reserved as sentinels in the on-disk encoding, so such a `hash` is
-    /// replaced with zeros.
+    /// Creates a write id from `hash`. The id is recorded in the row of the written key. A few hash values are reserved
+    /// as sentinels in the on-disk encoding, so such a `hash` is replaced with zeros.
     pub(crate) fn from_hash(hash: [u8; 16]) -> WriteId {
         let is_reserved = [
             CLIENT_SESSION_SENTINEL,
@@ -53,8 +52,7 @@ impl WriteId {
     }
 }
 
-/// The serialized form of a write id that released builds can decode. The flag is set if tagged fields (optional fields
-/// that were added later) follow it.
+/// The serialized form of a write id that released builds can decode. The flag is set if tagged fields follow it.
 pub(super) struct EncodedWriteId(WriteId, bool);
 
 impl ReleasedEncoding for WriteId {
@@ -74,24 +72,27 @@ impl ReleasedEncoding for WriteId {
 impl Serialize for EncodedWriteId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let EncodedWriteId(
-            id @ WriteId {
-                request_hash: hash,
-                scope,
-                stores_txn_results: keeps_results,
-                may_use_overflow_bucket: may_spill,
-                ..
-            },
+            id @ WriteId { request_hash, scope, stores_txn_results, may_use_overflow_bucket, .. },
             fields_follow,
         ) = *self;
         match scope {
             _ if fields_follow => {
-                (TAGGED_FIELDS_SENTINEL, (hash, scope, keeps_results, may_spill)).serialize(serializer)
+                (TAGGED_FIELDS_SENTINEL, (request_hash, scope, stores_txn_results, may_use_overflow_bucket))
+                    .serialize(serializer)
             }
-            _ if may_spill => (OVERFLOW_ALLOWED_SENTINEL, (hash, id.user_hash(), keeps_results)).serialize(serializer),
-            DeduplicationScope::User(user) => (USER_SCOPED_SENTINEL, (hash, user, keeps_results)).serialize(serializer),
-            _ if keeps_results => (STORED_RESULTS_SENTINEL, (hash, id.session_sequence())).serialize(serializer),
-            DeduplicationScope::AnyUser => hash.serialize(serializer),
-            DeduplicationScope::Session(sequence) => (CLIENT_SESSION_SENTINEL, (hash, sequence)).serialize(serializer),
+            _ if may_use_overflow_bucket => {
+                (OVERFLOW_ALLOWED_SENTINEL, (request_hash, id.user_hash(), stores_txn_results)).serialize(serializer)
+            }
+            DeduplicationScope::User(user) => {
+                (USER_SCOPED_SENTINEL, (request_hash, user, stores_txn_results)).serialize(serializer)
+            }
+            _ if stores_txn_results => {
+                (STORED_RESULTS_SENTINEL, (request_hash, id.session_sequence())).serialize(serializer)
+            }
+            DeduplicationScope::AnyUser => request_hash.serialize(serializer),
+            DeduplicationScope::Session(sequence) => {
+                (CLIENT_SESSION_SENTINEL, (request_hash, sequence)).serialize(serializer)
+            }
         }
     }
 }
@@ -115,32 +116,37 @@ impl<'de> Visitor<'de> for WriteIdVisitor {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<EncodedWriteId, A::Error> {
         let first = next_element(&mut parts)?;
-        let (hash, scope, keeps_results, may_spill) = match first {
+        let (request_hash, scope, stores_txn_results, may_use_overflow_bucket) = match first {
             CLIENT_SESSION_SENTINEL => {
-                let (hash, sequence) = next_element(&mut parts)?;
-                (hash, DeduplicationScope::Session(sequence), false, false)
+                let (request_hash, sequence) = next_element(&mut parts)?;
+                (request_hash, DeduplicationScope::Session(sequence), false, false)
             }
             STORED_RESULTS_SENTINEL => {
-                let (hash, sequence): (_, Option<SessionSequence>) = next_element(&mut parts)?;
-                (hash, sequence.map_or(DeduplicationScope::AnyUser, DeduplicationScope::Session), true, false)
+                let (request_hash, sequence): (_, Option<SessionSequence>) = next_element(&mut parts)?;
+                (request_hash, sequence.map_or(DeduplicationScope::AnyUser, DeduplicationScope::Session), true, false)
             }
             USER_SCOPED_SENTINEL => {
-                let (hash, user, keeps_results) = next_element(&mut parts)?;
-                (hash, DeduplicationScope::User(user), keeps_results, false)
+                let (request_hash, user, stores_txn_results) = next_element(&mut parts)?;
+                (request_hash, DeduplicationScope::User(user), stores_txn_results, false)
             }
             OVERFLOW_ALLOWED_SENTINEL => {
-                let (hash, user, keeps_results): (_, Option<u64>, _) = next_element(&mut parts)?;
-                (hash, user.map_or(DeduplicationScope::AnyUser, DeduplicationScope::User), keeps_results, true)
+                let (request_hash, user, stores_txn_results): (_, Option<u64>, _) = next_element(&mut parts)?;
+                (
+                    request_hash,
+                    user.map_or(DeduplicationScope::AnyUser, DeduplicationScope::User),
+                    stores_txn_results,
+                    true,
+                )
             }
             TAGGED_FIELDS_SENTINEL => next_element(&mut parts)?,
-            hash => (hash, DeduplicationScope::AnyUser, false, false),
+            request_hash => (request_hash, DeduplicationScope::AnyUser, false, false),
         };
         Ok(EncodedWriteId(
             WriteId {
-                request_hash: hash,
+                request_hash,
                 scope,
-                stores_txn_results: keeps_results,
-                may_use_overflow_bucket: may_spill,
+                stores_txn_results,
+                may_use_overflow_bucket,
                 ..WriteId::with_default_fields()
             },
             first == TAGGED_FIELDS_SENTINEL,

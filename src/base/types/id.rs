@@ -58,7 +58,7 @@ id!(
 );
 id!(
     /// Identifies a data directory. The token is picked at random when the directory is created, and survives restarts.
-    /// A copy of the directory has the same token, but a lower start counter in its [`Incarnation`].
+    /// A copy of the directory has the same token, so only its [`DataDirVersion`] tells it from the original.
     NodeToken,
     "node-"
 );
@@ -79,7 +79,7 @@ pub struct Incarnation(pub u64);
 /// stale copies. The directory itself records the version at which each incarnation started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DataDirVersion {
-    /// The incarnation (one run of the node, from start to exit) during which the data directory reached this version.
+    /// The run of the node during which the data directory reached this version.
     pub incarnation: Incarnation,
     /// The total number of write batches that have been committed to the storage engines in the data directory.
     pub batch_count: u64,

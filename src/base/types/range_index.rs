@@ -1,7 +1,7 @@
 //! An index that finds the watchers of a key without scanning all watchers.
 //!
-//! Each range is indexed by its *stem*, the longest prefix that all its keys share. The ranges that contain a key are
-//! therefore found under the prefixes of that key.
+//! Each range is indexed by the longest prefix that all its keys share. The ranges that contain a key are therefore
+//! found under the prefixes of that key.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ pub struct WatchedRange<W> {
 
 /// An index of watchers by the key ranges that they watch.
 pub struct RangeIndex<W> {
-    /// The watched ranges, by the longest prefix that all keys of a range share (its stem).
+    /// The watched ranges, by the longest prefix that all keys of a range share.
     by_common_prefix: BTreeMap<Vec<u8>, Vec<WatchedRange<W>>>,
     /// The number of prefixes of each length in `by_common_prefix`, so that a lookup only tries prefix lengths that
     /// exist.
@@ -34,32 +34,34 @@ impl<W> Default for RangeIndex<W> {
 }
 
 impl<W> RangeIndex<W> {
-    /// Adds a watcher. `number` must be unique among the watchers of `range`.
-    pub fn insert(&mut self, range: &KeyRange, number: u64, watcher: W) {
-        let stem = common_prefix(range);
-        let watched_ranges = self.by_common_prefix.entry(stem.to_vec()).or_insert_with(|| {
-            *self.prefix_counts_by_length.entry(stem.len()).or_default() += 1;
+    /// Adds a watcher. `watcher_id` must be unique among the watchers of `range`.
+    pub fn insert(&mut self, range: &KeyRange, watcher_id: u64, watcher: W) {
+        let prefix = common_prefix(range);
+        let watched_ranges = self.by_common_prefix.entry(prefix.to_vec()).or_insert_with(|| {
+            *self.prefix_counts_by_length.entry(prefix.len()).or_default() += 1;
             Vec::with_capacity(1)
         });
         match watched_ranges.iter_mut().find(|watched| watched.range == *range) {
-            Some(watched) => drop(watched.watchers.insert(number, watcher)),
-            None => watched_ranges.push(WatchedRange { range: range.clone(), watchers: [(number, watcher)].into() }),
+            Some(watched) => drop(watched.watchers.insert(watcher_id, watcher)),
+            None => {
+                watched_ranges.push(WatchedRange { range: range.clone(), watchers: [(watcher_id, watcher)].into() })
+            }
         }
     }
 
     /// Removes a watcher, which must have been inserted before.
-    pub fn remove(&mut self, range: &KeyRange, number: u64) {
-        let stem = common_prefix(range);
-        let watched_ranges = self.by_common_prefix.get_mut(stem).expect("watcher is not in the index");
+    pub fn remove(&mut self, range: &KeyRange, watcher_id: u64) {
+        let prefix = common_prefix(range);
+        let watched_ranges = self.by_common_prefix.get_mut(prefix).expect("watcher is not in the index");
         let index =
             watched_ranges.iter().position(|watched| watched.range == *range).expect("watcher is not in the index");
-        watched_ranges[index].watchers.remove(&number);
+        watched_ranges[index].watchers.remove(&watcher_id);
         if watched_ranges[index].watchers.is_empty() {
             watched_ranges.swap_remove(index);
         }
         if watched_ranges.is_empty() {
-            self.by_common_prefix.remove(stem);
-            self.prefix_counts_by_length.entry(stem.len()).and_modify(|count| *count -= 1);
+            self.by_common_prefix.remove(prefix);
+            self.prefix_counts_by_length.entry(prefix.len()).and_modify(|count| *count -= 1);
             self.prefix_counts_by_length.retain(|_, count| *count > 0);
         }
     }

@@ -31,8 +31,8 @@ pub struct SteadyClock {
 impl SteadyClock {
     /// Creates a clock that starts at `now`, and advances by at most `advance_max` between two calls of
     /// [`Self::advance`].
-    pub fn new(now: Instant, step_max: Duration) -> Self {
-        SteadyClock { steady_now: now, last_reading: now, advance_max: step_max }
+    pub fn new(now: Instant, advance_max: Duration) -> Self {
+        SteadyClock { steady_now: now, last_reading: now, advance_max }
     }
 
     /// Advances the clock, given that the underlying clock reads `now`. Returns the time with jumps removed, and the

@@ -42,7 +42,7 @@ pub struct Rights {
 /// The reason why a [`UserEdit`] cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UserEditError {
-    /// A rotation would leave the user with this name too many old tokens.
+    /// A rotation would leave the named user with too many old tokens.
     #[error(
         "{0} has {OLD_TOKENS_MAX} old tokens that are still valid; wait until one expires, or revoke all with --keep-old 0"
     )]

@@ -14,7 +14,7 @@ pub struct StoreActivityReport {
     pub store: StoreId,
     /// The time since the previous report.
     pub measurement_period: Duration,
-    /// The number of requests that the store received during `window`.
+    /// The number of requests that the store received during `measurement_period`.
     pub request_count: u64,
     /// A random sample of the requested keys, each with its shard.
     pub sampled_keys: Vec<(ShardId, Bytes)>,

@@ -46,7 +46,7 @@ pub struct NodeCondition {
     pub store: StoreId,
     /// The delay for each cause in [`SlowCause::ALL`], or zero if the node has no measurement.
     pub delay_by_cause: [Duration; 3],
-    /// Whether the node is running with a corrupt page, which a read could hit.
+    /// Whether the node is running with a corrupt file, whose bad page a read could hit.
     pub has_corrupt_file: bool,
 }
 

@@ -104,8 +104,8 @@ pub enum ConsistentSnapshotStep {
     },
     /// Lists the locked keys of the shard that contains the start of the range. The returned rows have no values.
     ListLockedKeys(KeyRange),
-    /// Reads the given keys from the shard that contains the first of them. The page's `next` is the first key that was
-    /// not read.
+    /// Reads the given keys from the shard that contains the first of them. The page's `next_page_cursor` is the first
+    /// key that was not read.
     ReadRows {
         /// The keys to read, in ascending order. Must not be empty.
         keys: Vec<Bytes>,
@@ -123,8 +123,7 @@ pub enum ConsistentSnapshotStep {
     /// snapshot reuses the shared one's pinned read view, so writes need not be paused again. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     CopySharedSnapshot {
-        /// The id of the existing consistent snapshot, shared by the scans of all nodes, whose pinned read view the new
-        /// snapshot reuses.
+        /// The shared snapshot whose pinned read view the new snapshot reuses.
         shared: ConsistentSnapshotId,
         /// Whether the requester is an administrator, for whom a store reserves the last of its limited snapshot slots.
         is_admin: bool,

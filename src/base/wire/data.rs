@@ -254,8 +254,8 @@ pub struct ExportedPage {
     /// The index and remaining TTL of each row that has a TTL, in milliseconds as of the first page. `None` unless the
     /// export requested TTLs.
     pub ttl_millis_by_row_index: Option<Vec<(usize, u64)>>,
-    /// The Unix time in milliseconds from which `ttls` count. Shards have this timestamp only from
-    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on.
+    /// The Unix time in milliseconds from which the TTLs in `ttl_millis_by_row_index` count. Shards have this timestamp
+    /// only from [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on.
     pub ttl_base_unix_millis: Option<u64>,
 }
 

@@ -71,13 +71,13 @@ impl EncodedWrite<'_> {
     /// Returns the shortest encoding that can express `write`.
     #[inline]
     pub fn of(write: &Write) -> EncodedWrite<'_> {
-        let Write { ref key, when, ref edit, ttl, id, reply_detail: detail } = *write;
+        let Write { ref key, when, ref edit, ttl, id, reply_detail } = *write;
         let key = Borrowed(key);
         if let Some(id) = id {
             return EncodedWrite::Idempotent(EncodedIdempotentWrite(key, when, write.as_put_or_remove(), ttl, id));
         }
-        let is_short = ttl == Ttl::Forever && detail <= WriteReplyDetail::Version;
-        match (PutOrRemove::of(edit), when, detail) {
+        let is_short = ttl == Ttl::Forever && reply_detail <= WriteReplyDetail::Version;
+        match (PutOrRemove::of(edit), when, reply_detail) {
             (Some(PutOrRemove::Put(value)), When::Always, WriteReplyDetail::AppliedOnly) if is_short => {
                 EncodedWrite::Set(Set(key, value))
             }
@@ -90,7 +90,7 @@ impl EncodedWrite<'_> {
                 when,
                 Borrowed(edit),
                 ttl,
-                detail == WriteReplyDetail::OldValue,
+                reply_detail == WriteReplyDetail::OldValue,
             )),
         }
     }
@@ -106,8 +106,8 @@ impl EncodedWrite<'_> {
                 Write { when, reply_detail: WriteReplyDetail::Version, ..plain(key, change.into_edit()) }
             }
             EncodedWrite::General(EncodedGeneralWrite(key, when, edit, ttl, wants_old)) => {
-                let detail = if wants_old { WriteReplyDetail::OldValue } else { WriteReplyDetail::NumericResult };
-                Write { when, ttl, reply_detail: detail, ..plain(key, edit.into_owned()) }
+                let reply_detail = if wants_old { WriteReplyDetail::OldValue } else { WriteReplyDetail::NumericResult };
+                Write { when, ttl, reply_detail, ..plain(key, edit.into_owned()) }
             }
             EncodedWrite::Idempotent(EncodedIdempotentWrite(key, when, change, ttl, id)) => Write {
                 when,
@@ -265,7 +265,7 @@ impl EncodedOp<'_> {
     }
 
     fn into_op(self) -> Op {
-        let read = |key: Key, detail| Op::Read(Read { key: key.into_owned(), requested_fields: detail });
+        let read = |key: Key, requested_fields| Op::Read(Read { key: key.into_owned(), requested_fields });
         let export = |from: Key, view, bytes_max, wants_ttls| Op::Export {
             from: from.into_owned(),
             view,
@@ -368,28 +368,30 @@ impl EncodedReply<'_> {
             DataReply::Done(OpResult::Found(found, detail)) => EncodedReply::from_read_result(found.as_ref(), *detail),
             DataReply::Done(OpResult::Written(WriteResult {
                 condition_result,
-                numeric_result: number,
-                old_value: old,
-                detail_level: detail,
-            })) => match detail {
+                numeric_result,
+                old_value,
+                detail_level,
+            })) => match detail_level {
                 WriteReplyDetail::AppliedOnly => EncodedReply::Written,
                 WriteReplyDetail::Version => EncodedReply::WrittenWithVersion(*condition_result),
                 WriteReplyDetail::NumericResult | WriteReplyDetail::OldValue => {
-                    EncodedReply::Updated(*condition_result, Borrowed(old), *number)
+                    EncodedReply::Updated(*condition_result, Borrowed(old_value), *numeric_result)
                 }
             },
             DataReply::Done(OpResult::Rows { rows, next }) => EncodedReply::Rows(Borrowed(rows), Borrowed(next)),
             DataReply::Done(OpResult::Counted { keys, next }) => EncodedReply::KeyCount(*keys, Borrowed(next)),
             DataReply::Done(OpResult::Exported(ExportedPage {
                 rows,
-                shard_end_key: end,
+                shard_end_key,
                 next_page_cursor: next,
                 ttl_millis_by_row_index: ttls,
-                ttl_base_unix_millis: stamp,
+                ttl_base_unix_millis,
             })) => {
-                let page = EncodedExportPage(Borrowed(rows), Borrowed(end), Borrowed(next));
-                match (ttls, stamp) {
-                    (Some(ttls), Some(stamp)) => EncodedReply::ExportedWithTtlsAndTime(page, Borrowed(ttls), *stamp),
+                let page = EncodedExportPage(Borrowed(rows), Borrowed(shard_end_key), Borrowed(next));
+                match (ttls, ttl_base_unix_millis) {
+                    (Some(ttls), Some(ttl_base_unix_millis)) => {
+                        EncodedReply::ExportedWithTtlsAndTime(page, Borrowed(ttls), *ttl_base_unix_millis)
+                    }
                     (Some(ttls), None) => EncodedReply::ExportedWithTtls(page, Borrowed(ttls)),
                     (None, _) => EncodedReply::Exported(page),
                 }
@@ -428,16 +430,16 @@ impl EncodedReply<'_> {
             });
             OpResult::Found(found, detail)
         };
-        let exported = |EncodedExportPage(rows, end, next), ttls, stamp| {
+        let exported = |EncodedExportPage(rows, shard_end_key, next), ttls, ttl_base_unix_millis| {
             let rows = rows.into_owned();
-            let end = end.into_owned();
+            let shard_end_key = shard_end_key.into_owned();
             let next = next.into_owned();
             OpResult::Exported(ExportedPage {
                 rows,
-                shard_end_key: end,
+                shard_end_key,
                 next_page_cursor: next,
                 ttl_millis_by_row_index: ttls,
-                ttl_base_unix_millis: stamp,
+                ttl_base_unix_millis,
             })
         };
         DataReply::Done(match self {
@@ -454,21 +456,22 @@ impl EncodedReply<'_> {
                 detail_level: WriteReplyDetail::Version,
                 ..WriteResult::APPLIED
             }),
-            EncodedReply::Updated(condition_result, old, number) => {
-                let detail = if old.is_some() { WriteReplyDetail::OldValue } else { WriteReplyDetail::NumericResult };
+            EncodedReply::Updated(condition_result, old_value, numeric_result) => {
+                let detail_level =
+                    if old_value.is_some() { WriteReplyDetail::OldValue } else { WriteReplyDetail::NumericResult };
                 OpResult::Written(WriteResult {
                     condition_result,
-                    numeric_result: number,
-                    old_value: old.into_owned(),
-                    detail_level: detail,
+                    numeric_result,
+                    old_value: old_value.into_owned(),
+                    detail_level,
                 })
             }
             EncodedReply::Rows(rows, next) => OpResult::Rows { rows: rows.into_owned(), next: next.into_owned() },
             EncodedReply::KeyCount(keys, next) => OpResult::Counted { keys, next: next.into_owned() },
             EncodedReply::Exported(page) => exported(page, None, None),
             EncodedReply::ExportedWithTtls(page, ttls) => exported(page, Some(ttls.into_owned()), None),
-            EncodedReply::ExportedWithTtlsAndTime(page, ttls, stamp) => {
-                exported(page, Some(ttls.into_owned()), Some(stamp))
+            EncodedReply::ExportedWithTtlsAndTime(page, ttls, ttl_base_unix_millis) => {
+                exported(page, Some(ttls.into_owned()), Some(ttl_base_unix_millis))
             }
             EncodedReply::Txn(result) => OpResult::Txn(result.into_owned()),
             EncodedReply::TxnWithTime(result, unix_time) => {
@@ -510,8 +513,8 @@ mod tests {
         assert_eq!(&decode::<T>(&bytes).unwrap(), value);
     }
 
-    fn write(when: When, edit: Edit, ttl: Ttl, detail: WriteReplyDetail) -> Write {
-        Write { key: "k".into(), when, edit, ttl, id: None, reply_detail: detail }
+    fn write(when: When, edit: Edit, ttl: Ttl, reply_detail: WriteReplyDetail) -> Write {
+        Write { key: "k".into(), when, edit, ttl, id: None, reply_detail }
     }
 
     fn put_edit() -> Edit {
@@ -575,12 +578,12 @@ mod tests {
         let found = |version, millis_left, detail| {
             Done(OpResult::Found(Some(FoundValue { value: "v".into(), version, millis_left }), detail))
         };
-        let written = |is_done, version, number, old, detail| {
+        let written = |is_applied, version, numeric_result, old_value, detail_level| {
             Done(OpResult::Written(WriteResult {
-                condition_result: ConditionalWriteResult { is_applied: is_done, version },
-                numeric_result: number,
-                old_value: old,
-                detail_level: detail,
+                condition_result: ConditionalWriteResult { is_applied, version },
+                numeric_result,
+                old_value,
+                detail_level,
             }))
         };
         let rows = || vec![("k".into(), "v".into())];

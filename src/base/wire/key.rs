@@ -106,7 +106,7 @@ pub struct Read {
 pub enum ReadDetail {
     /// Only the value.
     ValueOnly,
-    /// The read returns the key's value and its version.
+    /// The value and its version.
     Version,
     /// The value, its version and the remaining TTL.
     VersionAndTtl,
@@ -125,20 +125,20 @@ pub struct Write {
     pub ttl: Ttl,
     /// The id that deduplicates retries of the write, if any. Set by [`Write::with_deduplication_id`].
     pub id: Option<WriteId>,
-    /// Selects which fields of the write's result ([`WriteResult`]) the response must include.
+    /// The fields of [`WriteResult`] that the sender needs.
     pub reply_detail: WriteReplyDetail,
 }
 
 /// Selects the fields of [`WriteResult`] that are filled in. Each level includes the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WriteReplyDetail {
-    /// The write's result says only whether the write was applied.
+    /// Returns only whether the write was applied.
     AppliedOnly,
-    /// The write's result tells whether the write was applied, and also includes the key's version.
+    /// Also returns the key's version.
     Version,
     /// Also returns the numeric result of the edit, such as the sum of an addition.
     NumericResult,
-    /// The write's result also includes the value that the key had before the write.
+    /// Also returns the value that the key had before the write.
     OldValue,
 }
 

@@ -50,7 +50,7 @@ pub struct StoreInfo {
     /// Milliseconds since Prophet's leader last heard from the store, or `None` if it has not since its election.
     pub heartbeat_age_ms: Option<u64>,
     /// The newest cluster version that the node's build supports. Set only while `hold-upgrade` makes the node report
-    /// an older version in `build`.
+    /// an older version in [`Self::supported_cluster_version`].
     pub held_back_cluster_version: Option<ClusterVersion>,
     /// The cluster version up to which an administrator has allowed the cluster to upgrade. It overrides the
     /// `hold-upgrade` setting, which otherwise keeps the cluster at its old version.

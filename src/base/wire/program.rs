@@ -15,7 +15,7 @@ pub const PROGRAM_KEYS_MAX: usize = 1024;
 pub const REDIS_TXN_KEYS_MAX: usize = 65_536;
 /// Limits the total bytes that the steps of one program may copy. The limit is this factor times the maximum value
 /// size, or this factor times 1 MiB if that is larger.
-const COPY_LIMIT_VALUE_SIZE_MULTIPLE: u64 = 4;
+const COPY_LIMIT_FACTOR: u64 = 4;
 
 /// An if-then-else transaction, which takes effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,12 +87,12 @@ pub enum Change {
 }
 
 impl Change {
-    /// Returns this change with `elapsed` milliseconds deducted from the TTL that it sets, leaving at least one.
-    pub fn with_ttl_reduced_by(mut self, elapsed: u64) -> Change {
+    /// Returns this change with `elapsed_millis` deducted from the TTL that it sets, leaving at least one.
+    pub fn with_ttl_reduced_by(mut self, elapsed_millis: u64) -> Change {
         if let Change::Put(_, ttl) | Change::KeepValue(ttl) = &mut self
             && let Ttl::Millis(millis) | Ttl::ExpiresAt { millis, .. } = ttl
         {
-            *millis = millis.saturating_sub(elapsed).max(1);
+            *millis = millis.saturating_sub(elapsed_millis).max(1);
         }
         self
     }
@@ -142,9 +142,9 @@ pub struct KeyEvaluationState {
     pub change: Option<Change>,
 }
 
-/// Returns the evaluation state of `key` from `slots`, which must be sorted by key and must include `key`.
-fn key_state_mut<'a>(slots: &'a mut [KeyEvaluationState], key: &Bytes) -> &'a mut KeyEvaluationState {
-    &mut slots[slots.binary_search_by(|slot| slot.key.cmp(key)).expect("key has no slot")]
+/// Returns the evaluation state of `key` from `states`, which must be sorted by key and must include `key`.
+fn key_state_mut<'a>(states: &'a mut [KeyEvaluationState], key: &Bytes) -> &'a mut KeyEvaluationState {
+    &mut states[states.binary_search_by(|state| state.key.cmp(key)).expect("key has no slot")]
 }
 
 impl Program {
@@ -164,8 +164,8 @@ impl Program {
     pub fn key_accesses(&self) -> impl Iterator<Item = (&Bytes, KeyUse)> {
         let replace = KeyUse { may_write: true, needs_value: false };
         let tested = self.conditions.iter();
-        let tested = tested.map(|(key, test)| {
-            (key, KeyUse { may_write: false, needs_value: !matches!(test, KeyCondition::ExistenceOrVersion(_)) })
+        let tested = tested.map(|(key, condition)| {
+            (key, KeyUse { may_write: false, needs_value: !matches!(condition, KeyCondition::ExistenceOrVersion(_)) })
         });
         let used = self.steps().flat_map(move |step| match step {
             Step::Get(key) => [Some((key, KeyUse::READ)), None],
@@ -212,8 +212,10 @@ impl Program {
 
     /// Returns the total size of the program's keys and values, in bytes.
     pub fn bytes(&self) -> usize {
-        let tested =
-            self.conditions.iter().map(|(_, test)| if let KeyCondition::Value(value) = test { value.len() } else { 0 });
+        let tested = self
+            .conditions
+            .iter()
+            .map(|(_, condition)| if let KeyCondition::Value(value) = condition { value.len() } else { 0 });
         self.referenced_keys().map(Bytes::len).chain(tested).chain(self.value_lengths()).sum()
     }
 
@@ -251,22 +253,24 @@ impl Program {
         WriteId::from_hash(xxh3_128(&encode(&(name, self))).to_be_bytes())
     }
 
-    /// Evaluates the program on `slots`, which must hold the state of each key in [`Self::keys`], and records the
+    /// Evaluates the program on `states`, which must hold the state of each key in [`Self::keys`], and records the
     /// program's writes in them. After an error they may be partly modified, and must be discarded.
-    pub fn evaluate(&self, slots: &mut [KeyEvaluationState], value_bytes_max: u64) -> Result<ProgramResult, OpError> {
-        let conditions_held =
-            self.conditions.iter().all(|(key, test)| test.holds(key_state_mut(slots, key).current_value.as_ref()));
+    pub fn evaluate(&self, states: &mut [KeyEvaluationState], value_bytes_max: u64) -> Result<ProgramResult, OpError> {
+        let conditions_held = self
+            .conditions
+            .iter()
+            .all(|(key, condition)| condition.holds(key_state_mut(states, key).current_value.as_ref()));
         let steps = if conditions_held { &self.then } else { &self.otherwise };
         let mut results = Vec::with_capacity(steps.len());
         // Limit the total bytes copied: a few short steps could otherwise copy a large value many times.
         let mut copied_bytes = 0;
-        let copied_bytes_max = value_bytes_max.max(1 << 20).saturating_mul(COPY_LIMIT_VALUE_SIZE_MULTIPLE);
+        let copied_bytes_max = value_bytes_max.max(1 << 20).saturating_mul(COPY_LIMIT_FACTOR);
         for (index, step) in steps.iter().enumerate() {
-            let result = step.run(slots, value_bytes_max);
+            let result = step.run(states, value_bytes_max);
             results.push(result.map_err(|reason| OpError::StepFailed { number: index + 1, reason: Box::new(reason) })?);
             if let Some(key) = step.whole_value_key() {
                 copied_bytes +=
-                    key_state_mut(slots, key).current_value.as_ref().map_or(0, |found| found.value.len() as u64);
+                    key_state_mut(states, key).current_value.as_ref().map_or(0, |found| found.value.len() as u64);
             }
             if copied_bytes > copied_bytes_max {
                 return Err(OpError::CopiedBytesLimitExceeded(copied_bytes_max));
@@ -294,42 +298,42 @@ impl Step {
         }
     }
 
-    fn run(&self, slots: &mut [KeyEvaluationState], value_bytes_max: u64) -> Result<StepResult, OpError> {
+    fn run(&self, states: &mut [KeyEvaluationState], value_bytes_max: u64) -> Result<StepResult, OpError> {
         let (key, edit, ttl, is_copy) = match self {
-            Step::Get(key) => return Ok(StepResult::Found(key_state_mut(slots, key).current_value.clone())),
+            Step::Get(key) => return Ok(StepResult::Found(key_state_mut(states, key).current_value.clone())),
             Step::Write(key, edit, ttl) => (key, edit.clone(), *ttl, false),
             Step::Copy { from, to } => {
-                let Some(FoundValue { value, millis_left, .. }) = key_state_mut(slots, from).current_value.clone()
+                let Some(FoundValue { value, millis_left, .. }) = key_state_mut(states, from).current_value.clone()
                 else {
-                    let version = key_state_mut(slots, to).current_value.as_ref().map(|found| found.version);
+                    let version = key_state_mut(states, to).current_value.as_ref().map(|found| found.version);
                     return Ok(StepResult::Written { existed: false, version, number: 0 });
                 };
                 (to, Edit::Put(value), millis_left.map_or(Ttl::Forever, Ttl::Millis), true)
             }
         };
-        let slot = key_state_mut(slots, key);
-        let existed = is_copy || slot.current_value.is_some();
+        let state = key_state_mut(states, key);
+        let existed = is_copy || state.current_value.is_some();
         let is_kept = matches!(edit, Edit::Keep);
-        let (value, number) = edit.apply(slot.current_value.as_ref().map(|found| &found.value), value_bytes_max)?;
-        if slot.current_value.is_none() && value.is_none() {
-            slot.change.get_or_insert(Change::KeepValue(Ttl::Keep));
+        let (value, number) = edit.apply(state.current_value.as_ref().map(|found| &found.value), value_bytes_max)?;
+        if state.current_value.is_none() && value.is_none() {
+            state.change.get_or_insert(Change::KeepValue(Ttl::Keep));
             return Ok(StepResult::Written { existed, version: None, number });
         }
-        let earlier = slot.change.take();
+        let earlier = state.change.take();
         let ttl = match (ttl, &earlier) {
             (Ttl::Keep, Some(Change::Put(_, earlier) | Change::KeepValue(earlier))) => *earlier,
             (Ttl::Keep, Some(Change::Remove)) => Ttl::Forever,
             _ => ttl,
         };
-        let before = slot.current_value.take().and_then(|found| found.millis_left);
+        let before = state.current_value.take().and_then(|found| found.millis_left);
         let millis_left = if ttl == Ttl::Keep { before } else { ttl.millis() };
-        slot.current_value = value.clone().map(|value| FoundValue { value, version: slot.next_version, millis_left });
-        slot.change = Some(match value {
+        state.current_value = value.clone().map(|value| FoundValue { value, version: state.next_version, millis_left });
+        state.change = Some(match value {
             None => Change::Remove,
             Some(_) if is_kept && !matches!(earlier, Some(Change::Put(..))) => Change::KeepValue(ttl),
             Some(value) => Change::Put(value, ttl),
         });
-        Ok(StepResult::Written { existed, version: slot.current_value.as_ref().map(|found| found.version), number })
+        Ok(StepResult::Written { existed, version: state.current_value.as_ref().map(|found| found.version), number })
     }
 }
 
@@ -345,15 +349,15 @@ mod tests {
         then: Vec<Step>,
     ) -> Result<(ProgramResult, BTreeMap<Bytes, Change>), OpError> {
         let a = Some(FoundValue { value: "1".into(), version: 3, millis_left: Some(5) });
-        let mut slots = [("a", a), ("b", None)].map(|(key, found)| KeyEvaluationState {
+        let mut states = [("a", a), ("b", None)].map(|(key, current_value)| KeyEvaluationState {
             key: key.into(),
-            current_value: found,
+            current_value,
             next_version: 9,
             change: None,
         });
         let result =
-            Program { conditions, then, otherwise: vec![Step::Get("b".into())] }.evaluate(&mut slots, 2 << 20)?;
-        Ok((result, slots.into_iter().filter_map(|slot| Some((slot.key, slot.change?))).collect()))
+            Program { conditions, then, otherwise: vec![Step::Get("b".into())] }.evaluate(&mut states, 2 << 20)?;
+        Ok((result, states.into_iter().filter_map(|state| Some((state.key, state.change?))).collect()))
     }
 
     fn write(key: &'static str, edit: Edit, ttl: Ttl) -> Step {

@@ -286,8 +286,7 @@ pub enum ProphetReply {
         recent: Vec<OperatorInfo>,
         /// Prophet's recent decisions about stores, newest first.
         decisions: Vec<SchedulingDecision>,
-        /// The number of operators (planned changes to a shard's replicas or leader) that Prophet's current leader has
-        /// started.
+        /// The number of operators that Prophet's current leader has started.
         total: u64,
     },
     /// Response to [`ProphetRequest::Explain`]: the explanation, as a list of sentences.

@@ -38,8 +38,7 @@ pub enum RangeOp {
     RaiseGeneration {
         /// Any key in the shard, by which the request is routed.
         key: Bytes,
-        /// The minimum generation (the high bits of key versions) that the shard must use, as in
-        /// [`crate::config::ClusterSettings::first_generation`].
+        /// The minimum generation that the shard must use, as in [`crate::config::ClusterSettings::first_generation`].
         generation: u64,
     },
     /// Checks, as a linearizable read, whether the keys of a [scanned page](RangeReply::ScanPageWithRevision) are

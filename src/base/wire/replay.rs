@@ -52,16 +52,15 @@ impl RetryRecord {
     pub fn id_and_branch_taken(&self) -> Option<(WriteId, bool)> {
         match *self {
             RetryRecord::NoRecord => None,
-            RetryRecord::ConditionOutcome(id, is_then) | RetryRecord::OutcomeAndStepResults(id, is_then, _) => {
-                Some((id, is_then))
-            }
+            RetryRecord::ConditionOutcome(id, conditions_held)
+            | RetryRecord::OutcomeAndStepResults(id, conditions_held, _) => Some((id, conditions_held)),
         }
     }
 
     /// Returns the transaction results that the shard must store so that a retry gets the same response, or `None` if
     /// this record has no results.
     pub fn stored_results(&self) -> Option<&StoredTxnResults> {
-        if let RetryRecord::OutcomeAndStepResults(.., replay) = self { Some(replay) } else { None }
+        if let RetryRecord::OutcomeAndStepResults(.., stored) = self { Some(stored) } else { None }
     }
 }
 
@@ -77,8 +76,8 @@ mod tests {
             |bytes| Some(FoundValue { value: vec![0; bytes].into(), version: u64::MAX, millis_left: Some(u64::MAX) });
         let ran = |bytes| ProgramResult { conditions_held: true, results: Some(vec![StepResult::Found(found(bytes))]) };
         let longest = ran(StoredTxnResults::BYTES_MAX - 33);
-        let replay = StoredTxnResults::new(&get("a"), &longest).unwrap();
-        assert_eq!((replay.results(&get("a")), replay.results(&get("b"))), (longest.results, None));
+        let stored = StoredTxnResults::new(&get("a"), &longest).unwrap();
+        assert_eq!((stored.results(&get("a")), stored.results(&get("b"))), (longest.results, None));
         assert_eq!(StoredTxnResults::new(&get("a"), &ran(StoredTxnResults::BYTES_MAX)), None);
     }
 

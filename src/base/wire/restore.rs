@@ -23,8 +23,7 @@ pub enum RestoreQueryReply {
     NotWaiting(StoreId),
     /// The responding node is waiting for the same restore.
     WaitingForSameRestore(Box<RestoreReport>),
-    /// The responding store has already adopted a plan for this restore from volume snapshots. Holds the store's id and
-    /// that plan.
+    /// The responding store has already adopted a plan for this restore. Holds the store's id and that plan.
     PlanDecided(StoreId, Box<RestorePlan>),
     /// The responding store has already been started with this name in its `restored` setting, either in an earlier
     /// restore or at its very first start. A store ignores a name that it has used before, so it does not take part in

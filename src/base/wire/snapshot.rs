@@ -39,10 +39,16 @@ pub struct SnapshotChunk {
 
 impl SnapshotChunk {
     /// Creates chunk `number` of the snapshot `id`, encoding `rows` and computing their checksum.
-    pub fn new(id: SnapshotId, number: u32, is_last: bool, head: RaftMessage, rows: &[SnapshotRow]) -> SnapshotChunk {
+    pub fn new(
+        id: SnapshotId,
+        number: u32,
+        is_last: bool,
+        raft_message: RaftMessage,
+        rows: &[SnapshotRow],
+    ) -> SnapshotChunk {
         let rows = Bytes::from(encode(&rows));
         let checksum = xxh3_64(&rows);
-        SnapshotChunk { id, number, is_last, raft_message: head, rows, checksum }
+        SnapshotChunk { id, number, is_last, raft_message, rows, checksum }
     }
 
     /// Decodes the rows. Returns an error if they were corrupted in transit.
@@ -93,7 +99,7 @@ mod tests {
     #[test]
     fn corrupt_rows_fail_the_checksum() {
         let peer = Peer { replica: ReplicaId(1), store: StoreId(1), role: PeerRole::Voter };
-        let head = RaftMessage {
+        let raft_message = RaftMessage {
             shard: ShardId(1),
             from: peer,
             to: peer,
@@ -103,7 +109,8 @@ mod tests {
             message: Bytes::new(),
         };
         let rows = vec![(b"key\xff".to_vec(), Bytes::from_static(b"value")), (vec![0], Bytes::new())];
-        let sent = SnapshotChunk::new(SnapshotId { incarnation: Incarnation(1), number: 1 }, 0, true, head, &rows);
+        let sent =
+            SnapshotChunk::new(SnapshotId { incarnation: Incarnation(1), number: 1 }, 0, true, raft_message, &rows);
         assert_eq!(sent.rows(), Ok(rows));
         for bit in 0..sent.rows.len() * 8 {
             let mut bytes = sent.rows.to_vec();

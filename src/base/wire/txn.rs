@@ -106,10 +106,10 @@ pub struct CommittedKeyChange {
 }
 
 impl CommittedKeyChange {
-    /// Creates a committed write that applies `change` to a key with the reserved `version`, and records nothing with
-    /// which a retry could be detected.
-    pub fn from_change(version: u64, change: Change) -> CommittedKeyChange {
-        CommittedKeyChange { reserved_version: version, change: Some(change), retry_record: RetryRecord::NoRecord }
+    /// Creates a committed write that applies `change` to a key at its `reserved_version`, and records nothing to
+    /// recognise retries.
+    pub fn from_change(reserved_version: u64, change: Change) -> CommittedKeyChange {
+        CommittedKeyChange { reserved_version, change: Some(change), retry_record: RetryRecord::NoRecord }
     }
 
     /// Returns the total size of the written value and the recorded results, in bytes.
@@ -248,8 +248,8 @@ impl TxnOp {
         }
     }
 
-    /// Returns the keys that the operation accesses. Excludes the primary key in its [`LockOwner`], and the keys that a
-    /// [`TxnOp::Commit`] has locked beforehand.
+    /// Returns the keys that the operation accesses. Excludes the key of the primary lock in its [`LockOwner`], and the
+    /// keys that a [`TxnOp::Commit`] has locked beforehand.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let locked = if let TxnOp::Commit(.., locked) = self { &locked[..] } else { &[] };
         let program_keys = self.program().into_iter().flat_map(Program::referenced_keys);
@@ -267,10 +267,10 @@ impl TxnOp {
                     + locked.iter().map(|(key, observed)| key.len() + observed.bytes()).sum::<usize>();
             }
             TxnOp::CommitPrimary(_, keys) | TxnOp::ApplyAndUnlock(_, keys) => {
-                keys.iter().filter_map(|(_, effect)| effect.as_ref()).map(CommittedKeyChange::bytes).sum()
+                keys.iter().filter_map(|(_, committed)| committed.as_ref()).map(CommittedKeyChange::bytes).sum()
             }
             TxnOp::SettleMany(keys) => {
-                keys.iter().filter_map(|(_, (_, effect))| effect.as_ref()).map(CommittedKeyChange::bytes).sum()
+                keys.iter().filter_map(|(_, (_, committed))| committed.as_ref()).map(CommittedKeyChange::bytes).sum()
             }
             _ => 0,
         };

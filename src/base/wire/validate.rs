@@ -18,7 +18,7 @@ use crate::types::{Epoch, KeyRange, Shard, ShardRoute};
 
 /// Exclusive upper bound for ids, counters and sizes. No legitimate value reaches it, since ids and counters grow by
 /// one and sizes are limited by the disk. Adding a few values below the bound cannot overflow.
-const ID_OR_COUNTER_MAX: u64 = 1 << 56;
+const PLAUSIBLE_NUMBER_MAX: u64 = 1 << 56;
 /// Maximum total size of a node's name, addresses and labels, in bytes. Limited because Prophet sends these strings for
 /// all nodes to every store.
 const NODE_INFO_BYTES_MAX: usize = 16 << 10;
@@ -136,17 +136,17 @@ impl Shard {
 }
 
 /// Returns whether an id, counter or size is within the plausible range.
-fn is_plausible_id_or_counter(number: u64) -> bool {
-    number < ID_OR_COUNTER_MAX
+fn is_plausible_number(number: u64) -> bool {
+    number < PLAUSIBLE_NUMBER_MAX
 }
 
 /// Returns whether `id` is a valid assigned id. Zero means "not yet known".
 fn is_assigned_id(id: u64) -> bool {
-    id != 0 && is_plausible_id_or_counter(id)
+    id != 0 && is_plausible_number(id)
 }
 
 fn is_valid_epoch(epoch: Epoch) -> bool {
-    is_plausible_id_or_counter(epoch.conf_ver) && is_plausible_id_or_counter(epoch.version)
+    is_plausible_number(epoch.conf_ver) && is_plausible_number(epoch.version)
 }
 
 fn is_valid_range(range: &KeyRange) -> bool {
@@ -202,7 +202,7 @@ fn is_valid_txn_op(op: &TxnOp) -> bool {
         TxnOp::CommitPrimary(owner, _) => {
             are_keys_valid(REDIS_TXN_KEYS_MAX) && op.keys().all(|key| *key != owner.primary)
         }
-        TxnOp::Resolve(owner) | TxnOp::QueryOutcomeOrAbort(owner, _) => is_plausible_id_or_counter(owner.id.number),
+        TxnOp::Resolve(owner) | TxnOp::QueryOutcomeOrAbort(owner, _) => is_plausible_number(owner.id.number),
         TxnOp::Commit(owner, program, locked) => {
             let keys = program.sorted_key_accesses();
             // In the sorted list of the transaction's keys, the keys that are already locked must form a prefix, a
@@ -226,7 +226,7 @@ fn is_valid_shard(Shard { id, range, epoch, peers }: &Shard) -> bool {
 }
 
 fn is_valid_route(route: &ShardRoute) -> bool {
-    is_valid_shard(&route.shard) && is_plausible_id_or_counter(route.term)
+    is_valid_shard(&route.shard) && is_plausible_number(route.term)
 }
 
 /// Validates a raft message. The shard id may be zero, which denotes Prophet's own group.
@@ -234,7 +234,7 @@ fn is_valid_raft_message(message: &RaftMessage) -> bool {
     let RaftMessage { shard, from, to, epoch, range, .. } = message;
     let has_replica_ids = is_assigned_id(from.replica.0) && is_assigned_id(to.replica.0);
     has_replica_ids
-        && is_plausible_id_or_counter(shard.0)
+        && is_plausible_number(shard.0)
         && is_valid_epoch(*epoch)
         && range.as_ref().is_none_or(is_valid_range)
 }
@@ -245,29 +245,23 @@ fn is_valid_removal(RemovalNotice { shard, replica, epoch }: &RemovalNotice) -> 
 
 fn is_valid_operator_command(OperatorCommand { conf_ver, step, .. }: &OperatorCommand) -> bool {
     let (ShardStep::PutPeer(peer) | ShardStep::Remove(peer) | ShardStep::TransferLeader(peer)) = step;
-    is_plausible_id_or_counter(*conf_ver) && is_assigned_id(peer.replica.0)
+    is_plausible_number(*conf_ver) && is_assigned_id(peer.replica.0)
 }
 
 fn is_valid_store(store: &StoreInfo) -> bool {
-    let StoreInfo {
-        id,
-        disk_capacity_bytes: capacity,
-        available_disk_bytes: available,
-        shard_count,
-        leader_count,
-        labels,
-        ..
-    } = store;
+    let StoreInfo { id, disk_capacity_bytes, available_disk_bytes, shard_count, leader_count, labels, .. } = store;
     let texts = [&store.name, &store.raft_address, &store.client_address];
     let texts = texts.into_iter().chain(labels.iter().flat_map(|(name, value)| [name, value]));
     let texts = texts.chain(if let super::EtcdPort::ServedAt(url) = &store.etcd_port { Some(url) } else { None });
-    [id.0, *capacity, *available, *shard_count, *leader_count].into_iter().all(is_plausible_id_or_counter)
+    [id.0, *disk_capacity_bytes, *available_disk_bytes, *shard_count, *leader_count]
+        .into_iter()
+        .all(is_plausible_number)
         && are_within_text_limit(texts)
 }
 
 fn is_valid_member(member: &MemberInfo) -> bool {
     let MemberInfo { name, peer_address, client_url, rpc_address, .. } = member;
-    is_plausible_id_or_counter(member.id.0) && are_within_text_limit([name, peer_address, client_url, rpc_address])
+    is_plausible_number(member.id.0) && are_within_text_limit([name, peer_address, client_url, rpc_address])
 }
 
 /// Validates a member that must already have an id. Only a node that is still joining has none.
@@ -281,7 +275,7 @@ fn are_within_text_limit<'a>(texts: impl IntoIterator<Item = &'a String>) -> boo
 }
 
 fn is_valid_shard_heartbeat(heartbeat: &ShardHeartbeat) -> bool {
-    is_valid_route(&heartbeat.route) && is_plausible_id_or_counter(heartbeat.size_bytes)
+    is_valid_route(&heartbeat.route) && is_plausible_number(heartbeat.size_bytes)
 }
 
 fn is_valid_cluster_knowledge(ClusterKnowledge { stores, shards, members, policy, .. }: &ClusterKnowledge) -> bool {
@@ -290,7 +284,7 @@ fn is_valid_cluster_knowledge(ClusterKnowledge { stores, shards, members, policy
     are_stores_valid
         && are_members_valid
         && shards.iter().all(is_valid_shard)
-        && policy.as_ref().is_none_or(|policy| is_plausible_id_or_counter(policy.version))
+        && policy.as_ref().is_none_or(|policy| is_plausible_number(policy.version))
 }
 
 fn is_valid_restore_reply(reply: &RestoreQueryReply) -> bool {
@@ -301,7 +295,7 @@ fn is_valid_restore_reply(reply: &RestoreQueryReply) -> bool {
                 && report.replicas.iter().all(is_valid_shard)
                 && report.prophet_member.iter().all(|(info, _)| is_valid_member(info))
                 && is_valid_cluster_knowledge(&report.cluster_knowledge)
-                && is_plausible_id_or_counter(report.last_allocated_id)
+                && is_plausible_number(report.last_allocated_id)
         }
         RestoreQueryReply::PlanDecided(_, plan) => {
             is_valid_member_with_id(&plan.survivor) && is_valid_cluster_knowledge(&plan.cluster_knowledge)
@@ -314,10 +308,12 @@ fn are_valid_leaderless_replicas(replicas: &[LeaderlessReplica]) -> bool {
         && replicas.iter().all(|replica| is_valid_shard(&replica.shard) && is_assigned_id(replica.replica.0))
 }
 
-fn is_valid_heartbeat_response(orders: &StoreHeartbeatResponse) -> bool {
-    let recovered = orders.recoveries_to_run.iter().flat_map(|recovery| &recovery.new_shards);
-    let mut shards = orders.shards_to_create.iter().chain(recovered);
-    orders.stores.iter().all(is_valid_store) && orders.members.iter().all(is_valid_member) && shards.all(is_valid_shard)
+fn is_valid_heartbeat_response(response: &StoreHeartbeatResponse) -> bool {
+    let recovered = response.recoveries_to_run.iter().flat_map(|recovery| &recovery.new_shards);
+    let mut shards = response.shards_to_create.iter().chain(recovered);
+    response.stores.iter().all(is_valid_store)
+        && response.members.iter().all(is_valid_member)
+        && shards.all(is_valid_shard)
 }
 
 fn is_valid_prophet_request(request: &ProphetRequest) -> bool {
@@ -334,12 +330,12 @@ fn is_valid_prophet_request(request: &ProphetRequest) -> bool {
         ProphetRequest::ShardHeartbeats { heartbeats, .. } => heartbeats.iter().all(is_valid_shard_heartbeat),
         ProphetRequest::CatchUpAndBecomeSoleMember { knowledge, .. } => is_valid_cluster_knowledge(knowledge),
         ProphetRequest::SlowStores(Some(condition)) => {
-            condition.delay_by_cause.iter().all(|delay| is_plausible_id_or_counter(delay.as_secs()))
+            condition.delay_by_cause.iter().all(|delay| is_plausible_number(delay.as_secs()))
         }
         ProphetRequest::ReportStoreActivity(activity) => {
-            let StoreActivityReport { request_count: requests, sampled_keys: samples, idle_shards, .. } = &**activity;
-            is_plausible_id_or_counter(*requests)
-                && samples.len() <= StoreActivityReport::SAMPLES_MAX
+            let StoreActivityReport { request_count, sampled_keys, idle_shards, .. } = &**activity;
+            is_plausible_number(*request_count)
+                && sampled_keys.len() <= StoreActivityReport::SAMPLES_MAX
                 && idle_shards.len() <= StoreActivityReport::IDLE_SHARDS_MAX
         }
         _ => true,
@@ -348,9 +344,9 @@ fn is_valid_prophet_request(request: &ProphetRequest) -> bool {
 
 fn is_valid_prophet_reply(reply: &ProphetReply) -> bool {
     match reply {
-        ProphetReply::StoreHeartbeat(orders) => is_valid_heartbeat_response(orders),
-        ProphetReply::StoreHeartbeatWithServedOrphans(orders, served) => {
-            is_valid_heartbeat_response(orders) && served.iter().all(|keys| is_valid_range(&keys.range))
+        ProphetReply::StoreHeartbeat(response) => is_valid_heartbeat_response(response),
+        ProphetReply::StoreHeartbeatWithServedOrphans(response, served) => {
+            is_valid_heartbeat_response(response) && served.iter().all(|keys| is_valid_range(&keys.range))
         }
         ProphetReply::Cluster { routes, stores, members, .. } => {
             routes.iter().all(is_valid_route)

@@ -13,7 +13,7 @@ use crate::tagged::HasTaggedFields;
 /// ids). A shard cannot be split between a key and its buckets, so the leading zeros keep other keys from sorting in
 /// between, even tuples whose next element is a small binary number.
 const BUCKET_KEY_SEPARATOR: &[u8] = b"\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0!ids.";
-/// The number of hexadecimal digits that number the overflow buckets (extra rows for write ids) of a key.
+/// The number of hexadecimal digits that number the overflow buckets of a key.
 const BUCKET_NUMBER_HEX_DIGITS: usize = 3;
 
 /// The id that a write shares with its retries.
@@ -58,7 +58,7 @@ pub struct SessionSequence {
 }
 
 impl SessionSequence {
-    /// Creates the identifier of the write with sequence number `number` in the client session that `user` has named
+    /// Creates the position of the write with sequence number `number` in the client session that `user` has named
     /// `session`.
     pub fn new(user: &str, session: &[u8], number: u64) -> SessionSequence {
         let session = NonZeroU64::new(xxh3_64(session)).unwrap_or(NonZeroU64::MIN);
@@ -78,8 +78,8 @@ impl WriteId {
     pub const OVERFLOW_KEY_SUFFIX_BYTES: usize = BUCKET_KEY_SEPARATOR.len() + BUCKET_NUMBER_HEX_DIGITS;
 
     #[inline]
-    pub(crate) fn with_scope(hash: [u8; 16], scope: DeduplicationScope) -> WriteId {
-        WriteId { request_hash: hash, scope, ..WriteId::with_default_fields() }
+    pub(crate) fn with_scope(request_hash: [u8; 16], scope: DeduplicationScope) -> WriteId {
+        WriteId { request_hash, scope, ..WriteId::with_default_fields() }
     }
 
     /// Returns this write id, which comes from an `Idempotency-Key` header, restricted to the requests of `user`. An id
@@ -145,8 +145,8 @@ impl WriteId {
     /// Sets whether the shard must store the results of the [`super::TxnOp::Run`] with this id, to return them to a
     /// retry. This depends on the cluster version, which a store that has just started does not know, so the
     /// coordinator decides.
-    pub fn with_stored_results(self, keeps_results: bool) -> WriteId {
-        WriteId { stores_txn_results: keeps_results, ..self }
+    pub fn with_stored_results(self, stores_txn_results: bool) -> WriteId {
+        WriteId { stores_txn_results, ..self }
     }
 
     /// Returns whether the shard must store the transaction's results for retries.
@@ -156,8 +156,8 @@ impl WriteId {
 
     /// Sets whether the id may be stored in an overflow [bucket](Self::overflow_bucket_key) when the written key's own
     /// row holds too many ids. Has no effect on an id in a client session, which is not stored with the key.
-    pub fn with_overflow_bucket_allowed(self, may_spill: bool) -> WriteId {
-        WriteId { may_use_overflow_bucket: may_spill && self.is_stored_in_key_row(), ..self }
+    pub fn with_overflow_bucket_allowed(self, is_allowed: bool) -> WriteId {
+        WriteId { may_use_overflow_bucket: is_allowed && self.is_stored_in_key_row(), ..self }
     }
 
     /// Returns whether the id may be stored in an overflow [bucket](Self::overflow_bucket_key).

@@ -77,7 +77,8 @@ pub enum Action {
     },
     /// Poll all nodes for their health. Completes with [`LifecycleEvent::ClusterHealthSurveyed`].
     SurveyClusterHealth,
-    /// Have all stores read all their data. Completes with [`LifecycleEvent::StoresVerified`].
+    /// Have the stores verify their data, by reading all of it and checking it for corruption. Completes with
+    /// [`LifecycleEvent::StoresVerified`].
     VerifyAllStores,
     /// Write the corruption marker to `store.damaged`.
     SaveMarker(CorruptionMarker),

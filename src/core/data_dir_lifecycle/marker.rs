@@ -34,8 +34,8 @@ impl FileFault {
     /// Parses one line of `store.damaged`.
     pub fn parse(line: &str) -> FileFault {
         Self::parse_structured(line).unwrap_or_else(|| {
-            let (fault, is_zeroed, shard) = parse_old_corruption_marker(line);
-            FileFault { message: line.into(), kind: fault, is_block_zeroed: is_zeroed, shard }
+            let (kind, is_block_zeroed, shard) = parse_old_corruption_marker(line);
+            FileFault { message: line.into(), kind, is_block_zeroed, shard }
         })
     }
 
@@ -66,8 +66,8 @@ impl FileFault {
 pub struct CorruptionMarker(Vec<FileFault>);
 
 impl FromIterator<FileFault> for CorruptionMarker {
-    fn from_iter<T: IntoIterator<Item = FileFault>>(lines: T) -> CorruptionMarker {
-        CorruptionMarker(Vec::from_iter(lines))
+    fn from_iter<T: IntoIterator<Item = FileFault>>(faults: T) -> CorruptionMarker {
+        CorruptionMarker(Vec::from_iter(faults))
     }
 }
 
@@ -104,7 +104,7 @@ impl CorruptionMarker {
     /// Returns whether corruption is proven, meaning that the node has read wrong bytes and not only hit I/O errors. An
     /// empty corruption marker file counts as proof.
     pub(super) fn proves_corruption(&self) -> bool {
-        self.0.is_empty() || self.0.iter().any(|line| line.kind == ReadFault::WrongBytes)
+        self.0.is_empty() || self.0.iter().any(|fault| fault.kind == ReadFault::WrongBytes)
     }
 
     /// Returns the shards that the store was processing when it hit the recorded errors.
@@ -116,8 +116,8 @@ impl CorruptionMarker {
     /// entries along with that shard's replica. A corrupt page can hold the rows of many adjacent shards, and
     /// discovering them one by one would cost a restart each.
     pub fn adjacent_replicas_to_suspend(&self) -> usize {
-        let proven = self.0.iter().filter(|line| line.kind == ReadFault::WrongBytes);
-        let shards: BTreeSet<_> = proven.filter_map(|line| line.shard).collect();
+        let proven = self.0.iter().filter(|fault| fault.kind == ReadFault::WrongBytes);
+        let shards: BTreeSet<_> = proven.filter_map(|fault| fault.shard).collect();
         SUSPENDED_REPLICAS_GROWTH_FACTOR.saturating_pow(shards.len().saturating_sub(1) as u32) - 1
     }
 
@@ -140,10 +140,10 @@ mod tests {
 
     #[test]
     fn parses_structured_and_legacy_lines() {
-        for (fault, is_zeroed, shard) in
+        for (kind, is_block_zeroed, shard) in
             [(ReadFault::WrongBytes, true, None), (ReadFault::Unreadable, false, Some(ShardId(2)))]
         {
-            let written = FileFault { message: "any words".into(), kind: fault, is_block_zeroed: is_zeroed, shard };
+            let written = FileFault { message: "any words".into(), kind, is_block_zeroed, shard };
             assert_eq!(FileFault::parse(&written.text()), written);
         }
         let older = FileFault::parse("block 7 of the file has only zeros: the disk is damaged, in a turn of shard-2");
@@ -154,10 +154,10 @@ mod tests {
 
     #[test]
     fn witness_radius_grows_with_each_corrupt_shard() {
-        let neighbours = |fault, shards: &[u64]| {
+        let neighbours = |kind, shards: &[u64]| {
             let line = |id: &u64| FileFault {
                 message: String::new(),
-                kind: fault,
+                kind,
                 is_block_zeroed: false,
                 shard: Some(ShardId(*id)),
             };

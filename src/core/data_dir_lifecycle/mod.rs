@@ -2,17 +2,17 @@
 //!
 //! A node with a corrupt page or WAL cannot tell which rows, entries or votes it has lost, so it *abandons* (gives up)
 //! its files. The next start *quarantines* them by renaming, joins as a new store, and receives its replicas from the
-//! other nodes (a *refill*), as after a disk replacement. [`DataDirLifecycle`] makes all of these decisions. It is a
-//! plain state machine: one task feeds it events, and performs each [`Action`] that it returns.
+//! other nodes, as after a disk replacement. [`DataDirLifecycle`] makes all of these decisions. It is a plain state
+//! machine: one task feeds it events, and performs each [`Action`] that it returns.
 //!
 //! ```text
-//! Closed ─▶ Opening ─▶ Starting ─▶ Healthy      no corruption marker, and no quarantined files
-//!              │           ├─────▶ Refilling ─▶ Healthy or KeepingQuarantined
-//!              │           └─────▶ Suspect      an earlier run left a marker; if the recheck passes, as above
+//! Closed ─▶ Opening ─▶ Starting ─▶ Healthy                no corruption marker, and no quarantined files
+//!              │           ├─────▶ AwaitingReReplication ─▶ Healthy or KeepingQuarantinedFiles
+//!              │           └─────▶ CorruptionSuspected    an earlier run left a marker; if a recheck passes, as above
 //!              │                      ▼
 //!              └─────────────────▶ Leaving ─▶ Abandoned
 //!                                     ▲
-//! any state of a running node ───▶ Corrupt      a read has failed in this run
+//! any state of a running node ───▶ Corrupt                a read has failed in this run
 //! ```
 //!
 //! A node that may not abandon its files returns to `CorruptionSuspected`, or restarts with the same files. So does a
@@ -37,8 +37,8 @@
 //!   are deleted. Their rows are not compared with the cluster's, so an administrator who starts a quorum from stale
 //!   copies of its data directories loses the later writes.
 //! - [`UnquarantineFilesPermit`] requires an administrator, and an [`UnquarantineEvidence`] showing that the store has
-//!   no successor, was not given up, and has all writes that the other nodes know of. `node::corruption::take_back`
-//!   starts one only for intact files.
+//!   no successor, was not declared lost, and has all writes that the other nodes know of.
+//!   `node::corruption::take_back` requests this permit only for intact files.
 //!
 //! Invariants, which `tests/core/data_dir_lifecycle.rs` checks for all interleavings of the steps and crashes of three
 //! nodes. In that test each survey is atomic and all corruption exists from the start; simulation seeds cover the rest.
@@ -114,7 +114,7 @@ pub enum DataDirState {
     ClearingMarker,
     /// A read has failed since the node started, and the corruption marker file is being written.
     Corrupt(ReadFault),
-    /// The node waits for a read error to clear, and then restarts.
+    /// The node pauses to give a read error time to clear, and then restarts.
     Restarting,
     /// The node wants to abandon its corrupt data files, and is first checking whether the cluster can do without them.
     Leaving(AbandonFilesCause, RedundancyCheckPhase),
@@ -197,8 +197,7 @@ pub struct DataDirLifecycle {
     verified_stores: BTreeSet<StoreId>,
     /// When this node may next reread its own files ([`Action::RecheckDataFiles`]).
     file_recheck_schedule: RetrySchedule,
-    /// The backoff that determines when this node may next ask all stores to check their data for corruption
-    /// ([`Action::VerifyAllStores`]).
+    /// When this node may next ask all stores to check their data for corruption ([`Action::VerifyAllStores`]).
     verification_retry_schedule: RetrySchedule,
 }
 
@@ -220,11 +219,11 @@ impl DataDirLifecycle {
     /// Takes the result of the previous action, and returns the next action. The first event must be
     /// [`LifecycleEvent::ActionCompleted`]. [`LifecycleEvent::ReadFailed`] may occur once, instead of the result of an
     /// action that [changes no files](Action::changes_files).
-    pub fn step(&mut self, now: Instant, event: LifecycleEvent, local: &DataDirStatus) -> Action {
+    pub fn step(&mut self, now: Instant, event: LifecycleEvent, status: &DataDirStatus) -> Action {
         match (self.state, event) {
             (DataDirState::Closed, LifecycleEvent::ActionCompleted) => {
                 self.state = DataDirState::Opening { failures: 0 };
-                if local.is_abandoned {
+                if status.is_abandoned {
                     Action::QuarantineFiles(FileChangePermit(QuarantineFilesPermit))
                 } else {
                     Action::OpenEngines
@@ -232,40 +231,44 @@ impl DataDirLifecycle {
             }
             (DataDirState::Opening { .. }, LifecycleEvent::ActionCompleted) => Action::OpenEngines,
             (DataDirState::Opening { failures }, LifecycleEvent::OpenFailed { fault, message }) => {
-                self.on_open_failed(failures, fault, message, local)
+                self.on_open_failed(failures, fault, message, status)
             }
             (DataDirState::Opening { .. }, LifecycleEvent::EnginesOpened(marker)) => {
                 self.error_message = marker.as_ref().map(|marker| marker.last_error().into()).unwrap_or_default();
                 (self.state, self.corruption_marker) = (DataDirState::Starting, marker);
                 Action::AwaitStore
             }
-            (DataDirState::Starting, LifecycleEvent::ActionCompleted) => self.on_store_started(local),
+            (DataDirState::Starting, LifecycleEvent::ActionCompleted) => self.on_store_started(status),
             (_, LifecycleEvent::ReadFailed { fault, message, line }) => {
-                self.on_read_failed(fault, message, line, local)
+                self.on_read_failed(fault, message, line, status)
             }
             (DataDirState::Corrupt(fault), LifecycleEvent::ActionCompleted) => self.on_corruption_marker_saved(fault),
             (DataDirState::Restarting, LifecycleEvent::ActionCompleted) => self.restart_action(),
             (DataDirState::CorruptionSuspected { failed_checks }, LifecycleEvent::ActionCompleted) => {
-                self.poll_suspect_files(now, failed_checks, local)
+                self.poll_suspect_files(now, failed_checks, status)
             }
             (DataDirState::CorruptionSuspected { failed_checks }, LifecycleEvent::DataFilesRechecked(fault)) => {
-                self.on_files_rechecked(now, failed_checks, fault, local)
+                self.on_files_rechecked(now, failed_checks, fault, status)
             }
-            (DataDirState::ClearingMarker, LifecycleEvent::ActionCompleted) => self.on_corruption_marker_cleared(local),
+            (DataDirState::ClearingMarker, LifecycleEvent::ActionCompleted) => {
+                self.on_corruption_marker_cleared(status)
+            }
             (DataDirState::Leaving(cause, phase), event) => self.step_redundancy_check(now, cause, phase, event),
             (DataDirState::Abandoned, LifecycleEvent::ActionCompleted) => {
                 Action::Exit(NodeExitAction::RestartToQuarantineFiles(self.error_message.clone()))
             }
             (DataDirState::AwaitingReReplication(phase), event) => {
-                self.step_awaiting_re_replication(now, phase, event, local)
+                self.step_awaiting_re_replication(now, phase, event, status)
             }
             (DataDirState::Removing, LifecycleEvent::ActionCompleted) => {
-                self.keep_quarantined_files(UNKNOWN_CLUSTER_KEEP_REASON, local)
+                self.keep_quarantined_files(UNKNOWN_CLUSTER_KEEP_REASON, status)
             }
-            (DataDirState::KeepingQuarantinedFiles, LifecycleEvent::ActionCompleted) if local.has_quarantined_files => {
+            (DataDirState::KeepingQuarantinedFiles, LifecycleEvent::ActionCompleted)
+                if status.has_quarantined_files =>
+            {
                 Action::WaitPollInterval
             }
-            (DataDirState::KeepingQuarantinedFiles, LifecycleEvent::ActionCompleted) => self.mark_files_healthy(local),
+            (DataDirState::KeepingQuarantinedFiles, LifecycleEvent::ActionCompleted) => self.mark_files_healthy(status),
             (state, event) => unreachable!("unexpected event {event:?} in state {state:?}"),
         }
     }
@@ -294,11 +297,11 @@ impl DataDirLifecycle {
         }
     }
 
-    /// Authorizes an administrator's request to put the most recently quarantined files, `damaged-N.*` with `number` as
+    /// Authorizes an administrator's request to put the most recently quarantined files, `damaged-N.*` with `file_set_number` as
     /// N, back into use. Fails with the reason if the cluster may have moved on without those files.
     pub fn authorize_unquarantine(
         &self,
-        number: u32,
+        file_set_number: u32,
         evidence: &UnquarantineEvidence,
     ) -> Result<FileChangePermit<UnquarantineFilesPermit>, Rejection> {
         assert_eq!(
@@ -308,10 +311,10 @@ impl DataDirLifecycle {
         );
         let rejection = evidence.reason_store_cannot_rejoin().or_else(|| evidence.reason_files_may_be_stale());
         planted!(ReuseQuarantinedFilesUnchecked, let rejection = None);
-        rejection.map(Rejection).map_or(Ok(FileChangePermit(UnquarantineFilesPermit { file_set_number: number })), Err)
+        rejection.map(Rejection).map_or(Ok(FileChangePermit(UnquarantineFilesPermit { file_set_number })), Err)
     }
 
-    fn on_open_failed(&mut self, failures: usize, fault: ReadFault, message: String, local: &DataDirStatus) -> Action {
+    fn on_open_failed(&mut self, failures: usize, fault: ReadFault, message: String, status: &DataDirStatus) -> Action {
         planted!(TreatReadErrorAsCorruption, let fault = ReadFault::WrongBytes);
         // Retry first: shared storage can return a transient error to all nodes at once, so a read error counts only if
         // it persists.
@@ -322,7 +325,7 @@ impl DataDirLifecycle {
             self.state = DataDirState::Opening { failures: failures + 1 };
             return Action::Sleep(pause);
         }
-        if !local.has_peers_file {
+        if !status.has_peers_file {
             return Action::Exit(NodeExitAction::DiskError(message));
         }
         self.error_message = message;
@@ -335,9 +338,9 @@ impl DataDirLifecycle {
     }
 
     /// Chooses the first state after the store has started, when the node is able to query its peers.
-    fn on_store_started(&mut self, local: &DataDirStatus) -> Action {
+    fn on_store_started(&mut self, status: &DataDirStatus) -> Action {
         if self.corruption_marker.is_none() {
-            return self.mark_files_healthy(local);
+            return self.mark_files_healthy(status);
         }
         self.state = DataDirState::CorruptionSuspected { failed_checks: 0 };
         Action::WaitPollInterval
@@ -345,10 +348,10 @@ impl DataDirLifecycle {
 
     /// Marks the current data files as healthy. If quarantined files exist as well, starts waiting until they can be
     /// deleted.
-    fn mark_files_healthy(&mut self, local: &DataDirStatus) -> Action {
+    fn mark_files_healthy(&mut self, status: &DataDirStatus) -> Action {
         assert!(self.corruption_marker.is_none(), "cannot trust a data directory that has a corruption marker");
         (self.reason_to_keep_files, self.verification_retry_schedule) = (None, RetrySchedule::default());
-        if local.has_quarantined_files {
+        if status.has_quarantined_files {
             self.state = DataDirState::AwaitingReReplication(RedundancyCheckPhase::WaitingToRetry);
             return Action::WaitPollInterval;
         }
@@ -356,7 +359,7 @@ impl DataDirLifecycle {
         Action::Idle
     }
 
-    fn on_read_failed(&mut self, fault: ReadFault, message: String, line: FileFault, local: &DataDirStatus) -> Action {
+    fn on_read_failed(&mut self, fault: ReadFault, message: String, line: FileFault, status: &DataDirStatus) -> Action {
         let has_failed = matches!(
             self.state,
             DataDirState::Corrupt(_)
@@ -368,7 +371,7 @@ impl DataDirLifecycle {
             "only the first read error since startup may be reported"
         );
         // Without other replicas, abandoning the files would lose the data, so the administrator must decide.
-        if !local.has_peers_file {
+        if !status.has_peers_file {
             return Action::Exit(NodeExitAction::DiskError(message));
         }
         // Record the error in the corruption marker file before doing anything else. After a restart, the node reads
@@ -387,8 +390,7 @@ impl DataDirLifecycle {
         if fault == ReadFault::Unreadable && runs < PERSISTENT_READ_ERROR_THRESHOLD {
             log::error!(error = self.error_message, "failed to read a data file; this node starts again to reread it");
             self.state = DataDirState::Restarting;
-            // Wait before the restart, and the longer the more runs of the node have hit this read error, to give the
-            // error more time to clear.
+            // Give the error time to clear before the restart. The delay grows with each run that has hit a read error.
             return Action::Sleep(FILE_AND_PEER_POLL_INTERVAL * (runs as u32 - 1));
         }
         log::error!(
@@ -402,20 +404,20 @@ impl DataDirLifecycle {
         Action::Exit(NodeExitAction::Restart(self.error_message.clone()))
     }
 
-    fn poll_suspect_files(&mut self, now: Instant, failed_checks: usize, local: &DataDirStatus) -> Action {
-        // If an engine has failed, just wait: its error is about to arrive as `Event::ReadFailed`.
-        if local.has_failed_engine {
+    fn poll_suspect_files(&mut self, now: Instant, failed_checks: usize, status: &DataDirStatus) -> Action {
+        // If an engine has failed, just wait: its error is about to arrive as `LifecycleEvent::ReadFailed`.
+        if status.has_failed_engine {
             return Action::WaitPollInterval;
         }
         if now < self.file_recheck_schedule.next_attempt_at {
-            return self.abandon_files_if_corrupt(now, failed_checks, local);
+            return self.abandon_files_if_corrupt(now, failed_checks, status);
         }
         let marker = self.corruption_marker.as_ref().expect("a suspect data directory has a corruption marker");
         // If the engine has found a zeroed block, skip the recheck and treat the corruption as confirmed. The recheck
         // reads the raw files, where a zeroed block looks like one that was never written, so it would miss this
         // corruption.
         if marker.has_zeroed_block() {
-            return self.on_files_rechecked(now, failed_checks, Some(ReadFault::WrongBytes), local);
+            return self.on_files_rechecked(now, failed_checks, Some(ReadFault::WrongBytes), status);
         }
         // Reread the data files. A checksum mismatch alone does not prove corruption, because a node that exits during
         // a flush leaves harmless free blocks without valid checksums. Count a mismatch as corruption only if the
@@ -428,13 +430,13 @@ impl DataDirLifecycle {
         now: Instant,
         failed_checks: usize,
         fault: Option<ReadFault>,
-        local: &DataDirStatus,
+        status: &DataDirStatus,
     ) -> Action {
         planted!(KeepCorruptionMarker, let fault = Some(ReadFault::WrongBytes));
         let failed_checks = match fault {
             // Rereading the files found no error, but a storage engine failed in the meantime. Wait, because that error
             // is about to be added to the corruption marker file.
-            None if local.has_failed_engine => return Action::WaitPollInterval,
+            None if status.has_failed_engine => return Action::WaitPollInterval,
             None => {
                 log::warn!(
                     previous_error = self.error_message,
@@ -448,22 +450,22 @@ impl DataDirLifecycle {
         };
         self.file_recheck_schedule.postpone(now);
         self.state = DataDirState::CorruptionSuspected { failed_checks };
-        self.abandon_files_if_corrupt(now, failed_checks, local)
+        self.abandon_files_if_corrupt(now, failed_checks, status)
     }
 
-    fn on_corruption_marker_cleared(&mut self, local: &DataDirStatus) -> Action {
+    fn on_corruption_marker_cleared(&mut self, status: &DataDirStatus) -> Action {
         if self.corruption_marker.take().is_some_and(|marker| marker.must_stop_applying_entries()) {
             let reason =
                 "the data files are healthy again, and witness replicas need a restart to resume applying entries";
             return Action::Exit(NodeExitAction::Restart(reason.into()));
         }
-        self.mark_files_healthy(local)
+        self.mark_files_healthy(status)
     }
 
-    fn abandon_files_if_corrupt(&mut self, now: Instant, failed_checks: usize, local: &DataDirStatus) -> Action {
+    fn abandon_files_if_corrupt(&mut self, now: Instant, failed_checks: usize, status: &DataDirStatus) -> Action {
         if failed_checks < PERSISTENT_READ_ERROR_THRESHOLD
             || now < self.verification_retry_schedule.next_attempt_at
-            || !local.has_peers_file
+            || !status.has_peers_file
         {
             return Action::WaitPollInterval;
         }
@@ -570,15 +572,17 @@ impl DataDirLifecycle {
         now: Instant,
         phase: RedundancyCheckPhase,
         event: LifecycleEvent,
-        local: &DataDirStatus,
+        status: &DataDirStatus,
     ) -> Action {
         let (phase, action) = match (phase, event) {
             // An administrator has deleted the quarantined files.
-            (RedundancyCheckPhase::WaitingToRetry, LifecycleEvent::ActionCompleted) if !local.has_quarantined_files => {
-                return self.mark_files_healthy(local);
+            (RedundancyCheckPhase::WaitingToRetry, LifecycleEvent::ActionCompleted)
+                if !status.has_quarantined_files =>
+            {
+                return self.mark_files_healthy(status);
             }
             (RedundancyCheckPhase::WaitingToRetry, LifecycleEvent::ActionCompleted)
-                if local.has_failed_engine || now < self.verification_retry_schedule.next_attempt_at =>
+                if status.has_failed_engine || now < self.verification_retry_schedule.next_attempt_at =>
             {
                 (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
             }
@@ -586,7 +590,7 @@ impl DataDirLifecycle {
                 (RedundancyCheckPhase::SurveyingClusterHealth, Action::SurveyClusterHealth)
             }
             (RedundancyCheckPhase::SurveyingClusterHealth, LifecycleEvent::ClusterHealthSurveyed(survey))
-                if survey.are_quarantined_files_unneeded(local.is_short_of_space) =>
+                if survey.are_quarantined_files_unneeded(status.is_short_of_space) =>
             {
                 (RedundancyCheckPhase::VerifyingAllStores, Action::VerifyAllStores)
             }
@@ -603,10 +607,10 @@ impl DataDirLifecycle {
                 (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
             }
             (RedundancyCheckPhase::RecheckingClusterHealth, LifecycleEvent::ClusterHealthSurveyed(survey)) => {
-                if survey.are_quarantined_files_unneeded(local.is_short_of_space)
+                if survey.are_quarantined_files_unneeded(status.is_short_of_space)
                     && survey.ensure_all_verified(&self.verified_stores).is_ok()
                 {
-                    return self.remove_quarantined_files(&survey, local);
+                    return self.remove_quarantined_files(&survey, status);
                 }
                 self.verification_retry_schedule.postpone(now);
                 (RedundancyCheckPhase::WaitingToRetry, Action::WaitPollInterval)
@@ -620,19 +624,19 @@ impl DataDirLifecycle {
     /// Deletes the quarantined files, unless the cluster has ever been recovered from a quorum loss, since they may
     /// then hold the only copy of lost writes. `survey` was taken after [`Action::VerifyAllStores`], so it also reveals
     /// a recovery that happened in the meantime.
-    fn remove_quarantined_files(&mut self, survey: &ClusterSurvey, local: &DataDirStatus) -> Action {
+    fn remove_quarantined_files(&mut self, survey: &ClusterSurvey, status: &DataDirStatus) -> Action {
         planted!(RemoveFilesAfterRecovery, let survey = &ClusterSurvey { was_recovered: false, ..survey.clone() });
         if survey.was_recovered {
-            return self.keep_quarantined_files(QUORUM_LOSS_KEEP_REASON, local);
+            return self.keep_quarantined_files(QUORUM_LOSS_KEEP_REASON, status);
         }
         self.state = DataDirState::Removing;
         Action::RemoveQuarantinedFiles(FileChangePermit(RemoveQuarantinedFilesPermit { cluster: survey.cluster }))
     }
 
     /// Keeps any remaining quarantined files until an administrator deletes them, and reports `reason`.
-    fn keep_quarantined_files(&mut self, reason: &str, local: &DataDirStatus) -> Action {
-        if !local.has_quarantined_files {
-            return self.mark_files_healthy(local);
+    fn keep_quarantined_files(&mut self, reason: &str, status: &DataDirStatus) -> Action {
+        if !status.has_quarantined_files {
+            return self.mark_files_healthy(status);
         }
         log::warn!(reason, "keeping the quarantined files until an administrator removes them");
         (self.state, self.reason_to_keep_files) = (DataDirState::KeepingQuarantinedFiles, Some(reason.into()));

@@ -12,7 +12,7 @@ pub struct UnquarantineEvidence {
     pub store: StoreId,
     /// The version history recorded in the quarantined files.
     pub data_dir_version_history: Vec<DataDirVersion>,
-    /// Whether another node reports that the store was given up or removed.
+    /// Whether another node reports that the store was declared lost or removed.
     pub is_store_lost_or_removed: bool,
     /// A description of the store or Prophet member that has replaced the quarantined one, if any.
     pub replacement_node_description: Option<String>,

@@ -5,17 +5,17 @@
 //! Each envelope carries the sender's incarnation (which identifies its current run) and its number of durable batches,
 //! which together form a *version* of its data directory. In the handshake, a node sends a *challenge* with the last
 //! version that it remembers of the peer. If the peer's data directory contains that version ([`contains_version`]),
-//! the peer echoes it as *proof*. Otherwise the challenge is an *objection* to the peer: it shows that the peer runs on
-//! a stale copy. The response `RequesterDeclaredLost`, which is sent to a store that was removed or declared lost, is
-//! an objection too.
+//! the peer echoes it as *proof*. Otherwise the challenge is a *rejection* of the peer: it shows that the peer runs on
+//! a stale copy. The response `RequesterDeclaredLost`, which is sent to a store that was removed or declared lost, is a
+//! rejection too.
 //!
-//! Ignoring a peer is always safe, and needs no evidence. Exiting requires an objection from a peer that has passed the
+//! Ignoring a peer is always safe, and needs no evidence. Exiting requires a rejection from a peer that has passed the
 //! same check:
-//! 1. Two nodes communicate only if neither objects to the other. A node responds to every challenge, even from a store
+//! 1. Two nodes communicate only if neither rejects the other. A node responds to every challenge, even from a store
 //!    that was removed or declared lost.
 //! 2. Only ordinary messages from peers that have completed the handshake advance the remembered versions. A copy that
 //!    has only sent handshakes therefore cannot get the original fenced.
-//! 3. A node exits only on an objection from a peer that it knows and trusts. After any other objection, the two nodes
+//! 3. A node exits only on a rejection from a peer that it knows and trusts. After any other rejection, the two nodes
 //!    ignore each other and persist nothing.
 //!
 //! `tests/core/fencing` searches for violations. `raft::group::fork` catches copies that no peer has evidence
@@ -212,10 +212,10 @@ pub struct Fencing {
 impl Fencing {
     /// Starts from the state that the node `saved` before its restart. `fence_reason` is the reason why the node was
     /// barred from the cluster then, or `None` if it was not, or if `disown-incarnation` overrides that reason.
-    pub fn new(local: LocalDataDir, saved: &SavedFencingState, fence_reason: Option<FenceReason>) -> Fencing {
-        let incarnation = local.version_history.last().expect("data directory has no version").incarnation;
+    pub fn new(local_data_dir: LocalDataDir, saved: &SavedFencingState, fence_reason: Option<FenceReason>) -> Fencing {
+        let incarnation = local_data_dir.version_history.last().expect("data directory has no version").incarnation;
         Fencing {
-            local_data_dir: local,
+            local_data_dir,
             incarnation,
             state: FencingState::new(saved, fence_reason),
             handshakes: BTreeMap::new(),
@@ -445,9 +445,9 @@ impl Fencing {
     }
 }
 
-/// Returns whether this node must exit when the peer `objector` reports that the node's data directory is a stale copy
-/// or was declared lost. One trusted peer is enough, because a sole surviving node must be able to stop two returning
-/// nodes that were declared lost.
-fn must_exit_on_peer_rejection(objector: &CallerStatus, is_trusted: bool) -> bool {
-    objector.is_known_to_cluster && !objector.is_removed_or_lost && is_trusted
+/// Returns whether this node must exit when a peer with this `status` reports that the node's data directory is a stale
+/// copy or was declared lost. One trusted peer is enough, because a sole surviving node must be able to stop two
+/// returning nodes that were declared lost.
+fn must_exit_on_peer_rejection(status: &CallerStatus, is_trusted: bool) -> bool {
+    status.is_known_to_cluster && !status.is_removed_or_lost && is_trusted
 }

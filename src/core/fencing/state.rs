@@ -27,8 +27,8 @@ pub enum FenceReason {
 impl FenceReason {
     /// Returns the reason why the node was fenced before its restart, if it persisted one. `last_run` identifies the
     /// node's last run on this data directory.
-    pub fn from_saved(versions: &SavedFencingState, last_run: Incarnation) -> Option<FenceReason> {
-        Some(match versions.fence_reason? {
+    pub fn from_saved(saved: &SavedFencingState, last_run: Incarnation) -> Option<FenceReason> {
+        Some(match saved.fence_reason? {
             SavedFenceReason::StaleCopy(incarnation) => FenceReason::StaleCopy(incarnation),
             // Release 0.1.5 did not record in which run the node learned that its store was removed. It must have been
             // the last run, since a node that has learned this never starts on the same data directory again.

@@ -38,8 +38,8 @@ mod tests {
     use super::*;
     use crate::types::Incarnation;
 
-    fn version(incarnation: u64, batch: u64) -> DataDirVersion {
-        DataDirVersion { incarnation: Incarnation(incarnation), batch_count: batch }
+    fn version(incarnation: u64, batch_count: u64) -> DataDirVersion {
+        DataDirVersion { incarnation: Incarnation(incarnation), batch_count }
     }
 
     #[test]

@@ -256,7 +256,7 @@ impl<'a> Format6RowConverter<'a> {
             }
         });
         let added = match (table, self.file_kind) {
-            (Table::Data, FileKind::Prophet(_)) if self.has_prophet_metadata()? => Some(local_settings_row()),
+            (Table::Data, FileKind::Prophet(_)) if self.has_prophet_metadata()? => Some(unsynced_settings_marker_row()),
             // Add a row with an empty user list to the migrated file. It tells the node that its cluster has no users,
             // so the node can serve clients before it has fetched the list from Prophet.
             (Table::Meta, FileKind::Store) if self.is_registered_as_store()? => {
@@ -335,7 +335,7 @@ impl<'a> Format6RowConverter<'a> {
 
     fn convert_metadata(&self, old: &[u8], settings: &ClusterSettings) -> Result<Vec<u8>, EngineError> {
         let (cluster, next_id, content): (ClusterId, u64, u64) = decode(old)?;
-        let (key, row) = local_settings_row();
+        let (key, row) = unsynced_settings_marker_row();
         let content =
             content.wrapping_add(self.checksum_delta(Table::Data, &[], &[], 0)?).wrapping_add(hash(&key, &row));
         Ok(encode(&(cluster, next_id, CLUSTER_VERSION, settings, content)))
@@ -346,20 +346,21 @@ impl<'a> Format6RowConverter<'a> {
     /// already have moved to the data table.
     fn convert_snapshot_install(
         &self,
-        (mut head, id, stage, is_cleared): OldSnapshotInstallRecord,
+        (mut raft_message, id, staging_number, is_cleared): OldSnapshotInstallRecord,
     ) -> Result<Vec<u8>, EngineError> {
         let corrupt_row = |error: protobuf::ProtobufError| EngineError::CorruptRow(error.to_string());
-        let mut message = Message::parse_from_bytes(&head.message).map_err(corrupt_row)?;
+        let mut message = Message::parse_from_bytes(&raft_message.message).map_err(corrupt_row)?;
         let (rolling, old): (u64, Vec<u8>) = decode(&message.get_snapshot().data)?;
         let machine = self.convert_shard(&old, |range| {
-            let start = staged_row_key(stage, &[]);
-            let staged = self.checksum_delta(Table::Stage, &start, &staged_row_key(stage + 1, &[]), start.len())?;
+            let start = staged_row_key(staging_number, &[]);
+            let staged =
+                self.checksum_delta(Table::Stage, &start, &staged_row_key(staging_number + 1, &[]), start.len())?;
             let moved = if is_cleared { self.checksum_delta(Table::Data, &range.start, &range.end, 0)? } else { 0 };
             Ok(staged.wrapping_add(moved))
         })?;
         message.mut_snapshot().data = encode(&(rolling, machine)).into();
-        head.message = message.write_to_bytes().map_err(corrupt_row)?.into();
-        Ok(encode(&(head, id, stage, is_cleared)))
+        raft_message.message = message.write_to_bytes().map_err(corrupt_row)?.into();
+        Ok(encode(&(raft_message, id, staging_number, is_cleared)))
     }
 
     /// Returns how much the conversion changes the sum of row hashes in a key range. The hashed part of each key starts
@@ -380,7 +381,7 @@ fn hash(key: &[u8], row: &[u8]) -> u64 {
     xxh3_64_with_seed(row, xxh3_64(key))
 }
 
-fn local_settings_row() -> Row {
+fn unsynced_settings_marker_row() -> Row {
     ([&[UNSYNCED_SETTINGS_MARKER_PREFIX][..], &0u64.to_be_bytes()].concat(), encode(&()))
 }
 

@@ -34,8 +34,8 @@ use crate::{
 };
 
 /// The first cluster version in which every change of Prophet's policy (users, settings and drains) allocates an id,
-/// which serves as the policy's version stamp.
-const POLICY_STAMP_CLUSTER_VERSION_MIN: ClusterVersion = ClusterVersion(7);
+/// which serves as the policy's version.
+const FIRST_VERSION_WITH_POLICY_IDS: ClusterVersion = ClusterVersion(7);
 /// The first cluster version whose data directories support a restore from volume snapshots.
 const VOLUME_RESTORE_CLUSTER_VERSION_MIN: ClusterVersion = ClusterVersion(16);
 
@@ -89,8 +89,8 @@ pub fn upgrade_file_format(engine: &Engine, disk: &dyn Disk, path: &Path) -> Res
 /// Returns whether any of `stores` may still run a pre-migration build. Such a build would quarantine its replicas on
 /// entries that it cannot decode, so this node must open its connections with a hello message that the build rejects.
 ///
-/// The check uses each store's build rather than its data directory version, which a new store reports only in its
-/// first heartbeat.
+/// The check uses the version that each store's build supports rather than its data directory version, which a new
+/// store reports only in its first heartbeat.
 pub fn must_lock_out_old_builds<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> bool {
     stores
         .into_iter()
@@ -99,7 +99,7 @@ pub fn must_lock_out_old_builds<'a>(stores: impl IntoIterator<Item = &'a StoreIn
 
 /// Returns the store records that Prophet must update before it can raise the version of a cluster that predates the
 /// data migration. Every store in use is marked as migrated, even one that is down, since it can only rejoin by
-/// migrating. Each record keeps its `build`, which [`must_lock_out_old_builds`] still needs.
+/// migrating. Each record keeps its `supported_cluster_version`, which [`must_lock_out_old_builds`] still needs.
 pub fn migrated_stores<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> Vec<StoreInfo> {
     let old = stores
         .into_iter()
@@ -111,7 +111,7 @@ pub fn migrated_stores<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> V
 /// (together called the policy) advances Prophet's id counter. This depends on the cluster version rather than on the
 /// build, because members that run different builds apply the same change and must end up with the same counter.
 pub fn policy_changes_allocate_ids(version: ClusterVersion) -> bool {
-    version >= POLICY_STAMP_CLUSTER_VERSION_MIN
+    version >= FIRST_VERSION_WITH_POLICY_IDS
 }
 
 /// Parses a line that a release before 0.1.7 wrote to `store.damaged`, which contains only an error message. Returns

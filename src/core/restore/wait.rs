@@ -48,17 +48,21 @@ pub struct RestorePlanWaiter {
 }
 
 impl RestorePlanWaiter {
-    /// Starts waiting for the restore `name`. `own_report` describes this data directory, and `incarnations` lists all
+    /// Starts waiting for the restore `restore_name`. `own_report` describes this data directory, and `data_dir_incarnations` lists all
     /// runs of a node on it.
-    pub fn new(name: String, own_report: RestoreReport, incarnations: Vec<Incarnation>) -> RestorePlanWaiter {
+    pub fn new(
+        restore_name: String,
+        own_report: RestoreReport,
+        data_dir_incarnations: Vec<Incarnation>,
+    ) -> RestorePlanWaiter {
         assert!(
-            incarnations.contains(&own_report.store.incarnation) && !own_report.store.id.is_none(),
+            data_dir_incarnations.contains(&own_report.store.incarnation) && !own_report.store.id.is_none(),
             "only a registered store can wait for a restore"
         );
         RestorePlanWaiter {
-            restore_name: name,
+            restore_name,
             own_report,
-            data_dir_incarnations: incarnations,
+            data_dir_incarnations,
             peer_reports: BTreeMap::new(),
             stores_not_restoring: None,
         }
@@ -69,8 +73,7 @@ impl RestorePlanWaiter {
         &self.restore_name
     }
 
-    /// Returns the request with which this node, while it waits for a restore from volume snapshots, polls the other
-    /// nodes for their state in that restore.
+    /// Returns the request with which this node polls the other nodes for their state in the restore.
     pub fn restore_query(&self) -> RestoreQuery {
         RestoreQuery { name: self.restore_name.clone(), from: self.own_report.store.clone() }
     }
@@ -87,7 +90,7 @@ impl RestorePlanWaiter {
         self.peer_reports.values().chain([&self.own_report])
     }
 
-    /// Returns the stores that have been heard from since the restore, with their current addresses. The addresses in
+    /// Returns the stores that have been heard from during this wait, with their current addresses. The addresses in
     /// the data directories may be stale.
     pub fn contacted_stores(&self) -> impl Iterator<Item = &StoreInfo> {
         self.reports().flat_map(|report| report.querying_stores.iter().chain([&report.store]))
@@ -285,26 +288,26 @@ impl RestorePlanWaiter {
 
     fn build_restore_plan(&self, survivor: &MemberInfo) -> RestorePlan {
         let participants = self.participating_store_reports();
-        let mut knowledge = self.merged_cluster_knowledge();
+        let mut cluster_knowledge = self.merged_cluster_knowledge();
         // Derive the shards only from the replicas in the restored data directories. Prophet's metadata may include
         // splits and merges that none of those replicas has applied.
-        knowledge.shards =
+        cluster_knowledge.shards =
             newest_descriptors(participants.iter().flat_map(|report| &report.replicas)).into_iter().cloned().collect();
-        let replicas = knowledge.shards.iter().flat_map(|shard| &shard.peers).map(|peer| peer.replica.0);
+        let replicas = cluster_knowledge.shards.iter().flat_map(|shard| &shard.peers).map(|peer| peer.replica.0);
         let first_id = self
             .reports()
             .map(|report| report.last_allocated_id)
             .chain(replicas)
-            .fold(knowledge.policy_version(), u64::max)
+            .fold(cluster_knowledge.policy_version(), u64::max)
             + IDS_SKIPPED_ON_RESTORE;
-        for store in &mut knowledge.stores {
+        for store in &mut cluster_knowledge.stores {
             store.first_id_after_restore = Some(first_id);
         }
         let survivor = MemberInfo { id: ReplicaId(first_id), voter: true, ..survivor.clone() };
         RestorePlan {
             restore_name: self.restore_name.clone(),
             survivor,
-            cluster_knowledge: knowledge,
+            cluster_knowledge,
             losses: find_losses(&participants),
         }
     }
@@ -330,8 +333,9 @@ impl RestorePlanWaiter {
         let is_named = |store: &StoreInfo, name: &String| store.name == *name || store.id.0.to_string() == *name;
         let (lost, still_missing): (Vec<_>, Vec<_>) =
             self.missing_stores().into_iter().partition(|store| without.iter().any(|name| is_named(store, name)));
-        let given_up = self.stores_declared_lost();
-        if let Some(name) = without.iter().find(|name| !lost.iter().chain(&given_up).any(|store| is_named(store, name)))
+        let already_lost = self.stores_declared_lost();
+        if let Some(name) =
+            without.iter().find(|name| !lost.iter().chain(&already_lost).any(|store| is_named(store, name)))
         {
             return Err(Rejection(format!("{name:?} is not among the stores that are missing from this restore")));
         }
