@@ -43,8 +43,8 @@ thread_local! {
 /// Runs `work` with invariant checks enabled. Returns its result and the first failure of each invariant, with file and
 /// line.
 ///
-/// `on_failure` receives the same failures as they occur. It may be called from a destructor, and must not call code that
-/// checks invariants.
+/// `on_failure` receives the same failures as they occur. It may be called from a destructor, and must not call code
+/// that checks invariants.
 pub fn run_with_invariant_checks<T>(on_failure: impl Fn(&str) + 'static, work: impl FnOnce() -> T) -> (T, Vec<String>) {
     FAILURES.set(Some(InvariantFailures {
         locations: BTreeSet::new(),

@@ -297,8 +297,9 @@ impl DataDirLifecycle {
         }
     }
 
-    /// Authorizes an administrator's request to put the most recently quarantined files, `damaged-N.*` with `file_set_number` as
-    /// N, back into use. Fails with the reason if the cluster may have moved on without those files.
+    /// Authorizes an administrator's request to put the most recently quarantined files back into use.
+    /// `file_set_number` is the N in their names, `damaged-N.*`. Fails with the reason if the cluster may have moved on
+    /// without those files.
     pub fn authorize_unquarantine(
         &self,
         file_set_number: u32,

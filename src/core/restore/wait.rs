@@ -48,7 +48,7 @@ pub struct RestorePlanWaiter {
 }
 
 impl RestorePlanWaiter {
-    /// Starts waiting for the restore `restore_name`. `own_report` describes this data directory, and `data_dir_incarnations` lists all
+    /// Starts waiting for a restore. `own_report` describes this data directory, and `data_dir_incarnations` lists all
     /// runs of a node on it.
     pub fn new(
         restore_name: String,
