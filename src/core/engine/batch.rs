@@ -44,11 +44,11 @@ pub struct Batch {
     changes: BatchChanges,
     bytes: u64,
     sync_urgency: SyncUrgency,
-    /// The values of `bytes` and `urgency` when the current undo scope began, or `None` outside a scope. See
+    /// The values of `bytes` and `sync_urgency` when the current undo scope began, or `None` outside a scope. See
     /// [`Batch::begin_undo_scope`].
     totals_before_undo_scope: Option<(u64, SyncUrgency)>,
-    /// The information needed to roll back the changes made since [`Batch::begin_undo_scope`]: the table and index of
-    /// each changed row, and the earlier change to that row which it replaced, if any.
+    /// The records for rolling back the changes made since [`Batch::begin_undo_scope`]: the table and index of each
+    /// changed row, and the earlier change to that row which it replaced, if any.
     undo_log: Vec<(Table, usize, Option<Option<Bytes>>)>,
     /// The position in the raft entry at which the command that is being applied ends. The WAL uses it to find the
     /// command's value in that entry.
@@ -175,23 +175,21 @@ impl Batch {
         self.record_change(table, Key::with_new_row_flag(key, self.view.has_value_log()), Some(value));
     }
 
-    /// Declares that the following writes come from a command in the raft entry `entry`, given by its
+    /// Declares that the following writes come from a command in the raft entry `entry_key`, given by its
     /// [`log_key`](super::log_key). `bytes_after` is the number of bytes of that entry that follow the command. If a
     /// written value is found in the command, the WAL then stores a reference to it instead of a second copy.
-    pub fn set_source_raft_entry(&mut self, entry: [u8; 16], bytes_after: usize) {
-        self.command_end_in_entry = self
-            .view
-            .has_value_log()
-            .then_some(EntryPosition { entry_key: entry, bytes_to_entry_end: bytes_after as u32 });
+    pub fn set_source_raft_entry(&mut self, entry_key: [u8; 16], bytes_after: usize) {
+        self.command_end_in_entry =
+            self.view.has_value_log().then_some(EntryPosition { entry_key, bytes_to_entry_end: bytes_after as u32 });
         self.remaining_command_bytes = 0;
     }
 
     /// Narrows down where the values of the following writes are located within the raft command given to
     /// [`Self::set_source_raft_entry`], so that the WAL can refer to them instead of storing a second copy.
-    /// `later_bytes` is the number of bytes of the command that follow the part with these values, and may be a slight
-    /// underestimate.
-    pub(crate) fn set_remaining_command_bytes(&mut self, later_bytes: usize) {
-        self.remaining_command_bytes = later_bytes as u32;
+    /// `remaining_bytes` is the number of bytes of the command that follow the part with these values, and may be a
+    /// slight underestimate.
+    pub(crate) fn set_remaining_command_bytes(&mut self, remaining_bytes: usize) {
+        self.remaining_command_bytes = remaining_bytes as u32;
     }
 
     /// Writes a row, or deletes it if `value` is `None`.
@@ -219,11 +217,11 @@ impl Batch {
             self.record_change(Table::Data, Key::new(key), Some(row));
             return;
         }
-        let is_new = !self.may_have_separate_row_header(key);
+        let is_new_row = !self.may_have_separate_row_header(key);
         let hash = row_hash(key, &row);
         self.record_change(
             Table::Headers,
-            Key::with_new_row_flag(key, is_new),
+            Key::with_new_row_flag(key, is_new_row),
             Some(HeaderUpdate::encode(&row, value_bytes, hash)),
         );
         self.may_have_separate_row_headers = true;

@@ -1,12 +1,12 @@
-//! Lets scans skip long stretches of deleted keys. A deleted key may leave a *hollow* row in [`Table::Data`], which
-//! only records its write ids. A *gap* is a key range that contains only hollow rows. A queue leaves such a row for
+//! Lets scans skip long stretches of deleted keys. A deleted key may leave a *tombstone* row in [`Table::Data`], which
+//! only records its write ids. A *gap* is a key range that contains only tombstone rows. A queue leaves such a row for
 //! every finished job, so without gaps a scan for the head of the queue would step over them all for ten minutes.
 //!
-//! A scan that steps over many hollow rows reports their range, and later scans seek past it. Gaps exist only in memory
-//! and the rows stay in place, so snapshots, splits, merges and expiry are unaffected.
+//! A scan that steps over many tombstone rows reports their range, and later scans seek past it. Gaps exist only in
+//! memory and the rows stay in place, so snapshots, splits, merges and expiry are unaffected.
 //!
-//! Invariant: the gaps of a view contain only hollow rows in that view (test `scans_that_seek_past_gaps_miss_no_row`,
-//! simulator check `Linearizable`).
+//! Invariant: the gaps of a view contain only tombstone rows in that view (test
+//! `scans_that_seek_past_gaps_miss_no_row`, simulator check `Linearizable`).
 
 use std::{
     ops::Bound,
@@ -26,11 +26,10 @@ use crate::{
     types::{KeyRange, Order},
 };
 
-/// A scan that passes this many consecutive tombstone rows (deleted keys that only keep the ids of recent writes)
-/// reports their key range, so that later scans seek past it. A seek costs about as much as reading this many rows.
+/// A scan that passes this many consecutive tombstone rows reports their key range, so that later scans seek past it. A
+/// seek costs about as much as reading this many rows.
 const DELETED_ROWS_PER_GAP_MIN: Threshold<usize> = threshold!("gap-rows", 16);
-/// Maximum number of gaps (ranges of deleted keys that scans skip) that an engine keeps, and of newly reported gaps
-/// that wait to be added to the next view.
+/// Maximum number of gaps that an engine keeps, and of newly reported gaps that wait to be added to the next view.
 const DELETED_KEY_GAPS_MAX: Threshold<usize> = threshold!("gaps", 1024);
 
 /// The first bytes of a tombstone row, which is what remains of a deleted key. Such a row has neither a value nor a
@@ -39,29 +38,27 @@ const TOMBSTONE_ROW_PREFIX: [u8; 2] = [2, 0];
 
 struct DeletedKeyGap {
     range: KeyRange,
-    /// The sequence number of the last scan report that created or extended this range of deleted keys. The range with
-    /// the lowest number is evicted first.
-    last_scan_report_number: u64,
+    /// The sequence number of the last report that created or extended this gap. The gap with the lowest number is
+    /// evicted first.
+    last_report_number: u64,
 }
 
-/// A range of deleted keys that a scan has found, together with the version of the flushed tables that the scan read.
-struct ObservedDeletedKeyRange(KeyRange, Weak<FlushedTables>);
+/// A gap that a scan has found, together with the version of the flushed tables that the scan read.
+struct GapReport(KeyRange, Weak<FlushedTables>);
 
 /// The known gaps (ranges that contain only deleted keys) as of one commit. Cheap to clone.
 #[derive(Clone, Default)]
 pub(super) struct DeletedKeyGaps {
-    /// The ranges that contain only deleted keys, sorted by key. They do not overlap, and none is unbounded.
+    /// The gaps, sorted by key. They do not overlap, and none is unbounded.
     known_gaps: Arc<Vec<Arc<DeletedKeyGap>>>,
-    /// The number of ranges of deleted keys that scans have reported, and that have been merged into `known_gaps` so
-    /// far.
-    merged_gap_report_count: u64,
-    /// Ranges of deleted keys that scans have reported, and that are not yet merged into `known_gaps`. All clones share
-    /// this list.
-    pending_gap_reports: Arc<Mutex<Vec<ObservedDeletedKeyRange>>>,
+    /// The number of reports that have been merged into `known_gaps` so far.
+    merged_report_count: u64,
+    /// The reports of scans that are not yet merged into `known_gaps`. All clones share this list.
+    pending_gap_reports: Arc<Mutex<Vec<GapReport>>>,
 }
 
 impl DeletedKeyGaps {
-    fn lock_gap_reports(&self) -> MutexGuard<'_, Vec<ObservedDeletedKeyRange>> {
+    fn lock_gap_reports(&self) -> MutexGuard<'_, Vec<GapReport>> {
         self.pending_gap_reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -69,7 +66,7 @@ impl DeletedKeyGaps {
         !self.lock_gap_reports().is_empty()
     }
 
-    /// Returns the indices in `known` of the gaps (ranges of deleted keys) that overlap `start..end`.
+    /// Returns the indices in `known_gaps` of the gaps that overlap `start..end`.
     fn overlapping_indices(&self, start: &[u8], end: &[u8]) -> std::ops::Range<usize> {
         let first = self.known_gaps.partition_point(|gap| *gap.range.end <= *start);
         first..first + self.known_gaps[first..].partition_point(|gap| end.is_empty() || *gap.range.start < *end)
@@ -79,8 +76,8 @@ impl DeletedKeyGaps {
         self.known_gaps[self.overlapping_indices(start, end)].iter().map(|gap| &gap.range)
     }
 
-    /// Returns the subranges of `start..end` that lie outside all gaps (ranges of deleted keys), in `order`. Each
-    /// subrange is computed only when the scan reaches it.
+    /// Returns the subranges of `start..end` that lie outside all gaps, in `order`. Each subrange is computed only when
+    /// the scan reaches it.
     pub fn ranges_outside<'a>(
         &'a self,
         order: Order,
@@ -99,8 +96,7 @@ impl DeletedKeyGaps {
         })
     }
 
-    /// Updates the gaps (ranges of deleted keys) for a committed batch, by splitting them at every key that the batch
-    /// writes again.
+    /// Updates the gaps for a committed batch, by splitting them at every key that the batch writes again.
     #[inline]
     pub fn on_commit(&mut self, changes: &BatchChanges) {
         if self.known_gaps.is_empty() {
@@ -115,7 +111,7 @@ impl DeletedKeyGaps {
         }
     }
 
-    /// Removes `key` from the gap (range of deleted keys) that contains it, if any, by splitting that gap.
+    /// Removes `key` from the gap that contains it, if any, by splitting that gap.
     fn exclude_key(&mut self, key: &[u8]) {
         let index = self.known_gaps.partition_point(|gap| *gap.range.end <= *key);
         let Some(gap) = self.known_gaps.get(index).filter(|gap| gap.range.contains(key)).cloned() else { return };
@@ -123,30 +119,28 @@ impl DeletedKeyGaps {
         let parts = gap.range.subtract(vec![KeyRange::of_key(key)]);
         let parts = parts
             .into_iter()
-            .map(|range| Arc::new(DeletedKeyGap { range, last_scan_report_number: gap.last_scan_report_number }));
+            .map(|range| Arc::new(DeletedKeyGap { range, last_report_number: gap.last_report_number }));
         Arc::make_mut(&mut self.known_gaps).splice(index..=index, parts);
         self.evict_oldest();
     }
 
-    /// Evicts the least recently reported gaps (ranges of deleted keys) until at most [`DELETED_KEY_GAPS_MAX`] remain.
+    /// Evicts the least recently reported gaps until at most [`DELETED_KEY_GAPS_MAX`] remain.
     fn evict_oldest(&mut self) {
         while self.known_gaps.len() > DELETED_KEY_GAPS_MAX.get() {
             let oldest = (0..self.known_gaps.len())
-                .min_by_key(|index| self.known_gaps[*index].last_scan_report_number)
+                .min_by_key(|index| self.known_gaps[*index].last_report_number)
                 .expect("the list of gaps is not empty");
             Arc::make_mut(&mut self.known_gaps).remove(oldest);
         }
     }
 
-    /// Adds the gaps (ranges of deleted keys) that scans have reported to the known ones. `tables` and `layers` are the
-    /// engine's current state. Keys that were written again in `layers` are excluded from the new gaps.
+    /// Adds the gaps that scans have reported to the known ones. `tables` and `layers` are the engine's current state.
+    /// Keys that were written again in `layers` are excluded from the new gaps.
     pub fn merge_pending_gap_reports(&mut self, tables: &Arc<FlushedTables>, layers: &[Arc<Layer>]) {
         let reports = std::mem::take(&mut *self.lock_gap_reports());
         // Drop reports from scans that began before the last flush. Keys may have been written since such a scan, and
         // the memtable layers no longer show them all. The next scan will report the range again.
-        for ObservedDeletedKeyRange(range, _) in
-            reports.into_iter().filter(|report| report.1.as_ptr() == Arc::as_ptr(tables))
-        {
+        for GapReport(range, _) in reports.into_iter().filter(|report| report.1.as_ptr() == Arc::as_ptr(tables)) {
             let unknown = range.subtract(self.overlapping(&range.start, &range.end).cloned().collect());
             let indices = self.overlapping_indices(&range.start, &range.end);
             let mut merged = range;
@@ -154,10 +148,10 @@ impl DeletedKeyGaps {
                 merged.start = merged.start.min(gap.range.start.clone());
                 merged.end = merged.end.max(gap.range.end.clone());
             }
-            self.merged_gap_report_count += 1;
+            self.merged_report_count += 1;
             Arc::make_mut(&mut self.known_gaps).splice(
                 indices,
-                [Arc::new(DeletedKeyGap { range: merged, last_scan_report_number: self.merged_gap_report_count })],
+                [Arc::new(DeletedKeyGap { range: merged, last_report_number: self.merged_report_count })],
             );
             for KeyRange { start, end } in &unknown {
                 self.exclude_written_keys(layers, (Bound::Included(start), end_bound(end)));
@@ -166,7 +160,7 @@ impl DeletedKeyGaps {
         }
     }
 
-    /// Removes every key within `bounds` that `layers` have written again from the gaps (ranges of deleted keys).
+    /// Removes every key within `bounds` that `layers` have written again from the gaps.
     fn exclude_written_keys(&mut self, layers: &[Arc<Layer>], bounds: (Bound<&[u8]>, Bound<&[u8]>)) {
         for table in [Table::Data, Table::Headers] {
             for (key, _) in layers.iter().filter_map(|layer| layer.get(&table)).flat_map(|rows| rows.range(bounds)) {
@@ -178,8 +172,8 @@ impl DeletedKeyGaps {
     }
 }
 
-/// Returns whether writing `row` to `table` may make the row's key visible to reads. This holds for any write to
-/// [`Table::Headers`], and for any other row except the tombstone of a deleted key. `row` is `None` for a deletion.
+/// Returns whether writing `row` to `table` may make the row's key visible to reads. This holds for any put into
+/// [`Table::Headers`], and for any other put except the tombstone of a deleted key. `row` is `None` for a deletion.
 fn may_make_key_visible(table: Table, row: Option<&[u8]>) -> bool {
     row.is_some_and(|row| table == Table::Headers || !row.starts_with(&TOMBSTONE_ROW_PREFIX))
 }
@@ -192,8 +186,8 @@ pub(crate) struct DeletedKeyGapFinder<'a> {
     order: Order,
     /// The scan position just past the last row that had a value or a lock, or the position at which the scan began.
     scan_position: Vec<u8>,
-    /// The first key of the sequence of consecutive tombstone rows (deleted keys) that the scan is passing.
-    /// `last_tombstone_key` is the latest key of that sequence, and `tombstone_rows` is its number of rows.
+    /// The first key of the sequence of consecutive tombstone rows that the scan is passing. `last_tombstone_key` is
+    /// the latest key of that sequence, and `tombstone_rows` is its number of rows.
     first_tombstone_key: Vec<u8>,
     last_tombstone_key: Vec<u8>,
     tombstone_rows: usize,
@@ -218,10 +212,11 @@ impl<'a> DeletedKeyGapFinder<'a> {
         }
     }
 
-    /// Records that the scan has read the row of `key`. `is_hollow` means that the row has neither a value nor a lock.
+    /// Records that the scan has read the row of `key`. `is_tombstone` means that the row has neither a value nor a
+    /// lock.
     #[inline]
-    pub fn record_scanned_row(&mut self, key: &[u8], is_hollow: bool) {
-        if is_hollow {
+    pub fn record_scanned_row(&mut self, key: &[u8], is_tombstone: bool) {
+        if is_tombstone {
             if self.tombstone_rows == 0 {
                 key.clone_into(&mut self.first_tombstone_key);
             }
@@ -236,10 +231,10 @@ impl<'a> DeletedKeyGapFinder<'a> {
         }
     }
 
-    /// Reports the consecutive deleted keys that this scan has just passed as a gap (a key range that later scans can
-    /// skip), if there are enough of them. The range is extended over the known gaps that the scan skipped just before
-    /// these keys. It is not extended over never-written keys at its ends: an application that uses the keys as a queue
-    /// writes its new items there, and each such write would split the gap.
+    /// Reports the consecutive deleted keys that this scan has just passed as a gap, if there are enough of them. The
+    /// range is extended over the known gaps that the scan skipped just before these keys. It is not extended over
+    /// never-written keys at its ends: an application that uses the keys as a queue writes its new items there, and
+    /// each such write would split the gap.
     #[inline]
     fn report_gap_if_long(&mut self) {
         if std::mem::take(&mut self.tombstone_rows) < DELETED_ROWS_PER_GAP_MIN.get() {
@@ -253,17 +248,17 @@ impl<'a> DeletedKeyGapFinder<'a> {
                 KeyRange { start: start.clone(), end: KeyRange::of_key(&self.last_tombstone_key).end }
             }
             Order::Descending => {
-                let hollow_end = KeyRange::of_key(&self.first_tombstone_key).end;
-                let skipped = gaps.overlapping(&hollow_end, &self.scan_position).next_back();
+                let tombstones_end = KeyRange::of_key(&self.first_tombstone_key).end;
+                let skipped = gaps.overlapping(&tombstones_end, &self.scan_position).next_back();
                 let within = |gap: &KeyRange| {
                     if self.scan_position.is_empty() { &gap.end } else { (&gap.end).min(&self.scan_position) }.clone()
                 };
-                KeyRange { start: self.last_tombstone_key.clone(), end: skipped.map_or(hollow_end, within) }
+                KeyRange { start: self.last_tombstone_key.clone(), end: skipped.map_or(tombstones_end, within) }
             }
         };
         let mut reports = gaps.lock_gap_reports();
         if reports.len() < DELETED_KEY_GAPS_MAX.get() {
-            reports.push(ObservedDeletedKeyRange(range, Arc::downgrade(self.tables)));
+            reports.push(GapReport(range, Arc::downgrade(self.tables)));
         }
     }
 

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! format 13, for locks     length of the value, header
-//! format 15                length of the value with HAS_HASH, hash of the combined row, header
+//! format 15                length of the value with HAS_HASH_FLAG, hash of the combined row, header
 //! ```
 //!
 //! A header written for a TTL is *long-lived*: it may stay indefinitely. It includes the hash of the combined row, so

@@ -30,8 +30,8 @@ impl Key {
     }
 
     /// Creates a key with the given `is_new_row` flag, which states that the row does not exist yet.
-    pub fn with_new_row_flag(bytes: &[u8], is_new: bool) -> Key {
-        Key { bytes: SortKey::new(bytes), is_new_row: is_new }
+    pub fn with_new_row_flag(bytes: &[u8], is_new_row: bool) -> Key {
+        Key { bytes: SortKey::new(bytes), is_new_row }
     }
 }
 

@@ -2,8 +2,7 @@
 
 use redb::TableDefinition;
 
-/// Identifies a table. `Log` and `Hard` belong to the raft log, and the others to the data. The WAL stores a table by
-/// its position in this enum, so new variants must come last.
+/// Identifies a table. The WAL stores a table by its position in this enum, so new variants must come last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, strum::VariantArray)]
 pub enum Table {
     /// Raft log entries, keyed by [`log_key`](super::log_key).

@@ -37,19 +37,14 @@ struct ViewInner {
     /// Whether [`Table::Headers`], which stores changed row headers separately from their values, may have any rows. It
     /// is usually empty, and reads and writes then skip a lookup in it.
     may_have_separate_row_headers: bool,
-    deleted_ranges: DeletedKeyGaps,
+    deleted_key_gaps: DeletedKeyGaps,
 }
 
 impl View {
-    pub(super) fn new(tables: Arc<FlushedTables>, layers: Vec<Arc<Layer>>, gaps: DeletedKeyGaps) -> View {
+    pub(super) fn new(tables: Arc<FlushedTables>, layers: Vec<Arc<Layer>>, deleted_key_gaps: DeletedKeyGaps) -> View {
         let has_headers = |layer: &Arc<Layer>| layer.get(&Table::Headers).is_some_and(|headers| headers.len() > 0);
-        let may_have_headers = tables.header_count > Some(0) || layers.iter().any(has_headers);
-        View(Arc::new(ViewInner {
-            tables,
-            layers,
-            may_have_separate_row_headers: may_have_headers,
-            deleted_ranges: gaps,
-        }))
+        let may_have_separate_row_headers = tables.header_count > Some(0) || layers.iter().any(has_headers);
+        View(Arc::new(ViewInner { tables, layers, may_have_separate_row_headers, deleted_key_gaps }))
     }
 
     /// Returns the number of memtable layers that a read may have to search.
@@ -62,18 +57,18 @@ impl View {
     }
 
     pub(super) fn has_current_format(&self) -> bool {
-        self.0.tables.has_latest_format
+        self.0.tables.has_current_format
     }
 
     /// Returns whether scans have found ranges of deleted keys that are not yet in this view's list of ranges to skip.
     /// If so, taking a new view makes later scans faster, even if nothing has been committed since.
     pub fn has_pending_gap_reports(&self) -> bool {
-        self.0.deleted_ranges.has_pending_gap_reports()
+        self.0.deleted_key_gaps.has_pending_gap_reports()
     }
 
     /// Returns a [`DeletedKeyGapFinder`] that detects ranges of deleted keys during a scan of `range` in `order`.
     pub(crate) fn gap_finder(&self, order: Order, range: [&[u8]; 2]) -> DeletedKeyGapFinder<'_> {
-        DeletedKeyGapFinder::new(&self.0.deleted_ranges, &self.0.tables, order, range)
+        DeletedKeyGapFinder::new(&self.0.deleted_key_gaps, &self.0.tables, order, range)
     }
 
     /// Splits a range of [`Table::Data`] around the known [gaps](super::gaps) (ranges of deleted keys), and returns the
@@ -83,7 +78,7 @@ impl View {
         order: Order,
         [start, end]: [&'a [u8]; 2],
     ) -> impl Iterator<Item = [&'a [u8]; 2]> {
-        self.0.deleted_ranges.ranges_outside(order, start, end)
+        self.0.deleted_key_gaps.ranges_outside(order, start, end)
     }
 
     /// Returns whether any row may have a newer header that is stored apart from its value. False only if
@@ -113,10 +108,9 @@ impl View {
         self.get_raw(table, key)
     }
 
-    /// Returns the row of `key` if it has a separately stored header. A row's header is the metadata before its value,
-    /// such as its lock and TTL. To avoid rewriting a long value, a changed header is stored in [`Table::Headers`], and
-    /// this puts it in place of the outdated one. `None` means that there is no such header, which is always so outside
-    /// [`Table::Data`]. The row may still exist: read it with [`Self::get_raw`].
+    /// Returns the row of `key` with its header (the metadata before its value) replaced by the update in
+    /// [`Table::Headers`]. `None` means that there is no such update, which is always so outside [`Table::Data`]. The
+    /// row may still exist: read it with [`Self::get_raw`].
     fn get_with_header<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         if table == Table::Data {
             headers::read_with_header(key, |table, key| self.get_raw(table, key))

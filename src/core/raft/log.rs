@@ -4,7 +4,7 @@
 //! for a lagging follower, it gets `LogTemporarilyUnavailable`, and the next ready cycle reads them from disk.
 //!
 //! Invariants:
-//! - entries are contiguous from `truncated + 1`, and `unapplied_entries` holds a suffix of them;
+//! - entries are contiguous from `truncated_index + 1`, and `unapplied_entries` holds a suffix of them;
 //! - memory and batch change together: the rows of overwritten or truncated entries are removed in the batch that
 //!   replaces them;
 //! - `start_byte_offset` and the end offsets in `entry_metas` ascend by the size of each entry.
@@ -88,34 +88,34 @@ impl FetchRequest {
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
 
 impl Log {
-    /// Loads the log and hard state of `shard`, whose apply state is `row`.
-    pub fn open(shard: ShardId, row: &ApplyState, view: &View) -> Result<Log, EngineError> {
+    /// Loads the log and hard state of `shard`.
+    pub fn open(shard: ShardId, apply_state: &ApplyState, view: &View) -> Result<Log, EngineError> {
         let hard_state = match view.get(Table::Hard, &group_key(shard))? {
             Some(bytes) => HardState::parse_from_bytes(&bytes).map_err(corruption_error)?,
             None => HardState::default(),
         };
         let mut entry_metas = VecDeque::<EntryMeta>::new();
         let mut unapplied_entries = VecDeque::new();
-        for entry in entries_from(shard, row.truncated_index + 1, view)? {
+        for entry in entries_from(shard, apply_state.truncated_index + 1, view)? {
             let entry = entry?;
             entry_metas.push_back(EntryMeta::new(&entry, entry_metas.back().map_or(0, |before| before.end_offset)));
-            if entry.index > row.applied {
+            if entry.index > apply_state.applied {
                 unapplied_entries.push_back(entry);
             }
         }
-        let last = row.truncated_index + entry_metas.len() as u64;
-        if hard_state.commit < row.applied || row.applied > last {
+        let last = apply_state.truncated_index + entry_metas.len() as u64;
+        if hard_state.commit < apply_state.applied || apply_state.applied > last {
             return Err(EngineError::CorruptRow(format!(
                 "{shard}: applied {}, committed {}, last {last}",
-                row.applied, hard_state.commit
+                apply_state.applied, hard_state.commit
             )));
         }
         Ok(Log {
             shard,
             hard_state,
-            conf_state: row.conf_state(),
-            truncated_index: row.truncated_index,
-            truncated_term: row.truncated_term,
+            conf_state: apply_state.conf_state(),
+            truncated_index: apply_state.truncated_index,
+            truncated_term: apply_state.truncated_term,
             start_byte_offset: 0,
             last_term: entry_metas.back().map_or(0, |entry| entry.term),
             entry_metas,
@@ -223,9 +223,9 @@ impl Log {
         for entry in entries {
             let bytes = entry.write_to_bytes().expect("an entry encodes");
             batch.put_new(Table::Log, &log_key_array(self.shard, entry.index), bytes.into());
-            let kept = EntryMeta::new(&entry, self.end_byte_offset());
-            self.last_term = kept.term;
-            self.entry_metas.push_back(kept);
+            let meta = EntryMeta::new(&entry, self.end_byte_offset());
+            self.last_term = meta.term;
+            self.entry_metas.push_back(meta);
             self.unapplied_entries.push_back(entry);
         }
     }
@@ -366,8 +366,8 @@ impl Log {
 /// Returns the encoded commands in the stored log of `shard` that are not applied yet, in log order.
 pub fn unapplied_commands(shard: ShardId, view: &View) -> Result<Vec<Bytes>, EngineError> {
     let mut commands = Vec::new();
-    let Some(row) = ApplyState::read(view, shard)? else { return Ok(commands) };
-    for entry in entries_from(shard, row.applied + 1, view)? {
+    let Some(apply_state) = ApplyState::read(view, shard)? else { return Ok(commands) };
+    for entry in entries_from(shard, apply_state.applied + 1, view)? {
         let entry = entry?;
         if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
             commands.extend(format6::decode::<Vec<Bytes>>(&entry.data)?);

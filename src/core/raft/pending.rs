@@ -134,12 +134,12 @@ impl PendingReads {
         self.last_confirmation_round
     }
 
-    pub fn direct_read_round_mut(&mut self, number: u64) -> Option<&mut DirectReadRound> {
-        self.direct_read_rounds.iter_mut().find(|round| round.round_number == number)
+    pub fn direct_read_round_mut(&mut self, round_number: u64) -> Option<&mut DirectReadRound> {
+        self.direct_read_rounds.iter_mut().find(|round| round.round_number == round_number)
     }
 
-    pub fn confirm_direct_read_round(&mut self, number: u64, index: u64, now: Instant) {
-        for round in self.direct_read_rounds.extract_if(.., |round| round.round_number == number) {
+    pub fn confirm_direct_read_round(&mut self, round_number: u64, index: u64, now: Instant) {
+        for round in self.direct_read_rounds.extract_if(.., |round| round.round_number == round_number) {
             match self.confirmed_by_read_index.entry(index) {
                 Entry::Vacant(new) => drop(new.insert((now, round.tokens))),
                 Entry::Occupied(known) => known.into_mut().1.extend(round.tokens),
@@ -199,8 +199,8 @@ impl PendingReads {
 
     /// Returns the ReadIndex context that a follower originally sent, by stripping the round number that
     /// [`Self::unique_read_index_context`] appended to it.
-    pub fn original_read_index_context(round: &Bytes) -> Bytes {
-        round.slice(..round.len() - size_of::<u64>())
+    pub fn original_read_index_context(context: &Bytes) -> Bytes {
+        context.slice(..context.len() - size_of::<u64>())
     }
 
     /// Decodes the start time of a ReadIndex round from its `context`. Returns `None` unless this replica started the

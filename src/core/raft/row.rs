@@ -41,10 +41,10 @@ pub struct ApplyState {
 
 impl ApplyState {
     /// Returns the state of an empty replica that waits for its first snapshot.
-    pub fn uninitialised(replica: ReplicaId, first_conf_ver: u64) -> ApplyState {
+    pub fn uninitialised(replica: ReplicaId, conf_ver_at_creation: u64) -> ApplyState {
         ApplyState {
             replica,
-            conf_ver_at_creation: first_conf_ver,
+            conf_ver_at_creation,
             applied: 0,
             applied_term: 0,
             rolling_hash: 0,
@@ -62,7 +62,7 @@ impl ApplyState {
     }
 
     /// Returns the initial state of a replica in a new group whose members are `peers`.
-    pub fn initial(replica: ReplicaId, peers: &[Peer], machine: Vec<u8>) -> ApplyState {
+    pub fn initial(replica: ReplicaId, peers: &[Peer], machine_metadata: Vec<u8>) -> ApplyState {
         let ids_with_role = |role| peers.iter().filter(|peer| peer.role == role).map(|peer| peer.replica.0).collect();
         ApplyState {
             replica,
@@ -74,7 +74,7 @@ impl ApplyState {
             truncated_term: INITIAL_LOG_INDEX,
             voters: ids_with_role(PeerRole::Voter),
             learners: ids_with_role(PeerRole::Learner),
-            machine_metadata: machine.into(),
+            machine_metadata: machine_metadata.into(),
         }
     }
 

@@ -36,7 +36,11 @@ pub(crate) struct SendWindows(BTreeMap<StoreId, StoreSendWindow>);
 impl SendWindows {
     /// Returns the send window for `store`, in bytes.
     pub fn window_for(&self, store: StoreId) -> u64 {
-        self.0.get(&store).map_or(0, |link| link.acknowledged_bytes).min(SEND_WINDOW_MAX).max(SEND_WINDOW_MIN.get())
+        self.0
+            .get(&store)
+            .map_or(0, |destination| destination.acknowledged_bytes)
+            .min(SEND_WINDOW_MAX)
+            .max(SEND_WINDOW_MIN.get())
     }
 
     /// Records that `store` has acknowledged `bytes` more bytes.
@@ -48,20 +52,20 @@ impl SendWindows {
     /// follower's share, in bytes, of the send window that all followers on `store` divide among themselves.
     pub(super) fn allot_follower_send_window(&mut self, store: StoreId, acknowledged: u64, is_behind: bool) -> u64 {
         let window = self.window_for(store);
-        let link = self.0.entry(store).or_default();
-        link.acknowledged_bytes += acknowledged;
-        link.lagging_followers_this_tick += u64::from(is_behind);
-        (window / link.lagging_followers.max(1)).max(SEND_WINDOW_MIN.get() / SHARD_WINDOW_MIN_DIVISOR)
+        let destination = self.0.entry(store).or_default();
+        destination.acknowledged_bytes += acknowledged;
+        destination.lagging_followers_this_tick += u64::from(is_behind);
+        (window / destination.lagging_followers.max(1)).max(SEND_WINDOW_MIN.get() / SHARD_WINDOW_MIN_DIVISOR)
     }
 
     /// Called at the end of each raft tick, after all followers have been recorded. For each peer store, saves the
     /// number of followers that lagged in this tick, and reduces the count of recently acknowledged bytes by `1 /
     /// election_ticks` of its value.
     pub fn end_tick(&mut self, election_ticks: u64) {
-        self.0.retain(|_, link| {
-            link.acknowledged_bytes -= link.acknowledged_bytes.div_ceil(election_ticks);
-            link.lagging_followers = std::mem::take(&mut link.lagging_followers_this_tick);
-            link.acknowledged_bytes + link.lagging_followers > 0
+        self.0.retain(|_, destination| {
+            destination.acknowledged_bytes -= destination.acknowledged_bytes.div_ceil(election_ticks);
+            destination.lagging_followers = std::mem::take(&mut destination.lagging_followers_this_tick);
+            destination.acknowledged_bytes + destination.lagging_followers > 0
         });
     }
 }

@@ -1,6 +1,6 @@
 //! The write path from a batch to the WAL. [`Engine::commit`] returns once the batch is durable.
-//! [`Engine::commit_to_memory`] returns immediately, and [`Engine::sync`] later makes all staged batches durable while
-//! the caller prepares further ones.
+//! [`Engine::commit_to_memory`] *stages* a batch in memory and returns immediately, and [`Engine::sync`] later makes
+//! all staged batches durable while the caller prepares further ones.
 //!
 //! Invariant: only one call at a time writes the WAL file. A sync covers all batches that were staged when it began
 //! (test `a_commit_is_atomic_and_durable`).
@@ -46,8 +46,9 @@ impl Engine {
         })
     }
 
-    /// Makes `batch` visible to new views, and returns its sequence number. The batch stays in memory only, until the
-    /// next [`Self::sync`] or commit. Never blocks: if the WAL is full or busy, the batch is returned as the error.
+    /// Stages `batch`, which makes it visible to new views, and returns its sequence number. The batch stays in memory
+    /// only, until the next [`Self::sync`] or commit. Never blocks: if the WAL is full or busy, the batch is returned
+    /// as the error.
     #[allow(clippy::result_large_err, reason = "the error is the argument itself")]
     pub fn commit_to_memory(&self, batch: Batch) -> Result<u64, Batch> {
         let mut wal = self.wal();

@@ -71,14 +71,14 @@ impl Engine {
 
     /// Performs the next step of the flush in progress, if there is one. Returns whether more steps remain.
     fn flush_step(&self, tree: &mut Tree) -> Result<bool, EngineError> {
-        let Some(FlushProgress { includes_wal_segment: has_batches, fraction_done }) = tree.flush_step()? else {
+        let Some(FlushProgress { includes_wal_segment, fraction_done }) = tree.flush_step()? else {
             return Ok(false);
         };
         let Some(fraction_done) = fraction_done else {
-            self.memtable().install_flushed_tables(tree.flushed_tables().clone(), has_batches);
+            self.memtable().install_flushed_tables(tree.flushed_tables().clone(), includes_wal_segment);
             return tree.free_unreferenced_space().map(|()| false);
         };
-        if has_batches {
+        if includes_wal_segment {
             self.memtable().set_flush_progress(fraction_done);
         }
         Ok(true)
@@ -113,9 +113,9 @@ impl Engine {
     fn wal_segment_fill_ratio(&self) -> f64 {
         let by_bytes = self.wal().idle_file().map_or(1.0, |wal| wal.segment_fill());
         let memtable = self.memtable();
-        let sizes = &self.0.options;
-        let in_memory = memtable.bytes() as f64 / sizes.segment_bytes as f64;
-        by_bytes.max(in_memory).max(memtable.estimated_flush_pages() as f64 / sizes.rows_per_flush_max as f64)
+        let options = &self.0.options;
+        let in_memory = memtable.bytes() as f64 / options.segment_bytes as f64;
+        by_bytes.max(in_memory).max(memtable.estimated_flush_pages() as f64 / options.rows_per_flush_max as f64)
     }
 
     /// Upgrades this engine's file, located at `path`, to the current format, which adds a value log, a table of row
@@ -127,7 +127,7 @@ impl Engine {
                 tree.add_value_log(disk, path)?;
                 self.publish_tree_to_views(tree);
             }
-            while !tree.flushed_tables().has_latest_format {
+            while !tree.flushed_tables().has_current_format {
                 while self.flush_step(tree)? {}
                 tree.upgrade_format()?;
                 self.publish_tree_to_views(tree);
@@ -174,26 +174,21 @@ impl Engine {
         path: &Path,
         live: Option<LiveDataSize>,
     ) -> Result<(u64, Option<ShrinkJob>), EngineError> {
-        let count_deletions = &|| {
+        let count_unflushed_deletions = &|| {
             let (tables, layers) = self.memtable().tables_and_layers();
             let deferred = tables.deferred_rows.rows().filter(|row| row.value.is_none());
             (deferred.count() + layers::count_deletions(&layers, Table::Data)) as u64
         };
         let mut tree = self.lock_tree();
-        let backlog = self.memtable().backlog();
+        let flush_backlog = self.memtable().backlog();
         let scrub_repairs = &self.0.scrub_repairs;
         let health = &*self.0.health;
-        let parts = ReclaimerInputs {
-            tree: &mut tree,
-            flush_backlog: backlog,
-            count_unflushed_deletions: count_deletions,
-            scrub_repairs,
-            health,
-        };
+        let inputs =
+            ReclaimerInputs { tree: &mut tree, flush_backlog, count_unflushed_deletions, scrub_repairs, health };
         let found = reclaimer
-            .check_reclaimable_space(parts, disk, path, live)
+            .check_reclaimable_space(inputs, disk, path, live)
             .inspect_err(|error| self.record_fatal_error(error))?;
-        self.memtable().set_keys_per_flush_multiplier(reclaimer.flush_key_limit_factor());
+        self.memtable().set_keys_per_flush_multiplier(reclaimer.keys_per_flush_multiplier());
         Ok(found)
     }
 

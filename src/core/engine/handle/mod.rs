@@ -71,7 +71,7 @@ struct Inner {
     memtable: Mutex<Memtable>,
     health: Arc<DiskHealth>,
     scrub_repairs: PendingScrubRepair,
-    /// The configured sizes, with `wal_segment_bytes` capped at the actual segment size of the WAL file.
+    /// The configured options, with `segment_bytes` capped at the actual segment size of the WAL file.
     options: EngineOptions,
     /// The number of the last batch that existed when the engine was opened.
     last_batch_at_open: BatchNumber,
@@ -88,16 +88,16 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Engine {
-    /// Opens the data file at `path` with the default sizes, creating it if necessary.
+    /// Opens the data file at `path` with the default options, creating it if necessary.
     pub fn open(disk: &dyn Disk, path: &Path) -> Result<Engine, EngineError> {
         Self::open_with(disk, path, &EngineOptions::default())
     }
 
-    /// Opens the data file at `path` with the given `sizes`, creating it if necessary.
-    pub fn open_with(disk: &dyn Disk, path: &Path, sizes: &EngineOptions) -> Result<Engine, EngineError> {
+    /// Opens the data file at `path` with the given `options`, creating it if necessary.
+    pub fn open_with(disk: &dyn Disk, path: &Path, options: &EngineOptions) -> Result<Engine, EngineError> {
         let health = Arc::<DiskHealth>::default();
         // Prefer the first recorded disk error: redb may swallow it and report only a consequence.
-        Self::open_files(disk, path, sizes, health.clone()).map_err(|error| match (error, health.error()) {
+        Self::open_files(disk, path, options, health.clone()).map_err(|error| match (error, health.error()) {
             (EngineError::Disk(_), Some(first @ EngineError::CorruptFile(..)))
             | (_, Some(first @ EngineError::CorruptFile(ReadFault::Unreadable, _))) => {
                 first.clone().map_message(|message| format!("{} cannot be opened: {message}", path.display()))
@@ -109,10 +109,10 @@ impl Engine {
     fn open_files(
         disk: &dyn Disk,
         path: &Path,
-        sizes: &EngineOptions,
+        options: &EngineOptions,
         health: Arc<DiskHealth>,
     ) -> Result<Engine, EngineError> {
-        prepare_files(disk, path, sizes.segment_bytes)?;
+        prepare_files(disk, path, options.segment_bytes)?;
         let file = disk.open(path).map_err(EngineError::from_redb)?;
         if backend::has_older_layout(&*file).map_err(EngineError::from_redb)? {
             return Err(EngineError::UnsupportedFormat {
@@ -121,7 +121,7 @@ impl Engine {
             });
         }
         // Add the path to the message: disk errors include it, but redb's errors do not.
-        let database = open_database(file, sizes.file_cache_bytes(), health.clone())
+        let database = open_database(file, options.file_cache_bytes(), health.clone())
             .map_err(|error| error.map_message(|message| format!("{} cannot be opened: {message}", path.display())))?;
         let read = database.begin_read().map_err(EngineError::from_redb)?;
         let format = read_format(&read)?;
@@ -130,9 +130,9 @@ impl Engine {
         }
         let (mut wal, batches) = WalFile::open(disk, &wal_path(path), read_wal_position(&read)?)?;
         drop(read);
-        wal.limit_segment_size(sizes.segment_bytes);
-        let sizes = EngineOptions { segment_bytes: wal.usable_segment_bytes(), ..*sizes };
-        let mut tree = Tree::open_btree_only(database, sizes, health.clone())?;
+        wal.limit_segment_size(options.segment_bytes);
+        let options = EngineOptions { segment_bytes: wal.usable_segment_bytes(), ..*options };
+        let mut tree = Tree::open_btree_only(database, options, health.clone())?;
         if format > REDB_ONLY_FORMAT_VERSION {
             tree.open_value_log(disk, path)?;
         }
@@ -143,7 +143,7 @@ impl Engine {
             wal: Mutex::new(WalState::Committing),
             health,
             scrub_repairs: PendingScrubRepair::default(),
-            options: sizes,
+            options,
             last_batch_at_open: wal.last_position().last_batch_number,
             last_durable_batch: Arc::default(),
             wal_bypass_count: AtomicU64::new(0),
@@ -157,9 +157,9 @@ impl Engine {
 
     /// Replays the batches `recovered` from the WAL, and makes them durable.
     fn recover(&self, wal: &mut WalFile, recovered: Vec<RecoveredSegment>) -> Result<(), EngineError> {
-        let sizes = &self.0.options;
-        if !can_keep_recovered_batches(wal, &recovered, sizes, self.has_value_log()) {
-            let tree_rows_max = if sizes.checkpoint_on_open { sizes.rows_per_flush_max } else { usize::MAX };
+        let options = &self.0.options;
+        if !can_keep_recovered_batches(wal, &recovered, options, self.has_value_log()) {
+            let tree_rows_max = if options.checkpoint_on_open { options.rows_per_flush_max } else { usize::MAX };
             self.checkpoint(
                 wal,
                 recovered.iter().map(|recovered| &recovered.rows),
@@ -167,7 +167,7 @@ impl Engine {
             )?;
             // redb could not free the pages that the checkpoint replaced, because a read transaction was still open.
             // Any further redb commit frees them, so make one by incrementing the stored count of startups.
-            return if sizes.checkpoint_on_open { self.increment_start_count().map(drop) } else { Ok(()) };
+            return if options.checkpoint_on_open { self.increment_start_count().map(drop) } else { Ok(()) };
         }
         wal.resume_appending(&recovered, &startup_marker_batch(self.increment_start_count()?))
             .map_err(EngineError::from_redb)?;
@@ -186,9 +186,9 @@ impl Engine {
 
     fn increment_start_count(&self) -> Result<u64, EngineError> {
         let mut tree = self.lock_tree();
-        let start = tree.increment_start_count()?;
+        let start_count = tree.increment_start_count()?;
         self.publish_tree_to_views(&tree);
-        Ok(start)
+        Ok(start_count)
     }
 
     /// Makes a newly opened engine hold `lock` until its files are closed. This is needed because a commit or flush on
@@ -295,12 +295,12 @@ fn prepare_files(disk: &dyn Disk, path: &Path, segment_bytes: usize) -> Result<(
 fn can_keep_recovered_batches(
     wal: &WalFile,
     recovered: &[RecoveredSegment],
-    sizes: &EngineOptions,
+    options: &EngineOptions,
     has_value_log: bool,
 ) -> bool {
-    let keys_per_row = layers::estimated_keys_per_page(has_value_log);
+    let keys_per_page = layers::estimated_keys_per_page(has_value_log);
     let row_fill = |recovered: &RecoveredSegment| {
-        layers::estimated_flush_pages(&recovered.rows, keys_per_row) as f64 / sizes.rows_per_flush_max as f64
+        layers::estimated_flush_pages(&recovered.rows, keys_per_page) as f64 / options.rows_per_flush_max as f64
     };
     // Check that the recovered batches still fit into a WAL segment, whose limits may have been lowered since they were
     // written.
@@ -313,7 +313,7 @@ fn can_keep_recovered_batches(
         [.., last] => row_fill(last).max(wal.segment_fill()) < BACKGROUND_FLUSH_WAL_FILL_MAX,
     };
     has_time
-        && !sizes.checkpoint_on_open
+        && !options.checkpoint_on_open
         && recovered.iter().all(fits)
         && wal.has_space(record::encoded_len(&startup_marker_batch(0)))
 }

@@ -48,13 +48,13 @@ impl TableChanges {
     }
 
     /// Inserts a change, and returns the index of the row and the change that it replaces. An existing row keeps its
-    /// original `Key`, including the `is_new` flag.
+    /// original `Key`, including the `is_new_row` flag.
     pub fn insert(&mut self, key: Key, change: Option<Bytes>) -> (usize, Option<Option<Bytes>>) {
         match self.rows.entry(key) {
             Entry::Occupied(mut known) => (known.index(), Some(known.insert(change))),
             Entry::Vacant(new) => {
-                if let Some(order) = self.sorted_keys.get_mut() {
-                    order.insert(new.key().clone());
+                if let Some(sorted_keys) = self.sorted_keys.get_mut() {
+                    sorted_keys.insert(new.key().clone());
                 }
                 (new.insert_entry(change).index(), None)
             }
@@ -66,8 +66,9 @@ impl TableChanges {
     pub fn undo_change(&mut self, index: usize, earlier: Option<Option<Bytes>>) {
         if let Some(earlier) = earlier {
             self.rows[index] = earlier;
-        } else if let Some(((key, _), order)) = self.rows.swap_remove_index(index).zip(self.sorted_keys.get_mut()) {
-            order.remove(&key);
+        } else if let Some(((key, _), sorted_keys)) = self.rows.swap_remove_index(index).zip(self.sorted_keys.get_mut())
+        {
+            sorted_keys.remove(&key);
         }
     }
 
@@ -81,8 +82,8 @@ impl TableChanges {
         &'a self,
         bounds: (Bound<&[u8]>, Bound<&[u8]>),
     ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Option<Bytes>)> + use<'a> {
-        let order = self.sorted_keys.get_or_init(|| self.rows.keys().cloned().collect());
-        order.range::<[u8], _>(bounds).map(|key| (key, &self.rows[key]))
+        let sorted_keys = self.sorted_keys.get_or_init(|| self.rows.keys().cloned().collect());
+        sorted_keys.range::<[u8], _>(bounds).map(|key| (key, &self.rows[key]))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The layers of the memtable, which hold the rows that are not yet flushed to redb. A write batch updates the newest
-//! layer in place, unless a read snapshot (view) still refers to that layer. In that case the batch starts a new layer,
-//! and the layers are merged once the read snapshot is dropped.
+//! layer in place, unless a view still refers to that layer. In that case the batch starts a new layer, and the layers
+//! are merged once the view is dropped.
 
 use std::{collections::VecDeque, iter::Peekable, ops::Bound, sync::Arc};
 
@@ -85,20 +85,20 @@ pub fn bytes(layer: &Layer) -> usize {
 }
 
 /// Returns how many user keys [`estimated_flush_pages`] counts as one B-tree page when it estimates the size of a
-/// flush, before any [growth factor](crate::engine::reclaim::growth) is applied. `are_deferred` says whether a flush
-/// can keep keys in a sorted run instead of writing them to the B-tree, which requires a value log.
-pub fn estimated_keys_per_page(are_deferred: bool) -> usize {
-    if are_deferred { 2 } else { 1 }
+/// flush, before any [growth factor](crate::engine::reclaim::growth) is applied. With a value log the number is higher,
+/// because a flush can then keep keys in a sorted run instead of writing them to the B-tree.
+pub fn estimated_keys_per_page(has_value_log: bool) -> usize {
+    if has_value_log { 2 } else { 1 }
 }
 
 /// Estimates the number of B-tree pages that flushing `layer` writes, as a weighted count of its rows. Several raft
-/// state rows or log entries share a page, so each counts as a fraction of one. `keys_per_row` user keys together count
-/// as one page, because a flush that is short of disk space can leave some of them in a sorted run.
-pub fn estimated_flush_pages(layer: &Layer, keys_per_row: usize) -> usize {
+/// state rows or log entries share a page, so each counts as a fraction of one. `keys_per_page` user keys together
+/// count as one page, because a flush that is short of disk space can leave some of them in a sorted run.
+pub fn estimated_flush_pages(layer: &Layer, keys_per_page: usize) -> usize {
     let per_page = |table: &Table| match table {
         Table::Hard | Table::Group => 4,
         Table::Log => 2,
-        Table::Data => keys_per_row,
+        Table::Data => keys_per_page,
         _ => 1,
     };
     layer.iter().map(|(table, rows)| rows.len().div_ceil(per_page(table))).sum()
@@ -179,7 +179,7 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merg
         table: Table,
         (start, end): (&[u8], &[u8]),
         order: Order,
-        below: I,
+        flushed_rows: I,
     ) -> Self {
         let cursor = |layer: &Arc<Layer>| {
             let from = Bound::Included(start.to_vec());
@@ -188,7 +188,7 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merg
                 .peekable()
         };
         let with_rows = layers.iter().rev().filter(|layer| layer.contains_key(&table));
-        MergedScan { layers: with_rows.map(cursor).collect(), flushed_rows: below.peekable(), order, tables }
+        MergedScan { layers: with_rows.map(cursor).collect(), flushed_rows: flushed_rows.peekable(), order, tables }
     }
 
     /// Returns the next change from the layers, and skips older changes to the same row.
@@ -204,13 +204,13 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Merg
         Some((key, value))
     }
 
-    /// Returns whether this merged scan must take its next item from the on-disk rows, because that row precedes every
+    /// Returns whether this merged scan must take its next item from the flushed rows, because that row precedes every
     /// remaining change in the memtable's layers in scan order. Also true if that item is a disk error, which is always
     /// returned first.
     fn is_flushed_row_next(&mut self) -> bool {
-        let Some(below) = self.flushed_rows.peek() else { return false };
-        let Some(below) = key_of(below) else { return true };
-        self.layers.iter_mut().all(|layer| layer.peek().is_none_or(|(key, _)| self.order.compare(below, key).is_lt()))
+        let Some(flushed) = self.flushed_rows.peek() else { return false };
+        let Some(flushed) = key_of(flushed) else { return true };
+        self.layers.iter_mut().all(|layer| layer.peek().is_none_or(|(key, _)| self.order.compare(flushed, key).is_lt()))
     }
 }
 

@@ -33,7 +33,7 @@ pub struct Memtable {
     /// The factor by which the limit on user keys per WAL segment is raised for a large data file, see
     /// [`growth`](crate::engine::reclaim::growth).
     keys_per_flush_multiplier: usize,
-    deleted_key_ranges: DeletedKeyGaps,
+    deleted_key_gaps: DeletedKeyGaps,
 }
 
 /// Describes the memtable layers of a full WAL segment, which are immutable until they are flushed.
@@ -68,13 +68,13 @@ impl Memtable {
             frozen: None,
             bytes: 0,
             keys_per_flush_multiplier: 1,
-            deleted_key_ranges: DeletedKeyGaps::default(),
+            deleted_key_gaps: DeletedKeyGaps::default(),
         }
     }
 
     pub fn view(&mut self) -> View {
-        self.deleted_key_ranges.merge_pending_gap_reports(&self.flushed_tables, &self.layers);
-        View::new(self.flushed_tables.clone(), self.layers.clone(), self.deleted_key_ranges.clone())
+        self.deleted_key_gaps.merge_pending_gap_reports(&self.flushed_tables, &self.layers);
+        View::new(self.flushed_tables.clone(), self.layers.clone(), self.deleted_key_gaps.clone())
     }
 
     /// Returns the tables that are flushed to disk, together with the memtable's layers of changes on top of them. Both
@@ -93,7 +93,7 @@ impl Memtable {
     pub fn add(&mut self, changes: BatchChanges) {
         let is_frozen = self.frozen.is_some_and(|frozen| frozen.layer_count == self.layers.len());
         self.bytes += layers::bytes(&changes);
-        self.deleted_key_ranges.on_commit(&changes);
+        self.deleted_key_gaps.on_commit(&changes);
         match self.layers.last_mut().filter(|_| !is_frozen).and_then(Arc::get_mut) {
             Some(newest) => self.bytes -= layers::merge(newest, changes),
             None => self.layers.push(Arc::new(changes)),
@@ -142,11 +142,11 @@ impl Memtable {
             .sum()
     }
 
-    /// Multiplies the limit on user keys per WAL segment by `growth`. This has no effect on a file without a value log.
-    /// More keys make a flush need more disk space, and only a file with a value log lets a flush that is short of
+    /// Multiplies the limit on user keys per WAL segment by `multiplier`. This has no effect on a file without a value
+    /// log. More keys make a flush need more disk space, and only a file with a value log lets a flush that is short of
     /// space leave keys in a sorted run instead of writing them to the B-tree.
-    pub fn set_keys_per_flush_multiplier(&mut self, growth: usize) {
-        self.keys_per_flush_multiplier = if self.flushed_tables.value_log.is_some() { growth } else { 1 };
+    pub fn set_keys_per_flush_multiplier(&mut self, multiplier: usize) {
+        self.keys_per_flush_multiplier = if self.flushed_tables.value_log.is_some() { multiplier } else { 1 };
     }
 
     /// Returns the total size in bytes of the rows that were committed to the active WAL segment. The WAL may use fewer
@@ -182,8 +182,7 @@ impl Memtable {
         FlushBacklog { rows, bytes: self.bytes, has_frozen_segment: self.is_frozen() }
     }
 
-    /// Returns whether the memtable has frozen layers: changes that were set aside for a flush, which has not finished
-    /// yet.
+    /// Returns whether the memtable has frozen layers, whose flush has not finished yet.
     pub fn is_frozen(&self) -> bool {
         self.frozen.is_some()
     }
@@ -208,10 +207,10 @@ impl Memtable {
         self.flushed_tables.clone()
     }
 
-    /// Makes `tables` the current on-disk state beneath the memtable. `has_frozen` means that `tables` durably contains
-    /// the memtable's frozen layers (those that were being flushed), which are then dropped.
-    pub fn install_flushed_tables(&mut self, tables: Arc<FlushedTables>, has_frozen: bool) {
-        if has_frozen {
+    /// Makes `tables` the current flushed state beneath the memtable. `includes_frozen_layers` means that `tables`
+    /// durably contains the memtable's frozen layers, which are then dropped.
+    pub fn install_flushed_tables(&mut self, tables: Arc<FlushedTables>, includes_frozen_layers: bool) {
+        if includes_frozen_layers {
             let frozen = self.frozen.take().expect("the flushed layers were frozen");
             self.layers.drain(..frozen.layer_count);
         }

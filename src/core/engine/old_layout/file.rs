@@ -185,14 +185,14 @@ impl ReadOnlyBackend {
     fn new(file: Box<dyn File>) -> io::Result<ReadOnlyBackend> {
         let mut start = [0; REDB_MAGIC.len()];
         file.read_at(0, &mut start)?;
-        let checksum_bytes = if start == REDB_MAGIC { 0 } else { CHECKSUM_BYTES };
-        let block_count = file.len()? as usize / (checksum_bytes + BLOCK_BYTES);
+        let block_checksum_bytes = if start == REDB_MAGIC { 0 } else { CHECKSUM_BYTES };
+        let block_count = file.len()? as usize / (block_checksum_bytes + BLOCK_BYTES);
         if block_count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         Ok(ReadOnlyBackend {
             file,
-            block_checksum_bytes: checksum_bytes,
+            block_checksum_bytes,
             write_overlay: Mutex::new(WriteOverlay {
                 block_count,
                 visible_disk_block_count: block_count,
@@ -205,19 +205,19 @@ impl ReadOnlyBackend {
         self.write_overlay.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn block(&self, number: usize, unwritten: UnwrittenBlockPolicy) -> io::Result<Vec<u8>> {
-        let changes = self.lock_write_overlay();
-        if let Some(block) = changes.written_blocks.get(&number) {
+    fn block(&self, block_number: usize, unwritten: UnwrittenBlockPolicy) -> io::Result<Vec<u8>> {
+        let overlay = self.lock_write_overlay();
+        if let Some(block) = overlay.written_blocks.get(&block_number) {
             return Ok(block.clone());
         }
         let mut sum = vec![0; self.block_checksum_bytes + BLOCK_BYTES];
-        if number >= changes.block_count {
+        if block_number >= overlay.block_count {
             return Err(io::ErrorKind::UnexpectedEof.into());
-        } else if number < changes.visible_disk_block_count {
-            self.file.read_at((number * sum.len()) as u64, &mut sum)?;
+        } else if block_number < overlay.visible_disk_block_count {
+            self.file.read_at((block_number * sum.len()) as u64, &mut sum)?;
         }
         let block = sum.split_off(self.block_checksum_bytes);
-        verify_checksums(number, &block, &sum, unwritten).map(|()| block)
+        verify_checksums(block_number, &block, &sum, unwritten).map(|()| block)
     }
 }
 
@@ -238,11 +238,11 @@ impl StorageBackend for ReadOnlyBackend {
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
-        let mut changes = self.lock_write_overlay();
+        let mut overlay = self.lock_write_overlay();
         let count = len as usize / BLOCK_BYTES;
-        changes.block_count = count;
-        changes.visible_disk_block_count = changes.visible_disk_block_count.min(count);
-        changes.written_blocks.retain(|number, _| *number < count);
+        overlay.block_count = count;
+        overlay.visible_disk_block_count = overlay.visible_disk_block_count.min(count);
+        overlay.written_blocks.retain(|number, _| *number < count);
         Ok(())
     }
 
@@ -253,14 +253,14 @@ impl StorageBackend for ReadOnlyBackend {
     fn write(&self, offset: u64, mut data: &[u8]) -> Result<(), BackendError> {
         let mut at = offset as usize;
         while !data.is_empty() {
-            let number = at / BLOCK_BYTES;
+            let block_number = at / BLOCK_BYTES;
             let within = at % BLOCK_BYTES;
             // Skip the read if the whole block is overwritten: a free block may be torn and fail its checksum.
             let is_whole = within == 0 && data.len() >= BLOCK_BYTES;
             let mut block =
-                if is_whole { vec![0; BLOCK_BYTES] } else { self.block(number, UnwrittenBlockPolicy::Accept)? };
+                if is_whole { vec![0; BLOCK_BYTES] } else { self.block(block_number, UnwrittenBlockPolicy::Accept)? };
             at += io::Read::read(&mut data, &mut block[within..])?;
-            self.lock_write_overlay().written_blocks.insert(number, block);
+            self.lock_write_overlay().written_blocks.insert(block_number, block);
         }
         Ok(())
     }

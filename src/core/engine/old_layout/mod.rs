@@ -59,12 +59,12 @@ pub struct FileToMigrate<'a> {
     pub wal_segment_bytes: usize,
 }
 
-/// Migrates each file of `parts` that exists in the data directory and has format 6. The caller must hold the
-/// directory's lock. This function blocks, so call it through `Platform::offload`.
-pub fn copy_files(disk: &dyn Disk, data_dir: &Path, parts: &[FileToMigrate]) -> Result<(), EngineError> {
+/// Migrates each of `files` that exists in the data directory and has format 6. The caller must hold the directory's
+/// lock. This function blocks, so call it through `Platform::offload`.
+pub fn copy_files(disk: &dyn Disk, data_dir: &Path, files: &[FileToMigrate]) -> Result<(), EngineError> {
     let names = disk.list(data_dir).map_err(EngineError::from_redb)?;
     let mut old = Vec::new();
-    for spec in parts.iter().filter(|spec| names.iter().any(|name| name == spec.name)) {
+    for spec in files.iter().filter(|spec| names.iter().any(|name| name == spec.name)) {
         let path = data_dir.join(spec.name);
         if has_older_layout(&*disk.open(&path).map_err(EngineError::from_redb)?).map_err(EngineError::from_redb)? {
             old.push((Format6File::open(disk, &path)?, spec));

@@ -25,10 +25,10 @@ const FREE_PAGES_PER_ROW_MIN: u64 = 16;
 /// Returns the factor by which to multiply the limit on the number of user keys in a WAL segment, and thus in one
 /// flush. The factor grows with `file_bytes`, the size of the data file. `spare_bytes` is the free disk space beyond
 /// the disk reserve.
-pub fn wal_segment_growth_factor(sizes: &EngineOptions, file_bytes: u64, spare_bytes: u64) -> usize {
+pub fn keys_per_flush_multiplier(options: &EngineOptions, file_bytes: u64, spare_bytes: u64) -> usize {
     let by_file = 1 + file_bytes / FLUSH_LIMIT_STEP_FILE_BYTES.get();
     let by_space =
-        spare_bytes / (sizes.rows_per_flush_max as u64).saturating_mul(FREE_PAGES_PER_ROW_MIN * BLOCK_BYTES as u64);
-    let by_memory = sizes.segment_bytes / sizes.rows_per_flush_max.saturating_mul(2 * SEGMENT_BYTES_PER_KEY_MIN);
+        spare_bytes / (options.rows_per_flush_max as u64).saturating_mul(FREE_PAGES_PER_ROW_MIN * BLOCK_BYTES as u64);
+    let by_memory = options.segment_bytes / options.rows_per_flush_max.saturating_mul(2 * SEGMENT_BYTES_PER_KEY_MIN);
     (by_file.min(by_space) as usize).min(by_memory).max(1)
 }

@@ -45,7 +45,7 @@ const ACTIVITY_WINDOW_CHECKS: u32 = 3;
 /// has to skip over them.
 const DELETIONS_FOR_FLUSH_MIN: Threshold<u64> = threshold!("flushed-removals", 1024);
 /// Skipping this many deleted rows in a scan costs about as much as flushing one row.
-const TOMBSTONE_SKIPS_PER_FLUSHED_ROW: u64 = 8;
+const SKIPPED_DELETIONS_PER_FLUSHED_ROW: u64 = 8;
 
 /// The parts of a storage engine that a [`Reclaimer`] inspects to decide whether the engine's files should be shrunk.
 pub struct ReclaimerInputs<'a> {
@@ -71,39 +71,38 @@ pub struct Reclaimer {
     flush_idle_tracker: (u64, u32),
     /// The number of rows that had not reached the B-tree at the last call of [`Self::check_reclaimable_space`], and
     /// how many calls have passed since that number changed.
-    flush_backlog_idle_tracker: (u64, u32),
+    backlog_idle_tracker: (u64, u32),
     /// The size of the live data when the last shrink job started. The next call of [`Self::check_reclaimable_space`]
     /// uses it to compute how much reclaimable space that job left behind.
-    live_bytes_at_last_shrink: Option<LiveDataSize>,
-    /// Whether the last job to shrink the data files postponed rewriting the redb file, which it would do by copying
-    /// the live rows to a new, smaller file.
+    live_size_at_last_shrink: Option<LiveDataSize>,
+    /// Whether the last shrink job postponed its rewrite of the redb file.
     is_file_rewrite_postponed: bool,
     /// The size of the live data at the last call of [`Self::check_reclaimable_space`].
-    last_live_data_size: LiveDataSize,
-    /// The current multiplier for the maximum number of client keys per flush. It is raised for a large data file, see
+    last_live_size: LiveDataSize,
+    /// The current multiplier for the maximum number of user keys per flush. It is raised for a large data file, see
     /// [`growth`].
     keys_per_flush_multiplier: usize,
 }
 
 impl Reclaimer {
     /// Creates a reclaimer from the settings `limits.file-slack-max` and `limits.disk-reserve`, both in bytes.
-    pub fn new(slack_bytes_max: u64, reserve: u64) -> Reclaimer {
+    pub fn new(reclaimable_bytes_max: u64, disk_reserve_bytes: u64) -> Reclaimer {
         Reclaimer {
-            reclaimable_bytes_max: slack_bytes_max,
-            disk_reserve_bytes: reserve,
+            reclaimable_bytes_max,
+            disk_reserve_bytes,
             lowest_reclaimable_bytes: 0,
             flush_idle_tracker: (0, 0),
-            flush_backlog_idle_tracker: (0, 0),
-            live_bytes_at_last_shrink: None,
+            backlog_idle_tracker: (0, 0),
+            live_size_at_last_shrink: None,
             is_file_rewrite_postponed: false,
-            last_live_data_size: LiveDataSize::default(),
+            last_live_size: LiveDataSize::default(),
             keys_per_flush_multiplier: 1,
         }
     }
 
     /// Returns the multiplier for the maximum number of user keys in one flush. It grows with the data file, and is the
-    /// last value computed by [`growth::wal_segment_growth_factor`].
-    pub(super) fn flush_key_limit_factor(&self) -> usize {
+    /// last value computed by [`growth::keys_per_flush_multiplier`].
+    pub(super) fn keys_per_flush_multiplier(&self) -> usize {
         self.keys_per_flush_multiplier
     }
 
@@ -111,21 +110,21 @@ impl Reclaimer {
     /// [`Engine::check_reclaimable_space`](super::Engine::check_reclaimable_space).
     pub(super) fn check_reclaimable_space(
         &mut self,
-        mut engine: ReclaimerInputs,
+        mut inputs: ReclaimerInputs,
         disk: &dyn Disk,
         path: &Path,
         live: Option<LiveDataSize>,
     ) -> Result<(u64, Option<ShrinkJob>), EngineError> {
         // If the free space cannot be measured, assume that the disk is not full.
         let available = disk.space(parent_dir(path)).map_or(u64::MAX, |space| space.available_bytes);
-        let (slack, due) = self.decide_shrink(&mut engine, (disk, path), live, available)?;
+        let (slack, due) = self.decide_shrink(&mut inputs, (disk, path), live, available)?;
         let spare_bytes = available.saturating_sub(self.disk_reserve_bytes);
         self.keys_per_flush_multiplier =
-            growth::wal_segment_growth_factor(engine.tree.engine_options(), engine.tree.file_bytes(), spare_bytes);
-        let repair = engine.scrub_repairs.pending_repair();
-        let needed = engine.scrub_repairs.required_free_bytes().max(self.disk_reserve_bytes / 2);
+            growth::keys_per_flush_multiplier(inputs.tree.engine_options(), inputs.tree.file_bytes(), spare_bytes);
+        let repair = inputs.scrub_repairs.pending_repair();
+        let needed = inputs.scrub_repairs.required_free_bytes().max(self.disk_reserve_bytes / 2);
         let has_space = available >= needed;
-        engine.scrub_repairs.set_required_free_bytes(if has_space || repair == ScrubRepairAction::None {
+        inputs.scrub_repairs.set_required_free_bytes(if has_space || repair == ScrubRepairAction::None {
             0
         } else {
             needed
@@ -143,75 +142,77 @@ impl Reclaimer {
 
     fn decide_shrink(
         &mut self,
-        ReclaimerInputs { tree, flush_backlog: backlog, count_unflushed_deletions: count_deletions, health, .. }: &mut ReclaimerInputs,
+        ReclaimerInputs { tree, flush_backlog: backlog, count_unflushed_deletions, health, .. }: &mut ReclaimerInputs,
         (disk, path): (&dyn Disk, &Path),
         live: Option<LiveDataSize>,
-        available: u64,
+        available_bytes: u64,
     ) -> Result<(u64, Option<ShrinkJob>), EngineError> {
-        let is_low_on_space = available < self.disk_reserve_bytes;
-        let pages = occupied_bytes(disk, path)?;
-        let pages_before = tree.record_file_bytes(pages);
+        let is_low_on_space = available_bytes < self.disk_reserve_bytes;
+        let file_bytes = occupied_bytes(disk, path)?;
+        let previous_file_bytes = tree.record_file_bytes(file_bytes);
         let live = match live {
             Some(live) => live,
-            None if pages > self.reclaimable_bytes_max => {
+            None if file_bytes > self.reclaimable_bytes_max => {
                 LiveDataSize { user_data_bytes: 0, raft_log_bytes: tree.bytes_used()? / FILE_TO_ROW_RATIO }
             }
             None => return Ok((0, None)),
         };
-        if pages_before == 0 && is_low_on_space {
+        if previous_file_bytes == 0 && is_low_on_space {
             // After a restart, the number of free pages in the redb file is unknown. Count them exactly if the disk is
             // nearly full, because they then determine whether the store has room for writes.
             calibrate_file_to_row_ratio(tree, *backlog, live, tree.bytes_used()?)?;
-        } else if pages != pages_before {
+        } else if file_bytes != previous_file_bytes {
             // The size of the redb file has just changed, so recalibrate the ratio of file bytes to row bytes on the
             // assumption that all its pages are in use. redb grows a file only when it has no free pages, and rewriting
             // a file leaves none either.
-            calibrate_file_to_row_ratio(tree, *backlog, live, pages)?;
+            calibrate_file_to_row_ratio(tree, *backlog, live, file_bytes)?;
         }
         // Compute how much reclaimable space the last shrink job left, using the live size from when that job started.
         // Rows deleted during the job then count as newly reclaimable, and can trigger another job.
-        if let Some(earlier) = self.live_bytes_at_last_shrink.take() {
-            self.lowest_reclaimable_bytes = DiskUsage::estimate(tree, disk, path, earlier, pages)?.reclaimable_bytes;
+        if let Some(earlier) = self.live_size_at_last_shrink.take() {
+            self.lowest_reclaimable_bytes =
+                DiskUsage::estimate(tree, disk, path, earlier, file_bytes)?.reclaimable_bytes;
         }
         let DiskUsage { occupied_bytes: occupied, reclaimable_bytes: slack } =
-            DiskUsage::estimate(tree, disk, path, live, pages)?;
+            DiskUsage::estimate(tree, disk, path, live, file_bytes)?;
         self.lowest_reclaimable_bytes = self.lowest_reclaimable_bytes.min(slack);
         let is_lightly_loaded =
             count_calls_since_change(&mut self.flush_idle_tracker, tree.last_flush().0) >= ACTIVITY_WINDOW_CHECKS;
-        let is_idle =
-            count_calls_since_change(&mut self.flush_backlog_idle_tracker, backlog.rows) == ACTIVITY_WINDOW_CHECKS;
-        let shrink_job =
-            |live_share| Some(ShrinkJob::new(live, self.reclaimable_bytes_max, self.disk_reserve_bytes, live_share));
+        let is_idle = count_calls_since_change(&mut self.backlog_idle_tracker, backlog.rows) == ACTIVITY_WINDOW_CHECKS;
+        let shrink_job = |gc_live_ratio_max| {
+            Some(ShrinkJob::new(live, self.reclaimable_bytes_max, self.disk_reserve_bytes, gc_live_ratio_max))
+        };
         let growth = slack - self.lowest_reclaimable_bytes;
         // When the disk is low on space, run a shrink job whenever it can help. The exception is when less than half of
         // the disk reserve is free. The store then accepts no log entries, so rows are rarely deleted and a job has
         // little to gain. In that state, run one only if the reclaimable space has grown, and the disk has room for the
         // job's own flush.
         if is_low_on_space {
-            let has_gain = available >= self.disk_reserve_bytes / 2
-                || available >= space_needed_for_flush(*backlog, self.disk_reserve_bytes) && growth > 0;
+            let has_gain = available_bytes >= self.disk_reserve_bytes / 2
+                || available_bytes >= space_needed_for_flush(*backlog, self.disk_reserve_bytes) && growth > 0;
             return Ok((slack, shrink_job(LOW_SPACE_GC_LIVE_RATIO).filter(|_| has_gain)));
         }
         // Start a postponed rewrite as soon as it can no longer wait. The check below might never start it: that check
         // considers only the reclaimable space gained since the last shrink job, and the space that this rewrite would
         // free was already there (`lowest_reclaimable_bytes`).
-        if self.is_file_rewrite_postponed && !may_postpone_file_rewrite(tree, pages, available, self.disk_reserve_bytes)
+        if self.is_file_rewrite_postponed
+            && !may_postpone_file_rewrite(tree, file_bytes, available_bytes, self.disk_reserve_bytes)
         {
             return Ok((slack, shrink_job(SHRINK_GC_LIVE_RATIO_MAX)));
         }
         // Detect whether a bulk deletion is in progress. Rewriting the data file at such a time would waste work on
         // copying rows that are about to be deleted.
-        let live_before = std::mem::replace(&mut self.last_live_data_size, live).user_data_bytes;
+        let live_before = std::mem::replace(&mut self.last_live_size, live).user_data_bytes;
         let is_falling = live.user_data_bytes < live_before - live_before / BULK_DELETE_LIVE_BYTES_DIVISOR;
-        // Under load, start a job to shrink the files only if over half of the space that they occupy is reclaimable.
-        // Otherwise leave the work to regular flushes, which reclaim space at a third of the cost.
+        // Under load, start a shrink job only if over half of the occupied space is reclaimable. Otherwise leave the
+        // work to regular flushes, which reclaim space at a third of the cost.
         if growth > self.reclaimable_bytes_max.max(occupied / REPEAT_SHRINK_FILE_SIZE_DIVISOR)
             && (is_lightly_loaded || slack > occupied / 2 && !is_falling)
         {
             return Ok((slack, shrink_job(SHRINK_GC_LIVE_RATIO_MAX)));
         }
-        let is_due = is_idle && count_deletions() >= DELETIONS_FOR_FLUSH_MIN.get()
-            || take_tombstone_flush_trigger(health, *backlog);
+        let is_due = is_idle && count_unflushed_deletions() >= DELETIONS_FOR_FLUSH_MIN.get()
+            || take_slow_scan_trigger(health, *backlog);
         probe!(DiskSpace, is_due, "removed rows are flushed early, since scans pass over them");
         Ok((slack, is_due.then(ShrinkJob::flush_only)))
     }
@@ -219,7 +220,7 @@ impl Reclaimer {
     /// Records that a shrink job has finished. The next [`Self::check_reclaimable_space`] measures the reclaimable
     /// space that the job left.
     pub fn on_shrink_done(&mut self, job: &ShrinkJob) {
-        self.live_bytes_at_last_shrink = job.collects_garbage().then_some(job.live_bytes);
+        self.live_size_at_last_shrink = job.collects_garbage().then_some(job.live_bytes);
         if job.collects_garbage() {
             self.is_file_rewrite_postponed = job.is_postponed();
         }
@@ -235,10 +236,10 @@ fn count_calls_since_change((last, count): &mut (u64, u32), value: u64) -> u32 {
 
 /// Returns whether scans have spent more time skipping deleted rows than flushing the whole backlog would take. If so,
 /// resets the count of skipped rows.
-fn take_tombstone_flush_trigger(health: &DiskHealth, backlog: FlushBacklog) -> bool {
+fn take_slow_scan_trigger(health: &DiskHealth, backlog: FlushBacklog) -> bool {
     let skipped = &health.deleted_rows_skipped_by_scans;
     let are_slow = skipped.load(Ordering::Relaxed)
-        > TOMBSTONE_SKIPS_PER_FLUSHED_ROW * (backlog.rows + DELETIONS_FOR_FLUSH_MIN.get());
+        > SKIPPED_DELETIONS_PER_FLUSHED_ROW * (backlog.rows + DELETIONS_FOR_FLUSH_MIN.get());
     if are_slow {
         skipped.store(0, Ordering::Relaxed);
     }

@@ -30,14 +30,19 @@ use crate::{
 /// A file is rewritten only if its wasted space exceeds the estimated size of the copy divided by this number.
 const REWRITE_WASTE_THRESHOLD_DIVISOR: u64 = 3;
 
-/// Returns whether the rewrite of a file that occupies `pages` bytes can be postponed. Files that earlier rewrites
+/// Returns whether the rewrite of a file that occupies `file_bytes` bytes can be postponed. Files that earlier rewrites
 /// replaced stay on disk while read views still use them, and a postponed rewrite waits until they are released.
 ///
 /// Postponing requires ample disk space. There must be room for the rewritten copy even if the file grows meanwhile.
 /// Free space must also stay well above 1.25 times the disk reserve, because below that the store drops its long-lived
 /// views.
-pub(super) fn may_postpone_file_rewrite(tree: &Tree, pages: u64, available: u64, reserve: u64) -> bool {
-    tree.replaced_file_bytes() > 0 && available / 2 > reserve.saturating_add(pages)
+pub(super) fn may_postpone_file_rewrite(
+    tree: &Tree,
+    file_bytes: u64,
+    available_bytes: u64,
+    reserve_bytes: u64,
+) -> bool {
+    tree.replaced_file_bytes() > 0 && available_bytes / 2 > reserve_bytes.saturating_add(file_bytes)
 }
 
 /// A job that shrinks an engine's files. Each call of [`Engine::shrink`](crate::engine::Engine::shrink) advances it by
@@ -50,7 +55,7 @@ pub struct ShrinkJob {
     /// The job garbage-collects each extent of the value log in which live values make up at most this fraction of the
     /// bytes. `None` if the job only flushes rows into the B-tree, and collects no garbage.
     gc_live_ratio_max: Option<f64>,
-    repair_requested_by_scrub: ScrubRepairAction,
+    scrub_repair: ScrubRepairAction,
     step: ShrinkStep,
 }
 
@@ -73,15 +78,21 @@ enum ShrinkStep {
 
 impl ShrinkJob {
     /// Creates a job that frees disk space in two steps. It first garbage-collects the value log extents whose live
-    /// fraction is at most `live_share`. It then rewrites the redb file into a compact copy, provided that this frees
-    /// more than `slack_bytes_max` bytes, and that half of the disk `reserve` stays free while both files exist.
-    pub fn new(live: LiveDataSize, slack_bytes_max: u64, reserve: u64, live_share: f64) -> ShrinkJob {
+    /// fraction is at most `gc_live_ratio_max`. It then rewrites the redb file into a compact copy, provided that this
+    /// frees more than `reclaimable_bytes_max` bytes, and that half of `disk_reserve_bytes` stays free while both files
+    /// exist.
+    pub fn new(
+        live: LiveDataSize,
+        reclaimable_bytes_max: u64,
+        disk_reserve_bytes: u64,
+        gc_live_ratio_max: f64,
+    ) -> ShrinkJob {
         ShrinkJob {
             live_bytes: live,
-            reclaimable_bytes_max: slack_bytes_max,
-            disk_reserve_bytes: reserve,
-            gc_live_ratio_max: Some(live_share),
-            repair_requested_by_scrub: ScrubRepairAction::None,
+            reclaimable_bytes_max,
+            disk_reserve_bytes,
+            gc_live_ratio_max: Some(gc_live_ratio_max),
+            scrub_repair: ScrubRepairAction::None,
             step: ShrinkStep::CloseSegment,
         }
     }
@@ -93,7 +104,7 @@ impl ShrinkJob {
 
     /// Makes the job also perform the repair that a scrub has requested.
     pub(super) fn with_scrub_repair(self, scrub_repair: ScrubRepairAction) -> ShrinkJob {
-        ShrinkJob { repair_requested_by_scrub: scrub_repair, ..self }
+        ShrinkJob { scrub_repair, ..self }
     }
 
     pub(super) fn collects_garbage(&self) -> bool {
@@ -110,8 +121,7 @@ impl ShrinkJob {
     }
 }
 
-/// The methods with which the engine runs a shrink job step by step. The job reclaims disk space by flushing, and by
-/// rewriting the data file.
+/// The methods with which the engine runs a shrink job step by step.
 impl ShrinkJob {
     /// Returns whether the engine must close the active WAL segment before it calls [`Self::advance`].
     pub(in crate::engine) fn needs_wal_segment_closed(&self) -> bool {
@@ -152,16 +162,12 @@ impl ShrinkJob {
     pub(in crate::engine) fn mark_scrub_repair_done(&self, scrub_repairs: &PendingScrubRepair) {
         // Mark only a requested flush as done here. If the scrub requested a rewrite of the file, this job may have
         // finished without it for lack of disk space, so that request is marked as done only when the file is replaced.
-        if self.is_done() && self.repair_requested_by_scrub == ScrubRepairAction::FlushWal {
+        if self.is_done() && self.scrub_repair == ScrubRepairAction::FlushWal {
             scrub_repairs.mark_repair_done(ScrubRepairAction::FlushWal);
         }
         planted!(
             ScrubReportsFalseRepair,
-            scrub_repairs.mark_repair_done(if self.is_done() {
-                self.repair_requested_by_scrub
-            } else {
-                ScrubRepairAction::None
-            })
+            scrub_repairs.mark_repair_done(if self.is_done() { self.scrub_repair } else { ScrubRepairAction::None })
         );
     }
 
@@ -192,8 +198,8 @@ impl ShrinkJob {
         Ok(ShrinkStep::CollectGarbage { flush_at_start, awaited_flush })
     }
 
-    /// Starts, continues or abandons the rewrite of the redb file. `bytes_needed_for_flush` is the free space that the
-    /// next flush may need.
+    /// Starts, continues or abandons the rewrite of the redb file. `flush_bytes` is the free space that the next flush
+    /// may need.
     fn rewrite(
         &self,
         tree: &mut Tree,
@@ -218,7 +224,7 @@ impl ShrinkJob {
             let slack_max = if available < self.disk_reserve_bytes { self.disk_reserve_bytes / 16 } else { u64::MAX };
             let is_wasteful = before.saturating_sub(copy)
                 > self.reclaimable_bytes_max.min(slack_max).max(copy / REWRITE_WASTE_THRESHOLD_DIVISOR);
-            let is_repair = self.repair_requested_by_scrub == ScrubRepairAction::RewriteFile;
+            let is_repair = self.scrub_repair == ScrubRepairAction::RewriteFile;
             let is_postponed = is_wasteful
                 && !is_repair
                 && may_postpone_file_rewrite(tree, before, available, self.disk_reserve_bytes);
@@ -236,7 +242,7 @@ impl ShrinkJob {
         }
         if available < flush_bytes {
             tree.abandon_rewrite();
-            if self.repair_requested_by_scrub == ScrubRepairAction::RewriteFile {
+            if self.scrub_repair == ScrubRepairAction::RewriteFile {
                 // The rewrite ran out of disk space, so the estimate was too low. Make the next attempt wait for more
                 // free space than this one had.
                 scrub_repairs.set_required_free_bytes(
@@ -248,7 +254,7 @@ impl ShrinkJob {
         if !tree.rewrite_step(disk, path, before)? {
             return Ok(ShrinkStep::Rewrite);
         }
-        scrub_repairs.mark_repair_done(self.repair_requested_by_scrub);
+        scrub_repairs.mark_repair_done(self.scrub_repair);
         let after = occupied_bytes(disk, path)?;
         let path = path.display();
         log::info!(%path, before, after, "compacted a file that was mostly free");

@@ -38,29 +38,31 @@ pub struct DiskUsage {
 }
 
 impl DiskUsage {
-    /// Estimates the disk usage of `tree`, whose redb file is at `path` and occupies `pages` bytes.
+    /// Estimates the disk usage of `tree`, whose redb file is at `path` and occupies `file_bytes` bytes.
     pub fn estimate(
         tree: &Tree,
         disk: &dyn Disk,
         path: &Path,
         live: LiveDataSize,
-        pages: u64,
+        file_bytes: u64,
     ) -> Result<DiskUsage, EngineError> {
-        let live_pages = (live_tree_bytes(tree, live)? as f64 * tree.lowest_file_to_row_ratio()) as u64;
-        let long = if tree.flushed_tables().value_log.is_some() {
+        let needed_file_bytes = (live_tree_bytes(tree, live)? as f64 * tree.lowest_file_to_row_ratio()) as u64;
+        let value_log_bytes = if tree.flushed_tables().value_log.is_some() {
             occupied_bytes(disk, &value_log::value_log_path(path))?
         } else {
             0
         };
         // Garbage collection skips extents that are almost fully live, so their garbage does not count as reclaimable.
-        let live_long = tree
+        let needed_value_log_bytes = tree
             .value_log_extents()
             .total_and_live_bytes()
             .0
             .min((live_value_log_bytes(tree, live) as f64 / LOW_SPACE_GC_LIVE_RATIO) as u64);
         let old_files = tree.replaced_file_bytes();
-        let slack = pages.saturating_sub(live_pages) + long.saturating_sub(live_long) + old_files;
-        Ok(DiskUsage { occupied_bytes: pages + long + old_files, reclaimable_bytes: slack })
+        let reclaimable_bytes = file_bytes.saturating_sub(needed_file_bytes)
+            + value_log_bytes.saturating_sub(needed_value_log_bytes)
+            + old_files;
+        Ok(DiskUsage { occupied_bytes: file_bytes + value_log_bytes + old_files, reclaimable_bytes })
     }
 }
 
@@ -78,18 +80,18 @@ pub fn live_tree_bytes(tree: &Tree, live: LiveDataSize) -> Result<u64, EngineErr
         + tree.flushed_tables().keys_in_tree()? * ROW_OVERHEAD_BYTES as u64)
 }
 
-/// Updates the tree's estimate of how many bytes of the redb file one byte of row data takes. `pages` is the number of
-/// file bytes that the flushed live rows are known to fit into.
+/// Updates the tree's estimate of how many bytes of the redb file one byte of row data takes. `file_bytes` is the
+/// number of file bytes that the flushed live rows are known to fit into.
 pub fn calibrate_file_to_row_ratio(
     tree: &mut Tree,
     backlog: FlushBacklog,
     live: LiveDataSize,
-    pages: u64,
+    file_bytes: u64,
 ) -> Result<(), EngineError> {
     let frozen = if backlog.has_frozen_segment { tree.engine_options().segment_bytes } else { 0 };
     let unflushed = tree.flushed_tables().deferred_rows.encoded_bytes() + frozen + backlog.bytes;
     let flushed = live_tree_bytes(tree, live)?.saturating_sub(unflushed as u64);
-    tree.record_file_to_row_ratio(pages as f64 / flushed.max(1) as f64);
+    tree.record_file_to_row_ratio(file_bytes as f64 / flushed.max(1) as f64);
     Ok(())
 }
 

@@ -48,8 +48,8 @@ impl CorruptValue {
     /// Returns the first bytes of the correct value. They come from the pointer in the B-tree, so the corruption does
     /// not affect them.
     pub fn intact_value_prefix(&self) -> Bytes {
-        let ValueSummary { prefix, value_bytes: bytes, .. } = self.summary();
-        Bytes::copy_from_slice(&prefix[..bytes.min(prefix.len())])
+        let ValueSummary { prefix, value_bytes, .. } = self.summary();
+        Bytes::copy_from_slice(&prefix[..value_bytes.min(prefix.len())])
     }
 
     /// Returns the value's offset in the value log, which distinguishes it from other corrupt values of the same key.
@@ -94,13 +94,13 @@ impl<'a> RepairView<'a> {
     }
 
     fn summary_with_updated_header(&self, key: &[u8]) -> Option<ValueSummary> {
-        let head = match layers::find(&self.layers, Table::Headers, key) {
+        let header = match layers::find(&self.layers, Table::Headers, key) {
             Some(change) => change.clone(),
             // A disk error can be ignored here, because the engine has already recorded it.
             None if self.tables.header_count > Some(0) => self.tables.get(Table::Headers, &Key::new(key)).ok()?,
             None => None,
         };
-        HeaderUpdate::parse(&head?)?.value_summary()
+        HeaderUpdate::parse(&header?)?.value_summary()
     }
 
     pub fn is_current(&self, corrupt: &CorruptValue) -> Result<bool, EngineError> {

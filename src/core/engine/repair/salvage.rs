@@ -50,9 +50,9 @@ impl SalvagedRows {
         let health = Arc::<DiskHealth>::default();
         let database = open(health.clone())?;
         let read = database.begin_read().map_err(EngineError::from_redb)?;
-        let (_, found, is_wal_complete) = WalFile::read(&new_disk(), &wal_path(path), read_wal_position(&read)?)?;
+        let (_, segments, is_wal_complete) = WalFile::read(&new_disk(), &wal_path(path), read_wal_position(&read)?)?;
         let mut deferred = Arc::default();
-        let mut long_values = None;
+        let mut values = None;
         let mut outdated = None;
         if read_format(&read)? > REDB_ONLY_FORMAT_VERSION {
             let mut before = SortedRunChunks::new();
@@ -79,12 +79,12 @@ impl SalvagedRows {
                 Arc::new(runs::load_unmerged_rows(&read, runs, &flushes_with_slice).map_err(EngineError::from_redb)?);
             let path = value_log::value_log_path(path);
             let file = new_disk().open(&path).map_err(EngineError::from_redb)?;
-            long_values = Some(Arc::new(ValueLog::new(file, path, health.clone())));
+            values = Some(Arc::new(ValueLog::new(file, path, health.clone())));
         }
-        let layers = found.into_iter().map(|found| Arc::new(found.rows)).collect();
-        let view = View::new(FlushedTables::open(&database, deferred, long_values)?, layers, Default::default());
-        let stale_range = if is_wal_complete { outdated } else { Some(KeyRange::all()) };
-        Ok(SalvagedRows { view, possibly_stale_range: stale_range, health, _database: database })
+        let layers = segments.into_iter().map(|segment| Arc::new(segment.rows)).collect();
+        let view = View::new(FlushedTables::open(&database, deferred, values)?, layers, Default::default());
+        let possibly_stale_range = if is_wal_complete { outdated } else { Some(KeyRange::all()) };
+        Ok(SalvagedRows { view, possibly_stale_range, health, _database: database })
     }
 
     /// Returns a view of the salvaged rows, or `None` once a read has hit a corrupt page.

@@ -35,7 +35,7 @@ pub struct BlockCheckResult {
 
 impl BlockCheckResult {
     /// Reads and verifies about `bytes` of the file at `path`, starting at `offset`. Any read error is returned in
-    /// `fault`, whether or not it indicates corruption.
+    /// `first_read_error`, whether or not it indicates corruption.
     pub(in crate::engine) fn read(
         disk: &dyn Disk,
         path: &Path,
@@ -47,8 +47,9 @@ impl BlockCheckResult {
         let mut blocks = vec![0; remaining.min(bytes.next_multiple_of(BLOCK_BYTES as u64)) as usize];
         let next_offset = (remaining > blocks.len() as u64).then_some(offset + blocks.len() as u64);
         let read = file.read_blocks(offset as usize / BLOCK_BYTES, &mut blocks, UnwrittenBlockPolicy::Accept);
-        let fault = read.and_then(|()| if next_offset.is_none() { file.check_length() } else { Ok(()) }).err();
-        Ok(BlockCheckResult { next_offset, first_read_error: fault })
+        let first_read_error =
+            read.and_then(|()| if next_offset.is_none() { file.check_length() } else { Ok(()) }).err();
+        Ok(BlockCheckResult { next_offset, first_read_error })
     }
 }
 
@@ -80,12 +81,12 @@ impl PendingScrubRepair {
     /// the file or a corrupt block.
     pub fn on_blocks_checked(
         &self,
-        BlockCheckResult { next_offset, first_read_error: fault }: BlockCheckResult,
+        BlockCheckResult { next_offset, first_read_error }: BlockCheckResult,
         path: &Path,
     ) -> Option<u64> {
         // A block that fails its check does not prove data loss: it may be an unused block that a flush had only partly
         // written when the power failed. So request a rewrite of the file instead of failing.
-        if let Some(error) = fault {
+        if let Some(error) = first_read_error {
             probe!(Engine, "a scrub finds a wrong block, and has the file rewritten");
             let path = path.display();
             log::warn!(%path, %error, "scrub found a corrupt block; the file will be rewritten");

@@ -40,9 +40,9 @@ pub struct ValueSearch {
 }
 
 impl ValueSearch {
-    /// Creates a search that looks for all values in `ids` in a single pass over a value log. `header_of` returns the
-    /// header part of an encoded row.
-    pub fn new(ids: impl IntoIterator<Item = RowKeyAndHash>, header_of: fn(&[u8]) -> &[u8]) -> ValueSearch {
+    /// Creates a search that looks for all values in `ids` in a single pass over a value log. `extract_row_header`
+    /// returns the header part of an encoded row.
+    pub fn new(ids: impl IntoIterator<Item = RowKeyAndHash>, extract_row_header: fn(&[u8]) -> &[u8]) -> ValueSearch {
         let mut wanted = BTreeMap::<Bytes, BTreeSet<RowKeyAndHash>>::new();
         for id in ids {
             wanted.entry(id.key.clone()).or_default().insert(id);
@@ -50,12 +50,13 @@ impl ValueSearch {
         ValueSearch {
             wanted_key_lengths: wanted.keys().map(Bytes::len).collect(),
             wanted_values_by_key: wanted,
-            extract_row_header: header_of,
+            extract_row_header,
         }
     }
 
     /// Searches the value log `file` for the wanted values, among the records that start within the byte range `range`.
-    /// Returns the id of each value found, with the byte range of the file that holds it, excluding its header.
+    /// Returns the id of each value found, with the byte range of the file that holds it. The range excludes the stored
+    /// header if the id has a header of its own.
     pub fn find(&self, file: &dyn File, range: Range<u64>) -> io::Result<Vec<(RowKeyAndHash, Range<u64>)>> {
         let length = file.len()?;
         let longest_key = self.wanted_key_lengths.last().copied().unwrap_or(0);

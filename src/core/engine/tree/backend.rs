@@ -161,11 +161,11 @@ pub fn verify_checksums(first: usize, blocks: &[u8], sums: &[u8], unwritten: Unw
     for (nth, (bytes, found)) in blocks.as_chunks::<BLOCK_BYTES>().0.iter().zip(sums).enumerate() {
         let block = first + nth;
         let found = u64::from_le_bytes(*found);
-        let is_fresh = found == 0 && bytes.iter().all(|byte| *byte == 0);
-        if is_fresh && unwritten == UnwrittenBlockPolicy::Reject {
+        let is_unwritten = found == 0 && bytes.iter().all(|byte| *byte == 0);
+        if is_unwritten && unwritten == UnwrittenBlockPolicy::Reject {
             return Err(crate::env::ZeroedBlockError(format!("block {block} of the file has only zeros")).into());
         }
-        if !is_fresh && found != checksum(block, bytes) {
+        if !is_unwritten && found != checksum(block, bytes) {
             return Err(ReadFault::WrongBytes.error(format!("block {block} of the file is not what was written there")));
         }
     }
@@ -234,15 +234,15 @@ impl ChecksummedFileBackend {
     pub fn read_blocks(&self, first: usize, out: &mut [u8], unwritten: UnwrittenBlockPolicy) -> io::Result<()> {
         for run in contiguous_block_ranges(first..first + out.len() / BLOCK_BYTES) {
             let part = &mut out[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
-            let (BlockOffsets { checksum_offset: checksum, data_offset: block }, mut sums) =
+            let (BlockOffsets { checksum_offset, data_offset }, mut sums) =
                 (block_offsets(run.start), vec![0; run.len() * CHECKSUM_BYTES]);
-            let block = (block as u64, part.len());
-            let sum_at = (checksum as u64, sums.len());
+            let block = (data_offset as u64, part.len());
+            let sum_at = (checksum_offset as u64, sums.len());
             if !self.file.read_cached_at(block.0, part)? {
                 self.on_cache_miss(&[self.read_ahead_range(block), sum_at]);
                 self.file.read_at(block.0, part)?;
             }
-            if self.buffered_checksums().range(checksum..checksum + sums.len()).next().is_some() {
+            if self.buffered_checksums().range(checksum_offset..checksum_offset + sums.len()).next().is_some() {
                 self.write_checksums()?;
             }
             if !self.file.read_cached_at(sum_at.0, &mut sums)? {
@@ -265,7 +265,7 @@ impl ChecksummedFileBackend {
             .recent_scan_reads
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .byte_range_to_read_on_miss(offset..offset + bytes as u64);
+            .range_to_read(offset..offset + bytes as u64);
         (read.start, (read.end - read.start) as usize)
     }
 
@@ -287,7 +287,7 @@ impl ChecksummedFileBackend {
     fn write_blocks(&self, first: usize, data: &[u8]) -> io::Result<()> {
         for run in contiguous_block_ranges(first..first + data.len() / BLOCK_BYTES) {
             let part = &data[(run.start - first) * BLOCK_BYTES..(run.end - first) * BLOCK_BYTES];
-            let (BlockOffsets { checksum_offset: checksum, data_offset: block }, sums) =
+            let (BlockOffsets { checksum_offset, data_offset }, sums) =
                 (block_offsets(run.start), encode_block_checksums(run.start, part));
             if run.start == 0 || self.buffered_checksums().len() >= BUFFERED_CHECKSUMS_MAX.get() {
                 self.write_checksums()?;
@@ -296,9 +296,9 @@ impl ChecksummedFileBackend {
                 self.file.write_at(0, &[&sums, part].concat())?;
                 continue;
             }
-            self.file.write_at(block as u64, part)?;
+            self.file.write_at(data_offset as u64, part)?;
             self.buffered_checksums()
-                .extend((checksum..).step_by(CHECKSUM_BYTES).zip(sums.as_chunks().0.iter().copied()));
+                .extend((checksum_offset..).step_by(CHECKSUM_BYTES).zip(sums.as_chunks().0.iter().copied()));
         }
         Ok(())
     }

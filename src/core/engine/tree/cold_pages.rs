@@ -176,10 +176,10 @@ impl PageLoader {
     ) -> Result<CacheLookupResult, EngineError> {
         NEAREST_KEY_DIRECTION.set(order);
         let found = on_miss.run_read_with_policy(|| self.0.get(key).map(drop));
-        let bound = NEAREST_COMPARED_KEY.take();
+        let page_boundary_key = NEAREST_COMPARED_KEY.take();
         Ok(CacheLookupResult {
             is_cache_miss: found.transpose().map_err(EngineError::from_redb)?.is_none(),
-            page_boundary_key: bound,
+            page_boundary_key,
         })
     }
 
@@ -197,14 +197,14 @@ impl PageLoader {
         // A descending scan from an unbounded end has no key to look up. It blocks on its first leaf, and reads ahead
         // from there.
         while lookups_left > 0 && (order == Order::Ascending || !key.is_empty()) {
-            let CacheLookupResult { is_cache_miss: is_cold, page_boundary_key: Some(bound) } =
+            let CacheLookupResult { is_cache_miss, page_boundary_key: Some(bound) } =
                 self.look_up_and_prefetch(&key, order, on_miss)?
             else {
                 break;
             };
-            probe!(Engine, is_cold && key != order.start_position(range), "a scan has several leaves under way");
-            lookups_left = lookups_left.saturating_sub(if is_cold { CACHED_LOOKUPS_PER_LEAF_READ } else { 1 });
-            cached = if is_cold { 0 } else { cached + 1 };
+            probe!(Engine, is_cache_miss && key != order.start_position(range), "a scan has several leaves under way");
+            lookups_left = lookups_left.saturating_sub(if is_cache_miss { CACHED_LOOKUPS_PER_LEAF_READ } else { 1 });
+            cached = if is_cache_miss { 0 } else { cached + 1 };
             // Stop if an earlier multi-page read has already loaded the next leaves, because stepping through cached
             // leaves costs one lookup per row.
             if on_miss == CacheMissPolicy::ReadWithNeighbours
@@ -232,10 +232,10 @@ impl PageLoader {
             while let [key, others @ ..] = rest
                 && pages < CONCURRENT_PAGE_READS
             {
-                let CacheLookupResult { is_cache_miss: is_cold, page_boundary_key: bound } =
+                let CacheLookupResult { is_cache_miss, page_boundary_key: bound } =
                     self.look_up_and_prefetch(key, Order::Ascending, CacheMissPolicy::ReadPageInBackground)?;
                 let same_page = 1 + others.partition_point(|key| bound.as_ref().is_none_or(|bound| **key <= **bound));
-                if is_cold {
+                if is_cache_miss {
                     cold.extend(&rest[..same_page]);
                     pages += 1;
                 }

@@ -3,9 +3,9 @@
 //! sequentially as a sorted *run*, and moves only one *slice* of all deferred rows into the tree. A slice consists of
 //! adjacent keys, which share pages.
 //!
-//! Successive slices sweep the key space in *rounds*. A round moves all rows that were deferred when it began. It never
-//! returns to a range that it has already swept, because only a few rows have been deferred there since, and each would
-//! dirty its own page.
+//! Successive slices *sweep* the key space. A sweep moves all rows that were deferred when it began. It never returns
+//! to a range that it has already swept, because only a few rows have been deferred there since, and each would dirty
+//! its own page.
 //!
 //! In memory, a row stays in its run, which all versions of the tree share. A flush copies no rows, and only builds a
 //! new list of their positions in the runs.
@@ -49,12 +49,12 @@ pub struct DeferredRow<'a> {
 impl<'a> DeferredRow<'a> {
     /// Decodes the row at the start of `bytes`, and advances past it. Returns `None` if the row is incomplete.
     pub fn decode(bytes: &mut &'a [u8]) -> Option<DeferredRow<'a>> {
-        let flush = FlushNumber(bytes.try_get_u64_le().ok()?);
+        let flush_number = FlushNumber(bytes.try_get_u64_le().ok()?);
         let key = bytes.try_get_u32_le().ok()?;
         let value = bytes.try_get_u32_le().ok()?;
         let key = bytes.split_off(..key as usize)?;
         let value = if value == DELETION_MARKER_LENGTH { None } else { Some(bytes.split_off(..value as usize)?) };
-        Some(DeferredRow { key, value, flush_number: flush })
+        Some(DeferredRow { key, value, flush_number })
     }
 
     /// Returns the encoded size of the row in bytes.
@@ -74,21 +74,21 @@ pub struct SortedRun {
 }
 
 impl SortedRun {
-    pub fn new<'a>(flush: FlushNumber, rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> SortedRun {
+    pub fn new<'a>(flush_number: FlushNumber, rows: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> SortedRun {
         let mut bytes = Vec::new();
         for (key, value) in rows {
-            bytes.put_u64_le(flush.0);
+            bytes.put_u64_le(flush_number.0);
             bytes.put_u32_le(key.len() as u32);
             bytes.put_u32_le(value.map_or(DELETION_MARKER_LENGTH, |value| value.len() as u32));
             bytes.put_slice(key);
             bytes.put_slice(value.unwrap_or_default());
         }
-        SortedRun::from_bytes(flush, bytes)
+        SortedRun::from_bytes(flush_number, bytes)
     }
 
-    fn from_bytes(flush: FlushNumber, mut bytes: Vec<u8>) -> SortedRun {
+    fn from_bytes(flush_number: FlushNumber, mut bytes: Vec<u8>) -> SortedRun {
         bytes.shrink_to_fit();
-        let run = SortedRun { flush_number: flush, encoded_rows: bytes, sampled_row_offsets: Vec::new() };
+        let run = SortedRun { flush_number, encoded_rows: bytes, sampled_row_offsets: Vec::new() };
         SortedRun {
             sampled_row_offsets: run.rows().step_by(ROWS_PER_INDEX_KEY.get()).map(|(offset, _)| offset).collect(),
             ..run
@@ -96,8 +96,8 @@ impl SortedRun {
     }
 
     /// Decodes a run from the output of [`Self::encoded`]. Returns `None` if the bytes end in the middle of a row.
-    pub fn decode(flush: FlushNumber, bytes: Vec<u8>) -> Option<SortedRun> {
-        let run = SortedRun::from_bytes(flush, bytes);
+    pub fn decode(flush_number: FlushNumber, bytes: Vec<u8>) -> Option<SortedRun> {
+        let run = SortedRun::from_bytes(flush_number, bytes);
         (run.rows().map(|(_, row)| row.bytes()).sum::<usize>() == run.encoded_rows.len()).then_some(run)
     }
 
@@ -140,8 +140,8 @@ struct RowLocation {
 }
 
 impl RowLocation {
-    fn new(run: u32, offset: u32, key: &[u8]) -> RowLocation {
-        RowLocation { run_number: run, offset_in_run: offset, key_hash: xxh3_64(key) as u8 }
+    fn new(run_number: u32, offset_in_run: u32, key: &[u8]) -> RowLocation {
+        RowLocation { run_number, offset_in_run, key_hash: xxh3_64(key) as u8 }
     }
 }
 
@@ -154,7 +154,7 @@ pub struct DeferredRows {
     /// The number of the first run in `runs`. Runs are numbered consecutively, starting from zero at each startup.
     first_run_number: u32,
     row_locations: Vec<RowLocation>,
-    /// A sparse index for binary search: the key of every [`ROWS_PER_INDEX_KEY`]-th entry of `slots`.
+    /// A sparse index for binary search: the key of every [`ROWS_PER_INDEX_KEY`]-th entry of `row_locations`.
     sparse_index_keys: Vec<Key>,
     /// The total encoded size in bytes of the rows that wait in sorted runs to be merged into the B-tree.
     encoded_bytes: usize,
@@ -162,63 +162,69 @@ pub struct DeferredRows {
     pub oldest_flush: Option<FlushNumber>,
     /// The flush that started the current sweep over the key space. A sweep merges all rows that were in the sorted
     /// runs when it began into the B-tree.
-    pub merge_pass_first_flush: FlushNumber,
+    pub sweep_first_flush: FlushNumber,
 }
 
-/// The adjacent rows that one flush merges from the sorted runs into the B-tree.
+/// A slice: the adjacent rows that one flush merges from the sorted runs into the B-tree.
 pub struct RowsToMerge {
     pub rows: Vec<(Key, Option<Bytes>)>,
     pub merged_key_ranges: Vec<InclusiveKeyRange>,
 }
 
 impl DeferredRows {
-    /// Rebuilds the set of rows that are not merged into the B-tree yet from the sorted `runs`, which must be ordered
-    /// oldest first. Keeps the newest row of each key, unless that row was already merged. `slices` lists the key spans
-    /// that were merged, each with the number of the flush that merged it.
+    /// Rebuilds the deferred rows from the sorted `runs`, which must be ordered oldest first. Keeps the newest row of
+    /// each key, unless that row was already merged. `slices` lists the key ranges that were merged, each with the
+    /// number of the flush that merged it.
     pub fn from_runs(
         runs: Vec<SortedRun>,
         slices: &[(FlushNumber, InclusiveKeyRange)],
-        round_start: FlushNumber,
+        sweep_first_flush: FlushNumber,
     ) -> DeferredRows {
         let mut all = DeferredRows {
             runs: runs.into_iter().map(Arc::new).collect(),
-            merge_pass_first_flush: round_start,
+            sweep_first_flush,
             ..DeferredRows::default()
         };
-        let mut slots = Vec::new();
-        for (number, run) in (0..).zip(&all.runs) {
-            slots.extend(run.rows().map(|(offset, row)| RowLocation::new(number, offset, row.key)));
+        let mut locations = Vec::new();
+        for (run_number, run) in (0..).zip(&all.runs) {
+            locations.extend(run.rows().map(|(offset, row)| RowLocation::new(run_number, offset, row.key)));
         }
-        slots.sort_by_key(|slot| (all.row_at(*slot).key, Reverse(slot.run_number)));
-        slots.dedup_by_key(|slot| all.row_at(*slot).key);
-        let mut are_moved = vec![false; slots.len()];
+        locations.sort_by_key(|location| (all.row_at(*location).key, Reverse(location.run_number)));
+        locations.dedup_by_key(|location| all.row_at(*location).key);
+        let mut are_moved = vec![false; locations.len()];
         for (flush, (first, last)) in slices {
-            let start = slots.partition_point(|slot| *all.row_at(*slot).key < **first);
-            for nth in start..slots.partition_point(|slot| *all.row_at(*slot).key <= **last) {
-                are_moved[nth] |= all.run_of(slots[nth]).flush_number <= *flush;
+            let start = locations.partition_point(|location| *all.row_at(*location).key < **first);
+            for nth in start..locations.partition_point(|location| *all.row_at(*location).key <= **last) {
+                are_moved[nth] |= all.run_of(locations[nth]).flush_number <= *flush;
                 planted!(EarlierFlushCoversLaterRow, are_moved[nth] = true);
             }
         }
         probe!(Engine, are_moved.contains(&true), "a start goes on with the round of the slices");
         let mut are_moved = are_moved.into_iter();
-        slots.retain(|_| are_moved.next() == Some(false));
-        all.encoded_bytes = slots.iter().map(|slot| all.row_at(*slot).bytes()).sum();
-        all.with_row_locations(slots)
+        locations.retain(|_| are_moved.next() == Some(false));
+        all.encoded_bytes = locations.iter().map(|location| all.row_at(*location).bytes()).sum();
+        all.with_row_locations(locations)
     }
 
-    /// Replaces the index of the rows that are not merged into the B-tree yet with `slots`, which gives the location of
-    /// each such row in the sorted runs. Drops the oldest sorted runs if they no longer contain any indexed row.
-    fn with_row_locations(mut self, mut slots: Vec<RowLocation>) -> DeferredRows {
-        slots.shrink_to_fit();
-        self.sparse_index_keys =
-            slots.iter().step_by(ROWS_PER_INDEX_KEY.get()).map(|slot| Key::new(self.row_at(*slot).key)).collect();
-        let first_run =
-            slots.iter().map(|slot| slot.run_number).min().unwrap_or(self.first_run_number + self.runs.len() as u32);
-        self.runs.drain(..(first_run - self.first_run_number) as usize);
+    /// Replaces the index of the deferred rows with `locations`. Drops the oldest sorted runs if they no longer contain
+    /// a deferred row.
+    fn with_row_locations(mut self, mut locations: Vec<RowLocation>) -> DeferredRows {
+        locations.shrink_to_fit();
+        self.sparse_index_keys = locations
+            .iter()
+            .step_by(ROWS_PER_INDEX_KEY.get())
+            .map(|location| Key::new(self.row_at(*location).key))
+            .collect();
+        let first_run_number = locations
+            .iter()
+            .map(|location| location.run_number)
+            .min()
+            .unwrap_or(self.first_run_number + self.runs.len() as u32);
+        self.runs.drain(..(first_run_number - self.first_run_number) as usize);
         DeferredRows {
             oldest_flush: self.runs.first().map(|run| run.flush_number),
-            first_run_number: first_run,
-            row_locations: slots,
+            first_run_number,
+            row_locations: locations,
             ..self
         }
     }
@@ -238,8 +244,7 @@ impl DeferredRows {
         self.runs.iter().map(|run| run.encoded_rows.len()).sum()
     }
 
-    /// Returns the flush number and the size in bytes of each sorted run (the rows of one flush) that is still held in
-    /// memory.
+    /// Returns the flush number and the size in bytes of each sorted run that is still held in memory.
     pub fn sorted_run_sizes(&self) -> impl Iterator<Item = (FlushNumber, usize)> {
         self.runs.iter().map(|run| (run.flush_number, run.encoded_rows.len()))
     }
@@ -250,9 +255,9 @@ impl DeferredRows {
         self.runs.iter().flat_map(move |run| run.keys_from(first).take_while(move |key| *key <= last))
     }
 
-    /// Returns the memory in bytes of the index over the sorted runs (`slots` and `sparse_index_keys`). Each flush
-    /// rebuilds this index. An old read view therefore keeps its own copy of the index alive, whereas the runs are
-    /// shared between views.
+    /// Returns the memory in bytes of the index over the sorted runs (`row_locations` and `sparse_index_keys`). Each
+    /// flush rebuilds this index. An old read view therefore keeps its own copy of the index alive, whereas the runs
+    /// are shared between views.
     pub fn index_bytes(&self) -> usize {
         size_of_val(&self.row_locations[..]) + size_of_val(&self.sparse_index_keys[..])
     }
@@ -263,31 +268,30 @@ impl DeferredRows {
 
     /// Returns all deferred rows in ascending key order.
     pub fn rows(&self) -> impl Iterator<Item = DeferredRow<'_>> {
-        self.row_locations.iter().map(|slot| self.row_at(*slot))
+        self.row_locations.iter().map(|location| self.row_at(*location))
     }
 
-    fn run_of(&self, slot: RowLocation) -> &SortedRun {
-        &self.runs[(slot.run_number - self.first_run_number) as usize]
+    fn run_of(&self, location: RowLocation) -> &SortedRun {
+        &self.runs[(location.run_number - self.first_run_number) as usize]
     }
 
-    fn row_at(&self, slot: RowLocation) -> DeferredRow<'_> {
-        DeferredRow::decode(&mut &self.run_of(slot).encoded_rows[slot.offset_in_run as usize..])
+    fn row_at(&self, location: RowLocation) -> DeferredRow<'_> {
+        DeferredRow::decode(&mut &self.run_of(location).encoded_rows[location.offset_in_run as usize..])
             .expect("a slot points to a complete row")
     }
 
     /// Returns the range of indices in `row_locations` that contains `key` if it is present. The range is found by a
     /// binary search in `sparse_index_keys`.
     fn candidate_location_range(&self, key: &Key) -> Range<usize> {
-        let from =
-            self.sparse_index_keys.partition_point(|fence| fence <= key).saturating_sub(1) * ROWS_PER_INDEX_KEY.get();
+        let from = self.sparse_index_keys.partition_point(|index_key| index_key <= key).saturating_sub(1)
+            * ROWS_PER_INDEX_KEY.get();
         from..self.len().min(from + ROWS_PER_INDEX_KEY.get())
     }
 
-    /// Returns the number of deferred rows (flushed rows that are not merged into the B-tree yet) whose keys are less
-    /// than `key`.
+    /// Returns the number of deferred rows whose keys are less than `key`.
     fn count_rows_before(&self, key: &[u8]) -> usize {
         let near = self.candidate_location_range(&Key::new(key));
-        near.start + self.row_locations[near].partition_point(|slot| self.row_at(*slot).key < key)
+        near.start + self.row_locations[near].partition_point(|location| self.row_at(*location).key < key)
     }
 
     /// Returns the indices of the rows with `start <= key < end`. An empty `end` means unbounded.
@@ -298,32 +302,33 @@ impl DeferredRows {
     pub fn find(&self, key: &Key) -> Option<DeferredRow<'_>> {
         let hash = xxh3_64(key) as u8;
         let candidates =
-            self.row_locations[self.candidate_location_range(key)].iter().filter(|slot| slot.key_hash == hash);
-        candidates.map(|slot| self.row_at(*slot)).find(|row| row.key == &key[..])
+            self.row_locations[self.candidate_location_range(key)].iter().filter(|location| location.key_hash == hash);
+        candidates.map(|location| self.row_at(*location)).find(|row| row.key == &key[..])
     }
 
-    /// Adds the rows of the sorted run `run` to the deferred rows (those not merged into the B-tree yet). Then removes
-    /// a slice of rows with adjacent keys, which the current flush merges into the B-tree. The slice holds the fraction
-    /// `share` of all rows, bounded by `rows_min` and `rows_max`. It starts where the previous slice ended, and wraps
-    /// around at the end of the key space. Returns the remaining rows and the slice.
-    pub fn add_run_and_take_merge_rows(
+    /// Adds the rows of the sorted run `run` to the deferred rows. Then removes a slice of rows with adjacent keys,
+    /// which the current flush merges into the B-tree. The slice holds the fraction `share` of all rows, bounded by
+    /// `rows_min` and `rows_max`. It starts where the previous slice ended, and wraps around at the end of the key
+    /// space. Returns the remaining rows and the slice.
+    pub fn add_run_and_take_slice(
         &self,
         run: Arc<SortedRun>,
         share: f64,
         (rows_min, rows_max): (usize, usize),
     ) -> (DeferredRows, RowsToMerge) {
         let flush = run.flush_number;
-        let number = self.first_run_number + self.runs.len() as u32;
+        let run_number = self.first_run_number + self.runs.len() as u32;
         let mut all = Vec::with_capacity(self.len() + run.rows().count());
         let mut bytes = self.encoded_bytes;
         let mut old = 0;
         for (offset, row) in run.rows() {
             let rank = old + self.count_rows_before_key(old, row.key);
             all.extend(&self.row_locations[old..rank]);
-            let replaced = self.row_locations.get(rank).map(|slot| self.row_at(*slot)).filter(|old| old.key == row.key);
+            let replaced =
+                self.row_locations.get(rank).map(|location| self.row_at(*location)).filter(|old| old.key == row.key);
             old = rank + usize::from(replaced.is_some());
             bytes = bytes + row.bytes() - replaced.map_or(0, |old| old.bytes());
-            all.push(RowLocation::new(number, offset, row.key));
+            all.push(RowLocation::new(run_number, offset, row.key));
         }
         all.extend(&self.row_locations[old..]);
         let mut remaining = DeferredRows {
@@ -336,19 +341,18 @@ impl DeferredRows {
 
         let count = ((all.len() as f64 * share).ceil() as usize).max(rows_min).min(rows_max).min(all.len());
         let first_later = remaining.first_run_number
-            + remaining.runs.partition_point(|run| run.flush_number <= self.merge_pass_first_flush) as u32;
-        let next = all.iter().position(|slot| slot.run_number < first_later);
+            + remaining.runs.partition_point(|run| run.flush_number <= self.sweep_first_flush) as u32;
+        let next = all.iter().position(|location| location.run_number < first_later);
         let first = next.unwrap_or(0);
         let end = all.len().min(first + count);
         let wrapped = (first + count).saturating_sub(all.len());
-        remaining.merge_pass_first_flush =
-            if next.is_some() && end < all.len() { self.merge_pass_first_flush } else { flush };
+        remaining.sweep_first_flush = if next.is_some() && end < all.len() { self.sweep_first_flush } else { flush };
 
         let mut slice = RowsToMerge { rows: Vec::with_capacity(count), merged_key_ranges: Vec::new() };
         for part in [&all[..wrapped], &all[first..end]] {
-            let key = |slot: &RowLocation| Key::new(remaining.row_at(*slot).key);
+            let key = |location: &RowLocation| Key::new(remaining.row_at(*location).key);
             slice.merged_key_ranges.extend(part.first().map(key).zip(part.last().map(key)));
-            for row in part.iter().map(|slot| remaining.row_at(*slot)) {
+            for row in part.iter().map(|location| remaining.row_at(*location)) {
                 bytes -= row.bytes();
                 slice.rows.push((Key::new(row.key), row.value.map(Bytes::copy_from_slice)));
             }
@@ -362,7 +366,7 @@ impl DeferredRows {
     /// logarithmic in the result.
     fn count_rows_before_key(&self, nth: usize, key: &[u8]) -> usize {
         let rest = &self.row_locations[nth..];
-        let is_before = |slot: &RowLocation| self.row_at(*slot).key < key;
+        let is_before = |location: &RowLocation| self.row_at(*location).key < key;
         let mut end = 1;
         while rest.get(end - 1).is_some_and(is_before) {
             end *= 2;
@@ -388,7 +392,7 @@ mod tests {
         for flush in 1..200 {
             let keys: BTreeSet<_> = (0..400).map(|nth| draw(flush * 400 + nth).to_be_bytes()).collect();
             let run = SortedRun::new(FlushNumber(flush), keys.iter().map(|key| (&key[..], None)));
-            let (remaining, slice) = deferred.add_run_and_take_merge_rows(Arc::new(run), 0.12, (0, usize::MAX));
+            let (remaining, slice) = deferred.add_run_and_take_slice(Arc::new(run), 0.12, (0, usize::MAX));
             rows += slice.rows.len();
             pages += BTreeSet::from_iter(slice.rows.iter().map(|(key, _)| (&key[..]).get_u64() / 64)).len();
             assert!(remaining.rows().is_sorted_by(|a, b| a.key < b.key));

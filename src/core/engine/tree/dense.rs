@@ -34,21 +34,21 @@ pub fn classify_rows_by_density(rows: &[Row], before: &FlushedTables) -> Result<
     let mut are_dense = vec![false; rows.len()];
     // For each group of consecutive rows, prefetch only the B-tree leaf of its first row. Reading that one leaf is
     // enough to recognize a group whose rows are scattered over the B-tree.
-    before.btree_table(Table::Data).prefetch(rows.chunks_exact(length).map(|stretch| &stretch[0].1[..]).collect())?;
+    before.btree_table(Table::Data).prefetch(rows.chunks_exact(length).map(|group| &group[0].1[..]).collect())?;
     let mut follows_dense = false;
-    for (stretch, are_dense) in rows.chunks(length).zip(are_dense.chunks_mut(length)) {
+    for (group, are_dense) in rows.chunks(length).zip(are_dense.chunks_mut(length)) {
         // A group of rows that are adjacent in the B-tree (dense) is written to it directly instead of to a sorted run.
         // The final group may be shorter than the others, and qualifies only if the previous group did. Keeping the
         // last few rows of a bulk load in a sorted run would split a full leaf later.
-        follows_dense = (stretch.len() == length || follows_dense)
-            && rewrites_most_of_range(&stretch[..stretch.len().min(DENSITY_CHECK_SAMPLE_ROWS)], before)?;
+        follows_dense = (group.len() == length || follows_dense)
+            && rewrites_most_of_range(&group[..group.len().min(DENSITY_CHECK_SAMPLE_ROWS)], before)?;
         if !follows_dense {
             continue;
         }
         probe!(Engine, "a flush writes neighbouring rows without a run");
         are_dense.fill(true);
-        for key in before.deferred_rows.sorted_run_keys_between(&stretch[0].1, &stretch[stretch.len() - 1].1) {
-            if let Ok(nth) = stretch.binary_search_by(|(_, changed, _)| changed[..].cmp(key)) {
+        for key in before.deferred_rows.sorted_run_keys_between(&group[0].1, &group[group.len() - 1].1) {
+            if let Ok(nth) = group.binary_search_by(|(_, changed, _)| changed[..].cmp(key)) {
                 are_dense[nth] = false;
             }
         }
@@ -56,12 +56,12 @@ pub fn classify_rows_by_density(rows: &[Row], before: &FlushedTables) -> Result<
     Ok(are_dense)
 }
 
-/// Returns whether the sorted rows in `stretch` are dense: whether they change most of the B-tree rows that lie between
+/// Returns whether the sorted rows in `group` are dense: whether they change most of the B-tree rows that lie between
 /// their first and last key.
-fn rewrites_most_of_range(stretch: &[Row], before: &FlushedTables) -> Result<bool, EngineError> {
-    let end = KeyRange::of_key(&stretch[stretch.len() - 1].1).end;
-    let mut tree = before.btree_table(Table::Data).cursor(&stretch[0].1, &end);
-    let mut changed = stretch.iter().map(|(_, key, _)| &key[..]).peekable();
+fn rewrites_most_of_range(group: &[Row], before: &FlushedTables) -> Result<bool, EngineError> {
+    let end = KeyRange::of_key(&group[group.len() - 1].1).end;
+    let mut tree = before.btree_table(Table::Data).cursor(&group[0].1, &end);
+    let mut changed = group.iter().map(|(_, key, _)| &key[..]).peekable();
     let mut allowed = DENSE_GROUP_UNCHANGED_ROWS_MAX;
     while let Some((key, _)) = tree.peek()? {
         while changed.next_if(|changed| *changed < key).is_some() {}

@@ -62,9 +62,8 @@ const TREE_KEYS_PER_DEFERRED_KEY: f64 = 6.0;
 /// The minimum capacity of the sorted runs, in which flushed rows wait to be merged into the B-tree, as a multiple of
 /// the rows in one flush. It applies however small the B-tree is.
 const SORTED_RUN_CAPACITY_FLUSHES_MIN: f64 = 3.0;
-/// Rows in the sorted runs (flushed, but not merged into the B-tree yet) keep space in the value log from being freed.
-/// That space is limited to the size of this many WAL segments, plus half of the live bytes. Above the limit, each
-/// flush merges more of those rows into the B-tree.
+/// Rows in the sorted runs keep space in the value log from being freed. That space is limited to the size of this many
+/// WAL segments, plus half of the live bytes. Above the limit, each flush merges more of those rows into the B-tree.
 const PINNED_VALUE_LOG_SEGMENTS_MAX: u64 = 8;
 /// The approximate ratio of the file size to the size of redb's allocator state, which every durable commit writes.
 const FILE_TO_ALLOCATOR_STATE_RATIO: u64 = 8192;
@@ -80,13 +79,13 @@ pub struct Flush {
     /// Whether each row is [`dense`], that is, adjacent to other changed rows so that it bypasses the sorted run. Set
     /// before the rows are written to redb. Rows beyond the end of this list are not dense.
     is_dense_by_row: Vec<bool>,
-    /// The index in `rows` of the first row that the next step of this incremental flush processes.
+    /// The index in `rows` of the first row that the next step of this flush processes.
     next_row_index: usize,
     phase: FlushPhase,
     /// The WAL position of the last batch, or `None` if this flush writes no batches.
     wal_position: Option<WalPosition>,
     /// The offset and length in bytes of each value log extent that this flush garbage-collects.
-    extents_to_garbage_collect: Vec<(u64, u64)>,
+    extents_to_collect: Vec<(u64, u64)>,
     /// Minimum number of rows that this flush merges from the sorted runs into the B-tree.
     pub(super) merged_rows_min: usize,
     /// The maximum number of rows that this flush writes to redb's B-tree, which limits its disk usage because each row
@@ -94,7 +93,7 @@ pub struct Flush {
     pub(super) btree_row_writes_max: usize,
     /// A rough upper bound on the bytes of the pages that this flush has replaced so far.
     replaced_page_bytes: usize,
-    /// The number of steps that this incremental flush has completed, and the estimated number of all its steps.
+    /// The number of steps that this flush has completed, and the estimated number of all its steps.
     steps_done_and_total: (usize, usize),
     wal_segment_bytes: usize,
 }
@@ -105,8 +104,8 @@ enum FlushPhase {
     /// Writing long values to a new extent of the value log. Holds the file offset at which the extent starts, and the
     /// offset up to which it has been written.
     WriteValueLog(u64, u64),
-    /// Writing rows to redb. Holds three things: the new sorted run of this flush, the key spans that this flush merges
-    /// from the sorted runs into the B-tree, and the rows that will still be in sorted runs afterwards.
+    /// Writing rows to redb. Holds three things: the new sorted run of this flush, the key ranges that this flush
+    /// merges from the sorted runs into the B-tree, and the rows that will still be in sorted runs afterwards.
     WriteTree(Arc<SortedRun>, Vec<InclusiveKeyRange>, Arc<DeferredRows>),
 }
 
@@ -145,7 +144,7 @@ impl Flush {
             next_row_index: 0,
             phase,
             wal_position,
-            extents_to_garbage_collect: Vec::new(),
+            extents_to_collect: Vec::new(),
             merged_rows_min: if pins_too_much { tree.options.rows_per_flush_max } else { 0 },
             btree_row_writes_max: usize::MAX,
             replaced_page_bytes: 0,
@@ -196,16 +195,19 @@ impl Flush {
     }
 
     /// Selects the value log extents that this flush garbage-collects: those that were written before the flush with
-    /// the number `before`, and in which at most the fraction `share` of the bytes is still live. Returns whether any
-    /// were selected.
-    pub fn select_sparse_extents(&mut self, tree: &Tree, share: f64, before: FlushNumber) -> bool {
+    /// the number `before`, and in which at most the fraction `live_ratio_max` of the bytes is still live. Returns
+    /// whether any were selected.
+    pub fn select_sparse_extents(&mut self, tree: &Tree, live_ratio_max: f64, before: FlushNumber) -> bool {
         let before = self.base_tables.deferred_rows.oldest_flush.unwrap_or(self.number).min(before);
         // Limit the total size of the selected extents, so that the live values which must be moved out of them take no
         // more space than one WAL segment.
-        self.extents_to_garbage_collect =
-            tree.value_log_extents.gc_candidates(before, share, (self.wal_segment_bytes as f64 / share / 2.0) as u64);
-        self.steps_done_and_total.1 += 2 * self.extents_to_garbage_collect.len();
-        !self.extents_to_garbage_collect.is_empty()
+        self.extents_to_collect = tree.value_log_extents.gc_candidates(
+            before,
+            live_ratio_max,
+            (self.wal_segment_bytes as f64 / live_ratio_max / 2.0) as u64,
+        );
+        self.steps_done_and_total.1 += 2 * self.extents_to_collect.len();
+        !self.extents_to_collect.is_empty()
     }
 
     /// Runs the whole flush, using a single redb transaction.
@@ -221,7 +223,7 @@ impl Flush {
         self.steps_done_and_total.0 += 1;
         if let Some(values) = self.base_tables.value_log.clone() {
             if let FlushPhase::CollectGarbage(done) = self.phase {
-                if let Some(extent) = self.extents_to_garbage_collect.get(done) {
+                if let Some(extent) = self.extents_to_collect.get(done) {
                     self.phase = FlushPhase::CollectGarbage(done + 1);
                     return self
                         .garbage_collect_extent(*extent, &values, tree.health.take_recent_cache_miss())
@@ -246,9 +248,8 @@ impl Flush {
                         tree.storage_pending_release.next_tree_version(),
                     );
                 }
-                // Sorted runs (flushed rows that are not merged into the B-tree yet) have a memory limit. Old read
-                // views may keep runs in memory that are otherwise obsolete, and a backup may hold such a view for
-                // hours. So count those runs against the limit too.
+                // Sorted runs have a memory limit. Old read views may keep runs in memory that are otherwise obsolete,
+                // and a backup may hold such a view for hours. So count those runs against the limit too.
                 let bytes_left = tree.options.sorted_run_bytes_max.saturating_sub(
                     tree.storage_pending_release.retained_sorted_run_bytes(&self.base_tables.deferred_rows),
                 );
@@ -265,13 +266,13 @@ impl Flush {
         &mut self,
         (offset, bytes): (u64, u64),
         values: &ValueLog,
-        is_cold: bool,
+        must_prefetch: bool,
     ) -> Result<(), EngineError> {
         let mut live = Vec::new();
         values.read_records(offset..offset + bytes, self.value_log_chunk_bytes(), |records| {
             // Prefetching requires sorted keys. The records of a value log extent are written in key order, but a
             // corrupt record can break that order. So prefetch each stretch of ascending keys separately.
-            for records in records.chunk_by(|a, b| a.table == b.table && a.key < b.key).filter(|_| is_cold) {
+            for records in records.chunk_by(|a, b| a.table == b.table && a.key < b.key).filter(|_| must_prefetch) {
                 self.base_tables
                     .btree_table(records[0].table)
                     .prefetch(records.iter().map(|record| record.key).collect())?;
@@ -361,7 +362,7 @@ impl Flush {
         }
         let share = by_rows.min(1.0 / SORTED_RUN_CAPACITY_FLUSHES_MIN).max(by_bytes);
         let slice_max = self.btree_row_writes_max.saturating_sub(self.rows.len() - keys.len());
-        let (remaining, slice) = self.base_tables.deferred_rows.add_run_and_take_merge_rows(
+        let (remaining, slice) = self.base_tables.deferred_rows.add_run_and_take_slice(
             run.clone(),
             share,
             (self.merged_rows_min, slice_max),
@@ -384,7 +385,7 @@ impl Flush {
 
     /// Writes about `bytes` of rows to redb in one transaction. Returns whether they were the last rows.
     fn write_tree(&mut self, tree: &mut Tree, mut bytes: usize) -> Result<bool, EngineError> {
-        let FlushPhase::WriteTree(run, spans, remaining) = &self.phase else {
+        let FlushPhase::WriteTree(run, merged_key_ranges, remaining) = &self.phase else {
             unreachable!("the flush is in its last phase")
         };
         let fits = |row: &&Row| {
@@ -409,7 +410,7 @@ impl Flush {
         let mut free = Vec::new();
         if has_pointers && is_last {
             let oldest = remaining.oldest_flush.unwrap_or(FlushNumber::MAX);
-            runs::save_sorted_run(self.number, run, (remaining.merge_pass_first_flush, spans), &transaction)
+            runs::save_sorted_run(self.number, run, (remaining.sweep_first_flush, merged_key_ranges), &transaction)
                 .map_err(EngineError::from_redb)?;
             planted!(
                 DeleteDeferredRowsEarly,
@@ -418,7 +419,7 @@ impl Flush {
             runs::remove_sorted_runs_before(oldest, &transaction).map_err(EngineError::from_redb)?;
             planted!(FreeExtentOfDeferredRows, let oldest = FlushNumber::MAX);
             free = tree.value_log_extents.free_empty_extents(oldest);
-            self.extents_to_garbage_collect
+            self.extents_to_collect
                 .iter()
                 .for_each(|(offset, _)| tree.value_log_extents.mark_garbage_collected(*offset, self.number));
         }

@@ -32,9 +32,9 @@ pub struct FlushedTables {
     pub header_count: Option<u64>,
     /// The index of rows with locks and TTLs, or `None` if the file does not have one.
     pub index: Option<RowMetadataIndex>,
-    /// Whether the file has the current format, [`FORMAT_VERSION`]. Only that format can update a row's header without
-    /// rewriting its value, by storing the new header in a separate table.
-    pub has_latest_format: bool,
+    /// Whether the file has the current format, [`FORMAT_VERSION`]. Only in that format does a batch store a row's new
+    /// header in a separate table, instead of rewriting its value.
+    pub has_current_format: bool,
 }
 
 /// A type in which a read of the flushed tables can return a stored value. Some types need the full value and so read
@@ -100,23 +100,16 @@ impl FlushedTables {
     /// Opens the tables as of the last commit of `database`.
     pub fn open(
         database: &Database,
-        deferred: Arc<DeferredRows>,
+        deferred_rows: Arc<DeferredRows>,
         value_log: Option<Arc<ValueLog>>,
     ) -> Result<Arc<FlushedTables>, EngineError> {
         let transaction = Arc::new(database.begin_read().map_err(EngineError::from_redb)?);
-        let mut rows = open_btree_tables(&transaction, Table::definition)?;
-        rows.extend(TreeTable::open(&transaction, Table::Headers.definition(), Table::Headers)?);
-        let header_count = rows.get(Table::Headers as usize).map(|headers| headers.len()).transpose()?;
+        let mut tree_tables = open_btree_tables(&transaction, Table::definition)?;
+        tree_tables.extend(TreeTable::open(&transaction, Table::Headers.definition(), Table::Headers)?);
+        let header_count = tree_tables.get(Table::Headers as usize).map(|headers| headers.len()).transpose()?;
         let index = RowMetadataIndex::open(&transaction)?;
-        let has_full_layout = read_format(&transaction)? == FORMAT_VERSION;
-        Ok(Arc::new(FlushedTables {
-            tree_tables: rows,
-            deferred_rows: deferred,
-            value_log,
-            header_count,
-            index,
-            has_latest_format: has_full_layout,
-        }))
+        let has_current_format = read_format(&transaction)? == FORMAT_VERSION;
+        Ok(Arc::new(FlushedTables { tree_tables, deferred_rows, value_log, header_count, index, has_current_format }))
     }
 
     /// Opens the tables of an older format, whose table names are given by `definition`.
@@ -124,14 +117,15 @@ impl FlushedTables {
         database: &Database,
         definition: fn(Table) -> RedbTableDefinition,
     ) -> Result<Arc<FlushedTables>, EngineError> {
-        let rows = open_btree_tables(&Arc::new(database.begin_read().map_err(EngineError::from_redb)?), definition)?;
+        let tree_tables =
+            open_btree_tables(&Arc::new(database.begin_read().map_err(EngineError::from_redb)?), definition)?;
         Ok(Arc::new(FlushedTables {
-            tree_tables: rows,
+            tree_tables,
             deferred_rows: Arc::default(),
             value_log: None,
             header_count: None,
             index: None,
-            has_latest_format: false,
+            has_current_format: false,
         }))
     }
 
@@ -204,7 +198,7 @@ impl FlushedTables {
         self.value_log.as_ref().expect("a file with value pointers has a value log")
     }
 
-    /// Returns the stored row of the client key `key` whose [hash](crate::engine::row_hash) equals `hash`. Checks two
+    /// Returns the stored row of the user key `key` whose [hash](crate::engine::row_hash) equals `hash`. Checks two
     /// versions of the row: the newer one in the sorted runs (flushed rows not yet merged into the B-tree), and the
     /// older one in the B-tree.
     pub fn find_by_hash(&self, key: &Key, hash: u64) -> Result<Option<Bytes>, EngineError> {

@@ -50,25 +50,24 @@ pub struct RowMetadataIndex {
 impl RowMetadataIndex {
     /// Opens the index of rows with locks and TTLs. Returns `None` if the file has no such index.
     pub fn open(transaction: &Arc<ReadTransaction>) -> Result<Option<RowMetadataIndex>, EngineError> {
-        let Some(keys) = TreeTable::open(transaction, KEYS_WITH_METADATA_TABLE, Table::Data)? else { return Ok(None) };
+        let Some(indexed_keys_table) = TreeTable::open(transaction, KEYS_WITH_METADATA_TABLE, Table::Data)? else {
+            return Ok(None);
+        };
         let next = transaction
             .open_table(INDEX_BUILD_CURSOR)
             .map_err(EngineError::from_redb)?
             .get_owned(())
             .map_err(EngineError::from_redb)?;
-        Ok(Some(RowMetadataIndex {
-            indexed_keys_table: keys,
-            first_unindexed_key: next.map(|key| key.value().to_vec()),
-        }))
+        Ok(Some(RowMetadataIndex { indexed_keys_table, first_unindexed_key: next.map(|key| key.value().to_vec()) }))
     }
 
     /// Creates an empty index of the rows that have a lock, a TTL or a write id. If the B-tree already `has_rows`, the
     /// index is marked as incomplete, because those rows are not in it yet.
     pub fn create(transaction: &WriteTransaction, has_rows: bool) -> Result<(), redb::Error> {
         transaction.open_table(KEYS_WITH_METADATA_TABLE)?;
-        let mut unindexed = transaction.open_table(INDEX_BUILD_CURSOR)?;
+        let mut build_cursor = transaction.open_table(INDEX_BUILD_CURSOR)?;
         if has_rows {
-            unindexed.insert((), &[][..])?;
+            build_cursor.insert((), &[][..])?;
         }
         Ok(())
     }
@@ -92,8 +91,8 @@ impl RowMetadataIndex {
         Ok(())
     }
 
-    /// Performs one step of first building the index of rows with locks and TTLs. Reads about `bytes` more bytes of
-    /// rows from `data`, the current data table.
+    /// Performs one step of the initial build of the index of rows with locks and TTLs. Reads about `bytes` more bytes
+    /// of rows from `data`, the current data table.
     pub fn continue_index_build(
         &self,
         data: &Arc<TreeTable>,
@@ -110,10 +109,10 @@ impl RowMetadataIndex {
             bytes = bytes.saturating_sub(1 + key.len() + row.len());
             rows.advance();
         }
-        let mut unindexed = transaction.open_table(INDEX_BUILD_CURSOR).map_err(EngineError::from_redb)?;
+        let mut build_cursor = transaction.open_table(INDEX_BUILD_CURSOR).map_err(EngineError::from_redb)?;
         match rows.peek()? {
-            Some((key, _)) => unindexed.insert((), key).map(drop).map_err(EngineError::from_redb),
-            None => unindexed.remove(()).map(drop).map_err(EngineError::from_redb),
+            Some((key, _)) => build_cursor.insert((), key).map(drop).map_err(EngineError::from_redb),
+            None => build_cursor.remove(()).map(drop).map_err(EngineError::from_redb),
         }
     }
 }
@@ -124,8 +123,7 @@ pub struct RowMetadataSearchPage {
     /// The keys of the rows that may have a lock, a TTL or a write id. Some of these rows may since have been deleted,
     /// or may no longer have any of those.
     pub keys: BTreeSet<Vec<u8>>,
-    /// The key at which the search for rows with a lock, a TTL or a write id resumes, or `None` if it has reached the
-    /// end of its range.
+    /// The key at which the search resumes, or `None` if it has reached the end of its range.
     pub search_resume_key: Option<Vec<u8>>,
     /// The number of rows that the search has examined.
     pub examined_row_count: usize,
@@ -146,16 +144,15 @@ impl RowMetadataSearchPage {
         }
     }
 
-    /// Returns the exclusive end key for the rest of this search for flagged rows (those with a lock, a TTL or a write
-    /// id). The search reads several sources in turn, such as memtable layers and the index, and the end moves down
-    /// whenever one of them reaches the row limit.
+    /// Returns the exclusive end key for the rest of this search. The search reads several sources in turn, such as
+    /// memtable layers and the index, and the end moves down whenever one of them reaches the row limit.
     pub(in crate::engine) fn search_end_key(&self) -> &[u8] {
         self.search_resume_key.as_deref().unwrap_or(&self.search_end_key)
     }
 
     /// Adds the keys of the rows that have a lock, a TTL or a write id, from one source such as a memtable layer.
-    /// `rows` yields each key with a flag that tells whether it is such a row, and at most `self.rows_max` of them are
-    /// examined. The keys must be sorted and lie before [`Self::search_end_key`].
+    /// `rows` yields each key with a flag that tells whether it is such a row, and at most `examined_rows_max` of them
+    /// are examined. The keys must be sorted and lie before [`Self::search_end_key`].
     pub(in crate::engine) fn add<'a>(&mut self, rows: impl Iterator<Item = (&'a [u8], bool)>) {
         for (nth, (key, is_flagged)) in rows.enumerate() {
             if !self.examine_row(nth, key, is_flagged) {
@@ -179,9 +176,9 @@ impl RowMetadataSearchPage {
         Ok(())
     }
 
-    /// Examines the `nth` row that the search for flagged rows (those with a lock, a TTL or a write id) reads from one
-    /// source, such as a memtable layer or the index. Returns false if the search has reached its limit of rows per
-    /// source, in which case this page of results ends before `key`.
+    /// Examines the `nth` row that the search reads from one source, such as a memtable layer or the index. Returns
+    /// false if the search has reached its limit of rows per source, in which case this page of results ends before
+    /// `key`.
     fn examine_row(&mut self, nth: usize, key: &[u8], is_flagged: bool) -> bool {
         if nth == self.examined_rows_max {
             self.keys.split_off(key);

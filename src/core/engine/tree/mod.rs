@@ -98,9 +98,9 @@ pub enum CheckpointReason {
     /// A checkpoint at startup. It writes at most `tree_rows_max` rows to the B-tree in order to limit the disk space
     /// that it needs, since each row may split a full page.
     Startup { tree_rows_max: usize },
-    /// A write batch is too large for the WAL, and is committed by writing it directly to the data files (a
-    /// checkpoint). Such a checkpoint also garbage-collects the value log, because many can occur in a row without a
-    /// regular flush in between.
+    /// A write batch does not fit in the WAL, because it exceeds the limits of a segment or because both segments are
+    /// full. Such a checkpoint also garbage-collects the value log, because many can occur in a row without a regular
+    /// flush in between.
     OversizedBatch,
 }
 
@@ -118,7 +118,7 @@ impl Tree {
     /// the sorted runs, if the file has them.
     pub fn open_btree_only(
         database: Database,
-        sizes: EngineOptions,
+        options: EngineOptions,
         health: Arc<DiskHealth>,
     ) -> Result<Tree, EngineError> {
         Ok(Tree {
@@ -132,7 +132,7 @@ impl Tree {
             lowest_file_to_row_ratio: FILE_TO_ROW_RATIO as f64,
             file_bytes: 0,
             last_flush_replaced_bytes: 0,
-            options: sizes,
+            options,
             health,
         })
     }
@@ -154,14 +154,13 @@ impl Tree {
                 path.display()
             )));
         }
-        let last_run = runs::last_sorted_run_flush_number(&read).map_err(EngineError::from_redb)?;
+        let last_run = runs::last_run_flush_number(&read).map_err(EngineError::from_redb)?;
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
         self.value_log_extents = extents;
         self.storage_pending_release.add_unused_extents(gaps);
-        // Sorted runs (flushed rows that are not in the B-tree yet) are normally loaded into memory only up to a limit,
-        // and are merged into the B-tree if they exceed it. Ignore that limit if the disk is low on space, which
-        // `checkpoint_on_open` indicates. The merge could then fail for lack of space at every start, and memory is
-        // easier to add than disk space.
+        // Sorted runs are normally loaded into memory only up to a limit, and are merged into the B-tree if they exceed
+        // it. Ignore that limit if the disk is low on space, which `checkpoint_on_open` indicates. The merge could then
+        // fail for lack of space at every start, and memory is easier to add than disk space.
         let bytes_max = if self.options.checkpoint_on_open {
             usize::MAX
         } else {
@@ -237,8 +236,8 @@ impl Tree {
     /// Increments the startup counter with [`wal_position::increment_start_count`], and reopens the flushed tables so
     /// that they pin no pages of earlier commits.
     pub fn increment_start_count(&mut self) -> Result<u64, EngineError> {
-        let start = wal_position::increment_start_count(&self.database).map_err(EngineError::from_redb)?;
-        self.reopen_tables().map(|()| start)
+        let start_count = wal_position::increment_start_count(&self.database).map_err(EngineError::from_redb)?;
+        self.reopen_tables().map(|()| start_count)
     }
 
     /// Adds a value log to this tree's file, which is located at `path` and does not have one yet.
@@ -340,11 +339,11 @@ impl Tree {
     }
 
     /// Starts a flush that garbage-collects the value log extents which predate flush `before` and have a live fraction
-    /// of at most `live_share`. Returns false, and starts nothing, if there are no such extents or `live_share` is
-    /// `None`.
-    pub fn begin_garbage_collection(&mut self, live_share: Option<f64>, before: FlushNumber) -> bool {
+    /// of at most `live_ratio_max`. Returns false, and starts nothing, if there are no such extents or `live_ratio_max`
+    /// is `None`.
+    pub fn begin_garbage_collection(&mut self, live_ratio_max: Option<f64>, before: FlushNumber) -> bool {
         let mut flush = self.new_empty_flush();
-        if live_share.is_some_and(|share| flush.select_sparse_extents(self, share, before)) {
+        if live_ratio_max.is_some_and(|ratio| flush.select_sparse_extents(self, ratio, before)) {
             self.flush = Some(flush);
         }
         self.is_flushing()
@@ -360,12 +359,12 @@ impl Tree {
     /// Performs the next step of the flush in progress. Returns `None` if there is no flush.
     pub fn flush_step(&mut self) -> Result<Option<FlushProgress>, EngineError> {
         let Some(mut flush) = self.flush.take() else { return Ok(None) };
-        let has_batches = flush.includes_wal_segment();
+        let includes_wal_segment = flush.includes_wal_segment();
         if !flush.step(self, true)? {
             probe!(Engine, "a flush takes several parts");
             self.flush = Some(flush);
         }
-        Ok(Some(FlushProgress { includes_wal_segment: has_batches, fraction_done: self.flush_progress() }))
+        Ok(Some(FlushProgress { includes_wal_segment, fraction_done: self.flush_progress() }))
     }
 
     /// Durably writes the rows of the memtable `layers` to redb in a single transaction, and records `position` as the
@@ -484,8 +483,8 @@ impl Tree {
     }
 
     /// Performs the next step of rewriting the redb file at `path`, by copying some of its rows to a new file. The old
-    /// file occupies `bytes` on disk. Returns true if the new file is complete and has replaced the old one.
-    pub fn rewrite_step(&mut self, disk: &dyn Disk, path: &Path, bytes: u64) -> Result<bool, EngineError> {
+    /// file occupies `file_bytes` on disk. Returns true if the new file is complete and has replaced the old one.
+    pub fn rewrite_step(&mut self, disk: &dyn Disk, path: &Path, file_bytes: u64) -> Result<bool, EngineError> {
         assert!(!self.is_flushing(), "cannot copy rows for a rewrite during a flush");
         let mut rewrite = self.file_rewrite.take().expect("a rewrite is in progress");
         if rewrite
@@ -502,7 +501,7 @@ impl Tree {
         let database = open_database(file, self.options.file_cache_bytes(), self.health.clone())?;
         let old = std::mem::replace(&mut self.database, database);
         self.reopen_tables()?;
-        self.storage_pending_release.retire_file(old, bytes);
+        self.storage_pending_release.retire_file(old, file_bytes);
         self.lowest_file_to_row_ratio = FILE_TO_ROW_RATIO as f64;
         Ok(true)
     }

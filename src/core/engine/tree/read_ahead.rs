@@ -68,28 +68,21 @@ pub struct ReadAhead<I> {
     /// The rows that were read ahead from the underlying iterator `rows`, and have not been returned to the caller yet.
     read_ahead_rows: VecDeque<Row<ValueOrPointer>>,
     /// The size in rows of the next look-ahead window.
-    next_read_ahead_row_count: usize,
+    next_window_rows: usize,
     buffer: Vec<u8>,
 }
 
 impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
     pub fn new(rows: I, tables: Arc<FlushedTables>, table: Table) -> Self {
-        ReadAhead {
-            rows,
-            tables,
-            table,
-            read_ahead_rows: VecDeque::new(),
-            next_read_ahead_row_count: 1,
-            buffer: Vec::new(),
-        }
+        ReadAhead { rows, tables, table, read_ahead_rows: VecDeque::new(), next_window_rows: 1, buffer: Vec::new() }
     }
 
     /// Fills the look-ahead window, starting with `first`. Returns the value pointers in it, each with the index of its
     /// row.
     fn fill_read_ahead_rows(&mut self, first: Row<ValueOrPointer>) -> Vec<(ValuePointer, usize)> {
-        let mut pointers = Vec::with_capacity(self.next_read_ahead_row_count.min(READ_AHEAD_ROWS_MAX));
+        let mut pointers = Vec::with_capacity(self.next_window_rows.min(READ_AHEAD_ROWS_MAX));
         let mut bytes = 0;
-        for row in std::iter::once(first).chain(&mut self.rows).take(self.next_read_ahead_row_count) {
+        for row in std::iter::once(first).chain(&mut self.rows).take(self.next_window_rows) {
             let has_failed = row.is_err();
             match &row {
                 Ok((_, ValueOrPointer::Pointer(pointer))) => {
@@ -104,8 +97,7 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
                 break;
             }
         }
-        self.next_read_ahead_row_count =
-            self.next_read_ahead_row_count.max(READ_AHEAD_ROWS_MAX.min(2 * self.next_read_ahead_row_count));
+        self.next_window_rows = self.next_window_rows.max(READ_AHEAD_ROWS_MAX.min(2 * self.next_window_rows));
         pointers
     }
 
@@ -128,12 +120,10 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
         if cold_runs.is_empty() || BlockingMode::for_table(self.table) != BlockingMode::Blocking {
             return Ok(());
         }
-        self.next_read_ahead_row_count =
-            (2 * self.next_read_ahead_row_count).clamp(READ_AHEAD_ROWS_MAX, UNCACHED_READ_AHEAD_ROWS_MAX);
+        self.next_window_rows = (2 * self.next_window_rows).clamp(READ_AHEAD_ROWS_MAX, UNCACHED_READ_AHEAD_ROWS_MAX);
         // Once a scan has proved to be long, read ahead further in the value log, because the values of its later rows
         // are stored right after the values that it reads now.
-        let bytes_min =
-            if self.next_read_ahead_row_count == UNCACHED_READ_AHEAD_ROWS_MAX { VALUE_READ_AHEAD_BYTES } else { 0 };
+        let bytes_min = if self.next_window_rows == UNCACHED_READ_AHEAD_ROWS_MAX { VALUE_READ_AHEAD_BYTES } else { 0 };
         for run in &cold_runs {
             let start = run[0].0.offset;
             self.tables.expect_value_log().read_ahead(start, bytes_min.max(end(&run[run.len() - 1].0) - start));
@@ -143,8 +133,8 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
 
     /// Reads the values that `run` points to, which are adjacent in the value log, with one system call. In the rows
     /// that the scan has read ahead, each value that is intact then replaces its pointer. Returns false if the values
-    /// are not in the page cache and `may_wait` is false.
-    fn read_adjacent_values(&mut self, run: &[(ValuePointer, usize)], may_wait: bool) -> Result<bool, EngineError> {
+    /// are not in the page cache and `may_block` is false.
+    fn read_adjacent_values(&mut self, run: &[(ValuePointer, usize)], may_block: bool) -> Result<bool, EngineError> {
         let first = &run[0].0;
         let last = &run[run.len() - 1].0;
         probe!(Engine, run.len() > 1, "a scan reads several long values at once");
@@ -152,7 +142,7 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
         self.buffer.resize(self.buffer.len().max(length), 0);
         let log = self.tables.expect_value_log();
         let buffer = &mut self.buffer[..length];
-        let read = match may_wait {
+        let read = match may_block {
             true => Some(log.read_at(first.offset, buffer)?),
             false => log.read_cached_at(first.offset, buffer)?,
         };
@@ -160,19 +150,19 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
             return Ok(read.is_some());
         }
         for (pointer, index) in run {
-            let Ok((key, slot)) = &mut self.read_ahead_rows[*index] else { unreachable!("this row has a pointer") };
+            let Ok((key, stored)) = &mut self.read_ahead_rows[*index] else { unreachable!("this row has a pointer") };
             let value = &buffer[(pointer.offset - first.offset) as usize..][..pointer.value_bytes as usize];
             if pointer.matches_hash(key, value) {
                 // Copy the value: a slice would pin the whole buffer, while the memory budget for responses counts only
                 // the value.
-                *slot = ValueOrPointer::Value(Bytes::copy_from_slice(value));
+                *stored = ValueOrPointer::Value(Bytes::copy_from_slice(value));
             }
         }
         Ok(true)
     }
 
-    fn resolve_value_pointer(&self, (key, slot): (Vec<u8>, ValueOrPointer)) -> Row<Bytes> {
-        let value = match slot {
+    fn resolve_value_pointer(&self, (key, stored): (Vec<u8>, ValueOrPointer)) -> Row<Bytes> {
+        let value = match stored {
             ValueOrPointer::Value(value) => value,
             ValueOrPointer::Pointer(pointer) => self.tables.expect_value_log().read(self.table, &key, &pointer)?,
         };

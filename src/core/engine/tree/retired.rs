@@ -25,11 +25,11 @@ pub struct StoragePendingRelease {
     current_version: TreeVersion,
     tables_by_tree_version: BTreeMap<TreeVersion, Weak<FlushedTables>>,
     /// The file offset of each freed extent of the value log, with the versions of the B-tree that may still point into
-    /// it. Each flush creates a new version.
+    /// it.
     extents: BTreeMap<u64, Range<TreeVersion>>,
     replaced_files: Vec<ReplacedFile>,
-    /// The first version of the tree (each flush creates one) that uses the current redb file. Older versions use files
-    /// that a rewrite has replaced.
+    /// The first version of the tree that uses the current redb file. Older versions use files that a rewrite has
+    /// replaced.
     first_version_of_current_file: TreeVersion,
 }
 
@@ -58,11 +58,12 @@ impl StoragePendingRelease {
     }
 
     /// Keeps `database`, a redb file that a rewrite has replaced, open for the older versions of the tree that still
-    /// read it. The current version and all later ones use the new file. `bytes` is the size of the old file on disk.
-    pub fn retire_file(&mut self, database: Database, bytes: u64) {
-        let versions =
+    /// read it. The current version and all later ones use the new file. `file_bytes` is the size of the old file on
+    /// disk.
+    pub fn retire_file(&mut self, database: Database, file_bytes: u64) {
+        let tree_versions =
             std::mem::replace(&mut self.first_version_of_current_file, self.current_version)..self.current_version;
-        self.replaced_files.push(ReplacedFile { _database: database, file_bytes: bytes, tree_versions: versions });
+        self.replaced_files.push(ReplacedFile { _database: database, file_bytes, tree_versions });
     }
 
     /// Registers the unused extents of the value log that start at `offsets`. No version of the tree refers to them, so
@@ -79,7 +80,7 @@ impl StoragePendingRelease {
     /// latest state, whose runs are not counted.
     pub fn retained_sorted_run_bytes(&self, current: &DeferredRows) -> usize {
         let mut runs = BTreeMap::new();
-        let mut slots = 0;
+        let mut index_bytes = 0;
         for tables in self.tables_by_tree_version.values().filter_map(Weak::upgrade) {
             runs.extend(
                 tables
@@ -87,9 +88,9 @@ impl StoragePendingRelease {
                     .sorted_run_sizes()
                     .filter(|(flush, _)| current.oldest_flush.is_none_or(|oldest| *flush < oldest)),
             );
-            slots += tables.deferred_rows.index_bytes();
+            index_bytes += tables.deferred_rows.index_bytes();
         }
-        runs.values().sum::<usize>() + slots
+        runs.values().sum::<usize>() + index_bytes
     }
 
     /// Returns whether there is an obsolete value log extent or a replaced data file that no open read view can reach
@@ -111,8 +112,7 @@ impl StoragePendingRelease {
     }
 }
 
-/// Returns whether any open read view still uses one of the B-tree versions in `wanted`. Each flush creates a new
-/// version.
+/// Returns whether any open read view still uses one of the B-tree versions in `wanted`.
 fn is_any_version_in_use(versions: &BTreeMap<TreeVersion, Weak<FlushedTables>>, wanted: &Range<TreeVersion>) -> bool {
     versions.range(wanted.clone()).any(|(_, tables)| tables.strong_count() > 0)
 }

@@ -164,8 +164,8 @@ fn remove_adjacent_rows(
 
 /// Writes rows like [`write_rows`], and updates the live bytes in `extents`. `before` is the state of the file before
 /// the current flush. redb would read uncached leaves one at a time, so the leaves of many rows are first prefetched
-/// concurrently. Rows marked in `is_dense_by_row` are adjacent and skip the prefetch, because applying their commands
-/// has just read the few leaves involved.
+/// concurrently. Rows marked in `are_dense` are adjacent and skip the prefetch, because applying their commands has
+/// just read the few leaves involved.
 pub fn prefetch_and_write_rows(
     transaction: &WriteTransaction,
     (rows, are_dense): (&[Row], &[bool]),

@@ -36,7 +36,7 @@ use crate::{
 pub const SORTED_RUNS_TABLE: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("runs");
 /// The redb table that records how far the sorted runs have been merged into the B-tree. Flushes merge them piece by
 /// piece, in a sweep over the key space. The table's key is a flush number. Its value is the number of the flush that
-/// started the current sweep ([`DeferredRows::merge_pass_first_flush`]), and the key spans that this flush merged.
+/// started the current sweep ([`DeferredRows::sweep_first_flush`]), and the key ranges that this flush merged.
 pub const RUN_MERGE_PROGRESS_TABLE: TableDefinition<u64, (u64, Vec<KeySpanBounds>)> = TableDefinition::new("slices");
 
 type KeySpanBounds = (&'static [u8], &'static [u8]);
@@ -44,15 +44,14 @@ type KeySpanBounds = (&'static [u8], &'static [u8]);
 /// The size in bytes of a stored chunk of a run. It is slightly below a power of two, because redb rounds a page up to
 /// one.
 const RUN_CHUNK_BYTES: Threshold<usize> = threshold!("run-piece-bytes", (64 << 10) - 64);
-/// The chunk number of the empty chunk that marks the end of a stored sorted run. If the marker is present, the flush
-/// that wrote the run has also saved its row in [`RUN_MERGE_PROGRESS_TABLE`].
+/// The chunk number of the empty chunk that ends a stored sorted run if, and only if, its flush has also saved a row in
+/// [`RUN_MERGE_PROGRESS_TABLE`].
 pub const END_MARKER_CHUNK: u32 = u32::MAX;
 /// The number of chunks that are read ahead when a run is loaded.
 const READ_AHEAD_CHUNKS: u32 = 32;
 
-/// Returns the number of the last flush that saved a sorted run (a batch of rows that is merged into the B-tree later),
-/// or zero if the file has no sorted runs.
-pub fn last_sorted_run_flush_number(transaction: &ReadTransaction) -> Result<FlushNumber, redb::Error> {
+/// Returns the number of the last flush that saved a sorted run, or zero if the file has no sorted runs.
+pub fn last_run_flush_number(transaction: &ReadTransaction) -> Result<FlushNumber, redb::Error> {
     Ok(FlushNumber(transaction.open_table(SORTED_RUNS_TABLE)?.last()?.map_or(0, |(key, _)| key.value().0)))
 }
 
@@ -95,7 +94,7 @@ fn truncated_run_error() -> redb::Error {
 
 /// Returns the rows of the sorted `runs` that still have to be merged into the B-tree. A row is left out if a later run
 /// overwrites it, or if one of `flushes_with_slice` has already merged it. [`RUN_MERGE_PROGRESS_TABLE`] records the key
-/// spans that each of those flushes merged.
+/// ranges that each of those flushes merged.
 pub fn load_unmerged_rows(
     transaction: &ReadTransaction,
     runs: Vec<SortedRun>,
@@ -106,14 +105,14 @@ pub fn load_unmerged_rows(
         table => table?,
     };
     let mut slices = Vec::new();
-    let mut round = 0;
+    let mut sweep_first_flush = 0;
     for &flush in flushes_with_slice {
         let Some(slice) = table.get(flush)? else { continue };
-        let (after, spans) = slice.value();
-        round = after;
-        slices.extend(spans.into_iter().map(|(first, last)| (FlushNumber(flush), (Key::new(first), Key::new(last)))));
+        let (first_flush, ranges) = slice.value();
+        sweep_first_flush = first_flush;
+        slices.extend(ranges.into_iter().map(|(first, last)| (FlushNumber(flush), (Key::new(first), Key::new(last)))));
     }
-    Ok(DeferredRows::from_runs(runs, &slices, FlushNumber(round)))
+    Ok(DeferredRows::from_runs(runs, &slices, FlushNumber(sweep_first_flush)))
 }
 
 /// A k-way merge over the stored runs, which yields the newest row of each key in ascending order. It keeps about one
@@ -166,8 +165,8 @@ impl RunMerger {
         Ok(rows)
     }
 
-    /// Reads the next row of the sorted run that the flush number `flush` wrote, if there is one, and adds it to the
-    /// candidates for the next row of the merged output.
+    /// Reads the next row of the sorted run of flush `flush`, if there is one, and adds it to the candidates for the
+    /// next row of the merged output.
     fn advance(
         &mut self,
         table: &ReadOnlyTable<(u64, u32), &[u8]>,
@@ -192,11 +191,12 @@ impl RunMerger {
 }
 
 /// Saves the sorted run that `flush` has produced. Also saves `slice`, the key ranges whose rows this flush merges from
-/// the sorted runs into the B-tree. Must be called in the transaction that finishes writing those rows.
+/// the sorted runs into the B-tree, and the flush that began the current sweep. Must be called in the transaction that
+/// finishes writing those rows.
 pub fn save_sorted_run(
     FlushNumber(flush): FlushNumber,
     run: &SortedRun,
-    (FlushNumber(round), slice): (FlushNumber, &[InclusiveKeyRange]),
+    (FlushNumber(sweep_first_flush), slice): (FlushNumber, &[InclusiveKeyRange]),
     transaction: &WriteTransaction,
 ) -> Result<(), redb::Error> {
     let mut runs = transaction.open_table(SORTED_RUNS_TABLE)?;
@@ -205,13 +205,13 @@ pub fn save_sorted_run(
     }
     if !slice.is_empty() {
         runs.insert((flush, END_MARKER_CHUNK), &[][..])?;
-        let spans = Vec::from_iter(slice.iter().map(|(first, last)| (&first[..], &last[..])));
-        transaction.open_table(RUN_MERGE_PROGRESS_TABLE)?.insert(flush, (round, spans))?;
+        let ranges = Vec::from_iter(slice.iter().map(|(first, last)| (&first[..], &last[..])));
+        transaction.open_table(RUN_MERGE_PROGRESS_TABLE)?.insert(flush, (sweep_first_flush, ranges))?;
     }
     Ok(())
 }
 
-/// Removes the sorted runs of all flushes before `flush`, and the records of the key spans that those flushes merged.
+/// Removes the sorted runs of all flushes before `flush`, and the records of the key ranges that those flushes merged.
 pub fn remove_sorted_runs_before(
     FlushNumber(flush): FlushNumber,
     transaction: &WriteTransaction,

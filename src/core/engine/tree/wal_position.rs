@@ -49,9 +49,9 @@ pub fn increment_start_count(database: &Database) -> Result<u64, redb::Error> {
     let mut transaction = database.begin_write()?;
     transaction.set_quick_repair(true);
     let mut starts = transaction.open_table(STARTUP_COUNT_TABLE)?;
-    let start = starts.get(())?.map_or(0, |last| last.value()) + 1;
-    starts.insert((), start)?;
+    let start_count = starts.get(())?.map_or(0, |last| last.value()) + 1;
+    starts.insert((), start_count)?;
     drop(starts);
     transaction.commit()?;
-    Ok(start)
+    Ok(start_count)
 }

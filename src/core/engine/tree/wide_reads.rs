@@ -22,7 +22,7 @@ pub struct RecentScanReads(VecDeque<Range<u64>>);
 impl RecentScanReads {
     /// Returns the byte range to read when a scan misses `page`: a whole aligned window if the page is near a recent
     /// read, and otherwise only the page.
-    pub fn byte_range_to_read_on_miss(&mut self, page: Range<u64>) -> Range<u64> {
+    pub fn range_to_read(&mut self, page: Range<u64>) -> Range<u64> {
         let is_near = |read: &Range<u64>| {
             read.start <= page.end + SEQUENTIAL_READ_GAP_BYTES_MAX
                 && page.start <= read.end + SEQUENTIAL_READ_GAP_BYTES_MAX
@@ -53,7 +53,7 @@ mod tests {
 
     fn count_reads_and_pages(pages: impl Iterator<Item = u64>) -> (usize, u64) {
         let mut wide = RecentScanReads::default();
-        let reads = pages.map(|page| wide.byte_range_to_read_on_miss(page * 4096..(page + 1) * 4096));
+        let reads = pages.map(|page| wide.range_to_read(page * 4096..(page + 1) * 4096));
         let reads = BTreeSet::from_iter(reads.map(|read| (read.start, read.end)));
         (reads.len(), reads.iter().map(|(start, end)| (end - start) / 4096).sum())
     }

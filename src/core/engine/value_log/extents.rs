@@ -40,15 +40,15 @@ struct Extent {
     last_touched_by_flush: FlushNumber,
     /// The first version of the B-tree that can point to values in this extent of the value log. Each flush creates a
     /// new version.
-    first_referencing_tree_version: TreeVersion,
+    first_tree_version: TreeVersion,
 }
 
 /// The extents of the value log: those in use, and those that are freed but not yet released.
 #[derive(Default)]
 pub struct Extents {
     in_use_by_offset: BTreeMap<u64, Extent>,
-    /// The extents (regions of the value log file) that are no longer in use, but whose space is not released yet
-    /// because an older read view may still read them. Maps each extent's file offset to its length in bytes.
+    /// The extents that are no longer in use, but whose space is not released yet because an older read view may still
+    /// read them. Maps each extent's file offset to its length in bytes.
     freed_lengths_by_offset: BTreeMap<u64, u64>,
     /// The offsets of the extents whose rows in [`EXTENTS_TABLE`] are out of date.
     dirty_offsets: BTreeSet<u64>,
@@ -73,7 +73,7 @@ impl Extents {
                     bytes,
                     live_bytes,
                     last_touched_by_flush: FlushNumber(flush),
-                    first_referencing_tree_version: TreeVersion(0),
+                    first_tree_version: TreeVersion(0),
                 },
             );
             if end < offset {
@@ -131,20 +131,15 @@ impl Extents {
         end
     }
 
-    /// Records a new extent (a contiguous part of the value log), which the flush numbered `flush` has written from the
-    /// byte offset `start` to `end`. `first_version` is the first version of the B-tree that can point into it.
-    pub fn add(&mut self, Range { start, end }: Range<u64>, flush: FlushNumber, first_version: TreeVersion) {
+    /// Records a new extent, which the flush numbered `flush` has written from the byte offset `start` to `end`.
+    /// `first_tree_version` is the first version of the B-tree that can point into it.
+    pub fn add(&mut self, Range { start, end }: Range<u64>, flush: FlushNumber, first_tree_version: TreeVersion) {
         let used_end = self.in_use_by_offset.range(..end).next_back().map(|(offset, extent)| offset + extent.bytes);
         let free_end = self.freed_lengths_by_offset.range(..end).next_back().map(|(offset, bytes)| offset + bytes);
         assert!(used_end.max(free_end) <= Some(start), "the extent {start}..{end} overlaps another one");
         self.in_use_by_offset.insert(
             start,
-            Extent {
-                bytes: end - start,
-                live_bytes: 0,
-                last_touched_by_flush: flush,
-                first_referencing_tree_version: first_version,
-            },
+            Extent { bytes: end - start, live_bytes: 0, last_touched_by_flush: flush, first_tree_version },
         );
         self.dirty_offsets.insert(start);
     }
@@ -175,11 +170,11 @@ impl Extents {
     }
 
     /// Selects value log extents for garbage collection, and returns their offsets and lengths, emptiest first. An
-    /// extent qualifies if it predates the flush `before`, and at most the fraction `share` of its bytes is still live.
-    /// The selected extents total at most about `bytes_max` bytes.
-    pub fn gc_candidates(&self, before: FlushNumber, share: f64, bytes_max: u64) -> Vec<(u64, u64)> {
+    /// extent qualifies if it predates the flush `before`, and at most the fraction `live_ratio_max` of its bytes is
+    /// still live. The selected extents total at most about `bytes_max` bytes.
+    pub fn gc_candidates(&self, before: FlushNumber, live_ratio_max: f64, bytes_max: u64) -> Vec<(u64, u64)> {
         let share_of = |extent: &Extent| extent.live_bytes as f64 / extent.bytes as f64;
-        let is_sparse = |extent: &Extent| extent.live_bytes > 0 && share_of(extent) <= share;
+        let is_sparse = |extent: &Extent| extent.live_bytes > 0 && share_of(extent) <= live_ratio_max;
         let old = self.in_use_by_offset.iter().filter(|(_, extent)| extent.last_touched_by_flush < before);
         let mut sparse: Vec<_> = old.filter(|(_, extent)| is_sparse(extent)).collect();
         sparse.sort_by(|(_, a), (_, b)| share_of(a).total_cmp(&share_of(b)));
@@ -210,7 +205,7 @@ impl Extents {
             .collect();
         self.freed_lengths_by_offset.extend(empty.iter().map(|(offset, extent)| (*offset, extent.bytes)));
         self.dirty_offsets.extend(empty.iter().map(|(offset, _)| offset));
-        empty.into_iter().map(|(offset, extent)| (offset, extent.first_referencing_tree_version)).collect()
+        empty.into_iter().map(|(offset, extent)| (offset, extent.first_tree_version)).collect()
     }
 
     /// Writes the extents that have changed since the last call to redb.

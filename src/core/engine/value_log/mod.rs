@@ -11,7 +11,7 @@
 //! - a pointer contains the hash of the key and the value, so corruption is detected when the value is read (test
 //!   `long_values_that_are_damaged_or_missing_are_noticed`);
 //! - a short value is stored inline in redb, as in the plain layout. It is escaped if it starts with
-//!   [`VALUE_POINTER_OR_ESCAPE_PREFIX`], which no store's row in the plain layout does (test
+//!   [`POINTER_OR_ESCAPE_PREFIX`], which no store's row in the plain layout does (test
 //!   `a_commit_is_atomic_and_durable`).
 
 pub mod extents;
@@ -37,8 +37,8 @@ use crate::{
 };
 
 /// The prefix that marks a redb row as a value pointer or an escaped inline value.
-const VALUE_POINTER_OR_ESCAPE_PREFIX: [u8; 2] = [0xff, 0];
-/// The byte after [`VALUE_POINTER_OR_ESCAPE_PREFIX`] that marks the row as an escaped inline value rather than a
+const POINTER_OR_ESCAPE_PREFIX: [u8; 2] = [0xff, 0];
+/// The byte after [`POINTER_OR_ESCAPE_PREFIX`] that marks the row as an escaped inline value rather than a
 /// pointer into the value log. A pointer starts with the value's offset, which is never zero, so it never starts with
 /// this byte.
 const ESCAPED_VALUE_BYTE: u8 = 0;
@@ -119,7 +119,7 @@ pub enum StoredValue<'a> {
 
 impl StoredValue<'_> {
     pub fn parse(row: &[u8]) -> Result<StoredValue<'_>, EngineError> {
-        match row.strip_prefix(&VALUE_POINTER_OR_ESCAPE_PREFIX) {
+        match row.strip_prefix(&POINTER_OR_ESCAPE_PREFIX) {
             None => Ok(StoredValue::Inline(row)),
             Some([ESCAPED_VALUE_BYTE, value @ ..]) => Ok(StoredValue::Inline(value)),
             Some(pointer) => postcard::from_bytes(pointer)
@@ -131,8 +131,8 @@ impl StoredValue<'_> {
 
 /// Encodes a value for inline storage in redb, escaping it if it could be mistaken for a pointer.
 pub fn escape_inline_value(value: Bytes) -> Bytes {
-    if value.starts_with(&VALUE_POINTER_OR_ESCAPE_PREFIX) {
-        [&VALUE_POINTER_OR_ESCAPE_PREFIX[..], &[ESCAPED_VALUE_BYTE], &value].concat().into()
+    if value.starts_with(&POINTER_OR_ESCAPE_PREFIX) {
+        [&POINTER_OR_ESCAPE_PREFIX[..], &[ESCAPED_VALUE_BYTE], &value].concat().into()
     } else {
         value
     }
@@ -152,11 +152,8 @@ pub fn put_record(records: &mut Vec<u8>, offset: u64, table: Table, key: &[u8], 
     let offset = offset + records.len() as u64;
     let hash = row_hash(key, value).to_le_bytes();
     records.put_slice(value);
-    let prefix = std::array::from_fn(|at| value.get(at).copied().unwrap_or(0));
-    let row = (
-        VALUE_POINTER_OR_ESCAPE_PREFIX,
-        ValuePointer { offset, value_bytes: value.len() as u32, hash, value_prefix: prefix },
-    );
+    let value_prefix = std::array::from_fn(|at| value.get(at).copied().unwrap_or(0));
+    let row = (POINTER_OR_ESCAPE_PREFIX, ValuePointer { offset, value_bytes: value.len() as u32, hash, value_prefix });
     Bytes::copy_from_slice(postcard::to_slice(&row, &mut [0; 2 * size_of::<ValuePointer>()]).expect("any pointer fits"))
 }
 
@@ -263,8 +260,8 @@ impl ValueLog {
     }
 
     /// Reads a value like [`Self::read`], but also verifies the header and key of its value log record, and reports the
-    /// value as corrupt if either is damaged. Clients never need those bytes, but garbage collection cannot parse the
-    /// log past a damaged record.
+    /// value as corrupt if either is wrong. Clients never need those bytes, but garbage collection cannot parse the log
+    /// past a corrupt record.
     pub fn read_record(&self, table: Table, key: &[u8], pointer: &ValuePointer) -> Result<Bytes, EngineError> {
         let offset = pointer.record_offset(key);
         let mut bytes = vec![0; pointer.record_bytes(key) as usize];

@@ -91,7 +91,7 @@ pub struct WalFile {
     /// Encoded records that were appended but not yet written to the file.
     unwritten_records: Vec<u8>,
     /// An empty buffer that is kept for reuse. When the buffered WAL records are taken out to be written to the file,
-    /// it becomes the new `unwritten` buffer.
+    /// it becomes the new `unwritten_records`.
     spare_buffer: Vec<u8>,
 }
 
@@ -186,17 +186,17 @@ impl WalFile {
         let segments: [&[u8]; 2] = segments.split_at(segment_bytes).into();
         let file = Arc::from(file);
         let offset = segment_bytes;
-        let segment_limit = segment_bytes;
-        let (unwritten, spare_buffer) = Default::default();
+        let usable_segment_bytes = segment_bytes;
+        let (unwritten_records, spare_buffer) = Default::default();
         let mut wal = WalFile {
             file,
             active_segment_index: 0,
             offset,
             segment_bytes,
-            usable_segment_bytes: segment_limit,
+            usable_segment_bytes,
             last_position: flushed,
             is_synced: false,
-            unwritten_records: unwritten,
+            unwritten_records,
             spare_buffer,
         };
         let mut found = Vec::new();
@@ -218,26 +218,26 @@ impl WalFile {
                     synced = wal.offset;
                 }
             }
-            let unsynced = (wal.file_offset(synced), segments[segment][synced..wal.offset].to_vec());
+            let unsynced_records = (wal.file_offset(synced), segments[segment][synced..wal.offset].to_vec());
             found.push(RecoveredSegment {
                 rows: layers::clear_new_row_flags(rows),
                 wal_position: wal.last_position,
-                unsynced_records: unsynced,
+                unsynced_records,
             });
         }
         let is_complete = wal.last_position.last_batch_number.0 >= durable;
         Ok((wal, found, is_complete))
     }
 
-    /// Resumes appending to the WAL at startup, after the recovered records in `found`. The changes in `first` become
-    /// the first new record, and must differ from the first record of every earlier startup. The recovered records and
-    /// the new one are durable when this returns.
-    pub fn resume_appending(&mut self, found: &[RecoveredSegment], first: &BatchChanges) -> io::Result<()> {
+    /// Resumes appending to the WAL at startup, after the records in `recovered`. The changes in `first` become the
+    /// first new record, and must differ from the first record of every earlier startup. The recovered records and the
+    /// new one are durable when this returns.
+    pub fn resume_appending(&mut self, recovered: &[RecoveredSegment], first: &BatchChanges) -> io::Result<()> {
         // Write the recovered records again if they are not known to have been synced. After a failed sync, Linux still
         // serves such records from the page cache, but never persists them unless they are written again.
-        planted!(TrustPageCache, let found = &[]);
+        planted!(TrustPageCache, let recovered = &[]);
         for (position, records) in
-            found.iter().map(|found| &found.unsynced_records).filter(|(_, records)| !records.is_empty())
+            recovered.iter().map(|segment| &segment.unsynced_records).filter(|(_, records)| !records.is_empty())
         {
             probe!(Engine, "a start writes unsynced records of the journal again");
             self.file.write_at(*position as u64, records)?;
@@ -273,13 +273,18 @@ impl WalFile {
 
     /// Encodes `changes` as the next record in the write buffer. Nothing is written to the file yet.
     pub fn append(&mut self, changes: &BatchChanges, references: &[(usize, EntryPosition)]) {
-        let number = self.last_position.last_batch_number.next();
+        let last_batch_number = self.last_position.last_batch_number.next();
         let before = self.unwritten_records.len();
-        let checksum =
-            record::encode(self.last_position.checksum, number.0, changes, references, &mut self.unwritten_records);
+        let checksum = record::encode(
+            self.last_position.checksum,
+            last_batch_number.0,
+            changes,
+            references,
+            &mut self.unwritten_records,
+        );
         self.offset += self.unwritten_records.len() - before;
         assert!(self.has_space(0), "WAL record extends past the end of its segment");
-        self.last_position = WalPosition { last_batch_number: number, checksum };
+        self.last_position = WalPosition { last_batch_number, checksum };
         self.is_synced = false;
     }
 
@@ -333,10 +338,10 @@ impl WalFile {
     /// Returns the WAL position to record with the next checkpoint, which writes all batches of the WAL to the data
     /// file. The position has the next batch number, which the checkpoint consumes as if it were a batch itself.
     pub fn checkpoint_position(&self) -> WalPosition {
-        let number = self.last_position.last_batch_number.next();
+        let last_batch_number = self.last_position.last_batch_number.next();
         WalPosition {
-            last_batch_number: number,
-            checksum: checksum(self.last_position.checksum, &number.0.to_le_bytes()),
+            last_batch_number,
+            checksum: checksum(self.last_position.checksum, &last_batch_number.0.to_le_bytes()),
         }
     }
 
@@ -363,17 +368,17 @@ fn find_next_segment(segments: [&[u8]; 2], last: WalPosition) -> Option<(usize, 
         .find(|(_, records)| !records.is_empty())
 }
 
-/// Encodes the WAL header, which marks all batches up to `number` as durable.
-fn encode_header(number: u64) -> Vec<u8> {
+/// Encodes the WAL header, which marks all batches up to `last_durable_batch` as durable.
+fn encode_header(last_durable_batch: u64) -> Vec<u8> {
     let mut header = Vec::new();
-    header.put_u64_le(number);
-    header.put_u64_le(checksum(0, &number.to_le_bytes()));
+    header.put_u64_le(last_durable_batch);
+    header.put_u64_le(checksum(0, &last_durable_batch.to_le_bytes()));
     header
 }
 
 /// Decodes the number of the last durable batch from the WAL header. Returns `None` if the header is corrupt.
 pub fn decode_header(mut header: &[u8]) -> Option<u64> {
-    let number = header.get_u64_le();
+    let last_durable_batch = header.get_u64_le();
     let found = header.get_u64_le();
-    (found == checksum(0, &number.to_le_bytes())).then_some(number)
+    (found == checksum(0, &last_durable_batch.to_le_bytes())).then_some(last_durable_batch)
 }

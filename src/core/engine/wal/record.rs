@@ -101,7 +101,7 @@ pub fn encoded_len(changes: &BatchChanges) -> usize {
 /// Encodes a batch, appends it to the buffer `record`, and returns its checksum.
 pub fn encode(
     seed: u64,
-    number: u64,
+    batch_number: u64,
     changes: &BatchChanges,
     references: &[(usize, EntryPosition)],
     record: &mut Vec<u8>,
@@ -110,7 +110,7 @@ pub fn encode(
     let mut references = references.iter().peekable();
     record.reserve(encoded_len(changes));
     record.put_u64_le(0);
-    record.put_u64_le(number);
+    record.put_u64_le(batch_number);
     record.put_u32_le(0);
     for (table, rows) in changes {
         record.put_u8(*table as u8);
@@ -123,13 +123,13 @@ pub fn encode(
             record.put_u32_le(value.as_ref().map_or(DELETION_MARKER_LENGTH, |value| value.len() as u32));
             record.put_slice(key);
             let value = value.as_deref().unwrap_or_default();
-            let Some((_, EntryPosition { entry_key: entry, bytes_to_entry_end: bytes_after })) = reference else {
+            let Some((_, EntryPosition { entry_key, bytes_to_entry_end })) = reference else {
                 record.put_slice(value);
                 continue;
             };
             record.put_slice(&value[..INLINE_PREFIX_BYTES]);
-            record.put_slice(entry);
-            record.put_u32_le(*bytes_after);
+            record.put_slice(entry_key);
+            record.put_u32_le(*bytes_to_entry_end);
         }
     }
     let record = &mut record[start..];
@@ -147,12 +147,12 @@ pub fn valid_records(mut bytes: &[u8], mut seed: u64) -> Vec<Record<'_>> {
     while bytes.len() >= RECORD_HEADER_BYTES {
         let mut rest = bytes;
         let found = rest.get_u64_le();
-        let number = rest.get_u64_le();
+        let batch_number = rest.get_u64_le();
         let length = rest.get_u32_le() as usize;
         if length > rest.len() || found != checksum(seed, &bytes[8..RECORD_HEADER_BYTES + length]) {
             break;
         }
-        records.push(Record { batch_number: number, checksum: found, changes: &rest[..length] });
+        records.push(Record { batch_number, checksum: found, changes: &rest[..length] });
         (bytes, seed) = (&rest[length..], found);
     }
     records
@@ -207,10 +207,10 @@ fn take_prefix<'a>(bytes: &mut &'a [u8], length: u32) -> Option<&'a [u8]> {
     Some(taken)
 }
 
-/// Returns the write batch that marks the engine's startup number `start` in the WAL. Its content is unique to that
-/// startup. It changes no data, because it only deletes a row that never exists.
-pub fn startup_marker_batch(start: u64) -> BatchChanges {
-    let key = Key::new(&[STARTUP_MARKER_PREFIX, &start.to_be_bytes()].concat());
+/// Returns the write batch that marks a startup in the WAL, where `start_count` is the number of startups so far. Its
+/// content is unique to that startup. It changes no data, because it only deletes a row that never exists.
+pub fn startup_marker_batch(start_count: u64) -> BatchChanges {
+    let key = Key::new(&[STARTUP_MARKER_PREFIX, &start_count.to_be_bytes()].concat());
     BatchChanges::from([(Table::Meta, TableChanges::from_iter([(key, None)]))])
 }
 

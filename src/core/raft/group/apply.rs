@@ -11,7 +11,7 @@ impl<M: Machine> Group<M> {
         batch: &mut Batch,
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<bool, EngineError> {
-        let mut is_granted = self.apply_queue.begin_cycle();
+        let mut is_takeover_allowed = self.apply_queue.begin_cycle();
         if entries.is_empty() {
             return Ok(false);
         }
@@ -31,14 +31,14 @@ impl<M: Machine> Group<M> {
             // - the store's permission to take over the key range of a merged shard is valid for one attempt only;
             // - so is the retry of an entry that stalled at a corrupt value;
             // - a recovery from quorum loss must apply its whole log in one ready cycle.
-            let must_block = is_granted || stall.is_some() || self.has_left_group;
+            let must_block = is_takeover_allowed || stall.is_some() || self.has_left_group;
             let mode = if must_block { BlockingMode::Blocking } else { self.apply_queue.blocking_mode() };
             let applied = mode.run_in_this_mode(|| {
                 self.discard_corrupt_row(stall.as_deref(), batch)?;
-                self.apply_entry(&entry, std::mem::take(&mut is_granted), batch, out)
+                self.apply_entry(&entry, std::mem::take(&mut is_takeover_allowed), batch, out)
             });
             if let Err(error) = applied {
-                let is_cold = matches!(error, EngineError::NotCached(_));
+                let is_cache_miss = matches!(error, EngineError::NotCached(_));
                 match error {
                     EngineError::NotCached(miss) => self.apply_queue.defer_entry_on_cache_miss(miss),
                     EngineError::CorruptValue(key) => self.apply_queue.stall_on_corrupt_value(key, stall.take()),
@@ -51,7 +51,7 @@ impl<M: Machine> Group<M> {
                 self.machine
                     .as_mut()
                     .expect("only an initialised replica applies entries")
-                    .roll_back(&self.apply_state.machine_metadata, is_cold)?;
+                    .roll_back(&self.apply_state.machine_metadata, is_cache_miss)?;
             } else {
                 stall = None;
                 self.apply_queue.reset_cache_misses();
@@ -75,24 +75,25 @@ impl<M: Machine> Group<M> {
     }
 
     /// Applies one entry. An entry that [takes over](Machine::shard_taken_over_by) another shard's key range, as a
-    /// merge does, is left unapplied unless `is_granted` says that the store has confirmed the range to be free.
+    /// merge does, is left unapplied unless `is_takeover_allowed` says that the store has confirmed the range to be
+    /// free.
     fn apply_entry(
         &mut self,
         entry: &Entry,
-        is_granted: bool,
+        is_takeover_allowed: bool,
         batch: &mut Batch,
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<(), EngineError> {
         let machine = self.machine.as_mut().expect("only an initialised replica applies entries");
-        let is_change = entry.get_entry_type() != EntryType::EntryNormal;
-        let commands: Vec<&[u8]> = match if is_change { &entry.context } else { &entry.data } {
+        let is_conf_change = entry.get_entry_type() != EntryType::EntryNormal;
+        let commands: Vec<&[u8]> = match if is_conf_change { &entry.context } else { &entry.data } {
             empty if empty.is_empty() => Vec::new(),
             bytes => format6::decode(bytes)?,
         };
         if let [command] = commands[..]
-            && let Some(claim) = machine.shard_taken_over_by(command).filter(|_| !is_granted)
+            && let Some(taken_over) = machine.shard_taken_over_by(command).filter(|_| !is_takeover_allowed)
         {
-            self.apply_queue.wait_for_free_range(claim);
+            self.apply_queue.wait_for_free_range(taken_over);
             return Ok(());
         }
         // Leave the proposals registered until the whole entry is applied, because a later command of the entry may
@@ -103,7 +104,7 @@ impl<M: Machine> Group<M> {
         let index = entry.index;
         let _sharing = ZeroCopyGuard::of(&entry.data);
         for (command, bytes) in (0..).zip(commands) {
-            if !is_change {
+            if !is_conf_change {
                 batch.set_source_raft_entry(
                     log_key_array(shard, index),
                     entry.data.as_ptr_range().end.addr() - bytes.as_ptr_range().end.addr(),
@@ -131,7 +132,7 @@ impl<M: Machine> Group<M> {
                 let step = *steps.entry(change.key.clone()).and_modify(|step| *step += 1).or_insert(0);
                 out.trace_events.push(TraceEvent::RowChanged { shard, replica, index, command, step, change });
             }
-            if is_change && M::is_conf_change_accepted(&reply) {
+            if is_conf_change && M::is_conf_change_accepted(&reply) {
                 let conf = change_membership(&mut self.raft, entry)?;
                 self.apply_state.set_conf_state(&conf);
                 if self.raft.state == StateRole::Leader {
@@ -171,7 +172,7 @@ impl<M: Machine> Group<M> {
             rolling_hash: self.apply_state.rolling_hash,
             data_hash: if self.is_observed_by_simulator { machine.data_hash() } else { 0 },
         });
-        if is_change {
+        if is_conf_change {
             self.has_new_follower = true;
             self.peers.on_membership_change(&self.raft.prs().iter().map(|(id, _)| *id).collect(), self.ticks);
         }

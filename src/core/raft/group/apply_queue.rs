@@ -1,6 +1,6 @@
 //! The queue of committed entries that are not applied yet. Entries wait when the ready cycle (one call of
-//! `Group::ready`) has used up its budget for reading rows, or when the next entry
-//! [claims](crate::raft::Machine::shard_taken_over_by) a key range, needs an [uncached row](super::cold), or needs a
+//! `Group::ready`) has used up its budget for reading rows, or when the next entry [takes
+//! over](crate::raft::Machine::shard_taken_over_by) a key range, needs an [uncached row](super::cold), or needs a
 //! [corrupt value](super::stall).
 
 use bytes::Bytes;
@@ -29,7 +29,7 @@ pub(super) struct ApplyQueue {
     has_backlog: bool,
     /// The shard whose key range the next entry would take over, as when it merges a neighbour into this shard. The
     /// entry is not applied until the store confirms that the range is free.
-    shard_awaiting_free_range: Option<Box<Shard>>,
+    shard_to_take_over: Option<Box<Shard>>,
     /// Whether the store has confirmed that the key range which the next entry takes over is free. Valid for the
     /// group's next ready cycle only.
     is_range_takeover_allowed: bool,
@@ -95,7 +95,7 @@ impl ApplyQueue {
             entries: Vec::new(),
             row_read_bytes_left: u64::MAX,
             has_backlog: false,
-            shard_awaiting_free_range: None,
+            shard_to_take_over: None,
             is_range_takeover_allowed: false,
             stall: None,
             defers_entries_on_cache_miss: false,
@@ -125,7 +125,7 @@ impl ApplyQueue {
     /// a value.
     #[inline]
     fn is_next_entry_blocked(&self) -> bool {
-        self.shard_awaiting_free_range.is_some()
+        self.shard_to_take_over.is_some()
             || self.needs_row_prefetch()
             || self.stall.as_ref().is_some_and(|stall| !stall.may_retry_entry)
     }
@@ -140,7 +140,7 @@ impl ApplyQueue {
     /// become free, needs an uncached row, or needs a corrupt value.
     #[inline]
     pub fn has_deferred_entry(&self) -> bool {
-        self.shard_awaiting_free_range.is_some() || self.needs_row_prefetch() || self.stall.is_some()
+        self.shard_to_take_over.is_some() || self.needs_row_prefetch() || self.stall.is_some()
     }
 
     #[inline]
@@ -157,8 +157,8 @@ impl ApplyQueue {
         std::mem::take(&mut self.is_range_takeover_allowed)
     }
 
-    /// Postpones applying the committed `entries` until the next ready cycle. If their size exceeds
-    /// `apply_backlog_bytes`, also marks the queue as having a backlog.
+    /// Postpones applying the committed `entries` until the next ready cycle. If their size exceeds `backlog_bytes`,
+    /// also marks the queue as having a backlog.
     #[cold]
     pub fn defer(&mut self, entries: Vec<Entry>, backlog_bytes: u64) {
         assert!(self.entries.is_empty(), "entries are applied in order");
@@ -175,7 +175,7 @@ impl ApplyQueue {
     /// Drops the first `covered` entries, which a snapshot has replaced, and clears whatever they were waiting for.
     pub fn drop_entries_covered_by_snapshot(&mut self, covered: usize) {
         self.entries.drain(..covered);
-        (self.shard_awaiting_free_range, self.stall, self.row_prefetch) = (None, None, RowPrefetchState::Idle);
+        (self.shard_to_take_over, self.stall, self.row_prefetch) = (None, None, RowPrefetchState::Idle);
     }
 
     /// Returns whether a follower must drop incoming entries, which would otherwise pile up in memory. The leader
@@ -286,16 +286,16 @@ impl ApplyQueue {
 /// Methods for applying a raft entry that takes over the key range of another shard, as a merge does.
 impl ApplyQueue {
     #[inline]
-    pub fn shard_awaiting_free_range(&self) -> Option<&Shard> {
-        self.shard_awaiting_free_range.as_deref()
+    pub fn shard_to_take_over(&self) -> Option<&Shard> {
+        self.shard_to_take_over.as_deref()
     }
 
-    pub fn wait_for_free_range(&mut self, claim: Shard) {
-        self.shard_awaiting_free_range = Some(Box::new(claim));
+    pub fn wait_for_free_range(&mut self, shard: Shard) {
+        self.shard_to_take_over = Some(Box::new(shard));
     }
 
     pub fn allow_range_takeover(&mut self) {
-        self.is_range_takeover_allowed = self.shard_awaiting_free_range.take().is_some();
+        self.is_range_takeover_allowed = self.shard_to_take_over.take().is_some();
     }
 }
 

@@ -82,15 +82,15 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns the highest index up to which the log may be compacted. The log retains some entries before `applied`,
-    /// up to a configured count and a configured size. `windows` is a factor by which both limits are multiplied.
-    pub(super) fn compaction_limit(&self, applied: u64, windows: u64) -> u64 {
+    /// up to a configured count and a configured size. Both limits are multiplied by `retention_factor`.
+    pub(super) fn compaction_limit(&self, applied: u64, retention_factor: u64) -> u64 {
         let GroupConfig { compact_threshold, compact_bytes, .. } = self.config;
         let by_bytes = self
             .raft
             .store()
-            .truncation_index_for(windows * compact_bytes)
-            .min(applied.saturating_sub(windows * RETAINED_ENTRIES_MIN));
-        applied.saturating_sub(windows * compact_threshold).max(by_bytes)
+            .truncation_index_for(retention_factor * compact_bytes)
+            .min(applied.saturating_sub(retention_factor * RETAINED_ENTRIES_MIN));
+        applied.saturating_sub(retention_factor * compact_threshold).max(by_bytes)
     }
 
     /// On a leader: returns the index beyond which the log must not be compacted, because a follower is receiving a

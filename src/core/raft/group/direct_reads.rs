@@ -70,7 +70,7 @@ impl<M: Machine> Group<M> {
         }
         let from = self.apply_state.replica;
         let raft = &self.raft;
-        let round = (self.incarnation, self.pending_reads.start_direct_read_round(self.ticks));
+        let round_id = (self.incarnation, self.pending_reads.start_direct_read_round(self.ticks));
         let recipients = if self.is_leader() { &self.apply_state.voters[..] } else { &[raft.leader_id] };
         let peers =
             recipients.iter().filter(|to| **to != from.0).filter_map(|to| self.machine.as_ref()?.peer(ReplicaId(*to)));
@@ -82,13 +82,13 @@ impl<M: Machine> Group<M> {
                     from,
                     to,
                     term: raft.term,
-                    round_id: round,
+                    round_id,
                     kind: LeadershipCheckKind::Request,
                 },
             );
         }
         if self.is_leader() {
-            self.record_term_confirmation(round.1, from);
+            self.record_term_confirmation(round_id.1, from);
         }
     }
 
@@ -102,14 +102,14 @@ impl<M: Machine> Group<M> {
         planted!(ConfirmReadsInAnyTerm, let has_term = has_term || !self.is_leader());
         let is_quorum = self.forms_quorum_with(&[request.from]);
         planted!(AssumeLeaderAndFollowerAreQuorum, let is_quorum = true);
-        let step = match self.read_index() {
+        let kind = match self.read_index() {
             _ if !has_term || self.has_left_group => LeadershipCheckKind::Refuse,
             Some(index) if is_quorum => LeadershipCheckKind::ReadIndex { index, time: time() },
             _ if self.is_leader() => LeadershipCheckKind::Refuse,
             _ => LeadershipCheckKind::TermConfirmed,
         };
         probe!(Raft, !has_term, "a question for a read meets a replica of another term");
-        LeadershipCheckMessage { from: request.to, to: request.from, kind: step, ..*request }
+        LeadershipCheckMessage { from: request.to, to: request.from, kind, ..*request }
     }
 
     /// Handles the response to a read confirmation request. If the response carries the shard's current time according
@@ -119,51 +119,51 @@ impl<M: Machine> Group<M> {
         response: &LeadershipCheckMessage,
         mut on_time: impl FnMut(Token, u64),
     ) {
-        let number = response.round_id.1;
-        planted!(ConfirmLaterReads, let number = self.pending_reads.last_confirmation_round);
+        let round_number = response.round_id.1;
+        planted!(ConfirmLaterReads, let round_number = self.pending_reads.last_confirmation_round);
         let is_own = response.round_id.0 == self.incarnation && response.term == self.raft.term;
-        let Some(round) = self.pending_reads.direct_read_round_mut(number).filter(|_| is_own) else { return };
+        let Some(round) = self.pending_reads.direct_read_round_mut(round_number).filter(|_| is_own) else { return };
         match response.kind {
             LeadershipCheckKind::TermConfirmed if self.raft.state == StateRole::Leader => {
-                self.record_term_confirmation(number, response.from)
+                self.record_term_confirmation(round_number, response.from)
             }
             LeadershipCheckKind::ReadIndex { index, time } if response.from.0 == self.raft.leader_id => {
                 round.tokens.iter().filter(|_| time > 0).for_each(|token| on_time(*token, time));
                 self.raft.advance_commit_to_read_index(response.from.0, index);
-                self.confirm_direct_read_round(number, index);
+                self.confirm_direct_read_round(round_number, index);
             }
             _ => {
                 probe!(Raft, "a read takes raft's way, since its question is refused");
-                self.pending_reads.fall_back_to_read_index(|other| other.round_number == number);
+                self.pending_reads.fall_back_to_read_index(|other| other.round_number == round_number);
                 self.wake();
             }
         }
     }
 
-    /// On a leader: records that `voter` confirmed the term in round `number`, and completes the round once a quorum
-    /// has.
-    fn record_term_confirmation(&mut self, number: u64, voter: ReplicaId) {
-        let Some(round) = self.pending_reads.direct_read_round_mut(number) else { return };
+    /// On a leader: records that `voter` confirmed the term in round `round_number`, and completes the round once a
+    /// quorum has.
+    fn record_term_confirmation(&mut self, round_number: u64, voter: ReplicaId) {
+        let Some(round) = self.pending_reads.direct_read_round_mut(round_number) else { return };
         round.confirmed_by.push(voter);
-        let agreed = round.confirmed_by.clone();
+        let confirmed_by = round.confirmed_by.clone();
         match self.read_index() {
-            Some(index) if self.forms_quorum_with(&agreed) => self.confirm_direct_read_round(number, index),
+            Some(index) if self.forms_quorum_with(&confirmed_by) => self.confirm_direct_read_round(round_number, index),
             Some(_) => {}
             None => {
-                self.pending_reads.fall_back_to_read_index(|other| other.round_number == number);
+                self.pending_reads.fall_back_to_read_index(|other| other.round_number == round_number);
                 self.wake();
             }
         }
     }
 
-    fn confirm_direct_read_round(&mut self, number: u64, index: u64) {
+    fn confirm_direct_read_round(&mut self, round_number: u64, index: u64) {
         probe!(Raft, self.is_quiesced(), "a read is confirmed in a quiet group");
         if index > self.raft.raft_log.committed {
             // This replica has not committed up to the read index yet. Make sure that the raft group ticks even if it
             // was quiesced, so that the reads time out if the missing entries never arrive.
             self.resume_ticking();
         }
-        self.pending_reads.confirm_direct_read_round(number, index, self.now());
+        self.pending_reads.confirm_direct_read_round(round_number, index, self.now());
     }
 
     /// Times out the read confirmation requests to other stores that got no response. Their reads fall back to a

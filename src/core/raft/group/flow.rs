@@ -57,14 +57,14 @@ impl<M: Machine> Group<M> {
     /// Returns `None` if flow control allows sending nothing more to any of them.
     pub(super) fn log_fetch_budget_bytes(&self, from: u64) -> Option<u64> {
         planted!(SendAllAppends, return Some(u64::MAX));
-        let credit = |(id, progress): (&u64, &Progress)| match progress.state {
+        let budget = |(id, progress): (&u64, &Progress)| match progress.state {
             ProgressState::Replicate => self.send_budget_bytes(*id, progress, from - 1),
             _ => Some(0),
         };
         let waiting = self.raft.prs().iter().filter(|(_, progress)| progress.next_idx == from);
         // If no follower is waiting for the entry at `from` any longer, return a byte limit of zero rather than `None`.
         // raft-rs will then make a new request for the log entries that the followers need now.
-        waiting.map(credit).max().unwrap_or(Some(0))
+        waiting.map(budget).max().unwrap_or(Some(0))
     }
 
     /// Applies flow control to an outgoing append, and may strip its entries. Returns `None` if the append must be
@@ -129,10 +129,11 @@ impl<M: Machine> Group<M> {
             let Some(peer) = machine.peer(ReplicaId(*id)) else { continue };
             let flow = self.peers.flow_control_mut(*id);
             let offset = log.entry_end_byte_offset(progress.matched);
-            let has_gained =
+            let has_progressed =
                 flow.last_match_index_and_offset.0 > 0 && progress.matched > flow.last_match_index_and_offset.0;
-            let acknowledged = if has_gained { offset.saturating_sub(flow.last_match_index_and_offset.1) } else { 0 };
-            flow.last_progress_tick = has_gained.then_some(self.ticks).or(flow.last_progress_tick);
+            let acknowledged =
+                if has_progressed { offset.saturating_sub(flow.last_match_index_and_offset.1) } else { 0 };
+            flow.last_progress_tick = has_progressed.then_some(self.ticks).or(flow.last_progress_tick);
             flow.last_match_index_and_offset = (progress.matched, offset);
             flow.send_window_share_bytes =
                 windows.allot_follower_send_window(peer.store, acknowledged, progress.matched < log.last_entry_index());
@@ -143,8 +144,8 @@ impl<M: Machine> Group<M> {
     pub(super) fn is_catching_up(&self, id: u64, progress: &Progress) -> bool {
         let log = self.raft.store();
         let timeout_ticks = CATCH_UP_ELECTION_TIMEOUTS * self.config.election_ticks as u64;
-        let gained_at = self.peers.flow_control(id).and_then(|flow| flow.last_progress_tick);
-        gained_at.is_some_and(|tick| self.ticks < tick + timeout_ticks)
+        let last_progress_tick = self.peers.flow_control(id).and_then(|flow| flow.last_progress_tick);
+        last_progress_tick.is_some_and(|tick| self.ticks < tick + timeout_ticks)
             && progress.matched >= log.truncated_index()
             && log.bytes() <= CATCH_UP_LOG_RETENTION_FACTOR * self.config.compact_bytes
     }

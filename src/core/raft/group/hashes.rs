@@ -18,7 +18,7 @@ impl RecentHashes {
     /// [`STATE_HASH_INDEX_INTERVALS`].
     #[inline]
     pub fn record(&mut self, index: u64, hash: impl FnOnce() -> u64) {
-        let kept = STATE_HASH_INDEX_INTERVALS.iter().take_while(|stride| index.is_multiple_of(**stride)).count();
+        let kept = STATE_HASH_INDEX_INTERVALS.iter().take_while(|interval| index.is_multiple_of(**interval)).count();
         if kept > 0 {
             self.0[..kept].fill((index, hash()));
         }

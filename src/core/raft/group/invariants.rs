@@ -13,21 +13,21 @@ impl<M: Machine> Group<M> {
     /// Asserts that the apply state, the log and raft-rs agree on the applied, committed and truncated indexes.
     fn assert_log_invariants(&self) {
         let shard = self.shard;
-        let row = &self.apply_state;
+        let apply_state = &self.apply_state;
         let log = self.raft.store();
         let raft = &self.raft;
         let committed = raft.raft_log.committed;
         let last = raft.raft_log.last_index();
-        let applied = row.applied;
+        let applied = apply_state.applied;
         assert!(
             applied <= committed && committed <= last,
             "{shard}: indexes out of order: applied {applied}, committed {committed}, last {last}"
         );
         assert_eq!(raft.raft_log.applied, applied, "{shard}: applied index differs from that of raft-rs");
-        let truncated = raft::Storage::term(log, row.truncated_index).ok();
+        let truncated = raft::Storage::term(log, apply_state.truncated_index).ok();
         assert_eq!(
             (log.truncated_index(), truncated),
-            (row.truncated_index, Some(row.truncated_term)),
+            (apply_state.truncated_index, Some(apply_state.truncated_term)),
             "{shard}: truncated index or term differs between the log and the apply state"
         );
         assert!(log.term_and_vote().0 <= raft.term, "{shard}: the term on disk is later than {}", raft.term);
@@ -37,19 +37,22 @@ impl<M: Machine> Group<M> {
     fn assert_member_invariants(&self) {
         let Some(machine) = &self.machine else { return };
         let shard = self.shard;
-        let row = &self.apply_state;
+        let apply_state = &self.apply_state;
         let has = |id: &u64, role| machine.peer(ReplicaId(*id)).is_some_and(|peer| peer.role == role);
         assert!(
-            row.voters.iter().all(|id| has(id, PeerRole::Voter)),
+            apply_state.voters.iter().all(|id| has(id, PeerRole::Voter)),
             "{shard}: the descriptor does not match the voters {:?}",
-            row.voters
+            apply_state.voters
         );
         assert!(
-            row.learners.iter().all(|id| has(id, PeerRole::Learner)),
+            apply_state.learners.iter().all(|id| has(id, PeerRole::Learner)),
             "{shard}: the descriptor does not match the learners {:?}",
-            row.learners
+            apply_state.learners
         );
-        assert!(!self.is_leader() || row.voters.contains(&row.replica.0), "{shard}: the leader is not a voter");
+        assert!(
+            !self.is_leader() || apply_state.voters.contains(&apply_state.replica.0),
+            "{shard}: the leader is not a voter"
+        );
     }
 
     /// Asserts that proposals are pending only on a leader and only for unapplied entries, and that reads are pending

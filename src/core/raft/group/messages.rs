@@ -177,13 +177,13 @@ impl<M: Machine> Group<M> {
         for mut message in messages {
             match message.get_msg_type() {
                 MessageType::MsgAppend => {
-                    let Some(bulk) = self.throttle_append(&mut message) else { continue };
+                    let Some(uses_bulk_channel) = self.throttle_append(&mut message) else { continue };
                     // Send the follower the highest log index that all replicas have. It goes into `reject_hint`, a
                     // field that raft-rs does not use in appends.
                     message.reject_hint = self.fully_replicated_index();
                     to.extend(
                         self.to_outgoing(&message)
-                            .map(|outgoing| OutgoingRaftMessage { uses_bulk_channel: bulk, ..outgoing }),
+                            .map(|outgoing| OutgoingRaftMessage { uses_bulk_channel, ..outgoing }),
                     );
                     continue;
                 }
@@ -226,7 +226,7 @@ impl<M: Machine> Group<M> {
         // Include the shard's key range if the receiving store may not have a replica yet. That store creates the
         // replica only if the range is not in use there.
         let may_create = is_snapshot || self.has_acknowledged_nothing(ReplicaId(message.to)) || is_vote_request(kind);
-        let bulk = bytes.len() > BULK_MESSAGE_THRESHOLD_BYTES.get() || is_snapshot;
+        let uses_bulk_channel = bytes.len() > BULK_MESSAGE_THRESHOLD_BYTES.get() || is_snapshot;
         let machine = self.machine.as_ref();
         let epoch = machine.map_or(Epoch::NONE, M::epoch);
         let range = machine.filter(|_| may_create).and_then(M::range).cloned();
@@ -243,7 +243,7 @@ impl<M: Machine> Group<M> {
             _ => None,
         };
         let message = RaftMessage { shard: self.shard, from, to, epoch, range, quiesce_index, message: bytes.into() };
-        Some(OutgoingRaftMessage { message, uses_bulk_channel: bulk, is_snapshot })
+        Some(OutgoingRaftMessage { message, uses_bulk_channel, is_snapshot })
     }
 
     /// On a leader: returns whether `replica` has not acknowledged any entry yet.

@@ -92,7 +92,7 @@ pub struct OutgoingRaftMessage {
 
 /// The output of one ready cycle of a group, that is, one call of [`Group::ready`].
 ///
-/// `send_before_commit`, `reads` and `refused_reads` may be handled before the batch is committed, and so may
+/// `send_before_commit`, `ready_reads` and `refused_reads` may be handled before the batch is committed, and so may
 /// `outcomes` if there are no events. Everything else must wait for the commit, which is durable unless the batch
 /// [skips its sync](Batch::skip_sync).
 #[derive(Debug)]
@@ -246,10 +246,10 @@ impl<M: Machine> Group<M> {
         Log::write_initial_state(shard, batch)
     }
 
-    /// Writes the state of an empty replica that waits for a snapshot. `first_conf_ver` is the `conf_ver` of the leader
-    /// or candidate whose message created the replica.
-    pub fn write_uninitialised(shard: ShardId, replica: ReplicaId, first_conf_ver: u64, batch: &mut Batch) {
-        ApplyState::uninitialised(replica, first_conf_ver).write(shard, batch);
+    /// Writes the state of an empty replica that waits for a snapshot. `conf_ver_at_creation` is the `conf_ver` of the
+    /// leader or candidate whose message created the replica.
+    pub fn write_uninitialised(shard: ShardId, replica: ReplicaId, conf_ver_at_creation: u64, batch: &mut Batch) {
+        ApplyState::uninitialised(replica, conf_ver_at_creation).write(shard, batch);
     }
 
     /// Deletes the replica's log, hard state and apply state. The store deletes the state machine's data.
@@ -289,11 +289,11 @@ impl<M: Machine> Group<M> {
     /// Returns the newest membership version (`conf_ver`) known to include this replica. Only a newer membership that
     /// excludes the replica may remove it.
     pub fn conf_ver(&self) -> u64 {
-        let first = self.apply_state.conf_ver_at_creation;
-        let Some(machine) = &self.machine else { return first };
+        let at_creation = self.apply_state.conf_ver_at_creation;
+        let Some(machine) = &self.machine else { return at_creation };
         // Applying the replica's own removal has incremented `conf_ver`. In that case subtract one, to get the last
         // `conf_ver` in which the replica was a member.
-        machine.epoch().conf_ver.saturating_sub(u64::from(!self.apply_state.is_member())).max(first)
+        machine.epoch().conf_ver.saturating_sub(u64::from(!self.apply_state.is_member())).max(at_creation)
     }
 
     /// Returns the number of pending proposals and reads.
@@ -398,8 +398,8 @@ impl<M: Machine> Group<M> {
     }
 
     /// Sets whether the simulator observes this group. If not, trace events omit the details that only its checks need.
-    pub(crate) fn set_observed_by_simulator(&mut self, has_observer: bool) {
-        self.is_observed_by_simulator = has_observer;
+    pub(crate) fn set_observed_by_simulator(&mut self, is_observed: bool) {
+        self.is_observed_by_simulator = is_observed;
     }
 
     /// Returns the state machine mutably. The caller may use this only to take out local data that is not replicated,
@@ -408,12 +408,12 @@ impl<M: Machine> Group<M> {
         self.machine.as_mut()
     }
 
-    /// Returns the shard whose key range the next committed entry would take over, as in a merge. The replica applies
-    /// nothing until the store calls [`Self::allow_range_takeover`].
+    /// If the next committed entry waits for a key range to become free, as a merge does, returns the shard whose range
+    /// the entry takes over. The replica applies nothing until the store calls [`Self::allow_range_takeover`].
     pub(crate) fn shard_awaiting_free_range(&self) -> Option<&Shard> {
         // Ignore a waiting merge entry if raft-rs has just accepted a snapshot. The snapshot covers that entry, and the
         // snapshot's rows already occupy the merged key range.
-        self.apply_queue.shard_awaiting_free_range().filter(|_| self.raft.snap().is_none())
+        self.apply_queue.shard_to_take_over().filter(|_| self.raft.snap().is_none())
     }
 
     /// Allows the next call of [`Self::ready`] to apply the entry that takes over the key range of
@@ -488,8 +488,8 @@ impl<M: Machine> Group<M> {
     }
 
     /// Advances the group's timers. `ticks` is the store's tick counter, which is needed because a quiesced group
-    /// misses ticks. `lost` contains the stores that have stopped responding.
-    pub fn tick(&mut self, now: Instant, ticks: u64, lost: &BTreeSet<StoreId>) {
+    /// misses ticks. `lost_stores` contains the stores that have stopped responding.
+    pub fn tick(&mut self, now: Instant, ticks: u64, lost_stores: &BTreeSet<StoreId>) {
         self.ticks = ticks;
         if self.now.replace(now).is_none() {
             self.pending_reads.reset_timers(now);
@@ -508,7 +508,7 @@ impl<M: Machine> Group<M> {
         self.resend_timeout_now();
         self.start_pending_transfer();
         self.handle_role_change();
-        self.maybe_quiesce(lost);
+        self.maybe_quiesce(lost_stores);
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! | field | on a role or term change | on the peer's removal |
 //! |---|---|---|
-//! | `flow`, `heartbeat_round_trip` | cleared | cleared |
+//! | `flow_control`, `heartbeat_round_trip` | cleared | cleared |
 //! | `last_message_tick`, `contact_resumed_tick`, `retain_log_until` | | cleared |
 //! | `is_unreachable`, `was_absent_when_quiesced`, `snapshot_idle_ticks` | | |
 //!
@@ -74,15 +74,9 @@ impl Peers {
     /// Updates the peers after a membership change at tick `now`. New members count as just heard from.
     pub fn on_membership_change(&mut self, members: &BTreeSet<u64>, now: u64) {
         for (_, removed) in self.0.iter_mut().filter(|(id, _)| !members.contains(id)) {
-            let PeerState {
-                is_unreachable, was_absent_when_quiesced: was_lost_at_quiesce, snapshot_idle_ticks, ..
-            } = *removed;
-            *removed = PeerState {
-                is_unreachable,
-                was_absent_when_quiesced: was_lost_at_quiesce,
-                snapshot_idle_ticks,
-                ..PeerState::default()
-            };
+            let PeerState { is_unreachable, was_absent_when_quiesced, snapshot_idle_ticks, .. } = *removed;
+            *removed =
+                PeerState { is_unreachable, was_absent_when_quiesced, snapshot_idle_ticks, ..PeerState::default() };
         }
         self.0.retain(|(_, peer)| *peer != PeerState::default());
         for id in members {
@@ -152,8 +146,8 @@ impl Peers {
         self.get(id)?.heartbeat_round_trip
     }
 
-    pub fn set_heartbeat_round_trip(&mut self, id: u64, took: Duration) {
-        self.get_or_insert(id).heartbeat_round_trip = Some(took);
+    pub fn set_heartbeat_round_trip(&mut self, id: u64, round_trip: Duration) {
+        self.get_or_insert(id).heartbeat_round_trip = Some(round_trip);
     }
 
     pub fn clear_heartbeat_round_trips(&mut self) {

@@ -84,13 +84,16 @@ impl<M: Machine> Group<M> {
     }
 
     /// Quiesces a leader that has been idle for long enough, and announces this in a final heartbeat.
-    pub(super) fn maybe_quiesce(&mut self, lost: &BTreeSet<StoreId>) {
+    pub(super) fn maybe_quiesce(&mut self, lost_stores: &BTreeSet<StoreId>) {
         let after = self.config.quiesce_after_ticks;
-        if after == 0 || !self.is_leader() || self.ticks - self.quiescence.idle_since < after || !self.can_quiesce(lost)
+        if after == 0
+            || !self.is_leader()
+            || self.ticks - self.quiescence.idle_since < after
+            || !self.can_quiesce(lost_stores)
         {
             return;
         }
-        let absent = self.replicas_on(lost);
+        let absent = self.replicas_on(lost_stores);
         planted!(StayUnreachableWhenQuiesced, let absent = {
             let members = self.raft.prs().iter().map(|(id, _)| *id);
             members.filter(|id| self.peers.was_absent_when_quiesced(*id)).chain(absent).collect()
@@ -104,10 +107,10 @@ impl<M: Machine> Group<M> {
         self.raft.ping();
     }
 
-    /// Returns whether nothing is pending and every replica has the whole log. Replicas on `lost` stores are exempt,
+    /// Returns whether nothing is pending and every replica has the whole log. Replicas on `lost_stores` are exempt,
     /// because the group wakes when such a store returns. A learner that has acknowledged nothing is not exempt: it may
     /// not exist yet, so its store would not wake the group.
-    fn can_quiesce(&self, lost: &BTreeSet<StoreId>) -> bool {
+    fn can_quiesce(&self, lost_stores: &BTreeSet<StoreId>) -> bool {
         let raft = &self.raft;
         let last = raft.raft_log.last_index();
         let is_done =
@@ -119,7 +122,7 @@ impl<M: Machine> Group<M> {
         if !is_done || !is_idle || !is_member || !self.unfilled_snapshot_messages.is_empty() {
             return false;
         }
-        let absent = self.replicas_on(lost);
+        let absent = self.replicas_on(lost_stores);
         let mut complete = 1;
         let mut voters = 1;
         for (id, progress) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {

@@ -267,8 +267,8 @@ impl<M: Machine> Group<M> {
         })
     }
 
-    /// Packs the queued commands into entries of at most `batch_bytes_max` bytes, or of one larger command. A command
-    /// that may copy a large row into memory is the last one in its entry, so that applying can pause after it.
+    /// Packs the queued commands into entries of at most `proposal_batch_bytes_max` bytes, or of one larger command. A
+    /// command that may copy a large row into memory is the last one in its entry, so that applying can pause after it.
     fn flush_proposals(&mut self) {
         let mut queued = std::mem::take(&mut self.proposals.awaiting_append).into_iter().peekable();
         while queued.peek().is_some() {
@@ -312,8 +312,8 @@ impl<M: Machine> Group<M> {
         for request in self.raft.mut_store().take_fetch_requests() {
             // Skip a follower whose flow control window is full. When it next acknowledges an append, raft-rs requests
             // the entries again.
-            let Some(credit) = self.log_fetch_budget_bytes(request.first_index) else { continue };
-            let bytes_max = self.log_read_bytes_max.min(credit);
+            let Some(budget) = self.log_fetch_budget_bytes(request.first_index) else { continue };
+            let bytes_max = self.log_read_bytes_max.min(budget);
             let mode = self.take_log_read_blocking_mode();
             match mode.run_in_this_mode(|| self.raft.mut_store().read(&request, bytes_max, view)) {
                 Ok(()) => self.raft.on_entries_fetched(request.context),
@@ -334,9 +334,9 @@ impl<M: Machine> Group<M> {
     pub(crate) fn on_batch_written_unsynced(&mut self) -> Option<(u64, u64)> {
         let last = self.last_log_position();
         let leads = self.is_leader();
-        let has_staged = self.pending_ready.is_some() && self.raft.raft_log.persisted != last.1;
-        planted!(CountOwnBeforeSync, let has_staged = has_staged && !leads);
-        if !has_staged {
+        let has_unsynced_entries = self.pending_ready.is_some() && self.raft.raft_log.persisted != last.1;
+        planted!(CountOwnBeforeSync, let has_unsynced_entries = has_unsynced_entries && !leads);
+        if !has_unsynced_entries {
             return None;
         }
         self.raft.allow_applying_unsynced();
@@ -378,8 +378,8 @@ impl<M: Machine> Group<M> {
         messages
     }
 
-    /// Returns whether this leader's messages would reveal a committed membership change that is not durable locally
-    /// yet. Such messages must wait for the sync.
+    /// Returns whether this replica is the leader and has committed a membership change that it has not applied yet.
+    /// The change is then not durable locally, so messages that would reveal it must wait for the sync.
     ///
     /// For example, one of two replicas is removed, learns of it, and is destroyed. If the leader then restarted
     /// without the change, it would need the destroyed replica's vote and could never be elected again.

@@ -113,11 +113,13 @@ impl<M: Machine> Group<M> {
         if placeholders.is_empty() || !self.is_leader() {
             return Ok(());
         }
-        let row = ApplyState::read(view, self.shard)?.filter(|row| row.is_initialised());
-        let row =
-            row.ok_or_else(|| EngineError::CorruptRow(format!("{}: the leader has no apply state", self.shard)))?;
-        let snapshot =
-            build_raft_snapshot(&row, encode(&(row.rolling_hash, M::snapshot(&row.machine_metadata, view)?)));
+        let apply_state = ApplyState::read(view, self.shard)?.filter(|state| state.is_initialised());
+        let apply_state = apply_state
+            .ok_or_else(|| EngineError::CorruptRow(format!("{}: the leader has no apply state", self.shard)))?;
+        let snapshot = build_raft_snapshot(
+            &apply_state,
+            encode(&(apply_state.rolling_hash, M::snapshot(&apply_state.machine_metadata, view)?)),
+        );
         for mut message in placeholders.into_iter().filter(|message| message.term == self.raft.term) {
             message.set_snapshot(snapshot.clone());
             self.peers.begin_snapshot(message.to);
@@ -175,15 +177,15 @@ impl<M: Machine> Group<M> {
     }
 }
 
-/// Builds a raft snapshot from the apply state `row` and the state machine's payload `data`.
-fn build_raft_snapshot(row: &ApplyState, data: Vec<u8>) -> Snapshot {
+/// Builds a raft snapshot from `apply_state` and the state machine's payload `data`.
+fn build_raft_snapshot(apply_state: &ApplyState, data: Vec<u8>) -> Snapshot {
     let metadata = SnapshotMetadata {
-        index: row.applied,
-        term: row.applied_term,
-        conf_state: protobuf::SingularPtrField::some(row.conf_state()),
+        index: apply_state.applied,
+        term: apply_state.applied_term,
+        conf_state: protobuf::SingularPtrField::some(apply_state.conf_state()),
         ..Default::default()
     };
-    planted!(SnapshotIndex, let metadata = SnapshotMetadata { index: row.applied - 1, ..metadata });
+    planted!(SnapshotIndex, let metadata = SnapshotMetadata { index: apply_state.applied - 1, ..metadata });
     let mut snapshot = Snapshot { data: data.into(), ..Default::default() };
     snapshot.set_metadata(metadata);
     snapshot

@@ -7,11 +7,10 @@
 
 use super::*;
 
-/// The log size in bytes above which a witness (a replica that avoids a corrupt page by not applying entries) tries to
-/// apply after all, because unapplied entries stay in memory.
+/// The log size in bytes above which a witness tries to apply after all, because unapplied entries stay in memory.
 const WITNESS_LOG_BYTES_MAX: u64 = 256 << 20;
-/// The factor by which a witness (a replica that does not apply entries) slows its election timer. Other replicas
-/// should win, because a leader has to apply entries.
+/// The factor by which a witness slows its election timer. Other replicas should win, because a leader has to apply
+/// entries.
 const WITNESS_ELECTION_TIMEOUT_FACTOR: u64 = 4;
 
 impl<M: Machine> Group<M> {
@@ -21,7 +20,7 @@ impl<M: Machine> Group<M> {
         self.is_witness = true;
     }
 
-    /// Returns whether this replica is a witness: it votes and appends entries, but must leave them unapplied, because
+    /// Returns whether this replica is a witness that must leave its committed entries unapplied for now, because
     /// applying them could hit a corrupt page. A witness still takes the risk of applying entries in three cases:
     /// - during a recovery from quorum loss;
     /// - once its log has grown too large;
@@ -34,9 +33,8 @@ impl<M: Machine> Group<M> {
         self.is_witness && !must_try() && self.raft.store().bytes() <= WITNESS_LOG_BYTES_MAX
     }
 
-    /// Returns whether this replica skips the tick because it is a witness (it does not apply entries), so that other
-    /// replicas campaign first. Its election timer runs normally for one election timeout, after which it may grant
-    /// votes, and slowly from then on.
+    /// Returns whether this replica skips the tick because it is a witness, so that other replicas campaign first. Its
+    /// election timer runs normally for one election timeout, after which it may grant votes, and slowly from then on.
     pub(super) fn witness_skips_tick(&self) -> bool {
         let is_due = || !self.is_leader() && self.raft.election_elapsed >= self.config.election_ticks;
         self.is_witness && is_due() && !self.ticks.is_multiple_of(WITNESS_ELECTION_TIMEOUT_FACTOR)

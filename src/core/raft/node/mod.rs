@@ -47,12 +47,12 @@ impl Deref for Node {
 }
 
 impl Node {
-    pub fn open(config: &GroupConfig, row: &ApplyState, log: Log, may_be_restored: bool) -> raft::Result<Node> {
+    pub fn open(config: &GroupConfig, apply_state: &ApplyState, log: Log, may_be_restored: bool) -> raft::Result<Node> {
         let config = raft::Config {
-            id: row.replica.0,
+            id: apply_state.replica.0,
             election_tick: config.election_ticks,
             heartbeat_tick: config.heartbeat_ticks,
-            applied: row.applied,
+            applied: apply_state.applied,
             max_size_per_msg: config.max_size_per_msg,
             max_inflight_msgs: config.max_inflight_msgs,
             check_quorum: true,
