@@ -53,28 +53,28 @@ impl BatchedRequest {
     /// Encodes a request that [can be batched](Self::is_batchable). Its query parameter and headers become JSON fields
     /// of the same names.
     pub fn new(request: &Request<'_>) -> BatchedRequest {
-        let mut line = Vec::with_capacity(request.body.len() + 256);
-        line.extend_from_slice(match request.method {
+        let mut json_line = Vec::with_capacity(request.body.len() + 256);
+        json_line.extend_from_slice(match request.method {
             "GET" => br#"{"op":"get""#,
             "PUT" => br#"{"op":"set""#,
             "DELETE" => br#"{"op":"delete""#,
             other => unreachable!("unexpected method {other} in a key request"),
         });
-        append_field(&mut line, "key", request.key.expect("a batchable request has a key"));
+        append_field(&mut json_line, "key", request.key.expect("a batchable request has a key"));
         if request.method == "PUT" {
-            append_field(&mut line, "value", request.body);
+            append_field(&mut json_line, "value", request.body);
         }
         let parameter = request.path.split_once('?').and_then(|(_, query)| query.split_once('='));
-        let mut wants_hint = false;
+        let mut wants_route_hint = false;
         for (name, value) in request.headers.iter().copied().chain(parameter) {
             if name == WANT_ROUTE_HINT {
-                wants_hint = true;
+                wants_route_hint = true;
             } else {
-                append_field(&mut line, name, value.as_bytes());
+                append_field(&mut json_line, name, value.as_bytes());
             }
         }
-        line.extend_from_slice(b"}\n");
-        BatchedRequest { json_line: line, wants_route_hint: wants_hint }
+        json_line.extend_from_slice(b"}\n");
+        BatchedRequest { json_line, wants_route_hint }
     }
 }
 
@@ -121,8 +121,8 @@ pub(super) struct QueuedRequestHandle<'a> {
 }
 
 impl BatchQueue {
-    /// Queues `part`, a single request, to be sent in a batch. If the returned flag is `true`, no sender task is
-    /// pending, and the caller must spawn one that [takes](Self::take_next_batch) the queued requests and sends them.
+    /// Queues one request to be sent in a batch. If the returned flag is `true`, no sender task is pending, and the
+    /// caller must spawn one that [takes](Self::take_next_batch) the queued requests and sends them.
     pub fn push(&self, part: BatchedRequest, timeout: Duration) -> (QueuedRequestHandle<'_>, bool) {
         let (caller, outcome) = oneshot::channel();
         let mut state = self.state();

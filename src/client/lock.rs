@@ -166,15 +166,15 @@ impl<E: Env> Client<E> {
     /// Makes one attempt to acquire the lock. The attempt runs in its own task, which releases the lock if this future
     /// has been dropped in the meantime.
     async fn attempt_lock(&self, key: &[u8], label: Option<&[u8]>, ttl: Duration) -> Result<Option<Lock>, Failure> {
-        let mut holder = random_name(&mut self.nodes.env.rng()).into_bytes();
+        let mut holder_value = random_name(&mut self.nodes.env.rng()).into_bytes();
         if let Some(label) = label {
-            holder.extend([b" ", label].concat());
+            holder_value.extend([b" ", label].concat());
         }
         let valid_until = Arc::new(Mutex::new(Instant::default()));
         let task = LockTask {
             client: self.clone(),
             key: Bytes::copy_from_slice(key),
-            holder_value: holder.into(),
+            holder_value: holder_value.into(),
             ttl,
             valid_until,
         };

@@ -76,11 +76,11 @@ struct NodeClientState {
     /// Until this time, the client sends each request to this node on its own, instead of combining requests into
     /// batches.
     batching_disabled_until: Instant,
-    /// The name that the node reported in its latest route hint, and the time of that response.
+    /// The opaque name by which the node identified itself in its latest route hint, and the time of that response.
     reported_node_id: Option<(NodeIdHash, Instant)>,
 }
 
-/// A node's priority for new requests. Nodes with a lower rank are tried first.
+/// A node's priority for new requests. Nodes are tried in ascending order of this value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum NodePriority {
     Serving,
@@ -102,7 +102,8 @@ impl NodeClient {
         }
     }
 
-    /// Returns the name that the node reported in its latest route hint, and the time of that response.
+    /// Returns the opaque name by which the node identified itself in its latest route hint, and the time of that
+    /// response.
     pub fn reported_node_id(&self) -> Option<(NodeIdHash, Instant)> {
         self.state().reported_node_id
     }

@@ -135,8 +135,8 @@ impl NodePool {
     pub fn in_priority_order(&self) -> Vec<&Arc<NodeClient>> {
         let now = self.env.now();
         let mut ranked: Vec<_> = self.all.iter().map(|node| (node.node_priority(now), node)).collect();
-        ranked.sort_by_key(|(rank, _)| *rank);
-        for (_, node) in ranked.iter().skip(1).filter(|(rank, _)| *rank != NodePriority::Serving) {
+        ranked.sort_by_key(|(priority, _)| *priority);
+        for (_, node) in ranked.iter().skip(1).filter(|(priority, _)| *priority != NodePriority::Serving) {
             self.check_readiness(node, now);
         }
         ranked.into_iter().map(|(_, node)| node).collect()

@@ -69,10 +69,15 @@ struct InFlightWrite<'a> {
 }
 
 impl InFlightWrite<'_> {
-    async fn send(&self, nodes: &NodePool, request: Request<'_>, key: &str) -> Result<Answer, RequestError> {
+    async fn send(
+        &self,
+        nodes: &NodePool,
+        request: Request<'_>,
+        idempotency_key: &str,
+    ) -> Result<Answer, RequestError> {
         let mut headers = request.headers.to_vec();
         // Send an idempotency key as well as the session, in case a proxy drops the unfamiliar `Client-Session` header.
-        headers.push(("idempotency-key", key));
+        headers.push(("idempotency-key", idempotency_key));
         if let Some(lease) = &self.lease {
             headers.push(("client-session", &lease.session_header_value));
         }
@@ -105,7 +110,7 @@ impl RetryPolicy {
         request: Request<'_>,
         classify: impl Fn(Result<Answer, RequestError>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let key = random_name(&mut self.rng());
+        let idempotency_key = random_name(&mut self.rng());
         let in_flight = tokio::sync::Mutex::new(InFlightWrite::default());
         let try_once = || async {
             let mut in_flight = in_flight.lock().await;
@@ -113,7 +118,7 @@ impl RetryPolicy {
                 self.sessions.cluster_version(nodes).await?;
                 in_flight.lease = Some(self.sessions.lease(nodes.env.unix_time(), 0));
             }
-            let mut response = in_flight.send(nodes, request, &key).await;
+            let mut response = in_flight.send(nodes, request, &idempotency_key).await;
             let mut renumbered = 0;
             while let Some(stale) = response
                 .as_ref()
@@ -133,7 +138,7 @@ impl RetryPolicy {
                 // sequence number.
                 in_flight.lease = None;
                 in_flight.lease = Some(self.sessions.lease(nodes.env.unix_time(), stale.next));
-                response = in_flight.send(nodes, request, &key).await;
+                response = in_flight.send(nodes, request, &idempotency_key).await;
             }
             let result = classify(response);
             in_flight.attempts.record_attempt(matches!(result, Err(Failure::Unknown(_))));

@@ -21,8 +21,8 @@ pub const BOUNDARY_KEY_BYTES_MAX: usize = 256;
 pub struct NodeIdHash(u64);
 
 impl NodeIdHash {
-    /// Derives the name by which route hints identify a node, as a hash of its cluster id and store id. The cluster id
-    /// is included because a client's node list may contain nodes of two clusters that have the same store ids.
+    /// Derives a node's name. The cluster id is included because a client's node list may contain nodes of two clusters
+    /// that have the same store ids.
     pub fn new(cluster: ClusterId, store: StoreId) -> NodeIdHash {
         NodeIdHash(xxh3_64([cluster.0, store.0].map(u64::to_be_bytes).as_flattened()))
     }

@@ -122,8 +122,8 @@ fn find_route(path: &str) -> Option<&'static Route> {
     entry.map(|(_, route)| route)
 }
 
-/// Returns the method and path of each route that operates on keys ([`Route::Key`]). These strings are the names of the
-/// probes that check whether tests have exercised each route.
+/// Returns the method and path of each [`Route::Key`]. These strings are the names of the probes that check whether
+/// tests have exercised each route.
 fn key_route_names() -> impl Iterator<Item = String> {
     ROUTES.iter().filter_map(|(path, route)| match route {
         Route::Key(method, _) => Some(format!("{method} {path}")),

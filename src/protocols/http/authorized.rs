@@ -42,8 +42,7 @@ pub(super) fn authorize(request: &Parts, gateway: &Gateway) -> Result<Gateway, A
     }
 }
 
-/// Rejects a user without write access to any key. Routes whose key is in the body call this to reject such a user
-/// before reading the body.
+/// Rejects a user who may not write any key at all. Routes whose key is in the body call this before reading the body.
 pub(super) fn require_any_write_access(caller: &Caller) -> Result<(), Error> {
     match caller {
         Caller::User(user) if caller.is_read_only() => {

@@ -62,26 +62,25 @@ type ResponseChunk = (Bytes, bool);
 /// Handles `POST /batch`. The response is streamed unless all parts complete within the first chunk.
 pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let body = read_body(&gateway, body).await?;
-    let detail = ReadDetail::VersionAndTtl;
+    let read_detail = ReadDetail::VersionAndTtl;
     let limits = &gateway.limits;
     let caller = gateway.caller();
     let unix_time = gateway.env.unix_time();
-    let parts = BatchParser { body: &body.bytes, limits, caller, unix_time, read_detail: detail }.parse_parts()?;
+    let parts = BatchParser { body: &body.bytes, limits, caller, unix_time, read_detail }.parse_parts()?;
     let mut line_memory = Reservation::default();
     let line_bytes = parts.len() * LINE_OVERHEAD_BYTES;
     let reserved =
         gateway.budget.response_bytes.resize(&mut line_memory, line_bytes.saturating_sub(UNCHARGED_RESPONSE_BYTES_MAX));
     reserved.map_err(|full| ApiError::for_key("", full))?;
-    let wants_hints = wants_route_hint(&head.headers);
-    let lines = BatchResponseWriter {
-        wants_route_hints: wants_hints,
+    let wants_route_hints = wants_route_hint(&head.headers);
+    let writer = BatchResponseWriter {
+        wants_route_hints,
         uncharged_bytes_left: UNCHARGED_RESPONSE_BYTES_MAX.saturating_sub(line_bytes),
         ..BatchResponseWriter::default()
     };
-    // The channel that carries the chunks of the response can be unbounded, because each chunk is charged to the node's
-    // memory budget.
+    // The channel can be unbounded, because each chunk is charged to the node's memory budget.
     let (sender, mut chunks) = mpsc::unbounded_channel();
-    gateway.env.spawn("batch", run_parts(gateway.clone(), parts, body, lines, sender));
+    gateway.env.spawn("batch", run_parts(gateway.clone(), parts, body, writer, sender));
     let shutdown_error = || Error::new(Cause::Stopping, "the node is shutting down").with_unknown_outcome();
     let (first, is_last) = chunks.recv().await.ok_or_else(shutdown_error)?;
     probe!(Protocols, !is_last, "a batch answers some parts before the others");
@@ -95,7 +94,7 @@ pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<
         Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>))
     };
     let mut response = (BATCH_RESPONSE_HEADERS, body).into_response();
-    if wants_hints {
+    if wants_route_hints {
         add_route_hint(&mut response, gateway.route_hint(None));
     }
     Ok(response)
@@ -107,36 +106,36 @@ async fn run_parts(
     gateway: Gateway,
     parts: Vec<Result<Op, ApiError>>,
     _body: RequestBody,
-    mut lines: BatchResponseWriter,
+    mut writer: BatchResponseWriter,
     chunks: mpsc::UnboundedSender<ResponseChunk>,
 ) {
     planted!(NumberResponsesByCompletion, keep count = parts.len());
-    let mut running: FuturesUnordered<_> = (0..).zip(parts).map(|(part, op)| execute(&gateway, part, op)).collect();
+    let mut running: FuturesUnordered<_> =
+        (0..).zip(parts).map(|(part_index, op)| execute(&gateway, part_index, op)).collect();
     let mut client_gone = pin!(chunks.closed());
     while let Either::Left((Some(first), _)) = select(running.next(), client_gone.as_mut()).await {
         let mut next = Some(first);
         // Operations that complete together share a response chunk, and thus a single socket write.
         while let Some(completed) = next.take() {
-            planted!(NumberResponsesByCompletion, let completed = CompletedPart { operation_index: count - running.len() - 1, ..completed });
-            lines.write_part(&gateway, completed);
-            if lines.json.len() < RESPONSE_CHUNK_BYTES {
+            planted!(NumberResponsesByCompletion, let completed = CompletedPart { part_index: count - running.len() - 1, ..completed });
+            writer.write_part(&gateway, completed);
+            if writer.json.len() < RESPONSE_CHUNK_BYTES {
                 next = running.next().now_or_never().flatten();
             }
         }
-        let _ = chunks.send((lines.take_chunk(), running.is_empty()));
+        let _ = chunks.send((writer.take_chunk(), running.is_empty()));
     }
 }
 
-/// The result of one part (a single get, set or delete) of a `POST /batch` request.
+/// The result of one get, set or delete of a batch.
 struct CompletedPart {
-    /// The index of the operation within its batch.
-    operation_index: usize,
+    part_index: usize,
     /// The key of the operation. Empty if the operation failed validation.
     key: Bytes,
     result: Result<OpResult, ApiError>,
 }
 
-async fn execute(gateway: &Gateway, part: usize, op: Result<Op, ApiError>) -> CompletedPart {
+async fn execute(gateway: &Gateway, part_index: usize, op: Result<Op, ApiError>) -> CompletedPart {
     let key = match &op {
         Ok(Op::Read(read)) => read.key.clone(),
         Ok(Op::Write(write)) => write.key.clone(),
@@ -147,7 +146,7 @@ async fn execute(gateway: &Gateway, part: usize, op: Result<Op, ApiError>) -> Co
         let _in_flight = gateway.admit(op.name()).map_err(|full| ApiError::for_key("", full))?;
         Ok(gateway.execute(op).await?)
     };
-    CompletedPart { operation_index: part, result: result.await, key }
+    CompletedPart { part_index, result: result.await, key }
 }
 
 /// Builds the chunks of a batch response, with one [`matrixkv_client::api::batch::BatchOperationResponse`] per line.
@@ -164,8 +163,8 @@ struct BatchResponseWriter {
 
 impl BatchResponseWriter {
     /// Appends the response line for a completed operation of the batch.
-    fn write_part(&mut self, gateway: &Gateway, CompletedPart { operation_index: part, key, result }: CompletedPart) {
-        self.write_formatted(format_args!(r#"{{"part":{part}"#));
+    fn write_part(&mut self, gateway: &Gateway, CompletedPart { part_index, key, result }: CompletedPart) {
+        self.write_formatted(format_args!(r#"{{"part":{part_index}"#));
         match result {
             Ok(OpResult::Found(Some(found), _)) => {
                 match self.reserve(gateway, encoded_field_bytes_max("value", &found.value)) {
@@ -176,7 +175,7 @@ impl BatchResponseWriter {
             Ok(OpResult::Found(None, _)) => {
                 self.write_error(&ApiError::new(StatusCode::NOT_FOUND, "", "the key is missing"))
             }
-            Ok(OpResult::Written(written)) => self.write_write_result(written.condition_result),
+            Ok(OpResult::Written(written)) => self.write_condition_result(written.condition_result),
             Ok(_) => self.write_error(&Error::unexpected_reply("a part").with_unknown_outcome().into()),
             Err(error) => self.write_error(&error),
         }
@@ -201,8 +200,8 @@ impl BatchResponseWriter {
         append_field(&mut self.json, "value", value);
     }
 
-    fn write_write_result(&mut self, ConditionalWriteResult { is_applied: is_done, version }: ConditionalWriteResult) {
-        if is_done {
+    fn write_condition_result(&mut self, ConditionalWriteResult { is_applied, version }: ConditionalWriteResult) {
+        if is_applied {
             self.json.extend_from_slice(br#","status":200"#);
         } else {
             let reason = format!("nothing was changed, since {}", condition_failed_message(version));
@@ -213,11 +212,11 @@ impl BatchResponseWriter {
         }
     }
 
-    fn write_error(&mut self, ApiError { status, code, error, next_sequence_number: next_number, .. }: &ApiError) {
+    fn write_error(&mut self, ApiError { status, code, error, next_sequence_number, .. }: &ApiError) {
         self.write_formatted(format_args!(r#","status":{}"#, status.as_u16()));
         append_field(&mut self.json, "error", error.as_bytes());
         append_field(&mut self.json, "code", <&str>::from(code).as_bytes());
-        if let Some(next) = next_number {
+        if let Some(next) = next_sequence_number {
             self.write_formatted(format_args!(r#","next-number":{next}"#));
         }
     }

@@ -159,7 +159,7 @@ async fn traffic_events(gateway: &ViewerGateway, sent: &mut SentEventHashes, cur
     let (nodes, mut timeline) =
         join(gateway.health_checker().request_counts_by_store(), timeline::collect_timeline(gateway)).await;
     let mut text = format_sse_event("traffic", &nodes.into_iter().map(NodeTraffic::new).collect::<Vec<_>>());
-    // The call to `timeline::collect` has also fetched the other nodes' latest load samples into the local telemetry.
+    // The call to `collect_timeline` has also fetched the other nodes' latest load samples into the local telemetry.
     text += &format_sse_event(
         "samples",
         &SamplesEvent::collect_after(&gateway.metrics.telemetry, gateway.env.now(), cursor),

@@ -80,7 +80,7 @@ impl ApiError {
             Cause::ValueLost => (UNAVAILABLE, ErrorCode::ValueLost),
             Cause::Internal => (UNAVAILABLE, ErrorCode::Internal),
         };
-        let (status, next_number) = match (error.outcome(), error.cause()) {
+        let (status, next_sequence_number) = match (error.outcome(), error.cause()) {
             // If the outcome is unknown, omit the session's next sequence number. Given that number, the client would
             // resend the write as a new one, and might apply it twice.
             (Outcome::Unknown, _) => (StatusCode::GATEWAY_TIMEOUT, None),
@@ -89,14 +89,7 @@ impl ApiError {
         };
         let retry_after =
             if let Cause::IdempotencyLimitReached { seconds } = error.cause() { Some(seconds) } else { None };
-        ApiError {
-            status,
-            code,
-            key: key.to_owned(),
-            error: error.to_string(),
-            next_sequence_number: next_number,
-            retry_after,
-        }
+        ApiError { status, code, key: key.to_owned(), error: error.to_string(), next_sequence_number, retry_after }
     }
 }
 
@@ -119,8 +112,7 @@ mod tests {
     fn stale_sequence_number_is_409_unless_the_outcome_is_unknown() {
         let stale =
             Error::refused(StoreId(1), &RefusalCause::OutdatedSequenceNumber(StaleSequenceNumber { next: 7 }).into());
-        let parts =
-            |ApiError { status, code, next_sequence_number: next_number, .. }| (status.as_u16(), code, next_number);
+        let parts = |ApiError { status, code, next_sequence_number, .. }| (status.as_u16(), code, next_sequence_number);
         assert_eq!(parts(stale.clone().into()), (409, ErrorCode::StaleNumber, Some(7)));
         assert_eq!(parts(stale.clone().with_unknown_outcome().into()), (504, ErrorCode::StaleNumber, None));
         assert_eq!(parts(Error::invalid(stale.to_string()).into()), (400, ErrorCode::Invalid, None));

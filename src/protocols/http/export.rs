@@ -60,11 +60,11 @@ pub(super) async fn export_from_body(gateway: Exporter, uri: Uri, body: Body) ->
 }
 
 async fn export_page(gateway: &Exporter, params: Result<ExportParams, ApiError>) -> Response {
-    let ExportParams { start_key: from, view, snapshot, bytes_max } = match params {
+    let ExportParams { start_key, view, snapshot, bytes_max } = match params {
         Ok(params) => params,
         Err(error) => return error_response(&error),
     };
-    let response = gateway.export_page(from, view, snapshot, bytes_max).await;
+    let response = gateway.export_page(start_key, view, snapshot, bytes_max).await;
     let page = match response {
         Ok(page) => page,
         Err(failure) => return failure_response(&failure),
@@ -146,7 +146,7 @@ pub(super) async fn backup_command(gateway: Exporter, body: Body) -> Result<Resp
     Ok(ok_response())
 }
 
-fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<ExportParams, ApiError> {
+fn parse_export_params(uri: &Uri, mut start_key: Bytes, gateway: &Gateway) -> Result<ExportParams, ApiError> {
     let mut view = None;
     let mut bytes_max = BYTES_MAX;
     let mut parameters = parse::parameters(uri)?;
@@ -157,9 +157,9 @@ fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<
             "from" => {
                 let key = unescape(&value).filter(|key| key.len() <= gateway.limits.key_bytes_max);
                 let key = key.ok_or_else(|| invalid("a key, escaped as in export responses"))?;
-                if from.is_empty() {
-                    from = key.into();
-                } else if !key.is_empty() && key != from {
+                if start_key.is_empty() {
+                    start_key = key.into();
+                } else if !key.is_empty() && key != start_key {
                     return Err(ApiError::bad_request(
                         "",
                         "the from parameter and the request body specify different keys",
@@ -181,10 +181,10 @@ fn parse_export_params(uri: &Uri, mut from: Bytes, gateway: &Gateway) -> Result<
             }
         }
     }
-    if !from.is_empty() {
-        parse::check_key_bytes("", &from, &gateway.limits)?;
+    if !start_key.is_empty() {
+        parse::check_key_bytes("", &start_key, &gateway.limits)?;
     }
-    Ok(ExportParams { start_key: from, view, snapshot, bytes_max })
+    Ok(ExportParams { start_key, view, snapshot, bytes_max })
 }
 
 /// Parses the query parameter `view`, the id of the point-in-time view that a store keeps open between the pages of an

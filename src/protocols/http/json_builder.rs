@@ -49,13 +49,13 @@ pub(super) struct JsonBuilder<'a> {
     /// Upper bound on the escaped bytes that a connection buffers at any time.
     buffered_bytes_max: usize,
     reservations: Vec<Reservation>,
-    /// The segments of the response that precede `tail`. Each has the encoding to apply when it is sent, or `None` if
-    /// it is already valid JSON.
-    response_segments: VecDeque<(Option<StringEncoding>, Bytes)>,
-    /// Total length of `parts` after escaping, in bytes.
+    /// The segments of the response that precede `trailing_json`. Each has the encoding to apply when it is sent, or
+    /// `None` if it is already valid JSON.
+    segments: VecDeque<(Option<StringEncoding>, Bytes)>,
+    /// Total length of `segments` after escaping, in bytes.
     length: usize,
-    /// The most recently added bytes of the response, which come after everything in `parts`. They are JSON text that
-    /// needs no escaping, and no memory has been reserved for them yet.
+    /// The most recently added bytes of the response, which come after everything in `segments`. They are JSON text
+    /// that needs no escaping, and no memory has been reserved for them yet.
     trailing_json: Vec<u8>,
     /// Estimated length of the whole response in bytes, or zero if unknown.
     expected_len: usize,
@@ -68,7 +68,7 @@ impl JsonBuilder<'_> {
             chargeable_bytes_left: gateway.limits.request_bodies_bytes_max(),
             buffered_bytes_max: gateway.limits.header_bytes_max + 7 * ESCAPE_CHUNK_BYTES.get(),
             reservations: Vec::new(),
-            response_segments: VecDeque::new(),
+            segments: VecDeque::new(),
             length: 0,
             trailing_json: Vec::with_capacity(256),
             expected_len: 0,
@@ -117,54 +117,53 @@ impl JsonBuilder<'_> {
     /// only measured here, and are escaped again as they are sent.
     pub fn push_escaped(&mut self, encoding: StringEncoding, bytes: &Bytes) -> Result<(), PoolExhausted> {
         if bytes.len() <= ESCAPE_CHUNK_BYTES.get() {
-            let part_bytes = self.expected_len.saturating_sub(self.length).min(3 * ESCAPE_CHUNK_BYTES.get());
-            self.trailing_json.reserve(part_bytes.saturating_sub(self.trailing_json.len()));
+            let segment_bytes = self.expected_len.saturating_sub(self.length).min(3 * ESCAPE_CHUNK_BYTES.get());
+            self.trailing_json.reserve(segment_bytes.saturating_sub(self.trailing_json.len()));
             encoding.write(bytes, &mut self.trailing_json);
             return if self.trailing_json.len() > 2 * ESCAPE_CHUNK_BYTES.get() {
-                self.flush_pending_text()
+                self.flush_trailing_json()
             } else {
                 Ok(())
             };
         }
-        self.flush_pending_text()?;
+        self.flush_trailing_json()?;
         self.reserve_memory(bytes.len())?;
         let mut rest = bytes.clone();
         let before = self.length;
         while !rest.is_empty() {
             self.length += encoding.escape_next_chunk(&mut rest).len();
         }
-        self.response_segments.push_back((Some(encoding), bytes.clone()));
+        self.segments.push_back((Some(encoding), bytes.clone()));
         self.reserve_memory(self.buffered_bytes_max.min(self.length - before))
     }
 
-    /// Serializes a value and appends all of its JSON except the prefix `start`, which the caller has already written.
-    pub fn push_remaining_fields(&mut self, start: &str, response: &impl Serialize) {
+    /// Serializes `response` and appends all of its JSON except `prefix`, which the caller has already written.
+    pub fn push_remaining_fields(&mut self, prefix: &str, response: &impl Serialize) {
         let json = serde_json::to_string(response).expect("responses serialize to JSON");
         self.push_raw(
-            json.strip_prefix(start).expect("the serialized JSON starts with the prefix that was already written"),
+            json.strip_prefix(prefix).expect("the serialized JSON starts with the prefix that was already written"),
         );
     }
 
     /// Returns the finished response, with status 200.
     pub fn finish(mut self) -> Result<Response, PoolExhausted> {
-        if self.response_segments.is_empty() && (self.trailing_json.len() as u64) < CHARGED_RESPONSE_BYTES_MIN {
+        if self.segments.is_empty() && (self.trailing_json.len() as u64) < CHARGED_RESPONSE_BYTES_MIN {
             return Ok(json_body(StatusCode::OK, self.trailing_json.into()));
         }
-        self.flush_pending_text()?;
+        self.flush_trailing_json()?;
         let body = StreamedJsonBody {
-            parts: self.response_segments,
+            segments: self.segments,
             remaining_bytes: self.length,
             reservations: Arc::new(self.reservations),
         };
         Ok(json_body(StatusCode::OK, Body::new(body)))
     }
 
-    /// Reserves memory in the pool for responses for the JSON text in `trailing_json`, and moves that text into
-    /// `parts`.
-    fn flush_pending_text(&mut self) -> Result<(), PoolExhausted> {
+    /// Reserves memory for `trailing_json`, and moves it into `segments`.
+    fn flush_trailing_json(&mut self) -> Result<(), PoolExhausted> {
         self.reserve_memory(self.trailing_json.len())?;
         self.length += self.trailing_json.len();
-        self.response_segments.push_back((None, mem::take(&mut self.trailing_json).into_boxed_slice().into()));
+        self.segments.push_back((None, mem::take(&mut self.trailing_json).into_boxed_slice().into()));
         Ok(())
     }
 
@@ -240,7 +239,7 @@ impl Formatter for UnquotedStringFormatter {
 
 /// The body of a large JSON response. Values are escaped one chunk at a time, as hyper polls for data.
 struct StreamedJsonBody {
-    parts: VecDeque<(Option<StringEncoding>, Bytes)>,
+    segments: VecDeque<(Option<StringEncoding>, Bytes)>,
     /// Bytes still to be sent, after escaping.
     remaining_bytes: usize,
     reservations: Arc<Vec<Reservation>>,
@@ -251,13 +250,13 @@ impl HttpBody for StreamedJsonBody {
     type Error = Infallible;
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let Some((encoding, mut rest)) = self.parts.pop_front() else { return Poll::Ready(None) };
+        let Some((encoding, mut rest)) = self.segments.pop_front() else { return Poll::Ready(None) };
         let chunk = match encoding {
             Some(encoding) => encoding.escape_next_chunk(&mut rest).into(),
             None => mem::take(&mut rest),
         };
         if !rest.is_empty() {
-            self.parts.push_front((encoding, rest));
+            self.segments.push_front((encoding, rest));
         }
         self.remaining_bytes -= chunk.len();
         Poll::Ready(Some(Ok(Frame::data(attach_reservation(chunk, self.reservations.clone())))))

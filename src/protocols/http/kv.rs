@@ -129,9 +129,9 @@ async fn get(
 ) -> Result<Response, ApiError> {
     let conditions = Conditions::for_read(headers)?;
     check_key_bytes(name, &key, &gateway.limits)?;
-    let detail = ReadDetail::VersionAndTtl;
+    let requested_fields = ReadDetail::VersionAndTtl;
     let _in_flight = gateway.admit("get").map_err(|full| ApiError::for_key(name, full))?;
-    let found = match gateway.read(Read { key, requested_fields: detail }).await {
+    let found = match gateway.read(Read { key, requested_fields }).await {
         Ok(found) => found,
         failed => return Ok(key_response(name, failed, false)),
     };

@@ -29,8 +29,8 @@
 //! that it may have.
 //!
 //! Invariants:
-//! - every response to a data request states whether the request succeeded, did not happen, or may have happened (simulator check
-//!   `Linearizable`, simulator check `Answer`);
+//! - every response to a data request states whether the request succeeded, did not happen, or may have happened
+//!   (simulator check `Linearizable`, simulator check `Answer`);
 //! - every header or parameter that would change the meaning of a request is either honoured or rejected, never ignored
 //!   (test `writes_refuse_headers_that_they_cannot_obey`);
 //! - this crate limits the memory of cluster status responses, and [`matrixkv_node::gateway`] limits that of request

@@ -59,17 +59,19 @@ pub(super) fn parse_ttl_duration(value: &str) -> Result<Ttl, ApiError> {
 /// Returns the request's `Idempotency-Key` header, if any. Fails if it is empty, too long, or repeated with different
 /// values.
 pub(super) fn parse_idempotency_key(headers: &HeaderMap) -> Result<Option<HeaderValue>, ApiError> {
-    let name = headers.get(IDEMPOTENCY_KEY);
-    if let Some(bytes) = name.map(HeaderValue::len).filter(|bytes| !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(bytes)) {
+    let idempotency_key = headers.get(IDEMPOTENCY_KEY);
+    if let Some(bytes) =
+        idempotency_key.map(HeaderValue::len).filter(|bytes| !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(bytes))
+    {
         return Err(ApiError::bad_request(
             "",
             format!("{IDEMPOTENCY_KEY}: {bytes} bytes; must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes long"),
         ));
     }
-    if headers.get_all(IDEMPOTENCY_KEY).iter().any(|other| Some(other) != name) {
+    if headers.get_all(IDEMPOTENCY_KEY).iter().any(|other| Some(other) != idempotency_key) {
         return Err(ApiError::bad_request("", format!("{IDEMPOTENCY_KEY} is given twice")));
     }
-    Ok(name.cloned())
+    Ok(idempotency_key.cloned())
 }
 
 /// Parses the value of the query parameter `cut`, the id of a consistent snapshot.

@@ -22,12 +22,12 @@ use super::{
 fn preview_to_response(
     RecoveryPreview {
         survivors,
-        unresponsive_stores: unresponsive,
-        running_stores_declared_lost: still_running,
+        unresponsive_stores,
+        running_stores_declared_lost,
         lost_stores_with_quarantined_files: with_quarantined_files,
-        range_outcomes: shards,
+        range_outcomes,
         ranges_with_provisional_outcome: provisional_ranges,
-        at_risk_locked_keys: at_risk_keys,
+        at_risk_locked_keys,
         prophet_keeps_quorum,
         user_count,
     }: RecoveryPreview,
@@ -35,7 +35,7 @@ fn preview_to_response(
     let stores = |all: Vec<StoreInfo>| {
         all.into_iter().map(|store| NamedStore { store_id: store.id.0, name: store.name }).collect()
     };
-    let shards = shards.into_iter().map(|(KeyRange { start, end }, id, fate)| Outlook {
+    let shards = range_outcomes.into_iter().map(|(KeyRange { start, end }, id, fate)| Outlook {
         shard_id: id.map(|id| id.0),
         is_final: provisional_ranges.binary_search_by(|range| range.start.cmp(&start)).is_err(),
         range: Range::new(&start, &end),
@@ -43,12 +43,12 @@ fn preview_to_response(
     });
     Recovery {
         left: stores(survivors),
-        silent: stores(unresponsive),
-        running: stores(still_running),
+        silent: stores(unresponsive_stores),
+        running: stores(running_stores_declared_lost),
         files_aside: stores(with_quarantined_files),
         shards: shards.collect(),
-        locked_keys: at_risk_keys.keys.iter().map(|key| escape(key)).collect(),
-        locked_keys_complete: at_risk_keys.is_search_complete,
+        locked_keys: at_risk_locked_keys.keys.iter().map(|key| escape(key)).collect(),
+        locked_keys_complete: at_risk_locked_keys.is_search_complete,
         prophet_keeps_majority: prophet_keeps_quorum,
         users: user_count,
         error: String::new(),

@@ -77,8 +77,8 @@ fn read_error_response(ApiError { status, code, key, error, .. }: &ApiError, fou
 
 /// Builds the error response for any request other than a key read.
 pub(super) fn error_response(error: &ApiError) -> Response {
-    let ApiError { status, code, key, error, next_sequence_number: next_number, retry_after } = error;
-    let mut response = json(*status, &Written { key, error, code: Some(*code), next_number: *next_number });
+    let ApiError { status, code, key, error, next_sequence_number, retry_after } = error;
+    let mut response = json(*status, &Written { key, error, code: Some(*code), next_number: *next_sequence_number });
     if let Some(seconds) = retry_after {
         response.headers_mut().insert(header::RETRY_AFTER, (*seconds).into());
     }

@@ -54,9 +54,9 @@ impl SamplesEvent {
     /// Collects the samples after `cursor`, and advances the cursor past them.
     pub fn collect_after(telemetry: &Telemetry, now: Instant, cursor: &mut TelemetryCursor) -> SamplesEvent {
         let is_first = cursor.is_empty();
-        let epoch = telemetry.unix_time_offset_ms();
-        // Remove from the cursor the node incarnations (process runs) for which no telemetry is kept any longer. A
-        // console may stay open for months, and its cursor would otherwise grow with every node restart.
+        let unix_time_offset_ms = telemetry.unix_time_offset_ms();
+        // Remove from the cursor the node incarnations whose telemetry is no longer kept. A console may stay open for
+        // months, and its cursor would otherwise grow with every node restart.
         let known = telemetry.cursor();
         cursor.retain(|run, _| known.contains_key(run));
         let mut runs = Vec::new();
@@ -78,7 +78,7 @@ impl SamplesEvent {
                         resident_memory_bytes: memory,
                         available_disk_bytes: available,
                     } = sample;
-                    let at = record.timestamp_ms.saturating_add(epoch);
+                    let at = record.timestamp_ms.saturating_add(unix_time_offset_ms);
                     samples.push(LoadSampleJson {
                         at,
                         window: window_ms,
@@ -90,10 +90,10 @@ impl SamplesEvent {
                     });
                 }
             }
-            let started = info.started_at_ms.saturating_add(epoch);
+            let started = info.started_at_ms.saturating_add(unix_time_offset_ms);
             runs.push(IncarnationLoadSamples { store_id: info.store.0, version: info.version, started, samples });
         }
         let limits = latency_buckets().map(|seconds| seconds * 1000.0).collect();
-        SamplesEvent { now: telemetry::monotonic_millis(now) + epoch, is_first, limits, runs }
+        SamplesEvent { now: telemetry::monotonic_millis(now) + unix_time_offset_ms, is_first, limits, runs }
     }
 }

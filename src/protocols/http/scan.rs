@@ -120,12 +120,13 @@ enum ScanConsistency {
 /// Handles `GET /scan?prefix=&start=&end=&limit=&reverse=&consistent=&cut=&keys-only=&count-only=`. The key parameters
 /// also have `-base64` forms.
 pub(super) async fn scan(Authorized(gateway): Authorized, uri: Uri, headers: HeaderMap) -> Response {
-    let ScanParams { range, order, rows_max, consistency, detail } = match parameters(&uri, &gateway.limits) {
+    let ScanParams { range, order, rows_max, consistency, detail } = match parse_scan_params(&uri, &gateway.limits) {
         Ok(params) => params,
         Err(error) => return error_response(&error),
     };
-    let is_timed = headers.contains_key(WANT_TTLS_HEADER.0) && !gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS);
-    let detail = if is_timed && detail == ScanDetail::Values { ScanDetail::ValuesWithTtls } else { detail };
+    let wants_ttls =
+        headers.contains_key(WANT_TTLS_HEADER.0) && !gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS);
+    let detail = if wants_ttls && detail == ScanDetail::Values { ScanDetail::ValuesWithTtls } else { detail };
     let bytes_max = SCAN_BYTES_MAX.get();
     // A consistent snapshot cannot count keys without returning them. Fetch the keys instead, and cap their number,
     // since they are held in memory.
@@ -165,7 +166,7 @@ fn decode_base64_param(name: &str, value: &str) -> Result<Vec<u8>, ApiError> {
     BASE64_STANDARD.decode(value).map_err(|error| ApiError::bad_request("", format!("{name}={value}: {error}")))
 }
 
-fn parameters(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
+fn parse_scan_params(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError> {
     let key_bytes_max = limits.key_bytes_max;
     let mut range = KeyRange::all();
     let mut prefix = None;

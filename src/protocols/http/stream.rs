@@ -19,8 +19,8 @@ const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns a response extension that takes over the connection, and streams the events of `watcher` as the body.
 pub(super) fn stream_watch_events(env: Platform, watcher: Watcher) -> ConnectionTakeover {
     let watcher = Box::new(watcher);
-    ConnectionTakeover::new(move |stream, head, is_chunked| {
-        Box::pin(WatchResponseWriter { encoded_headers: head, is_chunked, watcher }.run(env, stream))
+    ConnectionTakeover::new(move |stream, encoded_headers, is_chunked| {
+        Box::pin(WatchResponseWriter { encoded_headers, is_chunked, watcher }.run(env, stream))
     })
 }
 
@@ -44,9 +44,9 @@ impl WatchResponseWriter {
     }
 
     async fn write_all(&mut self, env: &Platform, stream: &mut Box<dyn ByteStream>) -> io::Result<()> {
-        let head = std::mem::take(&mut self.encoded_headers);
-        self.write(env, stream, &mut [IoSlice::new(&head)]).await?;
-        drop(head);
+        let encoded_headers = std::mem::take(&mut self.encoded_headers);
+        self.write(env, stream, &mut [IoSlice::new(&encoded_headers)]).await?;
+        drop(encoded_headers);
         loop {
             let pieces = tokio::select! {
                 biased;

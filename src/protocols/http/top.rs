@@ -82,22 +82,13 @@ fn printable_name(name: &[u8]) -> String {
 }
 
 fn to_api_slow_request(node: &str, slow: wire::SlowRequest, names: &BTreeMap<StoreId, String>) -> SlowRequest {
-    let wire::SlowRequest {
-        started_at: began,
-        took,
-        kind,
-        outcome,
-        user,
-        address,
-        key,
-        attempt_breakdown: attempts,
-        ..
-    } = slow;
-    let began_ms = began.as_millis() as u64;
+    let wire::SlowRequest { started_at, took, kind, outcome, user, address, key, attempt_breakdown: attempts, .. } =
+        slow;
+    let began_ms = started_at.as_millis() as u64;
     let took_ms = took.as_millis() as u64;
     let spent = attempts.map_or_else(
         || "in several steps, or waiting for other keys".into(),
-        |tries| describe_latency_breakdown(tries, names),
+        |attempts| describe_latency_breakdown(attempts, names),
     );
     SlowRequest { node: node.into(), began_ms, took_ms, kind, outcome, user, address, key: printable_name(&key), spent }
 }

@@ -23,10 +23,10 @@ const RESULTS_MISSING_MESSAGE: &str = "an earlier attempt has done these steps, 
                         newer ones have displaced them, or the cluster is being upgraded";
 
 pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
-    let name = parse::parse_idempotency_key(&head.headers)?;
+    let idempotency_key = parse::parse_idempotency_key(&head.headers)?;
     let session = ClientSession::from_headers(&head.headers)?;
     let mut body = read_body(gateway, body).await?;
-    let uncharged_capacity = gateway.limits.request_bodies_bytes_max() - body.len();
+    let capacity_beyond_body = gateway.limits.request_bodies_bytes_max() - body.len();
     // Free the request body once it is parsed, but keep its memory reservation, which now accounts for the parsed keys
     // and values.
     let program = parse_txn_program(&std::mem::take(&mut body.bytes), &gateway.limits)?;
@@ -35,7 +35,7 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
     // Reserve memory for the transaction's conditions and steps. The request body already holds memory from the same
     // pool, so reserve no more than the pool's capacity minus that amount. Otherwise the two reservations of a large
     // transaction could never fit together, even in an otherwise unused pool.
-    let charged_bytes = uncharged_capacity.min(entries * ENTRY_OVERHEAD_BYTES);
+    let charged_bytes = capacity_beyond_body.min(entries * ENTRY_OVERHEAD_BYTES);
     let _entries =
         gateway.budget.request_body_bytes.try_reserve(charged_bytes).map_err(|full| ApiError::for_key("", full))?;
     let _in_flight = gateway.admit("txn").map_err(|full| ApiError::for_key("", full))?;
@@ -45,7 +45,9 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
         Some(session) => {
             Some(WriteId::in_session(session.to_write_sequence(gateway.caller(), gateway.env.unix_time())?, &program))
         }
-        None => name.map(|name| program.deduplication_id(name.as_bytes()).with_idempotency_key(name.as_bytes())),
+        None => idempotency_key.map(|idempotency_key| {
+            program.deduplication_id(idempotency_key.as_bytes()).with_idempotency_key(idempotency_key.as_bytes())
+        }),
     };
     let executed = gateway.transact(program, id).await?;
     let branch = if executed.conditions_held { then } else { otherwise };
@@ -63,7 +65,7 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
 struct TxnBranchSummary {
     has_write: bool,
     /// For each step, whether its result includes a number: the sum of an add, or the length after an append.
-    has_numeric_result_by_step: SmallVec<bool, 16>,
+    step_returns_number: SmallVec<bool, 16>,
 }
 
 impl TxnBranchSummary {
@@ -71,7 +73,7 @@ impl TxnBranchSummary {
         let has_number = |step: &Step| matches!(step, Step::Write(_, Edit::Add(_) | Edit::Append(_), _));
         TxnBranchSummary {
             has_write: steps.iter().any(|step| !matches!(step, Step::Get(_))),
-            has_numeric_result_by_step: steps.iter().map(has_number).collect(),
+            step_returns_number: steps.iter().map(has_number).collect(),
         }
     }
 }
@@ -89,7 +91,7 @@ fn encode_response(
         return json.finish();
     };
     json.push_raw("[");
-    for (index, (result, has_number)) in results.into_iter().zip(&branch.has_numeric_result_by_step).enumerate() {
+    for (index, (result, has_number)) in results.into_iter().zip(&branch.step_returns_number).enumerate() {
         json.push_raw(if index == 0 { "{" } else { ",{" });
         write_result(&mut json, result, *has_number)?;
         json.push_raw("}");

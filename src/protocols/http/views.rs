@@ -29,8 +29,8 @@ pub(super) fn readiness_json<'a>(
     verbose: bool,
 ) -> (StatusCode, Ready<'a>) {
     let views = verbose.then(|| checks.iter().map(readiness_check_json).collect());
-    let missing = checks.iter().filter(|check| check.is_required).find_map(|check| check.problem.as_deref());
-    match missing {
+    let first_problem = checks.iter().filter(|check| check.is_required).find_map(|check| check.problem.as_deref());
+    match first_problem {
         None => (StatusCode::OK, Ready { status: "ready", error: "", code: None, checks: views }),
         Some(error) => {
             let code = match state {

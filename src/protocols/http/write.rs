@@ -38,7 +38,7 @@ pub(super) struct WriteOptions {
 
 impl WriteOptions {
     pub fn new(headers: &HeaderMap, ttl: Ttl) -> Result<WriteOptions, ApiError> {
-        let name = parse_idempotency_key(headers)?;
+        let idempotency_key = parse_idempotency_key(headers)?;
         let conditions = Conditions::for_write(headers)?;
         let session = ClientSession::from_headers(headers)?;
         // A client session stores only one result for each write. Reject conditions that may take several write
@@ -47,7 +47,7 @@ impl WriteOptions {
             let reason = "client-session: a session supports only if-match with one ETag or *, and if-none-match: *";
             return Err(ApiError::bad_request("", reason));
         }
-        Ok(WriteOptions { conditions, ttl, idempotency_key: name.filter(|_| session.is_none()), session })
+        Ok(WriteOptions { conditions, ttl, idempotency_key: idempotency_key.filter(|_| session.is_none()), session })
     }
 
     /// Returns whether the write has no conditions, TTL, idempotency key or session.
@@ -76,13 +76,13 @@ impl WriteOptions {
         let deadline = gateway.env.now() + gateway.limits.request_deadline;
         let mut result = gateway.write(write).await;
         for attempt in 1.. {
-            let ConditionalWriteResult { is_applied: is_done, version } = match result {
+            let ConditionalWriteResult { is_applied, version } = match result {
                 Ok(written) => written.condition_result,
                 failed => return Ok(key_response(name, failed, false)),
             };
-            let Some(when) = self.conditions.condition_for_retry(version).filter(|_| !is_done) else {
+            let Some(when) = self.conditions.condition_for_retry(version).filter(|_| !is_applied) else {
                 let response =
-                    if is_done { key_response(name, Ok(()), false) } else { precondition_failed(name, version) };
+                    if is_applied { key_response(name, Ok(()), false) } else { precondition_failed(name, version) };
                 return Ok((version.map(|version| [(header::ETAG, format_etag(version))]), response).into_response());
             };
             assert!(self.session.is_none(), "a write in a client session must need only one attempt");
@@ -110,7 +110,9 @@ impl WriteOptions {
         match &self.idempotency_key {
             // Append one zero byte per attempt. Header values cannot contain zero bytes, so the result cannot collide
             // with another request's idempotency key.
-            Some(name) => write.with_idempotency_key(&[name.as_bytes(), &vec![0; attempt.into()]].concat()),
+            Some(idempotency_key) => {
+                write.with_idempotency_key(&[idempotency_key.as_bytes(), &vec![0; attempt.into()]].concat())
+            }
             None => write,
         }
     }

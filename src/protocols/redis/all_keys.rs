@@ -129,7 +129,7 @@ pub(super) async fn keyspace_stats(gateway: &Gateway) -> Result<Option<KeyspaceS
 
 /// A scan filter that keeps the keys matching a pattern, and reserves memory for them.
 struct MatchingKeys<'a> {
-    command_batch: &'a CommandBatch,
+    batch: &'a CommandBatch,
     pattern: &'a GlobPattern,
     /// The memory reserved for the matching keys that the scan has collected so far, or the error that stopped the
     /// scan.
@@ -147,12 +147,12 @@ impl KeyFilter for MatchingKeys<'_> {
 
     fn reserve_memory(&self, keys: usize, bytes: usize) -> Result<(), Error> {
         let bytes = bytes + keys * KEY_OVERHEAD_BYTES;
-        if bytes > KEYS_REPLY_BYTES_MAX.min(self.command_batch.gateway.budget.response_bytes.size()) {
+        if bytes > KEYS_REPLY_BYTES_MAX.min(self.batch.gateway.budget.response_bytes.size()) {
             return Err(Error::invalid("too many keys match; use SCAN instead"));
         }
         let mut memory = lock(&self.memory_reservation);
         if let Ok(reservation) = &mut *memory
-            && let Err(error) = self.command_batch.try_reserve_reply(reservation, bytes)
+            && let Err(error) = self.batch.try_reserve_reply(reservation, bytes)
         {
             *memory = Err(error);
         }
@@ -162,8 +162,7 @@ impl KeyFilter for MatchingKeys<'_> {
 
 /// Handles `KEYS`.
 pub(super) async fn keys(batch: &CommandBatch, pattern: &GlobPattern) -> Result<ReservedReply, CommandError> {
-    let matching =
-        MatchingKeys { command_batch: batch, pattern, memory_reservation: Mutex::new(Ok(Reservation::default())) };
+    let matching = MatchingKeys { batch, pattern, memory_reservation: Mutex::new(Ok(Reservation::default())) };
     let found = batch.gateway.all_keys(pattern.range(batch.gateway.limits.key_bytes_max), &matching).await;
     let memory = matching.memory_reservation.into_inner().expect("lock poisoned")?;
     let keys = found?.into_iter().map(empty_key::to_client_key).map(Reply::Text);

@@ -29,7 +29,7 @@ const COMMIT_TIME_RESERVE: Duration = Duration::from_millis(150);
 /// nothing within its timeout resends the whole pipeline.
 const REPLY_FLUSH_DELAY_MAX: Duration = Duration::from_millis(200);
 /// The maximum number of *lanes*, the independent command sequences of a pipeline, that a connection runs concurrently.
-pub(super) const PARALLEL_COMMAND_SEQUENCES_MAX: Threshold<usize> = threshold!("redis-keys-at-once", 64);
+pub(super) const PARALLEL_LANES_MAX: Threshold<usize> = threshold!("redis-keys-at-once", 64);
 /// The bytes of requests, and likewise of replies, that each connection may hold without reserving memory. This keeps
 /// small commands working while other clients exhaust the memory.
 pub(super) const UNCHARGED_BUFFER_BYTES_MAX: usize = 16 << 10;
@@ -39,10 +39,10 @@ const OVERLOAD_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// The execution context shared by the commands that arrived together on a connection.
 pub(super) struct CommandBatch {
     pub gateway: Gateway,
-    /// The number of independent command sequences into which the pipeline was divided, and that are running
-    /// concurrently. Together they may hold only [`UNCHARGED_BUFFER_BYTES_MAX`] bytes without reserving memory,
-    /// since that limit applies to the whole connection.
-    pub parallel_command_sequence_count: usize,
+    /// The number of lanes (independent command sequences of the pipeline) that are running concurrently. Together they
+    /// may hold only [`UNCHARGED_BUFFER_BYTES_MAX`] bytes without reserving memory, since that limit applies to the
+    /// whole connection.
+    pub parallel_lane_count: usize,
     /// The connection's adaptive pipeline limits, which are carried over to its next batch.
     pub pipeline_limits: PipelineLimits,
     /// When an earlier write in the pipeline failed with `UNKNOWN` or `NOTDONE`. Later writes are rejected, since they
@@ -108,7 +108,7 @@ impl CommandBatch {
         let now = gateway.env.now();
         CommandBatch {
             gateway,
-            parallel_command_sequence_count: 1,
+            parallel_lane_count: 1,
             pipeline_limits,
             write_failed_at: None,
             lacks_memory_reservation: false,
@@ -257,20 +257,17 @@ impl CommandBatch {
     /// Returns whether a reply of `bytes` bytes needs a memory reservation, because it exceeds its share of the
     /// [`UNCHARGED_BUFFER_BYTES_MAX`] that a connection may hold without one.
     pub fn needs_memory_reservation(&self, bytes: usize) -> bool {
-        bytes * self.parallel_command_sequence_count > UNCHARGED_BUFFER_BYTES_MAX
+        bytes * self.parallel_lane_count > UNCHARGED_BUFFER_BYTES_MAX
     }
 
     /// Resizes `memory` to cover a reply of `bytes` bytes, without waiting.
     pub fn try_reserve_reply(&self, memory: &mut Reservation, bytes: usize) -> Result<(), CommandError> {
         let charged_bytes = if self.needs_memory_reservation(bytes) { bytes } else { 0 };
         let more = charged_bytes.saturating_sub(memory.size());
-        // Leave half of the memory pool free while several lanes (independent command sequences) of a pipeline run
-        // concurrently. Replies are sent in order, so this reply keeps its memory until all earlier commands have
-        // replied. If it took the last memory, an earlier command in another lane could never get any.
-        if self.parallel_command_sequence_count > 1
-            && more > 0
-            && !self.gateway.budget.response_bytes.would_stay_half_free(more)
-        {
+        // Leave half of the memory pool free while several lanes of a pipeline run concurrently. Replies are sent in
+        // order, so this reply keeps its memory until all earlier commands have replied. If it took the last memory, an
+        // earlier command in another lane could never get any.
+        if self.parallel_lane_count > 1 && more > 0 && !self.gateway.budget.response_bytes.would_stay_half_free(more) {
             return Err(CommandError::NeedsMemory(bytes));
         }
         self.gateway.budget.response_bytes.resize(memory, charged_bytes).map_err(|_| CommandError::NeedsMemory(bytes))

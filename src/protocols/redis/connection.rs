@@ -71,8 +71,7 @@ pub(crate) async fn serve(
 ) {
     let addresses =
         SentinelAddresses::new(port.address(), &config.addr_advertise_client, config.redis_advertise_addr.as_deref());
-    let stats =
-        PortStats { started_at: gateway.env.now(), port: addresses.listen_address.port, ..PortStats::default() };
+    let stats = PortStats { started_at: gateway.env.now(), port: addresses.direct.port, ..PortStats::default() };
     let (scripts, connections) = Default::default();
     let shared = Arc::new(ServerState {
         cursors,
@@ -108,7 +107,7 @@ async fn run(shared: Arc<ServerState>, gateway: Gateway, connection: Connection)
 /// The requests that have been received and have no reply yet.
 #[derive(Default)]
 struct UnansweredRequests {
-    reader: RequestParser,
+    parser: RequestParser,
     requests: Vec<Request>,
     /// The memory in bytes used by `requests`, and by the commands and watched keys waiting for `EXEC`.
     buffered_request_bytes: usize,
@@ -120,7 +119,7 @@ struct UnansweredRequests {
 impl UnansweredRequests {
     /// Resizes the reservation to cover all pending requests, and returns whether enough memory was available.
     fn reserve_memory(&mut self, gateway: &Gateway) -> bool {
-        let bytes = (self.buffered_request_bytes + self.reader.partial_request_bytes())
+        let bytes = (self.buffered_request_bytes + self.parser.partial_request_bytes())
             .saturating_sub(UNCHARGED_BUFFER_BYTES_MAX);
         gateway
             .budget
@@ -141,7 +140,7 @@ impl UnansweredRequests {
         // user's limits.
         let requests_max = if is_authenticated { BATCH_REQUESTS_MAX.get() } else { 1 };
         while self.requests.len() < requests_max {
-            let request = self.reader.next(&mut socket.input, allowed)?;
+            let request = self.parser.next(&mut socket.input, allowed)?;
             let bytes = request.as_ref().map_or(0, Request::estimated_memory_bytes);
             self.buffered_request_bytes += bytes;
             let fits = self.reserve_memory(gateway);
@@ -151,15 +150,15 @@ impl UnansweredRequests {
                 }
                 Some(request) => self.requests.push(request),
                 None if self.requests.is_empty() => {
-                    if !fits && self.reader.partial_request_bytes() > UNCHARGED_BUFFER_BYTES_MAX {
-                        self.reader.skip(SkipReason::NoMemory);
+                    if !fits && self.parser.partial_request_bytes() > UNCHARGED_BUFFER_BYTES_MAX {
+                        self.parser.skip(SkipReason::NoMemory);
                         self.reserve_memory(gateway);
                     }
                     break;
                 }
                 None => {
                     let is_short =
-                        self.buffered_request_bytes + self.reader.partial_request_bytes() < BATCH_BYTES_MAX.get();
+                        self.buffered_request_bytes + self.parser.partial_request_bytes() < BATCH_BYTES_MAX.get();
                     if !(fits
                         && is_short
                         && gateway.budget.request_body_bytes.would_stay_half_free(0)
@@ -203,8 +202,8 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
         let parse_result = pending.read_batch(&gateway, socket);
         let requests = std::mem::take(&mut pending.requests);
         if requests.is_empty() && parse_result.is_ok() {
-            probe!(Protocols, pending.reader.has_partial_request(), "a Redis request arrives in parts");
-            socket.mark_waiting_for_request(pending.reader.has_partial_request());
+            probe!(Protocols, pending.parser.has_partial_request(), "a Redis request arrives in parts");
+            socket.mark_waiting_for_request(pending.parser.has_partial_request());
             let is_open = match pending.memory.size() {
                 0 => socket.read().await?,
                 _ => within(&gateway.env, IDLE_TIMEOUT, socket.read()).await.ok_or(DisconnectReason::IdleTimeout)??,
@@ -219,7 +218,7 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
             continue;
         }
         socket.begin_request();
-        let is_last = !socket.has_input() && !pending.reader.has_partial_request();
+        let is_last = !socket.has_input() && !pending.parser.has_partial_request();
         let mut batch = CommandBatch::new(gateway, requests.len() == 1 && is_last && !is_pipeline, pipeline_limits);
         // Reject writes after a failed one only for a limited time. A client shared by many callers may pipeline
         // without ever pausing, and would be rejected forever.
@@ -241,7 +240,7 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
         socket.flush().await?;
         parse_result?;
         // If more input has already arrived, the client sent it without waiting for the replies, so it is pipelining.
-        is_pipeline = socket.has_input() || pending.reader.has_partial_request();
+        is_pipeline = socket.has_input() || pending.parser.has_partial_request();
     }
     Ok(())
 }

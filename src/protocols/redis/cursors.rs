@@ -41,8 +41,8 @@ struct ScanCursorFields {
 }
 
 impl ScanCursorFields {
-    fn parse(number: u64) -> Option<ScanCursorFields> {
-        let rest = number.checked_sub(CURSOR_NUMBER_MIN).filter(|rest| *rest < CURSOR_NUMBER_MIN)?;
+    fn parse(cursor_number: u64) -> Option<ScanCursorFields> {
+        let rest = cursor_number.checked_sub(CURSOR_NUMBER_MIN).filter(|rest| *rest < CURSOR_NUMBER_MIN)?;
         Some(ScanCursorFields {
             restart_count: rest / CURSOR_SERIAL_MODULUS / CURSOR_STORE_ID_MODULUS,
             issuer: rest / CURSOR_SERIAL_MODULUS % CURSOR_STORE_ID_MODULUS,
@@ -84,10 +84,10 @@ pub(super) struct RecentCursors(Mutex<VecDeque<u64>>);
 
 impl CursorTable {
     /// Stores the resume `key` of a new cursor, evicting other cursors if necessary, and returns the cursor's serial
-    /// number. If the table is empty, numbering starts at `first`.
-    fn add_cursor(&mut self, key: Bytes, first: u64, recent: &RecentCursors) -> u64 {
-        let serial =
-            self.resume_keys_by_serial.last_key_value().map_or(first, |(last, _)| last + 1) % CURSOR_SERIAL_MODULUS;
+    /// number. If the table is empty, numbering starts at `first_serial`.
+    fn add_cursor(&mut self, key: Bytes, first_serial: u64, recent: &RecentCursors) -> u64 {
+        let serial = self.resume_keys_by_serial.last_key_value().map_or(first_serial, |(last, _)| last + 1)
+            % CURSOR_SERIAL_MODULUS;
         if serial == 0 {
             // Clear the table when the serial wraps around, since eviction relies on ascending serials.
             *self = CursorTable::default();
@@ -119,38 +119,38 @@ impl ScanCursors {
     pub(super) fn issue(
         &self,
         gateway: &Gateway,
-        ScanPosition { key, restart_count: restarts }: ScanPosition,
+        ScanPosition { key, restart_count }: ScanPosition,
         recent: &RecentCursors,
     ) -> u64 {
         // Start at a random serial, so that cursors issued before a restart are not mistaken for new ones.
         let serial = lock(&self.0).add_cursor(key, gateway.random_below(CURSOR_SERIAL_MODULUS), recent);
         ScanCursorFields {
-            restart_count: restarts,
+            restart_count,
             issuer: gateway.store().0 % CURSOR_STORE_ID_MODULUS,
             resume_key_serial: serial,
         }
         .to_cursor_number()
     }
 
-    /// Returns the key at which the `SCAN` cursor `number` resumes, if this node issued it. `store` is this node's
-    /// store id. The cursor stays valid, since the reply may be lost and the request retried.
-    pub fn lookup_local(&self, store: StoreId, number: u64) -> Option<Bytes> {
-        let cursor = ScanCursorFields::parse(number).filter(|cursor| cursor.may_be_issued_by(store))?;
+    /// Returns the key at which a `SCAN` resumes, if this node issued `cursor_number`. `store` is this node's store id.
+    /// The cursor stays valid, since the reply may be lost and the request retried.
+    pub fn lookup_local(&self, store: StoreId, cursor_number: u64) -> Option<Bytes> {
+        let cursor = ScanCursorFields::parse(cursor_number).filter(|cursor| cursor.may_be_issued_by(store))?;
         lock(&self.0).resume_keys_by_serial.get(&cursor.resume_key_serial).cloned()
     }
 
     /// Returns the position for a cursor issued by any node, or `None` if its scan cannot be continued.
-    pub(super) async fn resolve(&self, gateway: &Gateway, number: u64) -> Option<ScanPosition> {
-        if number == 0 {
+    pub(super) async fn resolve(&self, gateway: &Gateway, cursor_number: u64) -> Option<ScanPosition> {
+        if cursor_number == 0 {
             return Some(ScanPosition::default());
         }
-        let cursor = ScanCursorFields::parse(number)?;
-        let key = match self.lookup_local(gateway.store(), number) {
-            None => gateway.resolve_scan_cursor(number, |store| cursor.may_be_issued_by(store)).await,
+        let cursor = ScanCursorFields::parse(cursor_number)?;
+        let key = match self.lookup_local(gateway.store(), cursor_number) {
+            None => gateway.resolve_scan_cursor(cursor_number, |store| cursor.may_be_issued_by(store)).await,
             own => own,
         };
-        let restarts = cursor.restart_count + u64::from(key.is_none());
-        (restarts <= SCAN_RESTARTS_MAX).then(|| ScanPosition { key: key.unwrap_or_default(), restart_count: restarts })
+        let restart_count = cursor.restart_count + u64::from(key.is_none());
+        (restart_count <= SCAN_RESTARTS_MAX).then(|| ScanPosition { key: key.unwrap_or_default(), restart_count })
     }
 }
 

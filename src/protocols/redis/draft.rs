@@ -19,7 +19,7 @@ use super::{
 /// The limit on the zero padding that the `SETRANGE` commands of one transaction may generate, as a multiple of the
 /// maximum value size. Without it, a short transaction could generate huge values over and over, deleting each in
 /// between.
-const SETRANGE_PADDING_TO_VALUE_LIMIT_RATIO_MAX: usize = 4;
+const SETRANGE_PADDING_FACTOR_MAX: usize = 4;
 
 /// How the per-key replies of a command are combined into one reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -153,7 +153,7 @@ impl TxnWorkingSet {
             return Ok(Reply::Error(format!("ERR {reason}")));
         }
         let reply = match command {
-            KeyCommand::PerKey((parts, combine)) => combine.merge(self.run_single_key_commands(parts)),
+            KeyCommand::PerKey((parts, combiner)) => combiner.merge(self.run_single_key_commands(parts)),
             KeyCommand::SetAllIfAbsent(parts) => {
                 let are_all_absent = !parts.iter().any(|(key, _)| self.working_keys[key].exists());
                 if are_all_absent {
@@ -164,9 +164,9 @@ impl TxnWorkingSet {
             KeyCommand::Rename { from, to, may_replace } => self.rename(from, to, *may_replace),
             KeyCommand::Copy { from, to, may_replace } => Reply::Number(self.copy(from, to, *may_replace).into()),
         };
-        if self.value_growth_bytes > SETRANGE_PADDING_TO_VALUE_LIMIT_RATIO_MAX * self.limits.value_bytes_max {
+        if self.value_growth_bytes > SETRANGE_PADDING_FACTOR_MAX * self.limits.value_bytes_max {
             let reason = format!(
-                "the commands would fill in more than {SETRANGE_PADDING_TO_VALUE_LIMIT_RATIO_MAX} times \
+                "the commands would fill in more than {SETRANGE_PADDING_FACTOR_MAX} times \
                  limits.value-bytes-max"
             );
             return Err(Error::invalid(reason));
@@ -178,10 +178,10 @@ impl TxnWorkingSet {
         Ok(reply)
     }
 
-    /// Runs `commands` with the clock set to `unix_time`, in milliseconds. This makes a script's `EXPIREAT` use the
-    /// same current time that its `TIME` command returns.
-    pub fn with_clock_set_to<T>(&mut self, unix_time: u64, commands: impl FnOnce(&mut TxnWorkingSet) -> T) -> T {
-        let original_time = std::mem::replace(&mut self.clock.unix_millis, unix_time);
+    /// Runs `commands` with the clock set to `unix_millis`. This makes a script's `EXPIREAT` use the same current time
+    /// that its `TIME` command returns.
+    pub fn with_clock_set_to<T>(&mut self, unix_millis: u64, commands: impl FnOnce(&mut TxnWorkingSet) -> T) -> T {
+        let original_time = std::mem::replace(&mut self.clock.unix_millis, unix_millis);
         let result = commands(self);
         self.clock.unix_millis = original_time;
         result

@@ -16,7 +16,7 @@ impl CommandBatch {
     /// Runs a command on keys. A command on several keys runs as a transaction.
     pub async fn run_per_key_command(
         &self,
-        on_keys @ (keys, combine): &PerKeyCommand,
+        on_keys @ (keys, combiner): &PerKeyCommand,
     ) -> Result<ReservedReply, CommandError> {
         keys.iter().try_for_each(|(key, command)| self.gateway.caller().require_key_access(key, command.is_read()))?;
         check_part_sizes(keys, &self.gateway.limits).map_err(|error| Error::invalid(error.to_string()))?;
@@ -29,7 +29,7 @@ impl CommandBatch {
         // a write has already taken effect, and its memory was reserved beforehand.
         self.try_reserve_reply(&mut memory, reply.bytes())
             .or_else(|error| if command.is_read() { Err(error) } else { Ok(()) })?;
-        Ok(ReservedReply { reply: combine.merge(vec![reply]), memory })
+        Ok(ReservedReply { reply: combiner.merge(vec![reply]), memory })
     }
 
     /// Runs a command on one key. Any memory reserved for the reply is stored in `memory`.
@@ -74,10 +74,9 @@ impl CommandBatch {
         let found = plain_read(&self.gateway, &write.key).await?.found_value;
         let (version, old) = found.map(|found| (found.version, found.value)).unzip();
         let reply = Reply::text_or_nil(old);
-        // Reserve memory only if no other commands of the pipeline are running concurrently. Replies are sent in order,
-        // so this one would keep its memory until the earlier commands have replied, and they may need that memory to
-        // do so.
-        let may_reserve = self.parallel_command_sequence_count == 1;
+        // Reserve memory only if no other lane of the pipeline is running. Replies are sent in order, so this one would
+        // keep its memory until the earlier commands have replied, and they may need that memory to do so.
+        let may_reserve = self.parallel_lane_count == 1;
         if !may_reserve && self.needs_memory_reservation(reply.bytes()) {
             return Err(CommandError::NeedsMemory(reply.bytes()));
         }

@@ -35,22 +35,17 @@ impl GlobPattern {
             )));
         }
         let words = pattern.len() / 64 + 1;
-        let mut elements = 0;
-        let mut byte_masks = vec![0; DISTINCT_BYTE_VALUES * words];
+        let mut element_count = 0;
+        let mut state_masks_by_byte = vec![0; DISTINCT_BYTE_VALUES * words];
         let mut star_mask = vec![0; words];
         let prefix = literal_prefix(pattern);
         loop {
-            let word = elements / 64;
-            let bit = 1 << (elements % 64);
-            let mut take = |byte: u8| byte_masks[usize::from(byte) * words + word] |= bit;
+            let word = element_count / 64;
+            let bit = 1 << (element_count % 64);
+            let mut take = |byte: u8| state_masks_by_byte[usize::from(byte) * words + word] |= bit;
             pattern = match pattern {
                 [] => {
-                    return Ok(GlobPattern {
-                        prefix,
-                        element_count: elements,
-                        state_masks_by_byte: byte_masks,
-                        star_mask,
-                    });
+                    return Ok(GlobPattern { prefix, element_count, state_masks_by_byte, star_mask });
                 }
                 [b'*', rest @ ..] => {
                     star_mask[word] |= bit;
@@ -71,7 +66,7 @@ impl GlobPattern {
                     rest
                 }
             };
-            elements += 1;
+            element_count += 1;
         }
     }
 

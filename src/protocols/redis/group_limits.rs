@@ -17,16 +17,16 @@ const GROUP_KEYS_AFTER_FAILURE_MAX: usize = 16;
 /// How long a pipelined command may be retried as part of a group of commands. After that it runs alone, with most of
 /// its timeout still left.
 const COMMAND_GROUP_RETRY_TIMEOUT: Duration = Duration::from_millis(500);
-/// If a group of pipelined commands on several shards takes this long, the limit on its size is halved, so that the
-/// next group does not time out.
+/// If a group of pipelined commands on several shards takes this long, the next one gets half as many keys, so that it
+/// does not time out.
 const SLOW_COMMAND_GROUP_THRESHOLD: Duration = Duration::from_millis(1250);
-/// After a success, the maximum number of keys in a single-shard group of pipelined commands grows by itself divided by
-/// this number. Growth is fast, since a failed single-shard group wastes only one request.
-const ONE_SHARD_LIMIT_GROWTH_DIVISOR: usize = 4;
-/// After a success, the maximum number of keys in a multi-shard group of pipelined commands grows by itself divided by
-/// this number. Growth is slow, since a failed multi-shard group has also taken locks in vain. At this rate, about one
-/// attempt in twelve conflicts under contention.
-const MULTI_SHARD_LIMIT_GROWTH_DIVISOR: usize = 16;
+/// After each round of attempts, the key limit of single-shard command groups grows by itself divided by this number.
+/// Growth is fast, since a failed single-shard group wastes only one request.
+const SINGLE_SHARD_GROWTH_DIVISOR: usize = 4;
+/// After each round of attempts, the key limit of multi-shard command groups grows by itself divided by this number.
+/// Growth is slow, since a failed multi-shard group has also taken locks in vain. At this rate, about one attempt in
+/// twelve conflicts under contention.
+const MULTI_SHARD_GROWTH_DIVISOR: usize = 16;
 /// The fixed-point scale of the limit on keys per group of pipelined commands. Counting fractions of a key lets a low
 /// limit grow slowly.
 const KEY_LIMIT_FIXED_POINT_SCALE: usize = 64;
@@ -63,7 +63,7 @@ pub(super) struct CommandGroup {
 pub(super) struct PipelineLimits {
     pub order: PipelineOrder,
     single_shard_key_limit: GroupKeyLimit,
-    cross_shard_key_limit: GroupKeyLimit,
+    multi_shard_key_limit: GroupKeyLimit,
 }
 
 /// The maximum number of keys in a group of pipelined commands, as a fixed-point number scaled by
@@ -84,12 +84,12 @@ impl GroupKeyLimit {
 impl PipelineLimits {
     pub fn new(order: PipelineOrder) -> PipelineLimits {
         let longest = GroupKeyLimit(GROUP_KEYS_MAX.get() * KEY_LIMIT_FIXED_POINT_SCALE);
-        PipelineLimits { order, single_shard_key_limit: longest, cross_shard_key_limit: longest }
+        PipelineLimits { order, single_shard_key_limit: longest, multi_shard_key_limit: longest }
     }
 
     /// Returns the maximum number of keys in the next group of pipelined commands.
     pub fn keys_max(&self, is_one_shard: bool) -> usize {
-        let limit = if is_one_shard { self.single_shard_key_limit } else { self.cross_shard_key_limit };
+        let limit = if is_one_shard { self.single_shard_key_limit } else { self.multi_shard_key_limit };
         limit.0 / KEY_LIMIT_FIXED_POINT_SCALE
     }
 
@@ -97,18 +97,18 @@ impl PipelineLimits {
     /// number of its commands that completed. `waited` is how long the first command has been waiting. If a group
     /// completed no command, the next group is smaller, so that retries terminate.
     pub fn adjust_after_attempts(&mut self, attempts: impl Iterator<Item = (CommandGroup, usize)>, waited: Duration) {
-        self.single_shard_key_limit.grow_by_fraction(ONE_SHARD_LIMIT_GROWTH_DIVISOR);
-        self.cross_shard_key_limit.grow_by_fraction(MULTI_SHARD_LIMIT_GROWTH_DIVISOR);
+        self.single_shard_key_limit.grow_by_fraction(SINGLE_SHARD_GROWTH_DIVISOR);
+        self.multi_shard_key_limit.grow_by_fraction(MULTI_SHARD_GROWTH_DIVISOR);
         for (group, completed) in attempts.filter(|(group, _)| group.command_count > 1) {
             if completed == 0 && waited >= COMMAND_GROUP_RETRY_TIMEOUT {
                 self.single_shard_key_limit.lower_to(1);
-                self.cross_shard_key_limit.lower_to(1);
+                self.multi_shard_key_limit.lower_to(1);
             } else if completed < group.command_count {
                 let limit =
-                    if group.is_one_shard { &mut self.single_shard_key_limit } else { &mut self.cross_shard_key_limit };
+                    if group.is_one_shard { &mut self.single_shard_key_limit } else { &mut self.multi_shard_key_limit };
                 limit.lower_to((group.key_count / 2).min(GROUP_KEYS_AFTER_FAILURE_MAX).max(completed));
             } else if !group.is_one_shard && waited >= SLOW_COMMAND_GROUP_THRESHOLD {
-                self.cross_shard_key_limit.lower_to(group.key_count / 2);
+                self.multi_shard_key_limit.lower_to(group.key_count / 2);
             }
         }
     }

@@ -100,6 +100,6 @@ async fn keyspace(gateway: &Gateway) -> Option<String> {
     let mut page = Reservation::default();
     gateway.budget.request_body_bytes.resize(&mut page, all_keys::SCAN_PAGE_BYTES_MAX).ok()?;
     let stats = within(&gateway.env, KEY_COUNT_TIMEOUT, all_keys::keyspace_stats(gateway)).await?.ok()??;
-    let all_keys::KeyspaceStats { keys, keys_with_ttl: with_ttl, mean_ttl_millis } = stats;
-    (keys > 0).then(|| format!("db0:keys={keys},expires={with_ttl},avg_ttl={mean_ttl_millis}"))
+    let all_keys::KeyspaceStats { keys, keys_with_ttl, mean_ttl_millis } = stats;
+    (keys > 0).then(|| format!("db0:keys={keys},expires={keys_with_ttl},avg_ttl={mean_ttl_millis}"))
 }

@@ -18,7 +18,7 @@
 //!    the user's permission and the size limits. `SingleKeyCommand::to_op` converts the command into one write with a
 //!    TTL, and `Gateway::execute` sends that write to the leader of the key's shard.
 //! 5. **Reply.** `SingleKeyCommand::op_result_to_reply` converts the result into `Reply::OK`, and `Socket::flush` sends
-//!    `+OK`. After a failure, `error::reply` chooses the error code: `UNKNOWN` if the write may have happened, and
+//!    `+OK`. After a failure, `to_error_reply` chooses the error code: `UNKNOWN` if the write may have happened, and
 //!    `LOADING` or `NOTDONE` if it did not happen and can be retried.
 //!
 //! A command that has no equivalent single operation, such as `SETRANGE` or `RENAME`, runs as a transaction. This node

@@ -77,9 +77,9 @@ impl WatchedKeys {
         keys().try_for_each(|key| batch.gateway.caller().require_key_access(&key, true))?;
         let new = keys().filter(|key| !self.observed_keys.contains_key(key)).map(|key| (key, false)).collect();
         for (key, observed) in self.read_keys(new, batch).await.map_err(CommandError::into_failure)? {
-            let found = observed.found_value.map(|found| FoundValue { value: Bytes::new(), ..found });
+            let found_value = observed.found_value.map(|found_value| FoundValue { value: Bytes::new(), ..found_value });
             self.memory_bytes += ARG_OVERHEAD_BYTES + key.len();
-            self.observed_keys.insert(key, ObservedKey { found_value: found, ..observed });
+            self.observed_keys.insert(key, ObservedKey { found_value, ..observed });
         }
         Ok(())
     }

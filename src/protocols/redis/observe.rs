@@ -27,7 +27,7 @@ pub(super) struct ClientEntry {
     pub last_active_at: Instant,
     pub name: Bytes,
     pub user: String,
-    pub protocol: u8,
+    pub resp_version: u8,
     pub last_command: Option<CommandName>,
     pub command_count: u64,
 }
@@ -47,7 +47,7 @@ impl ClientList {
             last_active_at: now,
             name,
             user,
-            protocol: 2,
+            resp_version: 2,
             last_command: None,
             command_count: 0,
         };
@@ -94,7 +94,7 @@ impl ClientEntry {
     }
 
     fn client_list_line(&self, id: u64, now: Instant) -> String {
-        let ClientEntry { protocol, command_count, .. } = self;
+        let ClientEntry { resp_version, command_count, .. } = self;
         let age = now.since(self.connected_at).as_secs();
         let idle = now.since(self.last_active_at).as_secs();
         let command = self.last_command.filter(|name| *name != CommandName::Unknown);
@@ -102,7 +102,7 @@ impl ClientEntry {
         let name = escape_field(&self.name[..self.name.len().min(NAME_BYTES_SHOWN)]);
         let user = if self.user.is_empty() { "default".into() } else { escape_field(self.user.as_bytes()) };
         format!(
-            "id={id} addr={} name={name} age={age} idle={idle} flags=N db=0 cmd={command} user={user} resp={protocol} \
+            "id={id} addr={} name={name} age={age} idle={idle} flags=N db=0 cmd={command} user={user} resp={resp_version} \
              tot-cmds={command_count}\n",
             with_placeholder_port(&self.address)
         )
@@ -131,8 +131,8 @@ pub(super) fn slowlog(args: &[Bytes], gateway: &Gateway) -> Reply {
         (_, Some(Some(count @ -1..))) => usize::try_from(count).unwrap_or(usize::MAX),
         _ => return Reply::Error("ERR count should be greater than or equal to -1".into()),
     };
-    let entry = |SlowRequest { id, started_at: began, took, kind, user, address, key, .. }| {
-        let numbers = [id, began.as_secs(), took.as_micros() as u64].map(|number| Reply::Number(number as i64));
+    let entry = |SlowRequest { id, started_at, took, kind, user, address, key, .. }| {
+        let numbers = [id, started_at.as_secs(), took.as_micros() as u64].map(|number| Reply::Number(number as i64));
         let request = Reply::List(vec![Reply::text(kind), Reply::Text(key)]);
         Reply::List(
             numbers

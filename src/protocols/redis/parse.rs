@@ -33,18 +33,17 @@ pub(super) enum Command {
 struct CommandArgs<'a> {
     name: CommandName,
     args: &'a [Bytes],
-    /// The current Unix time in milliseconds.
     now_unix_millis: u64,
 }
 
-/// Parses a request, whose first element is the command name. `now` is the Unix time in milliseconds.
-pub(super) fn parse(request: &[Bytes], now: u64) -> Result<Command, InvalidCommand> {
+/// Parses a request, whose first element is the command name.
+pub(super) fn parse(request: &[Bytes], now_unix_millis: u64) -> Result<Command, InvalidCommand> {
     let (word, args) = request.split_first().ok_or("ERR empty command")?;
     let Ok(name) = to_keyword(word).parse::<CommandName>() else {
         return Ok(Command::Other(CommandName::Unknown, request.to_vec()));
     };
     check_arity(name, args)?;
-    Ok(match (CommandArgs { name, args, now_unix_millis: now }).parse_key_command() {
+    Ok(match (CommandArgs { name, args, now_unix_millis }).parse_key_command() {
         Ok(Some(command)) => Command::OnKeys(name, command),
         Ok(None) => Command::Other(name, args.to_vec()),
         Err(reason) => Command::Invalid(reason),
@@ -118,8 +117,8 @@ impl CommandArgs<'_> {
 
     /// Parses a command on keys. Returns `None` for any other command.
     fn parse_key_command(&self) -> Result<Option<KeyCommand>, InvalidCommand> {
-        let each = |on_key: SingleKeyCommand, combine| {
-            KeyCommand::PerKey((self.args.iter().map(|key| (to_stored_key(key), on_key.clone())).collect(), combine))
+        let each = |on_key: SingleKeyCommand, combiner| {
+            KeyCommand::PerKey((self.args.iter().map(|key| (to_stored_key(key), on_key.clone())).collect(), combiner))
         };
         let one = |on_key| KeyCommand::PerKey((vec![(to_stored_key(&self.args[0]), on_key)], ReplyCombiner::SingleKey));
         Ok(Some(match (self.name, self.args) {

@@ -124,7 +124,7 @@ impl RequestParser {
 
     /// Consumes `input` up to the end of the next request, and returns that request. Returns `None` if more input is
     /// needed.
-    pub fn next(&mut self, input: &mut BytesMut, allowed: RequestLimits) -> Result<Option<Request>, ProtocolError> {
+    pub fn next(&mut self, input: &mut BytesMut, limits: RequestLimits) -> Result<Option<Request>, ProtocolError> {
         while self.missing_args == 0 {
             let Some(line) = take_line(input)? else { return Ok(None) };
             match line.strip_prefix(b"*") {
@@ -132,7 +132,7 @@ impl RequestParser {
                     let count = parse_integer(count).filter(|count| *count <= ARGS_MAX);
                     let count = count.ok_or_else(|| protocol_error("invalid multibulk length"))?;
                     (self.missing_args, self.declared_arg_bytes) = (count.max(0) as usize, 0);
-                    if self.missing_args > allowed.arg_count_max {
+                    if self.missing_args > limits.arg_count_max {
                         self.skip(SkipReason::TooLong);
                     }
                 }
@@ -143,7 +143,7 @@ impl RequestParser {
                     let words =
                         inline::split_args(&line).ok_or_else(|| protocol_error("unbalanced quotes in request"))?;
                     if !words.is_empty() {
-                        let is_long = words.len() > allowed.arg_count_max || line.len() > allowed.arg_bytes_max;
+                        let is_long = words.len() > limits.arg_count_max || line.len() > limits.arg_bytes_max;
                         let request = Request::Args(words);
                         return Ok(Some(if is_long { request.skip(SkipReason::TooLong) } else { request }));
                     }
@@ -151,7 +151,7 @@ impl RequestParser {
             }
         }
         while self.missing_args > 0 {
-            if !self.read_arg(input, allowed.arg_bytes_max)? {
+            if !self.read_arg(input, limits.arg_bytes_max)? {
                 return Ok(None);
             }
             self.missing_args -= 1;
@@ -272,9 +272,9 @@ impl Reply {
         }
     }
 
-    /// Encodes the reply in RESP2 or RESP3, according to `version`.
-    pub fn write(self, version: u8, out: &mut ReplyBuffer) {
-        let is_resp3 = version == 3;
+    /// Encodes the reply in RESP2 or RESP3, according to `resp_version`.
+    pub fn write(self, resp_version: u8, out: &mut ReplyBuffer) {
+        let is_resp3 = resp_version == 3;
         match self {
             Reply::Status(Cow::Borrowed(word)) => out.push_line(b'+', word),
             // Replace line breaks, which the client would parse as the start of another reply.
@@ -287,12 +287,15 @@ impl Reply {
             Reply::NilList => out.push_line(b'*', "-1"),
             Reply::List(items) => {
                 out.push_line(b'*', &items.len().to_string());
-                items.into_iter().for_each(|item| item.write(version, out));
+                items.into_iter().for_each(|item| item.write(resp_version, out));
             }
             Reply::Map(pairs) => {
                 let (kind, length) = if is_resp3 { (b'%', pairs.len()) } else { (b'*', 2 * pairs.len()) };
                 out.push_line(kind, &length.to_string());
-                pairs.into_iter().flat_map(|(name, value)| [name, value]).for_each(|item| item.write(version, out));
+                pairs
+                    .into_iter()
+                    .flat_map(|(name, value)| [name, value])
+                    .for_each(|item| item.write(resp_version, out));
             }
         }
     }
@@ -308,8 +311,8 @@ mod tests {
 
     use super::*;
 
-    fn read(reader: &mut RequestParser, input: &mut BytesMut) -> Result<Option<Request>, ProtocolError> {
-        reader.next(input, RequestLimits { arg_bytes_max: 100, arg_count_max: 3 })
+    fn read(parser: &mut RequestParser, input: &mut BytesMut) -> Result<Option<Request>, ProtocolError> {
+        parser.next(input, RequestLimits { arg_bytes_max: 100, arg_count_max: 3 })
     }
 
     #[test]
@@ -319,12 +322,12 @@ mod tests {
             format!("\r\n*2\r\n$3\r\nGET\r\n$5\r\na\r\nb\0\r\nPING  x\r\n{long}*0\r\n*1\r\n$0\r\n\r\n").into_bytes();
         let words = |words: &[&'static [u8]]| Request::Args(words.iter().copied().map(Bytes::from_static).collect());
         for split in 0..whole.len() {
-            let mut reader = RequestParser::default();
+            let mut parser = RequestParser::default();
             let mut input = BytesMut::new();
             let mut found = Vec::new();
             for part in [&whole[..split], &whole[split..]] {
                 input.extend_from_slice(part);
-                while let Some(request) = read(&mut reader, &mut input).unwrap() {
+                while let Some(request) = read(&mut parser, &mut input).unwrap() {
                     found.push(request);
                 }
             }
@@ -360,11 +363,11 @@ mod tests {
     fn partial_request_is_accounted_and_can_be_skipped_anywhere() {
         let whole = b"*3\r\n$3\r\nset\r\n$4\r\nabcd\r\n$1\r\ne\r\n";
         for split in 4..whole.len() {
-            let mut reader = RequestParser::default();
+            let mut parser = RequestParser::default();
             let mut input = BytesMut::from(&whole[..split]);
-            assert_eq!(read(&mut reader, &mut input), Ok(None));
-            assert!(split != 19 || reader.partial_request_bytes() == ARG_OVERHEAD_BYTES + 5);
-            reader.skip(SkipReason::NoMemory);
+            assert_eq!(read(&mut parser, &mut input), Ok(None));
+            assert!(split != 19 || parser.partial_request_bytes() == ARG_OVERHEAD_BYTES + 5);
+            parser.skip(SkipReason::NoMemory);
             input.extend_from_slice(&[&whole[split..], b"del b c d\r\nPING\r\n"].concat());
             for expected in [
                 Request::ArgsDiscarded(CommandName::Set, SkipReason::NoMemory),
@@ -372,7 +375,7 @@ mod tests {
                 Request::Args(vec!["PING".into()]),
             ] {
                 assert_eq!(
-                    (read(&mut reader, &mut input), reader.partial_request_bytes()),
+                    (read(&mut parser, &mut input), parser.partial_request_bytes()),
                     (Ok(Some(expected)), 0),
                     "{split}"
                 );
@@ -384,9 +387,9 @@ mod tests {
             #[test]
             fn parser_never_panics_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..200), text in "[*$0-9\r\n a-]{0,60}") {
                 for bytes in [&bytes[..], text.as_bytes()] {
-                    let mut reader = RequestParser::default();
+                    let mut parser = RequestParser::default();
     let mut input = BytesMut::from(bytes);
-                    while let Ok(Some(_)) = read(&mut reader, &mut input) {}
+                    while let Ok(Some(_)) = read(&mut parser, &mut input) {}
                 }
             }
         }
@@ -395,9 +398,9 @@ mod tests {
     fn replies_encode_in_resp2_and_resp3() {
         let pair = (Reply::text("a"), Reply::Nil);
         let reply = Reply::List(vec![Reply::OK, Reply::Number(-7), Reply::NilList, Reply::Map(vec![pair])]);
-        let written = |version| {
+        let written = |resp_version| {
             let mut out = ReplyBuffer::default();
-            reply.clone().write(version, &mut out);
+            reply.clone().write(resp_version, &mut out);
             String::from_utf8(out.next_chunk().to_vec()).unwrap()
         };
         assert_eq!(written(2), "*4\r\n+OK\r\n:-7\r\n*-1\r\n*2\r\n$1\r\na\r\n$-1\r\n");

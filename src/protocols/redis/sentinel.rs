@@ -13,18 +13,15 @@ use super::{parse::to_keyword, resp::Reply};
 const MASTER_NAME: &str = "matrixkv";
 
 /// A host and a port at which clients reach the Redis port of this node.
-pub(super) struct AdvertisedRedisAddress {
+pub(super) struct RedisAddress {
     pub host: String,
     pub port: u16,
 }
 
-impl AdvertisedRedisAddress {
-    fn parse(address: &str) -> AdvertisedRedisAddress {
+impl RedisAddress {
+    fn parse(address: &str) -> RedisAddress {
         let (host, port) = address.rsplit_once(':').unwrap_or_default();
-        AdvertisedRedisAddress {
-            host: host.trim_matches(['[', ']']).to_owned(),
-            port: port.parse().unwrap_or_default(),
-        }
+        RedisAddress { host: host.trim_matches(['[', ']']).to_owned(), port: port.parse().unwrap_or_default() }
     }
 
     fn is_loopback(&self) -> bool {
@@ -34,35 +31,35 @@ impl AdvertisedRedisAddress {
 
 /// The addresses that this node may report to Sentinel clients.
 pub(super) struct SentinelAddresses {
-    /// The address on which the Redis port is listening.
-    pub listen_address: AdvertisedRedisAddress,
+    /// The address on which the Redis port listens, with this node's host in place of a wildcard.
+    pub direct: RedisAddress,
     /// The address configured as `redis.advertise-addr`, if any.
-    advertised: Option<AdvertisedRedisAddress>,
+    advertised: Option<RedisAddress>,
 }
 
 impl SentinelAddresses {
     /// Determines the addresses to report to Sentinel clients. If the port is `bound` to all interfaces, the host is
     /// taken from `peer_address`, the address at which other nodes reach this one.
     pub fn new(bound: &str, peer_address: &str, advertised: Option<&str>) -> SentinelAddresses {
-        let mut direct = AdvertisedRedisAddress::parse(bound);
+        let mut direct = RedisAddress::parse(bound);
         if direct.host.is_empty() || direct.host.parse::<IpAddr>().is_ok_and(|host| host.is_unspecified()) {
-            direct.host = AdvertisedRedisAddress::parse(peer_address).host;
+            direct.host = RedisAddress::parse(peer_address).host;
         }
-        SentinelAddresses { listen_address: direct, advertised: advertised.map(AdvertisedRedisAddress::parse) }
+        SentinelAddresses { direct, advertised: advertised.map(RedisAddress::parse) }
     }
 
     /// Returns the address to report to this client. A client on the local subnet gets the direct address instead of an
     /// advertised loopback address, since other containers cannot reach a port that Docker publishes on the host's
     /// loopback interface.
-    fn for_client(&self, gateway: &Gateway) -> &AdvertisedRedisAddress {
+    fn for_client(&self, gateway: &Gateway) -> &RedisAddress {
         match &self.advertised {
             Some(advertised)
                 if advertised.is_loopback() && gateway.env.network().is_in_local_subnet(gateway.client_address()) =>
             {
-                &self.listen_address
+                &self.direct
             }
             Some(advertised) => advertised,
-            None => &self.listen_address,
+            None => &self.direct,
         }
     }
 }
@@ -93,7 +90,7 @@ async fn can_serve(gateway: &Gateway) -> bool {
     !gateway.stop_signal.is_raised() && gateway.can_serve().await
 }
 
-fn master_info(address: &AdvertisedRedisAddress, serves: bool) -> Reply {
+fn master_info(address: &RedisAddress, serves: bool) -> Reply {
     let fields = [
         ("name", MASTER_NAME),
         ("ip", &address.host),
@@ -114,7 +111,7 @@ mod tests {
     #[test]
     fn wildcard_bind_reports_the_host_that_other_nodes_use() {
         for (bound, host) in [("0.0.0.0:7", "node1"), ("[::]:7", "node1"), ("[::1]:7", "::1"), ("web:7", "web")] {
-            let address = SentinelAddresses::new(bound, "node1:20002", None).listen_address;
+            let address = SentinelAddresses::new(bound, "node1:20002", None).direct;
             assert_eq!((&address.host[..], address.port), (host, 7));
         }
     }

@@ -16,27 +16,28 @@ pub(super) const REDIS_VERSION: &str = "7.0.0";
 pub(super) const REDIS_VERSION_NUMBER: u32 = 0x07_00_00;
 
 /// Executes a command that needs no state other than the Unix time. Returns `None` for any other command.
-pub(super) fn stateless_reply(name: CommandName, args: &[Bytes], now: Duration) -> Option<Reply> {
+pub(super) fn stateless_reply(name: CommandName, args: &[Bytes], unix_time: Duration) -> Option<Reply> {
     Some(match (name, args) {
         (CommandName::Ping, []) => Reply::status("PONG"),
         (CommandName::Ping | CommandName::Echo, [text]) => Reply::Text(text.clone()),
         (CommandName::Ping, _) => wrong_arity_error(name).into(),
-        (CommandName::Select, [number]) => check_database(number).map_or_else(Reply::from, |()| Reply::OK),
-        (CommandName::Time, _) => {
-            Reply::List(vec![Reply::text(now.as_secs().to_string()), Reply::text(now.subsec_micros().to_string())])
-        }
+        (CommandName::Select, [database]) => check_database(database).map_or_else(Reply::from, |()| Reply::OK),
+        (CommandName::Time, _) => Reply::List(vec![
+            Reply::text(unix_time.as_secs().to_string()),
+            Reply::text(unix_time.subsec_micros().to_string()),
+        ]),
         _ => return None,
     })
 }
 
 /// Returns the reply to `HELLO`.
-pub(super) fn hello_reply(protocol: u8, client: u64) -> Reply {
+pub(super) fn hello_reply(resp_version: u8, client_id: u64) -> Reply {
     let text = |text: &str| Reply::text(text);
     Reply::Map(vec![
         (text("server"), text("redis")),
         (text("version"), text(REDIS_VERSION)),
-        (text("proto"), Reply::Number(protocol.into())),
-        (text("id"), Reply::Number(client as i64)),
+        (text("proto"), Reply::Number(resp_version.into())),
+        (text("id"), Reply::Number(client_id as i64)),
         (text("mode"), text("standalone")),
         (text("role"), text("master")),
         (text("modules"), Reply::List(Vec::new())),

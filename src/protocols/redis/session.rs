@@ -33,7 +33,7 @@ use super::{
 };
 
 /// The maximum length in bytes of a client name or user name, which stays in memory for the lifetime of the connection.
-const CLIENT_OR_USER_NAME_BYTES_MAX: usize = 1024;
+const NAME_BYTES_MAX: usize = 1024;
 const NO_PASSWORD_ERROR: &str = "ERR AUTH <password> called without any password configured for the default user. \
                            Are you sure your configuration is correct?";
 
@@ -119,7 +119,7 @@ impl Session {
     /// Updates this connection's entry in `CLIENT LIST`, and adds `commands` to its command count.
     pub fn update_client_entry(&self, gateway: &Gateway, commands: u64) {
         let mut entry = lock(&self.client_entry);
-        (entry.last_active_at, entry.last_command, entry.protocol) =
+        (entry.last_active_at, entry.last_command, entry.resp_version) =
             (gateway.env.now(), self.last_command, self.resp_version);
         entry.command_count += commands;
         entry.name.clone_from(&self.name);
@@ -503,7 +503,7 @@ impl Session {
     /// accepted with any password if the name is given explicitly, so that clients configured with a password still
     /// work.
     fn login(&mut self, user: Option<&Bytes>, secret: &Bytes) -> Result<Reply, Reply> {
-        if user.is_some_and(|user| user.len() > CLIENT_OR_USER_NAME_BYTES_MAX) {
+        if user.is_some_and(|user| user.len() > NAME_BYTES_MAX) {
             return Err(self.reject_login("no user has such a long name"));
         }
         let name = user.map(|user| String::from_utf8_lossy(user).into_owned());
@@ -533,12 +533,12 @@ impl Session {
 
     /// Handles `HELLO [version [AUTH user password] [SETNAME name]]`.
     fn hello(&mut self, args: &[Bytes]) -> Reply {
-        let mut protocol = self.resp_version;
+        let mut resp_version = self.resp_version;
         let mut name = None;
         let mut args = args.iter();
         match args.next().map(|version| parse_integer(version)) {
             None => {}
-            Some(Some(version @ (2 | 3))) => protocol = version as u8,
+            Some(Some(version @ (2 | 3))) => resp_version = version as u8,
             Some(None) => return Reply::Error("ERR Protocol version is not an integer or out of range".into()),
             Some(_) => return Reply::Error("NOPROTO unsupported protocol version".into()),
         }
@@ -546,7 +546,7 @@ impl Session {
             let syntax_error =
                 || Reply::Error(format!("ERR Syntax error in HELLO option '{}'", printable_prefix(option, 64)));
             match (&option.to_ascii_uppercase()[..], args.next()) {
-                (b"SETNAME", Some(text)) if text.len() > CLIENT_OR_USER_NAME_BYTES_MAX => return name_too_long(text),
+                (b"SETNAME", Some(text)) if text.len() > NAME_BYTES_MAX => return name_too_long(text),
                 (b"SETNAME", Some(text)) => name = Some(text.clone()),
                 (b"AUTH", Some(user)) => {
                     let Some(secret) = args.next() else { return syntax_error() };
@@ -557,14 +557,14 @@ impl Session {
                 _ => return syntax_error(),
             }
         }
-        self.resp_version = protocol;
+        self.resp_version = resp_version;
         self.name = name.unwrap_or_else(|| self.name.clone());
         server::hello_reply(self.resp_version, self.id)
     }
 
     fn client_command(&mut self, subcommand: &str, args: &[Bytes]) -> Reply {
         match (subcommand, args) {
-            ("SETNAME", [name]) if name.len() > CLIENT_OR_USER_NAME_BYTES_MAX => name_too_long(name),
+            ("SETNAME", [name]) if name.len() > NAME_BYTES_MAX => name_too_long(name),
             ("SETNAME", [name]) => {
                 self.name = name.clone();
                 Reply::OK
@@ -622,5 +622,5 @@ impl Session {
 }
 
 fn name_too_long(name: &Bytes) -> Reply {
-    Reply::Error(format!("ERR name: {} bytes; the maximum is {CLIENT_OR_USER_NAME_BYTES_MAX}", name.len()))
+    Reply::Error(format!("ERR name: {} bytes; the maximum is {NAME_BYTES_MAX}", name.len()))
 }

@@ -157,9 +157,9 @@ impl SingleKeyCommand {
     /// Returns the single store operation that implements the command, if there is one.
     pub fn to_op(&self, key: &Bytes, clock: impl FnOnce() -> WallClockReading) -> Option<Op> {
         use WriteReplyDetail::{NumericResult, OldValue, Version};
-        let write = |when, edit, expiry: Expiry, detail| {
+        let write = |when, edit, expiry: Expiry, reply_detail| {
             let (edit, ttl) = expiry.with_edit(edit, clock())?;
-            Some(Op::Write(Write { key: key.clone(), when, edit, ttl, id: None, reply_detail: detail }))
+            Some(Op::Write(Write { key: key.clone(), when, edit, ttl, id: None, reply_detail }))
         };
         match self.clone() {
             SingleKeyCommand::Get => Some(Op::get(key.clone())),
@@ -381,9 +381,9 @@ mod tests {
     const CLOCK: WallClockReading = WallClockReading { unix_millis: 400 };
 
     fn working_key(value: &'static str, millis_left: Option<u64>, expires_at_ms: Option<u64>) -> WorkingKey {
-        let found = Some(FoundValue { value: value.into(), version: 1, millis_left });
+        let found_value = Some(FoundValue { value: value.into(), version: 1, millis_left });
         WorkingKey::new(&ObservedKey {
-            found_value: found,
+            found_value,
             expires_at_ms,
             revision: 1,
             last_removal_revision: 0,

@@ -114,8 +114,8 @@ impl Socket {
     }
 
     /// Encodes a reply in the given RESP version, and appends it to the output buffer.
-    pub fn push_reply(&mut self, ReservedReply { reply, memory }: ReservedReply, protocol: u8) {
-        reply.write(protocol, &mut self.output);
+    pub fn push_reply(&mut self, ReservedReply { reply, memory }: ReservedReply, resp_version: u8) {
+        reply.write(resp_version, &mut self.output);
         self.reply_memory.extend(Some(memory).filter(|memory| memory.size() > 0));
     }
 
@@ -167,21 +167,21 @@ impl Socket {
     }
 }
 
-/// Reads some bytes into `ahead`, after reserving memory for them. Never completes once the client has closed its side
+/// Reads some bytes into `chunks`, after reserving memory for them. Never completes once the client has closed its side
 /// of the connection.
 async fn read_ahead(
     gateway: &Gateway,
     from: &mut (impl AsyncRead + Unpin),
-    ahead: &mut ReadAheadChunks,
+    chunks: &mut ReadAheadChunks,
 ) -> io::Result<()> {
-    if ahead.back().is_none_or(|(bytes, _)| bytes.len() >= READ_BUFFER_BYTES) {
+    if chunks.back().is_none_or(|(bytes, _)| bytes.len() >= READ_BUFFER_BYTES) {
         let mut memory = Reservation::default();
         while gateway.budget.queued_response_bytes.resize(&mut memory, READ_BUFFER_BYTES).is_err() {
             gateway.env.sleep(MEMORY_RETRY_DELAY).await;
         }
-        ahead.push_back((BytesMut::with_capacity(READ_BUFFER_BYTES), memory));
+        chunks.push_back((BytesMut::with_capacity(READ_BUFFER_BYTES), memory));
     }
-    let (bytes, _) = ahead.back_mut().expect("a chunk was pushed above");
+    let (bytes, _) = chunks.back_mut().expect("a chunk was pushed above");
     if from.read_buf(bytes).await? == 0 {
         std::future::pending::<()>().await;
     }

@@ -175,9 +175,9 @@ impl CommandBatch {
                     continue;
                 }
                 let Some((key, change)) = outcome.changes.into_iter().next() else { return Ok(outcome.replies) };
-                let ObservedKey { found_value: found, revision, .. } =
+                let ObservedKey { found_value, revision, .. } =
                     observed.remove(&key).expect("every changed key was read first");
-                let version = found.map(|found| found.version);
+                let version = found_value.map(|found| found.version);
                 // The commands created the key and then deleted it. Committing only their net effect, the deletion of a
                 // missing key, would change nothing, and a client that `WATCH`es the key would not notice the write.
                 // Run the transaction again with the key locked instead.
@@ -254,8 +254,8 @@ impl CommandBatch {
         let ran = self.with_deadline(false, self.gateway.transact_large(program)).await?;
         let mut results = ran.results.into_iter().flatten();
         let reply = |txn_command: &TxnCommand| match txn_command {
-            TxnCommand::OnKeys(KeyCommand::PerKey((parts, combine))) => {
-                combine.merge(parts.iter().map(|(_, command)| command.step_result_to_reply(results.next())).collect())
+            TxnCommand::OnKeys(KeyCommand::PerKey((parts, combiner))) => {
+                combiner.merge(parts.iter().map(|(_, command)| command.step_result_to_reply(results.next())).collect())
             }
             TxnCommand::Replied(reply) => reply.clone(),
             _ => unreachable!("compile_txn_program rejects this kind of command"),
@@ -310,10 +310,10 @@ impl CommandBatch {
         if transaction.has_watch_conflict(observed) {
             return Ok(EvaluatedTransaction::ABORTED);
         }
-        let draft = TxnWorkingSet::new(observed, self.clock(), &self.gateway.limits);
-        let replies_max = transaction.reply_bytes_max;
+        let working_set = TxnWorkingSet::new(observed, self.clock(), &self.gateway.limits);
+        let reply_bytes_max = transaction.reply_bytes_max;
         let outcome = match transaction.script_calls().next() {
-            None => evaluate_commands(&transaction.txn_commands, draft, replies_max, |_, _| {
+            None => evaluate_commands(&transaction.txn_commands, working_set, reply_bytes_max, |_, _| {
                 unreachable!("there is no script")
             })?,
             Some(call) => {
@@ -322,11 +322,12 @@ impl CommandBatch {
                 // rate limiters compare timestamps across calls, and those calls may run on nodes whose clocks differ.
                 let unix_time = observed.values().filter_map(|observed| observed.unix_time).max();
                 planted!(ScriptTimeOfNode, let unix_time = None::<u64>);
-                let unix_time = unix_time.unwrap_or(draft.clock.unix_millis);
+                let unix_time = unix_time.unwrap_or(working_set.clock.unix_millis);
                 let work = move |budget| {
                     let budget = Rc::new(budget);
-                    evaluate_commands(&txn_commands, draft, replies_max, |call, draft| {
-                        draft.with_clock_set_to(unix_time, |draft| script::run(&call.script, draft, &budget))
+                    evaluate_commands(&txn_commands, working_set, reply_bytes_max, |call, working_set| {
+                        working_set
+                            .with_clock_set_to(unix_time, |working_set| script::run(&call.script, working_set, &budget))
                     })
                 };
                 call.threads.run(self, work).await??
@@ -345,7 +346,7 @@ impl CommandBatch {
         outcome: &EvaluatedTransaction,
         values: &mut Reservation,
     ) -> Result<(), usize> {
-        let sent = UNCHARGED_BUFFER_BYTES_MAX / self.parallel_command_sequence_count
+        let sent = UNCHARGED_BUFFER_BYTES_MAX / self.parallel_lane_count
             + transaction.commands().map(KeyCommand::bytes).sum::<usize>();
         let generated_bytes =
             outcome.changes.values().map(Change::written_value_bytes).sum::<usize>().saturating_sub(sent);
@@ -370,25 +371,25 @@ impl CommandBatch {
 
 fn evaluate_commands(
     txn_commands: &[TxnCommand],
-    mut draft: TxnWorkingSet,
-    replies_max: usize,
+    mut working_set: TxnWorkingSet,
+    reply_bytes_max: usize,
     run_script: impl Fn(&ScriptCall, &mut TxnWorkingSet) -> Result<Reply, Error>,
 ) -> Result<EvaluatedTransaction, Error> {
     let mut replies = Vec::with_capacity(txn_commands.len());
     let mut bytes = 0;
     for txn_command in txn_commands {
         let reply = match txn_command {
-            TxnCommand::OnKeys(command) => draft.run(command)?,
-            TxnCommand::Script(call) => run_script(call, &mut draft)?,
+            TxnCommand::OnKeys(command) => working_set.run(command)?,
+            TxnCommand::Script(call) => run_script(call, &mut working_set)?,
             TxnCommand::Replied(reply) => reply.clone(),
         };
         bytes += reply.bytes();
-        if bytes > replies_max {
-            return Err(replies_too_long_error(replies_max));
+        if bytes > reply_bytes_max {
+            return Err(replies_too_long_error(reply_bytes_max));
         }
         replies.push(reply);
     }
-    Ok(EvaluatedTransaction { replies: Some(replies), changes: draft.changes() })
+    Ok(EvaluatedTransaction { replies: Some(replies), changes: working_set.changes() })
 }
 
 pub(super) fn replies_too_long_error(bytes_max: usize) -> Error {
@@ -412,9 +413,9 @@ fn to_write(key: Bytes, change: Change) -> Write {
 /// Reads `key` with an ordinary single-key read. The result has the key's version and remaining TTL, but no information
 /// about its shard, such as the revision.
 pub(super) async fn plain_read(gateway: &Gateway, key: &Bytes) -> Result<ObservedKey, Error> {
-    let found = gateway.read(Read { key: key.clone(), requested_fields: ReadDetail::VersionAndTtl }).await?;
+    let found_value = gateway.read(Read { key: key.clone(), requested_fields: ReadDetail::VersionAndTtl }).await?;
     Ok(ObservedKey {
-        found_value: found,
+        found_value,
         expires_at_ms: None,
         revision: 0,
         last_removal_revision: 0,

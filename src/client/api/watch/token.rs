@@ -81,23 +81,23 @@ impl Token {
     /// Decodes a token from the `id` of an event.
     pub fn decode(text: &str) -> Result<Token, BadToken> {
         let bytes = decode_with_checksum(TOKEN_FORMAT_VERSION, text)?;
-        let EncodedToken { cluster, lists: has_initial_list, is_listing, start, spans: parts } =
+        let EncodedToken { cluster, lists: has_initial_list, is_listing, start, spans } =
             match postcard::take_from_bytes(&bytes) {
                 Ok((encoded, [])) => encoded,
                 Err(postcard::DeserializerError::Custom(_)) => return Err(BadToken::TooLong),
                 _ => return Err(BadToken::Corrupt),
             };
-        let mut spans = RangeMap::default();
+        let mut delivered_revisions_by_range = RangeMap::default();
         let mut from = start;
-        for (index, &(end, revision)) in parts.iter().enumerate() {
-            let is_ascending = if end.is_empty() { index + 1 == parts.len() } else { from < end };
+        for (index, &(end, revision)) in spans.iter().enumerate() {
+            let is_ascending = if end.is_empty() { index + 1 == spans.len() } else { from < end };
             if !is_ascending || revision.is_none() && !is_listing {
                 return Err(BadToken::Corrupt);
             }
-            spans.set(from, end, revision);
+            delivered_revisions_by_range.set(from, end, revision);
             from = end;
         }
-        if parts.is_empty() || is_listing && !has_initial_list {
+        if spans.is_empty() || is_listing && !has_initial_list {
             return Err(BadToken::Corrupt);
         }
         Ok(Token {
@@ -106,7 +106,7 @@ impl Token {
             end: from.to_vec(),
             has_initial_list,
             is_listing,
-            delivered_revisions_by_range: spans,
+            delivered_revisions_by_range,
         })
     }
 

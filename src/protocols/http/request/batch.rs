@@ -40,12 +40,12 @@ impl BatchParser<'_> {
         let text =
             text.map_err(|_| bad_request("the body is not UTF-8; key-base64 and value-base64 take other bytes"))?;
         let mut parts = Vec::new();
-        for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim_ascii().is_empty()) {
+        for (line_number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim_ascii().is_empty()) {
             if parts.len() == BATCH_OPERATIONS_MAX {
                 let reason = format!("a batch has more than {BATCH_OPERATIONS_MAX} parts");
                 return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "", reason));
             }
-            parts.push(self.parse_operation(parse_line(number, line)?));
+            parts.push(self.parse_operation(parse_line(line_number, line)?));
         }
         if parts.is_empty() {
             return Err(bad_request(r#"the body is empty; a batch has lines such as {"op":"get","key":"a"}"#));
@@ -115,10 +115,10 @@ impl BatchParser<'_> {
     }
 }
 
-/// Parses one line of a batch. `number` is the line's number, for the error message.
-fn parse_line(number: usize, line: &str) -> Result<BatchOperation<'_>, ApiError> {
+/// Parses one line of a batch. `line_number` is only for the error message.
+fn parse_line(line_number: usize, line: &str) -> Result<BatchOperation<'_>, ApiError> {
     const EXPECTED_FORMAT_MESSAGE: &str = "each line of a batch is one JSON object";
-    let malformed = |reason: &str| bad_request(format!("line {number}: {reason}"));
+    let malformed = |reason: &str| bad_request(format!("line {line_number}: {reason}"));
     // Require an object explicitly, because serde would also accept the fields as a positional array.
     if !line.trim_ascii_start().starts_with('{') {
         return Err(malformed(EXPECTED_FORMAT_MESSAGE));

@@ -55,9 +55,8 @@ impl Conditions {
         }
     }
 
-    /// Returns whether one conditional write to the shard, with the condition from [`Self::initial_write_condition`],
-    /// is always enough to evaluate these conditions. Other conditions, such as a list of several ETags, may need a
-    /// retry.
+    /// Returns whether one write with [`Self::initial_write_condition`] is always enough to evaluate these conditions.
+    /// A list of several ETags, for example, may need a retry.
     pub fn fit_one_conditional_write(&self) -> bool {
         match (&self.if_match, &self.if_none_match) {
             (None, None | Some(EtagList::Any)) | (Some(EtagList::Any), None) => true,

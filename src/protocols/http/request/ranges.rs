@@ -7,10 +7,10 @@ use http::{HeaderMap, header};
 /// Returns the byte range that a request selects from a value with the given ETag and length. The range is empty if it
 /// lies outside the value. `None` means the whole value, which RFC 9110 allows as the response to multiple ranges or a
 /// malformed one.
-pub fn requested_range(headers: &HeaderMap, tag: &str, length: usize) -> Option<Range<usize>> {
+pub fn requested_range(headers: &HeaderMap, etag: &str, length: usize) -> Option<Range<usize>> {
     let mut lines = headers.get_all(header::RANGE).iter();
     let (unit, range) = lines.next()?.to_str().ok()?.split_once('=')?;
-    let is_current = headers.get_all(header::IF_RANGE).iter().all(|known| known == tag);
+    let is_current = headers.get_all(header::IF_RANGE).iter().all(|known| known == etag);
     if !unit.eq_ignore_ascii_case("bytes") || lines.next().is_some() || !is_current || length == 0 {
         return None;
     }

@@ -36,9 +36,13 @@ impl ClientSession {
 
     /// Parses the value of a `Client-Session` header.
     pub fn parse(value: &str) -> Result<ClientSession, ApiError> {
-        match value.split_once(' ').filter(|_| value.is_ascii()).map(|(name, number)| (name, number.parse())) {
-            Some((name, Ok(number @ 1..))) if (1..=NAME_BYTES_MAX).contains(&name.len()) => {
-                Ok(ClientSession { name: name.into(), sequence_number: number })
+        match value
+            .split_once(' ')
+            .filter(|_| value.is_ascii())
+            .map(|(name, sequence_number)| (name, sequence_number.parse()))
+        {
+            Some((name, Ok(sequence_number @ 1..))) if (1..=NAME_BYTES_MAX).contains(&name.len()) => {
+                Ok(ClientSession { name: name.into(), sequence_number })
             }
             _ => {
                 let valid = format!("a name of 1 to {NAME_BYTES_MAX} ASCII characters, a space and a number above 0");
@@ -47,8 +51,8 @@ impl ClientSession {
         }
     }
 
-    /// Returns the [`SessionSequence`] that identifies this write by the user `caller`, the session's name and the
-    /// sequence number. Fails if the sequence number is too far above the current Unix time in microseconds.
+    /// Returns the [`SessionSequence`] that identifies this write, made of the names of `caller` and of the session,
+    /// and the sequence number. Fails if the sequence number is too far above the current Unix time in microseconds.
     pub fn to_write_sequence(&self, caller: &Caller, unix_time: Duration) -> Result<SessionSequence, ApiError> {
         let max = unix_time.as_micros() as u64 + SEQUENCE_NUMBER_CLOCK_LEAD_MAX;
         if self.sequence_number > max {

@@ -28,9 +28,8 @@ pub(super) struct CommandGroupOutcome {
 }
 
 impl CommandGroupOutcome {
-    /// Returns whether this attempt to execute pipelined commands failed for lack of memory. That is, it consisted of a
-    /// single command, which could not reserve memory for its reply while other commands of the pipeline were running
-    /// concurrently.
+    /// Returns whether the group was a single command that could not reserve memory for its reply, because other lanes
+    /// of the pipeline were running.
     pub fn lacks_memory(&self) -> bool {
         self.group.command_count == 1 && self.results.is_empty()
     }
@@ -67,7 +66,7 @@ impl CommandBatch {
     /// command sequences of the pipeline) are running. Waiting would not help then, since those lanes keep the memory
     /// of their replies until this command has returned.
     async fn run_ungrouped_command(&self, command: &PerKeyCommand) -> Option<Result<ReservedReply, Error>> {
-        if self.parallel_command_sequence_count == 1 {
+        if self.parallel_lane_count == 1 {
             return Some(self.retry_on_memory_shortage(|| self.run_per_key_command(command)).await);
         }
         match self.run_per_key_command(command).await {
@@ -119,9 +118,8 @@ impl CommandBatch {
         let mut results = Vec::new();
         let done = if let Some(program) = plan.take_program() {
             let mut values = Reservation::default();
-            let grown_bytes = plan
-                .write_amplification_bytes
-                .saturating_sub(UNCHARGED_BUFFER_BYTES_MAX / self.parallel_command_sequence_count);
+            let grown_bytes =
+                plan.write_amplification_bytes.saturating_sub(UNCHARGED_BUFFER_BYTES_MAX / self.parallel_lane_count);
             self.gateway.budget.request_body_bytes.resize(&mut values, grown_bytes).map_err(Error::from)?;
             let is_conditional = !program.conditions.is_empty();
             results = self
@@ -165,9 +163,8 @@ impl CommandBatch {
         }
         let unchanged = plan.count_leading_unchanged_commands(&self.read_unlocked_keys(&keys).await?.key_states);
         probe!(Transactions, unchanged < plan.command_count(), "a key of a pipeline changes between its two reads");
-        // The keys were read twice, and `unchanged` counts the leading commands whose keys were the same in both reads.
-        // A read of a single key is atomic without that check. So if the first command reads only one key, accept its
-        // result even if that key has changed.
+        // A read of a single key is atomic without the second read. So if the first command reads only one key, accept
+        // its result even if that key has changed.
         Ok(if commands[0].command.0.len() == 1 { unchanged.max(1) } else { unchanged })
     }
 

@@ -57,18 +57,18 @@ impl<'a> PipelinedCommand<'a> {
     /// the shard of each key in the pipeline, and this takes one item for each key of the command.
     fn new(
         index: usize,
-        per_key: &'a PerKeyCommand,
+        command: &'a PerKeyCommand,
         shards: &mut impl Iterator<Item = Option<ShardId>>,
         clock: WallClockReading,
         can_be_grouped: bool,
     ) -> PipelinedCommand<'a> {
-        let (parts, _) = per_key;
+        let (parts, _) = command;
         let mut shards = shards.take(parts.len());
         let shard = shards.next().flatten();
         let other_shards = shards.filter(|other| *other != shard).collect();
         let is_plain_write =
-            !is_read(per_key) && parts.iter().all(|(key, part)| part.to_txn_step(key, clock).is_some());
-        PipelinedCommand { index, command: per_key, shard, other_shards, is_plain_write, can_be_grouped }
+            !is_read(command) && parts.iter().all(|(key, part)| part.to_txn_step(key, clock).is_some());
+        PipelinedCommand { index, command, shard, other_shards, is_plain_write, can_be_grouped }
     }
 }
 
@@ -135,9 +135,8 @@ impl CommandGroup {
             has_multi_key_write |= parts.len() > 1 && !is_read(command.command);
             are_all_plain &= command.is_plain_write;
             let can_run = if longer.is_one_shard {
-                // If a group of pipelined commands writes a key twice, it must not contain a multi-key write. A shard
-                // runs such a group step by step and may stop after any step, which could leave an `MSET` partly
-                // applied.
+                // A group that writes a key twice must not contain a multi-key write. A shard runs such a group step by
+                // step and may stop after any step, which could leave an `MSET` partly applied.
                 let is_supported = supported == RepeatedKeyWriteSupport::InAllTransactions || are_all_plain;
                 !longer.has_repeated_key_writes || is_supported && !has_multi_key_write
             } else {

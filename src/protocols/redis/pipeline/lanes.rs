@@ -10,7 +10,7 @@ use crate::group_limits::PipelineOrder;
 /// Divides the commands into lanes: sequences that each run in order, but in parallel with one another. `order` selects
 /// one lane for the whole connection, or one per shard. A command on several shards merges their lanes, since it must
 /// stay ordered with the commands of each.
-pub(super) fn split_into_parallel_sequences<'a, 'b>(
+pub(super) fn split_into_lanes<'a, 'b>(
     commands: &'a [PipelinedCommand<'b>],
     order: PipelineOrder,
 ) -> Vec<Vec<&'a PipelinedCommand<'b>>> {
@@ -68,7 +68,7 @@ mod tests {
         let commands = parsed("SET a 1; GET b; SET c 1; GET a2; MGET c d; GET d; MSET d 1 b 1; GET e");
         let commands = to_pipelined_commands(&commands);
         let lane_indexes = |order| -> Vec<Vec<usize>> {
-            split_into_parallel_sequences(&commands, order)
+            split_into_lanes(&commands, order)
                 .iter()
                 .map(|lane| lane.iter().map(|command| command.index).collect())
                 .collect()

@@ -24,7 +24,7 @@ use matrixkv_node::error::Error;
 
 use self::{attempt::CommandGroupOutcome, group::PipelinedCommand};
 use super::{
-    batch::{CommandBatch, PARALLEL_COMMAND_SEQUENCES_MAX, ReservedReply},
+    batch::{CommandBatch, PARALLEL_LANES_MAX, ReservedReply},
     draft::{PerKeyCommand, is_read},
     name::CommandName,
     socket::Socket,
@@ -42,40 +42,39 @@ impl Pipeline {
     }
 
     /// Runs the commands, and writes their replies.
-    pub async fn run(self, batch: &mut CommandBatch, protocol: u8, socket: &mut Socket) -> io::Result<()> {
+    pub async fn run(self, batch: &mut CommandBatch, resp_version: u8, socket: &mut Socket) -> io::Result<()> {
         match &self.commands[..] {
             [] => Ok(()),
             [(name, command)] => {
                 let result = batch.retry_on_memory_shortage(|| batch.run_per_key_command(command)).await;
                 let reply = result_to_reply(command, result, batch);
-                push_reply(*name, reply, batch, protocol, socket);
+                push_reply(*name, reply, batch, resp_version, socket);
                 socket.flush_if_due(batch).await
             }
-            _ => Box::pin(self.run_in_groups(batch, protocol, socket)).await,
+            _ => Box::pin(self.run_in_groups(batch, resp_version, socket)).await,
         }
     }
 
     /// Runs the commands in rounds. Each round attempts one atomic group of commands from each lane (an independent
     /// command sequence of the pipeline), and then writes the replies in order, up to the first that is still missing.
-    async fn run_in_groups(self, batch: &mut CommandBatch, protocol: u8, socket: &mut Socket) -> io::Result<()> {
+    async fn run_in_groups(self, batch: &mut CommandBatch, resp_version: u8, socket: &mut Socket) -> io::Result<()> {
         let commands = PipelinedCommand::from_commands(&self.commands, batch);
-        let lanes = lanes::split_into_parallel_sequences(&commands, batch.pipeline_limits.order);
+        let lanes = lanes::split_into_lanes(&commands, batch.pipeline_limits.order);
         let mut lanes: Vec<&[&PipelinedCommand]> = lanes.iter().map(Vec::as_slice).collect();
         let mut replies: Vec<Option<ReservedReply>> = commands.iter().map(|_| None).collect();
-        let mut lanes_max = PARALLEL_COMMAND_SEQUENCES_MAX.get();
+        let mut lanes_max = PARALLEL_LANES_MAX.get();
         let mut written = 0;
         while written < commands.len() {
             lanes.retain(|lane| !lane.is_empty());
             lanes.sort_unstable_by_key(|lane| lane[0].index);
-            batch.parallel_command_sequence_count = lanes.len().min(lanes_max);
-            let outcomes = try_next_group_per_sequence(&lanes[..batch.parallel_command_sequence_count], batch).await;
-            batch.parallel_command_sequence_count = 1;
+            batch.parallel_lane_count = lanes.len().min(lanes_max);
+            let outcomes = try_next_group_per_lane(&lanes[..batch.parallel_lane_count], batch).await;
+            batch.parallel_lane_count = 1;
 
-            // The pipeline is split into independent command sequences (lanes), which normally run concurrently. If
-            // memory ran out, run only one of them in the next round, because a command may wait for memory only while
-            // no other sequence is running.
+            // If memory ran out, run only one lane in the next round, because a command may wait for memory only while
+            // no other lane is running.
             let lacks_memory = outcomes.iter().any(|(_, outcome)| outcome.lacks_memory());
-            lanes_max = if lacks_memory { 1 } else { PARALLEL_COMMAND_SEQUENCES_MAX.get().min(2 * lanes_max) };
+            lanes_max = if lacks_memory { 1 } else { PARALLEL_LANES_MAX.get().min(2 * lanes_max) };
             let waited = batch.elapsed();
             batch.pipeline_limits.adjust_after_attempts(
                 outcomes.iter().map(|(_, outcome)| (outcome.group, outcome.results.len())),
@@ -91,7 +90,7 @@ impl Pipeline {
 
             let written_before = written;
             while let Some(reply) = replies.get_mut(written).and_then(Option::take) {
-                push_reply(self.commands[written].0, reply, batch, protocol, socket);
+                push_reply(self.commands[written].0, reply, batch, resp_version, socket);
                 written += 1;
             }
             // Renew the deadline only after progress, so that all attempts of a command share one timeout.
@@ -105,7 +104,7 @@ impl Pipeline {
 
 /// Concurrently attempts the next group of commands of each lane (an independent command sequence of the pipeline).
 /// Returns the outcomes, each with the index of its lane.
-async fn try_next_group_per_sequence(
+async fn try_next_group_per_lane(
     lanes: &[&[&PipelinedCommand<'_>]],
     batch: &CommandBatch,
 ) -> Vec<(usize, CommandGroupOutcome)> {
@@ -132,10 +131,16 @@ fn result_to_reply(
     })
 }
 
-fn push_reply(name: CommandName, reply: ReservedReply, batch: &mut CommandBatch, protocol: u8, socket: &mut Socket) {
+fn push_reply(
+    name: CommandName,
+    reply: ReservedReply,
+    batch: &mut CommandBatch,
+    resp_version: u8,
+    socket: &mut Socket,
+) {
     name.record_coverage(reply.reply.is_error());
     if matches!(name, CommandName::Get | CommandName::Mget) {
         batch.record_hits(&reply.reply);
     }
-    socket.push_reply(reply, protocol);
+    socket.push_reply(reply, resp_version);
 }

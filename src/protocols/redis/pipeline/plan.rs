@@ -33,7 +33,7 @@ pub(super) fn keys_to_read(commands: &[&PipelinedCommand]) -> Vec<(Bytes, bool)>
     keys.sort_unstable_by(|one, other| one.0.cmp(&other.0).then(other.1.cmp(&one.1)));
     keys.dedup_by(|later, first| later.0 == first.0);
     for (key, part) in parts_of(true) {
-        if let Ok(index) = keys.binary_search_by(|(read, _)| read.cmp(key)) {
+        if let Ok(index) = keys.binary_search_by(|(prefetched, _)| prefetched.cmp(key)) {
             keys[index].1 |= part.key_use().needs_value;
         }
     }
@@ -83,15 +83,15 @@ impl CommandGroupPlan {
         clock: WallClockReading,
         value_bytes_max: usize,
     ) -> CommandGroupPlan {
-        let read = keys.iter().zip(observed);
-        let read = read.map(|((key, _), observed)| PrefetchedKey {
+        let prefetched = keys.iter().zip(observed);
+        let prefetched = prefetched.map(|((key, _), observed)| PrefetchedKey {
             key: key.clone(),
             working_key: WorkingKey::new(&observed),
             observed,
             first_command_index: None,
         });
         let mut plan = CommandGroupPlan {
-            prefetched_keys: read.collect(),
+            prefetched_keys: prefetched.collect(),
             planned_key_commands: Vec::with_capacity(commands.len()),
             steps: Vec::new(),
             cumulative_step_counts: Vec::with_capacity(commands.len()),
@@ -119,20 +119,20 @@ impl CommandGroupPlan {
     /// Adds `part` to the plan: the operation that the next pipelined command performs on `key`, one of its keys.
     /// Returns `false` if the command cannot be grouped with others, and has to run alone.
     fn add(&mut self, key: &Bytes, part: &SingleKeyCommand, clock: WallClockReading, value_bytes_max: usize) -> bool {
-        let Ok(index) = self.prefetched_keys.binary_search_by(|read| read.key.cmp(key)) else {
+        let Ok(index) = self.prefetched_keys.binary_search_by(|prefetched| prefetched.key.cmp(key)) else {
             let Some(step) = part.to_txn_step(key, clock) else { return false };
             self.steps.push(step);
             self.planned_key_commands.push(PlannedKeyCommand { precomputed_reply: None, has_txn_step: true });
             return true;
         };
-        let read = &mut self.prefetched_keys[index];
-        if read.observed.may_be_stale {
+        let prefetched = &mut self.prefetched_keys[index];
+        if prefetched.observed.may_be_stale {
             return false;
         }
-        read.first_command_index.get_or_insert(self.cumulative_step_counts.len());
-        let existed = read.working_key.exists();
-        let reply = part.apply(&mut read.working_key, clock, value_bytes_max);
-        let change = read.working_key.take_change();
+        prefetched.first_command_index.get_or_insert(self.cumulative_step_counts.len());
+        let existed = prefetched.working_key.exists();
+        let reply = part.apply(&mut prefetched.working_key, clock, value_bytes_max);
+        let change = prefetched.working_key.take_change();
         // The command created the key and deleted it again, as `SET` with an expiry in the past does. Run it alone: in
         // a group it would become a delete of a missing key, which a client that uses `WATCH` would not notice.
         if !existed && change == Some(Change::Remove) {
@@ -161,11 +161,11 @@ impl CommandGroupPlan {
             return None;
         }
         let mut program = Program { then: std::mem::take(&mut self.steps), ..Program::default() };
-        for read in &self.prefetched_keys {
-            if read.first_command_index.is_some_and(|index| index < self.command_count()) {
+        for prefetched in &self.prefetched_keys {
+            if prefetched.first_command_index.is_some_and(|index| index < self.command_count()) {
                 let when =
-                    read.observed.found_value.as_ref().map_or(When::Absent, |found| When::Version(found.version));
-                program.conditions.push((read.key.clone(), KeyCondition::ExistenceOrVersion(when)));
+                    prefetched.observed.found_value.as_ref().map_or(When::Absent, |found| When::Version(found.version));
+                program.conditions.push((prefetched.key.clone(), KeyCondition::ExistenceOrVersion(when)));
             }
         }
         Some(program)
@@ -183,9 +183,9 @@ impl CommandGroupPlan {
     /// Returns the number of leading commands whose keys are unchanged in `later`, a second read of the same keys.
     pub fn count_leading_unchanged_commands(&self, later: &[ObservedKey]) -> usize {
         let mut commands = self.command_count();
-        for (read, later) in self.prefetched_keys.iter().zip(later) {
-            if later.may_be_stale || !later.is_unchanged_since(&read.observed) {
-                commands = commands.min(read.first_command_index.unwrap_or(commands));
+        for (prefetched, later) in self.prefetched_keys.iter().zip(later) {
+            if later.may_be_stale || !later.is_unchanged_since(&prefetched.observed) {
+                commands = commands.min(prefetched.first_command_index.unwrap_or(commands));
             }
         }
         commands
@@ -198,15 +198,13 @@ impl CommandGroupPlan {
         let mut results = results.into_iter();
         let mut replies = Vec::with_capacity(commands.len());
         for command in commands {
-            let (parts, combine) = command.command;
+            let (parts, combiner) = command.command;
             let mut key_replies = Vec::with_capacity(parts.len());
-            for ((_, part), PlannedKeyCommand { precomputed_reply: reply, has_txn_step: has_step }) in
-                parts.iter().zip(&mut planned)
-            {
-                let result = if has_step { results.next() } else { None };
-                key_replies.push(reply.unwrap_or_else(|| part.step_result_to_reply(result)));
+            for ((_, part), PlannedKeyCommand { precomputed_reply, has_txn_step }) in parts.iter().zip(&mut planned) {
+                let result = if has_txn_step { results.next() } else { None };
+                key_replies.push(precomputed_reply.unwrap_or_else(|| part.step_result_to_reply(result)));
             }
-            replies.push(combine.merge(key_replies));
+            replies.push(combiner.merge(key_replies));
         }
         replies
     }
@@ -221,16 +219,15 @@ mod tests {
         *,
     };
 
-    /// Builds the state that a transaction would read for a key with the value "7" at `version`. `is_in_doubt` marks
-    /// that state as possibly stale.
-    fn observed(version: u64, is_in_doubt: bool) -> ObservedKey {
-        let found = Some(FoundValue { value: "7".into(), version, millis_left: None });
+    /// Builds the state that a transaction would read for a key with the value "7" at `version`.
+    fn observed(version: u64, may_be_stale: bool) -> ObservedKey {
+        let found_value = Some(FoundValue { value: "7".into(), version, millis_left: None });
         ObservedKey {
-            found_value: found,
+            found_value,
             expires_at_ms: None,
             revision: version,
             last_removal_revision: 0,
-            may_be_stale: is_in_doubt,
+            may_be_stale,
             unix_time: None,
         }
     }

@@ -41,8 +41,8 @@ pub(super) struct PatternMatcher<'a> {
 }
 
 impl<'a> PatternMatcher<'a> {
-    pub fn new(text: &'a [u8], charge: &'a dyn Fn(u64) -> bool) -> Self {
-        PatternMatcher { text, charge_steps: charge, uncharged_steps: 0, captures: Vec::new() }
+    pub fn new(text: &'a [u8], charge_steps: &'a dyn Fn(u64) -> bool) -> Self {
+        PatternMatcher { text, charge_steps, uncharged_steps: 0, captures: Vec::new() }
     }
 
     /// Returns the first match that starts at or after `from`. If `is_anchored` is set, the match must start at `from`.
@@ -103,8 +103,8 @@ impl<'a> PatternMatcher<'a> {
                 [b'%', b'f', rest @ ..] => self.match_frontier(at, rest)?.map(|rest| (at, rest)),
                 [b'%', digit @ b'0'..=b'9', rest @ ..] => self.match_back_reference(at, *digit)?.map(|end| (end, rest)),
                 _ => match self.split_class(pattern)? {
-                    (class, [count @ (b'?' | b'*' | b'+' | b'-'), rest @ ..]) => {
-                        return self.match_repetition(at, class, *count, rest, depth);
+                    (class, [quantifier @ (b'?' | b'*' | b'+' | b'-'), rest @ ..]) => {
+                        return self.match_repetition(at, class, *quantifier, rest, depth);
                     }
                     (class, rest) => self.class_matches_at(class, at)?.then_some((at + 1, rest)),
                 },
@@ -118,12 +118,12 @@ impl<'a> PatternMatcher<'a> {
         &mut self,
         at: usize,
         class: &[u8],
-        count: u8,
+        quantifier: u8,
         rest: &[u8],
         depth: usize,
     ) -> Result<Option<usize>, MatchError> {
         let mut end = at;
-        if count == b'-' {
+        if quantifier == b'-' {
             loop {
                 match self.match_at(end, rest, depth + 1)? {
                     None if self.class_matches_at(class, end)? => end += 1,
@@ -131,10 +131,10 @@ impl<'a> PatternMatcher<'a> {
                 }
             }
         }
-        while (count != b'?' || end == at) && self.class_matches_at(class, end)? {
+        while (quantifier != b'?' || end == at) && self.class_matches_at(class, end)? {
             end += 1;
         }
-        for end in (at + usize::from(count == b'+')..=end).rev() {
+        for end in (at + usize::from(quantifier == b'+')..=end).rev() {
             if let Some(found) = self.match_at(end, rest, depth + 1)? {
                 return Ok(Some(found));
             }
@@ -265,8 +265,8 @@ fn set_contains(mut members: &[u8], byte: u8) -> bool {
     }
 }
 
-/// Returns whether `letter` is in the class `%name`, such as `%a`. An upper-case name negates the class, and any other
-/// byte matches itself.
+/// Returns whether `byte` is in the class `%name`, such as `%a`. An upper-case name negates the class. If `name` names
+/// no class, it matches only itself.
 fn is_in_named_class(name: u8, byte: u8) -> bool {
     let is_member = match name.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),

@@ -59,8 +59,8 @@ pub(super) fn compile(source: &[u8], budget: &ScriptBudget) -> Result<(), Invali
 /// Runs a Lua script on the keys in a transaction's working set. As in Redis, a script that raises an error keeps its
 /// earlier writes, and the error becomes its reply. If this function returns `Err`, the whole transaction must be
 /// aborted.
-pub fn run(script: &Script, draft: &mut TxnWorkingSet, budget: &Rc<ScriptBudget>) -> Result<Reply, Error> {
-    let result = evaluate(script, draft, budget);
+pub fn run(script: &Script, working_set: &mut TxnWorkingSet, budget: &Rc<ScriptBudget>) -> Result<Reply, Error> {
+    let result = evaluate(script, working_set, budget);
     if matches!(result, Err(mlua::Error::MemoryError(_))) {
         budget.abort_out_of_memory();
     }
@@ -90,11 +90,11 @@ fn load_function(lua: &Lua, source: &[u8]) -> mlua::Result<Function> {
     lua.load(source).set_name(CHUNK_NAME).set_mode(ChunkMode::Text).into_function()
 }
 
-fn evaluate(script: &Script, draft: &mut TxnWorkingSet, budget: &Rc<ScriptBudget>) -> mlua::Result<Reply> {
+fn evaluate(script: &Script, working_set: &mut TxnWorkingSet, budget: &Rc<ScriptBudget>) -> mlua::Result<Reply> {
     let lua = new_state(StdLib::STRING | StdLib::TABLE | StdLib::MATH, budget)?;
-    let mut reply_builder = ReplyBuilder { budget, bytes_left: draft.limits.body_bytes_max };
+    let mut reply_builder = ReplyBuilder { budget, bytes_left: working_set.limits.body_bytes_max };
     let commands =
-        RefCell::new(CommandRunner { script, declared_keys: script.keys.iter().collect(), working_set: draft, budget });
+        RefCell::new(CommandRunner { script, declared_keys: script.keys.iter().collect(), working_set, budget });
     let host = host_function_table(&lua, script, budget)?;
     let (is_done, result): (bool, Value) = lua.scope(|scope| {
         let command = |lua: &Lua, (words, must_be_known)| {
