@@ -49,7 +49,7 @@ impl HealthChecker {
             let has_prophet = health_view.is_ok();
             let poll = self.poll_nodes(health_view);
             let verifier = ReplicaVerifier::new(self.router.clone());
-            let (poll, long_locks, hot_keys, (last_backup, last_restore_point), orphaned_ranges) = join5(
+            let (poll, long_held_locks, hot_keys, (last_backup, last_restore_point), orphaned_ranges) = join5(
                 poll,
                 self.fetch_long_held_locks(),
                 self.fetch_hot_keys(has_prophet),
@@ -57,7 +57,7 @@ impl HealthChecker {
                     self.fetch_backup_time(has_prophet, ProphetRequest::LastBackup),
                     self.fetch_backup_time(has_prophet, ProphetRequest::LastRestorePoint),
                 ),
-                verifier.leaderless_replicas_by_store(),
+                verifier.orphaned_ranges_by_store(),
             )
             .await;
             let mut diagnosis = poll.diagnose();
@@ -65,7 +65,7 @@ impl HealthChecker {
             diagnosis.hot_keys = hot_keys;
             diagnosis.last_backup_unix_secs = last_backup;
             diagnosis.last_restore_point_unix_secs = last_restore_point;
-            diagnosis.add_long_held_locks(long_locks);
+            diagnosis.add_long_held_locks(long_held_locks);
             self.recheck_transient_problems(&mut diagnosis, started_at, |_| true).await;
             diagnosis
         })
@@ -278,12 +278,12 @@ impl HealthChecker {
     async fn poll_nodes(&self, health_view: Result<ProphetHealthView, Error>) -> HealthPoll {
         let prophet_error = health_view.as_ref().err().map(Error::to_string);
         let ExpectedClusterTopology {
-            prophet_leader: leader,
+            prophet_leader,
             settings,
             routes,
             stores,
-            prophet_members: members,
-            silent_prophet_members: silent_members,
+            prophet_members,
+            silent_prophet_members,
         } = match health_view {
             Ok(health_view) => ExpectedClusterTopology::from_prophet(health_view),
             Err(_) => {
@@ -294,30 +294,32 @@ impl HealthChecker {
             }
         };
         let stores = self.stores_to_poll(stores);
-        let members = join_all(members.into_iter().filter(|member| member.voter).map(async |member| {
-            let silence = silent_members.iter().find(|(id, _)| *id == member.id).map(|(_, silence)| *silence);
+        let prophet_members = join_all(prophet_members.into_iter().filter(|member| member.voter).map(async |member| {
+            let silence = silent_prophet_members.iter().find(|(id, _)| *id == member.id).map(|(_, silence)| *silence);
             let response = self.poll_member(&member, silence.is_some()).await;
             (member, response, silence)
         }));
         let verifier = ReplicaVerifier::new(self.router.clone());
-        let disks = verifier.disk_reports(DiskRequest::GetDiskReport);
+        let disk_reports = verifier.disk_reports(DiskRequest::GetDiskReport);
         let slow = self.slow_stores(prophet_error.is_none());
-        let (stores, members, disks, slow_stores) = join4(self.poll_stores(stores), members, disks, slow).await;
-        let disks = disks.into_iter().filter_map(|(_, report)| report).map(|report| (report.store, report)).collect();
+        let (stores, prophet_members, disk_reports, slow_stores) =
+            join4(self.poll_stores(stores), prophet_members, disk_reports, slow).await;
+        let disk_reports =
+            disk_reports.into_iter().filter_map(|(_, report)| report).map(|report| (report.store, report)).collect();
         let stores = stores.into_iter().map(|(info, response)| (info.id, (info, response))).collect();
         let failures = self.router.rpc().link_failures();
-        let new_data_dirs = LinkFailure::addresses_with_new_data_dir(&failures);
-        let unreachable = failures.into_iter().map(|link| (link.address, link.reason)).collect();
+        let addresses_with_new_data_dir = LinkFailure::addresses_with_new_data_dir(&failures);
+        let unreachable_addresses = failures.into_iter().map(|link| (link.address, link.reason)).collect();
         HealthPoll {
-            prophet_leader: leader,
+            prophet_leader,
             prophet_error,
             settings,
             stores,
-            prophet_members: members,
+            prophet_members,
             routes,
-            unreachable_addresses: unreachable,
-            addresses_with_new_data_dir: new_data_dirs,
-            disk_reports: disks,
+            unreachable_addresses,
+            addresses_with_new_data_dir,
+            disk_reports,
             slow_stores,
         }
     }
@@ -393,10 +395,10 @@ impl ExpectedClusterTopology {
             repairs_in_progress: repairs,
             first_unrepairable_shard: blocked,
         } = health_view;
-        let leader =
+        let prophet_leader =
             repairs.map_or(ProphetLeaderStatus::WarmingUp, |repairs| ProphetLeaderStatus::Active { repairs, blocked });
         ExpectedClusterTopology {
-            prophet_leader: leader,
+            prophet_leader,
             settings: Some(settings),
             routes,
             stores,

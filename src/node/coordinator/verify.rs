@@ -62,7 +62,7 @@ impl ReplicaVerifier {
     }
 
     /// Returns the orphaned ranges of each responding store: the rows that it has kept from former replicas.
-    pub async fn leaderless_replicas_by_store(&self) -> Vec<(StoreInfo, Vec<LeaderlessReplica>)> {
+    pub async fn orphaned_ranges_by_store(&self) -> Vec<(StoreInfo, Vec<LeaderlessReplica>)> {
         let responses = self.broadcast_disk_request(DiskRequest::ListOrphanedRanges).await.into_iter();
         let by_store = responses.filter_map(|(store, reply)| match reply? {
             DiskReply::OrphanedRanges(orphaned_ranges) => Some((store, orphaned_ranges)),

@@ -132,9 +132,8 @@ struct AtomicScanState {
 }
 
 impl AtomicScanState {
-    /// An atomic scan reads in rounds, and can reuse the pages of earlier rounds whose keys have not changed. Removes
-    /// and returns such a page, if one begins where `request` does and fits its limits. Otherwise narrows `request` so
-    /// that it ends where the next such page begins.
+    /// Removes and returns an unchanged page from an earlier round, if one begins where `request` does and fits its
+    /// limits. Otherwise narrows `request` so that it ends where the next such page begins.
     fn take_unchanged_page(&mut self, request: &mut ScanPageRequest) -> Option<ShardScanPage> {
         let order = request.order;
         while let Some(first) = match order {
@@ -187,17 +186,17 @@ fn split_off_scanned_range(range: KeyRange, order: Order, next: Option<Bytes>) -
 }
 
 impl Gateway {
-    /// Reads the `selection` from the ascending `ranges` atomically, as of one moment during this call.
+    /// Scans the ascending `ranges` atomically, as of one moment during this call.
     pub(super) fn read_ranges_atomically<'a>(
         &'a self,
         mut ranges: Vec<KeyRange>,
-        selection: ScanOptions<'a>,
+        options: ScanOptions<'a>,
     ) -> BoxFuture<'a, Result<ScanPage, Error>> {
         Box::pin(async move {
             ranges.retain(|range| range.contains(&range.start));
-            match self.scan_optimistically(&ranges, selection).await? {
+            match self.scan_optimistically(&ranges, options).await? {
                 Some(found) => Ok(found),
-                None => Box::pin(self.read_shared_snapshot(&ranges, selection)).await,
+                None => Box::pin(self.read_shared_snapshot(&ranges, options)).await,
             }
         })
     }
@@ -207,13 +206,12 @@ impl Gateway {
     async fn scan_optimistically(
         &self,
         ranges: &[KeyRange],
-        selection: ScanOptions<'_>,
+        options: ScanOptions<'_>,
     ) -> Result<Option<ScanPage>, Error> {
-        let mut rounds = AtomicScanState::default();
+        let mut state = AtomicScanState::default();
         let mut give_up_at = None;
         for round in 0..ATOMIC_SCAN_ROUNDS_MAX.get() {
-            let Some((found, parts)) = self.collect_shard_pages(ranges, selection, &mut rounds, round == 0).await?
-            else {
+            let Some((found, parts)) = self.collect_shard_pages(ranges, options, &mut state, round == 0).await? else {
                 break;
             };
             planted!(ScanSkipsPageValidation, return Ok(Some(found)));
@@ -230,56 +228,54 @@ impl Gateway {
             if self.env.now() >= give_up_at {
                 break;
             }
-            rounds.unchanged_pages.clear();
+            state.unchanged_pages.clear();
             let mut rows = found.rows.into_iter();
             for (part, is_unchanged) in parts.into_iter().zip(unchanged) {
                 let part_rows = rows.by_ref().take(part.row_count).collect();
                 if is_unchanged {
-                    rounds.unchanged_pages.insert(part.range.start.clone(), (part, part_rows));
+                    state.unchanged_pages.insert(part.range.start.clone(), (part, part_rows));
                 }
             }
         }
         Ok(None)
     }
 
-    /// Runs one round of an atomic scan, and builds a full response from one page per shard. Pages from earlier
-    /// `rounds` are reused if they are unchanged, and the others are read. Returns `None` if the scan hits too many
-    /// locks.
+    /// Runs one round of an atomic scan, and builds a full response from one page per shard. The unchanged pages from
+    /// earlier rounds in `state` are reused, and the others are read. Returns `None` if the scan hits too many locks.
     async fn collect_shard_pages(
         &self,
         ranges: &[KeyRange],
-        selection: ScanOptions<'_>,
-        rounds: &mut AtomicScanState,
+        options: ScanOptions<'_>,
+        state: &mut AtomicScanState,
         is_first_round: bool,
     ) -> Result<Option<(ScanPage, Vec<CollectedPage>)>, Error> {
-        let mut collector = selection.new_collector(ranges);
+        let mut collector = options.new_collector(ranges);
         let mut parts = Vec::new();
-        while let Some(mut request) = selection.next_page(&collector) {
-            let part = match rounds.take_unchanged_page(&mut request) {
+        while let Some(mut request) = options.next_page(&collector) {
+            let part = match state.take_unchanged_page(&mut request) {
                 Some(part) => part,
                 None => {
                     // The shard revision at which a page was read is needed only to check later that the page is
                     // unchanged. That check is skipped if the whole scan turns out to be one atomic page. So for the
                     // first page, fetch the revision only if that takes no extra request.
                     let is_optional = is_first_round && parts.is_empty();
-                    let revision_need = if is_optional {
+                    let revision_requirement = if is_optional {
                         PageRevisionRequirement::BestEffort
                     } else {
                         PageRevisionRequirement::Required
                     };
                     self.router
-                        .read_page_from_one_shard(self.fair_queueing_origin(), request.clone(), revision_need)
+                        .read_page_from_one_shard(self.fair_queueing_origin(), request.clone(), revision_requirement)
                         .await?
                 }
             };
-            let ShardScanPage { rows, next_page_key: next, revision, is_atomic, ends_at_locked_key: ends_at_lock } =
-                part;
-            rounds.lock_waits += usize::from(ends_at_lock);
-            if rounds.lock_waits > LOCK_WAITS_PER_SCAN_MAX {
+            let ShardScanPage { rows, next_page_key: next, revision, is_atomic, ends_at_locked_key } = part;
+            state.lock_waits += usize::from(ends_at_locked_key);
+            if state.lock_waits > LOCK_WAITS_PER_SCAN_MAX {
                 return Ok(None);
             }
-            let (range, next) = split_off_scanned_range(request.range, selection.order, next);
-            let row_count = selection.collect_matching_rows(&mut collector, rows, next.as_deref())?;
+            let (range, next) = split_off_scanned_range(request.range, options.order, next);
+            let row_count = options.collect_matching_rows(&mut collector, rows, next.as_deref())?;
             parts.push(CollectedPage { range, row_count, revision, is_atomic });
         }
         Ok(Some((collector.finish(), parts)))
@@ -297,7 +293,7 @@ impl Gateway {
         checks.buffered(CONCURRENT_PAGE_VALIDATIONS_MAX).try_collect().await
     }
 
-    async fn read_shared_snapshot(&self, ranges: &[KeyRange], selection: ScanOptions<'_>) -> Result<ScanPage, Error> {
+    async fn read_shared_snapshot(&self, ranges: &[KeyRange], options: ScanOptions<'_>) -> Result<ScanPage, Error> {
         probe!(Reads, "a scan of busy keys reads a shared cut");
         let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else { return Ok(ScanPage::default()) };
         let needed = KeyRange { start: first.start.clone(), end: last.end.clone() };
@@ -307,7 +303,7 @@ impl Gateway {
                 Ok(handle) => handle,
                 Err(error) => break error,
             };
-            match self.read_from_consistent_snapshot(handle.id, ranges, selection).await? {
+            match self.read_from_consistent_snapshot(handle.id, ranges, options).await? {
                 Ok(found) => return Ok(found),
                 Err(error) if error.cause() == Cause::ValueLost => return Err(error),
                 Err(error) if self.env.now() >= deadline => break error,
@@ -317,22 +313,22 @@ impl Gateway {
             }
         };
         let reason = format!("the keys keep changing, so this scan needs a snapshot, but {error}");
-        let remedy = format!("{} needs none, and may show a part of a transaction", selection.non_atomic_scan_hint());
+        let remedy = format!("{} needs none, and may show a part of a transaction", options.non_atomic_scan_hint());
         Err(Error::new(Cause::Unavailable, format!("{reason}; {remedy}")))
     }
 
-    /// Reads the `selection` from a consistent snapshot. The inner error is a failure to read the snapshot, and the
-    /// outer error comes from the key filter.
+    /// Scans `ranges` in a consistent snapshot. The inner error is a failure to read the snapshot, and the outer error
+    /// comes from the key filter.
     async fn read_from_consistent_snapshot(
         &self,
         snapshot: ConsistentSnapshotId,
         ranges: &[KeyRange],
-        selection: ScanOptions<'_>,
+        options: ScanOptions<'_>,
     ) -> Result<Result<ScanPage, Error>, Error> {
-        let mut collector = selection.new_collector(ranges);
-        while let Some(request) = selection.next_page(&collector) {
+        let mut collector = options.new_collector(ranges);
+        while let Some(request) = options.next_page(&collector) {
             match self.read_snapshot_page(snapshot, request).await {
-                Ok((rows, next)) => selection.collect_matching_rows(&mut collector, rows, next.as_deref())?,
+                Ok((rows, next)) => options.collect_matching_rows(&mut collector, rows, next.as_deref())?,
                 Err(error) => return Ok(Err(error)),
             };
         }

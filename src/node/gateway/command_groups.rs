@@ -36,10 +36,15 @@ impl Gateway {
     ) -> Result<UnlockedRead, Error> {
         self.check_keys(keys.iter().map(|(key, _)| (key, false)), PROGRAM_KEYS_MAX)?;
         reject_reserved(keys.last().map(|(key, _)| key))?;
-        let subject = RequestKeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
+        let key_and_size = RequestKeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
         let bytes = |read: &UnlockedRead| encoded_bytes(&read.key_states);
-        self.run_with_key_metrics("txn", subject, bytes, self.transactions.read_keys_without_locks(keys, bytes_max))
-            .await
+        self.run_with_key_metrics(
+            "txn",
+            key_and_size,
+            bytes,
+            self.transactions.read_keys_without_locks(keys, bytes_max),
+        )
+        .await
     }
 
     /// Runs `program` in a single attempt, and returns the results of the completed steps. The list is empty after a
@@ -50,8 +55,9 @@ impl Gateway {
             reject_reserved(uses.last().map(|(key, _)| *key))?;
             self.check_program(program, uses, PROGRAM_KEYS_MAX)
         })?;
-        let subject = RequestKeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
-        self.run_with_key_metrics("txn", subject, encoded_bytes, self.transactions.run_once(txn, is_stepwise)).await
+        let key_and_size = RequestKeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
+        self.run_with_key_metrics("txn", key_and_size, encoded_bytes, self.transactions.run_once(txn, is_stepwise))
+            .await
     }
 }
 

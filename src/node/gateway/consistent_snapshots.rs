@@ -66,7 +66,7 @@ impl Gateway {
         Ok(())
     }
 
-    /// Scans `range` like [`Self::scan`], but reads from the consistent snapshot `snapshot`.
+    /// Scans `range` like [`Self::scan`], but reads from the consistent `snapshot`.
     pub async fn scan_snapshot(
         &self,
         snapshot: ConsistentSnapshotId,
@@ -223,21 +223,21 @@ impl Gateway {
         &self,
         reading: BoxFuture<'_, Result<ConsistentSnapshotPage, Error>>,
     ) -> Result<ExportedPage, Error> {
-        let ConsistentSnapshotPage { rows: found, next_page_cursor: next, end, ttl_base_unix_millis: stamp } =
+        let ConsistentSnapshotPage { rows: found, next_page_cursor: next, end: shard_end_key, ttl_base_unix_millis } =
             self.run_with_key_metrics("export", RequestKeyAndSize::default(), encoded_bytes, reading).await?;
         let mut rows = Vec::new();
         let mut ttls = Vec::new();
-        for ConsistentSnapshotRow { key, value_and_ttl_millis: content, .. } in found {
-            let Some((value, millis_left)) = content else { continue };
+        for ConsistentSnapshotRow { key, value_and_ttl_millis, .. } in found {
+            let Some((value, millis_left)) = value_and_ttl_millis else { continue };
             ttls.extend(millis_left.map(|millis| (rows.len(), millis)));
             rows.push((key, value));
         }
         Ok(ExportedPage {
             rows,
-            shard_end_key: end,
+            shard_end_key,
             next_page_cursor: next.map(|next| (next, PLACEHOLDER_VIEW_ID)),
             ttl_millis_by_row_index: Some(ttls),
-            ttl_base_unix_millis: stamp,
+            ttl_base_unix_millis,
         })
     }
 }

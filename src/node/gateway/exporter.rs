@@ -122,7 +122,7 @@ impl Exporter {
     /// backup matters most when part of the cluster is lost.
     pub async fn metadata(&self) -> Result<ClusterMetadata, Error> {
         let fetch = async { (self.router.fetch_users().await, self.router.fetch_settings().await) };
-        let (users, settings, is_fresh) = match within(&self.env, PROPHET_TIMEOUT, fetch).await {
+        let (users, settings, is_fresh_from_prophet) = match within(&self.env, PROPHET_TIMEOUT, fetch).await {
             Some((Ok(users), Ok(settings))) => (users, Some(settings), true),
             _ => (self.access.users(), self.router.known_settings(), false),
         };
@@ -132,8 +132,8 @@ impl Exporter {
                 "Prophet does not answer, and this node has no cached copy of the users and settings",
             ));
         };
-        let generation = self.router.routes().highest_quorum_loss_count().max(settings.first_generation);
-        Ok(ClusterMetadata { users, settings, key_version_generation: generation, is_fresh_from_prophet: is_fresh })
+        let key_version_generation = self.router.routes().highest_quorum_loss_count().max(settings.first_generation);
+        Ok(ClusterMetadata { users, settings, key_version_generation, is_fresh_from_prophet })
     }
 
     /// Prepares for restoring a backup, by making all future key versions in this cluster higher than any in the
@@ -148,8 +148,8 @@ impl Exporter {
         self.audit(&format!("skip the versions of generation {generation}, for a restore"));
         self.router.raise_key_version_generation(generation + RESTORE_VERSION_GENERATION_GAP).await?;
         // Refresh this node's copy of the users and cluster settings, because the settings include the key version
-        // generation (the high bits of key versions) that was just raised. If Prophet loses its quorum, the generation
-        // can then be recovered from this node's copy.
+        // generation that was just raised. If Prophet loses its quorum, the generation can then be recovered from this
+        // node's copy.
         self.access.user_refresh_needed.notify_one();
         Ok(())
     }
@@ -158,11 +158,11 @@ impl Exporter {
     pub async fn record_backup(&self) -> Result<(), Error> {
         self.router.require_registered()?;
         self.audit(&"note a complete backup");
-        let time = self.env.unix_time().as_secs();
-        self.router.send_prophet_command(ProphetRequest::RecordBackup(time)).await?;
+        let unix_secs = self.env.unix_time().as_secs();
+        self.router.send_prophet_command(ProphetRequest::RecordBackup(unix_secs)).await?;
         // Update the metric right away. Prophet's leader exports the new time only after its next periodic health
         // check.
-        self.metrics.set_last_backup_time(time);
+        self.metrics.set_last_backup_time(unix_secs);
         Ok(())
     }
 
@@ -171,9 +171,9 @@ impl Exporter {
     pub async fn record_restore_point(&self, age: Duration) -> Result<(), Error> {
         self.router.require_registered()?;
         let too_old = || Error::new(Cause::Invalid, "age-ms is too large: the restore point would be before 1970");
-        let time = self.env.unix_time().checked_sub(age).ok_or_else(too_old)?.as_secs();
-        self.router.send_prophet_command(ProphetRequest::RecordRestorePoint(time)).await?;
-        self.metrics.set_last_restore_point(time);
+        let unix_secs = self.env.unix_time().checked_sub(age).ok_or_else(too_old)?.as_secs();
+        self.router.send_prophet_command(ProphetRequest::RecordRestorePoint(unix_secs)).await?;
+        self.metrics.set_last_restore_point(unix_secs);
         Ok(())
     }
 }

@@ -91,17 +91,17 @@ impl Gateway {
     pub(super) fn run_with_key_metrics<T>(
         &self,
         kind: &'static str,
-        mut subject: RequestKeyAndSize,
+        mut key_and_size: RequestKeyAndSize,
         bytes: fn(&T) -> usize,
         request: impl Future<Output = Result<T, Error>>,
     ) -> impl Future<Output = Result<T, Error>> {
-        if self.is_hidden_from_stats(&subject.0) {
-            subject.0.clear();
+        if self.is_hidden_from_stats(&key_and_size.0) {
+            key_and_size.0.clear();
         }
         let timer = RequestTimer {
             gateway: self,
             request_kind: kind,
-            key_and_size: subject,
+            key_and_size,
             started_at: self.env.now(),
             outcome: "abandoned",
             may_indicate_outage: true,

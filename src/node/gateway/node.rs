@@ -111,7 +111,7 @@ impl Gateway {
 
     /// Resolves a Redis `SCAN` cursor to its key by querying the stores that may have issued it. Permissions are
     /// checked later, by the scan from that key.
-    pub async fn resolve_scan_cursor(&self, number: u64, may_be_issuer: impl Fn(StoreId) -> bool) -> Option<Bytes> {
+    pub async fn resolve_scan_cursor(&self, cursor: u64, may_be_issuer: impl Fn(StoreId) -> bool) -> Option<Bytes> {
         let addresses: Vec<_> = {
             let address_book = self.router.address_book();
             let issuers = address_book.stores.values().filter(|store| may_be_issuer(store.id));
@@ -126,7 +126,7 @@ impl Gateway {
             calls.push(rpc.call(
                 Channel::Client,
                 address,
-                Request::ResolveScanCursor(number),
+                Request::ResolveScanCursor(cursor),
                 rpc.add_round_trip_margin(CURSOR_LOOKUP_TIMEOUT),
             ));
         }

@@ -195,8 +195,8 @@ impl Gateway {
 
     /// Returns a gateway for a connection from `address`, which shares that address's limits.
     pub fn for_client(&self, address: &str) -> Gateway {
-        // Limit the table of client addresses to `4 * connections_max` entries. The HTTP and Redis ports each allow
-        // `connections_max` connections, so connected clients fill at most half of the table.
+        // Limit the table of client addresses to `4 * connections_max` entries. The HTTP, Redis and etcd ports each
+        // allow `connections_max` connections, so connected clients fill only about three quarters of the table.
         Gateway {
             client_counters: self.clients.get_or_insert(address, 4 * self.limits.connections_max),
             ..self.clone()
@@ -267,16 +267,17 @@ impl Gateway {
 
     async fn delete_ranges(&self, ranges: &[KeyRange]) -> Result<(), Error> {
         ranges.iter().for_each(|range| self.audit_deletion(range));
-        let subject = RequestKeyAndSize(ranges.first().map(|range| range.start.clone().into()).unwrap_or_default(), 0);
-        self.run_with_key_metrics("delete_range", subject, |()| 0, self.delete_outside_etcd_range(ranges)).await
+        let key_and_size =
+            RequestKeyAndSize(ranges.first().map(|range| range.start.clone().into()).unwrap_or_default(), 0);
+        self.run_with_key_metrics("delete_range", key_and_size, |()| 0, self.delete_outside_etcd_range(ranges)).await
     }
 
     /// Starts a watch. Every write that is sent after this call returns produces an event.
-    pub async fn watch(&self, start: WatchStart, ids: TokenFormat) -> Result<Watcher, Error> {
+    pub async fn watch(&self, start: WatchStart, token_format: TokenFormat) -> Result<Watcher, Error> {
         let caller = self.caller.clone();
         let token = self.token.clone();
         let subscriber = Subscriber { caller, token, client_watcher_count: self.client_counters.watchers.clone() };
-        self.run_with_metrics("watch", self.watches.begin(subscriber, start, ids)).await
+        self.run_with_metrics("watch", self.watches.begin(subscriber, start, token_format)).await
     }
 
     /// Reads a key. Returns `None` if the key does not exist.

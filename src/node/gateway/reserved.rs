@@ -22,8 +22,8 @@ use crate::{
 /// Returns whether `page`, from a scan that overlaps the etcd layer's reserved key range, may reveal something about
 /// that range.
 fn may_reveal_etcd_range(page: &ScanPage) -> bool {
-    // A count-only page has no rows whose keys could be checked. If it has no `next` key either, nothing shows where
-    // the counted keys end, so assume that they extend into the reserved range.
+    // A count-only page has no rows whose keys could be checked. If it has no `next_page_key` either, nothing shows
+    // where the counted keys end, so assume that they extend into the reserved range.
     let may_count_reserved = page.rows.is_empty() && page.key_count > 0 && page.next_page_key.is_none();
     // The reserved range lies at the end of the key space, so only the page's highest key matters. That is the last row
     // of an ascending page and the first row of a descending one, so check both.

@@ -62,9 +62,9 @@ impl Gateway {
                 ranges = self.readable_ranges(range.clone())?;
             }
             let needs_check = self.may_overlap_hidden_etcd_range(&ranges);
-            let subject = RequestKeyAndSize(range.start.clone().into(), 0);
+            let key_and_size = RequestKeyAndSize(range.start.clone().into(), 0);
             let scan = self.read_ranges_atomically(ranges, ScanOptions::filtered_keys(filter)).boxed();
-            let found = self.run_with_key_metrics("scan", subject, ScanPage::bytes, scan).await?;
+            let found = self.run_with_key_metrics("scan", key_and_size, ScanPage::bytes, scan).await?;
             if !self.reveals_reserved_etcd_range(needs_check, &found).await? {
                 return Ok(found.rows.into_iter().map(|(key, _)| key).collect());
             }
@@ -75,27 +75,27 @@ impl Gateway {
         &self,
         isolation: ScanIsolation,
         range: KeyRange,
-        selection: ScanOptions<'_>,
+        options: ScanOptions<'_>,
     ) -> Result<ScanPage, Error> {
         loop {
             let ranges = self.readable_ranges(range.clone())?;
             let needs_check = self.may_overlap_hidden_etcd_range(&ranges);
-            let page = self.scan_first_range(isolation, ranges, selection).await?;
+            let page = self.scan_first_range(isolation, ranges, options).await?;
             if !self.reveals_reserved_etcd_range(needs_check, &page).await? {
                 return Ok(page);
             }
         }
     }
 
-    /// Reads a page from the first of `ranges` in scan order. If that exhausts the range, the page's `next` continues
-    /// with the following one.
+    /// Reads a page from the first of `ranges` in scan order. If that exhausts the range, the page's `next_page_key`
+    /// continues with the following one.
     async fn scan_first_range(
         &self,
         isolation: ScanIsolation,
         ranges: Vec<KeyRange>,
-        selection: ScanOptions<'_>,
+        options: ScanOptions<'_>,
     ) -> Result<ScanPage, Error> {
-        let ScanOptions { detail, order, rows_max, bytes_max, .. } = selection;
+        let ScanOptions { detail, order, rows_max, bytes_max, .. } = options;
         let mut ranges = ranges.into_iter();
         probe!(
             Protocols,
@@ -109,14 +109,14 @@ impl Gateway {
         // the position of the next page. The end key of the next range to scan would work too, but is often not valid
         // text. A start key usually is, because each range is one of the key prefixes that the user may read.
         let start = Bytes::from(first.start.clone());
-        let subject = RequestKeyAndSize(start.clone(), 0);
+        let key_and_size = RequestKeyAndSize(start.clone(), 0);
         let origin = self.fair_queueing_origin();
         let scan = match (isolation, order) {
-            (ScanIsolation::Atomic, _) => self.read_ranges_atomically(vec![first], selection).boxed(),
+            (ScanIsolation::Atomic, _) => self.read_ranges_atomically(vec![first], options).boxed(),
             (_, Order::Ascending) => self.router.scan_with_origin(origin, first, rows_max, bytes_max, detail).boxed(),
             (_, Order::Descending) => self.router.scan_reverse(origin, first, rows_max, bytes_max, detail).boxed(),
         };
-        let mut page = self.run_with_key_metrics("scan", subject, ScanPage::bytes, scan).await?;
+        let mut page = self.run_with_key_metrics("scan", key_and_size, ScanPage::bytes, scan).await?;
         if page.next_page_key.is_none() {
             page.next_page_key =
                 order.next(&mut ranges).map(|range| if order == Order::Ascending { range.start.into() } else { start });

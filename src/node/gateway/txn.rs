@@ -66,12 +66,12 @@ impl Gateway {
         let txn = self.transactions.prepare(program, id, FastPathSizeLimit::Lowest, |program, uses| {
             self.check_program(program, uses, keys_max)
         })?;
-        let subject = RequestKeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
+        let key_and_size = RequestKeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
         let may_write = || txn.program().key_accesses().any(|(_, key_use)| key_use.may_write);
         let send = || {
             self.run_with_key_metrics(
                 "txn",
-                subject,
+                key_and_size,
                 |result: &ProgramResult| encoded_bytes(result),
                 self.transactions.run(&txn),
             )
@@ -95,7 +95,7 @@ impl Gateway {
         let txn = self.transactions.prepare(program, id, FastPathSizeLimit::Lowest, |program, uses| {
             self.check_program(program, uses, PROGRAM_KEYS_MAX)
         })?;
-        let subject = RequestKeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
+        let key_and_size = RequestKeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
         let may_write = txn.program().key_accesses().any(|(_, key_use)| key_use.may_write);
         let request = async {
             if may_use_reserve {
@@ -105,7 +105,7 @@ impl Gateway {
             }
         };
         let mut result = self
-            .guard_etcd_range(may_write, || self.run_with_key_metrics("txn", subject, encoded_bytes, request))
+            .guard_etcd_range(may_write, || self.run_with_key_metrics("txn", key_and_size, encoded_bytes, request))
             .await?;
         // Drop the results of the steps that `with_etcd_write_fence` appended to the program. The client did not send
         // those steps, and expects no results for them.
@@ -126,8 +126,8 @@ impl Gateway {
         self.transactions.check_write_size(program.bytes())
     }
 
-    /// Reads `keys` atomically, without locking them. Each key's flag requests its value, and `wants_time` requests
-    /// [`ObservedKey::unix_time`].
+    /// Reads `keys` atomically, and locks them only if they change during the read. Each key's flag requests its value,
+    /// and `wants_time` requests [`ObservedKey::unix_time`].
     pub async fn read_atomic(
         &self,
         keys: BTreeMap<Bytes, bool>,
@@ -135,11 +135,11 @@ impl Gateway {
     ) -> Result<BTreeMap<Bytes, ObservedKey>, Error> {
         self.check_keys(keys.keys().map(|key| (key, false)), self.large_transaction_keys_max())?;
         let keys = Vec::from_iter(keys);
-        let subject = RequestKeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
+        let key_and_size = RequestKeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
         let read = || {
             self.run_with_key_metrics(
                 "txn",
-                subject,
+                key_and_size,
                 encoded_bytes,
                 self.transactions.read_atomically(&keys, wants_time),
             )
@@ -155,10 +155,10 @@ impl Gateway {
             return Err(Error::invalid("a transaction must lock at least one key"));
         }
         let uses = Vec::from_iter(uses);
-        let subject = RequestKeyAndSize(uses[0].0.clone(), 0);
+        let key_and_size = RequestKeyAndSize(uses[0].0.clone(), 0);
         let is_guarded = has_reserved_key(&uses);
         let deadline = self.transactions.deadline();
-        let lock = || self.run_with_key_metrics("hold", subject, |_| 0, self.transactions.lock(uses, deadline));
+        let lock = || self.run_with_key_metrics("hold", key_and_size, |_| 0, self.transactions.lock(uses, deadline));
         let locks = if is_guarded { self.guard_etcd_range(false, lock).await? } else { lock().await? };
         Ok(LockedKeys { gateway: self.clone(), locks })
     }
@@ -190,10 +190,10 @@ impl Gateway {
             otherwise: Vec::new(),
         };
         let kind = if program.only_deletes_keys() { "delete" } else { "set" };
-        let subject = RequestKeyAndSize(key.clone(), program.bytes());
+        let key_and_size = RequestKeyAndSize(key.clone(), program.bytes());
         let is_guarded = is_reserved_key(&key);
         let swap = self.transactions.compare_and_swap(key, revision, program);
-        let send = || self.run_with_key_metrics(kind, subject, |_| 0, swap);
+        let send = || self.run_with_key_metrics(kind, key_and_size, |_| 0, swap);
         if is_guarded { self.guard_etcd_range(true, send).await } else { send().await }
     }
 

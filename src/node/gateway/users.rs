@@ -58,17 +58,17 @@ impl AdminGateway {
     async fn propagate_users(&self, deadline: Instant) -> Vec<NodeKnowledge> {
         let remaining = || deadline.since(self.env.now());
         self.access.user_refresh_needed.notify_one();
-        let stamp = async {
+        let policy_version = async {
             // Refresh the address book, which may lack a node that has just joined.
             self.router.status().await;
             loop {
-                if let Ok(stamp) = self.router.fetch_policy_version().await {
-                    return stamp;
+                if let Ok(policy_version) = self.router.fetch_policy_version().await {
+                    return policy_version;
                 }
                 self.env.sleep(USER_CHANGE_POLL_INTERVAL).await;
             }
         };
-        let stamp = within(&self.env, remaining(), stamp).await;
+        let policy_version = within(&self.env, remaining(), policy_version).await;
         // Poll each address only once. A node that restarted with a new data directory is listed as two stores with the
         // same address, and only the newer store responds.
         let mut nodes = BTreeMap::new();
@@ -76,9 +76,9 @@ impl AdminGateway {
             nodes.insert(store.client_address.clone(), (store.id, store.name.clone()));
         }
         let polls = nodes.into_iter().map(async |(address, (store, name))| {
-            let knows = match stamp {
-                Some(stamp) => {
-                    within(&self.env, remaining(), self.wait_for_user_change(store, &address, stamp)).await
+            let knows = match policy_version {
+                Some(policy_version) => {
+                    within(&self.env, remaining(), self.wait_for_user_change(store, &address, policy_version)).await
                         == Some(true)
                 }
                 None => false,
@@ -89,16 +89,16 @@ impl AdminGateway {
         join_all(polls).await
     }
 
-    /// Waits until the node at `address` has the version of the users and settings that `stamp` identifies. Returns
-    /// false if the node is down.
-    async fn wait_for_user_change(&self, store: StoreId, address: &str, stamp: u64) -> bool {
+    /// Waits until the node at `address` has the users and settings of `policy_version`. Returns false if the node is
+    /// down.
+    async fn wait_for_user_change(&self, store: StoreId, address: &str, policy_version: u64) -> bool {
         let rpc = self.router.rpc();
         loop {
             match rpc
                 .call(
                     Channel::Client,
                     address,
-                    Request::HasPolicyVersion(stamp),
+                    Request::HasPolicyVersion(policy_version),
                     rpc.add_round_trip_margin(USER_CHANGE_POLL_TIMEOUT),
                 )
                 .await
@@ -113,8 +113,8 @@ impl AdminGateway {
     /// Rejects a change that would implicitly add `user` to a shared etcd keyspace, or remove it from one.
     async fn check_keyspace(&self, user: &User) -> Result<(), Error> {
         if user.grants_restrict_etcd_keys {
-            // An older build ignores `prefixes_apply`, and would grant the user the whole keyspace instead of only its
-            // prefixes. So require that all nodes have been upgraded.
+            // An older build ignores `grants_restrict_etcd_keys`, and would grant the user the whole keyspace instead
+            // of only its prefixes. So require that all nodes have been upgraded.
             return self.router.require_version(ClusterVersion::SAFE_DEFAULTS);
         }
         if user.keyspace.is_some() {

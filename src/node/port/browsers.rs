@@ -42,12 +42,12 @@ impl CrossSiteRequestGuard {
         CrossSiteRequestGuard { own_hosts: Arc::new(config.own_hosts()), access }
     }
 
-    /// Returns a 403 response if a foreign web page may have sent `request`. `caller` is the client's address.
+    /// Returns a 403 response if a foreign web page may have sent `request`.
     pub(super) fn reject_if_foreign(
         &self,
         env: &Platform,
         port_type: PortType,
-        caller: &str,
+        client_host: &str,
         request: &Parts,
     ) -> Option<Response> {
         if port_type == PortType::Monitor {
@@ -63,7 +63,7 @@ impl CrossSiteRequestGuard {
         if self.is_safe_host(&host)
             || env.network().has_tls()
             || self.requires_token()
-            || env.network().is_container(caller)
+            || env.network().is_container(client_host)
         {
             return None;
         }

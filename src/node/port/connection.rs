@@ -46,14 +46,14 @@ impl Connection {
     pub(super) fn new(
         env: Platform,
         stream: Box<dyn ByteStream>,
-        client: String,
+        client_host: String,
         limits: &Limits,
         closing: Signal,
         evicted: Option<Signal>,
     ) -> Connection {
         let stream = GuardedStream::new(env.clone(), stream, limits);
         let signals = CloseSignals { closing, evicted };
-        Connection { stream, client_host: client, env, signals, client_close_timeout: limits.request_deadline }
+        Connection { stream, client_host, env, signals, client_close_timeout: limits.request_deadline }
     }
 
     /// Returns the signal that is raised when the port closes for a shutdown or an outage. The protocol should then
@@ -65,7 +65,7 @@ impl Connection {
     /// Closes the connection, and discards whatever the client still sends. The kernel resets a connection that is
     /// closed with unread bytes, so a client that sends everything before it reads would never see its last responses.
     pub async fn close(self) {
-        let Connection { stream, env, signals, client_close_timeout: linger_max, .. } = self;
+        let Connection { stream, env, signals, client_close_timeout, .. } = self;
         let mut stream = stream.into_inner();
         let mut dropped = vec![0; 8 << 10];
         let until_closed = async {
@@ -75,7 +75,7 @@ impl Connection {
         };
         tokio::select! {
             biased;
-            _ = within(&env, linger_max, until_closed) => return,
+            _ = within(&env, client_close_timeout, until_closed) => return,
             () = signals.evicted() => return,
             () = signals.closing.raised() => {}
         }

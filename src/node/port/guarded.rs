@@ -78,8 +78,8 @@ impl RequestProgress {
         self.is_streaming.store(is_streaming, Relaxed);
     }
 
-    pub(super) fn set_cancel_on_close(&self, cancel_on_close: bool) {
-        self.cancels_on_half_close.store(cancel_on_close, Relaxed);
+    pub(super) fn set_cancels_on_half_close(&self, cancels_on_half_close: bool) {
+        self.cancels_on_half_close.store(cancels_on_half_close, Relaxed);
     }
 
     pub(super) fn is_in_request(&self) -> bool {
@@ -159,7 +159,7 @@ impl GuardedStream {
         }
         let step = bytes / BYTES_TO_RESET_READ_TIMEOUT;
         let has_ended = self.progress.has_ended.swap(false, Relaxed);
-        self.stall_timer.take_if(|(started_at, _)| has_ended || *started_at != step);
+        self.stall_timer.take_if(|(timer_step, _)| has_ended || *timer_step != step);
         let (_, timer) = self.stall_timer.get_or_insert_with(|| (step, self.env.sleep(self.stall_timeout).boxed()));
         ready!(timer.poll_unpin(context));
         self.stall_timer = None;

@@ -45,7 +45,7 @@ use crate::{
 /// unknown.
 const IDLE_SHUTDOWN_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for a request's headers on a spare connection (one accepted beyond the limits, for health probes).
-const EXCESS_CONNECTION_HEADER_TIMEOUT: Duration = Duration::from_secs(2);
+const SPARE_CONNECTION_HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The HTTP server state that all connections of a port share.
 pub(super) struct Http1Server {
@@ -96,7 +96,7 @@ struct Http1Connection<'a, H> {
     is_over_limit: bool,
     /// Set when a response bypasses hyper and writes to the connection directly. Holds the writer of that response, its
     /// encoded status line and headers, and whether its body uses chunked encoding.
-    pending_connection_takeover: OnceLock<(ConnectionTakeover, Vec<u8>, bool)>,
+    pending_takeover: OnceLock<(ConnectionTakeover, Vec<u8>, bool)>,
 }
 
 impl Http1Server {
@@ -106,7 +106,7 @@ impl Http1Server {
         let limits = context.limits.clone();
         let status = context.status.clone();
         let keep_alive = port_type.closes_idle_connections().then(|| keep_alive_header(&limits));
-        let (streaming, streams) = mpsc::channel(1);
+        let (streaming_response_guard, streams) = mpsc::channel(1);
         (
             Arc::new(Http1Server {
                 buffers: ReadBufferPools::new(&limits),
@@ -115,7 +115,7 @@ impl Http1Server {
                 status,
                 browser_guard: context.browser_guard.clone(),
                 keep_alive,
-                streaming_response_guard: streaming,
+                streaming_response_guard,
             }),
             streams,
         )
@@ -123,31 +123,31 @@ impl Http1Server {
 
     /// Serves a connection until it closes or a response takes it over.
     pub async fn serve<H: Handler>(self: Arc<Self>, mut connection: Connection, handler: H) {
-        let Connection { stream, env, signals, client_host: client, .. } = &mut connection;
+        let Connection { stream, env, signals, client_host, .. } = &mut connection;
         let limits = &self.limits;
         let progress = stream.progress().clone();
         let is_over_limit = signals.evicted.is_some();
-        let exchange = Http1Connection {
+        let http_connection = Http1Connection {
             server: &self,
             env,
-            client_host: client,
+            client_host,
             handler: &handler,
             progress: &progress,
             is_over_limit,
-            pending_connection_takeover: OnceLock::new(),
+            pending_takeover: OnceLock::new(),
         };
         // hyper's timeout for reading request headers also runs while a connection is idle, so set it only if idle
         // connections should be closed. A client that stalls in the middle of its headers is timed out either way, by
         // the `GuardedStream` that wraps the socket.
         let idle_max = if is_over_limit {
-            Some(limits.header_timeout.min(EXCESS_CONNECTION_HEADER_TIMEOUT))
+            Some(limits.header_timeout.min(SPARE_CONNECTION_HEADER_TIMEOUT))
         } else {
             self.keep_alive.is_some().then_some(limits.header_timeout)
         };
         let mut metered =
             MemoryAccountedStream::new(stream, self.buffers.clone(), &progress, H::closes_connection_on_overload);
         let result = {
-            let service = service_fn(|request| exchange.respond(request).map(Ok::<_, Infallible>));
+            let service = service_fn(|request| http_connection.respond(request).map(Ok::<_, Infallible>));
             let served = http1::Builder::new()
                 .timer(PlatformTimer(env.clone()))
                 .header_read_timeout(idle_max)
@@ -167,13 +167,13 @@ impl Http1Server {
             };
             tokio::select! {
                 biased;
-                result = poll_until_cell_is_set(&exchange.pending_connection_takeover, served.as_mut()) => result,
+                result = poll_until_cell_is_set(&http_connection.pending_takeover, served.as_mut()) => result,
                 () = stopped => {
                     served.as_mut().graceful_shutdown();
-                    poll_until_cell_is_set(&exchange.pending_connection_takeover, served).await
+                    poll_until_cell_is_set(&http_connection.pending_takeover, served).await
                 }
                 () = signals.evicted() => match progress.is_in_request() {
-                    true => poll_until_cell_is_set(&exchange.pending_connection_takeover, served).await,
+                    true => poll_until_cell_is_set(&http_connection.pending_takeover, served).await,
                     false => Ok(()),
                 },
                 () = handler.close_requested() => return,
@@ -184,11 +184,11 @@ impl Http1Server {
         }
         let must_refuse_head = metered.is_out_of_memory && !metered.closes_on_out_of_memory;
         drop(metered);
-        if let Some((ConnectionTakeover(write), head, is_chunked)) = exchange.pending_connection_takeover.into_inner() {
+        if let Some((ConnectionTakeover(write), head, is_chunked)) = http_connection.pending_takeover.into_inner() {
             let write = lock(&write).take().expect("a takeover's writer is taken only once");
             let written = write(connection.stream.into_inner(), head, is_chunked);
-            let streaming = self.streaming_response_guard.clone();
-            return connection.env.spawn("watch", written.map(move |()| drop(streaming)));
+            let streaming_response_guard = self.streaming_response_guard.clone();
+            return connection.env.spawn("watch", written.map(move |()| drop(streaming_response_guard)));
         }
         if must_refuse_head {
             within(env, limits.request_deadline, stream.write_all(no_memory_response().as_bytes())).await;
@@ -218,7 +218,7 @@ impl<H: Handler> Http1Connection<'_, H> {
         if refusal.is_none() && self.is_over_limit {
             refusal = self.handler.reject_unless_health_probe(&request, too_many_connections());
         }
-        self.progress.set_cancel_on_close(self.handler.cancels_on_half_close(&request));
+        self.progress.set_cancels_on_half_close(self.handler.cancels_on_half_close(&request));
         let mut response = match refusal {
             Some(refusal) => {
                 drop(request);
@@ -226,7 +226,7 @@ impl<H: Handler> Http1Connection<'_, H> {
             }
             None => self.handler.handle(request).await,
         };
-        self.progress.set_cancel_on_close(false);
+        self.progress.set_cancels_on_half_close(false);
         let can_keep_alive = match shared_body.filter(|body| !body.is_end_stream()) {
             // The handler still holds the body: this is a bidirectional stream, which keeps reading after it has
             // responded.
@@ -262,7 +262,7 @@ impl<H: Handler> Http1Connection<'_, H> {
         }
         forbid_embedding(response.headers_mut());
         if let Some(takeover) = response.extensions_mut().remove() {
-            self.pending_connection_takeover
+            self.pending_takeover
                 .get_or_init(|| (takeover, encode_response_head(&response, supports_chunked), supports_chunked));
             return pending().await;
         }

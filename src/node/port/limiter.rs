@@ -12,16 +12,14 @@ use matrixkv_env::{Signal, SignalSender};
 /// Counts of a port's open connections.
 #[derive(Default)]
 struct ConnectionCounts {
-    /// Number of connections within the limits. Excludes those accepted beyond the limits for health probes.
+    /// Number of connections within the limits. Excludes spare connections.
     total_connections: usize,
-    /// The number of open connections from each client address. Excludes those that were accepted beyond the connection
-    /// limits for health probes.
+    /// The number of open connections from each client address. Excludes spare connections.
     per_client: BTreeMap<String, usize>,
     /// Number of connections that were accepted beyond the limits, for health probes.
-    excess_health_probe_connections: usize,
-    /// The handles that close the newest spare connections. Spare connections are the few that are accepted beyond the
-    /// limits, so that health probes still get through. Dropping a handle signals its connection to close.
-    excess_connection_close_signals: VecDeque<SignalSender>,
+    spare_connections: usize,
+    /// The handles that close the newest spare connections. Dropping a handle signals its connection to close.
+    spare_close_signals: VecDeque<SignalSender>,
 }
 
 /// Admits a port's connections, up to a total and a per-client limit.
@@ -29,7 +27,7 @@ pub(super) struct ConnectionLimiter {
     open_connections: Arc<Mutex<ConnectionCounts>>,
     total_max: usize,
     per_client_max: usize,
-    health_probe_slots_max: usize,
+    spare_max: usize,
 }
 
 /// Counts a connection as open until dropped. Holds the client's address, or `None` for a connection that was accepted
@@ -40,9 +38,9 @@ impl ConnectionLimiter {
     pub fn new(total_max: usize, per_client_max: usize, spare_max: usize) -> ConnectionLimiter {
         let open = Arc::<Mutex<ConnectionCounts>>::default();
         gauge("connections", &open, |open| lock(open).total_connections);
-        gauge("spare connections", &open, |open| lock(open).excess_health_probe_connections);
+        gauge("spare connections", &open, |open| lock(open).spare_connections);
         gauge("addresses with connections", &open, |open| lock(open).per_client.len());
-        ConnectionLimiter { open_connections: open, total_max, per_client_max, health_probe_slots_max: spare_max }
+        ConnectionLimiter { open_connections: open, total_max, per_client_max, spare_max }
     }
 
     /// Returns whether all connections have closed, ignoring those accepted beyond the limits for health probes.
@@ -54,7 +52,7 @@ impl ConnectionLimiter {
     /// probes, and a signal that is raised when it must give that slot up. Returns `None` if even the spare slots are
     /// full.
     pub fn admit(&self, from: &str) -> Option<(ConnectionPermit, Option<Signal>)> {
-        let ConnectionLimiter { open_connections: open, health_probe_slots_max: spare_max, .. } = self;
+        let ConnectionLimiter { open_connections: open, spare_max, .. } = self;
         let mut counts = lock(open);
         invariant!(
             counts.per_client.values().sum::<usize>() == counts.total_connections,
@@ -64,7 +62,7 @@ impl ConnectionLimiter {
         );
         invariant!(
             counts.total_connections <= self.total_max
-                && counts.excess_health_probe_connections <= *spare_max
+                && counts.spare_connections <= *spare_max
                 && counts.per_client.values().all(|count| (1..=self.per_client_max).contains(count)),
             "connection counts exceed the port's limits, or list an address without connections"
         );
@@ -80,18 +78,18 @@ impl ConnectionLimiter {
             all = counts.total_connections,
             "too many connections; serving only health probes on this one"
         );
-        // Evict the oldest of the connections that were accepted beyond the limits. Otherwise client pools that connect
-        // before they have a request would hold all the slots that are meant for health probes.
-        if counts.excess_connection_close_signals.len() >= spare_max / 2 {
-            counts.excess_connection_close_signals.pop_front();
+        // Evict the oldest spare connection. Otherwise client pools that connect before they have a request would hold
+        // all the slots that are meant for health probes.
+        if counts.spare_close_signals.len() >= spare_max / 2 {
+            counts.spare_close_signals.pop_front();
         }
-        if counts.excess_health_probe_connections >= *spare_max {
+        if counts.spare_connections >= *spare_max {
             return None;
         }
         let eviction = SignalSender::new();
         let evicted = eviction.signal();
-        counts.excess_health_probe_connections += 1;
-        counts.excess_connection_close_signals.push_back(eviction);
+        counts.spare_connections += 1;
+        counts.spare_close_signals.push_back(eviction);
         Some((ConnectionPermit(open.clone(), None), Some(evicted)))
     }
 }
@@ -100,7 +98,7 @@ impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut open = lock(&self.0);
         let Some(from) = self.1.take() else {
-            open.excess_health_probe_connections -= 1;
+            open.spare_connections -= 1;
             return;
         };
         open.total_connections -= 1;

@@ -65,7 +65,7 @@ impl<'a, S> MemoryAccountedStream<'a, S> {
         stream: &'a mut S,
         buffers: ReadBufferPools,
         progress: &'a RequestProgress,
-        prefers_close_fn: fn(&[u8]) -> bool,
+        should_close_on_out_of_memory: fn(&[u8]) -> bool,
     ) -> Self {
         let header_reservations = Vec::new();
         MemoryAccountedStream {
@@ -77,7 +77,7 @@ impl<'a, S> MemoryAccountedStream<'a, S> {
             reserved_header_bytes: READ_BUFFER_BYTES_MIN,
             is_out_of_memory: false,
             closes_on_out_of_memory: false,
-            should_close_on_out_of_memory: prefers_close_fn,
+            should_close_on_out_of_memory,
         }
     }
 

@@ -96,11 +96,8 @@ impl Port {
         let Port { env, port_type, address, mut listener } = self;
         let PortContext { limits, status, metrics, stop, .. } = context;
         let total_max = port_type.fixed_connection_limit().unwrap_or(limits.connections_max);
-        let limiter = ConnectionLimiter::new(
-            total_max,
-            limits.connections_per_client_max,
-            port_type.excess_health_probe_connections(),
-        );
+        let limiter =
+            ConnectionLimiter::new(total_max, limits.connections_per_client_max, port_type.spare_connections_max());
         loop {
             let closing = SignalSender::new();
             let accepting = async {

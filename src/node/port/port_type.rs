@@ -47,9 +47,9 @@ impl PortType {
         }
     }
 
-    /// Returns how many connections the port accepts beyond its limit, for health probes. Without them, a supervisor
-    /// would kill a node that is merely busy.
-    pub(super) fn excess_health_probe_connections(self) -> usize {
+    /// Returns how many spare connections the port accepts beyond its limit, for health probes. Without them, a
+    /// supervisor would kill a node that is merely busy.
+    pub(super) fn spare_connections_max(self) -> usize {
         match self {
             PortType::Http => 32,
             PortType::Etcd | PortType::Tool | PortType::Monitor => 16,
@@ -102,7 +102,7 @@ impl FileDescriptorLimits {
         let mut free = descriptors.saturating_sub(RESERVED_DESCRIPTORS);
         for port_type in PortType::VARIANTS.iter().filter(|port_type| port_type.is_enabled(config)) {
             free = free.saturating_sub(
-                port_type.excess_health_probe_connections() + port_type.fixed_connection_limit().unwrap_or_default(),
+                port_type.spare_connections_max() + port_type.fixed_connection_limit().unwrap_or_default(),
             );
             ports += usize::from(port_type.fixed_connection_limit().is_none());
         }
@@ -129,8 +129,7 @@ mod tests {
                 let shares = FileDescriptorLimits::of(&config, descriptors);
                 let open = PortType::VARIANTS.iter().filter(|port_type| port_type.is_enabled(&config));
                 let full = open.map(|port| {
-                    port.fixed_connection_limit().unwrap_or(shares.connections_max)
-                        + port.excess_health_probe_connections()
+                    port.fixed_connection_limit().unwrap_or(shares.connections_max) + port.spare_connections_max()
                 });
                 assert!(full.sum::<usize>() + shares.watchers_max + RESERVED_DESCRIPTORS <= descriptors, "{shares:?}");
                 assert!(shares.connections_max >= 16 && shares.watchers_max >= 16, "{shares:?}");

@@ -32,7 +32,7 @@ const IN_FLIGHT_BYTES_MAX: Threshold<u64> = threshold!("admitted-bytes", 2 << 20
 const COSTLY_REQUEST_THRESHOLD_DIVISOR: u64 = 64;
 /// The limit on the bytes in flight to a store grows with the round-trip time to that store, so that distance does not
 /// limit throughput. Each interval of this length adds [`IN_FLIGHT_BYTES_MAX`].
-const RTT_PER_IN_FLIGHT_LIMIT_STEP: Duration = Duration::from_millis(5);
+const BUDGET_STEP_ROUND_TRIP: Duration = Duration::from_millis(5);
 /// Estimated bytes per row, used to derive the cost of a page from its row limit.
 const ESTIMATED_ROW_BYTES: u64 = 256;
 /// Maximum time that a request waits for admission. It also waits no longer than half of its remaining time.
@@ -43,8 +43,7 @@ const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(10);
 pub struct RequestOrigin(pub u64);
 
 impl RequestOrigin {
-    /// A special origin (sender identity) whose requests skip admission control, and are sent without queueing. The
-    /// caller must limit such requests itself.
+    /// The origin whose requests skip admission control. The caller must limit such requests itself.
     pub const BYPASSES_ADMISSION: RequestOrigin = RequestOrigin(u64::MAX);
 }
 
@@ -63,8 +62,7 @@ struct FairQueue {
     /// cost in bytes.
     finish_tags: BTreeMap<RequestOrigin, u64>,
     arrival_counter: u64,
-    /// The waiting requests with their costs, ordered by virtual start time (see start-time fair queueing) and then by
-    /// arrival.
+    /// The waiting requests with their costs, ordered by virtual start time and then by arrival.
     waiting_requests: BTreeMap<(u64, u64), (u64, oneshot::Sender<AdmissionPermit>)>,
 }
 
@@ -148,9 +146,8 @@ impl AdmissionControl {
                 queue.in_flight_bytes > 0 || queue.waiting_requests.is_empty(),
                 "requests are waiting in an admission queue with nothing in flight"
             );
-            // Forget the senders whose virtual finish time (see start-time fair queueing) is not after the queue's
-            // `virtual_time`. This does not affect fairness: their next request starts at `virtual_time` anyway,
-            // exactly like that of a new sender.
+            // Forget the senders whose virtual finish time is not after the queue's `virtual_time`. This does not
+            // affect fairness: their next request starts at `virtual_time` anyway, exactly like that of a new sender.
             if queue.finish_tags.len() > 2 * queue.waiting_requests.len() {
                 queue.finish_tags.retain(|_, finish_tag| *finish_tag > queue.virtual_time);
             }
@@ -185,9 +182,8 @@ pub(super) fn admission_cost_bytes(op: &Op) -> Option<u64> {
 }
 
 impl Router {
-    /// Waits until admission control lets this node send a request of `cost` bytes. `queue_key` selects the admission
-    /// queue, of which each destination store has its own. `remaining` is the time until the request's deadline. Fails
-    /// as overloaded if the wait times out.
+    /// Waits in the admission queue `queue_key` until this node may send a request of `cost` bytes. `remaining` is the
+    /// time until the request's deadline. Fails as overloaded if the wait times out.
     pub(super) async fn admit(
         &self,
         queue_key: AdmissionQueueKey,
@@ -195,8 +191,7 @@ impl Router {
         cost: u64,
         remaining: Duration,
     ) -> Result<AdmissionPermit, Error> {
-        let steps =
-            self.round_trip(queue_key.0).unwrap_or_default().div_duration_f64(RTT_PER_IN_FLIGHT_LIMIT_STEP) as u64;
+        let steps = self.round_trip(queue_key.0).unwrap_or_default().div_duration_f64(BUDGET_STEP_ROUND_TRIP) as u64;
         let budget = IN_FLIGHT_BYTES_MAX.get() * (1 + steps);
         planted!(AdmitAll, let budget = u64::MAX);
         let mut permit = self.admission.enqueue(queue_key, origin, cost, budget);

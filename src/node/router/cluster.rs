@@ -247,11 +247,11 @@ impl Router {
         let (routes, stores) = self.routes_and_stores();
         let address_book = lock(&self.address_book).clone();
         let shards = routes.into_iter().map(|route| route.shard).collect();
-        let knowledge =
+        let cluster_knowledge =
             ClusterKnowledge { stores, shards, members: address_book.members, version: address_book.version, policy };
         let state = lock(&self.state);
         let replicas = state.local_routes.values().map(|route| route.shard.clone()).collect();
-        NodeInventory { store: state.store, replicas, cluster_knowledge: knowledge }
+        NodeInventory { store: state.store, replicas, cluster_knowledge }
     }
 
     /// Returns the cluster's status from Prophet, or the last known status if Prophet does not respond in time.

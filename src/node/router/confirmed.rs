@@ -21,7 +21,7 @@ use crate::error::Error;
 #[derive(Default)]
 pub(super) struct ReadConfirmations(BTreeMap<ShardId, ReadConfirmation>);
 
-/// A linearizable read that a local replica served, which proves that the replica had everything committed before it.
+/// A linearizable read that a local replica served.
 struct ReadConfirmation {
     /// The shard's epoch version when the linearizable read was served. After the version changes, that read no longer
     /// proves that the replica is up to date, because a merge adds keys that it did not cover.
@@ -79,15 +79,15 @@ impl Router {
         }
     }
 
-    /// Sends a get or a scan. If the local replica is recent enough for `freshness`, it serves the read from its
+    /// Sends a get or a scan. If the local replica is recent enough for `staleness_bound`, it serves the read from its
     /// applied state, without a read index. Otherwise the read is linearizable.
     pub async fn send_bounded_stale_read(
         &self,
         origin: RequestOrigin,
         op: Op,
-        freshness: StalenessBound,
+        staleness_bound: StalenessBound,
     ) -> Result<StaleRead<OpResult>, Error> {
-        if let Some((route, peer, address, as_of)) = self.fresh_local_replica(&op, freshness) {
+        if let Some((route, peer, address, as_of)) = self.fresh_local_replica(&op, staleness_bound) {
             let mut retry_state = RetryState { is_local_read: true, ..RetryState::new(origin, self.env.now()) };
             match self.try_peer(&op, &route, peer, &address, &mut retry_state, self.request_timeout).await {
                 AttemptOutcome::Done(rows) => return Ok(StaleRead { rows, as_of: Some(as_of) }),
@@ -102,13 +102,13 @@ impl Router {
     }
 
     /// Returns this node's voter in the shard of `op`, if that replica is fresh enough to serve a stale read: the last
-    /// linearizable read that it served must be recent enough for `freshness`. The result holds the shard's route, the
+    /// linearizable read that it served must be recent enough for `staleness_bound`. The result holds the shard's route, the
     /// replica, its address, and the start time of that linearizable read. Starts another linearizable read in the
     /// background when one is due.
     fn fresh_local_replica(
         &self,
         op: &Op,
-        freshness: StalenessBound,
+        staleness_bound: StalenessBound,
     ) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
         let now = self.env.now();
         let mut state = lock(&self.state);
@@ -116,12 +116,12 @@ impl Router {
         let as_of = state
             .read_confirmations
             .confirmed_at(&route)
-            .filter(|began| *began > freshness.last_read_required_after)?;
+            .filter(|began| *began > staleness_bound.last_read_required_after)?;
         let peer = self
             .local_voter_for_read(&state, &route, op, now)
             .filter(|own| state.slow_store(now) != Some(own.store))?;
         let refreshed = &mut state.read_confirmations.0.get_mut(&route.shard.id)?.last_attempt_started_at;
-        let needs_refresh = *refreshed <= freshness.last_read_preferred_after && *refreshed < now;
+        let needs_refresh = *refreshed <= staleness_bound.last_read_preferred_after && *refreshed < now;
         if needs_refresh {
             *refreshed = now;
         }

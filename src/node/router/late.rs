@@ -130,8 +130,8 @@ impl Router {
                 Some(AttemptOutcome::HedgeFinishedFirst(outcome))
             };
             let new_leader = async {
-                // For a write without an idempotency id, keep waiting as long as the old leader is responsive. It will
-                // still respond, and no other store knows the write's outcome.
+                // Unless a new leader could report the outcome, keep waiting as long as the old leader is responsive,
+                // because it will still respond. For a write without an id, no other store knows the outcome.
                 while !successor::new_leader_knows_outcome(op) && !self.is_unresponsive(store) {
                     self.env.sleep(LEADER_POLL_INTERVAL).await;
                 }

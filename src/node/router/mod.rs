@@ -102,8 +102,8 @@ const FULL_DISK_RETRY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// split or moved soon has a leader.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(160);
-/// Every n-th attempt of a request is followed by a backoff, where n is this number, even if it returned a new route.
-/// Otherwise two stores that each report the other as leader would cause a busy loop.
+/// A request backs off after this many attempts, even if each of them returned a new route. Otherwise two stores that
+/// each report the other as leader would cause a busy loop.
 const ATTEMPTS_WITHOUT_BACKOFF_MAX: u32 = 4;
 /// How many attempts at an export's next page go to the store that served its earlier pages, if that store no longer
 /// has a replica of the shard. That store may be dead, so later attempts go to a current replica, which reports that
@@ -216,7 +216,7 @@ impl Router {
         }
         let rng = Arc::new(Mutex::new(env.rng()));
         let store_heartbeat_interval = config.replication.store_heartbeat_duration;
-        let deadline = config.limits.request_deadline;
+        let request_timeout = config.limits.request_deadline;
         let slow_request_threshold = config.limits.slow_request;
         let state = Arc::new(Mutex::new(state));
         let relay = RelayClient::new(env.clone(), rpc.clone(), Channel::Client, address_book.clone());
@@ -235,7 +235,7 @@ impl Router {
             entry_bytes_max: config.raft.max_entry_bytes,
             tick_interval: config.raft.tick_interval,
             election_timeout: config.raft.tick_interval * config.raft.election_timeout_ticks as u32,
-            request_timeout: deadline,
+            request_timeout,
             slow_request_threshold,
             store_heartbeat_interval,
         }
@@ -572,14 +572,9 @@ impl Router {
         // leader. Timing out sooner would not help, because a retry would only queue behind the first attempt.
         let read_timeout = self.read_timeout(remaining);
         let timeout = if op.is_read() && !retry_state.may_hedge(op) { read_timeout } else { remaining };
-        let is_local = retry_state.is_local_read;
-        let mut request = DataRequest {
-            shard: route.shard.id,
-            epoch: route.shard.epoch,
-            timeout,
-            op: op.clone(),
-            is_local_read: is_local,
-        };
+        let is_local_read = retry_state.is_local_read;
+        let mut request =
+            DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone(), is_local_read };
         matrixkv_core::shard::deduct_wait_from_ttls(&mut request.op, now.since(retry_state.started_at));
         let mut late_outcome = None;
         let retry_state = &*retry_state;
@@ -679,8 +674,8 @@ impl Router {
         }
     }
 
-    /// Returns whether Prophet can move leadership away from the full disk of `leader`: another voter had free space in
-    /// its last heartbeat.
+    /// Returns whether Prophet can move leadership away from the full disk of `leader`: another voter's store reported
+    /// free space in its last heartbeat.
     fn has_voter_with_free_space(&self, op: &Op, leader: Peer) -> bool {
         let Some(route) = lock(&self.state).route_cache.find_route_arc_before(op.key()).cloned() else {
             return false;

@@ -61,18 +61,18 @@ impl Router {
         &self,
         origin: RequestOrigin,
         request: ScanPageRequest,
-        revision_need: PageRevisionRequirement,
+        revision_requirement: PageRevisionRequirement,
     ) -> Result<ShardScanPage, Error> {
         let ScanPageRequest { range, order, rows_max, bytes_max, detail } = request;
-        let is_verifiable =
-            revision_need != PageRevisionRequirement::None && self.supports_version(ClusterVersion::SAFE_DEFAULTS);
+        let is_verifiable = revision_requirement != PageRevisionRequirement::None
+            && self.supports_version(ClusterVersion::SAFE_DEFAULTS);
         let mut requested = range.clone();
         loop {
             if order == Order::Descending {
                 requested.start = self.routes().last_shard_boundary_in(&requested);
             }
             let mut revision = None;
-            if revision_need == PageRevisionRequirement::Required && !is_verifiable {
+            if revision_requirement == PageRevisionRequirement::Required && !is_verifiable {
                 revision = Some(self.list_first_page(&requested, 0).await?.range_and_revision.revision);
             }
             let op = Op::Scan { range: requested.clone(), rows_max, bytes_max, detail, order, is_verifiable };

@@ -196,7 +196,7 @@ impl Router {
         peers.iter().for_each(|store| self.begin_ping(*store));
         let mut times: Vec<_> = peers.into_iter().filter_map(|store| self.round_trip(store)).collect();
         times.sort_unstable();
-        self.rpc.set_longest_round_trip(times.last().copied().unwrap_or_default());
+        self.rpc.set_farthest_peer_round_trip(times.last().copied().unwrap_or_default());
         times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }
 }

@@ -47,13 +47,13 @@ pub struct ProphetClient {
 }
 
 impl ProphetClient {
-    /// Creates a client. `discovery` lists the members' client URLs, which are queried if no known member responds.
+    /// Creates a client. `discovery_urls` lists the members' client URLs, which are queried if no known member responds.
     pub fn new(
         env: Platform,
         rpc: RpcClient,
         address_book: Arc<Mutex<AddressBook>>,
         identity: SharedIdentity,
-        discovery: Vec<String>,
+        discovery_urls: Vec<String>,
     ) -> ProphetClient {
         let relay = RelayClient::new(env.clone(), rpc.clone(), Channel::Prophet, address_book.clone());
         ProphetClient {
@@ -62,7 +62,7 @@ impl ProphetClient {
             relay,
             address_book,
             identity,
-            discovery_urls: Arc::new(discovery),
+            discovery_urls: Arc::new(discovery_urls),
             leader: Arc::default(),
             registration_timeout: Arc::new(Mutex::new(Backoff::new(MEMBER_RESPONSE_TIMEOUT, REGISTRATION_TIMEOUT_MAX))),
         }

@@ -50,8 +50,8 @@ impl Router {
         self.call_prophet(ProphetRequest::Users { known: None }, extract).await
     }
 
-    /// Fetches the stamp that identifies Prophet's current policy (its users and settings). That policy includes all
-    /// changes committed before this call.
+    /// Fetches the version of Prophet's current policy (its users and settings). That policy includes all changes
+    /// committed before this call.
     pub(crate) async fn fetch_policy_version(&self) -> Result<u64, Error> {
         let extract = |reply| if let ProphetReply::Policy(Some(policy)) = reply { Some(policy.version) } else { None };
         self.call_prophet(ProphetRequest::Policy { known: 0 }, extract).await

@@ -87,17 +87,16 @@ impl Router {
     /// high part of a key's version, which a recovery or a restore raises so that no version is reused. Idempotent.
     pub(crate) async fn raise_key_version_generation(&self, generation: u64) -> Result<(), Error> {
         self.require_version(ClusterVersion::SAFE_DEFAULTS)?;
-        // Update Prophet before the shards, because Prophet chooses the generation (the high part of key versions) of a
-        // shard that is recovered from quorum loss. With its old value, it could move an already raised shard's
-        // versions backwards.
+        // Update Prophet before the shards, because Prophet chooses the generation of a shard that is recovered from
+        // quorum loss. With its old value, it could move an already raised shard's versions backwards.
         self.send_prophet_command(ProphetRequest::RaiseKeyVersionGeneration(generation)).await?;
         let shard_ranges = lock(&self.state).route_cache.split_at_boundaries(&KeyRange::all());
         let results = stream::iter(shard_ranges).map(|range| self.raise_key_version_generation_in(range, generation));
         results.buffer_unordered(CONCURRENT_SHARD_REQUESTS_MAX.get()).try_collect().await
     }
 
-    /// Raises the generation (the high part of key versions) of each shard in `range`. Splits and merges preserve the
-    /// generation, so each key needs to be covered only once.
+    /// Raises the key version generation of each shard in `range`. Splits and merges preserve the generation, so each
+    /// key needs to be covered only once.
     async fn raise_key_version_generation_in(&self, range: KeyRange, generation: u64) -> Result<(), Error> {
         let mut key = Bytes::from(range.start.clone());
         while range.contains(&key) {

@@ -35,8 +35,7 @@ const DIRECT_PING_HEAD_START: Duration = Duration::from_millis(100);
 const RELAY_PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between two rounds of pings in a search for a relay.
 const PING_ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// The number of other stores that are pinged in each round of the search for a relay (a store that forwards requests
-/// to an unreachable address), in addition to the relay in use.
+/// The number of candidate relays that each round of a search pings through, in addition to the relay in use.
 const RELAY_PINGS_PER_ROUND: usize = 3;
 /// How long a search for a relay continues without finding one, after the last failed call to its address.
 const RELAY_SEARCH_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -175,8 +174,7 @@ impl RelayClient {
         }
     }
 
-    /// Pings `address` once, both directly and through other nodes that act as relays. Returns whether to keep
-    /// searching for a relay to that address.
+    /// Pings `address` once, both directly and through candidate relays. Returns whether to keep searching for a relay.
     async fn ping_directly_and_via_relays(&self, address: &str, offset: usize) -> bool {
         let RelayClientInner { env, rpc, channel, .. } = &*self.0;
         let direct = async {

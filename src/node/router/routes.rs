@@ -85,7 +85,7 @@ impl RouteCache {
         self.routes.values().map(|route| route.shard.epoch.quorum_losses()).max().unwrap_or(0)
     }
 
-    /// Whether the cache is empty.
+    /// Returns whether the cache is empty.
     pub fn is_empty(&self) -> bool {
         self.routes.is_empty()
     }

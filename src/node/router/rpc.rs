@@ -105,20 +105,25 @@ impl Drop for PendingCallGuard<'_> {
 }
 
 impl RpcClient {
-    /// Creates an RPC client. Calls to `own_address`, this node's client address, go to `local` instead of the network.
-    pub fn new(env: Platform, network: Transport, own_address: String, local: mpsc::Sender<LocalCall>) -> RpcClient {
-        let pending = Arc::default();
+    /// Creates an RPC client. Calls to `own_address`, this node's client address, go to `local_call_sender` instead of the network.
+    pub fn new(
+        env: Platform,
+        network: Transport,
+        own_address: String,
+        local_call_sender: mpsc::Sender<LocalCall>,
+    ) -> RpcClient {
+        let pending_calls = Arc::default();
         let next_call_id = Arc::new(AtomicU64::new(1));
-        let (is_prophet_local, longest_round_trip) = Default::default();
+        let (local_prophet_condition, farthest_peer_round_trip_micros) = Default::default();
         RpcClient {
             env,
             network,
             own_address,
-            local_call_sender: local,
-            local_prophet_condition: is_prophet_local,
-            pending_calls: pending,
+            local_call_sender,
+            local_prophet_condition,
+            pending_calls,
             next_call_id,
-            farthest_peer_round_trip_micros: longest_round_trip,
+            farthest_peer_round_trip_micros,
         }
     }
 
@@ -203,13 +208,13 @@ impl RpcClient {
         }
     }
 
-    /// Extends the timeout `usual`, which assumes nearby nodes, by two round trips to the most distant peer.
-    pub fn add_round_trip_margin(&self, usual: Duration) -> Duration {
-        usual + 2 * Duration::from_micros(self.farthest_peer_round_trip_micros.load(Ordering::Relaxed))
+    /// Extends `timeout`, which assumes nearby nodes, by two round trips to the most distant peer.
+    pub fn add_round_trip_margin(&self, timeout: Duration) -> Duration {
+        timeout + 2 * Duration::from_micros(self.farthest_peer_round_trip_micros.load(Ordering::Relaxed))
     }
 
     /// Sets the typical round-trip time to the most distant peer, by which timeouts are extended.
-    pub(super) fn set_longest_round_trip(&self, time: Duration) {
+    pub(super) fn set_farthest_peer_round_trip(&self, time: Duration) {
         self.farthest_peer_round_trip_micros.store(time.as_micros() as u64, Ordering::Relaxed);
     }
 

@@ -32,8 +32,8 @@ pub struct ScanPage {
 }
 
 impl ScanPage {
-    fn from_rows(rows: Vec<(Bytes, Bytes)>, next: Option<Bytes>) -> ScanPage {
-        ScanPage { key_count: rows.len() as u64, rows, next_page_key: next }
+    fn from_rows(rows: Vec<(Bytes, Bytes)>, next_page_key: Option<Bytes>) -> ScanPage {
+        ScanPage { key_count: rows.len() as u64, rows, next_page_key }
     }
 
     /// Returns the total size of the page's keys and values, in bytes.

@@ -30,7 +30,7 @@ pub(super) struct TxnAttempt {
     pub owner: LockOwner,
     /// The attempt's keys, including the primary key, in sorted order. The flag is set if the attempt may have locked
     /// the key.
-    pub keys_with_maybe_locked_flag: Vec<(Bytes, bool)>,
+    pub keys: Vec<(Bytes, bool)>,
     /// The shard that holds the transaction's primary lock had at least this revision after the commit. Zero if
     /// unknown.
     pub revision: u64,
@@ -44,10 +44,7 @@ pub(super) struct TxnAttempt {
 impl TxnAttempt {
     /// Returns the keys that the attempt may have locked, excluding the primary key.
     fn locked_keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.keys_with_maybe_locked_flag
-            .iter()
-            .filter(|(key, may_be_locked)| *may_be_locked && *key != self.owner.primary)
-            .map(|(key, _)| key)
+        self.keys.iter().filter(|(key, may_be_locked)| *may_be_locked && *key != self.owner.primary).map(|(key, _)| key)
     }
 
     fn submit_cleanup(&mut self, cleanup: AttemptCleanup) {
@@ -62,11 +59,7 @@ impl Drop for TxnAttempt {
         if self.cleanup_sender.is_none() {
             return;
         }
-        let keys = self
-            .keys_with_maybe_locked_flag
-            .drain(..)
-            .filter_map(|(key, may_be_locked)| may_be_locked.then_some(key))
-            .collect();
+        let keys = self.keys.drain(..).filter_map(|(key, may_be_locked)| may_be_locked.then_some(key)).collect();
         planted!(UnlockOnUnknownCommit, self.may_have_committed = false);
         self.submit_cleanup(if self.may_have_committed {
             AttemptCleanup::ResolveUnknownOutcome(keys)
@@ -82,7 +75,8 @@ pub(super) enum CommitOutcome {
     /// The transaction attempt did not commit: another node has aborted it, or it was a compare-and-swap that did not
     /// apply.
     Aborted,
-    /// The outcome is unknown: the attempt was either aborted, or committed and its shard no longer remembers that.
+    /// The commit's response was lost, and the shard no longer remembers the outcome or did not respond to the query
+    /// for it.
     Unknown,
 }
 
@@ -94,7 +88,7 @@ impl Transactions {
         let owner = lock(&self.active_attempts).begin(store, keys, index, primary_bytes_max);
         TxnAttempt {
             owner,
-            keys_with_maybe_locked_flag: Vec::new(),
+            keys: Vec::new(),
             revision: 0,
             may_have_committed: false,
             cleanup_sender: Some(self.cleanup_worker.cleanup_sender()),

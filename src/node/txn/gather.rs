@@ -84,7 +84,7 @@ type KeyFetchResult = Result<Vec<ObservedKey>, KeyFetchStopReason>;
 /// The reason why a read or lock request returned no keys.
 enum KeyFetchStopReason {
     /// The shard replied with something other than the states of the requested keys, such as a lock conflict.
-    UnexpectedReply(TxnReply),
+    OtherReply(TxnReply),
     /// The request for the group of keys that starts with this key is making no progress. Meanwhile the transaction may
     /// be holding locks on other keys.
     Stalled(Bytes),
@@ -165,15 +165,16 @@ impl Transactions {
     /// Locks and reads all keys. After a conflict, releases the locks and takes them again in key order, waiting for
     /// each.
     pub(super) async fn lock_all(&self, plan: LockPlan<'_>) -> Result<LockOutcome, Error> {
-        let LockPlan { key_uses: uses, key_index_and_write_id: id, mut waits_for_locks, deadline, .. } = plan;
-        let mut stops_on_stall = true;
+        let LockPlan { key_uses, key_index_and_write_id: id, mut waits_for_locks, deadline, .. } = plan;
+        let mut aborts_if_shard_stalls = true;
         loop {
-            let mut attempt = self.begin_attempt(uses, 0, self.limits.key_bytes_max);
+            let mut attempt = self.begin_attempt(key_uses, 0, self.limits.key_bytes_max);
             let primary = &attempt.owner.primary;
-            let (before, after) = uses.split_at(uses.partition_point(|(key, _)| key < primary));
+            let (before, after) = key_uses.split_at(key_uses.partition_point(|(key, _)| key < primary));
             let keys = [before, &[(primary.clone(), KeyUse::default())], after].concat();
-            let (gathered, memory) =
-                self.try_to_lock(&mut attempt, &keys, LockPlan { waits_for_locks, ..plan }, stops_on_stall).await?;
+            let (gathered, memory) = self
+                .try_to_lock(&mut attempt, &keys, LockPlan { waits_for_locks, ..plan }, aborts_if_shard_stalls)
+                .await?;
             match gathered {
                 Ok(mut observed) => {
                     attempt.revision = observed.remove(before.len()).revision;
@@ -186,31 +187,31 @@ impl Transactions {
                 // Every shard that the transaction wrote has recorded the number, but only the first one in key order
                 // has stored the results. Take the locks again in key order, so that this shard responds first and
                 // returns the results.
-                Err(KeyFetchStopReason::UnexpectedReply(TxnReply::AlreadyExecuted(_)))
+                Err(KeyFetchStopReason::OtherReply(TxnReply::AlreadyExecuted(_)))
                     if !waits_for_locks && id.is_some_and(|(_, id)| !id.is_stored_in_key_row()) =>
                 {
                     waits_for_locks = true;
                 }
-                Err(KeyFetchStopReason::UnexpectedReply(TxnReply::AlreadyExecuted(recorded))) => {
+                Err(KeyFetchStopReason::OtherReply(TxnReply::AlreadyExecuted(recorded))) => {
                     return Ok(LockOutcome::AlreadyExecuted(EarlierExecutionResult {
                         conditions_held: recorded.is_applied,
                         stored_results: None,
                     }));
                 }
-                Err(KeyFetchStopReason::UnexpectedReply(TxnReply::AlreadyExecutedWithResults(
+                Err(KeyFetchStopReason::OtherReply(TxnReply::AlreadyExecutedWithResults(
                     conditions_held,
-                    replay,
+                    stored_results,
                 ))) => {
                     probe!(Transactions, "the retry of a transaction meets the result of its first try");
                     return Ok(LockOutcome::AlreadyExecuted(EarlierExecutionResult {
                         conditions_held,
-                        stored_results: Some(replay),
+                        stored_results: Some(stored_results),
                     }));
                 }
-                Err(KeyFetchStopReason::UnexpectedReply(TxnReply::TxnNumberTooLow(fence))) => {
+                Err(KeyFetchStopReason::OtherReply(TxnReply::TxnNumberTooLow(fence))) => {
                     self.skip_attempt_numbers_through(fence)
                 }
-                Err(KeyFetchStopReason::UnexpectedReply(TxnReply::Conflict)) => {
+                Err(KeyFetchStopReason::OtherReply(TxnReply::Conflict)) => {
                     probe!(Transactions, "a transaction meets another one and takes its keys in order");
                     self.metrics.record_transaction_event("conflict");
                     waits_for_locks = true;
@@ -223,7 +224,7 @@ impl Transactions {
                     // Retry with two changes. Disable stall detection, since over very slow links every attempt would
                     // look stalled. Also wait for locked keys instead of failing with a conflict, since the locks of
                     // the attempt that was just abandoned may not have been released yet.
-                    (stops_on_stall, waits_for_locks) = (false, true);
+                    (aborts_if_shard_stalls, waits_for_locks) = (false, true);
                 }
                 Err(_) => return Err(unexpected_reply().mark_not_done()),
             }
@@ -232,7 +233,7 @@ impl Transactions {
 
     /// Locks and reads the keys in `others` for a fast-path commit, in which the one remaining shard evaluates and
     /// commits the transaction in a single command. Does not create the primary lock, whose key sorts directly after
-    /// `plan.uses[index]`. Returns `None` if the keys could not be locked, as after a conflict.
+    /// `plan.key_uses[index]`. Returns `None` if the keys could not be locked, as after a conflict.
     pub(super) async fn lock_secondary_keys(
         &self,
         plan: LockPlan<'_>,
@@ -252,10 +253,10 @@ impl Transactions {
     /// This deliberately takes no locks. Locks taken here would conflict with the next transaction, which would then
     /// take locks too, and so on. Transactions on a hot key would then never return to the lock-free path that batches
     /// them into one raft entry.
-    pub(super) async fn wait_for_lock_owners(&self, LockPlan { key_uses: uses, deadline, .. }: LockPlan<'_>) {
+    pub(super) async fn wait_for_lock_owners(&self, LockPlan { key_uses, deadline, .. }: LockPlan<'_>) {
         let until = self.lock_wait_deadline(deadline);
         let wait = |part: Range<usize>| {
-            let conditions = uses[part]
+            let conditions = key_uses[part]
                 .iter()
                 .map(|(key, _)| (key.clone(), KeyCondition::ExistenceOrVersion(When::Present)))
                 .collect();
@@ -264,7 +265,7 @@ impl Transactions {
             // transaction's next attempt reports it.
             self.router.send_txn_op(TxnOp::Run(program, None), until).map(drop)
         };
-        stream::iter(self.router.group_by_shard(uses)).for_each_concurrent(CONCURRENT_SHARDS_MAX.get(), wait).await;
+        stream::iter(self.router.group_by_shard(key_uses)).for_each_concurrent(CONCURRENT_SHARDS_MAX.get(), wait).await;
     }
 
     /// Returns the deadline for a request that may wait for a lock, which also determines its position in the wait
@@ -279,26 +280,26 @@ impl Transactions {
         &self,
         attempt: &mut TxnAttempt,
         keys: &[(Bytes, KeyUse)],
-        LockPlan { key_uses: uses, key_index_and_write_id: id, may_use_more_disk: may_grow, waits_for_locks, deadline }: LockPlan<'_>,
-        stops_on_stall: bool,
+        LockPlan { key_uses, key_index_and_write_id: id, may_use_more_disk, waits_for_locks, deadline }: LockPlan<'_>,
+        aborts_if_shard_stalls: bool,
     ) -> Result<(KeyFetchResult, Reservation), Error> {
         if self.stall_detector.has_down_shards() {
-            Box::pin(self.stall_detector.wait_for_shards(uses, self.lock_wait_deadline(deadline))).await?;
+            Box::pin(self.stall_detector.wait_for_shards(key_uses, self.lock_wait_deadline(deadline))).await?;
         }
         let owner = &attempt.owner;
-        attempt.keys_with_maybe_locked_flag = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
+        attempt.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
         let mut locking = self.new_key_fetch_state(
             keys,
             if waits_for_locks { 1 } else { CONCURRENT_SHARDS_MAX.get() },
             self.lock_wait_deadline(deadline),
         );
-        locking.aborts_if_shard_stalls = stops_on_stall;
+        locking.aborts_if_shard_stalls = aborts_if_shard_stalls;
         planted!(LockOutOfOrder if waits_for_locks && owner.id.number % 2 == 1, locking.unrequested_index_ranges.make_contiguous().reverse());
         let op = |keys: Vec<(Bytes, KeyUse)>| {
             // If the write id is a sequence number of a client session, have every shard that may be written check it,
             // since any of them may have recorded a higher number.
             let write_id = id.and_then(|(index, id)| match id.is_stored_in_key_row() {
-                true => Some((uses[index].0.clone(), id)),
+                true => Some((key_uses[index].0.clone(), id)),
                 false => Program::write_id_key_index(&keys).map(|first| (keys[first].0.clone(), id)),
             });
             TxnOp::Lock(LockRequest {
@@ -306,18 +307,15 @@ impl Transactions {
                 keys,
                 waits_on_conflict: waits_for_locks,
                 write_id,
-                may_use_more_disk: may_grow,
+                may_use_more_disk,
             })
         };
         let mark_locked = |part: Range<usize>, is_requested| {
             invariant!(
-                !waits_for_locks
-                    || attempt.keys_with_maybe_locked_flag[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
+                !waits_for_locks || attempt.keys[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
                 "an attempt waits for a lock while it may hold one on a later key"
             );
-            attempt.keys_with_maybe_locked_flag[part]
-                .iter_mut()
-                .for_each(|(_, may_be_locked)| *may_be_locked = is_requested)
+            attempt.keys[part].iter_mut().for_each(|(_, may_be_locked)| *may_be_locked = is_requested)
         };
         let gathered = self.scatter_gather(&mut locking, op, mark_locked).await.map_err(Error::mark_not_done)?;
         Ok((gathered, locking.memory))
@@ -330,12 +328,12 @@ impl Transactions {
         deadline: Instant,
     ) -> KeyFetchState<'a, T> {
         invariant!(keys.is_sorted_by(|(a, _), (b, _)| a < b), "transaction keys are not sorted");
-        let mut pending_ranges = VecDeque::new();
+        let mut unrequested_index_ranges = VecDeque::new();
         for shard in self.router.group_by_shard(keys) {
             // Split each shard's keys into requests. A request may carry `PROGRAM_KEYS_MAX` keys plus the key of the
             // transaction's primary lock.
             for start in shard.clone().step_by(PROGRAM_KEYS_MAX + 1) {
-                pending_ranges.push_back(start..shard.end.min(start + PROGRAM_KEYS_MAX + 1));
+                unrequested_index_ranges.push_back(start..shard.end.min(start + PROGRAM_KEYS_MAX + 1));
             }
         }
         // Let the values that are read take only half of the memory pool for responses. The other half is left for the
@@ -343,7 +341,7 @@ impl Transactions {
         let bytes_max = (self.response_pool.size() / 2).max(self.limits.value_bytes_max);
         KeyFetchState {
             keys,
-            unrequested_index_ranges: pending_ranges,
+            unrequested_index_ranges,
             concurrency,
             aborts_if_shard_stalls: false,
             deadline,
@@ -406,7 +404,7 @@ impl Transactions {
                 }
                 Ok(Some((other, earlier))) => {
                     mark_locked(part, earlier.may_have_happened());
-                    Some(Ok(Err(KeyFetchStopReason::UnexpectedReply(other))))
+                    Some(Ok(Err(KeyFetchStopReason::OtherReply(other))))
                 }
                 Ok(None) => Some(Ok(Err(KeyFetchStopReason::Stalled(keys[part.start].0.clone())))),
                 Err(error) => Some(Err(error)),

@@ -18,11 +18,10 @@ const ACCESSES_PER_COUNTER_HALVING: usize = 1024;
 /// By default, a transaction's first shard commits it. A later shard does so instead if one of its keys has this many
 /// times more recent accesses. Without this margin, nodes with slightly different counts would commit identical
 /// transactions in different shards, and those would all conflict.
-const COMMIT_SHARD_SWITCH_ACCESS_RATIO: Threshold<u32> = threshold!("hot-key-factor", 2);
-/// A multi-shard transaction prefers to commit in the shard with its most frequently accessed key. When two shards are
-/// compared, this number is added to the access count of the one that is currently chosen. It keeps random variation at
-/// low access counts from changing the choice.
-const COMMIT_SHARD_ACCESS_COUNT_BONUS: u32 = 2;
+const HOT_KEY_ACCESS_RATIO: Threshold<u32> = threshold!("hot-key-factor", 2);
+/// Added to the access count of the shard that is currently chosen to commit a transaction, before it is compared with
+/// a later shard. This keeps random variation at low access counts from changing the choice.
+const CHOSEN_SHARD_BONUS: u32 = 2;
 
 /// Approximate counts of recent key accesses by this node's multi-shard transactions.
 pub(super) struct HotKeys {
@@ -47,7 +46,7 @@ impl HotKeys {
         let mut hottest = (first, heat(first));
         for shard in later {
             let uses = heat(shard);
-            if uses > COMMIT_SHARD_SWITCH_ACCESS_RATIO.get() * (hottest.1 + COMMIT_SHARD_ACCESS_COUNT_BONUS) {
+            if uses > HOT_KEY_ACCESS_RATIO.get() * (hottest.1 + CHOSEN_SHARD_BONUS) {
                 hottest = (shard, uses);
             }
         }

@@ -18,7 +18,7 @@ use crate::error::Error;
 /// The locks that a transaction holds. Dropping this value releases them.
 pub(crate) struct HeldLocks {
     txn_attempt: AttemptHoldingLocks,
-    access_mode_by_key: Vec<(Bytes, KeyUse)>,
+    key_uses: Vec<(Bytes, KeyUse)>,
     /// The state of the keys when they were locked. It must not be revealed to a client until the commit has succeeded,
     /// because only that proves that the locks were held throughout.
     pub observed_key_states: BTreeMap<Bytes, ObservedKey>,
@@ -28,25 +28,20 @@ pub(crate) struct HeldLocks {
 
 impl Transactions {
     /// Locks and reads sorted keys, waiting for any that other transactions have locked.
-    pub fn lock(&self, uses: Vec<(Bytes, KeyUse)>, deadline: Instant) -> BoxFuture<'_, Result<HeldLocks, Error>> {
+    pub fn lock(&self, key_uses: Vec<(Bytes, KeyUse)>, deadline: Instant) -> BoxFuture<'_, Result<HeldLocks, Error>> {
         Box::pin(async move {
-            let may_grow = uses.iter().any(|(_, key_use)| key_use.may_write);
-            let (locked, observed) = self
+            let may_use_more_disk = key_uses.iter().any(|(_, key_use)| key_use.may_write);
+            let (txn_attempt, observed) = self
                 .lock_all_without_id(LockPlan {
-                    key_uses: &uses,
+                    key_uses: &key_uses,
                     key_index_and_write_id: None,
-                    may_use_more_disk: may_grow,
+                    may_use_more_disk,
                     waits_for_locks: false,
                     deadline,
                 })
                 .await?;
-            let observed = uses.iter().map(|(key, _)| key.clone()).zip(observed).collect();
-            Ok(HeldLocks {
-                txn_attempt: locked,
-                access_mode_by_key: uses,
-                observed_key_states: observed,
-                locked_at: self.router.env().now(),
-            })
+            let observed = key_uses.iter().map(|(key, _)| key.clone()).zip(observed).collect();
+            Ok(HeldLocks { txn_attempt, key_uses, observed_key_states: observed, locked_at: self.router.env().now() })
         })
     }
 
@@ -55,10 +50,9 @@ impl Transactions {
     /// it copies.
     pub fn commit(&self, locks: HeldLocks, mut changes: BTreeMap<Bytes, Change>) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            let HeldLocks { txn_attempt: locked, access_mode_by_key: uses, observed_key_states: observed, locked_at } =
-                locks;
+            let HeldLocks { txn_attempt, key_uses, observed_key_states: observed, locked_at } = locks;
             let elapsed = self.router.env().now().since(locked_at).as_millis() as u64;
-            let settlements = uses.into_iter().zip(observed.into_values()).map(|((key, key_use), observed)| {
+            let settlements = key_uses.into_iter().zip(observed.into_values()).map(|((key, key_use), observed)| {
                 let change = key_use
                     .may_write
                     .then(|| changes.remove(&key))
@@ -70,7 +64,7 @@ impl Transactions {
             if !changes.is_empty() {
                 return Err(Error::invalid("a transaction writes a key that it has not locked for writing"));
             }
-            self.commit_or_fail(locked, settlements).await
+            self.commit_or_fail(txn_attempt, settlements).await
         })
     }
 }

@@ -96,15 +96,15 @@ impl PreparedTxn {
 
 impl Transactions {
     pub fn new(router: Router, limits: &Limits, response_pool: Pool, metrics: Arc<Metrics>) -> Transactions {
-        let active = Arc::<Mutex<ActiveAttempts>>::default();
+        let active_attempts = Arc::<Mutex<ActiveAttempts>>::default();
         Transactions {
-            cleanup_worker: Arc::new(TxnCleanupWorker::new(router.clone(), active.clone())),
+            cleanup_worker: Arc::new(TxnCleanupWorker::new(router.clone(), active_attempts.clone())),
             stall_detector: LockStallDetector::new(router.clone()),
             overdue_locks: Mutex::default(),
             hot_keys: Mutex::default(),
             limits: limits.clone(),
             router,
-            active_attempts: active,
+            active_attempts,
             response_pool,
             metrics,
         }
@@ -128,7 +128,7 @@ impl Transactions {
             let uses = program.sorted_key_accesses();
             check(&program, &uses)?;
             let ends = uses.first().zip(uses.last());
-            let committing_shard = || {
+            let find_committing_shard = || {
                 let shards = self.router.group_by_shard(&uses);
                 let may_be_any = !matches!(size_limit, FastPathSizeLimit::WholeRaftEntry);
                 match &shards[..] {
@@ -140,7 +140,7 @@ impl Transactions {
             let inputs = CommitStrategyInputs {
                 has_write_id: id.is_some(),
                 is_one_shard: ends.is_some_and(|((first, _), (last, _))| self.router.are_in_same_shard(first, last)),
-                find_committing_shard: committing_shard,
+                find_committing_shard,
                 commit_bytes_max,
             };
             CommitStrategy::choose(&program, &uses, inputs)

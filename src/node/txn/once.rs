@@ -51,12 +51,12 @@ impl Transactions {
                     }
                 }
                 CommitStrategy::MultiShardFastPath(commit_range) if !is_stepwise => {
-                    let uses = txn.program().keys();
-                    let may_grow = !txn.program().only_deletes_keys();
+                    let key_uses = txn.program().keys();
+                    let may_use_more_disk = !txn.program().only_deletes_keys();
                     let plan = LockPlan {
-                        key_uses: &uses,
+                        key_uses: &key_uses,
                         key_index_and_write_id: None,
-                        may_use_more_disk: may_grow,
+                        may_use_more_disk,
                         waits_for_locks: false,
                         deadline: self.single_attempt_deadline(),
                     };

@@ -78,13 +78,13 @@ impl OverdueLocks {
     /// Returns the semaphore that limits how many requests this node sends to `target` concurrently while it resolves
     /// transactions with overdue locks.
     pub fn request_semaphore_for(&mut self, target: LockResolutionTarget) -> Arc<Semaphore> {
-        if let Some(queue) = self.permits_by_target.get(&target).and_then(Weak::upgrade) {
-            return queue;
+        if let Some(semaphore) = self.permits_by_target.get(&target).and_then(Weak::upgrade) {
+            return semaphore;
         }
-        self.permits_by_target.retain(|_, queue| queue.strong_count() > 0);
-        let queue = Arc::new(Semaphore::new(RESOLVE_REQUESTS_PER_TARGET_MAX.get()));
-        self.permits_by_target.insert(target, Arc::downgrade(&queue));
-        queue
+        self.permits_by_target.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = Arc::new(Semaphore::new(RESOLVE_REQUESTS_PER_TARGET_MAX.get()));
+        self.permits_by_target.insert(target, Arc::downgrade(&semaphore));
+        semaphore
     }
 
     /// Records whether a status query to `coordinator` got a response.
@@ -137,8 +137,8 @@ mod tests {
         let other = StoreId(2);
         let at = |seconds| Instant::default() + Duration::from_secs(seconds);
         let mut overdue = OverdueLocks::default();
-        let queue = overdue.request_semaphore_for(LockResolutionTarget::Coordinator(paused));
-        let _permits = queue.try_acquire_many(RESOLVE_REQUESTS_PER_TARGET_MAX.get() as u32).unwrap();
+        let semaphore = overdue.request_semaphore_for(LockResolutionTarget::Coordinator(paused));
+        let _permits = semaphore.try_acquire_many(RESOLVE_REQUESTS_PER_TARGET_MAX.get() as u32).unwrap();
         assert_eq!(overdue.request_semaphore_for(LockResolutionTarget::Coordinator(paused)).available_permits(), 0);
         assert_eq!(
             overdue.request_semaphore_for(LockResolutionTarget::Coordinator(other)).available_permits(),

@@ -28,12 +28,12 @@ impl Transactions {
     /// is still running it. Returns whether the transaction has committed, or `None` if this call did not resolve it.
     pub async fn resolve_if_abandoned(
         &self,
-        long_lock: LongHeldLock,
+        long_held_lock: LongHeldLock,
         owner: LockOwner,
         keys: Vec<Bytes>,
     ) -> Option<bool> {
         let id = owner.id;
-        lock(&self.overdue_locks).record_overdue_lock(id, long_lock, self.router.env().now());
+        lock(&self.overdue_locks).record_overdue_lock(id, long_held_lock, self.router.env().now());
         if !lock(&self.overdue_locks).begin_resolving_txn(id, keys) {
             return None;
         }
@@ -54,8 +54,8 @@ impl Transactions {
         let Some(address) = address else { return false };
         buggify!(Transactions, "txn-coordinator-check-refused", return false);
         let queued = self.router.env().now();
-        let queue = lock(&self.overdue_locks).request_semaphore_for(LockResolutionTarget::Coordinator(id.store));
-        let _permit = queue.acquire().await;
+        let semaphore = lock(&self.overdue_locks).request_semaphore_for(LockResolutionTarget::Coordinator(id.store));
+        let _permit = semaphore.acquire().await;
         if lock(&self.overdue_locks).is_unresponsive_since(id.store, queued) {
             return false;
         }
@@ -75,8 +75,8 @@ impl Transactions {
     /// whether it has committed, or `None` on an error.
     async fn resolve(&self, owner: &LockOwner) -> Option<bool> {
         let target = LockResolutionTarget::PrimaryLock(self.router.shard_of(&owner.primary));
-        let queue = lock(&self.overdue_locks).request_semaphore_for(target);
-        let _permit = queue.acquire().await;
+        let semaphore = lock(&self.overdue_locks).request_semaphore_for(target);
+        let _permit = semaphore.acquire().await;
         let keys = lock(&self.overdue_locks).keys_of(owner.id);
         Box::pin(self.cleanup_worker.resolve(owner, keys)).await.ok()
     }

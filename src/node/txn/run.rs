@@ -24,8 +24,8 @@ use super::{
 };
 use crate::error::{Cause, Error};
 
-/// An allowance in bytes for the fixed overhead of a transaction's commit command (`Decide`), which is everything
-/// except the writes and the key of the primary lock.
+/// An allowance in bytes for the fixed overhead of a transaction's commit command (`CommitPrimary`), which is
+/// everything except the writes and the key of the primary lock.
 const COMMIT_COMMAND_OVERHEAD_BYTES: usize = 128;
 
 /// The outcome of an attempt on the fast path, where one shard evaluates and commits the program. Only `Done` has any
@@ -73,19 +73,19 @@ impl Transactions {
         deadline: Instant,
     ) -> Result<ProgramResult, Error> {
         let program = txn.program();
-        let uses = program.keys();
-        let Some(id_index) = Program::write_id_key_index(&uses) else {
-            let keys: Vec<_> = uses.into_iter().map(|(key, key_use)| (key, key_use.needs_value)).collect();
+        let key_uses = program.keys();
+        let Some(id_index) = Program::write_id_key_index(&key_uses) else {
+            let keys: Vec<_> = key_uses.into_iter().map(|(key, key_use)| (key, key_use.needs_value)).collect();
             let observed = self.read_atomically(&keys, false).await?;
             return Ok(self.evaluate(program, &keys, &observed)?.0);
         };
-        let may_grow = !txn.uses_disk_reserve
+        let may_use_more_disk = !txn.uses_disk_reserve
             && (txn.id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_deletes_keys());
         let id = txn.id.map(|id| (id_index, id));
         let mut plan = LockPlan {
-            key_uses: &uses,
+            key_uses: &key_uses,
             key_index_and_write_id: id,
-            may_use_more_disk: may_grow,
+            may_use_more_disk,
             waits_for_locks: false,
             deadline,
         };
@@ -181,10 +181,10 @@ impl Transactions {
         loop {
             let (locked, observed) = match self.lock_all(plan).await? {
                 LockOutcome::Locked(locked, observed) => (locked, observed),
-                LockOutcome::AlreadyExecuted(EarlierExecutionResult { conditions_held, stored_results: replay }) => {
+                LockOutcome::AlreadyExecuted(EarlierExecutionResult { conditions_held, stored_results }) => {
                     return Ok(ProgramResult {
                         conditions_held,
-                        results: replay.and_then(|replay| replay.results(program)),
+                        results: stored_results.and_then(|stored_results| stored_results.results(program)),
                     });
                 }
             };
@@ -223,10 +223,10 @@ impl Transactions {
             });
             let mut settlements: KeysToUnlock = settlements.collect();
             if let Some((index, id)) = plan.key_index_and_write_id
-                && let Some(replay) = self.results_to_store(&settlements, program, &result)
+                && let Some(stored_results) = self.results_to_store(&settlements, program, &result)
                 && let Some(effect) = &mut settlements[index].1
             {
-                effect.retry_record = RetryRecord::OutcomeAndStepResults(id, result.conditions_held, replay);
+                effect.retry_record = RetryRecord::OutcomeAndStepResults(id, result.conditions_held, stored_results);
             }
             match self.commit_locked_attempt(locked, settlements).await? {
                 CommitOutcome::Committed => return Ok(result),
@@ -247,10 +247,12 @@ impl Transactions {
         program: &Program,
         result: &ProgramResult,
     ) -> Option<StoredTxnResults> {
-        let replay = StoredTxnResults::new(program, result)?;
-        let bytes =
-            encoded_bytes(settlements) + replay.bytes() + self.limits.key_bytes_max + COMMIT_COMMAND_OVERHEAD_BYTES;
-        (bytes as u64 <= self.router.entry_bytes_max()).then_some(replay)
+        let stored_results = StoredTxnResults::new(program, result)?;
+        let bytes = encoded_bytes(settlements)
+            + stored_results.bytes()
+            + self.limits.key_bytes_max
+            + COMMIT_COMMAND_OVERHEAD_BYTES;
+        (bytes as u64 <= self.router.entry_bytes_max()).then_some(stored_results)
     }
 
     fn evaluate<T>(
@@ -281,10 +283,10 @@ impl Transactions {
             let read = |(key, needs_value): &(Bytes, bool)| {
                 (key.clone(), KeyUse { may_write: false, needs_value: *needs_value })
             };
-            let uses: Vec<_> = keys.iter().map(read).collect();
+            let key_uses: Vec<_> = keys.iter().map(read).collect();
             loop {
                 let plan = LockPlan {
-                    key_uses: &uses,
+                    key_uses: &key_uses,
                     key_index_and_write_id: None,
                     may_use_more_disk: false,
                     waits_for_locks: false,

@@ -79,18 +79,18 @@ pub(super) struct TxnCleanupWorker {
 }
 
 impl TxnCleanupWorker {
-    pub fn new(router: Router, active: Arc<Mutex<ActiveAttempts>>) -> TxnCleanupWorker {
+    pub fn new(router: Router, active_attempts: Arc<Mutex<ActiveAttempts>>) -> TxnCleanupWorker {
         TxnCleanupWorker {
             router,
-            active_attempts: active,
+            active_attempts,
             cleanup_sender: Mutex::default(),
             pending_settlements: Mutex::default(),
             primary_locks_to_remove: Mutex::default(),
         }
     }
 
-    /// Returns the number of transactions whose cleanup is queued to be sent in a batch: either the resolution of their
-    /// locks, or the removal of their primary lock.
+    /// Returns the number of transactions whose cleanup is queued to be sent in a batch: either the writes to their
+    /// secondary keys, or the removal of their primary lock.
     pub fn queued_count(&self) -> usize {
         lock(&self.pending_settlements).len() + lock(&self.primary_locks_to_remove).len()
     }
@@ -100,11 +100,11 @@ impl TxnCleanupWorker {
     pub fn cleanup_sender(self: &Arc<Self>) -> CleanupSender {
         let mut known = lock(&self.cleanup_sender);
         known.as_ref().and_then(|sender| sender.upgrade()).unwrap_or_else(|| {
-            let ((sender, mut receiver), settler) = (mpsc::unbounded_channel(), self.clone());
+            let ((sender, mut receiver), worker) = (mpsc::unbounded_channel(), self.clone());
             *known = Some(sender.downgrade());
             self.router.env().spawn("ends of transactions", async move {
                 while let Some((owner, cleanup)) = receiver.recv().await {
-                    settler.start_cleanup(owner, cleanup);
+                    worker.start_cleanup(owner, cleanup);
                 }
             });
             sender

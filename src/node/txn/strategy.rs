@@ -37,8 +37,7 @@ pub(super) enum CommitStrategy {
 /// ([`CommitStrategy::MultiShardFastPath`]).
 #[derive(Clone, Copy)]
 pub(crate) enum FastPathSizeLimit {
-    /// The lowest size limit for committing a multi-shard transaction in one command. It is low because the whole
-    /// transaction is sent again after each conflict.
+    /// The usual limit. It is low because the whole transaction is sent again after each conflict.
     Lowest,
     /// A higher size limit than [`Self::Lowest`]. It is for a transaction that is [attempted only once](super::once),
     /// and so is not sent again after a conflict.
@@ -114,11 +113,11 @@ mod tests {
 
     use super::*;
 
-    fn choose(then: Vec<Step>, has_id: bool, committing_shard: Option<Range<usize>>) -> CommitStrategy {
+    fn choose(then: Vec<Step>, has_write_id: bool, committing_shard: Option<Range<usize>>) -> CommitStrategy {
         let program = Program { conditions: Vec::new(), then, otherwise: Vec::new() };
         let is_one_shard = committing_shard.is_none();
         let inputs = CommitStrategyInputs {
-            has_write_id: has_id,
+            has_write_id,
             is_one_shard,
             find_committing_shard: || committing_shard,
             commit_bytes_max: FastPathSizeLimit::Lowest.bytes_max(8 << 20),

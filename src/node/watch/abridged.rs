@@ -1,7 +1,7 @@
-//! Abridged resume tokens, which stay short enough to pass through a proxy for any number of shards.
+//! Compressed (abridged) resume tokens, which stay short enough to pass through a proxy for any number of shards.
 //!
-//! Most of a long token consists of shard boundaries, which the cluster already knows. An abridged token replaces each
-//! boundary with a fingerprint. If that is still too long, it groups adjacent spans and keeps one digest of their
+//! Most of a long token consists of shard boundaries, which the cluster already knows. A compressed token replaces each
+//! boundary with a short hash. If that is still too long, it groups adjacent spans and keeps one hash of their
 //! revisions. Such a group can resume only if its shards are still at those revisions.
 //!
 //! Invariant: expanding a token restores each key's exact position, or sets it to [`UNKNOWN_POSITION_REVISION`], for
@@ -21,15 +21,14 @@ use super::revisions::{UNKNOWN_POSITION_REVISION, UNWATCHED_REVISION};
 pub(super) const EVENT_ID_BYTES_MAX: usize = 7 << 10;
 /// Maximum total size of the boundary keys that are stored verbatim in [`CompressedResumeToken::keys`].
 const BOUNDARY_KEYS_BYTES_MAX: usize = 2 << 10;
-/// The format byte that begins an abridged (compressed) resume token of a watch.
+/// The format byte that begins a compressed resume token.
 const TOKEN_FORMAT_VERSION: u8 = 2;
 /// Sentinel revision in a compressed resume token, for keys that the watch has not reached yet while listing the
 /// existing keys.
 const NOT_YET_LISTED_REVISION: u64 = UNKNOWN_POSITION_REVISION - 1;
-/// A sentinel revision in a watch's compressed resume token. It stands for a group of adjacent key ranges whose
-/// individual revisions are left out to save space. The token stores only a hash of those revisions, in a separate list
-/// that has one entry for each such group.
-const HASHED_GROUP_SENTINEL_REVISION: u64 = UNKNOWN_POSITION_REVISION - 2;
+/// Sentinel revision in a compressed resume token, for a group of adjacent key ranges whose revisions are stored only
+/// as a hash, in [`CompressedResumeToken::digests`].
+const HASHED_GROUP_REVISION: u64 = UNKNOWN_POSITION_REVISION - 2;
 
 /// The revision that a watcher has reached for each key range, or `None` for keys that still have to be listed.
 type RevisionsByRange = RangeMap<Option<u64>>;
@@ -52,18 +51,16 @@ pub struct CompressedResumeToken {
     end_suffix: Vec<u8>,
     /// A hash of the key ranges that the watch skips because its user was not allowed to read them.
     unwatched_digest: u64,
-    /// An abridged resume token combines adjacent watched key ranges into groups. These are short hashes of the
-    /// boundary keys between those groups.
+    /// Short hashes of the boundary keys between the groups.
     boundaries: Vec<BoundaryKeyHash>,
     /// The boundary keys that are not the start key of a shard, such as the end of a page of listed keys. They are
     /// stored in full. All other boundaries are stored only as hashes, and are recovered by comparing those with the
     /// hashes of the shards' start keys.
     keys: Vec<Vec<u8>>,
-    /// The revision that the watch has reached in each group of adjacent key ranges into which the resume token was
-    /// compressed. Each is stored as the difference from the previous group's revision.
+    /// The revision that the watch has reached in each group, stored as the difference from the previous group's
+    /// revision.
     revisions: Vec<i64>,
-    /// A compressed resume token combines adjacent key ranges of the full token into groups. For each group with
-    /// several ranges, this holds a hash of those ranges and their revisions.
+    /// For each group with several spans, a hash of their key ranges and revisions.
     digests: Vec<[u8; 8]>,
 }
 
@@ -76,12 +73,12 @@ pub(super) fn encode_length_limited_token(token: &Token, is_shard_boundary: &Sha
     }
     let mut group_spans = 1;
     loop {
-        let abridged = CompressedResumeToken::new(token, group_spans, is_shard_boundary);
-        let text = encode_with_checksum(TOKEN_FORMAT_VERSION, &abridged);
+        let compressed = CompressedResumeToken::new(token, group_spans, is_shard_boundary);
+        let text = encode_with_checksum(TOKEN_FORMAT_VERSION, &compressed);
         if text.len() <= EVENT_ID_BYTES_MAX {
             return text;
         }
-        if abridged.boundaries.is_empty() {
+        if compressed.boundaries.is_empty() {
             return whole;
         }
         group_spans = (group_spans * text.len() / EVENT_ID_BYTES_MAX).max(group_spans + group_spans.div_ceil(4));
@@ -91,7 +88,7 @@ pub(super) fn encode_length_limited_token(token: &Token, is_shard_boundary: &Sha
 impl CompressedResumeToken {
     fn new(token: &Token, group_spans: usize, is_shard_boundary: &ShardBoundaryFn) -> CompressedResumeToken {
         let end_shared_prefix_len = token.start.iter().zip(&token.end).take_while(|(start, end)| start == end).count();
-        let mut abridged = CompressedResumeToken {
+        let mut compressed = CompressedResumeToken {
             cluster: token.cluster,
             has_initial_list: token.has_initial_list,
             is_listing: token.is_listing,
@@ -114,21 +111,21 @@ impl CompressedResumeToken {
         for group in spans.chunks(group_spans) {
             let (start, _, first) = group[0];
             if start != token.start {
-                abridged.boundaries.push(hash_boundary_key(start));
+                compressed.boundaries.push(hash_boundary_key(start));
                 if keys_bytes + start.len() <= BOUNDARY_KEYS_BYTES_MAX && !is_shard_boundary(start) {
                     keys_bytes += start.len();
-                    abridged.keys.push(start.to_vec());
+                    compressed.keys.push(start.to_vec());
                 }
             }
             let mut revision = first.unwrap_or(NOT_YET_LISTED_REVISION);
             if group.len() > 1 {
-                abridged.digests.push(hash_revision_spans(group.iter().copied()).to_le_bytes());
-                revision = HASHED_GROUP_SENTINEL_REVISION;
+                compressed.digests.push(hash_revision_spans(group.iter().copied()).to_le_bytes());
+                revision = HASHED_GROUP_REVISION;
             }
-            abridged.revisions.push(revision.wrapping_sub(before).cast_signed());
+            compressed.revisions.push(revision.wrapping_sub(before).cast_signed());
             before = revision;
         }
-        abridged
+        compressed
     }
 
     /// Decodes a full or a compressed resume token. A compressed one has no per-range revisions until
@@ -138,14 +135,15 @@ impl CompressedResumeToken {
             Err(BadToken::NewerFormat) if text.len() <= EVENT_ID_BYTES_MAX => {}
             whole => return Ok((whole?, None)),
         }
-        let abridged: CompressedResumeToken =
+        let compressed: CompressedResumeToken =
             postcard::from_bytes(&decode_with_checksum(TOKEN_FORMAT_VERSION, text)?).map_err(|_| BadToken::Corrupt)?;
-        let CompressedResumeToken { cluster, has_initial_list, is_listing, .. } = abridged;
-        let start = abridged.start.clone();
+        let CompressedResumeToken { cluster, has_initial_list, is_listing, .. } = compressed;
+        let start = compressed.start.clone();
         let end =
-            [start.get(..abridged.end_shared_prefix_len).ok_or(BadToken::Corrupt)?, &abridged.end_suffix].concat();
+            [start.get(..compressed.end_shared_prefix_len).ok_or(BadToken::Corrupt)?, &compressed.end_suffix].concat();
         let is_empty = !end.is_empty() && end <= start;
-        if is_empty || is_listing && !has_initial_list || abridged.revisions.len() != abridged.boundaries.len() + 1 {
+        if is_empty || is_listing && !has_initial_list || compressed.revisions.len() != compressed.boundaries.len() + 1
+        {
             return Err(BadToken::Corrupt);
         }
         Ok((
@@ -157,7 +155,7 @@ impl CompressedResumeToken {
                 is_listing,
                 delivered_revisions_by_range: RevisionsByRange::default(),
             },
-            Some(Box::new(abridged)),
+            Some(Box::new(compressed)),
         ))
     }
 
@@ -176,16 +174,14 @@ impl CompressedResumeToken {
         let mut revision = 0_u64;
         for (ends, difference) in self.find_boundaries(token, current).windows(2).zip(&self.revisions) {
             revision = revision.wrapping_add_signed(*difference);
-            let expected = if revision == HASHED_GROUP_SENTINEL_REVISION { digests.next() } else { None };
+            let expected = if revision == HASHED_GROUP_REVISION { digests.next() } else { None };
             let [Some(start), Some(end)] = *ends else { continue };
             match revision {
-                HASHED_GROUP_SENTINEL_REVISION
-                    if expected == Some(hash_revision_spans(current_spans.within(start, end))) =>
-                {
+                HASHED_GROUP_REVISION if expected == Some(hash_revision_spans(current_spans.within(start, end))) => {
                     current_spans.within(start, end).for_each(|(start, end, position)| spans.set(start, end, position));
                 }
                 NOT_YET_LISTED_REVISION if token.is_listing => spans.set(start, end, None),
-                HASHED_GROUP_SENTINEL_REVISION | NOT_YET_LISTED_REVISION => {}
+                HASHED_GROUP_REVISION | NOT_YET_LISTED_REVISION => {}
                 _ => spans.set(start, end, Some(revision)),
             }
         }
@@ -200,24 +196,20 @@ impl CompressedResumeToken {
         spans
     }
 
-    /// Finds the keys whose hashes this abridged token stores as the boundaries between its groups of key ranges.
+    /// Finds the keys whose hashes this compressed token stores as the boundaries between its groups of key ranges.
     /// Returns the start key of each group, followed by the end key of the last group. A boundary is `None` if its key
     /// is no longer known, as after a shard merge.
     fn find_boundaries<'a>(&'a self, token: &'a Token, current: &'a [RevisionSpan]) -> Vec<Option<&'a [u8]>> {
         let known = current.iter().flat_map(|span| [&span.range.start, &span.range.end]).chain(&self.keys);
         let is_inside = |key: &&Vec<u8>| **key > token.start && (token.end.is_empty() || **key < token.end);
-        let mut by_fingerprint = BTreeMap::new();
+        let mut by_hash = BTreeMap::new();
         for key in known.filter(is_inside).collect::<BTreeSet<_>>() {
-            by_fingerprint
-                .entry(hash_boundary_key(key))
-                .and_modify(|ambiguous| *ambiguous = None)
-                .or_insert(Some(&key[..]));
+            by_hash.entry(hash_boundary_key(key)).and_modify(|ambiguous| *ambiguous = None).or_insert(Some(&key[..]));
         }
         let mut found = vec![Some(&token.start[..])];
-        found.extend(self.boundaries.iter().map(|boundary| by_fingerprint.get(boundary).copied().flatten()));
-        // The boundary keys were looked up by their short fingerprints, and must be in ascending order. If they are
-        // not, a fingerprint has matched the wrong key: its boundary no longer exists, and another key has the same
-        // fingerprint.
+        found.extend(self.boundaries.iter().map(|boundary| by_hash.get(boundary).copied().flatten()));
+        // The boundary keys were looked up by their short hashes, and must be in ascending order. If they are not, a
+        // hash has matched the wrong key: its boundary no longer exists, and another key has the same hash.
         if !found.iter().flatten().is_sorted_by(|before, next| before < next) {
             return Vec::new();
         }
@@ -282,9 +274,9 @@ mod tests {
     fn round_trip_token(token: &Token, current: &[RevisionSpan]) -> Token {
         let text = encode_length_limited_token(token, &|key| key.len() == KEY_BYTES);
         assert!(text.len() <= EVENT_ID_BYTES_MAX, "{}", text.len());
-        let (decoded, abridged) = CompressedResumeToken::decode(&text).unwrap();
+        let (decoded, compressed) = CompressedResumeToken::decode(&text).unwrap();
         Token {
-            delivered_revisions_by_range: abridged.unwrap().reconstruct_range_revisions(&decoded, current),
+            delivered_revisions_by_range: compressed.unwrap().reconstruct_range_revisions(&decoded, current),
             ..decoded
         }
     }
@@ -350,15 +342,15 @@ mod tests {
         #[test]
         fn any_compressed_token_expands_to_a_valid_token(groups in vec((0..7_u64, -5..5_i64), 1..6), is_listing in any::<bool>()) {
             let current = shard_revision_spans(4);
-            let abridged = CompressedResumeToken {
+            let compressed = CompressedResumeToken {
                 is_listing,
                 boundaries: groups[1..].iter().map(|(shard, _)| hash_boundary_key(&key(*shard))).collect(),
                 keys: vec![Vec::new(), key(5)],
                 revisions: groups.iter().map(|(_, difference)| *difference).collect(),
                 ..CompressedResumeToken::new(&token_at(&current), 1, &|_| true)
             };
-            let (decoded, _) = CompressedResumeToken::decode(&encode_with_checksum(TOKEN_FORMAT_VERSION, &abridged)).unwrap();
-            let token = Token { delivered_revisions_by_range: abridged.reconstruct_range_revisions(&decoded, &current), ..decoded };
+            let (decoded, _) = CompressedResumeToken::decode(&encode_with_checksum(TOKEN_FORMAT_VERSION, &compressed)).unwrap();
+            let token = Token { delivered_revisions_by_range: compressed.reconstruct_range_revisions(&decoded, &current), ..decoded };
             prop_assert_eq!(Token::decode(&token.encode()), Ok(token));
         }
     }

@@ -69,7 +69,7 @@ impl WatchResourcePools {
 /// Counts one watcher against the limits of its node and of its client address, until dropped.
 pub(super) struct WatcherPermit {
     watches: Arc<Watches>,
-    client_watchers: Arc<AtomicUsize>,
+    client_watcher_count: Arc<AtomicUsize>,
     _node_watcher_slot: Reservation,
     resume_token_memory: Reservation,
 }
@@ -87,7 +87,7 @@ impl WatcherPermit {
         watches.metrics.adjust_watcher_count(1);
         let permit = WatcherPermit {
             watches: watches.clone(),
-            client_watchers: subscriber.client_watcher_count.clone(),
+            client_watcher_count: subscriber.client_watcher_count.clone(),
             _node_watcher_slot: watcher,
             resume_token_memory: Reservation::default(),
         };
@@ -116,7 +116,7 @@ impl WatcherPermit {
 
 impl Drop for WatcherPermit {
     fn drop(&mut self) {
-        self.client_watchers.fetch_sub(1, Relaxed);
+        self.client_watcher_count.fetch_sub(1, Relaxed);
         self.watches.metrics.adjust_watcher_count(-1);
     }
 }

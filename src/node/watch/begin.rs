@@ -97,8 +97,8 @@ impl Watches {
         Ok(Watcher::new(self.clone(), subscriber, subscription, cursor, permit, token_format))
     }
 
-    /// Records in the watcher's resume token that the current run of this node issued it. Also enables the compression
-    /// of long tokens if `token_format` requires it. Returns whether the token changed.
+    /// Records in the watcher's resume token that this node's current incarnation issued it. Also enables the
+    /// compression of long tokens if `token_format` requires it. Returns whether the token changed.
     pub(super) fn set_token_issuer(&self, cursor: &mut WatchCursor, token_format: TokenFormat) -> bool {
         let cluster = self.cluster_id_with_issuer_hash();
         if token_format == TokenFormat::LengthLimited && cursor.is_shard_boundary.is_none() {
@@ -119,16 +119,16 @@ impl Watches {
         let (range, has_initial_list) = match start {
             WatchStart::ChangesFromNow(range) => (range, false),
             WatchStart::ListThenChanges(range) => (range, true),
-            WatchStart::Resume(mut token, abridged) => {
+            WatchStart::Resume(mut token, compressed) => {
                 let issuer = TokenIssuer::from_cluster_field(token.cluster, cluster)?;
-                if let Some(abridged) = abridged {
+                if let Some(compressed) = compressed {
                     let mut current = Vec::new();
                     for range in
                         self.readable_ranges(caller, KeyRange { start: token.start.clone(), end: token.end.clone() })?
                     {
                         current.extend(self.store_client.current_positions(&range).await?);
                     }
-                    token.delivered_revisions_by_range = abridged.reconstruct_range_revisions(&token, &current);
+                    token.delivered_revisions_by_range = compressed.reconstruct_range_revisions(&token, &current);
                 }
                 return Ok((token, issuer));
             }

@@ -37,8 +37,7 @@ pub(super) enum RangeFetchTask {
 /// the watchers' queues.
 pub(super) struct FeedState {
     watchers: RangeIndex<Arc<WatcherQueue>>,
-    /// For each key, the revision up to which its changes have been queued. `Unassigned` if the feed does not follow
-    /// the key.
+    /// For each key, the revision up to which its changes have been queued. `None` if the feed does not follow the key.
     last_queued_revision_by_range: RangeMap<Option<u64>>,
     assignments: RangeMap<RangeFetchTask>,
     /// Watched key ranges that are waiting for their next poll for changes.
@@ -49,33 +48,39 @@ pub(super) struct FeedState {
 }
 
 impl FeedState {
-    pub fn new(memory: Arc<QueuedEventMemory>) -> FeedState {
-        let (positions, assignments) = Default::default();
+    pub fn new(event_memory: Arc<QueuedEventMemory>) -> FeedState {
+        let (last_queued_revision_by_range, assignments) = Default::default();
         FeedState {
             watchers: RangeIndex::default(),
-            last_queued_revision_by_range: positions,
+            last_queued_revision_by_range,
             assignments,
             ranges_to_poll: Vec::new(),
             current_store_response_seq: 0,
-            event_memory: memory,
+            event_memory,
         }
     }
 
     /// Registers a watcher of `ranges`. For keys that this node is not yet polling the stores for, polling starts at
     /// the revisions in `current`. These must be revisions that the stores have reported, and must cover all of
     /// `ranges`.
-    pub fn subscribe(&mut self, ranges: &[KeyRange], number: u64, queue: &Arc<WatcherQueue>, current: &[RevisionSpan]) {
+    pub fn subscribe(
+        &mut self,
+        ranges: &[KeyRange],
+        subscription_id: u64,
+        queue: &Arc<WatcherQueue>,
+        current: &[RevisionSpan],
+    ) {
         for RevisionSpan { range, revision } in current {
             for new in matching_ranges(&self.last_queued_revision_by_range, range, |position| position.is_none()) {
                 self.last_queued_revision_by_range.set(&new.start, &new.end, Some(*revision));
                 self.ranges_to_poll.push(new);
             }
         }
-        ranges.iter().for_each(|range| self.watchers.insert(range, number, queue.clone()));
+        ranges.iter().for_each(|range| self.watchers.insert(range, subscription_id, queue.clone()));
     }
 
-    pub fn unsubscribe(&mut self, ranges: &[KeyRange], number: u64) {
-        ranges.iter().for_each(|range| self.watchers.remove(range, number));
+    pub fn unsubscribe(&mut self, ranges: &[KeyRange], subscription_id: u64) {
+        ranges.iter().for_each(|range| self.watchers.remove(range, subscription_id));
     }
 
     /// Returns the subranges of `range` that the node's change feed follows, each with the revision up to which its
@@ -244,21 +249,21 @@ mod tests {
     use super::*;
 
     struct TestFeed {
-        hub: FeedState,
+        state: FeedState,
         watchers: u64,
     }
 
     impl TestFeed {
         fn new() -> TestFeed {
-            TestFeed { hub: FeedState::new(Arc::new(QueuedEventMemory::new(&Config::default().limits))), watchers: 0 }
+            TestFeed { state: FeedState::new(Arc::new(QueuedEventMemory::new(&Config::default().limits))), watchers: 0 }
         }
 
         fn watch(&mut self, prefix: &str) -> Arc<WatcherQueue> {
-            let queue = Arc::new(WatcherQueue::new(self.hub.event_memory.clone()));
+            let queue = Arc::new(WatcherQueue::new(self.state.event_memory.clone()));
             let range = KeyRange::of_prefix(prefix.as_bytes());
             self.watchers += 1;
             let current = [RevisionSpan { range: range.clone(), revision: 0 }];
-            self.hub.subscribe(&[range], self.watchers, &queue, &current);
+            self.state.subscribe(&[range], self.watchers, &queue, &current);
             queue
         }
     }
@@ -279,7 +284,7 @@ mod tests {
         let queues = ["", "a", "b"].map(|prefix| feed.watch(prefix));
         let changes = [put(1, "a", 1), put(2, "b", 1), put(3, "a", 1)];
         for (from, to) in [(1, 3), (0, 1), (0, 3), (0, 2), (0, 3)] {
-            feed.hub.dispatch_changes(&KeyRange::all(), from, &changes[from as usize..to as usize], to);
+            feed.state.dispatch_changes(&KeyRange::all(), from, &changes[from as usize..to as usize], to);
         }
         assert_eq!(queues.map(|queue| revisions(&queue)), [vec![1, 2, 3], vec![1, 3], vec![2]]);
     }
@@ -288,25 +293,25 @@ mod tests {
     fn unwatched_keys_are_no_longer_polled() {
         let mut feed = TestFeed::new();
         let _queues = ["", "a"].map(|prefix| feed.watch(prefix));
-        feed.hub.unsubscribe(&[KeyRange::all()], 1);
+        feed.state.unsubscribe(&[KeyRange::all()], 1);
         assert_eq!(
-            feed.hub.spans_to_poll(&KeyRange::all()),
+            feed.state.spans_to_poll(&KeyRange::all()),
             [RevisionSpan { range: KeyRange::of_prefix(b"a"), revision: 0 }]
         );
-        feed.hub.unsubscribe(&[KeyRange::of_prefix(b"a")], 2);
-        assert_eq!(feed.hub.spans_to_poll(&KeyRange::all()), []);
-        assert_eq!(feed.hub.last_queued_revision_by_range.boundary_count(), 0);
+        feed.state.unsubscribe(&[KeyRange::of_prefix(b"a")], 2);
+        assert_eq!(feed.state.spans_to_poll(&KeyRange::all()), []);
+        assert_eq!(feed.state.last_queued_revision_by_range.boundary_count(), 0);
     }
 
     #[test]
     fn slow_watchers_are_evicted_when_the_node_limit_is_exceeded() {
         let mut feed = TestFeed::new();
-        let bytes = feed.hub.event_memory.bytes_max / 8;
+        let bytes = feed.state.event_memory.bytes_max / 8;
         let keys: Vec<_> = (10..30).map(|number| number.to_string()).collect();
         let fast = feed.watch("");
         let stalled = keys.iter().map(|key| feed.watch(key)).collect::<Vec<_>>();
         for (revision, key) in (1..).zip(&keys) {
-            feed.hub.dispatch_changes(&KeyRange::all(), revision - 1, &[put(revision, key, bytes)], revision);
+            feed.state.dispatch_changes(&KeyRange::all(), revision - 1, &[put(revision, key, bytes)], revision);
             assert_eq!(revisions(&fast), [revision]);
         }
         let left = stalled.iter().filter(|queue| queue.close_reason().is_none()).count();

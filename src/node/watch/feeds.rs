@@ -88,23 +88,23 @@ impl Drop for Subscription {
 
 impl ChangeFeed {
     pub fn new(router: Router, limits: &Limits) -> Arc<ChangeFeed> {
-        let memory = Arc::new(QueuedEventMemory::new(limits));
-        gauge("bytes of events", &memory, QueuedEventMemory::bytes);
-        let feeds = Arc::new(ChangeFeed {
+        let event_memory = Arc::new(QueuedEventMemory::new(limits));
+        gauge("bytes of events", &event_memory, QueuedEventMemory::bytes);
+        let change_feed = Arc::new(ChangeFeed {
             store_client: WatchStoreClient::new(router.clone()),
             router,
-            state: Mutex::new(FeedState::new(memory.clone())),
-            event_memory: memory,
+            state: Mutex::new(FeedState::new(event_memory.clone())),
+            event_memory,
             is_running: AtomicBool::new(false),
             has_work: Notify::new(),
             replica_search_permits: Semaphore::new(CONCURRENT_REPLICA_SEARCHES_MAX.get()),
             next_id: AtomicU64::new(0),
         });
-        gauge("running feeds", &feeds, |feeds| feeds.is_running.load(Relaxed).into());
-        gauge("searches of the feed", &feeds, |feeds| {
-            feeds.replica_search_permits.available_permits().abs_diff(CONCURRENT_REPLICA_SEARCHES_MAX.get())
+        gauge("running feeds", &change_feed, |change_feed| change_feed.is_running.load(Relaxed).into());
+        gauge("searches of the feed", &change_feed, |change_feed| {
+            change_feed.replica_search_permits.available_permits().abs_diff(CONCURRENT_REPLICA_SEARCHES_MAX.get())
         });
-        feeds
+        change_feed
     }
 
     /// Registers a watcher of `ranges`. Returns the subscription, the shards' current revisions (whose key ranges may
@@ -198,17 +198,16 @@ enum FeedTaskResult {
 struct FeedWorker {
     change_feed: Arc<ChangeFeed>,
     in_flight: FuturesUnordered<BoxFuture<'static, FeedTaskResult>>,
-    /// The number of watch polls in flight that cover fewer than [`POLL_SPANS_MAX`] key ranges, which is the most that
-    /// one poll should cover.
+    /// The number of polls in flight that cover fewer than [`POLL_SPANS_MAX`] key ranges.
     underfilled_polls_in_flight: usize,
     /// When the last batch of polls was sent for the watched key ranges queued in `FeedState::ranges_to_poll`.
     last_batch_at: Instant,
 }
 
 impl FeedWorker {
-    fn new(feeds: Arc<ChangeFeed>) -> FeedWorker {
+    fn new(change_feed: Arc<ChangeFeed>) -> FeedWorker {
         FeedWorker {
-            change_feed: feeds,
+            change_feed,
             in_flight: FuturesUnordered::new(),
             underfilled_polls_in_flight: 0,
             last_batch_at: Instant::default(),
@@ -216,12 +215,12 @@ impl FeedWorker {
     }
 
     async fn run(mut self) {
-        let feeds = self.change_feed.clone();
+        let change_feed = self.change_feed.clone();
         let mut done = None;
         loop {
             buggify!(Watches, "watch-feed-late");
             let is_batching = {
-                let state = &mut *lock(&feeds.state);
+                let state = &mut *lock(&change_feed.state);
                 let busy = done.take().map(|done| self.handle_task_result(state, done)).unwrap_or_default();
                 self.send_polls(state, busy);
                 invariant!(
@@ -238,15 +237,15 @@ impl FeedWorker {
                         "the change feed stopped with {} polls still counted",
                         self.underfilled_polls_in_flight
                     );
-                    return feeds.is_running.store(false, Relaxed);
+                    return change_feed.is_running.store(false, Relaxed);
                 }
                 !state.ranges_to_poll.is_empty()
             };
             tokio::select! {
                 biased;
                 next = self.in_flight.next() => done = next,
-                () = feeds.has_work.notified() => {}
-                () = async { feeds.router.env().sleep(POLL_BATCH_INTERVAL).await }, if is_batching => {}
+                () = change_feed.has_work.notified() => {}
+                () = async { change_feed.router.env().sleep(POLL_BATCH_INTERVAL).await }, if is_batching => {}
             }
         }
     }
@@ -285,12 +284,12 @@ impl FeedWorker {
     }
 
     fn send_poll(&mut self, state: &mut FeedState, store: StoreId, spans: Vec<RevisionSpan>) {
-        let feeds = self.change_feed.clone();
-        let id = feeds.next_id.fetch_add(1, Relaxed);
+        let change_feed = self.change_feed.clone();
+        let id = change_feed.next_id.fetch_add(1, Relaxed);
         spans.iter().for_each(|span| state.assign_range_to_task(&span.range, RangeFetchTask::PollStore(id)));
         self.underfilled_polls_in_flight += usize::from(spans.len() < POLL_SPANS_MAX.get());
         let poll = async move {
-            let response = feeds.store_client.poll(store, spans.clone(), LONG_POLL_WAIT, false).await;
+            let response = change_feed.store_client.poll(store, spans.clone(), LONG_POLL_WAIT, false).await;
             buggify!(Watches, "watch-poll-answer-late", response);
             FeedTaskResult::PollFinished { id, store, spans, response }
         };
@@ -300,7 +299,7 @@ impl FeedWorker {
     /// Handles the result of a poll for changes, or of a search for a leader or for compacted changes. Returns the
     /// ranges that must be polled again immediately.
     fn handle_task_result(&mut self, state: &mut FeedState, done: FeedTaskResult) -> Vec<KeyRange> {
-        let (number, store, spans, response) = match done {
+        let (poll_id, store, spans, response) = match done {
             FeedTaskResult::PollFinished { id, store, spans, response } => (id, store, spans, response),
             FeedTaskResult::ReplicaSearchFinished(range) => {
                 let released = state.unassign_range_from_task(&range, RangeFetchTask::ReplicaSearch);
@@ -309,15 +308,15 @@ impl FeedWorker {
             }
         };
         self.underfilled_polls_in_flight -= usize::from(spans.len() < POLL_SPANS_MAX.get());
-        let poll = RangeFetchTask::PollStore(number);
+        let poll = RangeFetchTask::PollStore(poll_id);
         let has_failed = response.is_none();
         probe!(Watches, has_failed, "the poll of a watch gets no answer");
         let mut is_busy = false;
-        for SpanUpdate { span_index: span, range, outcome } in response.into_iter().flatten() {
+        for SpanUpdate { span_index, range, outcome } in response.into_iter().flatten() {
             is_busy |= matches!(&outcome, PollOutcome::Changes(changes, _) if !changes.is_empty());
             match outcome {
                 PollOutcome::Changes(changes, to) => {
-                    state.dispatch_changes(&range, spans[span as usize].revision, &changes, to)
+                    state.dispatch_changes(&range, spans[span_index as usize].revision, &changes, to)
                 }
                 PollOutcome::Compacted => state
                     .unassign_range_from_task(&range, poll)

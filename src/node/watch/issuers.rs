@@ -52,9 +52,8 @@ impl TokenIssuer {
         )
     }
 
-    /// Extracts the issuer (the run of the node that created the token) from the `cluster` field of a watch resume
-    /// token. Returns `None` if the field holds only the cluster id. Fails if the token belongs to a cluster other than
-    /// `own`.
+    /// Extracts the issuer from the `cluster` field of a resume token. Returns `None` if the field holds only the
+    /// cluster id. Fails if the token belongs to a cluster other than `own`.
     pub fn from_cluster_field(cluster: u64, own: ClusterId) -> Result<Option<TokenIssuer>, Error> {
         if cluster == own.0 {
             Ok(None)
@@ -77,8 +76,7 @@ pub(crate) struct TokenIssuerRegistry(Arc<Mutex<KnownTokenIssuers>>);
 struct KnownTokenIssuers {
     /// This node's incarnations, as recorded in its data directory. The current one is last.
     own_incarnations: Vec<TokenIssuer>,
-    /// The known incarnations (runs) of other nodes, which may have issued the resume tokens of watches. The oldest
-    /// comes first.
+    /// The known incarnations of other nodes, oldest first.
     peer_issuers: VecDeque<TokenIssuer>,
 }
 
@@ -102,7 +100,7 @@ impl TokenIssuerRegistry {
 
 impl Watches {
     /// Returns the value of the `cluster` field in the resume tokens that this node issues. It combines the cluster id
-    /// with a hash that identifies the node's current run (incarnation).
+    /// with a hash that identifies the node's current incarnation.
     pub(super) fn cluster_id_with_issuer_hash(&self) -> u64 {
         let issuer = *lock(&self.resume_token_issuers.0)
             .own_incarnations
@@ -111,8 +109,8 @@ impl Watches {
         issuer.0 | (self.router.cluster_id().0 & CLUSTER_ID_MASK)
     }
 
-    /// Returns whether this node knows of `issuer`, the run of a node that issued a watch's resume token. Does not ask
-    /// other nodes.
+    /// Returns whether this node knows of `issuer`, the node incarnation that issued a watch's resume token. Does not
+    /// ask other nodes.
     pub(crate) fn knows_issuer(&self, issuer: TokenIssuer) -> bool {
         if self
             .router
@@ -127,8 +125,8 @@ impl Watches {
         known.own_incarnations.contains(&issuer) || known.peer_issuers.contains(&issuer)
     }
 
-    /// Returns whether this node or any reachable store recognises `issuer`, the identifier of the node process that
-    /// issued a watch's resume token.
+    /// Returns whether this node or any reachable store recognises `issuer`, the node incarnation that issued a watch's
+    /// resume token.
     pub(super) async fn is_issuer_known_in_cluster(&self, issuer: TokenIssuer) -> bool {
         if self.knows_issuer(issuer) {
             return true;

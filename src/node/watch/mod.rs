@@ -104,14 +104,14 @@ impl Watches {
         metrics: Arc<Metrics>,
         stop: Signal,
     ) -> Self {
-        let feeds = ChangeFeed::new(router.clone(), limits);
+        let change_feed = ChangeFeed::new(router.clone(), limits);
         Watches {
             store_client: WatchStoreClient::new(router.clone()),
             resume_token_issuers: TokenIssuerRegistry::default(),
-            pools: WatchResourcePools::new(limits, feeds.event_memory.bytes_max),
+            pools: WatchResourcePools::new(limits, change_feed.event_memory.bytes_max),
             limits: limits.clone(),
             router,
-            change_feed: feeds,
+            change_feed,
             access,
             metrics,
             stop,

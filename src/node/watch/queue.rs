@@ -93,8 +93,8 @@ impl EncodedEvent {
     pub fn from_change(
         change: &ChangeEvent,
         next: Option<&ChangeEvent>,
-        part: &Arc<KeyRange>,
-        memory: &Arc<QueuedEventMemory>,
+        polled_key_range: &Arc<KeyRange>,
+        event_memory: &Arc<QueuedEventMemory>,
     ) -> EncodedEvent {
         let key = change.key.clone();
         let event = match &change.kind {
@@ -106,7 +106,7 @@ impl EncodedEvent {
             ChangeKind::DeleteRange(end) => Event::DeleteRange { start: key, end: end.clone() },
         };
         let is_last = next.is_none_or(|next| next.revision > change.revision);
-        EncodedEvent::new(&event, affected_keys(change), part, change.revision, is_last, memory)
+        EncodedEvent::new(&event, affected_keys(change), polled_key_range, change.revision, is_last, event_memory)
     }
 
     /// Encodes a row from a page of a watch's initial list.
@@ -115,37 +115,37 @@ impl EncodedEvent {
         found: FoundValue,
         page: &Arc<KeyRange>,
         revision: u64,
-        memory: &Arc<QueuedEventMemory>,
+        event_memory: &Arc<QueuedEventMemory>,
     ) -> EncodedEvent {
-        let keys = KeyRange::of_key(&key);
+        let affected_range = KeyRange::of_key(&key);
         let FoundValue { value, version, millis_left } = found;
         let event = Event::Put { key, value, version, ttl_ms: millis_left, listed: true };
-        EncodedEvent::new(&event, keys, page, revision, false, memory)
+        EncodedEvent::new(&event, affected_range, page, revision, false, event_memory)
     }
 
     fn new(
         event: &Event,
-        keys: KeyRange,
-        part: &Arc<KeyRange>,
+        affected_range: KeyRange,
+        polled_key_range: &Arc<KeyRange>,
         revision: u64,
         is_last_of_revision: bool,
-        memory: &Arc<QueuedEventMemory>,
+        event_memory: &Arc<QueuedEventMemory>,
     ) -> EncodedEvent {
         let is_range_delete = matches!(event, Event::DeleteRange { .. });
-        let (large_value, lines) = memory.large_values.encode_event(event);
+        let (large_value, lines) = event_memory.large_values.encode_event(event);
         let lines = lines.into();
-        let item = EncodedEvent {
-            affected_range: keys,
+        let encoded = EncodedEvent {
+            affected_range,
             is_range_delete,
-            polled_key_range: part.clone(),
+            polled_key_range: polled_key_range.clone(),
             revision,
             is_last_of_revision,
             large_value,
             lines,
-            event_memory: memory.clone(),
+            event_memory: event_memory.clone(),
         };
-        memory.used_bytes.fetch_add(item.bytes(), Relaxed);
-        item
+        event_memory.used_bytes.fetch_add(encoded.bytes(), Relaxed);
+        encoded
     }
 
     /// Returns the memory in bytes that this event counts against the limit for queued watch events. This excludes its
@@ -195,9 +195,9 @@ pub(crate) enum QueueEntry {
 impl QueueEntry {
     fn bytes(&self) -> usize {
         match self {
-            QueueEntry::Change(item) | QueueEntry::Row(item) => {
-                item.bytes()
-                    + item.large_value.as_ref().map_or(0, |large_value| large_value.encoded_event_bytes().len())
+            QueueEntry::Change(encoded) | QueueEntry::Row(encoded) => {
+                encoded.bytes()
+                    + encoded.large_value.as_ref().map_or(0, |large_value| large_value.encoded_event_bytes().len())
             }
             _ => EVENT_OVERHEAD_BYTES,
         }
@@ -223,8 +223,8 @@ struct WatcherQueueState {
 }
 
 impl WatcherQueue {
-    pub(super) fn new(memory: Arc<QueuedEventMemory>) -> WatcherQueue {
-        WatcherQueue { state: Mutex::default(), change_notifier: Notify::new(), event_memory: memory }
+    pub(super) fn new(event_memory: Arc<QueuedEventMemory>) -> WatcherQueue {
+        WatcherQueue { state: Mutex::default(), change_notifier: Notify::new(), event_memory }
     }
 
     /// Appends an entry, or evicts the watcher if its backlog from earlier store responses exceeds the limit.

@@ -240,7 +240,7 @@ impl Watcher {
     }
 
     /// Encodes pending entries until the output is full or none are left. Returns `false` if it stopped at an entry
-    /// that needs [`Self::unwatch_etcd_range_if_reserved`] first, which it leaves at the front of `fetched`.
+    /// that needs [`Self::unwatch_etcd_range_if_reserved`] first, which it leaves at the front of `fetched_entries`.
     fn encode_entries(&mut self) -> bool {
         while self.cursor.encoded_events.total_bytes < WRITE_BATCH_BYTES.get() {
             let Some(entry) = self.fetched_entries.pop_front().or_else(|| self.pop_queue()) else { break };
@@ -353,7 +353,7 @@ impl Watcher {
     }
 
     /// Fetches the next page of the keys that already exist in `range`, which a watch lists before it streams changes.
-    /// Stores the page in `fetched`.
+    /// Stores the page in `fetched_entries`.
     async fn fetch_list_page(&mut self, range: KeyRange) -> Result<(), Error> {
         if let Some(mut reserved) = self.reserve_page_memory().await {
             let (page, _permit) = self
@@ -386,8 +386,8 @@ impl Watcher {
         Ok(())
     }
 
-    /// Fetches the next changes that the watcher has missed into `fetched`: those after its resume token and before the
-    /// first change in its queue.
+    /// Fetches the next changes that the watcher has missed into `fetched_entries`: those after its resume token and
+    /// before the first change in its queue.
     async fn catch_up(&mut self) -> Result<(), Error> {
         let Some(mut reserved) = self.reserve_page_memory().await else { return Ok(()) };
         let deadline = self.watches.router.env().now() + self.watches.limits.request_deadline;
@@ -427,9 +427,8 @@ impl Watcher {
         bytes.sum()
     }
 
-    /// Queues the result of a request for changes that this watcher has fallen behind on, in `fetched_entries`. Queues
-    /// the changes after revision `from`. If no replica has them any more, queues entries that tell the client which
-    /// revisions it has missed.
+    /// Appends the changes after revision `from`, which the watcher has fetched to catch up, to `fetched_entries`. If
+    /// no replica has them any more, appends entries that tell the client which revisions it has missed.
     fn enqueue_fetched(&mut self, from: u64, SpanUpdate { range, outcome, .. }: SpanUpdate) {
         let PollOutcome::Changes(changes, revision) = outcome else {
             return self

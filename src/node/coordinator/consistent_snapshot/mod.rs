@@ -2,7 +2,8 @@
 //! the stores for their shard views, which are the snapshot's parts for the individual shards.
 //!
 //! Invariants:
-//! - a snapshot uses only stores whose write pauses all began before the first of them ended (simulator check `Transactions`);
+//! - a snapshot uses only stores whose write pauses all began before the first of them ended
+//!   (simulator check `Transactions`);
 //! - a locked key shows its transaction's write if the primary lock is committed in the snapshot. So a snapshot never
 //!   shows part of a transaction, and never waits for one (simulator check `Transactions`).
 
@@ -251,8 +252,11 @@ impl ConsistentSnapshotCoordinator {
             Some(ConsistentSnapshotReply::RetryLater(reason)) => Err(unavailable(reason)),
             Some(ConsistentSnapshotReply::Lost(reason)) => Err(Error::new(Cause::ValueLost, reason)),
             Some(ConsistentSnapshotReply::NotFound) => Err(expired_error()),
-            Some(ConsistentSnapshotReply::PageWithTimestamp(page, stamp)) => {
-                Ok(ConsistentSnapshotReply::Page(ConsistentSnapshotPage { ttl_base_unix_millis: Some(stamp), ..page }))
+            Some(ConsistentSnapshotReply::PageWithTimestamp(page, unix_millis)) => {
+                Ok(ConsistentSnapshotReply::Page(ConsistentSnapshotPage {
+                    ttl_base_unix_millis: Some(unix_millis),
+                    ..page
+                }))
             }
             Some(reply) => Ok(reply),
         }
@@ -308,7 +312,7 @@ impl ConsistentSnapshotCoordinator {
     }
 
     /// Reads the first rows of `range` in `order` from one shard of a consistent snapshot. Transaction locks on these
-    /// rows are already resolved, so each returned row has its `content` set and its `writer` unset.
+    /// rows are already resolved, so each returned row has its `value_and_ttl_millis` set and its `write_lock` unset.
     pub fn read_page(
         &self,
         snapshot: ConsistentSnapshotId,
@@ -348,11 +352,9 @@ impl ConsistentSnapshotCoordinator {
     ) -> Result<ConsistentSnapshotPage, Error> {
         let mut committed = BTreeMap::new();
         let mut bytes = 0;
-        for ConsistentSnapshotRow { key, value_and_ttl_millis: mut content, write_lock: writer } in
-            std::mem::take(&mut page.rows)
-        {
-            planted!(ConsistentSnapshotIgnoresPrimaryLock, let writer = None);
-            if let Some((owner, version)) = writer {
+        for ConsistentSnapshotRow { key, mut value_and_ttl_millis, write_lock } in std::mem::take(&mut page.rows) {
+            planted!(ConsistentSnapshotIgnoresPrimaryLock, let write_lock = None);
+            if let Some((owner, version)) = write_lock {
                 let effects: &BTreeMap<Bytes, Option<CommittedKeyChange>> = match committed.entry(owner.id) {
                     Entry::Occupied(known) => known.into_mut(),
                     Entry::Vacant(new) => {
@@ -375,19 +377,19 @@ impl ConsistentSnapshotCoordinator {
                     effects.get(&key).and_then(Option::as_ref).filter(|effect| effect.reserved_version == version);
                 if let Some(change) = effect.and_then(|effect| effect.change.as_ref()) {
                     probe!(ConsistentSnapshots, "a cut has a write that only its anchor knows");
-                    content = apply_change(content, change);
+                    value_and_ttl_millis = apply_change(value_and_ttl_millis, change);
                 }
             }
             // The store has already applied the byte limit, but enforce it again. Locked keys may have been replaced
             // above with the values that their transactions committed, and those may be larger.
-            let length = key.len() + content.as_ref().map_or(0, |(value, _)| value.len());
+            let length = key.len() + value_and_ttl_millis.as_ref().map_or(0, |(value, _)| value.len());
             if bytes > 0 && bytes + length > bytes_max as usize {
                 page.next_page_cursor = Some(order.scan_position_of(key));
                 break;
             }
             bytes += length;
-            if content.is_some() {
-                page.rows.push(ConsistentSnapshotRow { key, value_and_ttl_millis: content, write_lock: None });
+            if value_and_ttl_millis.is_some() {
+                page.rows.push(ConsistentSnapshotRow { key, value_and_ttl_millis, write_lock: None });
             }
         }
         Ok(page)

@@ -107,7 +107,7 @@ impl ConsistentSnapshotCoordinator {
             let reply = self.call_store(address, snapshot, step.clone(), pause * 7 / 10);
             replies.push(async move { (address, reply.await) });
         }
-        let mut stores = Vec::new();
+        let mut paused_store_addresses = Vec::new();
         let mut late = Vec::new();
         let mut slowest_response = Duration::ZERO;
         while let Some((address, reply)) = replies.next().await {
@@ -130,17 +130,18 @@ impl ConsistentSnapshotCoordinator {
                 slowest_response = self.router.env().now().since(started_at);
             }
             planted!(CountLatePause, let has_paused = true);
-            if has_paused { &mut stores } else { &mut late }.push(address.clone());
+            if has_paused { &mut paused_store_addresses } else { &mut late }.push(address.clone());
         }
         probe!(ConsistentSnapshots, !late.is_empty(), "a store answers the pause of a cut too late");
         unresponsive_stores.extend(late.iter().cloned());
         lock(&self.write_pause_history).unresponsive_stores.clone_from(&unresponsive_stores);
         self.send_in_background(late, snapshot, ConsistentSnapshotStep::Release);
-        let (shard_views, _) = self.gather_shard_views(&stores, snapshot, ConsistentSnapshotStep::ResumeWrites).await;
+        let (shard_views, _) =
+            self.gather_shard_views(&paused_store_addresses, snapshot, ConsistentSnapshotStep::ResumeWrites).await;
         buggify!(ConsistentSnapshots, "cut-pieces-late", shard_views);
         Ok(SnapshotAttemptResult {
             shard_views,
-            paused_store_addresses: stores,
+            paused_store_addresses,
             unresponsive_stores,
             write_pause_duration: pause,
             slowest_response,

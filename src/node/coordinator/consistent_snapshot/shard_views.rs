@@ -131,8 +131,8 @@ impl ConsistentSnapshotCache {
         self.0.remove(&snapshot);
     }
 
-    /// Returns the start key of the last shard in `range` whose location this node has cached for the consistent
-    /// snapshot `snapshot`. Returns the start of `range` if no such shard starts inside it.
+    /// Returns the start key of the last shard in `range` whose location this node has cached for `snapshot`. Returns
+    /// the start of `range` if no such shard starts inside it.
     pub fn last_shard_boundary_in(&self, snapshot: ConsistentSnapshotId, range: &KeyRange) -> Vec<u8> {
         let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&range.end) };
         let last = self
@@ -142,9 +142,8 @@ impl ConsistentSnapshotCache {
         last.map_or(&range.start, |(start, _)| start.max(&range.start)).clone()
     }
 
-    /// Looks up which store serves `key` in the consistent snapshot `snapshot`. Returns that store's address, and
-    /// whether the caller must now send a keep-alive for the snapshot to all stores. If it must, the keep-alive is
-    /// recorded as sent.
+    /// Looks up which store serves `key` in `snapshot`. Returns that store's address, and whether the caller must now
+    /// send a keep-alive for the snapshot to all stores. If it must, the keep-alive is recorded as sent.
     pub fn record_key_read(
         &mut self,
         snapshot: ConsistentSnapshotId,

@@ -67,14 +67,14 @@ pub(super) struct SnapshotSharingState {
 pub(crate) struct SharedSnapshotHandle {
     coordinator: ConsistentSnapshotCoordinator,
     /// The address of the node that took the snapshot and counts its readers, or `None` for this node.
-    owner_node_address: Option<String>,
+    host_address: Option<String>,
     pub id: ConsistentSnapshotId,
 }
 
 impl Drop for SharedSnapshotHandle {
     fn drop(&mut self) {
         lock(&self.coordinator.cache).remove_reader(self.id);
-        let Some(host) = self.owner_node_address.take() else {
+        let Some(host) = self.host_address.take() else {
             return self.coordinator.release_shared_snapshot(self.id);
         };
         let router = self.coordinator.router.clone();
@@ -85,16 +85,24 @@ impl Drop for SharedSnapshotHandle {
 }
 
 impl ConsistentSnapshotCoordinator {
-    /// Waits for a consistent snapshot that covers `needed`, is taken after this call begins, and may be shared with
+    /// Waits for a consistent snapshot that covers `needed_range`, is taken after this call begins, and may be shared with
     /// other scans. Failed attempts are not retried after `deadline`. An attempt may itself run past the deadline,
     /// while it waits until the stores allow their writes to be paused again. Otherwise scans would fail in a healthy
     /// cluster with slow disks.
-    pub async fn acquire_shared(&self, needed: &KeyRange, deadline: Instant) -> Result<SharedSnapshotHandle, Error> {
+    pub async fn acquire_shared(
+        &self,
+        needed_range: &KeyRange,
+        deadline: Instant,
+    ) -> Result<SharedSnapshotHandle, Error> {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let mut host = self.choose_snapshot_host();
         loop {
             let reason = match self
-                .request_snapshot_from_chosen_host(host.clone(), needed, deadline + self.longest_snapshot_interval())
+                .request_snapshot_from_chosen_host(
+                    host.clone(),
+                    needed_range,
+                    deadline + self.longest_snapshot_interval(),
+                )
                 .await
             {
                 Ok(handle) => return Ok(handle),
@@ -125,22 +133,22 @@ impl ConsistentSnapshotCoordinator {
     async fn request_snapshot_from_chosen_host(
         &self,
         host: Option<String>,
-        needed: &KeyRange,
+        needed_range: &KeyRange,
         deadline: Instant,
     ) -> Result<SharedSnapshotHandle, Error> {
         let (sender, receiver) = oneshot::channel();
         let coordinator = self.clone();
-        let needed = needed.clone();
+        let needed_range = needed_range.clone();
         // Request the snapshot in a separate task, which keeps running if the caller is cancelled. The task then still
         // creates the snapshot's handle and drops it, which releases the snapshot.
         self.router.env().spawn("ask for a shared cut", async move {
             let shared = match &host {
-                Some(address) => coordinator.request_shared_snapshot_from(address, needed).await,
-                None => coordinator.await_next_local_shared_snapshot(needed).await,
+                Some(address) => coordinator.request_shared_snapshot_from(address, needed_range).await,
+                None => coordinator.await_next_local_shared_snapshot(needed_range).await,
             };
             let _ = sender.send(shared.map(|SharedSnapshot { id, shard_views }| {
                 lock(&coordinator.cache).add_reader(id, shard_views, coordinator.router.env().now());
-                SharedSnapshotHandle { coordinator, owner_node_address: host, id }
+                SharedSnapshotHandle { coordinator, host_address: host, id }
             }));
         });
         let timeout = deadline.since(self.router.env().now());
@@ -150,9 +158,13 @@ impl ConsistentSnapshotCoordinator {
             .unwrap_or_else(|| Err(snapshot_cooldown_error()))
     }
 
-    async fn request_shared_snapshot_from(&self, address: &str, needed: KeyRange) -> Result<SharedSnapshot, Error> {
+    async fn request_shared_snapshot_from(
+        &self,
+        address: &str,
+        needed_range: KeyRange,
+    ) -> Result<SharedSnapshot, Error> {
         let timeout = self.router.request_deadline() + self.longest_snapshot_interval() + STORE_RESPONSE_TIMEOUT;
-        match self.router.call_while_responsive(address, Request::AcquireSharedSnapshot(needed), timeout).await {
+        match self.router.call_while_responsive(address, Request::AcquireSharedSnapshot(needed_range), timeout).await {
             Ok(Response::SharedSnapshot(shared)) => shared.map_err(unavailable),
             _ => {
                 Err(unavailable(format!("the node at {address}, which takes the snapshots for scans, does not answer")))
@@ -164,12 +176,13 @@ impl ConsistentSnapshotCoordinator {
     /// taken for scans to share.
     pub(super) async fn copy_next_shared_snapshot(
         &self,
-        needed: &KeyRange,
+        needed_range: &KeyRange,
         user: &str,
         is_admin: bool,
         deadline: Instant,
     ) -> Result<ConsistentSnapshotId, Error> {
-        let handle = self.request_snapshot_from_chosen_host(self.choose_snapshot_host(), needed, deadline).await?;
+        let handle =
+            self.request_snapshot_from_chosen_host(self.choose_snapshot_host(), needed_range, deadline).await?;
         let snapshot = ConsistentSnapshotId::new(self.router.rng().nonzero_id(), user);
         let (stores, _) = self.stores_to_pause_and_skip();
         let step = ConsistentSnapshotStep::CopySharedSnapshot { shared: handle.id, is_admin };
@@ -181,7 +194,7 @@ impl ConsistentSnapshotCoordinator {
             _ => None,
         });
         let shard_views = ShardViewLocations::new(&stores, replies);
-        if refusal.is_none() && shard_views.covers(needed) {
+        if refusal.is_none() && shard_views.covers(needed_range) {
             lock(&self.cache).insert(snapshot, shard_views, self.router.env().now());
             return Ok(snapshot);
         }
@@ -191,15 +204,15 @@ impl ConsistentSnapshotCoordinator {
 
     /// Waits, on behalf of one reader, for the next snapshot that this node takes for scans to share. The reader must
     /// call [`Self::release_shared_snapshot`] afterwards.
-    pub async fn await_next_local_shared_snapshot(&self, needed: KeyRange) -> Result<SharedSnapshot, Error> {
+    pub async fn await_next_local_shared_snapshot(&self, needed_range: KeyRange) -> Result<SharedSnapshot, Error> {
         let (reply, receiver) = oneshot::channel();
         let was_running = {
-            let mut host = lock(&self.snapshot_sharing_state);
-            if host.waiting.len() >= WAITING_SCANS_MAX {
+            let mut state = lock(&self.snapshot_sharing_state);
+            if state.waiting.len() >= WAITING_SCANS_MAX {
                 return Err(unavailable(format!("{WAITING_SCANS_MAX} scans are already waiting for a snapshot")));
             }
-            host.waiting.push(ScanAwaitingSnapshot { needed_range: needed, reply });
-            std::mem::replace(&mut host.is_snapshot_task_running, true)
+            state.waiting.push(ScanAwaitingSnapshot { needed_range, reply });
+            std::mem::replace(&mut state.is_snapshot_task_running, true)
         };
         if !was_running {
             self.router.env().spawn("take shared cuts", self.clone().serve_waiting_scans());
@@ -212,14 +225,14 @@ impl ConsistentSnapshotCoordinator {
 
     /// Releases one reader's reference to a shared snapshot. After the last one, the stores free the snapshot.
     pub fn release_shared_snapshot(&self, id: ConsistentSnapshotId) {
-        let mut host = lock(&self.snapshot_sharing_state);
-        let Some(index) = host.snapshots_in_use.iter().position(|snapshot| snapshot.id == id) else { return };
-        host.snapshots_in_use[index].readers -= 1;
-        if host.snapshots_in_use[index].readers == 0
-            && let Some(TrackedSnapshot { store_addresses: stores, .. }) = host.snapshots_in_use.remove(index)
+        let mut state = lock(&self.snapshot_sharing_state);
+        let Some(index) = state.snapshots_in_use.iter().position(|snapshot| snapshot.id == id) else { return };
+        state.snapshots_in_use[index].readers -= 1;
+        if state.snapshots_in_use[index].readers == 0
+            && let Some(TrackedSnapshot { store_addresses, .. }) = state.snapshots_in_use.remove(index)
         {
-            drop(host);
-            self.send_in_background(stores, id, ConsistentSnapshotStep::Release);
+            drop(state);
+            self.send_in_background(store_addresses, id, ConsistentSnapshotStep::Release);
         }
     }
 
@@ -241,10 +254,10 @@ impl ConsistentSnapshotCoordinator {
     /// Drops the cancelled scans, and returns whether any scan is still waiting. If not, records that the task that
     /// takes snapshots for them has stopped.
     fn prune_cancelled_scans(&self) -> bool {
-        let mut host = lock(&self.snapshot_sharing_state);
-        host.waiting.retain(|waiter| !waiter.reply.is_closed());
-        host.is_snapshot_task_running = !host.waiting.is_empty();
-        host.is_snapshot_task_running
+        let mut state = lock(&self.snapshot_sharing_state);
+        state.waiting.retain(|waiter| !waiter.reply.is_closed());
+        state.is_snapshot_task_running = !state.waiting.is_empty();
+        state.is_snapshot_task_running
     }
 
     /// Announces the consistent snapshot `id`, which several scans will share, to the stores, and returns the time
@@ -297,8 +310,11 @@ impl ConsistentSnapshotCoordinator {
             readers: served.len() + 1,
             store_addresses: attempt.paused_store_addresses,
         });
-        for ScanAwaitingSnapshot { needed_range: needed, reply } in served {
-            if reply.send(Ok(SharedSnapshot { id, shard_views: attempt.shard_views.overlapping(&needed) })).is_err() {
+        for ScanAwaitingSnapshot { needed_range, reply } in served {
+            if reply
+                .send(Ok(SharedSnapshot { id, shard_views: attempt.shard_views.overlapping(&needed_range) }))
+                .is_err()
+            {
                 self.release_shared_snapshot(id);
             }
         }
@@ -306,11 +322,11 @@ impl ConsistentSnapshotCoordinator {
     }
 
     fn track_snapshot_in_use(&self, snapshot: TrackedSnapshot) {
-        let mut host = lock(&self.snapshot_sharing_state);
-        if host.snapshots_in_use.len() == TRACKED_SNAPSHOTS_MAX {
-            host.snapshots_in_use.pop_front();
+        let mut state = lock(&self.snapshot_sharing_state);
+        if state.snapshots_in_use.len() == TRACKED_SNAPSHOTS_MAX {
+            state.snapshots_in_use.pop_front();
         }
-        host.snapshots_in_use.push_back(snapshot);
+        state.snapshots_in_use.push_back(snapshot);
     }
 }
 

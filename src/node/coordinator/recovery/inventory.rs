@@ -23,8 +23,7 @@ pub(super) struct ClusterInventory {
     pub orphaned_ranges: Vec<(StoreId, KeyRange)>,
     /// Stores whose node restarted empty after quarantining corrupt files.
     pub stores_with_quarantined_files: BTreeSet<StoreId>,
-    /// The reason why the list of stores may be incomplete, if a Prophet member may not know all stores yet. Otherwise
-    /// `None`.
+    /// The reason why the list of stores may be incomplete, if a Prophet member may not know all stores yet.
     incomplete_reason: Option<String>,
 }
 
@@ -61,21 +60,21 @@ impl ClusterInventory {
 
     /// Adds the replicas listed in the stores' health reports. Returns the shards that have a leader.
     pub fn add_health_reports(&mut self, responses: Vec<(StoreId, Result<Response, CallError>)>) -> BTreeSet<ShardId> {
-        let mut led_shards = BTreeSet::new();
+        let mut shards_with_leader = BTreeSet::new();
         for (store, response) in responses {
             let report = if let Ok(Response::HealthReport(report)) = response { report.store } else { None };
             let Some(report) = report.filter(|report| report.id == store) else {
                 self.replicas.retain(|other, replicas| *other != store || !replicas.is_empty());
                 continue;
             };
-            led_shards.extend(report.led_shards.iter().map(|heartbeat| heartbeat.route.shard.id));
+            shards_with_leader.extend(report.led_shards.iter().map(|heartbeat| heartbeat.route.shard.id));
             let own =
                 report.led_shards.into_iter().map(|heartbeat| heartbeat.route.shard).chain(report.leaderless_shards);
             let replicas = self.replicas.entry(store).or_default();
             replicas.extend(own);
             self.cluster_knowledge.shards.extend(replicas.iter().cloned());
         }
-        led_shards
+        shards_with_leader
     }
 
     pub fn add_response(&mut self, response: Response) {
@@ -94,9 +93,9 @@ impl ClusterInventory {
         self.incomplete_reason.take().map(prophet_unavailable).map_or(Ok(self), Err)
     }
 
-    fn add(&mut self, NodeInventory { store, replicas, cluster_knowledge: mut knowledge }: NodeInventory) {
-        knowledge.shards.extend(replicas.iter().cloned());
-        self.cluster_knowledge.merge(knowledge);
+    fn add(&mut self, NodeInventory { store, replicas, mut cluster_knowledge }: NodeInventory) {
+        cluster_knowledge.shards.extend(replicas.iter().cloned());
+        self.cluster_knowledge.merge(cluster_knowledge);
         if !store.is_none() {
             self.replicas.insert(store, replicas);
         }

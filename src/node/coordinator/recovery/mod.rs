@@ -42,13 +42,13 @@ impl RecoveryCoordinator {
             planted!(PreviewAlone, {
                 let own = self.router.routes_and_stores().0;
                 let mut inventory = poll::collect_inventory(&self.router).await?;
-                let led = poll::collect_health_reports(&self.router, &mut inventory).await;
+                let shards_with_leader = poll::collect_health_reports(&self.router, &mut inventory).await;
                 inventory.cluster_knowledge.shards = own.into_iter().map(|route| route.shard).collect();
-                return Ok(RecoveryPreview::new(&inventory, led, lost));
+                return Ok(RecoveryPreview::new(&inventory, shards_with_leader, lost));
             });
             let mut inventory = poll::collect_inventory(&self.router).await?;
-            let led = poll::collect_health_reports(&self.router, &mut inventory).await;
-            let mut preview = RecoveryPreview::new(&inventory, led, lost);
+            let shards_with_leader = poll::collect_health_reports(&self.router, &mut inventory).await;
+            let mut preview = RecoveryPreview::new(&inventory, shards_with_leader, lost);
             preview.at_risk_locked_keys =
                 locks::find_at_risk_keys(&self.router, inventory.cluster_knowledge.version, &preview).await;
             Ok(preview)

@@ -71,8 +71,8 @@ pub(super) fn collect_health_reports<'a>(
         }));
         let (responses, quarantined_stores) = join(responses, find_quarantined_stores(router, inventory)).await;
         inventory.stores_with_quarantined_files = quarantined_stores;
-        // Fetch the orphaned ranges (rows kept from former replicas) after the health reports. A replica that is
-        // removed between the two requests then appears in at least one of the results.
+        // Fetch the orphaned ranges after the health reports. A replica that is removed between the two requests then
+        // appears in at least one of the results.
         inventory.orphaned_ranges = fetch_orphaned_ranges(router, inventory).await;
         inventory.add_health_reports(responses)
     })

@@ -41,30 +41,34 @@ pub struct RecoveryPreview {
 /// transaction whose primary lock, which records whether it has committed, is in a shard that has lost its quorum.
 #[derive(Debug, Default)]
 pub struct KeysAtRiskInRecovery {
-    /// The keys found so far that are locked by a transaction whose primary lock is in a shard without a quorum.
+    /// The at-risk keys that the search has found.
     pub keys: BTreeSet<Bytes>,
     /// False if the search was incomplete, so that more keys may be affected.
     pub is_search_complete: bool,
 }
 
 impl RecoveryPreview {
-    pub(super) fn new(inventory: &ClusterInventory, led_shards: BTreeSet<ShardId>, lost: &[String]) -> RecoveryPreview {
+    pub(super) fn new(
+        inventory: &ClusterInventory,
+        shards_with_leader: BTreeSet<ShardId>,
+        lost: &[String],
+    ) -> RecoveryPreview {
         let stores = &inventory.cluster_knowledge.stores;
         let is_named = |store: &StoreInfo| {
             lost.iter().any(|name| [store.name.clone(), store.id.to_string(), store.id.0.to_string()].contains(name))
         };
-        let (survivors, unresponsive): (Vec<_>, Vec<_>) = stores
+        let (survivors, unresponsive_stores): (Vec<_>, Vec<_>) = stores
             .iter()
             .filter(|store| !store.state.is_lost_or_removed() && !is_named(store))
             .cloned()
             .partition(|store| inventory.replicas.contains_key(&store.id));
         let has_files =
             |store: &&StoreInfo| is_named(store) && inventory.stores_with_quarantined_files.contains(&store.id);
-        let with_quarantined_files = stores.iter().filter(has_files).cloned().collect();
+        let lost_stores_with_quarantined_files = stores.iter().filter(has_files).cloned().collect();
         let running = stores.iter().filter(|store| is_named(store) && inventory.replicas.contains_key(&store.id));
-        let still_running = running.cloned().collect();
+        let running_stores_declared_lost = running.cloned().collect();
         let survives =
-            |member: &&MemberInfo| survivors.iter().chain(&unresponsive).any(|store| store.node == member.node);
+            |member: &&MemberInfo| survivors.iter().chain(&unresponsive_stores).any(|store| store.node == member.node);
         let voters = || inventory.cluster_knowledge.members.iter().filter(|member| member.voter);
         let prophet_keeps_quorum = 2 * voters().filter(survives).count() > voters().count();
         let replicas = survivors
@@ -75,25 +79,25 @@ impl RecoveryPreview {
         let surviving = SurvivingReplicas {
             orphaned_ranges: orphaned_ranges.map(|(_, range)| range.clone()).collect(),
             replicas: replicas.map(|(store, replicas)| (store, replicas.collect())).collect(),
-            unresponsive_stores: unresponsive.iter().map(|store| store.id).collect(),
+            unresponsive_stores: unresponsive_stores.iter().map(|store| store.id).collect(),
             are_descriptors_current: prophet_keeps_quorum,
-            shards_with_leader: led_shards,
+            shards_with_leader,
         };
         planted!(PreviewAlone, let surviving = SurvivingReplicas { are_descriptors_current: true, ..surviving });
         let shards = surviving.predict(KeySpaceLayout::new(&inventory.cluster_knowledge.shards));
-        let provisional_ranges =
+        let ranges_with_provisional_outcome =
             shards.iter().filter(|shard| !shard.is_outcome_final).map(|shard| shard.range.clone()).collect();
         let shards = shards.into_iter().map(|shard| (shard.range, shard.shard_id, shard.predicted_outcome)).collect();
         let user_count = inventory.cluster_knowledge.policy.as_ref().map_or(0, |policy| policy.users.len());
-        let at_risk_keys = KeysAtRiskInRecovery::default();
+        let at_risk_locked_keys = KeysAtRiskInRecovery::default();
         RecoveryPreview {
             survivors,
-            unresponsive_stores: unresponsive,
-            running_stores_declared_lost: still_running,
-            lost_stores_with_quarantined_files: with_quarantined_files,
+            unresponsive_stores,
+            running_stores_declared_lost,
+            lost_stores_with_quarantined_files,
             range_outcomes: shards,
-            ranges_with_provisional_outcome: provisional_ranges,
-            at_risk_locked_keys: at_risk_keys,
+            ranges_with_provisional_outcome,
+            at_risk_locked_keys,
             prophet_keeps_quorum,
             user_count,
         }
@@ -260,7 +264,7 @@ impl SurvivingReplicas<'_> {
             }
         }
         let empty = if has_replica { Vec::new() } else { range.subtract(sources) };
-        let id = shard.map(|shard| shard.id);
+        let shard_id = shard.map(|shard| shard.id);
         let survives = |peer: &Peer| self.replicas.contains_key(&peer.store);
         let mut predictions = Vec::new();
         for range in range.subtract(empty.clone()) {
@@ -270,7 +274,7 @@ impl SurvivingReplicas<'_> {
             let may_improve = shard.is_some_and(|shard| has_majority(shard, survives));
             predictions.push(RangeRecoveryPrediction {
                 range,
-                shard_id: id,
+                shard_id,
                 predicted_outcome: Fate::OneReplica,
                 is_outcome_final: !may_improve,
             });
@@ -280,7 +284,7 @@ impl SurvivingReplicas<'_> {
                 || shard.is_some_and(|shard| shard.peers.iter().any(survives));
             predictions.push(RangeRecoveryPrediction {
                 range,
-                shard_id: id,
+                shard_id,
                 predicted_outcome: Fate::Empty,
                 is_outcome_final: !may_improve,
             });
