@@ -102,9 +102,9 @@ impl Router {
     }
 
     /// Returns this node's voter in the shard of `op`, if that replica is fresh enough to serve a stale read: the last
-    /// linearizable read that it served must be recent enough for `staleness_bound`. The result holds the shard's route, the
-    /// replica, its address, and the start time of that linearizable read. Starts another linearizable read in the
-    /// background when one is due.
+    /// linearizable read that it served must be recent enough for `staleness_bound`. The result holds the shard's
+    /// route, the replica, its address, and the start time of that linearizable read. Starts another linearizable read
+    /// in the background when one is due.
     fn fresh_local_replica(
         &self,
         op: &Op,

@@ -47,7 +47,8 @@ pub struct ProphetClient {
 }
 
 impl ProphetClient {
-    /// Creates a client. `discovery_urls` lists the members' client URLs, which are queried if no known member responds.
+    /// Creates a client. `discovery_urls` lists the members' client URLs, which are queried if no known member
+    /// responds.
     pub fn new(
         env: Platform,
         rpc: RpcClient,

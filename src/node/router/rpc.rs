@@ -105,7 +105,8 @@ impl Drop for PendingCallGuard<'_> {
 }
 
 impl RpcClient {
-    /// Creates an RPC client. Calls to `own_address`, this node's client address, go to `local_call_sender` instead of the network.
+    /// Creates an RPC client. Calls to `own_address`, this node's client address, go to `local_call_sender` instead of
+    /// the network.
     pub fn new(
         env: Platform,
         network: Transport,

@@ -85,8 +85,8 @@ impl Drop for SharedSnapshotHandle {
 }
 
 impl ConsistentSnapshotCoordinator {
-    /// Waits for a consistent snapshot that covers `needed_range`, is taken after this call begins, and may be shared with
-    /// other scans. Failed attempts are not retried after `deadline`. An attempt may itself run past the deadline,
+    /// Waits for a consistent snapshot that covers `needed_range`, is taken after this call begins, and may be shared
+    /// with other scans. Failed attempts are not retried after `deadline`. An attempt may itself run past the deadline,
     /// while it waits until the stores allow their writes to be paused again. Otherwise scans would fail in a healthy
     /// cluster with slow disks.
     pub async fn acquire_shared(
