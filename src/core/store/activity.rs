@@ -49,7 +49,6 @@ impl Default for LoadMeter {
             requests_per_sample: 1,
             request_count_at_next_sample: 0,
             rng: Rng::new(0),
-
             last_reported_idle_shard: ShardId::default(),
         }
     }
@@ -91,24 +90,26 @@ impl LoadMeter {
     /// Sends Prophet a sample of the recently requested keys and the list of idle shards, from which it decides on
     /// splits and merges. Does so at most once per `interval`.
     pub fn report(&mut self, interval: Duration, replicas: &mut Replicas, cx: &mut Context) {
-        let window = cx.now.since(*self.window_start.get_or_insert(cx.now));
-        if window < interval {
+        let measurement_period = cx.now.since(*self.window_start.get_or_insert(cx.now));
+        if measurement_period < interval {
             return;
         }
-        let requests = std::mem::take(&mut self.requests_since_report);
-        let mut samples = std::mem::take(&mut self.sampled_keys);
+        let request_count = std::mem::take(&mut self.requests_since_report);
+        let mut sampled_keys = std::mem::take(&mut self.sampled_keys);
         (self.window_start, self.requests_per_sample, self.request_count_at_next_sample) = (Some(cx.now), 1, 0);
         let split_load = cx.config.settings.split_load as f64;
-        if split_load == 0.0 || ((requests * SPLIT_TO_REPORT_LOAD_RATIO) as f64) < split_load * window.as_secs_f64() {
-            samples.clear();
+        if split_load == 0.0
+            || ((request_count * SPLIT_TO_REPORT_LOAD_RATIO) as f64) < split_load * measurement_period.as_secs_f64()
+        {
+            sampled_keys.clear();
         }
         let idle_shards = self.idle_shards(replicas, cx);
-        if !samples.is_empty() || !idle_shards.is_empty() {
+        if !sampled_keys.is_empty() || !idle_shards.is_empty() {
             let activity = StoreActivityReport {
                 store: cx.store_id,
-                measurement_period: window,
-                request_count: requests,
-                sampled_keys: samples,
+                measurement_period,
+                request_count,
+                sampled_keys,
                 idle_shards,
             };
             cx.pending_output.send_before_commit.push(Send::LoadReport(Box::new(activity)));
@@ -129,18 +130,18 @@ impl LoadMeter {
             let stats = machine.stats();
             let unchanged =
                 replica.idle_period.filter(|period| period.last_seen_stats.is_none_or(|before| before == stats));
-            let since = unchanged.map_or(cx.now, |period| period.idle_since);
+            let idle_since = unchanged.map_or(cx.now, |period| period.idle_since);
             let is_pinned = machine.is_start_boundary_pinned();
             planted!(MergePinned, let is_pinned = false);
             let is_unmergeable = is_pinned || machine.shard().range.start.is_empty() || merge_after.is_zero();
             if replica.is_leader()
                 && !is_unmergeable
                 && !machine.has_pending_merge_or_deletion()
-                && cx.now.since(since) >= merge_after
+                && cx.now.since(idle_since) >= merge_after
             {
                 idle.push((replica.shard, machine.shard().epoch.version));
             }
-            replica.idle_period = Some(ShardIdlePeriod { last_seen_stats: Some(stats), idle_since: since });
+            replica.idle_period = Some(ShardIdlePeriod { last_seen_stats: Some(stats), idle_since });
         }
         let first = idle.partition_point(|(shard, _)| *shard <= self.last_reported_idle_shard);
         idle.rotate_left(first);

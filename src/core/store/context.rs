@@ -34,9 +34,15 @@ pub struct Context {
 }
 
 impl Context {
-    pub fn new(id: StoreId, incarnation: Incarnation, config: StoreConfig, rng: Rng, keys: KeySpace) -> Context {
+    pub fn new(
+        store_id: StoreId,
+        incarnation: Incarnation,
+        config: StoreConfig,
+        rng: Rng,
+        key_space: KeySpace,
+    ) -> Context {
         Context {
-            store_id: id,
+            store_id,
             incarnation,
             config,
             rng,
@@ -44,7 +50,7 @@ impl Context {
             cluster_version: ClusterVersion::OLDEST_SUPPORTED,
             max_required_cluster_version: ClusterVersion::OLDEST_SUPPORTED,
             traces_requests: true,
-            key_space: keys,
+            key_space,
             pending_requests: PendingDataRequests::default(),
             proposal_tokens: RequestTokenAllocator::default(),
             pending_output: StoreReady::default(),

@@ -74,9 +74,9 @@ impl CorruptionTracker {
         let name = abbreviate_key(key);
         match self.corrupt_values.get(key).filter(|corrupt| corrupt.repair_state >= RepairState::Lost) {
             None => Refusal::unavailable(format!("the value of the key \"{name}\" is damaged on this disk")),
-            Some(CorruptionStatus { can_overwrite_value: can_overwrite, .. }) => {
+            Some(CorruptionStatus { can_overwrite_value, .. }) => {
                 probe!(Corruption, "a request needs a value that no replica can read");
-                let remedy = if *can_overwrite {
+                let remedy = if *can_overwrite_value {
                     "overwrite or delete it in a request of its own"
                 } else {
                     "`matrixkv ctl verify --delete-lost`"

@@ -98,9 +98,9 @@ impl DiskSpace {
         if self.is_full { 0 } else { self.effective_free_bytes(reserve).saturating_sub(reserve) }
     }
 
-    /// Returns whether client writes must be rejected because less than `reserve` bytes are free. Once they are,
-    /// slightly more than `reserve` must be free to accept them again. Without this hysteresis, the store would lose
-    /// its leaderships every few rows.
+    /// Returns whether client writes must be rejected because less than `reserve` bytes are free. Once writes are
+    /// rejected, slightly more than `reserve` must be free to accept them again. Without this hysteresis, the store
+    /// would lose its leaderships every few rows.
     fn is_below_reserve(&self, reserve: u64) -> bool {
         let enough = if self.is_full { reserve + reserve / 16 } else { reserve };
         self.capacity_bytes > 0 && self.effective_free_bytes(reserve) < enough
@@ -229,9 +229,10 @@ impl Store {
         let is_all = self.replicas.are_all_active()
             && self.cx.key_space.garbage.is_empty()
             && self.cx.key_space.orphaned_ranges.is_empty();
-        let rows = if is_all { counted } else { self.disk_state.space.live_data_size.user_data_bytes.max(counted) };
+        let user_data_bytes =
+            if is_all { counted } else { self.disk_state.space.live_data_size.user_data_bytes.max(counted) };
         self.disk_state.space.live_data_size =
-            LiveDataSize { user_data_bytes: rows, raft_log_bytes: self.enforce_log_budget() };
+            LiveDataSize { user_data_bytes, raft_log_bytes: self.enforce_log_budget() };
         if self.disk_state.space.should_release_views(self.cx.config.disk_reserve) {
             self.release_pinned_views();
         }

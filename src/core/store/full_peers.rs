@@ -10,7 +10,7 @@ use crate::{
     wire::Fullness,
 };
 
-/// The stores that are short of disk space, each with its disk state and the tick of its last report.
+/// The stores that are short of disk space, each with its fullness and the tick of its last report.
 #[derive(Default)]
 pub(super) struct StoresLowOnDisk(BTreeMap<StoreId, (Fullness, u64)>);
 

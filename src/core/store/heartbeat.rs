@@ -27,7 +27,7 @@ const QUIESCED_HEARTBEAT_INTERVAL_FACTOR: u32 = 8;
 pub(super) struct HeartbeatTimers {
     pub next_store_heartbeat_at: Instant,
     next_shard_heartbeat_at: Instant,
-    next_quiesced_shard_heartbeat_at: Instant,
+    next_quiesced_heartbeat_at: Instant,
     pub next_membership_check_at: Instant,
     next_operator_poll_at: Instant,
     /// Until this time, the store asks Prophet at every tick for operator commands, such as membership changes and
@@ -84,10 +84,10 @@ impl Store {
 
     /// Includes quiesced shards in the next round of shard heartbeats, because a new Prophet leader needs all of them.
     pub(super) fn report_all_shards(&mut self) {
-        self.status_reporting_state.timers.next_quiesced_shard_heartbeat_at = self
+        self.status_reporting_state.timers.next_quiesced_heartbeat_at = self
             .status_reporting_state
             .timers
-            .next_quiesced_shard_heartbeat_at
+            .next_quiesced_heartbeat_at
             .min(self.status_reporting_state.timers.next_shard_heartbeat_at);
     }
 
@@ -95,8 +95,8 @@ impl Store {
         if now < self.status_reporting_state.timers.next_store_heartbeat_at {
             return;
         }
-        // Send heartbeats more often while the store keeps rows of former replicas (orphaned ranges). Prophet needs two
-        // heartbeats to prove that such rows can be deleted, and they occupy disk space until then.
+        // Send heartbeats more often while the store has orphaned ranges. Prophet needs two heartbeats to prove that
+        // their rows can be deleted, and they occupy disk space until then.
         let interval = if self.cx.key_space.orphaned_ranges.is_empty() {
             self.store_heartbeat_interval()
         } else {
@@ -222,9 +222,9 @@ impl Store {
         if all {
             self.status_reporting_state.timers.next_shard_heartbeat_at = now + self.shard_heartbeat_interval();
         }
-        let include_quiesced = now >= self.status_reporting_state.timers.next_quiesced_shard_heartbeat_at;
+        let include_quiesced = now >= self.status_reporting_state.timers.next_quiesced_heartbeat_at;
         if include_quiesced {
-            self.status_reporting_state.timers.next_quiesced_shard_heartbeat_at =
+            self.status_reporting_state.timers.next_quiesced_heartbeat_at =
                 now + self.shard_heartbeat_interval() * QUIESCED_HEARTBEAT_INTERVAL_FACTOR;
         }
         let mut heartbeats = Vec::new();
@@ -242,18 +242,18 @@ impl Store {
                 continue;
             }
             let Some(epoch) = group.machine().map(|machine| machine.shard().epoch) else { continue };
-            let ReplicaStatus { term, caught_up_replicas: caught_up, .. } = group.status();
-            let summary = (term, epoch, caught_up);
+            let ReplicaStatus { term, caught_up_replicas, .. } = group.status();
+            let reported_raft_state = (term, epoch, caught_up_replicas);
             let is_due = all
                 || include_quiesced
-                || last_heartbeat.as_ref().is_none_or(|announced| announced.reported_raft_state != summary);
+                || last_heartbeat.as_ref().is_none_or(|announced| announced.reported_raft_state != reported_raft_state);
             if is_due {
                 heartbeats.extend(heartbeat(group));
             }
             // Record the shard as quiesced, which makes its heartbeats less frequent, only if a heartbeat is being sent
             // in that state. A shard may wake, change and quiesce again between two periodic heartbeats, and Prophet
             // still needs its new size.
-            *last_heartbeat = Some(LastHeartbeat { reported_raft_state: summary, is_quiesced: is_quiesced && is_due });
+            *last_heartbeat = Some(LastHeartbeat { reported_raft_state, is_quiesced: is_quiesced && is_due });
         }
         // Send the message even if it contains no shard heartbeats, because Prophet delivers its scheduling orders in
         // the response.

@@ -4,7 +4,8 @@
 //!
 //! The *floor* of a key is the revision above which its history is complete.
 //!
-//! Invariant: a history has every change of a key above the floor of that key (simulator check `Watch`, workload `backups`).
+//! Invariant: a history has every change of a key above the floor of that key (simulator check `Watch`, workload
+//! `backups`).
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -24,8 +25,7 @@ use crate::{
 
 /// The approximate memory overhead of one change in bytes, excluding its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 2 * size_of::<ChangeEvent>();
-/// The maximum number of key ranges in one history that have their own *floor*, the revision above which their history
-/// is complete. Each merge adds one.
+/// The maximum number of key ranges in one history that have their own floor. Each merge adds one.
 const HISTORY_RANGES_MAX: Threshold<usize> = threshold!("history-floors", 256);
 /// The size limit of one page of [`ChangedKeys`] in bytes, exceeded only to finish a revision. Pages are built on the
 /// store's loop, so they must stay small.
@@ -36,11 +36,11 @@ pub struct KeyChangeHistory {
     /// The replica's recent key changes, in ascending order of revision.
     changes: VecDeque<ChangeEvent>,
     /// The history contains every change after this revision. Key ranges that a merge has added to the shard are the
-    /// exception: each has its own such revision in `complete_after_revision_by_range`.
+    /// exception: each has its own such revision in `merged_range_floors`.
     complete_after_revision: u64,
     /// For each key range that a merge added, its start key and the revision above which its history is complete, in
     /// ascending key order.
-    complete_after_revision_by_range: Vec<(Vec<u8>, u64)>,
+    merged_range_floors: Vec<(Vec<u8>, u64)>,
 }
 
 /// A summary of consecutive changes in a replica's change history: the revision of the last one, and their total size
@@ -77,7 +77,7 @@ impl KeyChangeHistory {
         KeyChangeHistory {
             changes: VecDeque::new(),
             complete_after_revision: revision,
-            complete_after_revision_by_range: Vec::new(),
+            merged_range_floors: Vec::new(),
         }
     }
 
@@ -86,28 +86,26 @@ impl KeyChangeHistory {
         KeyChangeHistory {
             changes: self.changes.iter().map(without_value).collect(),
             complete_after_revision: self.complete_after_revision,
-            complete_after_revision_by_range: self.complete_after_revision_by_range.clone(),
+            merged_range_floors: self.merged_range_floors.clone(),
         }
     }
 
     /// Returns the last revision and total size of all changes in the history, or `None` if it has none.
     pub fn last_revision_and_size(&self) -> Option<ChangeBatchSummary> {
-        let revision = self.changes.back()?.revision;
-        Some(ChangeBatchSummary { last_revision: revision, bytes: self.changes.iter().map(bytes_of).sum() })
+        let last_revision = self.changes.back()?.revision;
+        Some(ChangeBatchSummary { last_revision, bytes: self.changes.iter().map(bytes_of).sum() })
     }
 
-    fn complete_after_revision_mut(&mut self, key: &[u8]) -> &mut u64 {
-        let before = self.complete_after_revision_by_range.partition_point(|(start, _)| **start <= *key);
-        self.complete_after_revision_by_range[..before]
-            .last_mut()
-            .map_or(&mut self.complete_after_revision, |(_, floor)| floor)
+    fn floor_mut(&mut self, key: &[u8]) -> &mut u64 {
+        let before = self.merged_range_floors.partition_point(|(start, _)| **start <= *key);
+        self.merged_range_floors[..before].last_mut().map_or(&mut self.complete_after_revision, |(_, floor)| floor)
     }
 
     /// Divides `range` into consecutive parts, each with a flag that says whether the history has all changes of that
     /// part after `revision`.
     pub fn split_range_by_history_coverage(&self, range: &KeyRange, revision: u64) -> Vec<(KeyRange, bool)> {
         let mut parts = vec![(range.clone(), self.complete_after_revision <= revision)];
-        for (start, floor) in &self.complete_after_revision_by_range {
+        for (start, floor) in &self.merged_range_floors {
             let (last, is_known) = parts.last_mut().expect("parts is never empty");
             if *start <= range.start {
                 *is_known = *floor <= revision;
@@ -143,10 +141,10 @@ impl KeyChangeHistory {
         let mut keys = BTreeSet::<Bytes>::new();
         let mut bytes = 0;
         let mut last = after;
-        let mut next = None;
+        let mut next_page_revision = None;
         for change in self.changes_after(range, after).take_while(|change| change.revision <= until) {
             if bytes >= CHANGED_KEYS_PAGE_BYTES.get() && change.revision > last {
-                next = Some(last);
+                next_page_revision = Some(last);
                 break;
             }
             bytes += bytes_of(&change);
@@ -156,7 +154,7 @@ impl KeyChangeHistory {
                 _ => _ = keys.insert(change.key),
             }
         }
-        ChangedKeys { keys: keys.into_iter().collect(), ranges, next_page_revision: next }
+        ChangedKeys { keys: keys.into_iter().collect(), ranges, next_page_revision }
     }
 
     /// Drops the changes up to and including `revision`. For the key range of each dropped change, records that the
@@ -165,9 +163,9 @@ impl KeyChangeHistory {
         while let Some(change) = self.changes.pop_front_if(|change| change.revision <= revision) {
             planted!(TrustTrimmedWatchHistory, continue);
             let raise = |floor: &mut u64| *floor = change.revision.max(*floor);
-            raise(self.complete_after_revision_mut(&change.key));
+            raise(self.floor_mut(&change.key));
             if let ChangeKind::DeleteRange(_) = change.kind {
-                self.complete_after_revision_by_range
+                self.merged_range_floors
                     .iter_mut()
                     .filter(|(start, _)| **start > *change.key)
                     .for_each(|(_, floor)| raise(floor));
@@ -180,31 +178,30 @@ impl KeyChangeHistory {
 
     fn append_changes(&mut self, shard: ShardId, changes: impl Iterator<Item = ChangeEvent>) -> ChangeBatchSummary {
         let newest = self.changes.len().saturating_sub(1);
-        let mut extent = ChangeBatchSummary::default();
+        let mut summary = ChangeBatchSummary::default();
         self.changes.extend(changes.inspect(|change| {
-            extent.last_revision = change.revision;
-            extent.bytes += bytes_of(change);
+            summary.last_revision = change.revision;
+            summary.bytes += bytes_of(change);
         }));
         invariant!(
             self.changes.range(newest..).is_sorted_by_key(|change| change.revision),
             "{shard}: change history is not sorted by revision"
         );
-        extent
+        summary
     }
 
     fn split(&mut self, kept: &KeyRange, right: Option<&Shard>) -> Option<KeyChangeHistory> {
-        let floor_before = right.map(|right| *self.complete_after_revision_mut(&right.range.start));
-        let floor = *self.complete_after_revision_mut(&kept.end);
-        let floors = self.complete_after_revision_by_range.extract_if(.., |(start, _)| *start >= kept.end).collect();
+        let floor_before = right.map(|right| *self.floor_mut(&right.range.start));
+        let floor = *self.floor_mut(&kept.end);
+        let floors = self.merged_range_floors.extract_if(.., |(start, _)| *start >= kept.end).collect();
         let changes = std::mem::take(&mut self.changes);
         self.changes = changes.iter().filter_map(|change| change.within(kept)).collect();
         let Shard { id: right, range, .. } = right?;
         planted!(SplitLosesHistory, let changes = VecDeque::new());
         let changes = changes.iter().filter_map(|change| change.within(range)).collect();
-        let mut history =
-            KeyChangeHistory { changes, complete_after_revision: floor, complete_after_revision_by_range: floors };
+        let mut history = KeyChangeHistory { changes, complete_after_revision: floor, merged_range_floors: floors };
         invariant!(
-            floor_before == Some(*history.complete_after_revision_mut(&range.start)),
+            floor_before == Some(*history.floor_mut(&range.start)),
             "{right}: split changed the revision above which the history is complete"
         );
         Some(history)
@@ -212,19 +209,18 @@ impl KeyChangeHistory {
 
     fn record_shard_merge(&mut self, start: &[u8], revision: u64) {
         planted!(MergeDiscardsWatchHistory, self.complete_after_revision = self.complete_after_revision.max(revision));
-        if self.complete_after_revision_by_range.len() == HISTORY_RANGES_MAX.get() {
-            self.complete_after_revision =
-                self.complete_after_revision.max(self.complete_after_revision_by_range.remove(0).1);
+        if self.merged_range_floors.len() == HISTORY_RANGES_MAX.get() {
+            self.complete_after_revision = self.complete_after_revision.max(self.merged_range_floors.remove(0).1);
         }
         planted!(TrustWatchHistoryAfterMerge, let revision = 0);
-        self.complete_after_revision_by_range.push((start.to_vec(), revision));
+        self.merged_range_floors.push((start.to_vec(), revision));
     }
 
-    /// Asserts that `complete_after_revision_by_range` is sorted by start key. `shard` is only used in the panic
+    /// Asserts that `merged_range_floors` is sorted by start key. `shard` is only used in the panic
     /// message.
     pub fn check_invariants(&self, shard: ShardId) {
         invariant!(
-            self.complete_after_revision_by_range.is_sorted_by_key(|(start, _)| start),
+            self.merged_range_floors.is_sorted_by_key(|(start, _)| start),
             "{shard}: history floors are not sorted by key"
         );
     }

@@ -35,9 +35,9 @@ struct EvictionQueue {
 }
 
 impl EvictionQueue {
-    fn push(&mut self, shard: ShardId, extent: ChangeBatchSummary) {
-        self.items.push_back((shard, extent));
-        self.total_change_bytes += extent.bytes;
+    fn push(&mut self, shard: ShardId, summary: ChangeBatchSummary) {
+        self.items.push_back((shard, summary));
+        self.total_change_bytes += summary.bytes;
     }
 
     /// Records new changes of `shard`, and evicts the oldest changes of any shard to stay within `bytes_max`. A replica
@@ -70,7 +70,7 @@ impl EvictionQueue {
     }
 
     fn check_invariants(&self) {
-        let bytes: usize = self.items.iter().map(|(_, extent)| extent.bytes).sum();
+        let bytes: usize = self.items.iter().map(|(_, summary)| summary.bytes).sum();
         invariant!(
             bytes == self.total_change_bytes,
             "change histories use {bytes} bytes, but the counter says {}",
@@ -149,13 +149,13 @@ impl HistoryBudget {
     /// budget. The parent has been charged for the same changes, so they count twice until the parent's entries leave
     /// the eviction queue.
     pub fn charge_split_histories(&mut self, shard: ShardId, inherited: &ChangeHistories) {
-        if let Some(extent) = inherited.for_watches.as_ref().and_then(KeyChangeHistory::last_revision_and_size) {
-            self.watch_eviction_queue.push(shard, extent);
+        if let Some(summary) = inherited.for_watches.as_ref().and_then(KeyChangeHistory::last_revision_and_size) {
+            self.watch_eviction_queue.push(shard, summary);
         }
         if let Some(queue) = &mut self.backup_eviction_queue
-            && let Some(extent) = inherited.for_backup.as_ref().and_then(KeyChangeHistory::last_revision_and_size)
+            && let Some(summary) = inherited.for_backup.as_ref().and_then(KeyChangeHistory::last_revision_and_size)
         {
-            queue.push(shard, extent);
+            queue.push(shard, summary);
         }
     }
 

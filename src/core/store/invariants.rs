@@ -25,8 +25,8 @@ impl Store {
         }
     }
 
-    /// Checks that counters and indexes agree with the collections that they describe. Runs before a tick, and only in
-    /// simulations.
+    /// Checks that counters and indexes agree with the collections that they describe. Runs every few ticks, and only
+    /// in simulations.
     pub(super) fn check_cached_counters(&mut self) {
         if !invariant::are_invariants_enabled()
             || !self.peers.liveness.ticks_since_start.is_multiple_of(COUNTER_CHECK_INTERVAL_TICKS)

@@ -22,7 +22,7 @@ use crate::{
 /// The repair status of a value that is corrupt on this node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CorruptionStatus {
-    /// Whether the value can still be repaired from another replica.
+    /// The progress of the repair, which tells whether another replica may still have an intact copy.
     pub repair_state: RepairState,
     /// Whether a plain write can replace the value without reading it. See [`crate::shard::version_of_corrupt_value`].
     pub can_overwrite_value: bool,
@@ -64,8 +64,8 @@ pub enum Input {
     /// Prophet reports that a replica on this store was removed from its shard. Unlike a peer, Prophet holds no rows,
     /// so this report does not prove that another copy of them exists.
     RemovedByProphet(RemovalNotice),
-    /// Prophet reports that other replicas serve these keys, so the store can delete the rows that it kept for them
-    /// from former replicas.
+    /// Prophet reports that other replicas serve these keys, so the store can delete their rows from its orphaned
+    /// ranges.
     OrphanedKeysServed(Vec<OrphanedKeysServedElsewhere>),
     /// A liveness message from another store.
     StoreAlive {
@@ -315,7 +315,7 @@ pub struct PageResponse {
 }
 
 /// A scan request that is ready to run outside the store's event loop, on any thread. Its raft read index is already
-/// confirmed, and it carries the engine snapshot (`view`) to read from.
+/// confirmed, and it carries the view to read from.
 pub struct OffloadedScan {
     /// Identifies the sender of the request, for the response.
     pub ticket: Ticket,
@@ -371,7 +371,8 @@ pub struct StoreStats {
     pub queried_shards_without_data: Vec<ShardId>,
     /// The total size of the disk in bytes.
     pub disk_capacity_bytes: u64,
-    /// Bytes that clients may still write: the free disk space minus [`StoreConfig::disk_reserve`].
+    /// Bytes that clients may still write: the free disk space, including reusable space in the data files, minus
+    /// [`StoreConfig::disk_reserve`].
     pub available_disk_bytes: u64,
     /// The interval until the store's next heartbeat.
     pub heartbeat_interval: Duration,

@@ -25,8 +25,7 @@ pub(super) struct PeerStores {
     /// The number of ticks since this store started.
     pub ticks_since_start: u64,
     stores_sharing_a_shard: BTreeSet<StoreId>,
-    /// The peer stores from which a store-level heartbeat (an "alive" message) has arrived since this store last sent
-    /// its own heartbeats.
+    /// The peer stores from which an "alive" message has arrived since this store last sent its own.
     recent_alive_message_senders: BTreeSet<StoreId>,
     /// Stores that were sent this node's wall clock since the last tick.
     wall_clock_recipients: BTreeSet<StoreId>,
@@ -133,8 +132,8 @@ impl Store {
         self.jobs.ttls.wall_clocks.store_time(self.cx.store_id, self.cx.now).filter(|_| may_send)
     }
 
-    /// Sends `store` an extra store-level heartbeat that carries this node's wall-clock time. Does so at most once per
-    /// tick for each store.
+    /// Sends `store` an extra "alive" message that carries this node's wall-clock time. Does so at most once per tick
+    /// for each store.
     pub(super) fn send_wall_clock(&mut self, store: StoreId) {
         if self.own_wall_clock().is_some() && self.peers.liveness.wall_clock_recipients.insert(store) {
             self.cx.pending_output.send_before_commit.push(self.alive_message(store));
@@ -219,7 +218,7 @@ enum WakeReason {
     Reconnected,
 }
 
-/// Wakes a quiesced group if the event at `store` affects it, and returns whether it did.
+/// Wakes `group` if the event at `store` affects it, and returns whether it did.
 ///
 /// If the leader was on `store` and is lost, the local replica campaigns. If neither replica is the leader, the group
 /// stays quiesced and leaves the matter to the leader: two followers that lost contact with each other would otherwise
@@ -228,14 +227,14 @@ enum WakeReason {
 fn wake_if_affected(group: &mut Group<KvMachine>, store: StoreId, reason: WakeReason) -> bool {
     let peer = group.machine().and_then(|machine| machine.shard().peer_on(store));
     let Some(peer) = peer.copied() else { return false };
-    let is_leader = group.leadership().0 == peer.replica;
+    let is_peer_leader = group.leadership().0 == peer.replica;
     // If the leader's store is lost, campaign even if the group is not quiesced. A request may have woken the group
     // just now, in which case its election timer has barely started.
-    if is_leader && reason == WakeReason::PeerStoreLost {
+    if is_peer_leader && reason == WakeReason::PeerStoreLost {
         group.wake_to_campaign();
         return true;
     }
-    let must_wake = group.is_quiesced() && (is_leader || group.is_leader() || reason == WakeReason::Reconnected);
+    let must_wake = group.is_quiesced() && (is_peer_leader || group.is_leader() || reason == WakeReason::Reconnected);
     if must_wake {
         group.wake();
     }

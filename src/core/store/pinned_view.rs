@@ -10,7 +10,6 @@ const VIEW_AGE_TICKS_MAX: u64 = 18_000;
 /// An engine view that is held across ready cycles, with its age and idle time in ticks.
 pub struct PinnedView {
     view: View,
-    /// The ticks since the view was pinned.
     age_ticks: u64,
     idle_ticks: u64,
 }
@@ -29,8 +28,7 @@ impl PinnedView {
         self.idle_ticks += 1;
     }
 
-    /// Records that the pinned view has just been used, which resets its idle time. Its age, the time since it was
-    /// pinned, keeps counting.
+    /// Resets the view's idle time, but not its age.
     pub fn mark_used(&mut self) {
         self.idle_ticks = 0;
     }

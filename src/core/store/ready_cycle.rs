@@ -27,8 +27,8 @@ const CYCLE_LOG_BYTES_MAX: Threshold<u64> = threshold!("turn-log-bytes", 2 << 20
 /// The maximum bytes of existing rows that one ready cycle reads to apply entries, across all shards. This also bounds
 /// the batch, which may receive a copy of each row.
 const CYCLE_ROW_READ_BYTES_MAX: Threshold<u64> = threshold!("turn-row-bytes", 2 << 20);
-/// One ready cycle reads at most `raft.batch-bytes-max` times this factor in bytes of existing rows, in addition to the
-/// limit [`CYCLE_ROW_READ_BYTES_MAX`]. Lowering that setting thus keeps ready cycles short.
+/// A second limit on the bytes of existing rows that one ready cycle reads, as a multiple of `raft.batch-bytes-max`.
+/// The lower of this and [`CYCLE_ROW_READ_BYTES_MAX`] applies, so lowering that setting keeps ready cycles short.
 const ROW_READ_TO_BATCH_RATIO: u64 = 64;
 
 /// State that is carried between the phases of a ready cycle, and from one ready cycle to the next.
@@ -176,15 +176,15 @@ impl Store {
         replica.record_sender_epoch_version(&message);
         replica.piggyback_shard_time(&mut inner, &mut self.cx);
         let now = self.cx.now;
-        let mut fork = None;
+        let mut divergence = None;
         let has_work = self.with_group(shard, |group| {
             invariant!(group.replica() == message.to.replica, "{shard}: message is addressed to another replica");
             group.record_arrival(&inner, now);
             group.step_decoded(&message, inner);
-            fork = group.log_divergence();
+            divergence = group.log_divergence();
             group.has_work()
         });
-        self.disk_state.log_divergence = self.disk_state.log_divergence.or(fork);
+        self.disk_state.log_divergence = self.disk_state.log_divergence.or(divergence);
         // A shard with TTLs needs a ready cycle even without raft work, to check for expired keys.
         if has_work == Some(true) || self.replicas[shard].ttl.has_ttl_clock() {
             self.cx.dirty_shards.insert(shard);
@@ -201,12 +201,12 @@ impl Store {
             || !self.replicas.in_state(StateKind::Creating).is_empty()
             || self.replicas.removed().next().is_some()
             || !self.cx.key_space.orphans_served_elsewhere.is_empty()
-            || self.jobs.recoveries.has_pending_orphaned_range_recoveries()
+            || self.jobs.recoveries.has_orphaned_range_recoveries()
             || !self.jobs.copy_pacer.is_paused() && self.has_rows_to_copy()
             || self.jobs.outgoing_snapshots.has_work(&self.cx.config, &self.jobs.background_reads)
             || !are_writes_paused && self.jobs.splits.has_work(&self.jobs.background_reads)
             || self.jobs.merges.has_work(&self.replicas, &self.jobs.background_reads, are_writes_paused)
-            || self.jobs.replicas_awaiting_merge.has_work(&self.merge_range_takeover_checker())
+            || self.jobs.replicas_awaiting_merge.has_work(&self.range_takeover_checker())
             || self.jobs.ttls.has_work(&self.replicas, &self.jobs.background_reads)
             || self.jobs.watch_polls.has_work()
             || !are_writes_paused && self.jobs.lock_scheduler.has_work()
@@ -307,7 +307,7 @@ impl Store {
             &mut self.cx.pending_output,
         )?;
         self.quarantine_all(failed);
-        while self.may_read_scan_page()
+        while self.may_read_pinned_page()
             && let Some((export, pinned)) = self.jobs.exports.next_page_request()
         {
             planted!(ExportFromNewest, let pinned = view.clone());
@@ -323,7 +323,7 @@ impl Store {
         //    rows before those can become garbage. A recovery is allowed to block on the disk: it has to count rows
         //    only if it divides a shard, and a shard without a quorum serves nothing anyway.
         BlockingMode::Blocking.run_in_this_mode(|| self.work_on_recoveries(batch))?;
-        self.destroy_removed_replica(batch)?;
+        self.destroy_removed_replicas(batch)?;
         self.drop_orphans_served_elsewhere(batch);
         self.run_pausable_background_work(batch, |store, batch| {
             store.sweep_garbage(batch).map(|()| BatchSyncMode::Deferred)
@@ -546,22 +546,22 @@ impl Store {
     }
 
     /// Finishes a ready cycle like [`Self::advance`], when its write batch is not synced to disk yet and the driver
-    /// [need not wait for the sync](Batch::must_wait_for_sync). `batch` is the number of that write batch.
+    /// [need not wait for the sync](Batch::must_wait_for_sync). `batch_number` identifies that write batch.
     ///
     /// The batch is visible in views, but is not durable until [`Self::on_batch_synced`]. The caller must hold back the
     /// messages that depend on the commit until then.
-    pub fn advance_with_unsynced_batch(&mut self, batch: u64) -> Vec<Send> {
+    pub fn advance_with_unsynced_batch(&mut self, batch_number: u64) -> Vec<Send> {
         for &shard in &self.ready_cycle_state.shards_in_current_batch {
             let own_entries = self.replicas.group_mut(shard).and_then(Group::on_batch_written_unsynced);
-            self.ready_cycle_state.unsynced_leader_appends.extend(own_entries.map(|last| (batch, shard, last)));
+            self.ready_cycle_state.unsynced_leader_appends.extend(own_entries.map(|last| (batch_number, shard, last)));
         }
         self.advance()
     }
 
-    /// Notifies the store that all batches up to and including number `batch` are durable.
-    pub fn on_batch_synced(&mut self, batch: u64) {
+    /// Notifies the store that all batches up to and including `batch_number` are durable.
+    pub fn on_batch_synced(&mut self, batch_number: u64) {
         while let Some((_, shard, last)) =
-            self.ready_cycle_state.unsynced_leader_appends.pop_front_if(|(number, ..)| *number <= batch)
+            self.ready_cycle_state.unsynced_leader_appends.pop_front_if(|(number, ..)| *number <= batch_number)
         {
             if self.with_group(shard, |group| group.on_batch_synced(last)) == Some(true) {
                 self.cx.dirty_shards.insert(shard);

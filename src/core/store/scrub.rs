@@ -144,12 +144,12 @@ impl Scrub {
         let tables = Table::ALL.iter().copied().filter(|table| *table != Table::Data).collect();
         let all = stored_replicas(view)?;
         let bytes_total = all.iter().map(|replica| replica.stats.bytes).sum();
-        let replicas = all.len();
+        let replica_count = all.len();
         Ok(Scrub {
             next_key: Some(from),
             remaining_tables: (tables, Vec::new()),
             bytes_total,
-            replica_count: replicas,
+            replica_count,
             ..Scrub::for_file_without_shards()
         })
     }
@@ -191,29 +191,29 @@ impl Scrub {
         if self.current_replica_scan.is_none() {
             self.current_replica_scan = self.next_replica(&view)?;
         }
-        let Some(mut reading) = self.current_replica_scan.take() else {
+        let Some(mut scan) = self.current_replica_scan.take() else {
             return self.read_non_replica_rows(&view, bytes_max).map(|()| ScrubStepResult::default());
         };
-        let (bytes, is_done) =
-            accumulate_row_stats(&reading.view, &mut reading.unread_range, &mut reading.scanned_row_stats, bytes_max)?;
+        let (bytes_read, is_done) =
+            accumulate_row_stats(&scan.view, &mut scan.unread_range, &mut scan.scanned_row_stats, bytes_max)?;
         if !is_done {
-            self.current_replica_scan = Some(reading);
-            return Ok(ScrubStepResult { bytes_read: bytes, stats_mismatch: None });
+            self.current_replica_scan = Some(scan);
+            return Ok(ScrubStepResult { bytes_read, stats_mismatch: None });
         }
-        let StoredReplica { shard, stats, .. } = reading.replica;
+        let StoredReplica { shard, stats, .. } = scan.replica;
         // The last shard has an empty end key. `next_key` then becomes `None`, so that the scrub moves on to the other
         // tables without looking for another replica.
         self.next_key = Some(shard.range.end).filter(|end| !end.is_empty());
         Ok(ScrubStepResult {
-            bytes_read: bytes,
-            stats_mismatch: reading.scanned_row_stats.is_some_and(|found| found != stats).then_some(shard.id),
+            bytes_read,
+            stats_mismatch: scan.scanned_row_stats.is_some_and(|found| found != stats).then_some(shard.id),
         })
     }
 
     fn next_replica(&mut self, view: &View) -> Result<Option<ReplicaScan>, EngineError> {
         let Some(from) = self.next_key.clone() else { return Ok(None) };
-        // `remaining` lists the shards still to be scrubbed, but may be stale, because shards split, merge and move
-        // during a scrub. Use it only if its first shard still contains `next_key`, and rebuild it otherwise.
+        // `remaining_replicas` may be stale, because shards split, merge and move during a scrub. Use it only if its
+        // first shard still contains `next_key`, and rebuild it otherwise.
         let listed =
             self.remaining_replicas.pop_front().map(|shard| StoredReplica::read(view, shard.id)).transpose()?.flatten();
         let mut replica = listed.filter(|replica| replica.shard.range.contains(&from));
@@ -230,8 +230,8 @@ impl Scrub {
         };
         let is_installing = view.get(Table::Install, &group_key(replica.shard.id))?.is_some();
         let unread_range = replica.shard.range.clone();
-        let stats = (!is_installing).then(ShardStats::default);
-        Ok(Some(ReplicaScan { view: view.clone(), replica, unread_range, scanned_row_stats: stats }))
+        let scanned_row_stats = (!is_installing).then(ShardStats::default);
+        Ok(Some(ReplicaScan { view: view.clone(), replica, unread_range, scanned_row_stats }))
     }
 
     fn read_non_replica_rows(&mut self, view: &View, mut bytes_left: u64) -> Result<(), EngineError> {
@@ -262,16 +262,16 @@ impl Scrub {
     }
 }
 
-/// Reads about `bytes_left` bytes from the start of `rest`, advances `rest`, and adds the rows' stats to `found`.
-/// Returns the bytes read, and whether the end of the range was reached.
+/// Reads about `bytes_left` bytes from the start of `unread_range`, advances `unread_range`, and adds the rows' stats
+/// to `stats`. Returns the bytes read, and whether the end of the range was reached.
 fn accumulate_row_stats(
     view: &View,
-    rest: &mut KeyRange,
-    found: &mut Option<ShardStats>,
+    unread_range: &mut KeyRange,
+    stats: &mut Option<ShardStats>,
     mut bytes_left: u64,
 ) -> Result<(u64, bool), EngineError> {
     let mut bytes = 0;
-    for row in view.scan_verified(Table::Data, &rest.start, &rest.end)? {
+    for row in view.scan_verified(Table::Data, &unread_range.start, &unread_range.end)? {
         let (key, row_stats) = match row {
             Ok((key, row)) => {
                 let row_stats = ShardStats::from_row(&key, &row);
@@ -281,11 +281,11 @@ fn accumulate_row_stats(
             Err(error) => return Err(error),
         };
         let length = row_stats.map_or(0, |row_stats| row_stats.bytes);
-        *found = found.zip(row_stats).map(|(before, row_stats)| before.plus(row_stats));
+        *stats = stats.zip(row_stats).map(|(before, row_stats)| before.plus(row_stats));
         bytes += length;
         bytes_left = bytes_left.saturating_sub(ROW_OVERHEAD_BYTES + length);
         if bytes_left == 0 {
-            rest.start = [&key[..], &[0]].concat();
+            unread_range.start = [&key[..], &[0]].concat();
             return Ok((bytes, false));
         }
     }

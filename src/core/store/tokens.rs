@@ -18,7 +18,6 @@ pub enum InternalProposer {
 
 /// Issues unique tokens for proposals and reads, and tracks which job made each internal proposal.
 pub struct RequestTokenAllocator {
-    /// The most recently issued token, which is the id of a raft proposal or a read.
     last_issued_token: u64,
     proposers: BTreeMap<u64, (ShardId, InternalProposer)>,
 }

@@ -64,13 +64,13 @@ impl ReplicasAwaitingMerge {
     /// this store owns the key range that the merge adds, or if the replicas that still own that range can be
     /// destroyed.
     #[inline]
-    pub fn has_work(&self, arbiter: &MergeRangeTakeoverChecker) -> bool {
+    pub fn has_work(&self, checker: &RangeTakeoverChecker) -> bool {
         let can_proceed = |shard, right| {
-            arbiter.is_merged_range_free(shard, right) || !arbiter.replicas_to_destroy_for(right).is_empty()
+            checker.is_merged_range_free(shard, right) || !checker.replicas_to_destroy_for(right).is_empty()
         };
         self.shards_awaiting_free_range
             .keys()
-            .any(|shard| arbiter.awaited_merge_source(*shard).is_some_and(|right| can_proceed(*shard, right)))
+            .any(|shard| checker.awaited_merge_source(*shard).is_some_and(|right| can_proceed(*shard, right)))
     }
 }
 
@@ -86,8 +86,9 @@ impl Replica {
         }
     }
 
-    /// Returns whether all members of the shard have applied the merge that resulted in the descriptor `merged`. The
-    /// epoch in a member's raft messages shows whether it has. The first call starts tracking those epochs.
+    /// Returns whether all members of the shard have applied the merge that resulted in the descriptor `merged`.
+    /// `leader` is this store, whose replica has applied it. The epoch in a member's raft messages shows whether it
+    /// has. The first call starts tracking those epochs.
     pub fn have_all_members_applied_merge(&mut self, merged: &Shard, leader: StoreId) -> bool {
         let Shard { epoch, peers, .. } = merged;
         let versions = self.member_epoch_versions.get_or_insert_default();
@@ -99,13 +100,13 @@ impl Replica {
 }
 
 /// Decides whether a replica may take over the keys of a merged shard, and which replicas must be destroyed first.
-pub struct MergeRangeTakeoverChecker<'a> {
+pub struct RangeTakeoverChecker<'a> {
     pub replicas: &'a Replicas,
     pub key_space: &'a KeySpace,
     pub quorum_loss_recoveries: &'a QuorumLossRecoveries,
 }
 
-impl MergeRangeTakeoverChecker<'_> {
+impl RangeTakeoverChecker<'_> {
     /// Returns the right-hand shard of a merge, whose keys the replica of `shard` needs before it can apply that merge.
     /// Returns `None` during a recovery whose plan does not include those keys: such a recovery stops applying the log
     /// before the merge.

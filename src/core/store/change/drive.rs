@@ -2,7 +2,7 @@
 //! histories between replicas when those commands are applied.
 
 use super::{
-    absorb::MergeRangeTakeoverChecker,
+    absorb::RangeTakeoverChecker,
     merge::{self, MergeAction},
     split,
 };
@@ -102,9 +102,9 @@ impl Store {
         let Some(replica) =
             local_replica.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
         else {
-            // The split creates a new shard, but this store's replica of that shard was already destroyed, or is
-            // quarantined without data. No local replica will own the rows of the right half, so discard them or keep
-            // them as an orphaned range.
+            // The split creates a new shard, but this store's replica of that shard was already destroyed, superseded
+            // by a newer one, or quarantined. No local replica will own the rows of the right half, so discard them or
+            // keep them as an orphaned range.
             self.replicas[left_id].change_histories.split(&kept, None);
             let rows = OrphanedRange::new(
                 self.replicas.group(left_id).expect("replica exists after applying a split"),
@@ -211,8 +211,8 @@ impl Store {
         }
     }
 
-    pub(in crate::store) fn merge_range_takeover_checker(&self) -> MergeRangeTakeoverChecker<'_> {
-        MergeRangeTakeoverChecker {
+    pub(in crate::store) fn range_takeover_checker(&self) -> RangeTakeoverChecker<'_> {
+        RangeTakeoverChecker {
             replicas: &self.replicas,
             key_space: &self.cx.key_space,
             quorum_loss_recoveries: &self.jobs.recoveries,
@@ -224,22 +224,21 @@ impl Store {
     pub(in crate::store) fn free_ranges_for_merges(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let mut budget = CycleWorkBudget::with_bytes(self.cx.config.snapshot_chunk_bytes);
         for shard in self.jobs.replicas_awaiting_merge.shards_awaiting_free_range(&self.replicas) {
-            let Some(right) = self.merge_range_takeover_checker().awaited_merge_source(shard).cloned() else {
+            let Some(right) = self.range_takeover_checker().awaited_merge_source(shard).cloned() else {
                 continue;
             };
-            let owners = self.merge_range_takeover_checker().replicas_to_destroy_for(&right);
+            let owners = self.range_takeover_checker().replicas_to_destroy_for(&right);
             probe!(SplitsAndMerges, !owners.is_empty(), "a store destroys the replica of a shard that is merged");
             self.jobs.replicas_awaiting_merge.trace_merge_awaiting_range(shard, &right, &mut self.cx.pending_output);
             owners.into_iter().for_each(|owner| self.mark_replica_removed(owner, Some(right.range.clone())));
             for owner in self.jobs.incoming_snapshots.older_overlapping_shards(&right) {
                 self.jobs.incoming_snapshots.abort(owner, &mut self.cx.key_space);
             }
-            if !self.merge_range_takeover_checker().is_merged_range_free(shard, &right) {
+            if !self.range_takeover_checker().is_merged_range_free(shard, &right) {
                 continue;
             }
-            // Forget the orphaned ranges (rows kept from former replicas) within the merged range. The next statement
-            // deletes their rows directly. Do not register their key range as garbage, or the merge would also have to
-            // wait for the garbage collector.
+            // Forget the orphaned ranges within the merged range. The next statement deletes their rows directly. Do
+            // not register their key range as garbage, or the merge would also have to wait for the garbage collector.
             if !self.cx.key_space.orphaned_ranges.take_range(&right.range, None, batch).is_empty() {
                 self.cx.key_space.garbage.schedule_unowned_row_sweep(right.id, batch);
             }
@@ -295,9 +294,10 @@ impl Store {
     /// heartbeats show the effect.
     pub(in crate::store) fn start_split_or_merge(
         &mut self,
-        SplitOrMergeCommand { shard, epoch_version: version, split_key }: SplitOrMergeCommand,
+        SplitOrMergeCommand { shard, epoch_version, split_key }: SplitOrMergeCommand,
     ) {
-        let machine = self.replicas.machine_if_leader(shard).filter(|machine| machine.shard().epoch.version == version);
+        let machine =
+            self.replicas.machine_if_leader(shard).filter(|machine| machine.shard().epoch.version == epoch_version);
         let Some(machine) = machine.filter(|machine| !machine.has_pending_merge_or_deletion()) else { return };
         if self.jobs.merges.is_merging(shard) || self.jobs.splits.is_splitting(shard) {
             return;

@@ -31,10 +31,10 @@ struct VoterRemovalScan {
 }
 
 enum VoterRemovalScanProgress {
-    /// The leader's scan of its shard for corrupt values is in progress, and continues at this key.
+    /// The scan is in progress, and continues at this key.
     ResumeAt(Vec<u8>),
-    /// The leader's scan for corruption has hit a corrupt value at this key. It resumes when Prophet repeats its
-    /// command to remove the voter.
+    /// The scan has hit corruption at or after this key. It resumes when Prophet repeats its command to remove the
+    /// voter.
     PausedAtKey(Vec<u8>),
     Done,
 }
@@ -49,7 +49,7 @@ impl VoterRemovalScans {
     /// starts or resumes it, and relies on Prophet to repeat the order.
     pub fn may_remove_voter(&mut self, order: OperatorCommand, now: Instant) -> bool {
         let OperatorCommand { shard, conf_ver, .. } = order;
-        let progress = match self.0.remove(&shard).filter(|check| check.conf_ver == conf_ver) {
+        let progress = match self.0.remove(&shard).filter(|scan| scan.conf_ver == conf_ver) {
             Some(VoterRemovalScan { progress: VoterRemovalScanProgress::Done, .. }) => return true,
             Some(VoterRemovalScan {
                 progress: VoterRemovalScanProgress::ResumeAt(key) | VoterRemovalScanProgress::PausedAtKey(key),
@@ -74,8 +74,8 @@ impl VoterRemovalScans {
         let mut ready_orders = Vec::new();
         self.0.retain(|shard, _| replicas.machine_if_leader(*shard).is_some());
         let mut budget = CycleWorkBudget::with_bytes(cx.config.snapshot_chunk_bytes);
-        for (shard, check) in &mut self.0 {
-            let VoterRemovalScanProgress::ResumeAt(from) = &check.progress else { continue };
+        for (shard, scan) in &mut self.0 {
+            let VoterRemovalScanProgress::ResumeAt(from) = &scan.progress else { continue };
             let range = &replicas.descriptor(*shard).expect("leader has a descriptor").range;
             let from = from.max(&range.start);
             let read = || {
@@ -93,7 +93,7 @@ impl VoterRemovalScans {
                 Ok(VoterRemovalScanProgress::Done)
             };
             let rows = (view, &range.end[..], cx.config.snapshot_chunk_bytes);
-            check.progress = match readers
+            scan.progress = match readers
                 .try_work_without_blocking(BackgroundWork::LastCopyChecks, rows, || catch_replica_fault(read))
             {
                 Ok(None) => break,
@@ -102,8 +102,8 @@ impl VoterRemovalScans {
                 Err(EngineError::CorruptValue(key)) => VoterRemovalScanProgress::PausedAtKey(key.into()),
                 Err(error) => return Err(error),
             };
-            let (order, received_at) = check.voter_removal_command;
-            if matches!(check.progress, VoterRemovalScanProgress::Done)
+            let (order, received_at) = scan.voter_removal_command;
+            if matches!(scan.progress, VoterRemovalScanProgress::Done)
                 && cx.now.since(received_at) < cx.config.group.tick
             {
                 ready_orders.push(order);
@@ -118,6 +118,6 @@ impl VoterRemovalScans {
     pub fn has_work(&self, readers: &ReadJobScheduler) -> bool {
         !self.0.is_empty()
             && !readers.is_waiting_for_prefetch(BackgroundWork::LastCopyChecks)
-            && self.0.values().any(|check| matches!(check.progress, VoterRemovalScanProgress::ResumeAt(_)))
+            && self.0.values().any(|scan| matches!(scan.progress, VoterRemovalScanProgress::ResumeAt(_)))
     }
 }

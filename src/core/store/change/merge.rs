@@ -50,8 +50,7 @@ enum MergeStage {
     AwaitingFreezeProposal(u64),
     /// The store's next ready cycle sends the frozen shard to its left neighbour.
     SendingFrozenShard,
-    /// This shard, which is frozen for the merge, has sent its rows to its left neighbour, and is waiting for the
-    /// response.
+    /// Waiting for the left neighbour's response to [`Send::AbsorbRequest`].
     AwaitingResponse,
     /// The merge job waits for a retry delay before it sends its request to the left neighbour again.
     BackingOff,
@@ -175,12 +174,12 @@ impl Merges {
         runnable.map(|(shard, _)| *shard)
     }
 
-    /// Advances the merge job of `shard`: checks the shard's size, or sends its rows once it is frozen. `time` is the
-    /// reading of the shard's TTL clock, or `None` if the leader does not know it yet.
+    /// Advances the merge job of `shard`: checks the shard's size, or sends its rows once it is frozen.
+    /// `ttl_clock_millis` is the reading of the shard's TTL clock, or `None` if the leader does not know it yet.
     pub fn advance(
         &mut self,
         shard: ShardId,
-        time: Option<u64>,
+        ttl_clock_millis: Option<u64>,
         view: &View,
         budget: &mut CycleWorkBudget,
         replicas: &Replicas,
@@ -196,9 +195,9 @@ impl Merges {
             self.send_absorb_request(shard, right, true, cx);
             return Ok(MergeAction::Done);
         }
-        let version = job.machine.shard().epoch.version;
+        let epoch_version = job.machine.shard().epoch.version;
         let Some(machine) =
-            replicas.machine_if_leader(shard).filter(|own| own.shard().epoch.version == version).cloned()
+            replicas.machine_if_leader(shard).filter(|own| own.shard().epoch.version == epoch_version).cloned()
         else {
             self.abort(shard, "has changed its leader or key range", &mut cx.pending_output);
             return Ok(MergeAction::Done);
@@ -221,14 +220,14 @@ impl Merges {
             return Ok(MergeAction::TooLarge);
         };
         if !machine.is_frozen() {
-            return Ok(MergeAction::Freeze { epoch_version: version, stats: machine.stats() });
+            return Ok(MergeAction::Freeze { epoch_version, stats: machine.stats() });
         }
-        let Some(time) = time else {
+        let Some(ttl_clock_millis) = ttl_clock_millis else {
             self.set_stage(shard, MergeStage::BackingOff, cx.now);
             return Ok(MergeAction::Done);
         };
         let mut copy = machine.clone().pack_deduplication_state(view)?;
-        copy.advance_clock_while_frozen(time);
+        copy.advance_clock_while_frozen(ttl_clock_millis);
         let right = FrozenShard { encoded_state_machine: copy.encode_metadata().into(), rows };
         if KvMachine::from_frozen(&right).is_none() {
             return Err(EngineError::CorruptRow(format!("the rows of {shard} do not match its checksum")));
@@ -311,9 +310,10 @@ impl Merges {
     pub fn tick(&mut self, replicas: &Replicas, cx: &mut Context) {
         let mut timed_out = Vec::new();
         for (shard, job) in &mut self.jobs {
-            let is_orphan = job.absorbed_at.is_some_and(|since| cx.now.since(since) > ABSORB_RESPONSE_TIMEOUT);
+            let is_confirmation_overdue =
+                job.absorbed_at.is_some_and(|since| cx.now.since(since) > ABSORB_RESPONSE_TIMEOUT);
             match (&job.stage, cx.now.since(job.stage_started_at)) {
-                _ if is_orphan && replicas.group(*shard).is_none_or(|group| !group.is_leader()) => {
+                _ if is_confirmation_overdue && replicas.group(*shard).is_none_or(|group| !group.is_leader()) => {
                     timed_out.push(*shard)
                 }
                 (MergeStage::BackingOff, age) if age >= ABSORB_RETRY_DELAY => {

@@ -56,13 +56,13 @@ impl Store {
             self.cx.key_space.set_owner(shard, range);
         }
         let (replica, first_conf_ver) = row.map_or((ReplicaId::NONE, 0), |row| (row.replica, row.conf_ver_at_creation));
-        let version = descriptor.as_ref().map_or(0, |shard| shard.epoch.version);
+        let epoch_version = descriptor.as_ref().map_or(0, |shard| shard.epoch.version);
         let peers = descriptor.map(|shard| shard.peers).unwrap_or_default();
         let quarantined = QuarantinedReplica {
             reason,
             replica,
             first_conf_ver,
-            epoch_version: version,
+            epoch_version,
             peers,
             snapshot_staging_id: None,
             is_removed: false,

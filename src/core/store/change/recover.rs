@@ -38,8 +38,8 @@ const TRACKED_LIVE_SHARDS_MAX: usize = 1024;
 pub struct QuorumLossRecoveries {
     /// Recoveries that are waiting for their source replica to apply its log, by source shard.
     pending_by_source_shard: BTreeMap<ShardId, ShardRecoveryCommand>,
-    /// Shards that the next ready cycle rebuilds from an orphaned range (rows kept from a former replica), each with
-    /// the id of that former replica.
+    /// Shards that the next ready cycle rebuilds from an orphaned range, each with the id of the replica that left the
+    /// rows behind.
     orphaned_range_recoveries: Vec<(ReplicaId, Shard)>,
     /// Shards that have lost their quorum, and for which Prophet is looking for surviving data.
     shards_without_quorum: Vec<ShardId>,
@@ -53,7 +53,7 @@ impl QuorumLossRecoveries {
         self.pending_by_source_shard.len()
     }
 
-    pub fn has_pending_orphaned_range_recoveries(&self) -> bool {
+    pub fn has_orphaned_range_recoveries(&self) -> bool {
         !self.orphaned_range_recoveries.is_empty()
     }
 
@@ -230,7 +230,7 @@ impl Store {
             let is_unfinished = |shard: ShardId| match self.replicas.active(shard) {
                 Some(group) => {
                     !group.has_applied_whole_log()
-                        && !self.merge_range_takeover_checker().is_next_entry_unplanned_merge(shard)
+                        && !self.range_takeover_checker().is_next_entry_unplanned_merge(shard)
                 }
                 None => self.replicas.get(shard).is_some(),
             };
@@ -327,12 +327,12 @@ impl Store {
     }
 
     /// Recreates a shard after a quorum loss, by writing its only replica. The replica takes over those of the
-    /// surviving `rows` that lie in the shard's range. `end` is the last term and index of the raft group that held the
-    /// rows.
+    /// surviving `rows` that lie in the shard's range. `last_term_and_index` is the log position of the raft group that
+    /// held the rows.
     fn create_recovered_replica(
         &mut self,
         rows: &OrphanedRange,
-        end: (u64, u64),
+        last_term_and_index: (u64, u64),
         Shard { id, range, epoch, peers }: Shard,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
@@ -365,7 +365,7 @@ impl Store {
             reusing.revision = machine.revision;
             reusing
         });
-        Group::write_recovered_group(end, id, peer, &successor, batch);
+        Group::write_recovered_group(last_term_and_index, id, peer, &successor, batch);
         self.create_replica_over_existing_rows(shard, None);
         invariant!(
             successor.shard_time_millis() >= machine.shard_time_millis(),

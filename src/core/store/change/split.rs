@@ -133,11 +133,11 @@ impl SplitScan {
     /// Reads and counts the shard's rows until `stop` reports a key to stop at, this ready cycle's `budget` is
     /// exhausted, or the range ends.
     fn read(&mut self, budget: &mut CycleWorkBudget, stop: ScanStopCondition) -> Result<ScanProgress, EngineError> {
-        let mut counted = None;
-        let progress = self.read_rows(budget, stop, &mut counted);
+        let mut last_counted_key = None;
+        let progress = self.read_rows(budget, stop, &mut last_counted_key);
         // Make the next call resume after the last key that was counted, even if this call failed because a row was not
         // cached.
-        if let Some(key) = counted {
+        if let Some(key) = last_counted_key {
             self.range.start = key;
             self.range.start.push(0);
         }
@@ -145,15 +145,15 @@ impl SplitScan {
     }
 
     /// Runs the loop of [`Self::read`], which scans the shard's rows for a split. Stores the key of the last row that
-    /// was added to the stats in `counted`.
+    /// was added to the stats in `last_counted_key`.
     fn read_rows(
         &mut self,
         budget: &mut CycleWorkBudget,
         stop: ScanStopCondition,
-        counted: &mut Option<Vec<u8>>,
+        last_counted_key: &mut Option<Vec<u8>>,
     ) -> Result<ScanProgress, EngineError> {
         for row in RowHeader::scan(&self.view, &self.range.start, &self.range.end)? {
-            let (key, RowHeader { row_without_value: row, stats, encoded_row_bytes: bytes }) = row?;
+            let (key, RowHeader { row_without_value: row, stats, encoded_row_bytes }) = row?;
             // Never choose the key of an internal row, such as a transaction's primary lock, as the split key. Each
             // transaction creates a new primary lock under a new key, so splitting at such keys would produce empty
             // shards endlessly.
@@ -166,8 +166,8 @@ impl SplitScan {
             }
             invariant!(!budget.is_exhausted(), "split scan exceeded the budget of its ready cycle");
             self.stats = self.stats.plus(stats);
-            budget.charge_row(key.len() + bytes);
-            *counted = Some(key);
+            budget.charge_row(key.len() + encoded_row_bytes);
+            *last_counted_key = Some(key);
             if budget.is_exhausted() {
                 return Ok(ScanProgress::BudgetExhausted);
             }
@@ -251,7 +251,7 @@ impl PendingSplits {
         ticket: Option<Ticket>,
         replica: &Replica,
         key: Bytes,
-        is_pinned: bool,
+        is_boundary_pinned: bool,
         cx: &mut Context,
     ) -> Result<(), Refusal> {
         let shard = replica.shard;
@@ -274,19 +274,18 @@ impl PendingSplits {
         if has_unconfirmed_merge {
             return Err(Refusal::overloaded(format!("a replica of {shard} has not applied its last merge yet")));
         }
-        if is_pinned {
+        if is_boundary_pinned {
             cx.pending_output.send_before_commit.push(Send::RequestSplitIds { shard, replicas: peers.len() as u32 });
         }
         let epoch = *epoch;
-        let since = cx.now;
-        let stage = if is_pinned { SplitStage::AwaitingIds } else { SplitStage::KeyChosen };
+        let stage = if is_boundary_pinned { SplitStage::AwaitingIds } else { SplitStage::KeyChosen };
         let job = SplitJob {
             epoch,
             split_key: Some(key),
             stage,
-            stage_timer_started_at: since,
+            stage_timer_started_at: cx.now,
             ticket,
-            is_boundary_pinned: is_pinned,
+            is_boundary_pinned,
             pending_proposal_token: None,
         };
         self.jobs.insert(shard, job);
@@ -479,8 +478,8 @@ impl PendingSplits {
         if scan.is_none() {
             let Some(row) = ApplyState::read(view, shard)? else { return Ok(None) };
             let machine = KvMachine::decode(&row.machine_metadata)?;
-            // The `PrepareSplit` command is committed, but `view` (a read snapshot of the engine) may predate it. In
-            // that case the state machine shows no prepared split yet, so try again later.
+            // The `PrepareSplit` command is committed, but `view` may predate it. In that case the state machine shows
+            // no prepared split yet, so try again later.
             let Some(ours) = machine.prepared_split().filter(|preparation| preparation.new_shard_id == ids.0) else {
                 return Ok(None);
             };

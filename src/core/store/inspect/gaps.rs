@@ -20,13 +20,13 @@ pub enum CorruptFileScanItem {
 }
 
 /// Passes all rows, corrupt values and unreadable gaps to `emit` in key order, and returns a view that is still usable.
-/// A view is unusable after a corrupt page, so `open` must reopen the file and return a new one.
+/// A view is unusable after a corrupt page, so `reopen_view` must reopen the file and return a new one.
 pub fn scan_skipping_corruption(
     view: View,
-    open: &mut dyn FnMut() -> Result<View, EngineError>,
+    reopen_view: &mut dyn FnMut() -> Result<View, EngineError>,
     mut emit: impl FnMut(CorruptFileScanItem),
 ) -> Result<View, EngineError> {
-    let mut reader = CorruptionSkippingReader { view, reopen_view: open };
+    let mut reader = CorruptionSkippingReader { view, reopen_view };
     let mut from = Vec::new();
     while reader.scan(&mut from, &mut emit).is_err() {
         reader.view = (reader.reopen_view)()?;

@@ -35,13 +35,13 @@ pub enum LogSearchResult {
 ///
 /// Commands that need a corrupt value are skipped. Skipping may produce wrong rows, but those fail the hash comparison.
 /// Skipping also changes the version in a row's header, so before hashing, the first bytes of each candidate are
-/// replaced with `start`, the first bytes of the wanted row.
+/// replaced with `row_prefix`, the first bytes of the wanted row.
 pub fn find_row_in_log(
     view: &View,
     shard: ShardId,
     key: &[u8],
     hash: u64,
-    start: &[u8],
+    row_prefix: &[u8],
 ) -> Result<LogSearchResult, EngineError> {
     let mut blocked_by = BTreeSet::new();
     planted!(MissCopyInLog, return Ok(LogSearchResult::Missing { blocked_by }));
@@ -67,8 +67,8 @@ pub fn find_row_in_log(
             false => Ok(None),
         });
         match row {
-            Ok(Some(row)) if row.len() >= start.len() => {
-                let row = [start, &row[start.len()..]].concat();
+            Ok(Some(row)) if row.len() >= row_prefix.len() => {
+                let row = [row_prefix, &row[row_prefix.len()..]].concat();
                 if row_hash(key, &row) == hash {
                     probe!(Corruption, "the last copy of a value is found in the log of a replica that is behind");
                     return Ok(LogSearchResult::Found(row.into()));

@@ -54,7 +54,7 @@ pub struct InspectionReport {
     pub unowned_rows: u64,
     /// Descriptions of the first inconsistencies found.
     pub inconsistencies: Vec<String>,
-    /// The number of further inconsistencies, which `faults` does not describe.
+    /// The number of further inconsistencies, which `inconsistencies` does not describe.
     pub inconsistencies_omitted: u64,
 }
 
@@ -182,9 +182,9 @@ pub(super) fn collect_range_owners(
         }
         owners.insert(range.start.clone(), (range.clone(), RangeOwner::Garbage));
     }
-    // Check the orphaned ranges (rows kept from a former replica) for overlaps. Only an overlap with an active replica
-    // is a fault. A replica that is installing a snapshot may overlap an orphaned range, because it is still listed
-    // with its old range. An unfinished snapshot may also overlap one, if the orphaned range has no rows.
+    // Check the orphaned ranges for overlaps. Only an overlap with an active replica is an inconsistency. A replica
+    // that is installing a snapshot may overlap an orphaned range, because it is still listed with its old range. An
+    // unfinished snapshot may also overlap one, if the orphaned range has no rows.
     let owned: Vec<_> = owners.values().map(|(range, _)| range.clone()).collect();
     for range in OrphanedRanges::open(view)?.ranges() {
         let replica =

@@ -91,10 +91,10 @@ pub fn rescue_past_corrupt_pages(
         while remaining_owners.next_if(|(range, _)| !range.end.is_empty() && range.end <= key).is_some() {}
         match remaining_owners.peek().filter(|(range, _)| range.contains(&key)) {
             Some((_, RangeOwner::Replica(shard, _))) => {
-                let (time, stamp) = times[shard];
+                let (time, as_of_unix_millis) = times[shard];
                 let ttl = expiry.map(|expiry| RescuedRowTtl {
                     remaining_millis: expiry.saturating_sub(time).max(1),
-                    as_of_unix_millis: stamp,
+                    as_of_unix_millis,
                 });
                 emit(RescuedItem::Row(key, value, ttl))
             }

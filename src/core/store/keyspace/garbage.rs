@@ -39,8 +39,8 @@ pub struct GarbageRanges {
     /// The garbage range and the key at which the incremental deletion of rows last stopped. Resuming there avoids
     /// scanning past the rows that were just deleted.
     sweep_cursor: Option<(GarbageId, Vec<u8>)>,
-    /// The number of ticks left before the store deletes the rows that belong to no replica. While no replica is
-    /// waiting for a raft snapshot, this counts down `SNAPSHOT_WAIT_GRACE_FACTOR` times faster.
+    /// The ticks left before the store deletes the rows that belong to no replica, if a replica waits for a raft
+    /// snapshot throughout. While none waits, this counts down `SNAPSHOT_WAIT_GRACE_FACTOR` times faster.
     grace_period_ticks_left: u64,
 }
 

@@ -132,7 +132,8 @@ impl KeySpace {
     }
 
     /// Ends the key reservation for the incoming snapshot of `shard`, and makes the shard's replica the owner of the
-    /// reserved range, since rows of the snapshot may already be there.
+    /// reserved range, since rows of the snapshot may already be there. A replica whose own range is unknown, or covers
+    /// the reserved one, is left as it is.
     pub fn convert_reservation_to_ownership(&mut self, shard: ShardId) {
         let Some(range) = self.reserved_ranges.remove(&shard) else { return };
         if self.replica_ranges.get(shard).is_some_and(|held| !held.covers(&range)) {

@@ -44,20 +44,19 @@ impl OrphanedRange {
     /// Creates an orphaned range that covers all keys of the shard `machine`, and records the last log entry that
     /// `group` has applied to them.
     pub fn new(group: &Group<KvMachine>, machine: &KvMachine) -> OrphanedRange {
-        let report = LeaderlessReplica {
+        let former_replica = LeaderlessReplica {
             replica: group.replica(),
             shard: machine.shard().clone(),
             last_log_term_and_index: group.last_applied_position(),
         };
-        OrphanedRange { former_replica: report, encoded_machine: machine.encode_metadata().into() }
+        OrphanedRange { former_replica, encoded_machine: machine.encode_metadata().into() }
     }
 
     pub fn range(&self) -> &KeyRange {
         &self.former_replica.shard.range
     }
 
-    /// Returns a copy of this orphaned range (rows kept from a former replica) that covers only `range`. Panics if
-    /// `range` extends beyond it.
+    /// Returns a copy of this orphaned range that covers only `range`. Panics if `range` extends beyond it.
     pub fn narrowed_to(&self, range: KeyRange) -> OrphanedRange {
         assert!(self.range().covers(&range), "{range:?} is outside the orphaned range {:?}", self.range());
         let shard = Shard { range, ..self.former_replica.shard.clone() };
@@ -117,8 +116,7 @@ impl OrphanedRanges {
         before.into_iter().chain(within).map(|(_, orphan)| orphan).filter(|orphan| orphan.range().overlaps(range))
     }
 
-    /// Returns the orphaned range (rows kept from a former replica) that contains the start key of `range`, but only if
-    /// that former replica is `replica`.
+    /// Returns the orphaned range that contains the start key of `range`, but only if `replica` left it behind.
     pub fn find_at_range_start<'a>(&'a self, range: &'a KeyRange, replica: ReplicaId) -> Option<&'a OrphanedRange> {
         let first = self.overlapping(range).next()?;
         (first.former_replica.replica == replica && first.range().contains(&range.start)).then_some(first)

@@ -10,9 +10,9 @@
 //! | `Installing` | `Serving` | `finish_snapshot_install` | the staged rows have replaced the old ones |
 //! | open | `Quarantined` | `quarantine` | a row cannot be decoded, or an assertion in its raft group fails |
 //! | active | `Removing` | `mark_replica_removed` | it was removed, or its shard was merged; `Quarantined` gets a flag |
-//! | `Removing`, `Quarantined` | a tombstone | `destroy_removed_replica` | the end of this ready cycle or the next |
-//! | `Removing` | `Serving`, `AwaitingSnapshot` | `destroy_removed_replica` | a recovery still needs its rows |
-//! | active | a tombstone | `erase`, `write_tombstone` | a recovery replaces it |
+//! | `Removing`, `Quarantined` | a tombstone | `destroy_removed_replicas` | the end of this ready cycle or the next |
+//! | `Removing` | `Serving`, `AwaitingSnapshot` | `destroy_removed_replicas` | a recovery still needs its rows |
+//! | active | a tombstone | `erase_raft_state`, `write_tombstone` | a recovery replaces it |
 //!
 //! A replica is *active* in the states `AwaitingSnapshot`, `Serving` and `Removing`, in which its raft group receives
 //! ticks and messages. It is *open* if it is active or `Installing`. [`super::change::membership`] decides when to
@@ -310,7 +310,7 @@ impl Store {
     }
 
     /// Destroys the replicas that are marked as removed.
-    pub(super) fn destroy_removed_replica(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+    pub(super) fn destroy_removed_replicas(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for shard in self.replicas.removed().collect::<BTreeSet<_>>() {
             // Keep a replica whose rows a recovery still needs, even if it has applied its own removal.
             let must_keep = self.jobs.recoveries.needs_rows_of(shard);
@@ -376,11 +376,11 @@ impl Store {
         let ReplicaState::Quarantined(quarantined) = erased.state() else {
             panic!("{shard}: its replica is not quarantined");
         };
-        let QuarantinedReplica { replica, snapshot_staging_id: stage_id, .. } = **quarantined;
+        let QuarantinedReplica { replica, snapshot_staging_id, .. } = **quarantined;
         assert!(!replica.is_none(), "{shard}: a replica with an unknown id is destroyed");
         Group::<KvMachine>::erase_unopened(shard, batch)?;
         batch.delete(Table::Install, group_key(shard));
-        stage_id.into_iter().for_each(|stage| self.jobs.incoming_snapshots.discard_staged_rows(stage));
+        snapshot_staging_id.into_iter().for_each(|id| self.jobs.incoming_snapshots.discard_staged_rows(id));
         self.cx.key_space.convert_reservation_to_ownership(shard);
         match self.cx.key_space.release(shard) {
             Some(range) => self.cx.key_space.mark_as_garbage(shard, replica, range, batch),

@@ -70,7 +70,7 @@ pub struct ShardIdlePeriod {
 #[derive(strum::EnumDiscriminants)]
 #[strum_discriminants(name(StateKind), derive(EnumCount))]
 pub enum ReplicaState {
-    /// The current batch is writing the replica. It is opened once that batch is durable.
+    /// The current batch is writing the replica. It is opened in the next ready cycle, once that batch is committed.
     Creating(Box<ReplicaBeingCreated>),
     /// The replica has no data yet. It can vote, and waits for its first snapshot.
     AwaitingSnapshot(Box<OpenReplica>),

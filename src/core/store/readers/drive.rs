@@ -158,8 +158,8 @@ impl Store {
         }
     }
 
-    pub(in crate::store) fn resume_after_prefetch(&mut self, shard: ShardId, after: PrefetchOutcome) {
-        self.with_group(shard, |group| group.retry_after_prefetch(after));
+    pub(in crate::store) fn resume_after_prefetch(&mut self, shard: ShardId, outcome: PrefetchOutcome) {
+        self.with_group(shard, |group| group.retry_after_prefetch(outcome));
         self.cx.dirty_shards.insert(shard);
     }
 

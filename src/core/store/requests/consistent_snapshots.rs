@@ -3,8 +3,8 @@
 //!
 //! Invariants:
 //! - a shard joins the snapshot only if its log has not changed between pinning the view and the coordinator's
-//!   `Resume`, and a quorum confirms its leader afterwards. A pause that ends early therefore causes a retry, but never
-//!   an inconsistency (story `a_deposed_leader_has_no_piece_of_a_cut`, simulator check `Transactions`);
+//!   `ResumeWrites`, and a quorum confirms its leader afterwards. A pause that ends early therefore causes a retry, but
+//!   never an inconsistency (story `a_deposed_leader_has_no_piece_of_a_cut`, simulator check `Transactions`);
 //! - writes are paused for at most a tenth of the time (asserted, simulator check `Converged`);
 //! - while an administrator is requesting a snapshot, no other user's snapshot starts a pause (asserted);
 //! - the number of pinned views is limited, and an idle view is soon released (asserted, simulator check `Converged`).
@@ -50,7 +50,7 @@ use crate::{
 /// A consistent snapshot is released after it has received no request for this long.
 const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The idle timeout of a consistent snapshot that is still being taken, meaning that its coordinator has not yet sent
-/// the `Resume` request that ends the write pause.
+/// the `ResumeWrites` request that ends the write pause.
 const WRITE_PAUSE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a write pause, no new pause starts for this multiple of its length.
 const WRITE_PAUSE_COOLDOWN_FACTOR: u32 = 9;
@@ -125,14 +125,14 @@ struct PinnedSnapshot {
     /// When this store pinned the view.
     pinned_at: Instant,
     /// The shards that become part of the snapshot if their raft logs do not change while writes are paused. `None`
-    /// once the coordinator has sent `Resume`, after which the store confirms that it still leads them.
+    /// once the coordinator has sent `ResumeWrites`, after which the store confirms that it still leads them.
     candidate_shards: Option<Vec<SnapshotShardView>>,
     /// The shards whose leadership is being confirmed, keyed by the token of the confirming read.
     awaiting_leader_confirmation: BTreeMap<u64, SnapshotShardView>,
     /// The shards that this store serves for the consistent snapshot, by start key. A shard is included only once a
     /// quorum has confirmed that this store leads it.
     shard_views: BTreeMap<Vec<u8>, SnapshotShardView>,
-    /// The coordinator's `Resume` request, if it is still unanswered. It is answered once the leadership of this
+    /// The coordinator's `ResumeWrites` request, if it is still unanswered. It is answered once the leadership of this
     /// snapshot's shards has been confirmed.
     resume_request_ticket: Option<Ticket>,
     /// When the last request for this snapshot arrived.
@@ -162,7 +162,7 @@ pub struct ConsistentSnapshots {
     /// The earliest time at which the next write pause may start.
     next_pause_allowed_at: Instant,
     /// Reserves the next write pause for an administrator: the id of that snapshot attempt, and the time until which
-    /// other users' snapshots are rejected. Cleared when the attempt reaches its `Resume` step.
+    /// other users' snapshots are rejected. Cleared when the attempt reaches its `ResumeWrites` step.
     admin_pause_reservation: Option<(ConsistentSnapshotId, Instant)>,
     /// Until this time, all write pauses are reserved for the consistent snapshots that scans share
     /// ([`SnapshotPurpose::SharedByScans`]).
@@ -251,7 +251,6 @@ impl ConsistentSnapshots {
         id: ConsistentSnapshotId,
         range: &KeyRange,
         after: u64,
-
         replicas: &Replicas,
     ) -> ConsistentSnapshotReply {
         let shard_view = self.pinned.get(&id).and_then(|snapshot| snapshot.shard_view(&range.start));
@@ -335,29 +334,25 @@ impl ConsistentSnapshots {
                 || self.admin_pause_reservation.is_none_or(|(own, until)| own == snapshot_id || until <= now),
             "consistent snapshot {snapshot_id} took a write pause reserved for an administrator"
         );
-        let since = now;
-        let until = now + length;
-        let writes = Vec::new();
-        let orders = BTreeMap::new();
         self.write_pause = Some(WritePause {
             snapshot_id,
             purpose,
             ticket: Some(ticket),
             must_pin_read_view_now: false,
-            started_at: since,
-            ends_at: until,
-            paused_writes: writes,
-            deferred_operator_commands: orders,
+            started_at: now,
+            ends_at: now + length,
+            paused_writes: Vec::new(),
+            deferred_operator_commands: BTreeMap::new(),
         });
     }
 
     /// Handles the timer that fires halfway through the write pause for the consistent snapshot `id`, and again at its
     /// end. Returns whether the pause must end.
-    pub fn on_pause_timer(&mut self, id: ConsistentSnapshotId, is_over: bool) -> bool {
+    pub fn on_pause_timer(&mut self, id: ConsistentSnapshotId, has_expired: bool) -> bool {
         let Some(pause) = self.write_pause.as_mut().filter(|pause| pause.snapshot_id == id) else { return false };
-        probe!(ConsistentSnapshots, is_over, "a store resumes its writes by itself");
+        probe!(ConsistentSnapshots, has_expired, "a store resumes its writes by itself");
         pause.must_pin_read_view_now = true;
-        is_over
+        has_expired
     }
 
     /// Returns the consistent snapshot whose write pause should have ended by `now`, which means that its timer was
@@ -374,7 +369,7 @@ impl ConsistentSnapshots {
         now: Instant,
         out: &mut StoreReady,
     ) -> Vec<PendingDataRequest> {
-        let Some(WritePause { ticket, started_at: since, paused_writes: writes, .. }) =
+        let Some(WritePause { ticket, started_at: since, paused_writes, .. }) =
             self.write_pause.take_if(|pause| pause.snapshot_id == id)
         else {
             return Vec::new();
@@ -388,11 +383,11 @@ impl ConsistentSnapshots {
                 reply: ConsistentSnapshotReply::RetryLater("the pause was too short".into()),
             });
         }
-        writes
+        paused_writes
     }
 
     /// Releases this store's read view for the consistent snapshot `id`. If the coordinator is still waiting for the
-    /// response to its `Resume` request, responds that the snapshot was not found.
+    /// response to its `ResumeWrites` request, responds that the snapshot was not found.
     pub fn release(&mut self, id: ConsistentSnapshotId, out: &mut StoreReady) {
         if let Some(ticket) = self.pinned.remove(&id).and_then(|snapshot| snapshot.resume_request_ticket) {
             out.send_before_commit
@@ -403,14 +398,14 @@ impl ConsistentSnapshots {
     /// Removes and returns this store's views of the shards that may become part of the consistent snapshot `id`. They
     /// are handed out only once, for the first request of the snapshot's coordinator to resume writes. Later calls
     /// return `None`.
-    pub fn take_snapshot_candidate_shards(&mut self, id: ConsistentSnapshotId) -> Option<Vec<SnapshotShardView>> {
+    pub fn take_candidate_shards(&mut self, id: ConsistentSnapshotId) -> Option<Vec<SnapshotShardView>> {
         self.admin_pause_reservation.take_if(|(reserved_for, _)| *reserved_for == id);
         self.pinned.get_mut(&id)?.candidate_shards.take()
     }
 
-    /// Defers the response to a consistent snapshot's `Resume` request, which ends the write pause, until this store's
-    /// leadership of each shard in `confirming` has been confirmed. Returns the response immediately if `confirming` is
-    /// empty.
+    /// Defers the response to a consistent snapshot's `ResumeWrites` request, which ends the write pause, until this
+    /// store's leadership of each shard in `confirming` has been confirmed. Returns the response immediately if
+    /// `confirming` is empty.
     pub fn await_leadership_confirmations(
         &mut self,
         ticket: Ticket,
@@ -435,7 +430,7 @@ impl ConsistentSnapshots {
     }
 
     /// Handles the result of a read that confirms this store's leadership of one shard in a consistent snapshot. After
-    /// the last such read, returns the response to the snapshot coordinator's `Resume` request.
+    /// the last such read, returns the response to the snapshot coordinator's `ResumeWrites` request.
     pub fn on_leadership_confirmation(&mut self, token: u64, is_confirmed: bool) -> Option<Send> {
         let snapshot =
             self.pinned.values_mut().find(|snapshot| snapshot.awaiting_leader_confirmation.contains_key(&token))?;
@@ -469,12 +464,12 @@ impl ConsistentSnapshots {
         let pause = self.write_pause.as_mut().expect("write pause is waiting for its view");
         let candidates = replicas.iter().filter_map(|replica| {
             let group = replica.active_group()?;
-            let log_position = group.fully_applied_position()?;
+            let term_and_last_index = group.fully_applied_position()?;
             let machine = group.machine().filter(|machine| machine.is_serving())?;
-            let time = time_of(replica, pause.started_at)?.max(machine.shard_time_millis());
+            let ttl_clock_millis = time_of(replica, pause.started_at)?.max(machine.shard_time_millis());
             let range = &machine.shard().range;
             let mut known = replica.locked_keys(range).cloned();
-            let locked = known.by_ref().take(LISTED_LOCKS_MAX.get()).collect();
+            let locked_keys = known.by_ref().take(LISTED_LOCKS_MAX.get()).collect();
             // A new leader finds the locks taken under earlier leaders by scanning its rows, so keys that the scan has
             // not reached may have further locks.
             let first_unscanned = ttls.first_key_awaiting_ttl_scan(replica).map(|key| key.max(&range.start));
@@ -483,11 +478,11 @@ impl ConsistentSnapshots {
             Some(SnapshotShardView {
                 shard: replica.shard,
                 range: range.clone(),
-                term_and_last_index: log_position,
-                ttl_clock_millis: time,
-                unix_millis: machine.unix_millis_upper_bound(time),
+                term_and_last_index,
+                ttl_clock_millis,
+                unix_millis: machine.unix_millis_upper_bound(ttl_clock_millis),
                 revision: machine.revision(),
-                locked_keys: locked,
+                locked_keys,
                 more_locks_from,
             })
         });
@@ -573,13 +568,13 @@ impl ConsistentSnapshots {
         corrupt_values: &CorruptionTracker,
         out: &mut StoreReady,
     ) -> Result<PageResponse, EngineError> {
-        let SnapshotPageResult { ticket, snapshot_id, shard, reply, row_bytes: bytes } = read;
+        let SnapshotPageResult { ticket, snapshot_id, shard, reply, row_bytes } = read;
         let shard_view = self
             .pinned
             .get(&snapshot_id)
             .and_then(|snapshot| snapshot.shard_views.values().find(|shard_view| shard_view.shard == shard));
         let is_trusted = shard_view.is_some();
-        let stamp = shard_view.and_then(|shard_view| shard_view.unix_millis);
+        let unix_millis = shard_view.and_then(|shard_view| shard_view.unix_millis);
         let mut corruption = None;
         let reply = match reply {
             // Discard the result, because the snapshot no longer holds a view of this shard. Either the snapshot was
@@ -596,12 +591,12 @@ impl ConsistentSnapshots {
                 }
                 refusal => ConsistentSnapshotReply::RetryLater(refusal.to_string()),
             },
-            Ok(Ok(ConsistentSnapshotReply::Page(page))) if let Some(stamp) = stamp => {
-                ConsistentSnapshotReply::PageWithTimestamp(page, stamp)
+            Ok(Ok(ConsistentSnapshotReply::Page(page))) if let Some(unix_millis) = unix_millis => {
+                ConsistentSnapshotReply::PageWithTimestamp(page, unix_millis)
             }
             Ok(reply) => reply?,
         };
-        Ok(PageResponse { reply: Send::ConsistentSnapshotResponse { ticket, reply }, row_bytes: bytes, corruption })
+        Ok(PageResponse { reply: Send::ConsistentSnapshotResponse { ticket, reply }, row_bytes, corruption })
     }
 
     /// Releases the views of all consistent snapshots.
@@ -629,8 +624,8 @@ impl ConsistentSnapshots {
         !self.page_requests.is_empty() && readers.has_room_for_page() || self.should_pin_read_view_now(replicas)
     }
 
-    /// A consistent snapshot includes a shard only after this store has confirmed that it still leads the shard. Fails
-    /// all such pending confirmations for `shard`, because its raft group on this store is gone.
+    /// Fails the pending leadership confirmations for `shard`, because its raft group on this store is gone. The
+    /// consistent snapshots that wait for them then omit the shard.
     pub fn fail_leadership_confirmations(&mut self, shard: ShardId, out: &mut StoreReady) {
         let confirming = self.pinned.values().flat_map(|snapshot| &snapshot.awaiting_leader_confirmation);
         let tokens: Vec<u64> =

@@ -60,7 +60,7 @@ impl Store {
     }
 
     #[inline]
-    pub(in crate::store) fn may_read_scan_page(&self) -> bool {
+    pub(in crate::store) fn may_read_pinned_page(&self) -> bool {
         self.has_memory_for_response() && self.jobs.background_reads.has_room_for_page()
     }
 
@@ -154,14 +154,14 @@ impl Store {
         }
     }
 
-    /// Handles the `Resume` step of a consistent snapshot, and ends its write pause. For each shard whose raft log has
-    /// not changed during the pause, asks a quorum to confirm that this store is still the leader.
+    /// Handles the `ResumeWrites` step of a consistent snapshot, and ends its write pause. For each shard whose raft
+    /// log has not changed during the pause, asks a quorum to confirm that this store is still the leader.
     fn resume_writes_after_snapshot(
         &mut self,
         ticket: Ticket,
         id: ConsistentSnapshotId,
     ) -> Option<ConsistentSnapshotReply> {
-        let Some(candidates) = self.jobs.consistent_snapshots.take_snapshot_candidate_shards(id) else {
+        let Some(candidates) = self.jobs.consistent_snapshots.take_candidate_shards(id) else {
             return Some(ConsistentSnapshotReply::NotFound);
         };
         let mut confirming = BTreeMap::new();
@@ -200,16 +200,16 @@ impl Store {
         if self.jobs.consistent_snapshots.should_pin_read_view_now(&self.replicas) {
             // A shard normally joins a consistent snapshot only if it has removed its expired keys. Skip that check on
             // a full disk, where they cannot be removed and a backup must still be possible.
-            let is_disk_full = self.has_no_space_for_entries();
+            let has_no_space = self.has_no_space_for_entries();
             let ttls = &self.jobs.ttls;
             let now = self.cx.now;
             let time_of = |replica: &Replica, arrived| {
-                let can_join = is_disk_full || !ttls.may_show_expired_keys(replica, arrived);
+                let can_join = has_no_space || !ttls.may_show_expired_keys(replica, arrived);
                 can_join.then(|| replica.ttl.time_at(now))
             };
             self.jobs.consistent_snapshots.pin_read_view(view, time_of, ttls, &self.replicas, &mut self.cx);
         }
-        while self.may_read_scan_page()
+        while self.may_read_pinned_page()
             && let Some((request, pinned)) = self.jobs.consistent_snapshots.next_page_request()
         {
             planted!(ConsistentSnapshotReadsLatest, let pinned = Some(view.clone()));

@@ -49,8 +49,8 @@ struct ActiveExport {
     pending_request: Option<ExportPageRequest>,
 }
 
-/// The shard exports (for backups) that are in progress on this store. Each is keyed by the number of the engine
-/// snapshot that it has pinned.
+/// The shard exports (for backups) that are in progress on this store. Each is keyed by the number in its
+/// [`PinnedViewId`].
 #[derive(Default)]
 pub struct Exports {
     in_progress: BTreeMap<u64, ActiveExport>,
@@ -68,28 +68,30 @@ impl Exports {
         PinnedViewId { store, incarnation, number: self.started_count + 1 }
     }
 
-    /// Returns whether this store has pinned the view `held`. View numbers are only unique within one store, and only
-    /// until it restarts.
-    pub fn has_view(&self, held: PinnedViewId, cx: &Context) -> bool {
-        (held.store, held.incarnation) == (cx.store_id, cx.incarnation) && self.in_progress.contains_key(&held.number)
+    /// Returns whether this store has pinned the view `view_id`. View numbers are only unique within one store, and
+    /// only until it restarts.
+    pub fn has_view(&self, view_id: PinnedViewId, cx: &Context) -> bool {
+        (view_id.store, view_id.incarnation) == (cx.store_id, cx.incarnation)
+            && self.in_progress.contains_key(&view_id.number)
     }
 
     /// Finishes the first page of an export: adds its Unix timestamp, and pins `view` if more pages follow. Any other
-    /// `reply` is returned unchanged. `time` is the current time on the shard's TTL clock.
+    /// `reply` is returned unchanged. `ttl_clock_millis` is the current time on the shard's TTL clock.
     #[inline]
     pub fn finish_first_page(
         &mut self,
         mut reply: DataReply,
         shard: ShardId,
         view: &View,
-        time: u64,
+        ttl_clock_millis: u64,
         replicas: &Replicas,
         config: &StoreConfig,
     ) -> DataReply {
         let DataReply::Done(OpResult::Exported(page)) = &mut reply else { return reply };
-        let time = page.ttl_millis_by_row_index.is_some().then_some(time);
-        let unix_millis = time.and_then(|time| replicas.group(shard)?.machine()?.unix_millis_upper_bound(time));
-        page.ttl_base_unix_millis = unix_millis;
+        let ttl_clock_millis = page.ttl_millis_by_row_index.is_some().then_some(ttl_clock_millis);
+        let ttl_base_unix_millis =
+            ttl_clock_millis.and_then(|time| replicas.group(shard)?.machine()?.unix_millis_upper_bound(time));
+        page.ttl_base_unix_millis = ttl_base_unix_millis;
         if page.next_page_cursor.is_none() {
             return reply;
         }
@@ -100,8 +102,8 @@ impl Exports {
         let export = ActiveExport {
             shard,
             view: PinnedView::new(view),
-            ttl_clock_millis: time,
-            ttl_base_unix_millis: unix_millis,
+            ttl_clock_millis,
+            ttl_base_unix_millis,
             pending_request: None,
         };
         let before = self.in_progress.insert(self.started_count, export);
@@ -113,20 +115,20 @@ impl Exports {
     pub fn queue_page_request(
         &mut self,
         ticket: Ticket,
-        held: PinnedViewId,
-        from: Bytes,
+        view_id: PinnedViewId,
+        start_key: Bytes,
         bytes_max: u32,
         cx: &mut Context,
     ) -> Result<(), Refusal> {
-        let is_ours = self.has_view(held, cx);
-        let Some(export) = self.in_progress.get_mut(&held.number).filter(|_| is_ours) else {
+        let is_ours = self.has_view(view_id, cx);
+        let Some(export) = self.in_progress.get_mut(&view_id.number).filter(|_| is_ours) else {
             probe!(Backups, "a page is asked for of an export that is over");
             return Err(Refusal::invalid("this export is over; begin the shard again".into()));
         };
         export.view.mark_used();
         // If this export already has a pending page request, its sender has timed out and this request is the retry.
         // Reject the earlier request.
-        let earlier = export.pending_request.replace(ExportPageRequest { ticket, start_key: from, bytes_max });
+        let earlier = export.pending_request.replace(ExportPageRequest { ticket, start_key, bytes_max });
         if let Some(ExportPageRequest { ticket, .. }) = earlier {
             cx.pending_output.reply(
                 ticket,
@@ -136,8 +138,7 @@ impl Exports {
         Ok(())
     }
 
-    /// Finds the first export that is waiting for a page to be read, and returns its id number and its pinned engine
-    /// view.
+    /// Finds the first export that is waiting for a page to be read, and returns its number and its pinned view.
     pub fn next_page_request(&self) -> Option<(u64, View)> {
         let (number, export) = self.in_progress.iter().find(|(_, export)| export.pending_request.is_some())?;
         Some((*number, export.view.get().clone()))
@@ -147,12 +148,12 @@ impl Exports {
     /// Both arguments come from [`Self::next_page_request`].
     pub fn begin_page_read(&mut self, number: u64, view: View, replicas: &Replicas, cx: &Context) -> ExportPageReadJob {
         let export = self.in_progress.get_mut(&number).expect("export has a pending page request");
-        let ExportPageRequest { ticket, start_key: from, bytes_max } =
+        let ExportPageRequest { ticket, start_key, bytes_max } =
             export.pending_request.take().expect("export has a pending page request");
         probe!(Backups, "a later page of an export is read from its held view");
         probe!(
             Backups,
-            replicas.descriptor(export.shard).is_some_and(|shard| !shard.range.contains(&from)),
+            replicas.descriptor(export.shard).is_some_and(|shard| !shard.range.contains(&start_key)),
             "an export outlives a split that took its next keys away"
         );
         probe!(
@@ -160,12 +161,12 @@ impl Exports {
             !replicas.group(export.shard).is_some_and(|group| group.is_leader()),
             "an export outlives the leadership of its replica"
         );
-        let held = PinnedViewId { store: cx.store_id, incarnation: cx.incarnation, number };
+        let view_id = PinnedViewId { store: cx.store_id, incarnation: cx.incarnation, number };
         ExportPageReadJob {
             ticket,
-            view_id: held,
+            view_id,
             shard: export.shard,
-            start_key: from,
+            start_key,
             bytes_max,
             ttl_clock_millis: export.ttl_clock_millis,
             view,
@@ -178,13 +179,13 @@ impl Exports {
         read: ExportPageResult,
         corrupt_values: &CorruptionTracker,
     ) -> Result<PageResponse, EngineError> {
-        let ExportPageResult { ticket, pinned_view_id: held, reply } = read;
+        let ExportPageResult { ticket, pinned_view_id, reply } = read;
         let refused = |refusal| PageResponse {
             row_bytes: 0,
             reply: Send::Reply { ticket, reply: DataReply::Refused(refusal) },
             corruption: None,
         };
-        let Some(export) = self.in_progress.get_mut(&held.number) else {
+        let Some(export) = self.in_progress.get_mut(&pinned_view_id.number) else {
             return Ok(refused(Refusal::unavailable("the export ended while the page was being read".into())));
         };
         export.view.mark_used();
@@ -208,7 +209,7 @@ impl Exports {
         // After the last page, end the export and release its view, unless the router has requested that page again
         // while it was being read.
         if !has_more_export_pages(&reply) && export.pending_request.is_none() {
-            self.in_progress.remove(&held.number);
+            self.in_progress.remove(&pinned_view_id.number);
         }
         Ok(PageResponse { row_bytes: response_bytes(&reply), reply: Send::Reply { ticket, reply }, corruption })
     }

@@ -6,16 +6,15 @@ use crate::{
     wire::{Op, RangeOp, Refusal, TxnOp, check_key_size, check_value_size},
 };
 
-/// A write counts as small, and gets extra headroom under overload, if its size is at most `requests_bytes_max` divided
-/// by this.
+/// A write counts as small, and gets extra headroom under overload, if its size is at most
+/// [`StoreConfig::pending_request_bytes_max`] divided by this.
 const SMALL_WRITE_SIZE_DIVISOR: usize = 1024;
-/// Small writes are still accepted until the pending bytes exceed `requests_bytes_max` by `1 /
-/// SMALL_WRITE_HEADROOM_DIVISOR` of it.
+/// Small writes may exceed [`StoreConfig::pending_request_bytes_max`] by that limit divided by this value.
 const SMALL_WRITE_HEADROOM_DIVISOR: usize = 8;
 
 /// Rejects `op` as overloaded if the store has too many pending requests or bytes.
-pub fn check_load(op: &Op, waiting: &PendingDataRequests, config: &StoreConfig) -> Result<(), Refusal> {
-    let bytes = waiting.bytes();
+pub fn check_load(op: &Op, pending: &PendingDataRequests, config: &StoreConfig) -> Result<(), Refusal> {
+    let bytes = pending.bytes();
     // Never reject a request that finishes a transaction or a merge. The pending requests may be waiting for the locks
     // that it releases, or for a transaction that needs the keys of the shard being merged.
     let is_exempt = matches!(op, Op::Txn(op) if op.finishes_txn())
@@ -32,7 +31,7 @@ pub fn check_load(op: &Op, waiting: &PendingDataRequests, config: &StoreConfig) 
         let reason = "too many bytes of writes are pending in this store (limits.memory-max)";
         return Err(Refusal::overloaded(reason.into()));
     }
-    if waiting.len() >= config.pending_requests_max && !is_exempt {
+    if pending.len() >= config.pending_requests_max && !is_exempt {
         return Err(Refusal::overloaded("too many requests wait in this store".into()));
     }
     Ok(())

@@ -20,7 +20,7 @@ use bytes::Bytes;
 
 use super::{
     lock_queues::{KnownLock, LockQueue, ShardLockQueues, TermAndEpochVersion},
-    waiting::{LockWaitState, PendingDataRequest},
+    waiting::{PendingDataRequest, RequestWaitState},
 };
 use crate::{
     engine::{EngineError, View},
@@ -138,7 +138,8 @@ impl Replica {
     pub fn check_locks(&mut self, request: &mut PendingDataRequest, cx: &mut Context) -> WriteLockCheckResult {
         let Some(queues) = &self.locks else { return WriteLockCheckResult::Propose };
         let is_blocked = |key: &Bytes, id| {
-            let was_dequeued = matches!(&request.wait_state, LockWaitState::DequeuedFromLockQueue(own) if own == key);
+            let was_dequeued =
+                matches!(&request.wait_state, RequestWaitState::DequeuedFromLockQueue(own) if own == key);
             queues
                 .by_key
                 .get(key)
@@ -221,7 +222,7 @@ impl Replica {
             queue.writes.values().all(|other| write.deadline <= other.deadline),
             "{shard}: dequeued a write ahead of one with an earlier deadline"
         );
-        Some(PendingDataRequest { wait_state: LockWaitState::DequeuedFromLockQueue(key.clone()), ..write })
+        Some(PendingDataRequest { wait_state: RequestWaitState::DequeuedFromLockQueue(key.clone()), ..write })
     }
 
     /// Pauses the queue of requests that wait for the lock on `key`, until the write with `ticket` has a result. That
@@ -270,7 +271,7 @@ impl LockScheduler {
         match WriteLockCheckResult::for_locked_key(&key, &request) {
             WriteLockCheckResult::Wait(key) if request.op.is_read() => self.enqueue(
                 replica,
-                PendingDataRequest { wait_state: LockWaitState::WaitedFor(owner.id), ..request },
+                PendingDataRequest { wait_state: RequestWaitState::WaitedFor(owner.id), ..request },
                 key,
                 cx,
             ),
@@ -319,7 +320,7 @@ impl LockScheduler {
     /// this when the proposal of `request` has a result.
     #[inline]
     pub fn wake_queue_of(&mut self, replica: &mut Replica, request: &PendingDataRequest) {
-        let LockWaitState::DequeuedFromLockQueue(key) = &request.wait_state else { return };
+        let RequestWaitState::DequeuedFromLockQueue(key) = &request.wait_state else { return };
         if let Some(queue) = replica.queue_mut(key).filter(|queue| queue.in_flight_lock_request == Some(request.ticket))
         {
             queue.in_flight_lock_request = None;
@@ -491,7 +492,7 @@ impl WriteLockCheckResult {
                 // Do not let a commit command wait for a locked key. Waiting is free of deadlocks only if locks are
                 // taken in key order, and this command's transaction may already hold locks on later keys.
                 TxnOp::Commit(..) => false,
-                _ => request.wait_state == LockWaitState::New,
+                _ => request.wait_state == RequestWaitState::New,
             },
             _ => true,
         };
@@ -548,7 +549,7 @@ mod tests {
                     op,
                     accepted_at: Instant(0),
                     deadline,
-                    wait_state: LockWaitState::New,
+                    wait_state: RequestWaitState::New,
                 },
             );
         }

@@ -21,7 +21,7 @@ use self::{
     limits::{check_limits, check_load},
     locks::WriteLockCheckResult,
     read::{ReadContext, read, response_bytes},
-    waiting::{LockWaitState, PendingDataRequest},
+    waiting::{PendingDataRequest, RequestWaitState},
 };
 use super::{Send, Store, Ticket, change::absorb::precheck_absorb, panic_guard::catch_panic, tokens::InternalProposer};
 use crate::{
@@ -45,9 +45,12 @@ const ROUTES_PER_REFUSAL_MAX: Threshold<usize> = threshold!("routes-in-refusal",
 
 impl Store {
     pub(super) fn handle_request(&mut self, ticket: Ticket, request: DataRequest) {
-        let DataRequest { shard, epoch, timeout, op, is_local_read: is_local } = request;
-        let wait_state =
-            if is_local && op.allows_follower_read() { LockWaitState::LocalRead } else { LockWaitState::New };
+        let DataRequest { shard, epoch, timeout, op, is_local_read } = request;
+        let wait_state = if is_local_read && op.allows_follower_read() {
+            RequestWaitState::LocalRead
+        } else {
+            RequestWaitState::New
+        };
         self.jobs.copy_pacer.record_client_activity(self.cx.now);
         let request = PendingDataRequest {
             ticket,
@@ -72,9 +75,9 @@ impl Store {
     fn try_request(&mut self, request: PendingDataRequest, epoch_version: u64) -> Result<(), Refusal> {
         let PendingDataRequest { ticket, shard, mut op, accepted_at, deadline, wait_state } = request;
         deduct_wait_from_ttls(&mut op, self.jobs.ttls.elapsed(accepted_at, self.cx.now));
-        let since = op.min_version();
-        if since > self.cx.max_required_cluster_version {
-            self.cx.max_required_cluster_version = since;
+        let min_version = op.min_version();
+        if min_version > self.cx.max_required_cluster_version {
+            self.cx.max_required_cluster_version = min_version;
             self.cx
                 .pending_output
                 .trace_events
@@ -238,11 +241,11 @@ impl Store {
         {
             self.propose_removal(shard, vec![(write.key.clone(), expiry)]);
         }
-        let time = self.timestamp_for(shard, &op)?;
+        let shard_time_millis = self.timestamp_for(shard, &op)?;
         let proposal = ProposalContext {
             epoch_version,
             value_bytes_max: self.cx.config.value_bytes_max as u64,
-            shard_time_millis: time,
+            shard_time_millis,
         };
         let command = match op {
             Op::Write(write) => Command::Write(write, proposal),
@@ -287,7 +290,7 @@ impl Store {
         // Do not serve follower or local reads during a snapshot installation: they would block until it ends.
         let is_active = self.replicas.active(shard).is_some();
         let may_ask_leader = may_ask_leader && is_active;
-        let is_local = request.wait_state == LockWaitState::LocalRead && is_active;
+        let is_local = request.wait_state == RequestWaitState::LocalRead && is_active;
         planted!(ReadAfterRemoval, let is_local = {
             is_local || self.replicas.group(shard).is_some_and(|group| self.was_destroyed(shard, group.replica()))
         });
@@ -298,7 +301,7 @@ impl Store {
         accepted.unwrap_or(Err(RejectionReason::NotLeader))?;
         self.cx.dirty_shards.insert(shard);
         self.jobs.load_meter.record_request(shard, &request.op);
-        if self.cx.traces_requests && request.wait_state != LockWaitState::LocalRead {
+        if self.cx.traces_requests && request.wait_state != RequestWaitState::LocalRead {
             self.cx.pending_output.trace_events.push(TraceEvent::ReadAccepted { shard, token });
         }
         self.cx.pending_requests.insert(token, request);
@@ -307,13 +310,13 @@ impl Store {
 
     /// Fails the pending request with `token`. A read is rejected as unavailable, and a write gets an unknown outcome.
     pub(super) fn fail_with_unknown_outcome(&mut self, token: u64, reason: &str) {
-        if let Some(waiting) = self.cx.pending_requests.remove(token) {
-            let reply = if waiting.op.is_read() {
+        if let Some(request) = self.cx.pending_requests.remove(token) {
+            let reply = if request.op.is_read() {
                 DataReply::Refused(Refusal::unavailable(reason.into()))
             } else {
                 DataReply::OutcomeUnknown(reason.into())
             };
-            self.cx.pending_output.reply(waiting.ticket, reply);
+            self.cx.pending_output.reply(request.ticket, reply);
         }
     }
 
@@ -433,8 +436,8 @@ impl Store {
         rows: &ShardView,
         is_view_current: bool,
     ) -> Result<Option<Send>, EngineError> {
-        // Leave the request in `waiting` during the read. If the read returns an error, the replica is quarantined,
-        // which fails its pending requests.
+        // Leave the request in `pending_requests` during the read. If the read returns an error, the replica is
+        // quarantined, which fails its pending requests.
         let Some(request @ PendingDataRequest { ticket, shard, op, wait_state, .. }) =
             self.cx.pending_requests.get(token)
         else {
@@ -451,24 +454,23 @@ impl Store {
         // rejected permanently, since it would panic on another store too.
         let leader_time = || self.cx.pending_requests.leader_clock_millis(token);
         let is_disk_full = self.has_no_space_for_entries();
-        let times =
+        let ttl_timestamps =
             self.jobs.ttls.ttl_times_for_read(&self.replicas[shard], request, leader_time, is_disk_full, self.cx.now);
-        let waited_for = if let LockWaitState::WaitedFor(id) = wait_state { Some(*id) } else { None };
+        let waited_for_txn = if let RequestWaitState::WaitedFor(id) = wait_state { Some(*id) } else { None };
         planted!(ReadLocallyDuringInstall, keep unguarded = ShardView::new(rows.view, shard));
-        planted!(ReadLocallyDuringInstall if *wait_state == LockWaitState::LocalRead, let rows = {
+        planted!(ReadLocallyDuringInstall if *wait_state == RequestWaitState::LocalRead, let rows = {
             unguarded.is_installing_snapshot.get_or_init(|| false);
             &unguarded
         });
         if matches!(op, Op::Scan { .. })
-            && let Some(scan) = self.offload_long_scan(token, rows, times)?
+            && let Some(scan) = self.offload_long_scan(token, rows, ttl_timestamps)?
         {
             return Ok(Some(scan));
         }
         let op = &self.cx.pending_requests.get(token).expect("read is pending").op;
-        let export_view = self.jobs.exports.next_view_id(self.cx.store_id, self.cx.incarnation);
+        let export_view_id = self.jobs.exports.next_view_id(self.cx.store_id, self.cx.incarnation);
         let replica = &self.replicas[shard];
-        let reader =
-            ReadContext { replica, export_view_id: export_view, ttl_timestamps: times, waited_for_txn: waited_for };
+        let context = ReadContext { replica, export_view_id, ttl_timestamps, waited_for_txn };
         let own = replica.group().filter(|_| is_view_current).and_then(Group::applied_machine);
         let known = own.map(|(applied, machine)| rows.with_preloaded_machine(applied, machine)).transpose()?;
         // If the rows of this read were already prefetched twice, block on the disk instead of prefetching again: the
@@ -476,8 +478,9 @@ impl Store {
         let may_block =
             !self.jobs.background_reads.uses_reader_threads() || self.cx.pending_requests.prefetch_count(token) >= 2;
         let blocking_mode = if may_block { BlockingMode::Blocking } else { BlockingMode::NonBlocking };
-        let read = catch_panic(|| blocking_mode.run_in_this_mode(|| read(known.as_ref().unwrap_or(rows), op, &reader)))
-            .unwrap_or_else(|fault| Ok(Ok(DataReply::Refused(Refusal::new(RefusalCause::Panicked, fault.0)))));
+        let read =
+            catch_panic(|| blocking_mode.run_in_this_mode(|| read(known.as_ref().unwrap_or(rows), op, &context)))
+                .unwrap_or_else(|fault| Ok(Ok(DataReply::Refused(Refusal::new(RefusalCause::Panicked, fault.0)))));
         let read = match read {
             Err(EngineError::CorruptValue(key)) => {
                 probe!(Routing, "a read meets a damaged value");
@@ -532,7 +535,7 @@ impl Store {
             {
                 self.attach_unix_time_to_reply(shard, txn_reply);
             }
-            let time = times.ttl_clock_millis.unwrap_or(0);
+            let time = ttl_timestamps.ttl_clock_millis.unwrap_or(0);
             self.jobs.exports.finish_first_page(reply, shard, rows.view, time, &self.replicas, &self.cx.config)
         });
         self.ready_cycle_state.response_bytes += read.as_ref().map_or(0, response_bytes);

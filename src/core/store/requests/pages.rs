@@ -22,7 +22,7 @@ use crate::{
 /// The maximum number of rows with a lock, a TTL or a write id that one page examines when it searches for locks.
 const LOCK_SEARCH_ROWS_MAX: Threshold<usize> = threshold!("cut-lock-search-rows", 4096);
 
-/// The result of a read. The outer error is a failure that affects only one replica, such as a panic during the read.
+/// The result of a read. The outer error reports a panic during the read.
 type ResultOrPanic<T> = Result<Result<T, EngineError>, ReplicaFault>;
 
 /// A job that reads a page of rows, or a transaction's primary lock, from a consistent snapshot.
@@ -51,18 +51,19 @@ impl SnapshotPageReadJob {
     }
 
     pub fn read(self) -> SnapshotPageResult {
-        let SnapshotPageReadJob { ticket, snapshot_id, shard, ttl_clock_millis: time, step, view } = self;
+        let SnapshotPageReadJob { ticket, snapshot_id, shard, ttl_clock_millis, step, view } = self;
         let mut bytes = 0;
-        let reply = catch_panic(|| read_snapshot_step(&ShardView::new(&view, shard), time, &step, &mut bytes));
+        let reply =
+            catch_panic(|| read_snapshot_step(&ShardView::new(&view, shard), ttl_clock_millis, &step, &mut bytes));
         SnapshotPageResult { ticket, snapshot_id, shard, reply, row_bytes: bytes as u64 }
     }
 }
 
-/// Reads a page or a primary lock from one shard of a consistent snapshot, and reports its size in `bytes`. `time` is
-/// the time on the shard's TTL clock when the view was pinned.
+/// Reads a page or a primary lock from one shard of a consistent snapshot, and reports its size in `bytes`.
+/// `ttl_clock_millis` is the time on the shard's TTL clock when the view was pinned.
 fn read_snapshot_step(
     shard: &ShardView,
-    time: u64,
+    ttl_clock_millis: u64,
     step: &ConsistentSnapshotStep,
     bytes: &mut usize,
 ) -> Result<ConsistentSnapshotReply, EngineError> {
@@ -93,14 +94,14 @@ fn read_snapshot_step(
             let scanned = shard.scan_with_detail(detail, range, order, bytes_max, |key, row| {
                 let has_room = rows.len() < *rows_max as usize;
                 if has_room {
-                    rows.extend(snapshot_row(key, row, time, bytes));
+                    rows.extend(snapshot_row(key, row, ttl_clock_millis, bytes));
                 }
                 has_room
             })?;
-            scanned.map(|(next, end)| {
+            scanned.map(|(next_page_cursor, end)| {
                 ConsistentSnapshotReply::Page(ConsistentSnapshotPage {
                     rows,
-                    next_page_cursor: next,
+                    next_page_cursor,
                     end,
                     ttl_base_unix_millis: None,
                 })
@@ -119,7 +120,7 @@ fn read_snapshot_step(
                     page.next_page_cursor = Some(key.clone());
                     break;
                 };
-                page.rows.extend(snapshot_row(key, row, time, bytes));
+                page.rows.extend(snapshot_row(key, row, ttl_clock_millis, bytes));
             }
             if page.next_page_cursor.as_ref() == keys.first() {
                 Err(NotOwned)
@@ -128,7 +129,7 @@ fn read_snapshot_step(
             }
         }
         ConsistentSnapshotStep::ListLockedKeys(range) => {
-            shard.locked_keys(range, LOCK_SEARCH_ROWS_MAX.get())?.map(|(keys, next)| {
+            shard.locked_keys(range, LOCK_SEARCH_ROWS_MAX.get())?.map(|(keys, next_page_cursor)| {
                 *bytes = keys.iter().map(Bytes::len).sum();
                 let rows = keys
                     .into_iter()
@@ -136,7 +137,7 @@ fn read_snapshot_step(
                     .collect();
                 ConsistentSnapshotReply::Page(ConsistentSnapshotPage {
                     rows,
-                    next_page_cursor: next,
+                    next_page_cursor,
                     end: Bytes::new(),
                     ttl_base_unix_millis: None,
                 })
@@ -149,17 +150,22 @@ fn read_snapshot_step(
 
 /// Converts a row for a snapshot page, and adds its size to `bytes`. Returns `None` if the key has neither a value nor
 /// a write lock.
-fn snapshot_row(key: &Bytes, row: ReadCheckedRow, time: u64, bytes: &mut usize) -> Option<ConsistentSnapshotRow> {
-    let PointInTimeValue { content, pending_writer: writer } = row.into_point_in_time_value();
-    if content.is_none() && writer.is_none() {
+fn snapshot_row(
+    key: &Bytes,
+    row: ReadCheckedRow,
+    ttl_clock_millis: u64,
+    bytes: &mut usize,
+) -> Option<ConsistentSnapshotRow> {
+    let PointInTimeValue { content, pending_writer } = row.into_point_in_time_value();
+    if content.is_none() && pending_writer.is_none() {
         return None;
     }
-    let content = content.map(|content| content.to_read_result(time, true));
+    let content = content.map(|content| content.to_read_result(ttl_clock_millis, true));
     *bytes += key.len() + content.as_ref().map_or(0, |found| found.value.len());
     Some(ConsistentSnapshotRow {
         key: key.clone(),
         value_and_ttl_millis: content.map(|found| (found.value, found.millis_left)),
-        write_lock: writer,
+        write_lock: pending_writer,
     })
 }
 
@@ -187,16 +193,10 @@ impl ExportPageReadJob {
     }
 
     pub fn read(self) -> ExportPageResult {
-        let ExportPageReadJob {
-            ticket,
-            view_id: held,
-            shard,
-            start_key: from,
-            bytes_max,
-            ttl_clock_millis: time,
-            view,
-        } = self;
-        let reply = catch_panic(|| read_export_page(&ShardView::new(&view, shard), &from, bytes_max, held, time));
-        ExportPageResult { ticket, pinned_view_id: held, reply }
+        let ExportPageReadJob { ticket, view_id, shard, start_key, bytes_max, ttl_clock_millis, view } = self;
+        let reply = catch_panic(|| {
+            read_export_page(&ShardView::new(&view, shard), &start_key, bytes_max, view_id, ttl_clock_millis)
+        });
+        ExportPageResult { ticket, pinned_view_id: view_id, reply }
     }
 }

@@ -84,11 +84,11 @@ impl PendingWatchPolls {
 
     /// Responds to a long-poll watch request immediately, or keeps it until its keys change or its wait time expires.
     pub fn poll(&mut self, ticket: Ticket, poll: WatchPoll, sources: &WatchHistorySources, cx: &mut Context) {
-        let WatchPoll { spans, wait_timeout: wait, response_bytes_max: bytes_max, allows_followers } = poll;
+        let WatchPoll { spans, wait_timeout, response_bytes_max: bytes_max, allows_followers } = poll;
         let mut reply = |polled| cx.pending_output.send_before_commit.push(Send::WatchPollResponse { ticket, polled });
         let mut parts = Vec::new();
         let mut unknown = Vec::new();
-        for (span, requested) in (0..).zip(spans) {
+        for (span_index, requested) in (0..).zip(spans) {
             let mut known = Vec::new();
             for shard in cx.key_space.shards_in(&requested.range) {
                 let source = sources.machine_and_history(shard, allows_followers);
@@ -98,7 +98,7 @@ impl PendingWatchPolls {
                 known.push(range.clone());
                 let Some((machine, history)) = source else {
                     unknown.push(SpanUpdate {
-                        span_index: span,
+                        span_index,
                         range,
                         outcome: PollOutcome::NotServedHere(sources.replicas.route(shard, cx.store_id).map(Box::new)),
                     });
@@ -107,7 +107,7 @@ impl PendingWatchPolls {
                 if machine.is_frozen() && requested.revision >= machine.revision() {
                     // The shard is frozen for a merge, so further changes happen in its left neighbour. Omit the route,
                     // which would send the watcher's next request to this frozen shard again.
-                    unknown.push(SpanUpdate { span_index: span, range, outcome: PollOutcome::NotServedHere(None) });
+                    unknown.push(SpanUpdate { span_index, range, outcome: PollOutcome::NotServedHere(None) });
                     continue;
                 }
                 let epoch_version = machine.shard().epoch.version;
@@ -118,16 +118,16 @@ impl PendingWatchPolls {
                         true => parts.push(WatchedShardRange {
                             shard,
                             epoch_version,
-                            span_index: span,
+                            span_index,
                             range,
                             start_revision,
                             unchanged_until_revision: start_revision,
                         }),
-                        false => unknown.push(SpanUpdate { span_index: span, range, outcome: PollOutcome::Compacted }),
+                        false => unknown.push(SpanUpdate { span_index, range, outcome: PollOutcome::Compacted }),
                     }
                 }
             }
-            let elsewhere = |range| SpanUpdate { span_index: span, range, outcome: PollOutcome::NotServedHere(None) };
+            let elsewhere = |range| SpanUpdate { span_index, range, outcome: PollOutcome::NotServedHere(None) };
             unknown.extend(requested.range.subtract(known).into_iter().map(elsewhere));
             if parts.len() + unknown.len()
                 > SUBRANGES_PER_POLL_MAX.max(sources.replicas.persisted_replica_count() + WatchPoll::SPANS_MAX)
@@ -136,10 +136,10 @@ impl PendingWatchPolls {
             }
         }
         parts.sort_by_key(|part| part.shard);
-        let deadline = cx.now + wait.min(LONG_POLL_WAIT_MAX);
+        let deadline = cx.now + wait_timeout.min(LONG_POLL_WAIT_MAX);
         let bytes_max = SCAN_BYTES_MAX.get().min(bytes_max as usize);
         let mut poll = PendingPoll { watched_ranges_by_shard: parts, deadline, bytes_max, allows_followers };
-        if wait.is_zero()
+        if wait_timeout.is_zero()
             || !unknown.is_empty()
             || !poll
                 .watched_ranges_by_shard
@@ -213,14 +213,13 @@ impl PendingWatchPolls {
 /// A store's replicas, borrowed in order to serve watch requests from the recent key changes that each replica keeps.
 pub struct WatchHistorySources<'a> {
     replicas: &'a Replicas,
-
     /// An arbitrary, changing number that selects which shard of a watch request is served first, so that none starves.
     round_robin_offset: u64,
 }
 
 impl<'a> WatchHistorySources<'a> {
-    pub fn new(replicas: &'a Replicas, rotation: u64) -> Self {
-        WatchHistorySources { replicas, round_robin_offset: rotation }
+    pub fn new(replicas: &'a Replicas, round_robin_offset: u64) -> Self {
+        WatchHistorySources { replicas, round_robin_offset }
     }
 
     /// Returns the state machine and change history of `shard`, if this replica may serve watch requests.

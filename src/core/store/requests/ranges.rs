@@ -43,8 +43,8 @@ impl Store {
         machine.is_some_and(|machine| machine.shard().range.start == key && !machine.is_start_boundary_pinned())
     }
 
-    /// Proposes a command that affects a whole key range: `DeleteRange`, `Absorb` (a merge), `RaiseGeneration` or
-    /// `PinBoundary`.
+    /// Proposes a command that affects a whole key range: `DeleteRange`, `Absorb` (a merge),
+    /// `RaiseKeyVersionGeneration` or `PinStartBoundary`.
     pub(super) fn propose_range_command(
         &mut self,
         request: PendingDataRequest,

@@ -1,4 +1,4 @@
-//! Serves read requests and backup exports, by reading a shard's rows from a snapshot (view) of the storage engine.
+//! Serves read requests and backup exports, by reading a shard's rows from a view of the storage engine.
 
 use bytes::Bytes;
 
@@ -52,17 +52,17 @@ pub(super) fn page_limits(rows_max: u32, bytes_max: u32) -> (usize, usize) {
 
 /// Executes the read operation `op` against a read view of the shard, provided that the shard owns the requested keys
 /// in that view.
-pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<DataReply, ReadBlocker>, EngineError> {
-    let ReadContext { export_view_id: export_view, ttl_timestamps: times, waited_for_txn: waited_for, .. } = *reader;
-    let since = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for_txn: waited_for };
+pub fn read(shard: &ShardView, op: &Op, context: &ReadContext) -> Result<Result<DataReply, ReadBlocker>, EngineError> {
+    let ReadContext { export_view_id, ttl_timestamps: times, waited_for_txn, .. } = *context;
+    let bounds = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for_txn };
     Ok(match op {
-        Op::Read(read) => return read_key(shard, read, reader),
+        Op::Read(read) => return read_key(shard, read, context),
         Op::Scan { range, rows_max, bytes_max, detail, order, is_verifiable } => shard::scan(
             shard,
             range,
             *order,
             page_limits(*rows_max, *bytes_max),
-            since,
+            bounds,
             (*detail, times.ttl_clock_millis.unwrap_or(0)),
             *is_verifiable,
         )?
@@ -75,7 +75,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
                 shard,
                 from,
                 *bytes_max,
-                export_view,
+                export_view_id,
                 wants_ttls.then_some(times.ttl_clock_millis.unwrap_or(0)),
             )?;
             page.map_err(|NotOwned| ReadBlocker::KeyNotInShard)
@@ -84,7 +84,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
             let (TxnOp::Read(keys) | TxnOp::ReadWithUnixTime(keys)) = &**op else {
                 unreachable!("only reads wait for a read index")
             };
-            let Some(newest) = reader.replica.machine() else {
+            let Some(newest) = context.replica.machine() else {
                 return Ok(Err(ReadBlocker::KeyNotInShard));
             };
             let time = times.ttl_clock_millis.unwrap_or(0).max(shard.shard_time_millis()?);
@@ -98,7 +98,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
             }
         }
         Op::Range(op) if let RangeOp::CheckUnchanged(span) = &**op => {
-            let checked = shard::is_span_unchanged(shard, span, || has_no_changes(span, reader.replica))?;
+            let checked = shard::is_span_unchanged(shard, span, || has_no_changes(span, context.replica))?;
             checked.map(|is_unchanged| RangeReply::ChangeCheckResult { is_unchanged }.into())
         }
         Op::Range(op) => {
@@ -110,7 +110,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
                 shard,
                 range,
                 limits,
-                since,
+                bounds,
                 times.ttl_clock_millis.unwrap_or(0).max(shard.shard_time_millis()?),
             )?
             .map(Into::into)
@@ -120,7 +120,7 @@ pub fn read(shard: &ShardView, op: &Op, reader: &ReadContext) -> Result<Result<D
 }
 
 /// Returns whether the replica's change history proves that the keys of `span` are unchanged since the span's revision.
-/// The history reflects the replica's latest state, which may be newer than the snapshot being read. Returns false if a
+/// The history reflects the replica's latest state, which may be newer than the view being read. Returns false if a
 /// split has moved some of the keys to another shard, because their history has moved with them.
 fn has_no_changes(span: &RevisionSpan, replica: &Replica) -> bool {
     let has_keys = replica.machine().is_some_and(|newest| newest.shard().range.covers(&span.range));
@@ -131,15 +131,15 @@ fn has_no_changes(span: &RevisionSpan, replica: &Replica) -> bool {
 fn read_key(
     shard: &ShardView,
     read: &Read,
-    reader: &ReadContext,
+    context: &ReadContext,
 ) -> Result<Result<DataReply, ReadBlocker>, EngineError> {
     let Ok(row) = shard.row(&read.key)? else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
-    let times = reader.ttl_timestamps;
-    let since = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for_txn: reader.waited_for_txn };
-    planted!(FollowerReadsPastLock if reader.replica.group().is_some_and(|group| !group.is_leader()), let since = {
-        LinearizableReadBounds { waited_for_txn: row.lock().map(|lock| TxnId { number: u64::MAX, ..lock.owner.id }), ..since }
+    let times = context.ttl_timestamps;
+    let bounds = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for_txn: context.waited_for_txn };
+    planted!(FollowerReadsPastLock if context.replica.group().is_some_and(|group| !group.is_leader()), let bounds = {
+        LinearizableReadBounds { waited_for_txn: row.lock().map(|lock| TxnId { number: u64::MAX, ..lock.owner.id }), ..bounds }
     });
-    let found = match row.linearizable_value(since) {
+    let found = match row.linearizable_value(bounds) {
         LinearizableKeyState::NotLocked(found) | LinearizableKeyState::ValueBeforeLock(found) => found,
         LinearizableKeyState::Locked(owner) => {
             return Ok(Err(ReadBlocker::Locked(Box::new(BlockingLock(read.key.clone(), owner)))));
@@ -164,26 +164,27 @@ fn read_key(
     Ok(Ok(DataReply::Done(OpResult::Found(found, read.requested_fields))))
 }
 
-/// Reads one page of an export from `shard`. If more rows follow, the page includes `held`, the id of the pinned engine
-/// view from which the client continues. `time` is the time on the shard's TTL clock in that view. If it is given, the
-/// page includes the remaining TTLs.
+/// Reads one page of an export from `shard`. If more rows follow, the page includes `view_id`, the id of the pinned
+/// engine view from which the client continues. `ttl_clock_millis` is the time on the shard's TTL clock in that view.
+/// If it is given, the page includes the remaining TTLs.
 pub fn read_export_page(
     shard: &ShardView,
     from: &Bytes,
     bytes_max: u32,
-    held: PinnedViewId,
-    time: Option<u64>,
+    view_id: PinnedViewId,
+    ttl_clock_millis: Option<u64>,
 ) -> Result<Result<DataReply, NotOwned>, EngineError> {
     let mut ttls = Vec::new();
-    let on_expiry = |row, expiry: u64| ttls.extend(time.map(|time| (row, expiry.saturating_sub(time).max(1))));
+    let on_expiry =
+        |row, expiry: u64| ttls.extend(ttl_clock_millis.map(|time| (row, expiry.saturating_sub(time).max(1))));
     let page = shard::export(shard, from, SCAN_BYTES_MAX.get().min(bytes_max as usize), on_expiry)?;
-    Ok(page.map(|Page { rows, next_page_start: next, shard_end_key: end }| {
-        let next = next.filter(|next| *next != end).map(|next| (next, held));
+    Ok(page.map(|Page { rows, next_page_start: next, shard_end_key }| {
+        let next = next.filter(|next| *next != shard_end_key).map(|next| (next, view_id));
         DataReply::Done(OpResult::Exported(ExportedPage {
             rows,
-            shard_end_key: end,
+            shard_end_key,
             next_page_cursor: next,
-            ttl_millis_by_row_index: time.map(|_| ttls),
+            ttl_millis_by_row_index: ttl_clock_millis.map(|_| ttls),
             ttl_base_unix_millis: None,
         }))
     }))

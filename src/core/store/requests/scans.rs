@@ -1,12 +1,13 @@
 //! Hands long scans to the node, which reads them outside the store's ready cycles. The read index is already confirmed
 //! and views are immutable, so any thread reads the same page.
 //!
-//! Invariant: a detached scan returns only a page that needs nothing but the view. A scan that finds a lock, an expired
-//! key or corruption goes back to the store as a new request, and is then read in a ready cycle (simulator check `Linearizable`).
+//! Invariant: an offloaded scan returns only a page that needs nothing but the view. A scan that finds a lock, an
+//! expired key or corruption goes back to the store as a new request, and is then read in a ready cycle (simulator
+//! check `Linearizable`).
 
 use super::{
     read::{SCAN_BYTES_MAX, TtlReadTimestamps, page_limits},
-    waiting::{LockWaitState, PendingDataRequest},
+    waiting::{PendingDataRequest, RequestWaitState},
 };
 use crate::{
     engine::{BlockingMode, EngineError},
@@ -18,7 +19,7 @@ use crate::{
     wire::{DataRequest, Op, OpResult},
 };
 
-/// The minimum row limit at which a scan is *detached*: handed to the node, to be read outside the store's loop.
+/// The minimum row limit at which a scan is *offloaded*: handed to the node, to be read outside the store's loop.
 /// Reading a smaller page costs less than handing it to another task.
 const OFFLOADED_SCAN_ROWS_MIN: Threshold<u32> = threshold!("detached-scan-rows", 16);
 /// The maximum number of memtable layers at which scans are still handed to the node to run outside the store's loop.
@@ -32,17 +33,17 @@ impl OffloadedScan {
         SCAN_BYTES_MAX.get() as u64
     }
 
-    /// Reads one page of rows for this scan request, from the read snapshot of the engine that the scan holds.
+    /// Reads one page of rows from the scan's view.
     pub fn read(&self, blocking_mode: BlockingMode) -> ScanResult {
         let Op::Scan { range, rows_max, bytes_max, detail, order, is_verifiable } = &self.request.op else {
             unreachable!("only scans are detached")
         };
         let limits = page_limits(*rows_max, *bytes_max);
         let rows = ShardView::new(&self.view, self.request.shard);
-        let since = LinearizableReadBounds { expiry_cutoff: self.expiry_cutoff_millis, waited_for_txn: None };
+        let bounds = LinearizableReadBounds { expiry_cutoff: self.expiry_cutoff_millis, waited_for_txn: None };
         match catch_panic(|| {
             blocking_mode.run_in_this_mode(|| {
-                shard::scan(&rows, range, *order, limits, since, (*detail, self.shard_time_millis), *is_verifiable)
+                shard::scan(&rows, range, *order, limits, bounds, (*detail, self.shard_time_millis), *is_verifiable)
             })
         }) {
             Ok(Ok(Ok(page))) => ScanResult::Page(page),
@@ -82,7 +83,7 @@ impl Store {
     ) -> Result<Option<Send>, EngineError> {
         let is_long = |op: &Op| matches!(op, Op::Scan { rows_max, .. } if *rows_max >= OFFLOADED_SCAN_ROWS_MIN.get());
         let request = self.cx.pending_requests.get(token).filter(|request| {
-            is_long(&request.op) && matches!(request.wait_state, LockWaitState::New | LockWaitState::LocalRead)
+            is_long(&request.op) && matches!(request.wait_state, RequestWaitState::New | RequestWaitState::LocalRead)
         });
         let Some(shard) =
             request.map(|request| request.shard).filter(|_| self.jobs.background_reads.uses_reader_threads())
@@ -126,7 +127,7 @@ impl Store {
             op,
             accepted_at: self.cx.now,
             deadline: self.cx.now + timeout,
-            wait_state: LockWaitState::RetryingOffloadedScan,
+            wait_state: RequestWaitState::RetryingOffloadedScan,
         };
         self.begin_or_refuse(request, epoch.version);
     }

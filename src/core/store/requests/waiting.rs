@@ -20,13 +20,13 @@ pub struct PendingDataRequest {
     pub accepted_at: Instant,
     /// The deadline at which the sender times out.
     pub deadline: Instant,
-    pub wait_state: LockWaitState,
+    pub wait_state: RequestWaitState,
 }
 
 /// What a pending request has already waited for, such as a transaction's lock. This affects how the store processes
 /// the request.
 #[derive(Clone, PartialEq, Eq)]
-pub enum LockWaitState {
+pub enum RequestWaitState {
     /// A new request that has not waited.
     New,
     /// A write that has just left the wait queue of this key.
@@ -90,12 +90,12 @@ impl PendingDataRequests {
 
     /// Returns the tokens of the requests that wait for the raft group of `shard`.
     pub fn tokens_of(&self, shard: ShardId) -> Vec<u64> {
-        self.by_token.iter().filter(|(_, waiting)| waiting.shard == shard).map(|(token, _)| *token).collect()
+        self.by_token.iter().filter(|(_, request)| request.shard == shard).map(|(token, _)| *token).collect()
     }
 
     /// Returns the operations of the requests that wait for the raft group of `shard`.
     pub fn ops_of(&self, shard: ShardId) -> impl Iterator<Item = &Op> {
-        self.by_token.values().filter(move |waiting| waiting.shard == shard).map(|waiting| &waiting.op)
+        self.by_token.values().filter(move |request| request.shard == shard).map(|request| &request.op)
     }
 
     /// Returns the requests that wait for a result from a raft group, but not those that wait for a lock, a consistent
@@ -139,9 +139,9 @@ impl PendingDataRequests {
         self.leader_clock_millis_by_read.get(&token).copied()
     }
 
-    pub fn set_leader_clock_millis(&mut self, token: u64, time: u64) {
+    pub fn set_leader_clock_millis(&mut self, token: u64, millis: u64) {
         if self.by_token.contains_key(&token) {
-            self.leader_clock_millis_by_read.insert(token, time);
+            self.leader_clock_millis_by_read.insert(token, millis);
         }
     }
 
@@ -154,27 +154,27 @@ impl PendingDataRequests {
         self.prefetch_counts_by_token.get(&token).copied().unwrap_or(0)
     }
 
-    pub fn insert(&mut self, token: u64, waiting: PendingDataRequest) {
-        self.bytes += write_bytes(&waiting.op);
-        *self.count_by_shard.entry(waiting.shard).or_default() += 1;
-        let before = self.by_token.insert(token, waiting);
+    pub fn insert(&mut self, token: u64, request: PendingDataRequest) {
+        self.bytes += write_bytes(&request.op);
+        *self.count_by_shard.entry(request.shard).or_default() += 1;
+        let before = self.by_token.insert(token, request);
         assert!(before.is_none(), "duplicate request token");
     }
 
     pub fn remove(&mut self, token: u64) -> Option<PendingDataRequest> {
-        let waiting = self.by_token.remove(&token)?;
+        let request = self.by_token.remove(&token)?;
         if !self.leader_clock_millis_by_read.is_empty() {
             self.leader_clock_millis_by_read.remove(&token);
         }
         if !self.prefetch_counts_by_token.is_empty() {
             self.prefetch_counts_by_token.remove(&token);
         }
-        self.bytes -= write_bytes(&waiting.op);
-        let count = self.count_by_shard.get_mut(&waiting.shard).expect("shard has a request count");
+        self.bytes -= write_bytes(&request.op);
+        let count = self.count_by_shard.get_mut(&request.shard).expect("shard has a request count");
         *count -= 1;
         if *count == 0 {
-            self.count_by_shard.remove(&waiting.shard);
+            self.count_by_shard.remove(&request.shard);
         }
-        Some(waiting)
+        Some(request)
     }
 }

@@ -36,13 +36,14 @@ pub struct Chunk {
 
 impl ChunkJob {
     pub fn read(self) -> ChunkReadResult {
-        let ChunkJob { snapshot_id: id, chunk_number: number, snapshot_message: header, range, bytes_max, view } = self;
+        let ChunkJob { snapshot_id, chunk_number, snapshot_message, range, bytes_max, view } = self;
         let chunk = catch_replica_fault(|| {
             let (rows, next_key) = read(&view, &range, bytes_max)?;
-            let message = Box::new(SnapshotChunk::new(id, number, next_key.is_none(), header, &rows));
+            let message =
+                Box::new(SnapshotChunk::new(snapshot_id, chunk_number, next_key.is_none(), snapshot_message, &rows));
             Ok(Chunk { message, bytes_max, next_key })
         });
-        ChunkReadResult { snapshot_id: id, chunk }
+        ChunkReadResult { snapshot_id, chunk }
     }
 }
 

@@ -129,7 +129,7 @@ impl Store {
     /// Resumes the raft snapshot installations that are recorded on disk, except for replicas that could not be opened.
     /// Returns the ids under which those snapshots have rows in the staging table, which must be kept.
     pub(in crate::store) fn resume_installations(&mut self, view: &View) -> Result<BTreeSet<u64>, EngineError> {
-        let mut stages = BTreeSet::new();
+        let mut staging_ids = BTreeSet::new();
         for row in view.scan(Table::Install, &[], &[])? {
             let (key, row) = row?;
             let shard = shard_of(&key)?;
@@ -140,7 +140,7 @@ impl Store {
                 self.quarantine(shard, "the installation record cannot be decoded".into());
                 continue;
             };
-            stages.insert(installing.snapshot_staging_id);
+            staging_ids.insert(installing.snapshot_staging_id);
             installing.header.range.iter().for_each(|range| self.cx.key_space.reserve(shard, range.clone()));
             if self.replicas.group(shard).is_some() {
                 let ranges = ranges_to_clear(&installing.header, &self.replicas, &self.cx.key_space.garbage);
@@ -151,7 +151,7 @@ impl Store {
                 quarantined.snapshot_staging_id = Some(installing.snapshot_staging_id);
             }
         }
-        Ok(stages)
+        Ok(staging_ids)
     }
 
     /// Validates a fully staged snapshot, and starts installing it if raft still needs it. Returns whether the
@@ -182,14 +182,8 @@ impl Store {
         if replica_missed_split(&incoming.snapshot_message, &self.replicas) {
             self.keep_split_off_rows(shard, &range, batch);
         }
-        let IncomingSnapshot {
-            snapshot_message: header,
-            snapshot_id: id,
-            staging_id: stage_id,
-            bypasses_staging: is_in_place,
-            ..
-        } = incoming;
-        let to_clear = if is_in_place {
+        let IncomingSnapshot { snapshot_message: header, snapshot_id: id, staging_id, bypasses_staging, .. } = incoming;
+        let to_clear = if bypasses_staging {
             // The snapshot's rows were written directly to the data table, so there are no staged rows to move and no
             // old rows to clear. Remove the record that marks the snapshot as unfinished, which would have its rows
             // deleted after a crash. From now on the snapshot's installation record, written in this same batch,
@@ -202,8 +196,8 @@ impl Store {
         let installing = SnapshotInstallRecord {
             header,
             id,
-            snapshot_staging_id: stage_id,
-            has_deleted_old_rows: is_in_place,
+            snapshot_staging_id: staging_id,
+            has_deleted_old_rows: bypasses_staging,
             ranges_to_clear: to_clear,
             next_key: None,
         };
@@ -282,9 +276,9 @@ impl Store {
         installed: Vec<SnapshotInstallRecord>,
         batch: &mut Batch,
     ) {
-        for SnapshotInstallRecord { header, id, snapshot_staging_id: stage_id, .. } in installed {
+        for SnapshotInstallRecord { header, id, snapshot_staging_id, .. } in installed {
             if let Some(quarantined) = self.replicas.quarantined_mut(header.shard) {
-                quarantined.snapshot_staging_id = Some(stage_id);
+                quarantined.snapshot_staging_id = Some(snapshot_staging_id);
                 continue;
             }
             log::info!(shard = %header.shard, from = %header.from.store, "a snapshot is installed");

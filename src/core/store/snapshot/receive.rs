@@ -36,8 +36,8 @@ use crate::{
 
 /// The maximum number of snapshots received concurrently. Further ones are rejected, and their senders retry later.
 const INCOMING_SNAPSHOTS_MAX: Threshold<usize> = threshold!("snapshots-received", 64);
-/// The maximum number of chunks by which a snapshot chunk may be ahead of the next expected one and still be buffered.
-/// A chunk that is further ahead is dropped, and the sender resends it.
+/// A snapshot chunk is buffered only if it is fewer than this many chunks ahead of the next expected one. Any other
+/// chunk is dropped, and the sender resends it.
 const BUFFERED_CHUNKS_MAX: Threshold<u32> = threshold!("chunks-ahead", 64);
 /// An incoming snapshot is aborted after this many election timeouts without progress. The sender times out sooner.
 const IDLE_ELECTION_TIMEOUTS_MAX: u64 = 8;
@@ -93,10 +93,10 @@ fn raft_message_term(header: &RaftMessage) -> u64 {
     Message::parse_from_bytes(&header.message).map_or(0, |message| message.term)
 }
 
-pub fn build_snapshot_ack(header: &RaftMessage, id: SnapshotId, state: SnapshotState) -> Send {
+pub fn build_snapshot_ack(header: &RaftMessage, id: SnapshotId, receiver_state: SnapshotState) -> Send {
     Send::ChunkAck {
         to: header.from.store,
-        ack: SnapshotAck { shard: header.shard, replica: header.to, id, receiver_state: state },
+        ack: SnapshotAck { shard: header.shard, replica: header.to, id, receiver_state },
     }
 }
 
@@ -176,10 +176,10 @@ impl IncomingSnapshots {
         !self.staging_cleanup_cursors.is_empty()
     }
 
-    /// Schedules the deletion of the rows that an incoming raft snapshot has written to the staging table under the id
-    /// `stage`.
-    pub fn discard_staged_rows(&mut self, stage: u64) {
-        self.staging_cleanup_cursors.insert(stage, staged_row_key(stage, &[]));
+    /// Schedules the deletion of the rows that an incoming raft snapshot has written to the staging table under
+    /// `staging_id`.
+    pub fn discard_staged_rows(&mut self, staging_id: u64) {
+        self.staging_cleanup_cursors.insert(staging_id, staged_row_key(staging_id, &[]));
     }
 
     /// Accepts a chunk of a snapshot that its replica needs. The first chunk of a newer snapshot replaces the one in
@@ -187,7 +187,7 @@ impl IncomingSnapshots {
     pub fn accept_chunk(
         &mut self,
         chunk: SnapshotChunk,
-        keys: &mut KeySpace,
+        key_space: &mut KeySpace,
         out: &mut StoreReady,
     ) -> Result<(), SnapshotRejected> {
         match self.by_shard.get_mut(&chunk.raft_message.shard) {
@@ -203,7 +203,7 @@ impl IncomingSnapshots {
                 current.buffer_chunk(chunk);
             }
             Some(current) if !current.is_older_than(&chunk) => {}
-            _ if chunk.number == 0 => return self.begin_receiving(chunk, keys, out),
+            _ if chunk.number == 0 => return self.begin_receiving(chunk, key_space, out),
             _ => respond(&chunk, SnapshotState::Refused, out),
         }
         Ok(())
@@ -212,7 +212,7 @@ impl IncomingSnapshots {
     fn begin_receiving(
         &mut self,
         chunk: SnapshotChunk,
-        keys: &mut KeySpace,
+        key_space: &mut KeySpace,
         out: &mut StoreReady,
     ) -> Result<(), SnapshotRejected> {
         probe!(
@@ -221,14 +221,14 @@ impl IncomingSnapshots {
             "a later snapshot replaces one that is arriving"
         );
         let shard = chunk.raft_message.shard;
-        self.abort(shard, keys);
+        self.abort(shard, key_space);
         let Some(range) = chunk.raft_message.range.clone() else { return Ok(()) };
-        if !keys.is_range_free(shard, &range) || self.by_shard.len() >= INCOMING_SNAPSHOTS_MAX.get() {
+        if !key_space.is_range_free(shard, &range) || self.by_shard.len() >= INCOMING_SNAPSHOTS_MAX.get() {
             probe!(Snapshots, "a snapshot is refused since another replica still has its keys");
             respond(&chunk, SnapshotState::Refused, out);
             return Err(SnapshotRejected);
         }
-        keys.reserve(shard, range);
+        key_space.reserve(shard, range);
         self.last_staging_id += 1;
         let incoming = IncomingSnapshot {
             snapshot_message: chunk.raft_message.clone(),
@@ -251,40 +251,40 @@ impl IncomingSnapshots {
     }
 
     /// Aborts the incoming snapshot of `shard`, if there is one.
-    pub fn abort(&mut self, shard: ShardId, keys: &mut KeySpace) {
+    pub fn abort(&mut self, shard: ShardId, key_space: &mut KeySpace) {
         if let Some(incoming) = self.by_shard.remove(&shard) {
-            self.clean_up_aborted(&incoming, keys);
+            self.clean_up_aborted(&incoming, key_space);
         }
     }
 
     /// Releases the key range that an aborted raft snapshot had reserved on this store, and schedules the rows that it
     /// has written for deletion. The snapshot must already be removed from `by_shard`.
-    pub fn clean_up_aborted(&mut self, incoming: &IncomingSnapshot, keys: &mut KeySpace) {
+    pub fn clean_up_aborted(&mut self, incoming: &IncomingSnapshot, key_space: &mut KeySpace) {
         let shard = incoming.snapshot_message.shard;
         match incoming.snapshot_message.range.clone().filter(|_| incoming.bypasses_staging) {
             Some(range) => {
                 probe!(Snapshots, "a snapshot is given up after it has written rows in place");
-                keys.garbage.add_aborted_snapshot(shard, range);
+                key_space.garbage.add_aborted_snapshot(shard, range);
             }
             None => self.discard_staged_rows(incoming.staging_id),
         }
         planted!(KeepRangeOfAbortedSnapshot, return);
-        keys.release_reserved_range(shard);
+        key_space.release_reserved_range(shard);
     }
 
-    /// Aborts the snapshots whose senders have timed out.
-    pub fn tick(&mut self, config: &StoreConfig, keys: &mut KeySpace) {
+    /// Aborts the snapshots for which no chunk has arrived for too long.
+    pub fn tick(&mut self, config: &StoreConfig, key_space: &mut KeySpace) {
         let timeout = IDLE_ELECTION_TIMEOUTS_MAX * config.group.election_ticks as u64;
         let mut silent = Vec::new();
         for (shard, incoming) in &mut self.by_shard {
             incoming.idle_ticks += 1;
             let transfer_ticks = config.group.election_ticks as u64
-                * (incoming.largest_chunk_bytes / super::send::SLOWEST_LINK_BYTES_PER_ELECTION_TIMEOUT);
+                * (incoming.largest_chunk_bytes / super::send::SLOWEST_LINK_BYTES_PER_TIMEOUT);
             if incoming.idle_ticks > timeout + transfer_ticks {
                 silent.push(*shard);
             }
         }
-        silent.into_iter().for_each(|shard| self.abort(shard, keys));
+        silent.into_iter().for_each(|shard| self.abort(shard, key_space));
     }
 
     /// Returns the shards whose next chunk has arrived, in round-robin order.
@@ -420,8 +420,8 @@ mod tests {
 
     #[test]
     fn buffers_out_of_order_chunks_up_to_limit() {
-        let buffered = BTreeMap::new();
-        let stats = ShardStats::default();
+        let buffered_chunks = BTreeMap::new();
+        let received_row_stats = ShardStats::default();
         let mut incoming = IncomingSnapshot {
             snapshot_message: header(),
             snapshot_id: ID,
@@ -429,8 +429,8 @@ mod tests {
             staging_id: 1,
             bypasses_staging: false,
             next_chunk: 10,
-            buffered_chunks: buffered,
-            received_row_stats: stats,
+            buffered_chunks,
+            received_row_stats,
             idle_ticks: 3,
             largest_chunk_bytes: 0,
         };

@@ -39,7 +39,7 @@ const CORRUPT_CHUNK_RETRY_TICKS: u64 = 3;
 /// Chunks are sized so that this many fit into the flow control window of the receiving store.
 const CHUNKS_PER_WINDOW: u64 = 4;
 /// The bytes that even the slowest link is assumed to carry within one election timeout.
-pub(super) const SLOWEST_LINK_BYTES_PER_ELECTION_TIMEOUT: u64 = 128 << 10;
+pub(super) const SLOWEST_LINK_BYTES_PER_TIMEOUT: u64 = 128 << 10;
 
 /// The state of one outgoing snapshot.
 struct OutgoingSnapshot {
@@ -86,18 +86,18 @@ impl OutgoingSnapshot {
         self.unacked_chunk_sizes.range(self.acked_chunks..self.next_chunk_number).map(|(_, (_, bytes))| bytes).sum()
     }
 
-    /// Returns the size limit for the next chunk, at most `maximum` bytes. A resent chunk reuses its original limit.
-    fn chunk_bytes(&self, maximum: u64) -> u64 {
+    /// Returns the size limit for the next chunk, at most `bytes_max` bytes. A resent chunk reuses its original limit.
+    fn chunk_bytes(&self, bytes_max: u64) -> u64 {
         self.unacked_chunk_sizes
             .get(&self.next_chunk_number)
-            .map_or(maximum.min(self.send_window_bytes.div_ceil(CHUNKS_PER_WINDOW)), |(limit, _)| *limit)
+            .map_or(bytes_max.min(self.send_window_bytes.div_ceil(CHUNKS_PER_WINDOW)), |(limit, _)| *limit)
     }
 
     /// Returns whether this snapshot may send another chunk. Only one chunk may be in flight until the first is
     /// acknowledged, and while the receiver is unresponsive, because a receiver rejects a snapshot whose first chunk it
     /// lacks.
-    fn may_send_chunk(&self, maximum: u32) -> bool {
-        let window = if self.is_stalled || self.acked_chunks == 0 { 1 } else { maximum.div_ceil(2) };
+    fn may_send_chunk(&self, chunks_max: u32) -> bool {
+        let window = if self.is_stalled || self.acked_chunks == 0 { 1 } else { chunks_max.div_ceil(2) };
         self.has_next() && self.chunks_in_flight() < window
     }
 
@@ -129,9 +129,9 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// Returns whether all chunks before `number` have been sent at least once.
-    fn has_sent(&self, number: u32) -> bool {
-        self.chunk_start_keys.contains_key(&number) || self.chunk_count == Some(number)
+    /// Returns whether all chunks before `chunk_number` have been sent at least once.
+    fn has_sent(&self, chunk_number: u32) -> bool {
+        self.chunk_start_keys.contains_key(&chunk_number) || self.chunk_count == Some(chunk_number)
     }
 
     /// Records that the receiver has all chunks before `number`, and returns the newly acknowledged bytes. The position
@@ -224,8 +224,8 @@ impl OutgoingSnapshots {
         self.jobs.keys().copied().collect()
     }
 
-    fn free_chunk_slots(&self, maximum: u32) -> u32 {
-        maximum.saturating_sub(self.jobs.values().map(OutgoingSnapshot::chunks_in_flight).sum())
+    fn free_chunk_slots(&self, chunks_max: u32) -> u32 {
+        chunks_max.saturating_sub(self.jobs.values().map(OutgoingSnapshot::chunks_in_flight).sum())
     }
 
     fn bytes_in_flight_to(&self, store: StoreId) -> u64 {
@@ -236,8 +236,8 @@ impl OutgoingSnapshots {
             .sum()
     }
 
-    fn may_send_chunk(&self, job: &OutgoingSnapshot, maximum: u32) -> bool {
-        job.may_send_chunk(maximum) && self.bytes_in_flight_to(job.snapshot_message.to.store) < job.send_window_bytes
+    fn may_send_chunk(&self, job: &OutgoingSnapshot, chunks_max: u32) -> bool {
+        job.may_send_chunk(chunks_max) && self.bytes_in_flight_to(job.snapshot_message.to.store) < job.send_window_bytes
     }
 
     /// Starts sending the snapshot that a leader requested, as of `view`, replacing any earlier snapshot for the same
@@ -255,10 +255,10 @@ impl OutgoingSnapshots {
             return Err(to);
         }
         self.last_snapshot_number += 1;
-        let id = SnapshotId { incarnation: cx.incarnation, number: self.last_snapshot_number };
+        let snapshot_id = SnapshotId { incarnation: cx.incarnation, number: self.last_snapshot_number };
         log::info!(shard = %header.shard, to = %header.to.store, "a snapshot is sent");
         let job = OutgoingSnapshot {
-            snapshot_id: id,
+            snapshot_id,
             snapshot_message: header,
             view: PinnedView::new(view),
             end_key: range.end,
@@ -373,8 +373,7 @@ impl OutgoingSnapshots {
             // Estimate how many ticks the queued snapshot bytes need to reach the receiver. Assume that the network
             // link carries one send window of bytes per election timeout. Double the result, because raft appends may
             // be queued on the same link.
-            let transfer_ticks =
-                2 * timeout * queued / job.send_window_bytes.max(SLOWEST_LINK_BYTES_PER_ELECTION_TIMEOUT);
+            let transfer_ticks = 2 * timeout * queued / job.send_window_bytes.max(SLOWEST_LINK_BYTES_PER_TIMEOUT);
             if job.view.idle_ticks() >= timeout + transfer_ticks {
                 job.resend();
             } else if job.view.idle_ticks() < transfer_ticks && job.chunks_in_flight() > 0 && !job.is_stalled {

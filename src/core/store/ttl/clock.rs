@@ -9,7 +9,8 @@
 //!
 //! Invariant: no clock counts more time than has passed since the proposal of any entry that its replica has applied. A
 //! leader's clock may lag behind a follower's, so each timestamped entry resets the follower's clock, even backwards.
-//! For the same reason, a leader proposes no timestamp until it has applied all entries of earlier leaders (simulator check `Keys`).
+//! For the same reason, a leader proposes no timestamp until it has applied all entries of earlier leaders (simulator
+//! check `Keys`).
 
 use std::time::Duration;
 
@@ -40,10 +41,10 @@ impl Replica {
     /// Creates the TTL clock for a newly opened replica. A replica that a split created keeps the clock that it
     /// inherited.
     pub fn init_ttl_clock(&mut self, now: Instant) {
-        if let Some(time) = self.last_applied_timestamp() {
+        if let Some(shard_time_millis) = self.last_applied_timestamp() {
             self.ttl.clock.get_or_insert(ShardTtlClock {
                 last_set_at: now,
-                shard_time_millis: time,
+                shard_time_millis,
                 may_have_missed_downtime: true,
             });
         }
@@ -57,7 +58,7 @@ impl Replica {
     }
 
     /// Returns the latest time on the shard's TTL clock that this replica has applied from the raft log, in
-    /// milliseconds. Returns `None` if no key has ever had a TTL.
+    /// milliseconds. Returns `None` if no applied entry had a timestamp.
     pub(super) fn last_applied_timestamp(&self) -> Option<u64> {
         self.machine().map(|machine| machine.shard_time_millis()).filter(|time| *time > 0)
     }
@@ -66,7 +67,7 @@ impl Replica {
 impl TtlScheduler {
     /// Resets the TTL clock of `replica` after it has applied a timestamped entry or a raft snapshot.
     pub fn set_clock(&self, replica: &mut Replica, entry: TimestampedEntry, now: Instant) {
-        let Some((group, time)) = replica.group().zip(replica.last_applied_timestamp()) else { return };
+        let Some((group, shard_time_millis)) = replica.group().zip(replica.last_applied_timestamp()) else { return };
         if group.is_leader() && group.leadership().1 == entry.term {
             return;
         }
@@ -76,12 +77,9 @@ impl TtlScheduler {
         let arrival = group.arrival_time(entry.index, entry.term).filter(|_| !entry.is_from_snapshot);
         let is_fresh =
             |at: Instant| self.last_stall.is_none_or(|stall| at >= stall.ended_at + POST_STALL_BACKLOG_WINDOW);
-        let has_gap = !arrival.is_some_and(is_fresh);
-        replica.ttl.clock = Some(ShardTtlClock {
-            last_set_at: arrival.unwrap_or(now),
-            shard_time_millis: time,
-            may_have_missed_downtime: has_gap,
-        });
+        let may_have_missed_downtime = !arrival.is_some_and(is_fresh);
+        replica.ttl.clock =
+            Some(ShardTtlClock { last_set_at: arrival.unwrap_or(now), shard_time_millis, may_have_missed_downtime });
     }
 
     /// Advances all shard clocks by a process stall of `length` that ended at `now`, and that the store's time does not

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{TTL_SCAN_BYTES_PER_CYCLE, expiry_proposal_bytes_max, expiry_queue::EXPIRE_COMMAND_KEY_OVERHEAD_BYTES};
+use super::{TTL_SCAN_BYTES_PER_CYCLE, expiry_proposal_bytes_max, expiry_queue::REMOVAL_KEY_OVERHEAD_BYTES};
 use crate::{
     engine::{EngineError, View},
     raft::{Group, RejectionReason},
@@ -167,7 +167,7 @@ impl Store {
         let mut bytes = 0;
         keys.retain(|(key, _)| {
             let fits = bytes < expiry_proposal_bytes_max(&self.cx.config);
-            bytes += key.len() + EXPIRE_COMMAND_KEY_OVERHEAD_BYTES;
+            bytes += key.len() + REMOVAL_KEY_OVERHEAD_BYTES;
             fits
         });
         keys.sort_by_key(|(_, expiry)| *expiry);

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use crate::invariant::invariant;
 
-/// The approximate overhead in bytes of each key in an `Expire` entry.
-pub(super) const EXPIRE_COMMAND_KEY_OVERHEAD_BYTES: usize = 16;
+/// The approximate overhead in bytes of each key in a `RemoveExpired` entry.
+pub(super) const REMOVAL_KEY_OVERHEAD_BYTES: usize = 16;
 /// The approximate memory in bytes of one key in the expiry queue. A longer key counts as several.
 pub(super) const BYTES_PER_QUEUED_KEY: usize = 256;
 
@@ -128,7 +128,7 @@ impl ExpiryQueue {
         while bytes < bytes_max && self.by_time.first().is_some_and(|(expiry, _)| *expiry < time) {
             let (expiry, key) = self.by_time.pop_first().expect("queue is not empty");
             self.remove_from_key_index(&key);
-            bytes += key.len() + EXPIRE_COMMAND_KEY_OVERHEAD_BYTES;
+            bytes += key.len() + REMOVAL_KEY_OVERHEAD_BYTES;
             expired.push((key, expiry));
         }
         expired

@@ -48,7 +48,7 @@ use crate::{
 
 /// The maximum bytes of rows that the TTL scan examines in one ready cycle.
 const TTL_SCAN_BYTES_PER_CYCLE: Threshold<u64> = threshold!("expiry-slice-bytes", 256 << 10);
-/// The limit on the total size in bytes of the keys in one `Expire` entry. The last key may exceed it.
+/// The limit on the total size in bytes of the keys in one `RemoveExpired` entry. The last key may exceed it.
 const EXPIRY_PROPOSAL_BYTES_MAX: Threshold<usize> = threshold!("expiry-entry-bytes", 16 << 10);
 /// The minimum capacity of each shard's expiry queue, in keys, regardless of the number of shards.
 const EXPIRY_QUEUE_CAPACITY_MIN: usize = 1024;
@@ -61,7 +61,8 @@ const CLOCK_PROPOSAL_INTERVAL_MILLIS: Threshold<u64> = threshold!("shard-time-mi
 /// does not crowd out client requests.
 const KEY_REMOVALS_IN_FLIGHT_MAX: Threshold<usize> = threshold!("expiring-keys", 128);
 
-/// Returns the maximum bytes of keys in one `Expire` entry under this configuration. An entry may exceed it by one key.
+/// Returns the maximum bytes of keys in one `RemoveExpired` entry under this configuration. An entry may exceed it by
+/// one key.
 fn expiry_proposal_bytes_max(config: &StoreConfig) -> usize {
     EXPIRY_PROPOSAL_BYTES_MAX.get().min(config.group.max_entry_bytes as usize / 2)
 }
@@ -156,9 +157,8 @@ impl TtlScheduler {
         }
     }
 
-    /// A new leader scans its shard's rows for TTLs and locks. Returns the first key that this scan has not reached
-    /// yet, or `None` if the scan is complete. The leader may be unaware of locks on the returned key and on later
-    /// keys.
+    /// Returns the first key that a leader's scan for TTLs and locks has not reached yet, or `None` if the scan is
+    /// complete. The leader may be unaware of locks on the returned key and on later keys.
     pub fn first_key_awaiting_ttl_scan(&self, replica: &Replica) -> Option<&[u8]> {
         let group = replica.group()?;
         let expiries = replica.ttl.expiry_state.as_ref().filter(|own| own.term == group.leadership().1);
@@ -206,8 +206,8 @@ impl TtlScheduler {
         let term = expiries.term;
         let epoch = machine.shard().epoch;
         read_trace::report_read_trace(|| {
-            let (_, applied) = replica.group().expect("leader has a raft group").last_applied_position();
-            let as_of = ShardHistoryPosition { shard, epoch, applied_index: applied };
+            let (_, applied_index) = replica.group().expect("leader has a raft group").last_applied_position();
+            let as_of = ShardHistoryPosition { shard, epoch, applied_index };
             ReadTrace::TtlScanStep { as_of, term, remaining, is_done: matches!(is_done, Ok(true)) }
         });
         self.shards_to_check.insert(shard);
@@ -264,7 +264,7 @@ impl TtlScheduler {
         let (expiries, machine) = self.leader_expiry_state(replica, cx)?;
         expiries.must_propose_clock_time |= has_new_follower?;
         let has_overdue_keys = expiries.has_overdue_keys();
-        let removal = expiries.next_removal(machine.shard_time_millis(), entry_bytes);
+        let keys_to_remove = expiries.next_removal(machine.shard_time_millis(), entry_bytes);
         // Rescan the shard's rows if keys that were evicted from the expiry queue may have expired. Wait until no
         // expired key is left in the queue, because the scan would only find those keys again.
         let has_expired = expiries.queue.earliest_expiry().is_some_and(|expiry| expiry < expiries.ttl_clock_millis);
@@ -273,10 +273,10 @@ impl TtlScheduler {
             let start = machine.shard().range.start.clone();
             self.scan_cursors.insert(shard, start);
         }
-        Some(ExpiredKeyRemovalPlan { keys_to_remove: removal, has_overdue_keys })
+        Some(ExpiredKeyRemovalPlan { keys_to_remove, has_overdue_keys })
     }
 
-    /// Handles the outcome of an `Expire` proposal, and requeues the keys that were not removed.
+    /// Handles the outcome of a `RemoveExpired` proposal, and requeues the keys that were not removed.
     pub fn on_removal_outcome(
         &mut self,
         replica: &mut Replica,
@@ -353,9 +353,9 @@ fn scan_rows(
     locks: &mut Vec<(Bytes, LockOwner)>,
 ) -> Result<bool, EngineError> {
     let end = &machine.shard().range.end;
-    let RowMetadataSearchPage { keys, search_resume_key: next_key, examined_row_count: rows_seen, .. } =
+    let RowMetadataSearchPage { keys, search_resume_key, examined_row_count, .. } =
         view.keys_with_row_metadata(from, end, budget.rows_left())?;
-    let skipped_rows = rows_seen.saturating_sub(keys.len());
+    let skipped_rows = examined_row_count.saturating_sub(keys.len());
     for key in keys {
         from.clone_from(&key);
         if budget.is_exhausted() || expiries.is_queue_full_of_expired_keys() {
@@ -386,7 +386,7 @@ fn scan_rows(
         }
     }
     budget.charge_rows(skipped_rows);
-    let Some(next) = next_key else { return Ok(true) };
+    let Some(next) = search_resume_key else { return Ok(true) };
     *from = next;
     Ok(false)
 }

@@ -44,8 +44,9 @@ impl Replica {
 }
 
 impl TtlScheduler {
-    /// Returns the expiry time of the key of `write` if that key has expired, and its removal must be proposed before
-    /// the write. This keeps a write that depends on the key's old value from seeing an expired one.
+    /// Returns an expiry time if the key of `write` has expired, or if the leader cannot rule that out. The key's
+    /// removal must then be proposed before the write, so that a write that depends on the old value does not see an
+    /// expired one.
     #[inline]
     pub fn expiry_blocking_write(
         &mut self,
@@ -105,7 +106,6 @@ impl TtlScheduler {
         read: &PendingDataRequest,
         leader_time: impl FnOnce() -> Option<u64>,
         is_disk_full: bool,
-
         now: Instant,
     ) -> TtlReadTimestamps {
         let arrived = read.accepted_at;
@@ -115,12 +115,8 @@ impl TtlScheduler {
         if clock.may_have_missed_downtime && leader_time.is_none() {
             // The shard's TTL clock may have missed a period of downtime, during which any key with a TTL may have
             // expired. A read that finds such a key must therefore be retried.
-            let logged_time_min = if matches!(read.op, Op::Export { .. }) { u64::MAX } else { 0 };
-            return TtlReadTimestamps {
-                ttl_clock_millis: None,
-                expiry_cutoff: u64::MAX,
-                export_ttl_clock_millis_min: logged_time_min,
-            };
+            let export_ttl_clock_millis_min = if matches!(read.op, Op::Export { .. }) { u64::MAX } else { 0 };
+            return TtlReadTimestamps { ttl_clock_millis: None, expiry_cutoff: u64::MAX, export_ttl_clock_millis_min };
         }
         let now = if leads { Some(clock.millis_at(now)) } else { leader_time };
         let expiry_cutoff = clock.millis_at(arrived).max(leader_time.unwrap_or(0)).saturating_sub(EXPIRY_GRACE_MILLIS);

@@ -15,7 +15,7 @@ use crate::{
     types::Instant,
 };
 
-/// The TTL state of one replica. It is empty until a key of the shard has a TTL.
+/// The TTL state of one replica. It is empty until the shard needs a clock, as for its first TTL or lock.
 #[derive(Default)]
 pub struct ShardTtlState {
     pub clock: Option<ShardTtlClock>,
@@ -25,7 +25,7 @@ pub struct ShardTtlState {
 }
 
 impl ShardTtlState {
-    /// Returns whether the shard has a clock, which is the case once any of its keys has had a TTL.
+    /// Returns whether the shard has a clock, which is the case once any of its keys has had a TTL or a lock.
     pub fn has_ttl_clock(&self) -> bool {
         self.clock.is_some()
     }
@@ -75,11 +75,11 @@ impl ShardTtlState {
     }
 }
 
-/// The clock against which a shard's TTLs expire, as one replica keeps it. It showed `time` milliseconds at the instant
-/// `since`.
+/// The clock against which a shard's TTLs expire, as one replica keeps it. It showed `shard_time_millis` at the instant
+/// `last_set_at`.
 #[derive(Clone, Copy)]
 pub struct ShardTtlClock {
-    /// The instant at which the shard's clock showed `time`. It is zero until the store handles its first input,
+    /// The instant at which the clock showed `shard_time_millis`. It is zero until the store handles its first input,
     /// because only inputs tell the store the node's current time.
     pub last_set_at: Instant,
     pub shard_time_millis: u64,
@@ -170,8 +170,8 @@ impl ExpiryState {
         removing.chain(self.queue.earliest_expiry()).any(|expiry| expiry < time)
     }
 
-    /// Returns the expired keys to remove with the next `Expire` proposal, or `None` if no proposal is due. An empty
-    /// list means that the proposal only records the current time in the raft log. While a proposal is in flight,
+    /// Returns the expired keys to remove with the next `RemoveExpired` proposal, or `None` if no proposal is due. An
+    /// empty list means that the proposal only records the current time in the raft log. While a proposal is in flight,
     /// further keys wait for the next one, unless they become so overdue that they would block reads. `logged_time` is
     /// the last timestamp in the log.
     pub fn next_removal(&mut self, logged_time: u64, bytes_max: usize) -> Option<Vec<(Bytes, u64)>> {

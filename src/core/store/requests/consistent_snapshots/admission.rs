@@ -18,9 +18,8 @@ use crate::{
 /// second.
 const ADMIN_PAUSE_RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A store briefly pauses writes to take a consistent snapshot, and then allows no further pause for a cooldown period.
-/// This is how long after that cooldown the next pause stays reserved for a coordinator that has announced a snapshot
-/// to be shared by scans.
+/// How long after the cooldown of a write pause the next pause stays reserved for a coordinator that has announced a
+/// snapshot to be shared by scans.
 const SHARED_SNAPSHOT_RESERVATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The age at which a consistent snapshot that scans share may be released to make room for the next one. The scan that
