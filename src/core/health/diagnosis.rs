@@ -254,10 +254,10 @@ impl Diagnosis {
     /// Returns the reasons why `node`, given by name or store id, must not be stopped now. The list is empty if
     /// stopping is safe. Returns `None` if there is no such node.
     pub fn stop_blockers(&self, node: &str) -> Option<Vec<String>> {
-        let number = node.trim_prefix("store-").parse().ok().map(StoreId);
+        let store_id = node.trim_prefix("store-").parse().ok().map(StoreId);
         let stores = || self.poll.stores.values().map(|(info, _)| info);
-        let numbered = stores().find(|info| Some(info.id) == number).map(|info| info.name.as_str());
-        let name = if stores().any(|info| info.name == node) { node } else { numbered.unwrap_or(node) };
+        let name_by_id = stores().find(|info| Some(info.id) == store_id).map(|info| info.name.as_str());
+        let name = if stores().any(|info| info.name == node) { node } else { name_by_id.unwrap_or(node) };
         let own_stores: Vec<StoreId> = stores().filter(|info| info.name == name).map(|info| info.id).collect();
         let is_member = self.poll.prophet_members.iter().any(|(member, ..)| member.name == name);
         if own_stores.is_empty() && !is_member {
@@ -344,23 +344,23 @@ impl Diagnosis {
             };
             (*id, store)
         });
-        let members = self.poll.prophet_members.iter().map(|(member, answer, silence)| {
+        let members = self.poll.prophet_members.iter().map(|(member, status, silence)| {
             // A node that restarted with an empty data directory responds under the name of its former Prophet member.
             // That member is lost, so the response must not count for it.
-            let is_successor = |(_, answer): &(_, PollResponse)| {
-                matches!(answer, PollResponse::Report(node) if node.name == member.name && node.node != member.node)
+            let is_successor = |(_, response): &(_, PollResponse)| {
+                matches!(response, PollResponse::Report(node) if node.name == member.name && node.node != member.node)
             };
             let is_replaced = matches!(leader, ProphetLeaderStatus::Unresponsive(_)) && self.poll.stores.values().any(is_successor);
-            let is_unresponsive = *answer == MemberPollStatus::NoResponse || is_replaced;
+            let is_unresponsive = *status == MemberPollStatus::NoResponse || is_replaced;
             (member.name.clone(), if is_unresponsive { Responsiveness::Unresponsive(*silence) } else { Responsiveness::Responsive })
         });
-        let down_time = settings.as_ref().map(ClusterSettings::down_time).unwrap_or_default();
+        let store_down_time_max = settings.as_ref().map(ClusterSettings::down_time).unwrap_or_default();
         ObservedCluster {
             prophet_leader: leader.clone(),
             stores: stores.collect(),
             members: members.collect(),
             shards,
-            store_down_time_max: down_time,
+            store_down_time_max,
         }
     }
 }

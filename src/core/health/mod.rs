@@ -100,13 +100,13 @@ pub struct ObservedCluster {
     pub store_down_time_max: Duration,
 }
 
-/// The connection errors and other problems that were found by a [`HealthPoll`], which queries all nodes directly.
-/// Prophet cannot detect these from heartbeats.
+/// The connection errors and other problems found by a [`HealthPoll`], which queries all nodes directly. Prophet cannot
+/// detect these from heartbeats.
 #[derive(Default)]
 struct HealthPollFindings {
     /// The connection error for each store that does not respond.
     connection_errors: BTreeMap<StoreId, String>,
-    /// Stores whose node responds with a new data directory that has not registered as a store yet.
+    /// Stores whose node now runs with a new data directory that has not registered as a store yet.
     stores_with_new_data_dir: BTreeSet<StoreId>,
     /// The reason why Prophet does not respond.
     prophet_error: Option<String>,
@@ -193,13 +193,13 @@ impl ObservedCluster {
         &self,
         HealthPollFindings {
             connection_errors,
-            stores_with_new_data_dir: new_data_dirs,
+            stores_with_new_data_dir,
             prophet_error,
-            problems: more,
+            problems: poll_problems,
         }: HealthPollFindings,
     ) -> Health {
         let shards = [
-            self.unavailable_shards_problem(&new_data_dirs),
+            self.unavailable_shards_problem(&stores_with_new_data_dir),
             self.leaderless_problem(),
             self.prophet_problem(prophet_error),
             self.under_replicated_problem(),
@@ -218,7 +218,8 @@ impl ObservedCluster {
             .flatten()
         });
         let upgrade = self.mixed_builds_problem().into_iter().chain(self.held_upgrade_problem());
-        let mut problems: Vec<Problem> = shards.chain(stores).chain(members).chain(more).chain(upgrade).collect();
+        let mut problems: Vec<Problem> =
+            shards.chain(stores).chain(members).chain(poll_problems).chain(upgrade).collect();
         problems.sort_by_key(|problem| problem.severity);
         let ShardCounts { wanted_replicas, total, unavailable, leaderless, under_replicated } = &self.shards;
         Health {
@@ -263,7 +264,7 @@ impl ObservedCluster {
         }
     }
 
-    fn unavailable_shards_problem(&self, new_data_dirs: &BTreeSet<StoreId>) -> Option<Problem> {
+    fn unavailable_shards_problem(&self, stores_with_new_data_dir: &BTreeSet<StoreId>) -> Option<Problem> {
         let AffectedShards { count, stores_with_unhealthy_voters: missing_stores, .. } = &self.shards.unavailable;
         let what = format!(
             "{count} of {} shards can be neither read nor written: too few replicas are in service. Missing are those \
@@ -277,9 +278,9 @@ impl ObservedCluster {
             !matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_)) && !self.stores.contains_key(store)
         };
         // A node with a new data directory normally registers as a new store, which `replacement_store` finds. It
-        // cannot register while Prophet is unavailable, so check `new_data_dirs` too.
+        // cannot register while Prophet is unavailable, so check `stores_with_new_data_dir` too.
         let has_new_data_dir =
-            |store: &StoreId| self.replacement_store(*store).is_some() || new_data_dirs.contains(store);
+            |store: &StoreId| self.replacement_store(*store).is_some() || stores_with_new_data_dir.contains(store);
         let procedure = self.recovery_docs_section();
         let recover;
         let (under_way, remedy) = if missing_stores.iter().any(is_declared_lost) {
@@ -289,7 +290,7 @@ impl ObservedCluster {
                  names the shards that wait",
             )
         } else if missing_stores.iter().all(has_new_data_dir) {
-            let numbers = missing_stores.iter().map(|store| store.0.to_string()).collect::<Vec<_>>().join(" ");
+            let store_ids = missing_stores.iter().map(|store| store.0.to_string()).collect::<Vec<_>>().join(" ");
             // Without Prophet, this node's cached routes may be stale, so any other unresponsive store may have newer
             // replicas. Advise starting those stores before a recovery.
             let is_stale = matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_));
@@ -307,7 +308,7 @@ impl ObservedCluster {
             };
             recover = format!(
                 "{first}start these nodes with their old data folders; if those are lost, or were set aside as damaged, \
-                 `matrixkv ctl recover {numbers}`, as in {procedure}{take_back}"
+                 `matrixkv ctl recover {store_ids}`, as in {procedure}{take_back}"
             );
             ("nothing, since their nodes run with other data folders", recover.as_str())
         } else {
@@ -329,14 +330,14 @@ impl ObservedCluster {
     }
 
     fn leaderless_problem(&self) -> Option<Problem> {
-        let AffectedShards { count, example_shard: first, .. } = &self.shards.leaderless;
-        first.map(|first| Problem {
+        let AffectedShards { count, example_shard, .. } = &self.shards.leaderless;
+        example_shard.map(|example_shard| Problem {
             code: ProblemCode::ShardsLeaderless,
             severity: Severity::Outage,
             what: format!("{count} of {} shards have no leader", self.shards.total),
             since_ms: None,
             under_way: "their replicas elect one, which takes seconds".into(),
-            remedy: format!("if it lasts, `matrixkv ctl shard {} --explain` says more", first.0),
+            remedy: format!("if it lasts, `matrixkv ctl shard {} --explain` says more", example_shard.0),
         })
     }
 
@@ -579,10 +580,8 @@ fn quarantined_replicas_problem(
     })
 }
 
-fn draining_problem(
-    ObservedStore { info, replica_count: replicas, responsiveness, .. }: &ObservedStore,
-) -> Option<Problem> {
-    let (under_way, remedy) = match replicas {
+fn draining_problem(ObservedStore { info, replica_count, responsiveness, .. }: &ObservedStore) -> Option<Problem> {
+    let (under_way, remedy) = match replica_count {
         0 if *responsiveness != Responsiveness::Responsive => {
             ("it is empty".into(), format!("`matrixkv ctl remove-store {}`", info.id.0))
         }
@@ -626,10 +625,10 @@ mod tests {
 
     /// Builds a cluster of four stores, in which node0 to node2 are Prophet members and host the replicas of two
     /// shards.
-    fn observed_cluster(contacts: [Responsiveness; 4], leader: ProphetLeaderStatus) -> ObservedCluster {
+    fn observed_cluster(responsiveness: [Responsiveness; 4], prophet_leader: ProphetLeaderStatus) -> ObservedCluster {
         let stores: BTreeMap<_, _> =
-            (0..4).map(|node| (StoreId(node + 1), store(node, contacts[node as usize]))).collect();
-        let members = (0..3).map(|node| (format!("node{node}"), contacts[node])).collect();
+            (0..4).map(|node| (StoreId(node + 1), store(node, responsiveness[node as usize]))).collect();
+        let members = (0..3).map(|node| (format!("node{node}"), responsiveness[node])).collect();
         let mut shards = ShardCounts::new(3);
         for id in [5, 6] {
             let peers = (1..4).map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter });
@@ -641,13 +640,7 @@ mod tests {
             };
             shards.count_shard(&shard, true, |peer| stores[&peer.store].responsiveness == Responsiveness::Responsive);
         }
-        ObservedCluster {
-            prophet_leader: leader,
-            stores,
-            members,
-            shards,
-            store_down_time_max: Duration::from_secs(60),
-        }
+        ObservedCluster { prophet_leader, stores, members, shards, store_down_time_max: Duration::from_secs(60) }
     }
 
     pub(super) fn store(node: u64, responsiveness: Responsiveness) -> ObservedStore {
@@ -758,12 +751,9 @@ mod tests {
             [UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
             ProphetLeaderStatus::Unresponsive(None),
         );
-        let new_data_dirs = [1, 2].map(StoreId).into();
+        let stores_with_new_data_dir = [1, 2].map(StoreId).into();
         let problems = cluster
-            .health_with_findings(HealthPollFindings {
-                stores_with_new_data_dir: new_data_dirs,
-                ..HealthPollFindings::default()
-            })
+            .health_with_findings(HealthPollFindings { stores_with_new_data_dir, ..HealthPollFindings::default() })
             .problems;
         assert!(problems[0].remedy.contains("as damaged, `matrixkv ctl recover 1 2`"), "{problems:?}");
     }
@@ -817,14 +807,14 @@ mod tests {
 
     #[test]
     fn lost_disk_remedies_cite_the_matching_procedure() {
-        for (contacts, procedure) in [
+        for (responsiveness, procedure) in [
             (
                 [UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
                 "Shards have lost their majority",
             ),
             ([UNRESPONSIVE(9), UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive], "Most disks are lost"),
         ] {
-            let problems = observed_cluster(contacts, ProphetLeaderStatus::Unresponsive(None)).health().problems;
+            let problems = observed_cluster(responsiveness, ProphetLeaderStatus::Unresponsive(None)).health().problems;
             for code in [ProblemCode::ShardsUnavailable, ProblemCode::NoProphet, ProblemCode::NodeSilent] {
                 let Problem { remedy, .. } = problems.iter().find(|problem| problem.code == code).unwrap();
                 assert!(remedy.contains(procedure) && !remedy.contains("drain"), "{remedy}");

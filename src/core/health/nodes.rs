@@ -34,7 +34,7 @@ impl HealthPoll {
         problems.extend(nodes.iter().filter_map(|node| certificate_problem(node)));
         problems.extend(self.disk_problems());
         problems.extend(self.single_point_of_failure_problem());
-        problems.extend(problems_from_health_notes(&nodes));
+        problems.extend(self_reported_problems(&nodes));
         problems.extend(self.placement_problems(shards));
         let causes = self.stores.iter().filter_map(|(id, (info, _))| {
             let (address, reason) =
@@ -43,10 +43,10 @@ impl HealthPoll {
         });
         let replaced =
             self.stores.iter().filter(|(_, (info, _))| self.addresses_with_new_data_dir.contains(&info.client_address));
-        let new_data_dirs = replaced.map(|(id, _)| *id).collect();
+        let stores_with_new_data_dir = replaced.map(|(id, _)| *id).collect();
         HealthPollFindings {
             connection_errors: causes.collect(),
-            stores_with_new_data_dir: new_data_dirs,
+            stores_with_new_data_dir,
             prophet_error: self.prophet_error.clone(),
             problems,
         }
@@ -210,10 +210,11 @@ fn certificate_problem(HealthReport { name, certificate_expires_in, .. }: &Healt
     ))
 }
 
-/// Converts the notes that nodes report about themselves into problems. Nodes with an identical note share one problem.
-fn problems_from_health_notes(nodes: &[&HealthReport]) -> Vec<Problem> {
+/// Converts the conditions that nodes report about themselves into problems. Nodes that report a condition with the
+/// same text share one problem.
+fn self_reported_problems(nodes: &[&HealthReport]) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for note in [
+    for condition in [
         SelfReportedCondition::NotAcceptingWritesYet,
         SelfReportedCondition::ShuttingDown,
         SelfReportedCondition::DataDirNotPersistent,
@@ -223,13 +224,13 @@ fn problems_from_health_notes(nodes: &[&HealthReport]) -> Vec<Problem> {
     ] {
         let mut by_text: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for node in nodes {
-            if let Some(text) = node.note(note) {
+            if let Some(text) = node.note(condition) {
                 by_text.entry(text).or_default().insert(&node.name);
             }
         }
         for (text, names) in by_text {
             let names = format_list(&Vec::from_iter(names));
-            problems.push(match note {
+            problems.push(match condition {
                 SelfReportedCondition::NotAcceptingWritesYet => new_problem(
                     ProblemCode::NoWritesYet,
                     Severity::Risk,

@@ -23,11 +23,11 @@ impl OutageLog {
         self.current.is_some()
     }
 
-    /// Records the shards that are `unserved` at `now`. `since` is when the first sign of the outage was noticed. If an
-    /// outage starts or ends, returns the event's time and text. The text is meant to follow a node's name.
+    /// Records the shards that are `unserved` at `now`. A new outage is dated to `first_noticed_at`. If an outage
+    /// starts or ends, returns the event's time and text. The text is meant to follow a node's name.
     pub fn record_unserved_shards(
         &mut self,
-        since: Instant,
+        first_noticed_at: Instant,
         now: Instant,
         unserved: BTreeSet<ShardId>,
     ) -> Option<(Instant, String)> {
@@ -41,8 +41,8 @@ impl OutageLog {
             return None;
         }
         let what = format!("sees an outage: {} can be neither read nor written", shard_names(&unserved));
-        self.current = Some(Outage { started_at: since, shards: unserved });
-        Some((since, what))
+        self.current = Some(Outage { started_at: first_noticed_at, shards: unserved });
+        Some((first_noticed_at, what))
     }
 }
 

@@ -47,7 +47,8 @@ pub struct HealthPoll {
     pub routes: Vec<ShardRoute>,
     /// The addresses that the polling node cannot reach, each with the error.
     pub unreachable_addresses: Vec<(String, String)>,
-    /// The unreachable addresses at which a node runs with a new data directory that has not registered as a store yet.
+    /// Those of `unreachable_addresses` where the expected store is gone, because the node there now runs with a new
+    /// data directory that has not registered as a store yet.
     pub addresses_with_new_data_dir: Vec<String>,
     /// The disk report of each store that sent one.
     pub disk_reports: BTreeMap<StoreId, DiskReport>,

@@ -153,13 +153,13 @@ mod tests {
             let id = info.id;
             let name = info.name.clone();
             let node = info.node;
-            let (led_shards, leaderless, quarantined, neighbours) = Default::default();
+            let (led_shards, leaderless_shards, quarantined_shards, neighbour_reachability) = Default::default();
             let store = Some(StoreHealthReport {
                 id,
                 led_shards,
-                leaderless_shards: leaderless,
-                quarantined_shards: quarantined,
-                neighbour_reachability: neighbours,
+                leaderless_shards,
+                quarantined_shards,
+                neighbour_reachability,
                 available_disk_bytes: None,
             });
             let node = HealthReport { name, node, store, ..HealthReport::default() };

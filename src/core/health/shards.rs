@@ -121,25 +121,26 @@ impl HealthPoll {
             let own = self.store_report(peer.store);
             own.is_some_and(|own| own.leaderless_shards.binary_search_by_key(&shard.id, |shard| shard.id).is_ok())
         };
-        let is_lost = |peer: &Peer| match self.store_report(peer.store) {
+        let has_failed = |peer: &Peer| match self.store_report(peer.store) {
             Some(own) => own.quarantined_shards.binary_search(&shard.id).is_ok(),
             None => !self.has_responded(peer.store) && !reachable_stores.contains(&peer.store),
         };
         // The leader may be on a store that is running but returned no health report.
-        let lacks_report = |peer: &Peer| self.store_report(peer.store).is_none() && !is_lost(peer);
+        let lacks_report = |peer: &Peer| self.store_report(peer.store).is_none() && !has_failed(peer);
         let has_leader = leader.is_some() || shard.voters().any(lacks_report) && !shard.voters().any(is_leaderless);
         let follows = |peer: &Peer| {
             !is_leaderless(peer)
                 && self.can_replicate(peer.store, shard.id)
                 && leader.is_none_or(|heartbeat| heartbeat.caught_up_replicas.contains(&peer.replica))
         };
-        let missing = shard.voters().filter(|peer| !self.has_responded(peer.store) || is_lost(peer) || !follows(peer));
+        let unhealthy =
+            shard.voters().filter(|peer| !self.has_responded(peer.store) || has_failed(peer) || !follows(peer));
         ObservedShard {
             shard: shard.clone(),
             has_leader,
             leader: leader.and_then(|heartbeat| Some((heartbeat.route.leader?, heartbeat.route.term))),
-            unhealthy_stores: missing.map(|peer| peer.store).collect(),
-            failed_stores: shard.voters().filter(|peer| is_lost(peer)).map(|peer| peer.store).collect(),
+            unhealthy_stores: unhealthy.map(|peer| peer.store).collect(),
+            failed_stores: shard.voters().filter(|peer| has_failed(peer)).map(|peer| peer.store).collect(),
             size_bytes: leader.map(|heartbeat| heartbeat.size_bytes),
         }
     }
@@ -167,14 +168,14 @@ mod tests {
         wire::{HealthReport, StoreHealthReport},
     };
 
-    /// Builds a shard with voters on stores 1 to 3 and the given `learners`. The voters on the stores in `missing` are
-    /// unhealthy.
-    fn observed_shard(missing: &[u64], learners: &[u64]) -> ObservedShard {
+    /// Builds a shard with voters on stores 1 to 3 and the given `learners`. The voters on the stores in `unhealthy`
+    /// are unhealthy.
+    fn observed_shard(unhealthy: &[u64], learners: &[u64]) -> ObservedShard {
         let peer = |id, role| Peer { replica: ReplicaId(id), store: StoreId(id), role };
         let learners = learners.iter().map(|id| peer(*id, PeerRole::Learner));
         let peers = (1..4).map(|id| peer(id, PeerRole::Voter)).chain(learners).collect();
         let shard = Shard { id: ShardId(9), range: KeyRange::all(), epoch: Epoch::default(), peers };
-        let unhealthy_stores = missing.iter().copied().map(StoreId).collect();
+        let unhealthy_stores = unhealthy.iter().copied().map(StoreId).collect();
         ObservedShard {
             shard,
             has_leader: true,
@@ -226,15 +227,15 @@ mod tests {
         assert!(!observed_shard(&[1, 2], &[]).keeps_quorum_without(&[StoreId(4)], &empty_poll()));
     }
 
-    /// Adds a health report from the store `id` with the given `neighbours` to the poll.
-    fn add_report(poll: &mut HealthPoll, id: StoreId, neighbours: Vec<(StoreId, bool)>) {
+    /// Adds a health report from the store `id` with the given `neighbour_reachability` to the poll.
+    fn add_report(poll: &mut HealthPoll, id: StoreId, neighbour_reachability: Vec<(StoreId, bool)>) {
         let info = store(id.0, Responsiveness::Responsive).info;
         let own = StoreHealthReport {
             id,
             led_shards: vec![],
             leaderless_shards: vec![],
             quarantined_shards: vec![],
-            neighbour_reachability: neighbours,
+            neighbour_reachability,
             available_disk_bytes: None,
         };
         let health_report = HealthReport {

@@ -41,7 +41,7 @@ pub(super) struct SplitCandidate {
     pub chosen_at: Instant,
     /// Consecutive rounds of load-based scheduling in which the shard exceeded `split-load`, including the round that
     /// chose the key.
-    pub consecutive_busy_rounds: u32,
+    pub consecutive_hot_rounds: u32,
 }
 
 impl ClusterRequestRates {
@@ -92,9 +92,9 @@ impl ClusterRequestRates {
 /// Returns how many requests per second each sampled key in a store's activity report stands for: the store's request
 /// rate divided by the number of samples.
 fn request_rate_per_sample(
-    StoreActivityReport { measurement_period: window, request_count: requests, sampled_keys: samples, .. }: &StoreActivityReport,
+    StoreActivityReport { measurement_period, request_count, sampled_keys, .. }: &StoreActivityReport,
 ) -> f64 {
-    *requests as f64 / window.as_secs_f64().max(0.001) / samples.len() as f64
+    *request_count as f64 / measurement_period.as_secs_f64().max(0.001) / sampled_keys.len() as f64
 }
 
 /// The merges that this leader is tracking.
@@ -103,8 +103,7 @@ pub(super) struct MergeTracker {
     /// The merges that Prophet has told shard leaders to perform. Each merge has an entry for both of its shards, which
     /// holds the id of the right-hand shard and the time when the merge was requested.
     pub requested_merges: BTreeMap<ShardId, (ShardId, Instant)>,
-    /// The shards that were merged into a neighbour, and that Prophet's leader has proposed to delete from the cluster
-    /// metadata. Each has the time of that proposal.
+    /// Merged shards that the leader has proposed to drop from the metadata, each with the time of that proposal.
     pub proposed_shard_drops: BTreeMap<ShardId, Instant>,
     /// Shards that were dropped from the metadata as merged, but whose leader still sends heartbeats. Each has its key
     /// range and the time of its last heartbeat.

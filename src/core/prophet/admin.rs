@@ -22,7 +22,7 @@ impl Prophet {
         if let AdminRequest::RemoveMember(member) = request {
             return self.remove_member(ticket, member);
         }
-        if !self.has_enough_heartbeats_to_schedule() {
+        if !self.is_ready_to_schedule() {
             // A new leader lacks heartbeats, so it would reject valid commands. Ask the client to retry.
             let later = || ProphetReply::RetryLater("Prophet's leader is new and waits for heartbeats".into());
             return Some(self.unallocated_id_error(request).map_or_else(later, ProphetReply::Refused));
@@ -376,7 +376,7 @@ impl Prophet {
             lines.push(format!("{replica} has been silent for {silent:.1?}"));
         }
         let cluster = self.scheduling_view().ok_or("Prophet has no metadata yet")?;
-        if !self.has_enough_heartbeats_to_schedule() {
+        if !self.is_ready_to_schedule() {
             lines.push("Prophet's leader is new and waits for heartbeats".into());
         }
         lines.extend(self.explain_no_move(&cluster, heartbeat));

@@ -19,8 +19,7 @@ impl ShardsByStore {
         }
     }
 
-    /// Returns the total number of shards listed under all stores. A shard counts once for each store that it is listed
-    /// under.
+    /// Returns the number of (store, shard) pairs in the index.
     pub fn len(&self) -> u64 {
         self.0.len() as u64
     }

@@ -245,12 +245,12 @@ impl Cluster<'_> {
     /// zones than `others` occupy. This runs for every shard heartbeat, so it compares such counts instead of examining
     /// each store.
     pub fn may_improve_isolation(&self, isolation: usize, others: impl Iterator<Item = StoreId>) -> bool {
-        let labels = self.location_labels().len() - isolation;
-        if labels == 0 {
+        let depth = self.location_labels().len() - isolation;
+        if depth == 0 {
             return false;
         }
-        let occupied: BTreeSet<Vec<_>> = others.map(|store| self.location_of(store).take(labels).collect()).collect();
-        self.location_counts_by_depth.get(labels).is_none_or(|locations| occupied.len() < *locations)
+        let occupied: BTreeSet<Vec<_>> = others.map(|store| self.location_of(store).take(depth).collect()).collect();
+        self.location_counts_by_depth.get(depth).is_none_or(|locations| occupied.len() < *locations)
     }
 
     /// Returns the store's value for each location label.
@@ -321,7 +321,7 @@ impl Cluster<'_> {
         self.store_state(store) == StoreState::Up && self.is_alive(store) && !self.is_full(store)
     }
 
-    /// Whether some store without a replica of `shard` is likely to accept one soon.
+    /// Whether some store can hold a new replica of `shard`, ignoring transient obstacles.
     pub fn has_store_for_new_replica(&self, shard: &Shard) -> bool {
         self.stores.keys().any(|store| self.could_host(shard, *store))
     }
@@ -380,12 +380,13 @@ impl Cluster<'_> {
         !self.is_full(store) || is_rebuilding && fits()
     }
 
-    /// Counts the replicas of at least `bytes` that operators are adding to `store` and that have not caught up yet.
-    fn count_incoming_snapshots(&self, store: StoreId, bytes: u64) -> u64 {
+    /// Counts the replicas of at least `bytes_min` that operators are adding to `store` and that have not caught up
+    /// yet.
+    fn count_incoming_snapshots(&self, store: StoreId, bytes_min: u64) -> u64 {
         let is_sent = |shard: ShardId, peer: &Peer| {
             let heartbeat = self.view.shards.get(&shard);
             let counts = heartbeat.is_none_or(|heartbeat| {
-                heartbeat.size_bytes >= bytes && !heartbeat.caught_up_replicas.contains(&peer.replica)
+                heartbeat.size_bytes >= bytes_min && !heartbeat.caught_up_replicas.contains(&peer.replica)
             });
             peer.store == store && counts
         };

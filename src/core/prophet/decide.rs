@@ -30,7 +30,7 @@ const PATROL_BATCH_SIZE: Threshold<usize> = threshold!("patrolled-shards", 4096)
 /// rest wait for the periodic check of all shards.
 const BLOCKED_REPAIR_RECHECKS_MAX: usize = 16;
 /// Maximum number of operators that one scheduler starts per scheduling round.
-const OPERATORS_PER_CYCLE: Threshold<usize> = threshold!("started-operators", 64);
+const OPERATORS_PER_ROUND_MAX: Threshold<usize> = threshold!("started-operators", 64);
 /// Maximum number of recent decisions kept for administrators.
 const RECENT_DECISIONS_MAX: usize = 64;
 
@@ -39,11 +39,11 @@ impl Prophet {
         let meta = self.cluster_metadata()?;
         let settings = meta.settings();
         let stores = meta.stores();
-        let location_counts = meta.location_counts_by_depth();
+        let location_counts_by_depth = meta.location_counts_by_depth();
         Some(Cluster {
             settings,
             stores,
-            location_counts_by_depth: location_counts,
+            location_counts_by_depth,
             fewest_voters_during_restore: meta
                 .is_restoring()
                 .then(|| self.leader_state.view().fewest_voters_during_restore.max(1)),
@@ -53,7 +53,7 @@ impl Prophet {
     }
 
     /// Whether this leader has heartbeats from most stores and shards, or has timed out waiting for them.
-    pub(super) fn has_enough_heartbeats_to_schedule(&self) -> bool {
+    pub(super) fn is_ready_to_schedule(&self) -> bool {
         let Some(meta) = self.cluster_metadata() else { return false };
         let is_expected = |store: &&StoreInfo| !store.state.is_lost_or_removed() && store.state != StoreState::Down;
         let stores = || meta.stores().values().filter(is_expected).count();
@@ -83,7 +83,7 @@ impl Prophet {
                 self.replan_admin_command(shard, goal);
             }
         }
-        if self.has_enough_heartbeats_to_schedule() {
+        if self.is_ready_to_schedule() {
             self.run_checkers(shard);
         }
         self.take_operator_command(shard)
@@ -92,18 +92,18 @@ impl Prophet {
     /// Returns the operator step to send to the leader of `shard` now. A step that is not safe yet stays marked as
     /// unsent, so that it goes out as soon as it becomes safe, without waiting for the shard's next heartbeat.
     fn take_operator_command(&mut self, shard: ShardId) -> Option<OperatorCommand> {
-        let order = self.next_safe_operator_command(shard);
-        let is_withheld = order.is_none() && self.leader_state.view().operators.get(shard).is_some();
-        self.leader_state.get_mut().set_has_unsent_operator_step(shard, is_withheld);
-        order
+        let command = self.next_safe_operator_command(shard);
+        let is_withheld = command.is_none() && self.leader_state.view().operators.get(shard).is_some();
+        self.leader_state.get_mut().set_operator_step_unsent(shard, is_withheld);
+        command
     }
 
-    /// Returns the next step of the shard's operator as an order to the shard's leader, or `None` if there is none or
+    /// Returns the next step of the shard's operator as a command to the shard's leader, or `None` if there is none or
     /// it is unsafe to send now.
     fn next_safe_operator_command(&self, shard: ShardId) -> Option<OperatorCommand> {
         let operator = self.leader_state.view().operators.get(shard)?;
-        let order = operator.current_command(shard);
-        (self.is_operator_command_safe(&order) && !self.removes_live_voter_first(shard, operator)).then_some(order)
+        let command = operator.current_command(shard);
+        (self.is_operator_command_safe(&command) && !self.removes_live_voter_first(shard, operator)).then_some(command)
     }
 
     /// Whether the operator's next step would remove a live voter while keeping one whose store is down. Always false
@@ -172,7 +172,7 @@ impl Prophet {
     /// have freed a target store, so that these shards need not wait for the next [periodic check of all
     /// shards](Self::patrol).
     pub(super) fn recheck_blocked_repairs(&mut self) {
-        if self.has_enough_heartbeats_to_schedule() {
+        if self.is_ready_to_schedule() {
             let blocked: Vec<_> =
                 self.leader_state.view().blocked_repairs.keys().copied().take(BLOCKED_REPAIR_RECHECKS_MAX).collect();
             blocked.into_iter().for_each(|shard| self.run_checkers(shard));
@@ -234,7 +234,7 @@ impl Prophet {
         };
         self.leader_state.view_mut().blocked_repairs.remove(&shard);
         self.leader_state.view_mut().operators.start(shard, operator, self.now);
-        self.leader_state.get_mut().set_has_unsent_operator_step(shard, true);
+        self.leader_state.get_mut().set_operator_step_unsent(shard, true);
         Ok(())
     }
 
@@ -284,12 +284,12 @@ impl Prophet {
         let Some(meta) = self.group.machine() else { return };
         let in_use = |store| meta.stores().get(&store).is_some_and(|store| store.state == StoreState::Up);
         let mut operators = std::mem::take(&mut self.leader_state.view_mut().operators);
-        let catch_up = CATCH_UP_TIMEOUT.max(self.heartbeat_save_interval());
+        let catch_up_timeout = CATCH_UP_TIMEOUT.max(self.heartbeat_save_interval());
         let is_alive = |store| {
             planted!(WaitForSilentStore, return true);
             self.leader_state.view().is_alive(store, self.now)
         };
-        operators.expire(self.now, catch_up, |shard, peer| match peer {
+        operators.expire(self.now, catch_up_timeout, |shard, peer| match peer {
             peer if !in_use(peer.store) => Some("the target store is not in use any more"),
             // Match the quarantined replica by its exact id. A report without a readable id may concern an older
             // replica of the shard on the same store, and must not cancel the operator.
@@ -305,7 +305,7 @@ impl Prophet {
             _ => None,
         });
         self.leader_state.view_mut().operators = operators;
-        if !self.has_enough_heartbeats_to_schedule() {
+        if !self.is_ready_to_schedule() {
             return;
         }
         self.patrol();
@@ -318,7 +318,7 @@ impl Prophet {
         let (kind, schedule) = scheduler::SCHEDULERS[nth];
         let mut scan = std::mem::take(self.leader_state.get_mut().scheduler_scan_progress(nth));
         scan.begin_round();
-        for _ in 0..OPERATORS_PER_CYCLE.get() {
+        for _ in 0..OPERATORS_PER_ROUND_MAX.get() {
             let cluster = self.scheduling_view().filter(|cluster| cluster.exhausted_limit_name(kind).is_none());
             let found = cluster.and_then(|cluster| schedule(&cluster, &mut scan));
             if found.is_none_or(|(shard, draft)| self.start_operator(shard, draft).is_err()) {

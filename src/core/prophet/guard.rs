@@ -1,6 +1,6 @@
 //! Safety checks for removals: never remove a voter or a store that a raft group needs for a live quorum.
 //!
-//! Repairs, balancing, drains and admin commands all result in orders, and each order is checked by
+//! Repairs, balancing, drains and admin commands all result in operator commands, and each of those is checked by
 //! [`Prophet::is_operator_command_safe`] every time it is sent. Heartbeats are always slightly stale, so the shard's
 //! leader checks again before it proposes the removal. Both checks use [`keeps_live_majority`].
 //!
@@ -61,17 +61,18 @@ impl Cluster<'_> {
 }
 
 impl Prophet {
-    /// Whether the operator step in `order` is safe to send now. A removal must leave a live quorum, and a learner is
+    /// Whether the operator step in `command` is safe to send now. A removal must leave a live quorum, and a learner is
     /// promoted only once the replicated metadata lists it.
-    pub(super) fn is_operator_command_safe(&self, order: &OperatorCommand) -> bool {
+    pub(super) fn is_operator_command_safe(&self, command: &OperatorCommand) -> bool {
         let (Some(meta), Some(cluster)) = (self.cluster_metadata(), self.scheduling_view()) else { return false };
-        match order.step {
+        match command.step {
             ShardStep::Remove(peer) => {
-                let heartbeat = self.leader_state.view().shards.get(&order.shard);
+                let heartbeat = self.leader_state.view().shards.get(&command.shard);
                 heartbeat.is_some_and(|heartbeat| cluster.may_remove(heartbeat, &peer))
             }
             ShardStep::PutPeer(peer) => {
-                let is_saved = meta.shards().get(&order.shard).is_some_and(|shard| shard.peer(peer.replica).is_some());
+                let is_saved =
+                    meta.shards().get(&command.shard).is_some_and(|shard| shard.peer(peer.replica).is_some());
                 planted!(RemoveNeededStore, let is_saved = true);
                 // Never add or promote a replica on a lost or removed store. Such an operator is cancelled, but only at
                 // the next tick.

@@ -21,7 +21,7 @@ impl Prophet {
             silent_members: self.group.status().unresponsive_replicas,
             settings: meta.settings().clone(),
             repairs_in_progress: self
-                .has_enough_heartbeats_to_schedule()
+                .is_ready_to_schedule()
                 .then(|| self.leader_state.view().operators.count(OperatorKind::Repair)),
             first_unrepairable_shard: self.first_unrepairable_shard(),
         }

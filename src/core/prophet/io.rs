@@ -29,7 +29,7 @@ pub enum Input {
     },
     /// A request from a store or a router.
     Request {
-        /// Identifies the pending request, so that the node can send the response to its sender.
+        /// The handle for routing the response.
         ticket: ReplyTicket,
         /// Identifies the sender's data directory. Taken from the connection handshake.
         node: NodeToken,
@@ -47,8 +47,7 @@ pub enum Input {
     AddressAnnouncement {
         /// The announcing member, with its current addresses.
         from: Box<MemberInfo>,
-        /// Whether another Prophet member forwarded this address announcement, as opposed to the announcing member
-        /// sending it directly.
+        /// Whether the announcement was forwarded by a third member.
         is_forwarded: bool,
     },
     /// A notice from another member that the given replica was removed from the group.
@@ -81,8 +80,8 @@ pub enum Send {
     Raft {
         /// The recipient's peer address.
         address: String,
-        /// The Prophet member that sends the message, with its current addresses. `None` until that member appears in
-        /// its own copy of Prophet's metadata.
+        /// The sending member, with its current addresses. `None` until that member appears in its own copy of
+        /// Prophet's metadata.
         from: Option<Box<MemberInfo>>,
         /// The raft message.
         message: RaftMessage,
@@ -106,21 +105,21 @@ pub enum Send {
     },
     /// Notifies a replica that it was replaced.
     MemberReplacedNotice {
-        /// The peer address of the Prophet member that was replaced, to which the notice is sent.
+        /// The replaced replica's peer address.
         address: String,
         /// The replaced replica's id.
         id: ReplicaId,
     },
     /// The response to a request.
     Reply {
-        /// The handle that identifies the request, with which the node routes the response to its sender.
+        /// The handle of the request, for routing the response.
         ticket: ReplyTicket,
         /// The response body.
         reply: ProphetReply,
     },
     /// The response to a join request.
     JoinReply {
-        /// The handle that identifies the request, so that the response reaches its sender.
+        /// The handle of the request, for routing the response.
         ticket: ReplyTicket,
         /// The response body.
         reply: JoinReply,

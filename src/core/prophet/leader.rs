@@ -138,7 +138,7 @@ impl LeaderState {
         self.shards_with_unsent_operator_step.iter().copied()
     }
 
-    pub fn set_has_unsent_operator_step(&mut self, shard: ShardId, is_unsent: bool) {
+    pub fn set_operator_step_unsent(&mut self, shard: ShardId, is_unsent: bool) {
         if is_unsent {
             self.shards_with_unsent_operator_step.insert(shard);
         } else {

@@ -28,7 +28,7 @@ const HOT_SHARD_FACTOR: f64 = 1.5;
 const SPLIT_SIDE_LOAD_FRACTION_MIN: f64 = 0.25;
 /// After a leader transfer, the target's request rate must be at most this fraction of the source's rate before it. The
 /// margin allows for sampling error.
-const TARGET_SOURCE_LOAD_RATIO_MAX: f64 = 0.8;
+const TARGET_LOAD_FRACTION_MAX: f64 = 0.8;
 
 /// Returns the key that divides the requests most evenly, or `None` if one side would get less than
 /// `SPLIT_SIDE_LOAD_FRACTION_MIN` of `rate`.
@@ -50,7 +50,7 @@ impl Prophet {
         if !self.leader_state.view().stores.contains_key(&store) {
             return Vec::new();
         }
-        let mut orders = self.schedule_merges(store, &std::mem::take(&mut activity.idle_shards));
+        let mut commands = self.schedule_merges(store, &std::mem::take(&mut activity.idle_shards));
         match activity.sampled_keys.is_empty() {
             true => drop(self.leader_state.view_mut().request_rates.activity_reports_by_store.remove(&store)),
             false => drop(
@@ -63,22 +63,26 @@ impl Prophet {
         }
         let view = self.leader_state.view_mut();
         let leader = |shard| view.shards.get(&shard).and_then(|heartbeat| heartbeat.route.leader);
-        let is_led = |order: &mut SplitOrMergeCommand| leader(order.shard).is_some_and(|leader| leader.store == store);
-        for order in view.request_rates.pending_splits.extract_if(.., is_led).collect::<Vec<_>>() {
+        let is_led =
+            |command: &mut SplitOrMergeCommand| leader(command.shard).is_some_and(|leader| leader.store == store);
+        for command in view.request_rates.pending_splits.extract_if(.., is_led).collect::<Vec<_>>() {
             probe!(SplitsAndMerges, "Prophet orders a split by load");
             let rate = self
                 .leader_state
                 .view()
                 .request_rates
                 .busy_shard_request_rates
-                .get(&order.shard)
+                .get(&command.shard)
                 .copied()
                 .unwrap_or_default();
-            self.record_decision(format!("{} is split by load: it receives {rate:.0} requests a second", order.shard));
-            self.leader_state.view_mut().request_rates.split_candidates.remove(&order.shard);
-            orders.push(order);
+            self.record_decision(format!(
+                "{} is split by load: it receives {rate:.0} requests a second",
+                command.shard
+            ));
+            self.leader_state.view_mut().request_rates.split_candidates.remove(&command.shard);
+            commands.push(command);
         }
-        orders
+        commands
     }
 
     /// Evaluates the activity reports once per shard heartbeat interval, to find hot shards to split and busy leaders
@@ -95,29 +99,30 @@ impl Prophet {
         let interval = self.shard_heartbeat_interval();
         let stores = cluster.usable_stores().count() as f64;
         let view = self.leader_state.view_mut();
-        let traffic = &mut view.request_rates;
-        traffic.next_load_check_at = now + interval;
-        traffic
+        let request_rates = &mut view.request_rates;
+        request_rates.next_load_check_at = now + interval;
+        request_rates
             .activity_reports_by_store
             .retain(|_, (report, at)| split_load > 0.0 && now.since(*at) <= report.measurement_period * 2);
-        traffic.last_busy_at.retain(|_, at| now.since(*at) <= merge_after + interval * HOT_ROUNDS_BEFORE_SPLIT);
-        let rates = traffic.key_rates();
-        let mut was_hot = std::mem::take(&mut traffic.split_candidates);
+        request_rates.last_busy_at.retain(|_, at| now.since(*at) <= merge_after + interval * HOT_ROUNDS_BEFORE_SPLIT);
+        let rates = request_rates.key_rates();
+        let mut earlier_candidates = std::mem::take(&mut request_rates.split_candidates);
         let total: f64 = rates.values().flat_map(BTreeMap::values).sum();
-        (traffic.busy_shard_request_rates, traffic.hot_keys, traffic.pending_splits) = Default::default();
+        (request_rates.busy_shard_request_rates, request_rates.hot_keys, request_rates.pending_splits) =
+            Default::default();
         for (shard, keys) in rates {
             let rate: f64 = keys.values().sum();
             let Some(heartbeat) = view.shards.get(&shard).filter(|_| rate >= split_load * BUSY_SHARD_LOAD_FRACTION)
             else {
                 continue;
             };
-            traffic.busy_shard_request_rates.insert(shard, rate);
-            traffic.last_busy_at.insert(shard, now);
+            request_rates.busy_shard_request_rates.insert(shard, rate);
+            request_rates.last_busy_at.insert(shard, now);
             if rate < split_load {
                 continue;
             }
             let hottest = keys.iter().find(|(key, key_rate)| 2.0 * **key_rate > rate && !key.is_empty());
-            traffic.hot_keys.extend(hottest.map(|(key, key_rate)| HotKey {
+            request_rates.hot_keys.extend(hottest.map(|(key, key_rate)| HotKey {
                 key: key.clone(),
                 shard,
                 per_second: *key_rate as u64,
@@ -128,33 +133,31 @@ impl Prophet {
                     key,
                     epoch_version: version,
                     chosen_at: now,
-                    consecutive_busy_rounds: 0,
+                    consecutive_hot_rounds: 0,
                 })
             };
-            let earlier = was_hot.remove(&shard).filter(|candidate| candidate.epoch_version == version);
+            let earlier = earlier_candidates.remove(&shard).filter(|candidate| candidate.epoch_version == version);
             let Some(mut candidate) = earlier.or_else(choose) else { continue };
-            candidate.consecutive_busy_rounds += 1;
-            if candidate.consecutive_busy_rounds >= HOT_ROUNDS_BEFORE_SPLIT
+            candidate.consecutive_hot_rounds += 1;
+            if candidate.consecutive_hot_rounds >= HOT_ROUNDS_BEFORE_SPLIT
                 && rate * stores > total * HOT_SHARD_FACTOR
-                && let Some(fraction) = traffic.lighter_side_load_fraction(shard, &candidate)
+                && let Some(fraction) = request_rates.lighter_side_load_fraction(shard, &candidate)
             {
                 if fraction < SPLIT_SIDE_LOAD_FRACTION_MIN {
                     // The candidate split key no longer divides the load evenly enough, so drop it. The next round
                     // chooses a new one.
                     continue;
                 }
-                traffic.pending_splits.push(SplitOrMergeCommand {
+                request_rates.pending_splits.push(SplitOrMergeCommand {
                     shard,
                     epoch_version: version,
                     split_key: Some(candidate.key.clone()),
                 });
             }
-            traffic.split_candidates.insert(shard, candidate);
+            request_rates.split_candidates.insert(shard, candidate);
         }
-        traffic.hot_keys.sort_by_key(|hot| std::cmp::Reverse(hot.per_second));
-        if let Some((shard, draft)) =
-            self.plan_hot_leader_transfer().filter(|_| self.has_enough_heartbeats_to_schedule())
-        {
+        request_rates.hot_keys.sort_by_key(|hot| std::cmp::Reverse(hot.per_second));
+        if let Some((shard, draft)) = self.plan_hot_leader_transfer().filter(|_| self.is_ready_to_schedule()) {
             probe!(SplitsAndMerges, "Prophet moves the leader of a busy shard");
             let _ = self.start_operator(shard, draft);
         }
@@ -188,7 +191,7 @@ impl Prophet {
                 Some((led[source], led.get(&peer.store)? + *rate, heartbeat.route.shard.id, *source, peer))
             })
         });
-        let gains = moves.filter(|(before, after, ..)| *after <= before * TARGET_SOURCE_LOAD_RATIO_MAX);
+        let gains = moves.filter(|(before, after, ..)| *after <= before * TARGET_LOAD_FRACTION_MAX);
         let (before, _, shard, source, target) = gains.max_by(|a, b| a.0.total_cmp(&b.0).then(b.1.total_cmp(&a.1)))?;
         let reason =
             format!("{source} leads {before:.0} requests a second, {} leads {:.0}", target.store, led[&target.store]);

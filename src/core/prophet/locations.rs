@@ -20,7 +20,7 @@ pub(super) fn location<'a>(
 
 /// Counts the distinct locations of the Up stores. Element `n` of the result considers only the first `n` location
 /// labels.
-pub(super) fn count_locations_by_label_depth(
+pub(super) fn count_locations_by_depth(
     settings: &ClusterSettings,
     stores: &BTreeMap<StoreId, StoreInfo>,
 ) -> Vec<usize> {

@@ -34,17 +34,14 @@ impl Prophet {
     }
 
     /// Validates a join request. Returns the response to send, or `None` if the node can be added now.
-    fn check_join(
-        &mut self,
-        JoinRequest { member, supported_cluster_version: build }: &JoinRequest,
-    ) -> Option<JoinReply> {
+    fn check_join(&mut self, JoinRequest { member, supported_cluster_version }: &JoinRequest) -> Option<JoinReply> {
         let Some(meta) = self.cluster_metadata().filter(|_| self.group.is_leader()) else {
             return Some(JoinReply::NotLeader(self.leader_peer_address()));
         };
         if self.is_migrating() {
             return Some(JoinReply::RetryLater("Prophet is migrating the metadata of an older release".into()));
         }
-        if let Some(reason) = build_too_old_error(*build, meta.version()) {
+        if let Some(reason) = build_too_old_error(*supported_cluster_version, meta.version()) {
             return Some(JoinReply::Refused(reason));
         }
         if let Some(known) = meta.member_of(member.node) {

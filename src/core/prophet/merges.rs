@@ -3,7 +3,7 @@
 //! Invariants:
 //! - a shard counts as merged only if a descriptor with a higher version contains its first key. First keys never
 //!   change, so this proof holds however stale both reports are;
-//! - a merge cannot be cancelled, so it is ordered only while both shards have all their replicas;
+//! - a merge cannot be cancelled, so it is requested only while both shards have all their replicas;
 //! - the result of a merge is at most half full and not busy, so that no split undoes the merge.
 
 use std::time::Duration;
@@ -160,7 +160,7 @@ impl Prophet {
     /// leader enforces the limit on the shard's own size.
     pub(super) fn check_merge(&self, key: &[u8]) -> ProphetReply {
         let meta = self.cluster_metadata().expect("a leader that serves requests has metadata");
-        let Some(right) = meta.shard_of(key).filter(|_| self.has_enough_heartbeats_to_schedule()) else {
+        let Some(right) = meta.shard_of(key).filter(|_| self.is_ready_to_schedule()) else {
             return ProphetReply::RetryLater("Prophet waits for the heartbeats of shards".into());
         };
         if right.range.start != key || key.is_empty() {
@@ -188,44 +188,44 @@ impl Prophet {
         self.leader_state.view_mut().merges.requested_merges.retain(|_, (_, since)| now.since(*since) < timeout);
         self.leader_state.view_mut().merges.proposed_shard_drops.retain(|_, since| now.since(*since) < timeout * 10);
         // A new Prophet leader merges nothing at first, because it does not know yet which shards are busy.
-        if !self.has_enough_heartbeats_to_schedule() || now.since(self.leader_state.view().leader_since) < timeout {
+        if !self.is_ready_to_schedule() || now.since(self.leader_state.view().leader_since) < timeout {
             return Vec::new();
         }
-        let mut orders = Vec::new();
+        let mut commands = Vec::new();
         for &(shard, version) in idle {
             let Some(left) = self.merge_target(store, shard, version, timeout) else { continue };
             self.leader_state.view_mut().merges.requested_merges.extend([(left, (shard, now)), (shard, (shard, now))]);
-            orders.push(SplitOrMergeCommand { shard, epoch_version: version, split_key: None });
+            commands.push(SplitOrMergeCommand { shard, epoch_version: version, split_key: None });
             self.log_decision(DecisionKind::Other, format!("{shard} is merged into {left}"));
         }
-        if let Some(first) = orders.first() {
+        if let Some(first) = commands.first() {
             self.record_decision(format!(
                 "{} small and idle shards are merged, the first is {}",
-                orders.len(),
+                commands.len(),
                 first.shard
             ));
         }
-        orders
+        commands
     }
 
     /// Returns the left neighbour into which the idle `shard` should be merged now, if any.
-    fn merge_target(&self, store: StoreId, shard: ShardId, version: u64, timeout: Duration) -> Option<ShardId> {
+    fn merge_target(&self, store: StoreId, shard: ShardId, epoch_version: u64, timeout: Duration) -> Option<ShardId> {
         let meta = self.cluster_metadata()?;
-        let ordered = &self.leader_state.view().merges.requested_merges;
+        let requested_merges = &self.leader_state.view().merges.requested_merges;
         let settings = meta.settings();
-        let known = meta.shards().get(&shard).filter(|known| known.epoch.version == version)?;
+        let known = meta.shards().get(&shard).filter(|known| known.epoch.version == epoch_version)?;
         // Never merge away a boundary from `initial_split_keys`. Prophet must check that itself, because shards created
         // by an older build do not record that their boundary must be kept.
         let is_initial = meta.is_initial_shard(known, &self.config.initial_split_keys);
         planted!(MergePinned, let is_initial = false);
-        if ordered.len() >= MERGING_SHARDS_MAX.get() || settings.merge_after.is_zero() || is_initial {
+        if requested_merges.len() >= MERGING_SHARDS_MAX.get() || settings.merge_after.is_zero() || is_initial {
             return None;
         }
         let (left, right) = self.merge_pair_heartbeats(known).ok()?;
         let is_free = |shard: ShardId| {
             let idle_time = self.leader_state.view().request_rates.time_since_busy(shard, self.now);
             planted!(MergeBusy, let idle_time = Duration::MAX);
-            !ordered.contains_key(&shard) && idle_time >= settings.merge_after.max(timeout)
+            !requested_merges.contains_key(&shard) && idle_time >= settings.merge_after.max(timeout)
         };
         let fits = right.size_bytes == 0 || left.size_bytes + right.size_bytes <= settings.shard_capacity / 2;
         let is_led = right.route.leader.is_some_and(|leader| leader.store == store);

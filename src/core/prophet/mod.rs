@@ -8,7 +8,8 @@
 //! Invariants:
 //! - an id is allocated only once, and later ids are greater. Ids come from a replicated counter, and a leader
 //!   allocates only ids that it has reserved itself;
-//! - each order carries the epoch on which it was based, so a delayed order or one from a deposed leader is ignored;
+//! - each command to a shard carries the epoch on which it was based, so a delayed command or one from a deposed leader
+//!   is ignored;
 //! - nothing is destroyed merely because Prophet does not know about it;
 //! - every removal of a voter or a store passes the safety checks in `guard.rs`;
 //! - decisions follow the replicated cluster settings, never the leader's own configuration file, except for the
@@ -88,8 +89,7 @@ enum PendingRequest {
     UnknownStore(ReplyTicket, NodeToken, StoreHeartbeat, Vec<LeaderlessReplica>),
     PolicyRead(ReplyTicket, policy::PolicyQuery),
     Join(ReplyTicket, MemberInfo),
-    /// A proposal that advances Prophet's replicated id counter, in order to reserve a block of ids for the leader to
-    /// allocate.
+    /// Reserves a block of ids from the replicated counter, for this leader to allocate.
     ReserveIds,
     Admin(ReplyTicket),
     /// Adds, replaces or removes a user. The ticket is `None` when Prophet itself adds the first administrator.
@@ -110,7 +110,7 @@ pub struct Prophet {
     leader_state: LeaderSlot,
     /// The requests that wait for a proposal or a leadership check, by the token that raft reports the outcome with.
     pending_requests: BTreeMap<u64, PendingRequest>,
-    /// The counter that gives each raft proposal or leadership check its token, the key in `pending`.
+    /// The counter that gives each raft proposal or leadership check its token, the key in `pending_requests`.
     last_proposal_token: u64,
     now: Instant,
     ticks: u64,

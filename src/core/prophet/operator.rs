@@ -5,7 +5,7 @@
 //! Invariants:
 //! - a shard has at most one operator;
 //! - an operator ends at its deadline, or when the membership changes other than through its own steps;
-//! - each order carries the `conf_ver` on which it was based, so a delayed order is ignored.
+//! - each command carries the `conf_ver` on which it was based, so a delayed command is ignored.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -115,10 +115,10 @@ impl Operator {
     }
 
     /// Returns the timeout of the current step. Only a promotion, which waits for the learner to catch up, gets the
-    /// longer `catch_up`.
-    fn step_timeout(&self, catch_up: Duration) -> Duration {
+    /// longer `catch_up_timeout`.
+    fn step_timeout(&self, catch_up_timeout: Duration) -> Duration {
         match self.steps.get(self.steps_done) {
-            Some(ShardStep::PutPeer(peer)) if peer.role == PeerRole::Voter => catch_up,
+            Some(ShardStep::PutPeer(peer)) if peer.role == PeerRole::Voter => catch_up_timeout,
             _ => STEP_TIMEOUT,
         }
     }
@@ -279,11 +279,11 @@ impl Operators {
     }
 
     /// Cancels operators whose current step has timed out, and those whose new replica has failed. `failure_reason`
-    /// returns the reason for such a replica.
+    /// returns why a new replica has failed, or `None` if it has not.
     pub fn expire(
         &mut self,
         now: Instant,
-        catch_up: Duration,
+        catch_up_timeout: Duration,
         failure_reason: impl Fn(ShardId, &Peer) -> Option<&'static str>,
     ) {
         let cancel_reason = |shard: ShardId, operator: &Operator| match operator
@@ -291,7 +291,9 @@ impl Operators {
             .and_then(|peer| failure_reason(shard, peer))
         {
             Some(reason) => Some(reason),
-            None if now.since(operator.step_started_at) > operator.step_timeout(catch_up) => Some("not done in time"),
+            None if now.since(operator.step_started_at) > operator.step_timeout(catch_up_timeout) => {
+                Some("not done in time")
+            }
             None => None,
         };
         let expired =

@@ -37,14 +37,14 @@ impl Prophet {
     /// Returns the key ranges that `store` may delete from its orphaned ranges (rows kept from former replicas),
     /// because live shards serve those keys.
     pub(super) fn deletable_orphaned_ranges(&self, store: StoreId) -> Vec<OrphanedKeysServedElsewhere> {
-        let Some(StoreHeartbeatState { orphaned_ranges, last_heartbeat_at: received_at, .. }) =
+        let Some(StoreHeartbeatState { orphaned_ranges, last_heartbeat_at, .. }) =
             self.leader_state.view().stores.get(&store)
         else {
             return Vec::new();
         };
         let mut served = Vec::new();
         for LeaderlessReplica { replica, shard, .. } in orphaned_ranges {
-            let parts = self.ranges_superseded_by_live_shards(&shard.range, shard.epoch, *received_at);
+            let parts = self.ranges_superseded_by_live_shards(&shard.range, shard.epoch, *last_heartbeat_at);
             served.extend(parts.into_iter().map(|range| OrphanedKeysServedElsewhere { replica: *replica, range }));
         }
         served
@@ -89,9 +89,9 @@ impl Prophet {
 
     /// Returns whether a replica that is no longer a member of its shard may be destroyed, which depends on whether
     /// live shards serve the keys in its range. That range is taken from `report`, the last report of the replica's
-    /// store. If the report does not list the replica, the range `known`, which the replica is known to hold, is used
+    /// store. If the report does not list the replica, `known_range`, which the replica is known to hold, is used
     /// instead.
-    fn may_destroy(&self, replica: ReplicaId, report: Option<&StoreHeartbeatState>, known: &KeyRange) -> bool {
+    fn may_destroy(&self, replica: ReplicaId, report: Option<&StoreHeartbeatState>, known_range: &KeyRange) -> bool {
         let reported = report.and_then(|report| report.leaderless_replicas.iter().find(|own| own.replica == replica));
         // When a store destroys a replica, it keeps the rows that no shard serves, but discards the unapplied log
         // entries. A restore must preserve the writes in those entries, so it keeps the replica until all of its keys
@@ -102,9 +102,9 @@ impl Prophet {
         let (range, epoch) = match reported {
             Some(own) => (&own.shard.range, own.shard.epoch),
             None if needs_log => return false,
-            None => (known, Epoch::NONE),
+            None => (known_range, Epoch::NONE),
         };
-        planted!(DeleteRowsOfMissedSplit, let range = known);
+        planted!(DeleteRowsOfMissedSplit, let range = known_range);
         let served = self.ranges_superseded_by_live_shards(range, epoch, Instant::default());
         if !needs_log {
             return !served.is_empty();

@@ -66,8 +66,7 @@ impl Prophet {
                 let orders = self.handle_shard_heartbeats(store, heartbeats);
                 ProphetReply::Shards {
                     orders,
-                    report_all: !self.has_enough_heartbeats_to_schedule()
-                        || self.leader_state.get().recovery_round().is_some(),
+                    report_all: !self.is_ready_to_schedule() || self.leader_state.get().recovery_round().is_some(),
                 }
             }
             ProphetRequest::ReportStoreActivity(activity) => {
@@ -295,7 +294,7 @@ impl Prophet {
             || (known.supported_cluster_version, known.data_dir_version)
                 != (info.supported_cluster_version, info.data_dir_version);
         let id = info.id;
-        let build = info.supported_cluster_version;
+        let supported_version = info.supported_cluster_version;
         self.detect_leaderless_merges(&heartbeat.leaderless_replicas);
         // Call `deletable_orphaned_ranges` before the new heartbeat is recorded, because it must see the store's
         // previous heartbeat.
@@ -312,27 +311,27 @@ impl Prophet {
         }
         let stores = self.stores();
         let members = self.members();
-        let create = self.shards_to_create(id);
-        let recover = self.recovery_orders_for(id);
+        let shards_to_create = self.shards_to_create(id);
+        let recoveries_to_run = self.recovery_commands_for(id);
         let lost_quorum_shards = self.shards_queried_for_recovery();
         // Never ask a node to raise its data directory's version above the version that its build supports. A node that
         // was rolled back to an older build could otherwise no longer open its data directory.
-        let data_dir_version = self.data_dir_version().min(build);
+        let target_data_dir_version = self.data_dir_version().min(supported_version);
         let settings = self.settings();
-        let orders = StoreHeartbeatResponse {
+        let response = StoreHeartbeatResponse {
             stores,
             members,
-            shards_to_create: create,
-            recoveries_to_run: recover,
+            shards_to_create,
+            recoveries_to_run,
             lost_quorum_shards,
             version,
-            target_data_dir_version: data_dir_version,
+            target_data_dir_version,
             settings,
         };
         if served.is_empty() {
-            ProphetReply::StoreHeartbeat(orders)
+            ProphetReply::StoreHeartbeat(response)
         } else {
-            ProphetReply::StoreHeartbeatWithServedOrphans(orders, served)
+            ProphetReply::StoreHeartbeatWithServedOrphans(response, served)
         }
     }
 
@@ -345,7 +344,7 @@ impl Prophet {
 
     fn handle_shard_heartbeats(&mut self, store: StoreId, heartbeats: Vec<ShardHeartbeat>) -> Vec<OperatorCommand> {
         let mut changed_shards = Vec::new();
-        let mut orders = Vec::new();
+        let mut commands = Vec::new();
         let mut merged = Vec::new();
         let is_of_operator =
             |heartbeat: &ShardHeartbeat| self.leader_state.view().operators.get(heartbeat.route.shard.id).is_some();
@@ -371,7 +370,7 @@ impl Prophet {
                 changed_shards.push(self.leader_state.view().shards[&id].route.shard.clone());
             }
             merged.extend(self.shards_merged_into(&self.leader_state.view().shards[&id].route.shard));
-            orders.extend(self.advance_shard_operator(id));
+            commands.extend(self.advance_shard_operator(id));
         }
         if !changed_shards.is_empty() {
             self.propose(PendingRequest::InternalProposal, &Command::PutShards(changed_shards));
@@ -380,8 +379,8 @@ impl Prophet {
         if may_free_a_store {
             self.recheck_blocked_repairs();
         }
-        orders.extend(self.unsent_operator_commands(store));
-        orders
+        commands.extend(self.unsent_operator_commands(store));
+        commands
     }
 
     /// Returns whether `id` has been handed out. That is the case if it is below the replicated id counter, and is not
@@ -393,19 +392,19 @@ impl Prophet {
     }
 
     fn allocate_split_ids(&mut self, shard: ShardId, replicas: u32) -> ProphetReply {
-        let wanted = u64::from(replicas) + 1;
+        let id_count = u64::from(replicas) + 1;
         if replicas == 0 || replicas > SPLIT_REPLICAS_MAX {
             return ProphetReply::Refused(format!(
                 "{shard} has {replicas} replicas, but a split needs between 1 and {SPLIT_REPLICAS_MAX}"
             ));
         }
-        let Some(first) = self.leader_state.get_mut().allocate_ids(wanted) else {
+        let Some(first) = self.leader_state.get_mut().allocate_ids(id_count) else {
             self.reserve_ids_if_needed();
             return ProphetReply::RetryLater("Prophet is allocating ids".into());
         };
         self.record_split_shard_id(ShardId(first));
         self.reserve_ids_if_needed();
-        let replicas = (first + 1..first + wanted).map(ReplicaId).collect();
+        let replicas = (first + 1..first + id_count).map(ReplicaId).collect();
         ProphetReply::SplitIds { shard: ShardId(first), replicas }
     }
 
@@ -457,13 +456,13 @@ impl Prophet {
 
     /// Returns the quarantined replicas that are still members of their shards.
     fn quarantined_replicas(&self) -> Vec<ReplicaId> {
-        let reasons = self
+        let quarantined = self
             .leader_state
             .view()
             .stores
             .iter()
             .flat_map(|(store, report)| report.quarantined_replicas.iter().map(|(id, _)| (*store, *id)));
-        let peers = reasons.filter_map(|(store, id)| {
+        let peers = quarantined.filter_map(|(store, id)| {
             let peer = self.leader_state.view().shards.get(&id)?.route.shard.peer_on(store)?;
             self.leader_state.view().is_quarantined(id, peer).then_some(peer.replica)
         });

@@ -88,7 +88,7 @@ impl SlowStoreDetector {
     }
 
     pub fn slow_store(&self, store: StoreId, now: Instant) -> Option<SlowStore> {
-        let SuspectedSlowStore { evidence: (cause, delays), last_exceeded_at, slow_since, .. } =
+        let SuspectedSlowStore { evidence: (cause, latency_and_peer_median), last_exceeded_at, slow_since, .. } =
             *self.suspects.get(&store)?;
         let doublings =
             self.slow_marking_history.get(&store).map_or(0, |(count, _)| PROBATION_DOUBLINGS_MAX.min(*count));
@@ -96,7 +96,7 @@ impl SlowStoreDetector {
         Some(SlowStore {
             store,
             cause,
-            latency_and_peer_median: delays,
+            latency_and_peer_median,
             slow_for: now.since(slow_since?),
             remaining_probation: probation,
         })
@@ -146,20 +146,15 @@ impl SlowStoreDetector {
         self.suspects.retain(|store, suspect| suspect.slow_since.is_some() || found.contains_key(store));
         self.slow_marking_history
             .retain(|store, (_, at)| self.suspects.contains_key(store) || now.since(*at) < SLOW_HISTORY_RESET_AFTER);
-        for (&store, &slowness) in &found {
-            let new = SuspectedSlowStore {
-                evidence: slowness,
-                first_exceeded_at: now,
-                last_exceeded_at: now,
-                slow_since: None,
-            };
+        for (&store, &evidence) in &found {
+            let new = SuspectedSlowStore { evidence, first_exceeded_at: now, last_exceeded_at: now, slow_since: None };
             let suspect = self.suspects.entry(store).or_insert(new);
-            (suspect.evidence, suspect.last_exceeded_at) = (slowness, now);
+            (suspect.evidence, suspect.last_exceeded_at) = (evidence, now);
         }
         let is_avoided = |store| stores.contains(&(store, LeaderPreference::Avoided));
         let mut changes = Vec::new();
-        for SlowStore { store, cause, remaining_probation: probation, .. } in self.slow_stores(now) {
-            if probation.is_zero() || cause == SlowCause::Network && is_avoided(store) {
+        for SlowStore { store, cause, remaining_probation, .. } in self.slow_stores(now) {
+            if remaining_probation.is_zero() || cause == SlowCause::Network && is_avoided(store) {
                 self.clear_slow_mark(store, now);
                 changes.push((store, None));
             }
@@ -183,9 +178,8 @@ impl SlowStoreDetector {
             else {
                 return changes;
             };
-            // Move the slow mark from `mildest`, the least slow of the marked stores, to `worst`, the slowest unmarked
-            // store. If `mildest` is still over the latency limit, keep it in the list of suspects, so that balancing
-            // moves no leaders to it.
+            // Move the slow mark from `mildest` to `worst`. If `mildest` is still over the latency limit, keep it in
+            // the list of suspects, so that balancing moves no leaders to it.
             if found.contains_key(&mildest) {
                 self.suspects.entry(mildest).and_modify(|suspect| suspect.slow_since = None);
             } else {
@@ -220,24 +214,21 @@ mod tests {
     use super::*;
 
     /// A test store: its leader preference, sync latency in ms, and round-trip time in ms.
-    type StorePreferenceAndLatencies = (LeaderPreference, u64, u64);
+    type TestStore = (LeaderPreference, u64, u64);
 
     /// Simulates `seconds` seconds of reports from `stores`, and returns the ids of the stores marked slow at the end.
     fn simulate_reports(
         detector: &mut SlowStoreDetector,
         now: &mut Instant,
-        stores: &[StorePreferenceAndLatencies],
+        stores: &[TestStore],
         seconds: u32,
     ) -> Vec<u64> {
         let placed: Vec<_> = (0..).map(StoreId).zip(stores.iter().map(|(preference, ..)| *preference)).collect();
         for _ in 0..seconds {
             *now = *now + Duration::from_secs(1);
             for ((store, _), (_, sync, round_trip)) in placed.iter().zip(stores) {
-                let delays = [0, *sync, *round_trip].map(Duration::from_millis);
-                detector.record_report(
-                    NodeCondition { store: *store, delay_by_cause: delays, has_corrupt_file: false },
-                    *now,
-                );
+                let delay_by_cause = [0, *sync, *round_trip].map(Duration::from_millis);
+                detector.record_report(NodeCondition { store: *store, delay_by_cause, has_corrupt_file: false }, *now);
             }
             detector.evaluate(&placed, *now);
         }
@@ -255,11 +246,11 @@ mod tests {
         simulate_reports(detector, now, &Vec::from_iter(syncs.iter().map(|sync| (Neutral, *sync, 0))), seconds)
     }
 
-    const FAST: StorePreferenceAndLatencies = (Neutral, 1, 1);
+    const FAST: TestStore = (Neutral, 1, 1);
 
     #[test]
     fn expected_network_latency_is_not_slow() {
-        let slow = |stores: &[StorePreferenceAndLatencies]| {
+        let slow = |stores: &[TestStore]| {
             simulate_reports(&mut SlowStoreDetector::default(), &mut Instant::default(), stores, 10)
         };
         assert_eq!(slow(&[FAST, FAST, (Neutral, 1, 30)]), [2]);

@@ -37,7 +37,6 @@ pub(super) enum SoleMemberRecovery {
 /// The stores that sent heartbeats to this member while it knew no leader. A recovery of Prophet after a quorum loss
 /// needs them, because possibly no other node knows these stores.
 pub(super) struct LeaderlessHeartbeatLog {
-    /// The time at which this Prophet member started running.
     member_started_at: Instant,
     /// Each store's last heartbeat, with its arrival time.
     stores: BTreeMap<StoreId, (StoreInfo, Instant)>,
@@ -111,12 +110,12 @@ impl Prophet {
         }
     }
 
-    /// Starts forming a new single-member group after a quorum loss. `lost` has the names of the lost nodes. Returns
-    /// `None` if the response is deferred until this member leads the new group.
+    /// Starts forming a new single-member group after a quorum loss. Returns `None` if the response is deferred until
+    /// this member leads the new group.
     pub(super) fn recover_as_sole_member(
         &mut self,
         ticket: ReplyTicket,
-        lost: &[String],
+        lost_node_names: &[String],
         knowledge: Box<ClusterKnowledge>,
     ) -> Option<ProphetReply> {
         if self.sole_member_recovery.is_some() || !self.group.leadership().0.is_none() {
@@ -127,7 +126,8 @@ impl Prophet {
         // The request may be stale: a new member may have joined under the name of a lost node since it was sent. Such
         // a member has a higher id than any in the request, and does not count as lost.
         let newest = knowledge.members.iter().map(|member| member.id).max();
-        let is_lost = |member: &MemberInfo| lost.contains(&member.name) && newest.is_none_or(|id| member.id <= id);
+        let is_lost =
+            |member: &MemberInfo| lost_node_names.contains(&member.name) && newest.is_none_or(|id| member.id <= id);
         let has_quorum = 2 * voters().filter(|member| !is_lost(member)).count() > voters().count();
         if has_quorum || !members.iter().any(|member| member.id == self.group.replica()) {
             return Some(ProphetReply::RetryLater(
@@ -184,11 +184,11 @@ impl Prophet {
     /// While this member rebuilds Prophet's group with itself as the only member, writes that new group to `batch`.
     /// Does nothing until the old group's log is fully applied.
     pub(super) fn write_single_member_group(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        let Some(survivor) = self.sole_member_recovery.take_if(|_| self.group.has_applied_whole_log()) else {
+        let Some(recovery) = self.sole_member_recovery.take_if(|_| self.group.has_applied_whole_log()) else {
             return Ok(());
         };
         let Some(mut machine) = self.cluster_metadata().cloned() else { return Ok(()) };
-        let (own, ticket) = match survivor {
+        let (own, ticket) = match recovery {
             SoleMemberRecovery::Recovering(ticket, knowledge) => {
                 // The member has no metadata entry if the log that it has just applied contained its own removal.
                 let Some(own) = self.own_member_info() else { return Ok(()) };

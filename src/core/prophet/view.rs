@@ -47,7 +47,7 @@ pub struct StoreHeartbeatState {
     pub(super) disk_usage_growth_bytes: u64,
     /// When the heartbeat arrived.
     pub last_heartbeat_at: Instant,
-    /// When the first heartbeat since the store's last restart arrived.
+    /// When this leader first received a heartbeat since the store's last restart.
     pub(super) first_heartbeat_at: Instant,
     /// Whether Prophet has already proposed to save the store's last heartbeat in its replicated metadata.
     is_persisted: bool,
@@ -155,12 +155,12 @@ impl ClusterView {
 
     /// Records a store heartbeat. Returns true if the store's set of quarantined replicas has changed.
     pub fn record_store_heartbeat(&mut self, now: Instant, heartbeat: StoreHeartbeat) -> bool {
-        let StoreHeartbeat { info, mut quarantined, leaderless_replicas: leaderless, missing_shards } = heartbeat;
+        let StoreHeartbeat { info, mut quarantined, leaderless_replicas, missing_shards } = heartbeat;
         quarantined.sort_unstable();
         let id = info.id;
         let new_quarantined = quarantined.clone();
         let known = self.stores.get(&id).filter(|known| known.info.incarnation == info.incarnation);
-        let first_received_at = known.map_or(now, |known| known.first_heartbeat_at);
+        let first_heartbeat_at = known.map_or(now, |known| known.first_heartbeat_at);
         let incoming = self
             .operators
             .involving(id)
@@ -168,25 +168,26 @@ impl ClusterView {
         let incoming: Vec<u64> = incoming.map(|(shard, _)| self.shard_size(shard)).collect();
         let last = self.stores.get(&id);
         let is_receiving = !incoming.is_empty() || self.store_load(id).pending_learners > 0;
-        let last_progress_at = last.filter(|_| is_receiving).map_or(now, |last| last.last_transfer_progress_at);
-        let reclaimable =
+        let last_transfer_progress_at =
+            last.filter(|_| is_receiving).map_or(now, |last| last.last_transfer_progress_at);
+        let reclaimable_space =
             last.map(|last| last.remaining_reclaimable_space(info.available_disk_bytes, now)).unwrap_or_default();
-        let newly_used_bytes =
+        let disk_usage_growth_bytes =
             last.map_or(0, |last| last.info.available_disk_bytes.saturating_sub(info.available_disk_bytes));
         self.capacity_totals
             .update_store_capacity(last.map_or(0, |last| last.info.disk_capacity_bytes), info.disk_capacity_bytes);
         let report = StoreHeartbeatState {
             info,
             quarantined_replicas: quarantined,
-            leaderless_replicas: leaderless,
+            leaderless_replicas,
             orphaned_ranges: Vec::new(),
             shards_without_data: missing_shards,
             incoming_replica_bytes: incoming.into_iter().fold(0, u64::saturating_add),
-            last_transfer_progress_at: last_progress_at,
-            reclaimable_space: reclaimable,
-            disk_usage_growth_bytes: newly_used_bytes,
+            last_transfer_progress_at,
+            reclaimable_space,
+            disk_usage_growth_bytes,
             last_heartbeat_at: now,
-            first_heartbeat_at: first_received_at,
+            first_heartbeat_at,
             is_persisted: false,
         };
         let before = self.stores.insert(id, report);
@@ -332,12 +333,12 @@ impl ClusterView {
     /// Returns the time since the store's last heartbeat. Without one, counts from the store's registration or this
     /// leader's election, whichever is later.
     pub fn time_since_heartbeat(&self, store: StoreId, now: Instant) -> Duration {
-        let report = self
+        let heard_at = self
             .stores
             .get(&store)
             .map(|report| report.last_heartbeat_at)
             .or_else(|| self.registered_at.get(&store).copied());
-        now.since(report.map_or(self.leader_since, |at| at.max(self.leader_since)))
+        now.since(heard_at.map_or(self.leader_since, |at| at.max(self.leader_since)))
     }
 
     /// Whether this leader has received a recent heartbeat from the store. A store stops being alive after missing
@@ -361,11 +362,11 @@ fn record_voter_moves(stores: &mut BTreeMap<StoreId, StoreHeartbeatState>, befor
         if let Some(report) = stores.get_mut(&removed.store) {
             // Expect the removed replica's disk space to be reclaimed within `REMOVED_REPLICA_RECLAIM_TIME`. Add one
             // heartbeat interval, since the replica may have been removed that long after the store's last heartbeat.
-            let until = report.last_heartbeat_at
+            let estimate_expires_at = report.last_heartbeat_at
                 + report.info.heartbeat_interval().saturating_add(REMOVED_REPLICA_RECLAIM_TIME);
             report.reclaimable_space = ReclaimableSpace {
                 bytes: report.reclaimable_space.bytes.saturating_add(heartbeat.size_bytes),
-                estimate_expires_at: until,
+                estimate_expires_at,
             };
         }
     }

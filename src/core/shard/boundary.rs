@@ -16,22 +16,21 @@ use crate::{
 /// the buckets. Returns `None` if no such position is inside the range, or if it is [the head row of an etcd
 /// keyspace](is_etcd_head_row_key), which must stay with the row before it because every etcd commit writes both.
 pub(crate) fn valid_split_key(view: &View, range: &KeyRange, wanted: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
-    let is_legal = |key: &Vec<u8>| *key > range.start && range.contains(key) && !is_etcd_head_row_key(key);
+    let is_valid = |key: &Vec<u8>| *key > range.start && range.contains(key) && !is_etcd_head_row_key(key);
     for key in WriteId::keys_split_from_overflow_buckets(wanted).filter(|key| range.contains(key)) {
-        // A shard boundary should not separate a key from its overflow buckets, the rows just after the key that store
-        // the ids of its recent writes. If the key has buckets, move the boundary. If it has none yet, it may get some
-        // later, but then move the boundary only if it is the key followed by zero bytes, which is the form in which
-        // scans return a resume position. Avoiding every position where a bucket could appear might make a shard
-        // unsplittable, since clients may store any number of keys there.
+        // A shard boundary should not separate a key from its buckets. If the key has buckets, move the boundary. If it
+        // has none yet, it may get some later, but then move the boundary only if it is the key followed by zero bytes,
+        // which is the form in which scans return a resume position. Avoiding every position where a bucket could
+        // appear might make a shard unsplittable, since clients may store any number of keys there.
         let is_position = wanted[key.len()..].iter().all(|byte| *byte == 0) && RowHeader::read(view, wanted)?.is_none();
         let needs_buckets =
             |header: RowHeader| is_position || header.row_without_value.recent_writes.has_write_ids_in_overflow();
         if WriteId::is_overflow_bucket_key(wanted) || RowHeader::read(view, key)?.is_some_and(needs_buckets) {
             probe!(SplitsAndMerges, "a boundary is moved, since it would part a key from its buckets");
-            return Ok([key.to_vec(), [key, &[1]].concat()].into_iter().find(is_legal));
+            return Ok([key.to_vec(), [key, &[1]].concat()].into_iter().find(is_valid));
         }
     }
-    Ok(Some(wanted.to_vec()).filter(is_legal))
+    Ok(Some(wanted.to_vec()).filter(is_valid))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Stores the `Idempotency-Key`s of writes to a key. The key's own row holds the first few. A busy key spills the rest
-//! into 4,096 *buckets*: private rows that sort just after the key. The id's idempotency key (its *name*) selects the
-//! bucket, or its hash before cluster version 18. A write therefore touches two short rows, however many ids there are,
-//! and splits, merges, snapshots and expiry treat buckets like any other row.
+//! into 4,096 *buckets*: private rows that sort just after the key. The id's idempotency key selects the bucket, or the
+//! request's hash before cluster version 18. A write therefore touches two short rows, however many ids there are, and
+//! splits, merges, snapshots and expiry treat buckets like any other row.
 //!
 //! Invariant: while a bucket holds a write id, the key's row has a spill marker. A retry therefore finds an earlier
 //! attempt even if it may not spill itself, and a key that a shard boundary has separated from its buckets rejects the
@@ -22,13 +22,13 @@ use crate::{
     wire::{BusyKey, ConditionalWriteResult, WriteId},
 };
 
-/// The number of write ids that a key's own row holds before further ids spill into buckets (separate overflow rows).
-/// The limit is small because every write to the key rewrites the ids in its row.
+/// The number of write ids that a key's own row holds before further ids spill into buckets. The limit is small because
+/// every write to the key rewrites the ids in its row.
 const INLINE_WRITE_IDS_MAX: Threshold<usize> = threshold!("row-write-ids", 16);
 
 /// The retry delay in milliseconds for a write from a node that has not learned of cluster version 18. Such a node's
-/// write id lacks the idempotency key, without which the shard cannot search the written key's buckets (overflow rows
-/// for write ids) for an earlier attempt.
+/// write id lacks the idempotency key, without which the shard cannot search the written key's buckets for an earlier
+/// attempt.
 const LEGACY_WRITE_ID_RETRY_MILLIS: u64 = 1000;
 
 /// A decoded bucket: an internal overflow row that holds write ids which do not fit into the row of a frequently
@@ -42,17 +42,16 @@ pub(super) struct OverflowBucket {
 impl OverflowBucket {
     /// Returns the milliseconds until the bucket can accept another write id, or `None` if it can at `time`.
     fn millis_until_free_slot(&self, time: u64) -> Option<u64> {
-        // A bucket (an overflow row for write ids) is internal, but a client may happen to use the same row key and
-        // lock it in a transaction. In that case, tell the write to retry after a millisecond.
+        // A bucket is internal, but a client may happen to use the same row key and lock it in a transaction. In that
+        // case, tell the write to retry after a millisecond.
         self.row.recent_writes.millis_until_free_slot(time).or(self.row.lock.as_ref().map(|_| 1))
     }
 }
 
 impl KvMachine {
-    /// Looks up an earlier attempt of the write `id` in `writes`, from the row of `key`, and in the key's buckets (its
-    /// overflow rows for write ids). Returns that attempt's id and result, if any. Rejects the write if an earlier
-    /// attempt cannot be ruled out, if a different request has used its idempotency key, or if there is no room to
-    /// store its id.
+    /// Looks up an earlier attempt of the write `id` in `writes`, from the row of `key`, and in the key's buckets.
+    /// Returns that attempt's id and result, if any. Rejects the write if an earlier attempt cannot be ruled out, if a
+    /// different request has used its idempotency key, or if there is no room to store its id.
     pub(super) fn find_write(
         &mut self,
         key: &[u8],
@@ -68,10 +67,10 @@ impl KvMachine {
         let mut wait = writes.millis_until_free_slot(time);
         let mut wait_for_lookup = None;
         let own_selector = OverflowBucketSelector::for_write_id(id);
-        // Write ids that do not fit into the key's own row are stored in overflow rows. Search two of them: the one
-        // selected by the idempotency key, and the one selected by the request hash. An attempt from before the upgrade
-        // to cluster version 18 is in the latter, since its id did not include the idempotency key.
-        for (selector, form) in [
+        // Search two buckets: the one selected by the idempotency key, and the one selected by the request hash. An
+        // attempt from before the upgrade to cluster version 18 is in the latter, since its id did not include the
+        // idempotency key.
+        for (selector, lookup_id) in [
             (OverflowBucketSelector::IdempotencyKey, id),
             (OverflowBucketSelector::RequestHash, id.without_idempotency_key()),
         ] {
@@ -80,14 +79,14 @@ impl KvMachine {
             if spilled_for.is_none() && !spills {
                 continue;
             }
-            if OverflowBucketSelector::for_write_id(form) != selector {
-                // This write id lacks the idempotency key that is needed to find its bucket (the overflow row that
-                // would record the id). The sending node omits that key until it learns of the upgrade to cluster
-                // version 18, which it soon will, so tell it to retry.
+            if OverflowBucketSelector::for_write_id(lookup_id) != selector {
+                // This write id lacks the idempotency key that is needed to find its bucket. The sending node omits
+                // that key until it learns of the upgrade to cluster version 18, which it soon will, so tell it to
+                // retry.
                 wait_for_lookup = Some(LEGACY_WRITE_ID_RETRY_MILLIS);
                 continue;
             }
-            let Some(bucket) = self.read_overflow_bucket(key, form, batch)? else {
+            let Some(bucket) = self.read_overflow_bucket(key, lookup_id, batch)? else {
                 probe!(Retries, spilled_for.is_some(), "a boundary has parted a key from a bucket");
                 wait_for_lookup = wait_for_lookup.max(spilled_for);
                 continue;
@@ -98,9 +97,8 @@ impl KvMachine {
             }
             has_conflict |= bucket.row.recent_writes.has_idempotency_key_conflict(id, time);
             if spills {
-                // The write may be retried as soon as either the key's own row or this bucket (an overflow row) has
-                // room for its id, so take the shorter wait. `None` means that there is room now, and `min` prefers it
-                // to any `Some`.
+                // The write may be retried as soon as either the key's own row or this bucket has room for its id, so
+                // take the shorter wait. `None` means that there is room now, and `min` prefers it to any `Some`.
                 wait = wait.min(bucket.millis_until_free_slot(time));
             }
         }
@@ -110,8 +108,8 @@ impl KvMachine {
         Ok(wait_for_lookup.or(wait).map_or(Ok(None), |millis| Err(key_busy_reply(millis))))
     }
 
-    /// Returns the bucket (overflow row) that should store the new write `id` of `key`, or `None` if it belongs in
-    /// `writes`, in the key's own row.
+    /// Returns the bucket that should store the new write `id` of `key`, or `None` if it belongs in `writes`, in the
+    /// key's own row.
     pub(super) fn overflow_bucket_for(
         &mut self,
         key: &[u8],
@@ -124,8 +122,7 @@ impl KvMachine {
         Ok(bucket.filter(|bucket| bucket.millis_until_free_slot(self.time_excluding_outages()).is_none()))
     }
 
-    /// Writes a bucket (an overflow row of write ids) that [`record_write_id`] has updated. Returns the bucket's key
-    /// and its expiry in shard time.
+    /// Writes a bucket that [`record_write_id`] has updated. Returns the bucket's key and its expiry in shard time.
     pub(super) fn write_overflow_bucket(
         &mut self,
         OverflowBucket { key, row, stats }: OverflowBucket,
@@ -142,8 +139,7 @@ impl KvMachine {
             && writes.count_unexpired(self.time_excluding_outages()) >= INLINE_WRITE_IDS_MAX.get()
     }
 
-    /// Reads the bucket (overflow row) in which the write `id` of `key` belongs. Returns `None` if the bucket is in
-    /// another shard.
+    /// Reads the bucket in which the write `id` of `key` belongs. Returns `None` if the bucket is in another shard.
     fn read_overflow_bucket(
         &mut self,
         key: &[u8],
@@ -159,8 +155,8 @@ impl KvMachine {
     }
 }
 
-/// Records the id and result of a write that is applied at `time`, for deduplicating retries. They go into the overflow
-/// row `bucket` if there is one, and otherwise into the key's own `writes`.
+/// Records the id and result of a write that is applied at `time`, for deduplicating retries. They go into `bucket` if
+/// there is one, and otherwise into the key's own `writes`.
 pub(super) fn record_write_id(
     writes: &mut RecentWrites,
     bucket: Option<&mut OverflowBucket>,
@@ -174,8 +170,8 @@ pub(super) fn record_write_id(
     writes.mark_stored_in_overflow_bucket(id, result, time);
 }
 
-fn key_busy_reply(millis: u64) -> Reply {
-    Reply::KeyIsBusy(BusyKey { retry_after_seconds: millis.div_ceil(1000) })
+fn key_busy_reply(retry_after_millis: u64) -> Reply {
+    Reply::KeyIsBusy(BusyKey { retry_after_seconds: retry_after_millis.div_ceil(1000) })
 }
 
 #[cfg(test)]

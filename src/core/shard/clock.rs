@@ -36,8 +36,8 @@ impl KvMachine {
         Reply::Done
     }
 
-    /// Returns whether the offsets between the shard's TTL clock and Unix time that this state machine has recorded are
-    /// still accurate. `wall` is what the voters' wall clocks show when the shard's clock shows `time`.
+    /// Returns whether the offsets between shard time and Unix time that this state machine has recorded are still
+    /// accurate. `wall` is what the voters' wall clocks show at shard time `time`.
     pub(crate) fn are_wall_clock_offsets_accurate(&self, time: u64, wall: WallClockBounds) -> bool {
         let Some(ReplicatedClockState {
             wall_clock_offset_lower_bound: Some(low),
@@ -63,16 +63,15 @@ impl KvMachine {
         self.wall_clock_offset_max().is_some()
     }
 
-    /// Converts `wall`, a reading of the voters' wall clocks, into a lower bound for the shard time (the clock by which
-    /// TTLs expire). Returns zero if the shard has not recorded the offset between these clocks.
+    /// Converts `wall`, a reading of the voters' wall clocks, into a lower bound for the shard time. Returns zero if
+    /// the shard has not recorded the offset between these clocks.
     pub(crate) fn shard_time_at(&self, wall: WallClockBounds) -> u64 {
         self.wall_clock_offset_max().map_or(0, |offset| wall.earliest_unix_millis.saturating_sub_signed(offset))
     }
 
     /// Returns an upper bound for the Unix time in milliseconds at shard time `time`, or `None` if the offset between
-    /// the shard's clock and the wall clocks is unknown. An export stores this time with the remaining TTLs, and a
-    /// restore shortens the TTLs by the time that has passed since. Using an upper bound ensures that no key expires
-    /// early.
+    /// shard time and Unix time is unknown. An export stores this time with the remaining TTLs, and a restore shortens
+    /// the TTLs by the time that has passed since. Using an upper bound ensures that no key expires early.
     pub fn unix_millis_upper_bound(&self, time: u64) -> Option<u64> {
         self.wall_clock_offset_max().map(|offset| time.saturating_add_signed(offset))
     }
@@ -89,12 +88,13 @@ impl KvMachine {
         self.clock.map_or(0, |clock| clock.outage_millis)
     }
 
-    /// Returns the shard time minus outages, in milliseconds. Write ids and client sessions expire by this clock.
+    /// Returns the service time: the shard time minus outages, in milliseconds. Write ids and client sessions expire by
+    /// this clock.
     pub(super) fn time_excluding_outages(&self) -> u64 {
         self.shard_time_millis - self.outage_millis()
     }
 
-    /// Advances the TTL clock to `time`, in a copy of the state machine of a shard that is frozen for a merge, so that
+    /// Advances the shard time to `time`, in a copy of the state machine of a shard that is frozen for a merge, so that
     /// TTLs keep running during the merge. The elapsed time is recorded as an outage, which keeps the write ids that
     /// deduplicate retries from aging. They must not age, because clients cannot retry on a frozen shard.
     pub(crate) fn advance_clock_while_frozen(&mut self, time: u64) {
@@ -117,7 +117,7 @@ impl KvMachine {
         }
     }
 
-    /// Copies the TTL clock (its time and its replicated state) from `source` into this state machine, and returns the
+    /// Copies the shard time and the replicated clock state from `source` into this state machine, and returns the
     /// result. Used when this machine replaces `source` in a recovery from quorum loss.
     pub(crate) fn with_clock_from(self, source: &KvMachine) -> KvMachine {
         KvMachine { shard_time_millis: source.shard_time_millis, clock: source.clock, ..self }

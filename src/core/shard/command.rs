@@ -85,8 +85,8 @@ pub enum Command {
     Absorb {
         /// The state machine and rows of the right neighbour, which is frozen for the merge.
         right: Box<FrozenShard>,
-        /// The time on the absorbing shard's TTL clock when the command was proposed, in milliseconds. Zero if neither
-        /// of the two shards has started its TTL clock.
+        /// The absorbing shard's time when the command was proposed, in milliseconds. Zero if neither of the two shards
+        /// has a nonzero time.
         time: u64,
     },
     /// Pin the boundary at the shard's start key, so that no automatic merge removes it.
@@ -127,7 +127,7 @@ pub struct ProposalContext {
     /// The maximum size in bytes of the value that results from the write, such as from an append. The limit is part of
     /// the raft entry so that all replicas apply the same one, even if their nodes are configured differently.
     pub value_bytes_max: u64,
-    /// The time on the shard's TTL clock when the write was proposed. Zero unless the write [needs a
+    /// The shard time at which the write was proposed. Zero unless the write [needs a
     /// timestamp](Write::needs_shard_time).
     pub shard_time_millis: u64,
 }
@@ -150,7 +150,7 @@ pub enum Reply {
     /// The split was prepared.
     SplitPrepared,
     /// The command has removed the expired values and write ids of its keys. Lists those of its keys that still have
-    /// something that expires later, each with that expiry time on the shard's TTL clock.
+    /// something that expires later, each with that expiry in shard time.
     Expired(Vec<(Bytes, u64)>),
     /// Nothing changed, because the edit cannot be applied to the old value, or the new value would be too long.
     Invalid(String),
@@ -197,6 +197,6 @@ pub struct TxnCommandResult {
     /// The keys whose locks the command released.
     pub released_keys: Vec<Bytes>,
     /// The keys that the command has written or unlocked, and whose rows hold something that expires, such as a value
-    /// with a TTL. Each comes with its expiry time on the shard's clock.
+    /// with a TTL. Each comes with its expiry in shard time.
     pub expiries: Vec<(Bytes, u64)>,
 }

@@ -28,8 +28,8 @@ pub(super) struct RecentCommits {
     /// Which transactions have recently committed, as bitmaps that each cover 64 consecutive transaction ids of one
     /// coordinator. Oldest first.
     committed_txn_bitmaps: VecDeque<CommittedTxnBitmap>,
-    /// This list may lack transactions that committed at or before this shard revision. It contains all that committed
-    /// later.
+    /// The bitmaps may lack transactions that committed at or before this shard revision. They contain all that
+    /// committed later.
     untracked_up_to_revision: u64,
 }
 
@@ -67,40 +67,40 @@ impl RecentCommits {
         RecentCommits { committed_txn_bitmaps: VecDeque::new(), untracked_up_to_revision: revision }
     }
 
-    /// Notes that transactions which committed at or before `revision` may be missing from this list of recent commits.
+    /// Notes that transactions which committed at or before `revision` may be missing from this record.
     pub fn mark_untracked_up_to(&mut self, revision: u64) {
         self.untracked_up_to_revision = self.untracked_up_to_revision.max(revision);
     }
 
-    pub fn add(&mut self, id: TxnId, revision: u64, time: u64) {
-        let (first, bit) = bitmap_position(id);
+    pub fn add(&mut self, id: TxnId, revision: u64, service_time: u64) {
+        let (first_txn_id, bit) = bitmap_position(id);
         if let Some(bitmap) = self
             .committed_txn_bitmaps
             .iter_mut()
             .rev()
             .take(RECENT_BITMAPS_SEARCHED_MAX.get())
-            .find(|bitmap| bitmap.first_txn_id == first)
+            .find(|bitmap| bitmap.first_txn_id == first_txn_id)
         {
             *bitmap = CommittedTxnBitmap {
-                first_txn_id: first,
+                first_txn_id,
                 committed_txn_bits: bitmap.committed_txn_bits | bit,
                 last_commit_revision: revision,
-                last_commit_time: time,
+                last_commit_time: service_time,
             };
             return;
         }
         while let Some(oldest) = self.committed_txn_bitmaps.front()
             && (self.committed_txn_bitmaps.len() >= COMMIT_BITMAPS_MAX.get()
-                || time.saturating_sub(oldest.last_commit_time) > COMMIT_RECORD_RETENTION_MILLIS)
+                || service_time.saturating_sub(oldest.last_commit_time) > COMMIT_RECORD_RETENTION_MILLIS)
         {
             self.mark_untracked_up_to(oldest.last_commit_revision);
             self.committed_txn_bitmaps.pop_front();
         }
         self.committed_txn_bitmaps.push_back(CommittedTxnBitmap {
-            first_txn_id: first,
+            first_txn_id,
             committed_txn_bits: bit,
             last_commit_revision: revision,
-            last_commit_time: time,
+            last_commit_time: service_time,
         });
         self.committed_txn_bitmaps.shrink_to(4 * self.committed_txn_bitmaps.len());
     }

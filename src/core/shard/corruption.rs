@@ -71,16 +71,22 @@ pub fn version_of_corrupt_value(corrupt: &CorruptValue) -> Option<u64> {
     Some(row.content?.version)
 }
 
-/// Rebuilds another replica's corrupt copy of the row of `key`, by joining the header in `start` with the local value.
-/// Returns `None` unless the result has the given `hash`. The headers can differ because one replica may still store a
-/// long value with an old header, while another received it in a raft snapshot with the current one.
-pub fn rebuild_row_with_header(view: &View, key: &[u8], hash: u64, start: &[u8]) -> Result<Option<Bytes>, EngineError> {
+/// Rebuilds another replica's corrupt copy of the row of `key`, by joining the header in `row_start` with the local
+/// value. Returns `None` unless the result has the given `hash`. The headers can differ because one replica may still
+/// store a long value with an old header, while another received it in a raft snapshot with the current one.
+pub fn rebuild_row_with_header(
+    view: &View,
+    key: &[u8],
+    hash: u64,
+    row_start: &[u8],
+) -> Result<Option<Bytes>, EngineError> {
     let Some(row) = view.get(Table::Data, key)? else { return Ok(None) };
-    let rebuilt = Bytes::from([row_header_bytes(start), &row[row_header_bytes(&row).len()..]].concat());
+    let rebuilt = Bytes::from([row_header_bytes(row_start), &row[row_header_bytes(&row).len()..]].concat());
     Ok((row_hash(key, &rebuilt) == hash).then_some(rebuilt))
 }
 
-/// Returns the header of the row that begins with `start`, or an empty slice if the header is longer than `start`.
-pub fn row_header_bytes(start: &[u8]) -> &[u8] {
-    &start[..Row::decode_header(start).map_or(0, |(_, header_bytes)| header_bytes)]
+/// Returns the header of the row that begins with `row_start`, or an empty slice if the header is longer than
+/// `row_start`.
+pub fn row_header_bytes(row_start: &[u8]) -> &[u8] {
+    &row_start[..Row::decode_header(row_start).map_or(0, |(_, header_bytes)| header_bytes)]
 }

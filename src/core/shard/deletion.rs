@@ -31,15 +31,15 @@ impl KvMachine {
     /// Returns the revision of the latest range tombstone that covers `key`. All versions up to it are deleted.
     #[inline]
     fn tombstone_revision(&self, key: &[u8]) -> Option<u64> {
-        let deleted = self
+        let tombstone = self
             .merge_and_tombstone_state
             .as_ref()?
             .tombstones
             .iter()
             .rev()
-            .find(|deleted| deleted.range.contains(key))?;
+            .find(|tombstone| tombstone.range.contains(key))?;
         planted!(RangeDeleteRemovesNewerValues, return Some(u64::MAX));
-        Some(deleted.revision)
+        Some(tombstone.revision)
     }
 
     /// Returns whether a range tombstone hides the value in this row of `key`.
@@ -67,9 +67,9 @@ impl KvMachine {
     }
 
     fn sweep_row(&mut self, key: Bytes, preview: RowPreview, batch: &mut Batch) -> Result<(), EngineError> {
-        let RowHeader { row_without_value: row, stats, encoded_row_bytes: bytes } =
+        let RowHeader { row_without_value: row, stats, encoded_row_bytes } =
             RowHeader::new(&key, preview, || batch.get(Table::Data, &key))?;
-        self.bytes_read += bytes as u64;
+        self.bytes_read += encoded_row_bytes as u64;
         if let Some(revision) = self.deleted_at(&key, &row) {
             self.recent_key_removals.add(&key, revision);
             let before = RowSummary::with_stats(stats, row.content.as_ref());
@@ -87,14 +87,14 @@ impl KvMachine {
     ) -> Result<Reply, EngineError> {
         let own = range.intersection(&self.shard.range).filter(|_| self.accepts_write(epoch_version, &range.start));
         let Some(range) = own else { return Ok(Reply::StaleEpoch(self.shard.clone())) };
-        let deleted = &mut self.range_state_mut().tombstones;
-        if deleted.iter().filter(|earlier| !range.covers(&earlier.range)).count() >= TOMBSTONES_MAX.get() {
+        let tombstones = &mut self.range_state_mut().tombstones;
+        if tombstones.iter().filter(|earlier| !range.covers(&earlier.range)).count() >= TOMBSTONES_MAX.get() {
             return Ok(Reply::RetryLater(format!(
                 "the rows of {} deleted ranges are not swept yet",
                 TOMBSTONES_MAX.get()
             )));
         }
-        deleted.retain(|earlier| !range.covers(&earlier.range));
+        tombstones.retain(|earlier| !range.covers(&earlier.range));
         self.revision += 1;
         let revision = self.revision;
         let end = Bytes::from(range.end.clone());
@@ -141,9 +141,9 @@ impl KvMachine {
             rows.push((key, row));
         }
         rows.into_iter().try_for_each(|(key, row)| self.sweep_row(key.into(), row, batch))?;
-        let deleted = &mut self.range_state_mut().tombstones;
-        let last = deleted.pop().expect("checked above");
-        deleted.extend(next.map(|start| RangeTombstone { range: KeyRange { start, ..last.range }, ..last }));
+        let tombstones = &mut self.range_state_mut().tombstones;
+        let last = tombstones.pop().expect("checked above");
+        tombstones.extend(next.map(|start| RangeTombstone { range: KeyRange { start, ..last.range }, ..last }));
         Ok(())
     }
 }

@@ -311,16 +311,16 @@ impl<'a> ShardView<'a> {
                 self.shard
             );
             gaps.record_scanned_row(&key, row.content.is_none() && row.lock.is_none());
-            let guarded = ReadCheckedRow::new(machine, &key, row);
-            let row = &guarded.row;
+            let checked = ReadCheckedRow::new(machine, &key, row);
+            let row = &checked.row;
             // Rows without a value also count towards the page's byte limit, so that a page ends even within a long
             // sequence of such rows.
             let length = key.len() + row.content.as_ref().map_or(stored_bytes, |content| content.value.len());
             let is_deleted = row.content.is_none() && !row.recent_writes.is_empty();
             if let Some(traced) = &mut traced {
-                traced.push((key.clone(), guarded.state()));
+                traced.push((key.clone(), checked.state()));
             }
-            if !row.is_hidden_from_clients(&key) && (bytes > 0 && bytes + length > bytes_max || !take(&key, guarded)) {
+            if !row.is_hidden_from_clients(&key) && (bytes > 0 && bytes + length > bytes_max || !take(&key, checked)) {
                 stop = Some(order.scan_position_of(key));
                 break;
             }
@@ -355,7 +355,7 @@ impl Row {
 /// The parameters that determine which locks and expired values a linearizable read must wait for.
 #[derive(Clone, Copy)]
 pub(crate) struct LinearizableReadBounds {
-    /// The read must not return a value that expires before this time on the shard's TTL clock.
+    /// The read must not return a value that expires before this shard time.
     pub expiry_cutoff: u64,
     /// The transaction whose lock this read has already waited for, if any. A lock that another transaction now holds
     /// on the same key must have been taken after the read began.
@@ -371,8 +371,7 @@ pub(crate) enum LinearizableKeyState {
     ValueBeforeLock(Option<VersionedValue>),
     /// The read has to wait until this transaction releases the key.
     Locked(LockOwner),
-    /// The value's TTL expired at the given time on the shard's TTL clock. The read has to wait until the key's removal
-    /// has been applied.
+    /// The value's TTL expired at the given shard time. The read has to wait until the key's removal has been applied.
     ExpiredAt(u64),
 }
 
@@ -430,8 +429,8 @@ impl ReadCheckedRow {
 
     /// Returns the key's state for a linearizable read: a get, a scan or a watch's list.
     #[inline]
-    pub fn linearizable_value(self, start_of_read: LinearizableReadBounds) -> LinearizableKeyState {
-        let expired = self.expiry_if_before(start_of_read.expiry_cutoff);
+    pub fn linearizable_value(self, bounds: LinearizableReadBounds) -> LinearizableKeyState {
+        let expired = self.expiry_if_before(bounds.expiry_cutoff);
         let Row { content, lock, .. } = self.row;
         let Some(lock) = lock else {
             return match expired {
@@ -443,7 +442,7 @@ impl ReadCheckedRow {
         planted!(ReadIgnoresLock, let may_write = false);
         // A lock that was taken before the read began blocks the read, since its transaction may already have been
         // acknowledged. A lock that was taken later does not.
-        let is_later = start_of_read.waited_for_txn.is_some_and(|id| id != lock.owner.id);
+        let is_later = bounds.waited_for_txn.is_some_and(|id| id != lock.owner.id);
         probe!(Ttls, is_later && may_write, "a read passes a hold that began during it");
         // An expired key cannot be removed while it is locked, even by a read lock. A read of an expired key must
         // therefore wait until the lock is released.
@@ -463,29 +462,30 @@ impl ReadCheckedRow {
     pub fn into_point_in_time_value(self) -> PointInTimeValue {
         let overdue = self.last_applied_timestamp.saturating_sub(EXPIRY_GRACE_MILLIS);
         let is_overdue = self.row.lock.is_none() && self.expiry_if_before(overdue).is_some();
-        let writer = self.row.write_lock().map(|(owner, version)| (owner.clone(), version));
-        PointInTimeValue { content: self.row.content.filter(|_| !is_overdue), pending_writer: writer }
+        let pending_writer = self.row.write_lock().map(|(owner, version)| (owner.clone(), version));
+        PointInTimeValue { content: self.row.content.filter(|_| !is_overdue), pending_writer }
     }
 
     /// Returns the key's state for a transaction that reads without taking locks. If the key is write-locked or
     /// expired, the transaction has to fall back to locking. `revision` is the shard's revision at the time of the
-    /// read, and `last_removal_revision` is the revision of the key's last known removal.
+    /// read, and `last_removal_revision` is the revision of the key's last known removal. The remaining TTL is computed
+    /// at shard time `time`, and a value counts as expired if its expiry is before `expiry_cutoff`.
     pub(super) fn for_txn_read(
         &self,
         needs_value: bool,
-        (time, overdue): (u64, u64),
+        (time, expiry_cutoff): (u64, u64),
         revision: u64,
-        last_removal: u64,
+        last_removal_revision: u64,
     ) -> ObservedKey {
-        let is_overdue = self.expiry_if_before(overdue).is_some();
-        let is_in_doubt = is_overdue || self.row.write_lock().is_some();
-        planted!(ReadOnlyTxnIgnoresLocks, let is_in_doubt = is_overdue);
+        let is_overdue = self.expiry_if_before(expiry_cutoff).is_some();
+        let may_be_stale = is_overdue || self.row.write_lock().is_some();
+        planted!(ReadOnlyTxnIgnoresLocks, let may_be_stale = is_overdue);
         ObservedKey {
             found_value: self.row.content.as_ref().map(|content| content.to_read_result(time, needs_value)),
             expires_at_ms: self.row.unix_expiry(),
             revision,
-            last_removal_revision: last_removal.max(self.tombstone_revision),
-            may_be_stale: is_in_doubt,
+            last_removal_revision: last_removal_revision.max(self.tombstone_revision),
+            may_be_stale,
             unix_time: None,
         }
     }

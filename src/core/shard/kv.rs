@@ -45,7 +45,7 @@ pub struct KvMachine {
     pub(super) prepared_split: Option<PreparedSplit>,
     /// A counter that increases with each write. A value's version is the revision at which it was written.
     pub(crate) revision: u64,
-    /// The shard time in milliseconds: the latest timestamp of any applied entry. Zero until a key gets a TTL.
+    /// The shard time in milliseconds: the latest timestamp of any applied entry. Zero until one has had a timestamp.
     pub(super) shard_time_millis: u64,
     /// A transaction whose number is at most this cannot create its primary lock (the row that decides whether it
     /// commits) in this shard. This keeps an aborted transaction from committing later.
@@ -66,8 +66,8 @@ pub struct KvMachine {
     /// rows, and are loaded into this field only while the state machine is transferred in a raft snapshot, a split or
     /// a merge.
     pub(super) packed_txn_results: StoredResultsTable,
-    /// The offsets between the shard's TTL clock and wall clock time, and the total time for which the shard was
-    /// unavailable. `None` until a leader writes them to the raft log, which requires cluster version 18.
+    /// The offsets between shard time and Unix time, and the total time for which the shard was unavailable. `None`
+    /// until a leader writes them to the raft log, which requires cluster version 18.
     pub(super) clock: Option<ReplicatedClockState>,
 
     // The remaining fields exist only in memory, and are not persisted.
@@ -271,8 +271,7 @@ impl KvMachine {
         self.prepared_split.as_ref()
     }
 
-    /// Returns the shard time in milliseconds, as of the last applied entry with a timestamp. Zero if no key has ever
-    /// had a TTL.
+    /// Returns the shard time in milliseconds, as of the last applied entry with a timestamp. Zero if there was none.
     pub fn shard_time_millis(&self) -> u64 {
         self.shard_time_millis
     }
@@ -370,19 +369,10 @@ impl KvMachine {
             bytes => batch.write(Table::Data, &key, bytes),
         }
         let epoch = self.shard.epoch;
-        let time = self.shard_time_millis;
+        let shard_time_millis = self.shard_time_millis;
         let before = old.state;
         let after = new.state;
-        self.row_changes.push(RowChange {
-            key,
-            epoch,
-            shard_time_millis: time,
-            cause,
-            before,
-            after,
-            is_locked,
-            value_hash,
-        });
+        self.row_changes.push(RowChange { key, epoch, shard_time_millis, cause, before, after, is_locked, value_hash });
         new.stats
     }
 
@@ -410,13 +400,13 @@ impl KvMachine {
     /// Applies `change` to the shard stats, and also to those of a prepared split if `key` is in its left half.
     fn update_stats(&mut self, key: &[u8], change: impl Fn(ShardStats) -> ShardStats) {
         self.stats = change(self.stats);
-        let Some(preparation) = &mut self.prepared_split else { return };
-        let is_left = key < &preparation.key[..];
-        planted!(CountSplitKey, let is_left = key <= &preparation.key[..]);
+        let Some(prepared_split) = &mut self.prepared_split else { return };
+        let is_left = key < &prepared_split.key[..];
+        planted!(CountSplitKey, let is_left = key <= &prepared_split.key[..]);
         probe!(SplitsAndMerges, is_left, "a key left of a prepared split is written");
-        probe!(SplitsAndMerges, key == &preparation.key[..], "the key of a prepared split is written");
+        probe!(SplitsAndMerges, key == &prepared_split.key[..], "the key of a prepared split is written");
         if is_left {
-            preparation.left_half_stats_delta = change(preparation.left_half_stats_delta);
+            prepared_split.left_half_stats_delta = change(prepared_split.left_half_stats_delta);
         }
     }
 }

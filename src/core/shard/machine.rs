@@ -51,7 +51,7 @@ impl Machine for KvMachine {
             Command::SweepTombstones => self.sweep_range_tombstone(batch),
             Command::Freeze { epoch_version, stats } => Ok(self.freeze(epoch_version, stats)),
             Command::Absorb { right, time } => self.absorb(*right, time, batch),
-            Command::ConfirmMerge { epoch_version } => Ok(self.record_merge_applied_everywhere(epoch_version)),
+            Command::ConfirmMerge { epoch_version } => Ok(self.confirm_merge(epoch_version)),
         }
     }
 
@@ -159,7 +159,8 @@ impl Machine for KvMachine {
     }
 
     /// Encodes the metadata part of a raft snapshot: the state machine stored in `row`, together with the shard's
-    /// client sessions. The shard's keys and values are not included, since they are sent separately in chunks.
+    /// client sessions and stored transaction results. The shard's keys and values are not included, since they are
+    /// sent separately in chunks.
     fn snapshot(row: &[u8], view: &View) -> Result<Vec<u8>, EngineError> {
         Ok(KvMachine::decode(row)?.pack_deduplication_state(view)?.encode_metadata())
     }

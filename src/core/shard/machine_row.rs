@@ -35,32 +35,32 @@ impl KvMachine {
     /// that is present must decode fully: substituting a default would make this replica diverge from the others.
     pub fn decode(row: &[u8]) -> Result<KvMachine, CodecError> {
         let ShardRow {
-            original_fields: first,
-            shard_time_millis: time,
-            highest_rejected_txn_number: txn_fence,
+            original_fields,
+            shard_time_millis,
+            highest_rejected_txn_number: fenced_txn_number_max,
             range_state,
-            client_sessions_summary: sessions,
+            client_sessions_summary: session_summary,
             client_sessions_in_transfer: packed_sessions,
-            stored_results_summary: replays,
-            stored_results_in_transfer: packed_replays,
-            tagged_fields: tagged,
+            stored_results_summary,
+            stored_results_in_transfer: packed_txn_results,
+            tagged_fields,
         } = ShardRow::read(row)?;
-        let (shard, stats, prepared_split, revision) = first;
+        let (shard, stats, prepared_split, revision) = original_fields;
         let machine = KvMachine {
             shard,
             stats,
             prepared_split,
             revision,
-            shard_time_millis: time,
-            fenced_txn_number_max: txn_fence,
+            shard_time_millis,
+            fenced_txn_number_max,
             merge_and_tombstone_state: range_state,
-            session_summary: sessions,
+            session_summary,
             packed_sessions,
-            stored_results_summary: replays,
-            packed_txn_results: packed_replays,
+            stored_results_summary,
+            packed_txn_results,
             ..KvMachine::with_default_fields()
         };
-        machine.with_tagged_fields(tagged).map_err(|field| CodecError::Malformed(field.to_string()))
+        machine.with_tagged_fields(tagged_fields).map_err(|field| CodecError::Malformed(field.to_string()))
     }
 }
 

@@ -28,9 +28,9 @@ impl KvMachine {
             .iter()
             .fold(ShardStats::default(), |stats, (key, row)| stats.plus(ShardStats::from_row(key, row)));
         let are_in_range = frozen.rows.iter().all(|(key, _)| machine.shard.range.contains(key));
-        let has_sessions = machine.session_summary.matches_table(&machine.packed_sessions);
-        let has_replays = machine.stored_results_summary.matches_table(&machine.packed_txn_results);
-        (machine.is_frozen() && are_in_range && has_sessions && has_replays && stats == machine.stats)
+        let do_sessions_match = machine.session_summary.matches_table(&machine.packed_sessions);
+        let do_results_match = machine.stored_results_summary.matches_table(&machine.packed_txn_results);
+        (machine.is_frozen() && are_in_range && do_sessions_match && do_results_match && stats == machine.stats)
             .then_some(machine)
     }
 
@@ -155,7 +155,7 @@ impl KvMachine {
     }
 
     /// Applies `ConfirmMerge`: records that all members have applied the merge that produced `epoch_version`.
-    pub(super) fn record_merge_applied_everywhere(&mut self, epoch_version: u64) -> Reply {
+    pub(super) fn confirm_merge(&mut self, epoch_version: u64) -> Reply {
         planted!(ReuseMergeConfirmation, let epoch_version = self.shard.epoch.version);
         if epoch_version == self.shard.epoch.version {
             self.range_state_mut().has_unconfirmed_merge = false;

@@ -51,9 +51,9 @@ pub(super) struct ReplicatedClockState {
     /// The offset from the shard time to the upper bound of the Unix time ([`WallClockBounds::latest_unix_millis`]), as
     /// last measured. `None` if the leader had no readings from a majority of the voters' wall clocks.
     pub latest_wall_clock_offset: Option<i64>,
-    /// The Unix time minus the time on the shard's TTL clock, as measured when the voters' wall clocks last agreed.
-    /// While the clocks disagree, this offset is not measured anew, because their lowest or highest reading may be
-    /// wrong. It is only clamped to the range of their readings.
+    /// The Unix time minus the shard time, as measured when the voters' wall clocks last agreed. While the clocks
+    /// disagree, this offset is not measured anew, because their lowest or highest reading may be wrong. It is only
+    /// clamped to the range of their readings.
     pub agreed_wall_clock_offset: Option<i64>,
 }
 

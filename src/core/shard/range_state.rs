@@ -39,7 +39,7 @@ impl MergeAndTombstoneState {
     /// boundary state.
     pub fn for_subrange(&self, range: &KeyRange) -> MergeAndTombstoneState {
         MergeAndTombstoneState {
-            tombstones: self.tombstones.iter().filter_map(|deleted| deleted.clamp_to(range)).collect(),
+            tombstones: self.tombstones.iter().filter_map(|tombstone| tombstone.clamp_to(range)).collect(),
             ..MergeAndTombstoneState::default()
         }
     }

@@ -52,7 +52,7 @@ pub(crate) enum ReadBlocker {
     /// proceed.
     Expired(Vec<(Bytes, u64)>),
     /// The read asks for a key's remaining TTL, but this follower cannot compute it, because it does not know the
-    /// current time on the leader's TTL clock.
+    /// leader's current shard time.
     LeaderClockUnknown,
     /// The key is locked, and the read must wait until the lock owner releases it.
     Locked(Box<BlockingLock>),
@@ -60,13 +60,13 @@ pub(crate) enum ReadBlocker {
 
 /// Reads `keys` in order for a transaction that has not locked them, and stops at the first key that this shard cannot
 /// serve. The flag of each key says whether its value is needed. `newest` is the replica's current state machine, which
-/// may be ahead of the read view in `shard`. `overdue` is a time on the shard's TTL clock. A value that expires before
-/// it is marked as possibly stale, which makes the transaction lock the key.
+/// may be ahead of the read view in `shard`. A value that expires before the shard time `expiry_cutoff` is marked as
+/// possibly stale, which makes the transaction lock the key.
 pub(crate) fn read_for_txn(
     shard: &ShardView,
     keys: &[(Bytes, bool)],
     newest: &KvMachine,
-    (time, overdue): (u64, u64),
+    (time, expiry_cutoff): (u64, u64),
 ) -> Result<Result<Vec<ObservedKey>, ReadBlocker>, EngineError> {
     let mut observed = Vec::with_capacity(keys.len());
     let mut bytes = 0;
@@ -75,7 +75,7 @@ pub(crate) fn read_for_txn(
         let Ok(row) = shard.row(key)? else { break };
         observed.push(row.for_txn_read(
             *needs_value,
-            (time, overdue),
+            (time, expiry_cutoff),
             machine.revision,
             newest.last_removal_revision(key),
         ));
@@ -119,7 +119,7 @@ pub(crate) fn scan(
     range: &KeyRange,
     order: Order,
     limits: (usize, usize),
-    since: LinearizableReadBounds,
+    bounds: LinearizableReadBounds,
     (detail, time): (ScanDetail, u64),
     is_verifiable: bool,
 ) -> Result<Result<OpResult, ReadBlocker>, EngineError> {
@@ -138,7 +138,7 @@ pub(crate) fn scan(
         }
         _ => content.value,
     };
-    let page = read_linearizable_page(shard, range, order, limits, since, detail, convert)?;
+    let page = read_linearizable_page(shard, range, order, limits, bounds, detail, convert)?;
     let revision = machine.map(|machine| machine.revision);
     Ok(page.map(|(page, lock)| {
         planted!(EndAtEmptyPage if page.rows.is_empty(), let page = {
@@ -166,7 +166,7 @@ pub(crate) fn list_for_watch(
     shard: &ShardView,
     range: &KeyRange,
     limits: (usize, usize),
-    since: LinearizableReadBounds,
+    bounds: LinearizableReadBounds,
     time: u64,
 ) -> Result<Result<RangeReply, ReadBlocker>, EngineError> {
     let Some(machine) = shard.machine_if_serving(&range.start)? else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
@@ -181,7 +181,7 @@ pub(crate) fn list_for_watch(
         let end = &machine.shard().range.end;
         return Ok(Ok(listed(Vec::new(), (!end.is_empty()).then(|| end.clone().into()))));
     }
-    let page = read_linearizable_page(shard, range, Order::Ascending, limits, since, ScanDetail::Values, |content| {
+    let page = read_linearizable_page(shard, range, Order::Ascending, limits, bounds, ScanDetail::Values, |content| {
         content.to_read_result(time, true)
     })?;
     Ok(page.map(|(page, _)| listed(page.rows, page.next_page_start)))
@@ -229,12 +229,12 @@ fn read_linearizable_page<T>(
     range: &KeyRange,
     order: Order,
     (rows_max, bytes_max): (usize, usize),
-    since: LinearizableReadBounds,
+    bounds: LinearizableReadBounds,
     detail: ScanDetail,
     convert: impl Fn(VersionedValue) -> T,
 ) -> Result<Result<PageAndLock<T>, ReadBlocker>, EngineError> {
     let mut rows = Vec::new();
-    let mut obstacle = None;
+    let mut blocker = None;
     let mut key_past_lock = None;
     let mut lock = None;
     let scanned = shard.scan_with_detail(detail, range, order, bytes_max, |key, row| {
@@ -243,8 +243,8 @@ fn read_linearizable_page<T>(
         }
         let is_first = || order.is_first_key_of(range, key);
         let content = match row.linearizable_value(LinearizableReadBounds {
-            waited_for_txn: since.waited_for_txn.filter(|_| is_first()),
-            ..since
+            waited_for_txn: bounds.waited_for_txn.filter(|_| is_first()),
+            ..bounds
         }) {
             LinearizableKeyState::NotLocked(content) => content,
             LinearizableKeyState::ValueBeforeLock(content) => {
@@ -261,7 +261,7 @@ fn read_linearizable_page<T>(
                 if matches!(current, LinearizableKeyState::Locked(_)) {
                     lock = Some(LockedKeyScanOutcome::BeforeLockedKey);
                 }
-                obstacle = is_first().then(|| (key.clone(), current));
+                blocker = is_first().then(|| (key.clone(), current));
                 return false;
             }
         };
@@ -269,11 +269,11 @@ fn read_linearizable_page<T>(
         true
     })?;
     let Ok((next, end)) = scanned else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
-    Ok(match obstacle {
+    Ok(match blocker {
         Some((key, LinearizableKeyState::Locked(owner))) => {
             Err(ReadBlocker::Locked(Box::new(BlockingLock(key, owner))))
         }
-        Some(_) => Err(expired_keys(shard, range, order, bytes_max, since, detail)?),
+        Some(_) => Err(expired_keys(shard, range, order, bytes_max, bounds, detail)?),
         // If the page's only key was locked after the scan began, the page has that key's value from before the lock,
         // which may be older than the rest of the view. In that case always set `next`, the position of the following
         // page. A page without `next` counts as an atomic read of the whole range, but this one combines the old value
@@ -291,13 +291,13 @@ fn expired_keys(
     range: &KeyRange,
     order: Order,
     bytes_max: usize,
-    since: LinearizableReadBounds,
+    bounds: LinearizableReadBounds,
     detail: ScanDetail,
 ) -> Result<ReadBlocker, EngineError> {
     let mut keys = Vec::new();
     let mut rows = 0;
     let scanned = shard.scan_with_detail(detail, range, order, bytes_max, |key, row| {
-        if let LinearizableKeyState::ExpiredAt(expiry) = row.linearizable_value(since) {
+        if let LinearizableKeyState::ExpiredAt(expiry) = row.linearizable_value(bounds) {
             keys.push((key.clone(), expiry));
         }
         rows += 1;

@@ -22,7 +22,7 @@ pub struct RecentWrites(Vec<ExpiringWriteRecord>);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ExpiringWriteRecord {
     write: RecentWrite,
-    /// The service time (shard time minus outages) after which the entry expires.
+    /// The service time after which the entry expires.
     expires_at: u64,
 }
 
@@ -45,11 +45,11 @@ impl OverflowBucketSelector {
 }
 
 impl ExpiringWriteRecord {
-    /// A key whose own row is full records further write ids in [overflow rows](super::buckets), and keeps a marker
-    /// entry that says so. If this entry is such a marker, returns what selects the overflow row for a write id:
+    /// A key whose own row is full records further write ids in [buckets](super::buckets), and keeps a marker entry
+    /// that says so. If this entry is such a marker, returns what selects the bucket for a write id:
     /// - The request's hash, if the entry is `IdInOverflowBucket`.
     /// - The idempotency key, if the entry is a write id with the `may_use_overflow_bucket` flag. Such an entry is a
-    ///   copy of the last id that was stored in an overflow row. The flag is cleared in all other stored ids.
+    ///   copy of the last id that was stored in a bucket. The flag is cleared in all other stored ids.
     fn overflow_bucket_selector(&self) -> Option<OverflowBucketSelector> {
         match self.write {
             RecentWrite::IdInOverflowBucket => Some(OverflowBucketSelector::RequestHash),
@@ -67,8 +67,7 @@ impl RecentWrites {
         self.0.is_empty()
     }
 
-    /// Returns the service time (shard time minus outages) after which all entries have expired, or `None` if there are
-    /// none.
+    /// Returns the service time after which all entries have expired, or `None` if there are none.
     pub fn last_expiry(&self) -> Option<u64> {
         self.0.last().map(|write| write.expires_at)
     }
@@ -111,23 +110,21 @@ impl RecentWrites {
         self.unexpired(time).nth_back(WRITE_IDS_PER_ROW_MAX - 1).map(|write| write.expires_at - time + 1)
     }
 
-    /// Returns how many milliseconds after `time` the last write id expires that the key has stored in overflow rows
-    /// (extra rows for ids that do not fit into its own row). Considers only the overflow rows chosen by `selector`,
-    /// and returns `None` if they hold no unexpired id.
+    /// Returns the milliseconds from `time` until the last write id in the key's buckets expires. Considers only the
+    /// buckets chosen by `selector`, and returns `None` if they hold no unexpired id.
     pub(super) fn overflow_retention_millis_left(&self, selector: OverflowBucketSelector, time: u64) -> Option<u64> {
         self.unexpired(time)
             .rfind(|entry| entry.overflow_bucket_selector() == Some(selector))
             .map(|marker| marker.expires_at - time + 1)
     }
 
-    /// Returns whether ids of recent writes to this key may be stored in separate overflow rows (buckets), in addition
-    /// to those in the key's own row.
+    /// Returns whether ids of recent writes to this key may be stored in [buckets](super::buckets), in addition to
+    /// those in the key's own row.
     pub fn has_write_ids_in_overflow(&self) -> bool {
         self.0.iter().any(|entry| entry.overflow_bucket_selector().is_some())
     }
 
-    /// Records that the write `id` was stored in one of the key's buckets (overflow rows) at `time`, so that retries
-    /// search there too.
+    /// Records that the write `id` was stored in one of the key's buckets at `time`, so that retries search there too.
     pub fn mark_stored_in_overflow_bucket(&mut self, id: WriteId, result: ConditionalWriteResult, time: u64) {
         let selector = OverflowBucketSelector::for_write_id(id);
         self.0.retain(|entry| entry.overflow_bucket_selector() != Some(selector));

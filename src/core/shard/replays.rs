@@ -181,14 +181,14 @@ impl StoredResultsSummary {
         &mut self,
         shard: ShardId,
         id: WriteId,
-        replay: StoredTxnResults,
+        results: StoredTxnResults,
         time: u64,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         self.put(
             shard,
             &stored_results_key(id.bytes(), user_hash_of(id)),
-            Some(TimestampedTxnResults { committed_at_millis: time, results: replay }),
+            Some(TimestampedTxnResults { committed_at_millis: time, results }),
             batch,
         )?;
         if self.stored_result_bytes > STORED_RESULTS_BYTES_MAX.get()
@@ -199,13 +199,13 @@ impl StoredResultsSummary {
         Ok(())
     }
 
-    /// Adds the stored transaction results of a shard that is merged into this one. `from` and `time` are the same
-    /// moment on that shard's clock and on this shard's, and are used to convert the entries' times.
+    /// Adds the stored transaction results of a shard that is merged into this one. `merged_shard_time` and `time` are
+    /// the same moment in that shard's service time and in this shard's, and are used to convert the entries' times.
     pub fn import_merged_shard_results(
         &mut self,
         shard: ShardId,
         table: StoredResultsTable,
-        (from, time): (u64, u64),
+        (merged_shard_time, time): (u64, u64),
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         if table.is_empty() {
@@ -213,9 +213,9 @@ impl StoredResultsSummary {
         }
         probe!(Retries, "a merge carries the results of transactions");
         let own = self.load_stored_results(shard, batch)?;
-        for (entry_key, entry) in table.0.into_iter().filter(|(_, entry)| !entry.is_expired(from)) {
+        for (entry_key, entry) in table.0.into_iter().filter(|(_, entry)| !entry.is_expired(merged_shard_time)) {
             let entry = TimestampedTxnResults {
-                committed_at_millis: entry.committed_at_millis.saturating_add(time).saturating_sub(from),
+                committed_at_millis: entry.committed_at_millis.saturating_add(time).saturating_sub(merged_shard_time),
                 ..entry
             };
             // If both merged shards have a result under this write id, keep the newer one. An earlier split copied the
@@ -352,7 +352,7 @@ mod tests {
 
     const SHARD: ShardId = ShardId(1);
 
-    fn replay(bytes: usize) -> StoredTxnResults {
+    fn results_of_size(bytes: usize) -> StoredTxnResults {
         let found = FoundValue { value: vec![0; bytes].into(), version: 1, millis_left: None };
         let ran = ProgramResult { conditions_held: true, results: Some(vec![StepResult::Found(Some(found))]) };
         StoredTxnResults::new(&Program::default(), &ran).unwrap()
@@ -365,34 +365,37 @@ mod tests {
     #[test]
     fn large_txn_results_stay_within_budget_without_evicting_small_ones() {
         let engine = engine();
-        let mut replays = StoredResultsSummary::default();
+        let mut summary = StoredResultsSummary::default();
         let batch = &mut Batch::new(engine.view());
         let id = |number: u64| Program::default().deduplication_id(&number.to_be_bytes());
-        replays.record_txn_results(SHARD, id(0), replay(1), 1, batch).unwrap();
+        summary.record_txn_results(SHARD, id(0), results_of_size(1), 1, batch).unwrap();
         for time in 1..1000 {
-            replays.record_txn_results(SHARD, id(time), replay(16_000), time, batch).unwrap();
-            assert!(replays.stored_result_bytes <= STORED_RESULTS_BYTES_MAX.get());
+            summary.record_txn_results(SHARD, id(time), results_of_size(16_000), time, batch).unwrap();
+            assert!(summary.stored_result_bytes <= STORED_RESULTS_BYTES_MAX.get());
         }
-        let find = |number, time| replays.find(SHARD, id(number), time, batch).unwrap();
-        assert_eq!([0, 1, 999].map(|number| find(number, 1000)), [Some(replay(1)), None, Some(replay(16_000))]);
+        let find = |number, time| summary.find(SHARD, id(number), time, batch).unwrap();
+        assert_eq!(
+            [0, 1, 999].map(|number| find(number, 1000)),
+            [Some(results_of_size(1)), None, Some(results_of_size(16_000))]
+        );
         assert_eq!(
             [find(0, STORED_RESULTS_RETENTION_MILLIS + 1), find(0, STORED_RESULTS_RETENTION_MILLIS + 2)],
-            [Some(replay(1)), None]
+            [Some(results_of_size(1)), None]
         );
     }
 
     #[test]
     fn each_user_gets_their_own_results_until_the_next_write_of_the_session() {
         let engine = engine();
-        let mut replays = StoredResultsSummary::default();
+        let mut summary = StoredResultsSummary::default();
         let batch = &mut Batch::new(engine.view());
         let id = |user, number| WriteId::in_session(SessionSequence::new(user, b"session", number), &());
-        replays.record_txn_results(SHARD, id("ann", 1), replay(1), 1, batch).unwrap();
-        assert_eq!(replays.find(SHARD, id("bob", 1), 1, batch).unwrap(), None);
-        replays.record_txn_results(SHARD, id("bob", 1), replay(2), 1, batch).unwrap();
-        replays.remove_acknowledged_results(SHARD, id("ann", 1).bytes(), id("ann", 2), batch).unwrap();
-        replays.record_txn_results(SHARD, id("ann", 2), replay(3), 1, batch).unwrap();
-        let found = [("ann", 1), ("bob", 1), ("", 2)].map(|(user, at)| replays.find(SHARD, id(user, at), 1, batch));
-        assert_eq!(found.map(Result::unwrap), [None, Some(replay(2)), Some(replay(3))]);
+        summary.record_txn_results(SHARD, id("ann", 1), results_of_size(1), 1, batch).unwrap();
+        assert_eq!(summary.find(SHARD, id("bob", 1), 1, batch).unwrap(), None);
+        summary.record_txn_results(SHARD, id("bob", 1), results_of_size(2), 1, batch).unwrap();
+        summary.remove_acknowledged_results(SHARD, id("ann", 1).bytes(), id("ann", 2), batch).unwrap();
+        summary.record_txn_results(SHARD, id("ann", 2), results_of_size(3), 1, batch).unwrap();
+        let found = [("ann", 1), ("bob", 1), ("", 2)].map(|(user, at)| summary.find(SHARD, id(user, at), 1, batch));
+        assert_eq!(found.map(Result::unwrap), [None, Some(results_of_size(2)), Some(results_of_size(3))]);
     }
 }

@@ -36,19 +36,19 @@ impl KvMachine {
         id: WriteId,
         batch: &Batch,
     ) -> Result<Option<StoredTxnResults>, EngineError> {
-        let replay = self.stored_results_summary.find(self.shard.id, id, self.time_excluding_outages(), batch)?;
-        probe!(Retries, replay.is_some(), "the retry of a transaction gets its results");
-        Ok(replay)
+        let txn_results = self.stored_results_summary.find(self.shard.id, id, self.time_excluding_outages(), batch)?;
+        probe!(Retries, txn_results.is_some(), "the retry of a transaction gets its results");
+        Ok(txn_results)
     }
 
     /// Records the result of an executed write, so that its retries can be deduplicated. The result goes into the
-    /// write's client session, if it has one. `replay` holds the results of a transaction, which are stored so that a
-    /// retry gets the same response.
+    /// write's client session, if it has one. A transaction's `txn_results` are stored so that a retry gets the same
+    /// response.
     pub(super) fn record_attempt(
         &mut self,
         id: WriteId,
         result: ConditionalWriteResult,
-        replay: Option<StoredTxnResults>,
+        txn_results: Option<StoredTxnResults>,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let shard = self.shard.id;
@@ -62,12 +62,12 @@ impl KvMachine {
                 batch,
             )?;
         }
-        planted!(ForgetResults, let replay = None);
+        planted!(ForgetResults, let txn_results = None);
         if let Some(hash) = acknowledged {
             self.stored_results_summary.remove_acknowledged_results(shard, hash, id, batch)?;
         }
-        replay.map_or(Ok(()), |replay| {
-            self.stored_results_summary.record_txn_results(shard, id, replay, self.time_excluding_outages(), batch)
+        txn_results.map_or(Ok(()), |txn_results| {
+            self.stored_results_summary.record_txn_results(shard, id, txn_results, self.time_excluding_outages(), batch)
         })
     }
 
@@ -82,8 +82,8 @@ impl KvMachine {
         let shard = self.shard.id;
         let batch = &Batch::new(view.clone());
         let packed_sessions = self.session_summary.load_sessions(shard, batch)?;
-        let packed_replays = self.stored_results_summary.load_stored_results(shard, batch)?;
-        Ok(KvMachine { packed_sessions, packed_txn_results: packed_replays, ..self })
+        let packed_txn_results = self.stored_results_summary.load_stored_results(shard, batch)?;
+        Ok(KvMachine { packed_sessions, packed_txn_results, ..self })
     }
 
     /// Writes the client sessions and stored transaction results to their own rows in `batch`. A raft snapshot or a

@@ -13,7 +13,7 @@ use crate::{
 
 /// The tag of a row header that contains only the key's version.
 const HEADER_VERSION_ONLY: u8 = 0;
-/// The header kind that contains the version and the expiry.
+/// The tag of a row header that contains the key's version and expiry time.
 const HEADER_WITH_EXPIRY: u8 = 1;
 /// The tag of a row header that contains the key's version and expiry time, if the key has a value, followed by the ids
 /// of recent writes, which deduplicate retries.
@@ -21,8 +21,7 @@ const HEADER_WITH_WRITE_IDS: u8 = 2;
 /// The tag of a row header that contains the fields of [`HEADER_WITH_WRITE_IDS`], followed by the key's lock and its
 /// absolute TTL deadline.
 const HEADER_WITH_LOCK_OR_DEADLINE: u8 = 3;
-/// The maximum size in bytes of a [`HEADER_VERSION_ONLY`] or [`HEADER_WITH_EXPIRY`] header: the kind and two
-/// varints.
+/// The maximum size in bytes of a [`HEADER_VERSION_ONLY`] or [`HEADER_WITH_EXPIRY`] header: the tag and two varints.
 const PLAIN_HEADER_BYTES_MAX: usize = 1 + 10 + 10;
 
 /// Everything that is stored under one key: its value, its recent write ids and its lock.
@@ -62,8 +61,8 @@ pub struct VersionedValue {
 }
 
 impl VersionedValue {
-    /// Converts this stored value into a read result, with the TTL that remains at `time` on the shard's clock. The
-    /// result's value is left empty unless `needs_value` is set.
+    /// Converts this stored value into a read result, with the TTL that remains at shard time `time`. The result's
+    /// value is left empty unless `needs_value` is set.
     pub(crate) fn to_read_result(&self, time: u64, needs_value: bool) -> FoundValue {
         let value = if needs_value { self.value.clone() } else { Bytes::new() };
         FoundValue {
@@ -123,10 +122,10 @@ impl Row {
         Some([&header[..length], value].concat().into())
     }
 
-    fn encode_with_extra_header_fields(&self, kind: u8, extra_fields: &impl Serialize) -> Bytes {
+    fn encode_with_extra_header_fields(&self, tag: u8, extra_fields: &impl Serialize) -> Bytes {
         let version_and_expiry = self.content.as_ref().map(|content| (content.version, content.expiry));
         let value = self.content.as_ref().map_or(&[][..], |content| &content.value);
-        let header = (kind, version_and_expiry, &self.recent_writes, extra_fields);
+        let header = (tag, version_and_expiry, &self.recent_writes, extra_fields);
         let mut bytes = Vec::with_capacity(encoded_bytes(&header) + value.len());
         postcard::serialize_with_flavor(&header, &mut bytes).expect("writing to a Vec cannot fail");
         bytes.extend_from_slice(value);
@@ -144,10 +143,10 @@ impl Row {
     /// length.
     #[inline]
     pub(super) fn decode_header(start: &[u8]) -> Result<(Row, usize), EngineError> {
-        let ((version_and_expiry, writes, lock, absolute_expiry), value) = split_header(start)?;
+        let ((version_and_expiry, recent_writes, lock, absolute_expiry), value) = split_header(start)?;
         let content =
             version_and_expiry.map(|(version, expiry)| VersionedValue { version, expiry, value: Bytes::new() });
-        Ok((Row { content, recent_writes: writes, lock, absolute_expiry }, start.len() - value.len()))
+        Ok((Row { content, recent_writes, lock, absolute_expiry }, start.len() - value.len()))
     }
 }
 
@@ -203,11 +202,11 @@ mod tests {
 
     fn lock() -> Option<Box<RowLock>> {
         let id = TxnId { number: 1, store: StoreId(2), incarnation: Incarnation(3) };
-        let effects = Some(vec![("other".into(), None)]);
+        let unapplied_writes = Some(vec![("other".into(), None)]);
         Some(Box::new(RowLock {
             owner: LockOwner { id, primary: "anchor".into() },
             reserved_version: Some(4),
-            unapplied_writes: effects,
+            unapplied_writes,
         }))
     }
 

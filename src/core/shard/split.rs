@@ -39,19 +39,18 @@ impl KvMachine {
         replicas: &[ReplicaId],
         left: ShardStats,
         is_pinned: bool,
-        (packed_sessions, packed_replays): (SessionTable, StoredResultsTable),
+        (packed_sessions, packed_txn_results): (SessionTable, StoredResultsTable),
     ) -> Result<Reply, EngineError> {
         let is_stale = epoch != self.shard.epoch;
         planted!(DropEpochCheck, let is_stale = false);
-        let is_prepared = self.prepared_split.as_ref().is_some_and(|preparation| preparation.new_shard_id == shard);
+        let is_prepared = self.prepared_split.as_ref().is_some_and(|prepared| prepared.new_shard_id == shard);
         let is_merging = self.is_frozen() || self.has_unconfirmed_merge();
         planted!(SplitBeforeMergeIsConfirmed, let is_merging = self.is_frozen());
         if is_stale || is_merging || !is_prepared || replicas.len() != self.shard.peers.len() {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
-        let PreparedSplit { key, left_half_stats_delta: left_delta, .. } =
-            self.prepared_split.take().expect("checked above");
-        let left = left.plus(left_delta);
+        let PreparedSplit { key, left_half_stats_delta, .. } = self.prepared_split.take().expect("checked above");
+        let left = left.plus(left_half_stats_delta);
         if left.bytes > self.stats.bytes {
             let part = left.bytes;
             let all = self.stats.bytes;
@@ -71,7 +70,7 @@ impl KvMachine {
             session_summary: self.session_summary,
             packed_sessions,
             stored_results_summary: self.stored_results_summary,
-            packed_txn_results: packed_replays,
+            packed_txn_results,
             ..KvMachine::new(self.right_half_descriptor(&key, shard, replicas), self.stats.minus(left))
         }
         .clear_recent_history();
@@ -87,10 +86,10 @@ impl KvMachine {
                 ..state.for_subrange(&self.shard.range)
             }));
             planted!(SplitKeepsOldNeighbour, self.range_state_mut().right_neighbour = state.right_neighbour);
-            let deleted = state.for_subrange(&right.shard.range);
-            planted!(SplitLosesRangeTombstones, let deleted = MergeAndTombstoneState::default());
+            let inherited = state.for_subrange(&right.shard.range);
+            planted!(SplitLosesRangeTombstones, let inherited = MergeAndTombstoneState::default());
             right.merge_and_tombstone_state =
-                Some(Box::new(MergeAndTombstoneState { right_neighbour: state.right_neighbour, ..deleted }));
+                Some(Box::new(MergeAndTombstoneState { right_neighbour: state.right_neighbour, ..inherited }));
         }
         let right = if is_pinned { right.with_start_boundary_pinned() } else { right };
         self.events.push(ApplySideEffect::Split { left: self.shard.clone(), right: Box::new(right) });

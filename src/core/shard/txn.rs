@@ -1,8 +1,8 @@
 //! Applies the commands of transactions.
 //!
 //! Invariants:
-//! - a locked key's content changes only through the effect that carries the lock's reserved version. A duplicate of a
-//!   command that evaluates no program therefore never writes twice, however late it arrives;
+//! - a locked key's content changes only through the committed change that carries the lock's reserved version. A
+//!   duplicate of a command that evaluates no program therefore never writes twice, however late it arrives;
 //! - a transaction commits only while it holds its primary lock, and an aborted transaction cannot take it again. A
 //!   single raft log therefore decides the outcome;
 //! - a command reads at most [`READ_BYTES_PER_COMMAND_MAX`] bytes of rows, plus one row. The same limit applies to
@@ -66,8 +66,8 @@ struct TxnApplier<'a> {
     remaining_txn_step_bytes: usize,
     /// The keys whose locks the command has released.
     released_keys: Vec<Bytes>,
-    /// The keys that the command has written and whose rows contain something that expires, such as a value with a TTL.
-    /// Each is paired with its expiry time on the shard's TTL clock.
+    /// The keys that the command has written or unlocked, and whose rows contain something that expires, such as a
+    /// value with a TTL. Each is paired with its expiry in shard time.
     expiries: Vec<(Bytes, u64)>,
 }
 
@@ -101,13 +101,13 @@ impl KvMachine {
                 applier.commit(owner, &program, &locked, proposal.value_bytes_max)?
             }
             TxnOp::Lock(request) => applier.lock(request)?,
-            TxnOp::CommitPrimary(owner, settlements) => Ok(applier.commit_at_primary(owner, settlements)?),
-            TxnOp::ApplyAndUnlock(id, settlements) => {
-                Ok(TxnReply::KeysSettled(applier.apply_and_unlock(&settlements, |effect| (id, effect.as_ref()))?))
-            }
-            TxnOp::SettleMany(keys) => {
-                Ok(TxnReply::KeysSettled(applier.apply_and_unlock(&keys, |(id, effect)| (*id, effect.as_ref()))?))
-            }
+            TxnOp::CommitPrimary(owner, keys_to_unlock) => Ok(applier.commit_at_primary(owner, keys_to_unlock)?),
+            TxnOp::ApplyAndUnlock(id, keys_to_unlock) => Ok(TxnReply::KeysSettled(
+                applier.apply_and_unlock(&keys_to_unlock, |key_change| (id, key_change.as_ref()))?,
+            )),
+            TxnOp::SettleMany(keys) => Ok(TxnReply::KeysSettled(
+                applier.apply_and_unlock(&keys, |(id, key_change)| (*id, key_change.as_ref()))?,
+            )),
             TxnOp::Resolve(owner) => Ok(applier.resolve_primary_lock(owner)?),
             TxnOp::QueryOutcomeOrAbort(owner, revision) => Ok(applier.resolve_txn_outcome(owner, revision)?),
             TxnOp::RemovePrimaryLocks(primaries) => {
@@ -179,7 +179,7 @@ impl TxnApplier<'_> {
             locked.split_at(locked.partition_point(|(locked, _)| keys.first().is_some_and(|(own, _)| locked < *own)));
         // Store the write id without its `stores_txn_results` flag. A retry may come through a node with an older
         // cluster version, which does not set the flag, and the ids must still match.
-        let keeps_results = id.is_some_and(WriteId::stores_txn_results);
+        let stores_results = id.is_some_and(WriteId::stores_txn_results);
         let id = id
             .map(|id| id.with_stored_results(false))
             .zip(Program::write_id_key_index(&keys).map(|index| keys[index].0));
@@ -202,8 +202,10 @@ impl TxnApplier<'_> {
             match self.machine.find_earlier_attempt(key, own_id, &loaded.row.recent_writes, self.batch)? {
                 Ok(None) => rows.push(loaded),
                 Ok(Some((id, result))) => {
-                    let results =
-                        self.machine.find_earlier_results(id, self.batch)?.and_then(|replay| replay.results(program));
+                    let results = self
+                        .machine
+                        .find_earlier_results(id, self.batch)?
+                        .and_then(|stored_results| stored_results.results(program));
                     return Ok(Ok(TxnReply::ProgramEvaluated(ProgramResult {
                         conditions_held: result.is_applied,
                         results,
@@ -229,11 +231,11 @@ impl TxnApplier<'_> {
         };
         self.machine.revision = version;
         if let Some((id, _)) = id {
-            let replay = if keeps_results { StoredTxnResults::new(program, &evaluated) } else { None };
+            let stored_results = if stores_results { StoredTxnResults::new(program, &evaluated) } else { None };
             self.machine.record_attempt(
                 id,
                 ConditionalWriteResult { is_applied: evaluated.conditions_held, version: None },
-                replay,
+                stored_results,
                 self.batch,
             )?;
         }
@@ -251,13 +253,13 @@ impl TxnApplier<'_> {
                 self.write(loaded, Some(CommittedKeyChange { reserved_version: version, change, retry_record }))?;
             }
         }
-        let settlement = |KeyEvaluationState { key, next_version, change, .. }| {
+        let key_to_unlock = |KeyEvaluationState { key, next_version, change, .. }| {
             (key, change.map(|change| CommittedKeyChange::from_change(next_version, change)))
         };
         Ok(Ok(if locked.is_empty() {
             TxnReply::ProgramEvaluated(evaluated)
         } else {
-            TxnReply::EvaluatedAndCommitted(evaluated, slots.into_iter().map(settlement).collect())
+            TxnReply::EvaluatedAndCommitted(evaluated, slots.into_iter().map(key_to_unlock).collect())
         }))
     }
 
@@ -318,10 +320,12 @@ impl TxnApplier<'_> {
         if let Ok(TxnReply::ProgramEvaluated(ProgramResult { conditions_held: true, .. })) = outcome {
             self.record_commit(owner.id);
         }
-        if let Ok(TxnReply::EvaluatedAndCommitted(_, settlements)) = &outcome {
-            let effects: KeysToUnlock = settlements.iter().filter(|(_, effect)| effect.is_some()).cloned().collect();
-            if !effects.is_empty() {
-                let lock = RowLock { owner: owner.clone(), reserved_version: None, unapplied_writes: Some(effects) };
+        if let Ok(TxnReply::EvaluatedAndCommitted(_, keys_to_unlock)) = &outcome {
+            let unapplied_writes: KeysToUnlock =
+                keys_to_unlock.iter().filter(|(_, key_change)| key_change.is_some()).cloned().collect();
+            if !unapplied_writes.is_empty() {
+                let lock =
+                    RowLock { owner: owner.clone(), reserved_version: None, unapplied_writes: Some(unapplied_writes) };
                 self.update_row(&mut primary, RowChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
             }
         }
@@ -339,7 +343,7 @@ impl TxnApplier<'_> {
 
     fn lock(
         &mut self,
-        LockRequest { owner, keys, waits_on_conflict: waits, write_id, .. }: LockRequest,
+        LockRequest { owner, keys, waits_on_conflict, write_id, .. }: LockRequest,
     ) -> Result<Result<TxnReply, Reply>, EngineError> {
         let mut rows = PerKeyVec::with_capacity(keys.len());
         for (key, _) in &keys {
@@ -350,7 +354,7 @@ impl TxnApplier<'_> {
             if loaded.is_locked_by(owner.id) {
                 probe!(Transactions, "a copy of a hold meets the first one");
             } else if let Some(locked) = loaded.locked_reply() {
-                if waits && !rows.is_empty() {
+                if waits_on_conflict && !rows.is_empty() {
                     break;
                 }
                 return Ok(Err(locked));
@@ -364,7 +368,7 @@ impl TxnApplier<'_> {
                     let replayed = self
                         .machine
                         .find_earlier_results(id, self.batch)?
-                        .map(|replay| TxnReply::AlreadyExecutedWithResults(result.is_applied, replay));
+                        .map(|stored_results| TxnReply::AlreadyExecutedWithResults(result.is_applied, stored_results));
                     return Ok(Ok(replayed.unwrap_or(TxnReply::AlreadyExecuted(result))));
                 }
                 Err(rejection) => return Ok(Err(rejection)),
@@ -397,7 +401,7 @@ impl TxnApplier<'_> {
         Ok(Ok(TxnReply::ObservedKeys(observed)))
     }
 
-    fn commit_at_primary(&mut self, owner: LockOwner, settlements: KeysToUnlock) -> Result<TxnReply, EngineError> {
+    fn commit_at_primary(&mut self, owner: LockOwner, keys_to_unlock: KeysToUnlock) -> Result<TxnReply, EngineError> {
         let mut primary = self.load_row(&owner.primary, true)?;
         let is_locked = primary.is_locked_by(owner.id);
         planted!(CommitWithoutPrimaryLock, let is_locked = true);
@@ -409,14 +413,17 @@ impl TxnApplier<'_> {
             probe!(Transactions, "a copy of a decision meets the first one");
             return Ok(TxnReply::CommitDecided { settled: 0..0, has_primary: true });
         }
-        let first = settlements.partition_point(|(key, _)| **key < *self.machine.shard.range.start);
-        let settled =
-            first..first + self.apply_and_unlock(&settlements[first..], |effect| (owner.id, effect.as_ref()))?;
-        let others = settlements.into_iter().enumerate().filter(|(index, _)| !settled.contains(index));
-        let effects: KeysToUnlock = others.map(|(_, other)| other).filter(|(_, effect)| effect.is_some()).collect();
-        let has_primary = !effects.is_empty();
+        let first = keys_to_unlock.partition_point(|(key, _)| **key < *self.machine.shard.range.start);
+        let settled_count =
+            self.apply_and_unlock(&keys_to_unlock[first..], |key_change| (owner.id, key_change.as_ref()))?;
+        let settled = first..first + settled_count;
+        let others = keys_to_unlock.into_iter().enumerate().filter(|(index, _)| !settled.contains(index));
+        let unapplied_writes: KeysToUnlock =
+            others.map(|(_, other)| other).filter(|(_, key_change)| key_change.is_some()).collect();
+        let has_primary = !unapplied_writes.is_empty();
         if has_primary {
-            let lock = RowLock { owner: owner.clone(), reserved_version: None, unapplied_writes: Some(effects) };
+            let lock =
+                RowLock { owner: owner.clone(), reserved_version: None, unapplied_writes: Some(unapplied_writes) };
             self.update_row(&mut primary, RowChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
         } else {
             self.unlock_row(primary, None)?;
@@ -437,12 +444,12 @@ impl TxnApplier<'_> {
         Ok(TxnReply::CommitStatus(if has_primary { Some(true) } else { remembered }))
     }
 
-    /// Releases the locks on `keys` in order, applying their effects. Stops at the end of the shard or of the read
-    /// budget, and returns the number of keys processed.
+    /// Releases the locks on `keys` in order, applying their committed changes. Stops at the end of the shard or of the
+    /// read budget, and returns the number of keys processed.
     fn apply_and_unlock<T: Serialize>(
         &mut self,
         keys: &[(Bytes, T)],
-        settlement: impl Fn(&T) -> (TxnId, Option<&CommittedKeyChange>),
+        txn_and_change: impl Fn(&T) -> (TxnId, Option<&CommittedKeyChange>),
     ) -> Result<usize, EngineError> {
         let mut later_bytes: usize = keys.iter().map(encoded_bytes).sum();
         self.released_keys.reserve(keys.len());
@@ -452,18 +459,18 @@ impl TxnApplier<'_> {
             }
             later_bytes -= encoded_bytes(listed);
             self.batch.set_remaining_command_bytes(later_bytes);
-            let ((id, effect), loaded) = (settlement(rest), self.load_row(key, true)?);
+            let ((id, key_change), loaded) = (txn_and_change(rest), self.load_row(key, true)?);
             let Some(lock) = loaded.row.lock.as_ref().filter(|lock| lock.owner.id == id) else { continue };
-            let reserved = effect.filter(|effect| lock.reserved_version == Some(effect.reserved_version));
-            planted!(ApplyWriteOverAnyLockVersion, let reserved = effect);
+            let reserved = key_change.filter(|key_change| lock.reserved_version == Some(key_change.reserved_version));
+            planted!(ApplyWriteOverAnyLockVersion, let reserved = key_change);
             if let Some(CommittedKeyChange { retry_record, .. }) = reserved
-                && let Some((id, is_done)) = retry_record.id_and_branch_taken()
+                && let Some((id, is_applied)) = retry_record.id_and_branch_taken()
             {
-                let replay = retry_record.stored_results().cloned();
+                let stored_results = retry_record.stored_results().cloned();
                 self.machine.record_attempt(
                     id,
-                    ConditionalWriteResult { is_applied: is_done, version: None },
-                    replay,
+                    ConditionalWriteResult { is_applied, version: None },
+                    stored_results,
                     self.batch,
                 )?;
             }
@@ -475,9 +482,9 @@ impl TxnApplier<'_> {
     fn resolve_primary_lock(&mut self, owner: LockOwner) -> Result<TxnReply, EngineError> {
         let primary = self.load_row(&owner.primary, true)?;
         if primary.is_locked_by(owner.id) {
-            if let Some(effects) = primary.row.lock.as_ref().and_then(|lock| lock.unapplied_writes.clone()) {
+            if let Some(unapplied_writes) = primary.row.lock.as_ref().and_then(|lock| lock.unapplied_writes.clone()) {
                 probe!(Transactions, "a resolver finds a committed transaction");
-                return Ok(TxnReply::Committed(effects));
+                return Ok(TxnReply::Committed(unapplied_writes));
             }
             probe!(Transactions, "a resolver aborts a transaction");
             self.unlock_row(primary, None)?;
@@ -486,28 +493,32 @@ impl TxnApplier<'_> {
         Ok(TxnReply::NoPrimaryLock)
     }
 
-    fn unlock_row(&mut self, mut loaded: LoadedRow, effect: Option<&CommittedKeyChange>) -> Result<(), EngineError> {
+    fn unlock_row(
+        &mut self,
+        mut loaded: LoadedRow,
+        key_change: Option<&CommittedKeyChange>,
+    ) -> Result<(), EngineError> {
         // Raise the shard's revision if the transaction writes the key. This matters if the write is a deletion: a
         // deleted key has no version to compare, so readers can detect the deletion only because its revision is higher
         // than any that they have seen.
-        self.machine.revision += u64::from(effect.is_some());
+        self.machine.revision += u64::from(key_change.is_some());
         loaded.row.lock = None;
         self.released_keys.push(loaded.key.clone());
-        self.write(&mut loaded, effect.cloned())
+        self.write(&mut loaded, key_change.cloned())
     }
 
-    /// Writes the row `loaded` to the batch. If `effect`, the transaction's change to this key, is given, it is applied
-    /// to the row first.
-    fn write(&mut self, loaded: &mut LoadedRow, effect: Option<CommittedKeyChange>) -> Result<(), EngineError> {
+    /// Writes the row `loaded` to the batch. If `key_change` is given, it is applied to the row first.
+    fn write(&mut self, loaded: &mut LoadedRow, key_change: Option<CommittedKeyChange>) -> Result<(), EngineError> {
         let time = self.machine.shard_time_millis;
         let service_time = self.machine.time_excluding_outages();
-        let id = effect.as_ref().and_then(|effect| effect.retry_record.id_and_branch_taken()).map(|(id, _)| id);
+        let id =
+            key_change.as_ref().and_then(|key_change| key_change.retry_record.id_and_branch_taken()).map(|(id, _)| id);
         let mut bucket = match id {
             Some(id) => self.machine.overflow_bucket_for(loaded.key, id, &loaded.row.recent_writes, self.batch)?,
             None => None,
         };
         let id = id.map(WriteId::bytes);
-        let change = effect.as_ref().and_then(|effect| effect.change.as_ref());
+        let change = key_change.as_ref().and_then(|key_change| key_change.change.as_ref());
         if matches!(change, Some(Change::Remove)) && loaded.row.content.is_none() {
             probe!(Transactions, "a key comes and goes within one transaction");
             self.machine.recent_key_removals.add(loaded.key, self.machine.revision);
@@ -518,9 +529,9 @@ impl TxnApplier<'_> {
             None => RowChangeCause::Lock,
         };
         self.update_row(loaded, cause, |row| {
-            effect
+            key_change
                 .into_iter()
-                .for_each(|effect| apply_committed_change(effect, row, bucket.as_mut(), time, service_time))
+                .for_each(|key_change| apply_committed_change(key_change, row, bucket.as_mut(), time, service_time))
         });
         self.expiries.extend(
             loaded
@@ -553,11 +564,9 @@ fn apply_committed_change(
         None => {}
     }
     row.recent_writes.remove_expired(service_time);
-    if let Some((id, is_done)) = retry_record.id_and_branch_taken().filter(|(id, _)| id.is_stored_in_key_row()) {
-        let result = ConditionalWriteResult {
-            is_applied: is_done,
-            version: row.content.as_ref().map(|content| content.version),
-        };
+    if let Some((id, is_applied)) = retry_record.id_and_branch_taken().filter(|(id, _)| id.is_stored_in_key_row()) {
+        let result =
+            ConditionalWriteResult { is_applied, version: row.content.as_ref().map(|content| content.version) };
         buckets::record_write_id(&mut row.recent_writes, bucket, id, result, service_time);
     }
 }

@@ -25,7 +25,7 @@ pub fn deduct_wait_from_ttls(op: &mut Op, waited: Duration) {
         Op::Write(write) => write.ttl.deduct_elapsed_millis(millis),
         Op::Txn(op) if op.has_absolute_expiry() => Arc::make_mut(op).deduct_elapsed_millis(millis),
         Op::Range(op) => {
-            // Add the time that the request has waited to the TTL clock of the shard that is being merged. A clock of
+            // Add the time that the request has waited to the shard time of the shard that is being merged. A time of
             // zero stays zero, because it means that the shard has no TTLs. A decoding error can be ignored here, since
             // the receiver will reject the request.
             if let RangeOp::AbsorbRightNeighbour { right, .. } = &mut **op

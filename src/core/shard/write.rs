@@ -23,12 +23,12 @@ impl KvMachine {
     ) -> Result<Reply, EngineError> {
         let needs_value = needs_old_value(&write);
         let Write { key, when, edit, ttl, id, reply_detail: detail } = write;
-        let ProposalContext { epoch_version, value_bytes_max, shard_time_millis: time } = proposal;
+        let ProposalContext { epoch_version, value_bytes_max, shard_time_millis } = proposal;
         if !self.accepts_write(epoch_version, &key) {
             probe!(Writes, "a write is applied after a split that overtook it");
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
-        self.advance_time(time);
+        self.advance_time(shard_time_millis);
         let (Row { content: old, recent_writes: mut writes, lock, absolute_expiry }, stats) =
             self.load_row(&key, needs_value, batch)?;
         planted!(WriteOverLock, keep ignored = lock.clone());
@@ -59,7 +59,7 @@ impl KvMachine {
         );
         let is_done = when.holds(old.as_ref().map(|old| old.version));
         let changed = if is_done { self.apply_edit(&old, edit, ttl, value_bytes_max) } else { Ok((old.clone(), 0)) };
-        let (content, number) = match changed {
+        let (content, numeric_result) = match changed {
             Ok(changed) => changed,
             Err(error) => return Ok(Reply::Invalid(error.to_string())),
         };
@@ -87,7 +87,7 @@ impl KvMachine {
         }
         let bucket_expiry = bucket.map(|bucket| Box::new(self.write_overflow_bucket(bucket, batch)));
         Ok(Reply::Written(
-            build_write_result(detail, result, number, old),
+            build_write_result(detail, result, numeric_result, old),
             row.next_expiry(self.outage_millis()),
             bucket_expiry,
         ))
@@ -102,10 +102,10 @@ impl KvMachine {
         ttl: Ttl,
         value_bytes_max: u64,
     ) -> Result<(Option<VersionedValue>, i64), OpError> {
-        let (value, number) = edit.apply(old.as_ref().map(|old| &old.value), value_bytes_max)?;
+        let (value, numeric_result) = edit.apply(old.as_ref().map(|old| &old.value), value_bytes_max)?;
         self.revision += 1;
         let expiry = ttl.expiry_after_write(old.as_ref().and_then(|old| old.expiry), self.shard_time_millis);
-        Ok((value.map(|value| VersionedValue { version: self.revision, expiry, value }), number))
+        Ok((value.map(|value| VersionedValue { version: self.revision, expiry, value }), numeric_result))
     }
 
     /// Removes the expired values and expired write ids of `keys`. Each key is checked again, since it may have been
@@ -181,11 +181,11 @@ pub(crate) fn needs_old_value(write: &Write) -> bool {
 fn build_write_result(
     detail: WriteReplyDetail,
     result: ConditionalWriteResult,
-    number: i64,
+    numeric_result: i64,
     old: Option<VersionedValue>,
 ) -> WriteResult {
     let condition_result =
         ConditionalWriteResult { version: result.version.filter(|_| detail >= WriteReplyDetail::Version), ..result };
     let old = old.filter(|_| detail == WriteReplyDetail::OldValue).map(|old| old.value);
-    WriteResult { condition_result, numeric_result: number, old_value: old, detail_level: detail }
+    WriteResult { condition_result, numeric_result, old_value: old, detail_level: detail }
 }

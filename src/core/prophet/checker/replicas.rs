@@ -82,7 +82,6 @@ fn compare_removal_urgency(cluster: &Cluster, heartbeat: &ShardHeartbeat, a: &Pe
         cluster.stores.values().any(|new| new.id > peer.store && Some(new.name_and_address()) == identity)
     };
     match (removal_urgency(cluster, heartbeat, a), removal_urgency(cluster, heartbeat, b)) {
-        // Of two lost voters, first remove the one whose node has come back with a new data directory.
         // `has_new_data_dir` scans all stores, so call it only to break this tie.
         (RemovalUrgency::Lost, RemovalUrgency::Lost) => has_new_data_dir(b).cmp(&has_new_data_dir(a)),
         (a, b) => b.cmp(&a),
@@ -134,9 +133,9 @@ fn plan_replace_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer)
     )
 }
 
-/// Selects a store for a new replica, and returns the planned operator `draft` with that store as its target. Checks
-/// the limit on concurrent operators first, because selecting a store is expensive in a large cluster, and after a
-/// store failure most repairs have to wait for that limit anyway.
+/// Selects a store for a new replica, and returns `draft` with that store as its target. Checks the limit on concurrent
+/// operators first, because selecting a store is expensive in a large cluster, and after a store failure most repairs
+/// have to wait for that limit anyway.
 fn plan_add_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, draft: OperatorDraft) -> CheckResult {
     if let Some(reason) = cluster.operator_limit_message(draft.kind, &draft.reason) {
         return CheckResult::Blocked(reason);

@@ -24,7 +24,7 @@ pub enum Command {
     PutStores(Vec<StoreInfo>),
     /// Persists shard descriptors, as reported by the shards' leaders.
     PutShards(Vec<Shard>),
-    /// Changes the state of a store. A removed one stays removed.
+    /// Changes the state of a store. A removed store stays removed.
     SetStoreState {
         /// The store to change.
         store: StoreId,

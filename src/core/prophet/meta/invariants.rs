@@ -23,8 +23,7 @@ impl MetaBeforeCommand {
         }
     }
 
-    /// Checks Prophet's metadata invariants by comparing the metadata from before a command (`self`) with the metadata
-    /// after it (`new`).
+    /// Checks the invariants by comparing the metadata before the command (`self`) with that after it (`new`).
     pub fn check(&self, new: &MetaMachine) {
         let old = &self.machine;
         new.verify_checksum();
@@ -55,8 +54,8 @@ impl MetaBeforeCommand {
         );
     }
 
-    /// Whether the command advanced the policy stamp (the version number of users, settings and drains). Always true at
-    /// cluster versions that have no such stamp. See [`MetaMachine::bump_policy_version`].
+    /// Whether the command advanced the policy version, which orders the changes of users, settings and drains. Always
+    /// true at cluster versions that have no policy version. See [`MetaMachine::bump_policy_version`].
     fn has_new_policy_version(&self, new: &MetaMachine) -> bool {
         self.machine.header.next_id < new.header.next_id || !migrate::policy_changes_allocate_ids(new.header.version)
     }

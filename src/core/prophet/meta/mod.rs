@@ -91,8 +91,8 @@ pub struct MetaMachine {
     /// of their only replica.
     initial_shards_by_store: ShardsByStore,
     /// Element `n` is the number of distinct store locations if only the first `n` location labels are considered.
-    /// Cached from [`locations::count_locations_by_label_depth`].
-    location_counts_by_label_depth: Vec<usize>,
+    /// Cached from [`locations::count_locations_by_depth`].
+    location_counts_by_depth: Vec<usize>,
     /// Whether the settings still come from this member's own configuration file, as they do after a migration from
     /// data format 6.
     uses_config_file_settings: bool,
@@ -143,7 +143,7 @@ impl MetaMachine {
             last_backup_unix_secs: None,
             last_restore_point_unix_secs: None,
             initial_shards_by_store: ShardsByStore::default(),
-            location_counts_by_label_depth: Vec::new(),
+            location_counts_by_depth: Vec::new(),
             uses_config_file_settings: false,
         }
     }
@@ -248,12 +248,11 @@ impl MetaMachine {
     /// Returns how many distinct locations the stores in the state Up have, at each depth of the location labels (such
     /// as zone, then rack). Element `n` is the count when only the first `n` labels are compared.
     pub fn location_counts_by_depth(&self) -> &[usize] {
-        &self.location_counts_by_label_depth
+        &self.location_counts_by_depth
     }
 
     fn recount_locations(&mut self) {
-        self.location_counts_by_label_depth =
-            locations::count_locations_by_label_depth(&self.header.settings, &self.stores);
+        self.location_counts_by_depth = locations::count_locations_by_depth(&self.header.settings, &self.stores);
     }
 
     fn allocate_id(&mut self) -> u64 {

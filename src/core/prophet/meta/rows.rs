@@ -13,7 +13,7 @@ use crate::{
     wire::{MemberInfo, ShardRecoveryCommand, StoreInfo, decode, encode},
 };
 
-// The row kinds. Each is the first byte of a row's key, and is followed by an id.
+// The prefix of each kind of row is the first byte of a row's key, and is followed by an id.
 pub(super) const MEMBER_ROW_PREFIX: u8 = b'm';
 pub(super) const REMOVED_MEMBER_ROW_PREFIX: u8 = b'x';
 pub(super) const REPLACED_MEMBER_ROW_PREFIX: u8 = b'y';
@@ -29,12 +29,12 @@ pub(super) const LAST_RESTORE_POINT_ROW_PREFIX: u8 = b'p';
 impl MetaMachine {
     pub(super) fn put_row<T: Serialize>(
         &mut self,
-        kind: u8,
+        prefix: u8,
         id: u64,
         value: &T,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let key = row_key(kind, id);
+        let key = row_key(prefix, id);
         self.subtract_from_checksum(&key, batch)?;
         let value = Bytes::from(encode(value));
         self.header.checksum = self.header.checksum.wrapping_add(row_hash(&key, &value));
@@ -42,8 +42,8 @@ impl MetaMachine {
         Ok(())
     }
 
-    pub(super) fn delete_row(&mut self, kind: u8, id: u64, batch: &mut Batch) -> Result<(), EngineError> {
-        let key = row_key(kind, id);
+    pub(super) fn delete_row(&mut self, prefix: u8, id: u64, batch: &mut Batch) -> Result<(), EngineError> {
+        let key = row_key(prefix, id);
         self.subtract_from_checksum(&key, batch)?;
         batch.delete(Table::Data, key);
         Ok(())
@@ -91,7 +91,7 @@ impl MetaMachine {
         if self.uses_config_file_settings {
             rows.push((UNSYNCED_SETTINGS_MARKER_PREFIX, 0, encode(&())));
         }
-        rows.iter().map(|(kind, id, value)| row_hash(&row_key(*kind, *id), value)).fold(0, u64::wrapping_add)
+        rows.iter().map(|(prefix, id, value)| row_hash(&row_key(*prefix, *id), value)).fold(0, u64::wrapping_add)
     }
 
     pub(super) fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
@@ -131,8 +131,8 @@ impl MetaMachine {
     }
 }
 
-pub(super) fn row_key(kind: u8, id: u64) -> Vec<u8> {
-    [&[kind][..], &id.to_be_bytes()].concat()
+pub(super) fn row_key(prefix: u8, id: u64) -> Vec<u8> {
+    [&[prefix][..], &id.to_be_bytes()].concat()
 }
 
 fn row_hash(key: &[u8], value: &[u8]) -> u64 {

@@ -96,12 +96,16 @@ impl MetaMachine {
     }
 }
 
-/// Returns an error message if a node's `build` does not support the cluster's `version`.
-pub(in crate::prophet) fn build_too_old_error(build: ClusterVersion, version: ClusterVersion) -> Option<String> {
-    (build < version).then(|| {
+/// Returns an error message if `supported_version`, the newest cluster version that a node's build supports, is below
+/// `required_version`.
+pub(in crate::prophet) fn build_too_old_error(
+    supported_version: ClusterVersion,
+    required_version: ClusterVersion,
+) -> Option<String> {
+    (supported_version < required_version).then(|| {
         format!(
-            "the cluster has {version}, and this build knows {} at most; start the node with a newer build",
-            build.0
+            "the cluster has {required_version}, and this build knows {} at most; start the node with a newer build",
+            supported_version.0
         )
     })
 }

@@ -26,8 +26,8 @@ impl MetaMachine {
         }
     }
 
-    /// Advances the policy stamp: the version number by which nodes tell which cached copy of the users, settings and
-    /// drains is newer. The id counter serves as that number, so this consumes an id.
+    /// Advances the policy version, by which nodes tell which cached copy of the users, settings and drains is newer.
+    /// The id counter serves as that version, so this consumes an id.
     pub(super) fn bump_policy_version(&mut self) {
         if migrate::policy_changes_allocate_ids(self.version()) {
             self.allocate_id();
@@ -113,10 +113,10 @@ impl MetaMachine {
         shards.retain(|shard| current.binary_search(&shard.id).is_ok());
         probe!(Recovery, shards.len() > self.shards.len(), "a member of Prophet that goes on alone hears of a split");
         self.put_shards(shards, batch)?;
-        if let Some(ClusterPolicy { version: stamp, users, settings, .. }) = policy {
+        if let Some(ClusterPolicy { version: policy_version, users, settings, .. }) = policy {
             self.set_users(users, batch)?;
             self.header.settings = settings;
-            self.header.next_id = self.header.next_id.max(stamp);
+            self.header.next_id = self.header.next_id.max(policy_version);
         }
         self.recount_locations();
         Ok(())

@@ -68,35 +68,31 @@ impl Prophet {
         if self.now.since(started_at) < self.warmup_timeout().max(longest_silence.unwrap_or_default()) {
             return;
         }
-        let is_confirmed = self.pending_recoveries().next().is_none();
+        let has_no_pending_recovery = self.pending_recoveries().next().is_none();
         let last = self.leader_state.get_mut().replace_recovery_round(None).expect("the round was started above");
         self.report_stalled_recoveries(&last);
-        let RecoveryPlan {
-            recoveries,
-            blocked_shards: blocked,
-            shards_without_quorum: without_quorum,
-            gaps,
-            is_every_key_recovered: is_done,
-        } = self.plan_recoveries(&last);
+        let RecoveryPlan { recoveries, blocked_shards, shards_without_quorum, gaps, is_every_key_recovered } =
+            self.plan_recoveries(&last);
         // Keep asking the stores whether they have data of the shards that are about to be recreated. A store that is
         // asked about a shard and lacks it ignores vote requests for that shard, so the old replicas cannot elect a
         // leader before the recovery is executed.
-        let orders = recoveries.iter().chain(self.pending_recoveries());
-        let pending_targets: Vec<_> = orders.flat_map(|recovery| &recovery.new_shards).cloned().collect();
+        let commands = recoveries.iter().chain(self.pending_recoveries());
+        let pending_targets: Vec<_> = commands.flat_map(|recovery| &recovery.new_shards).cloned().collect();
         // Ask the stores about all shards without a quorum at once. The recoveries of two shards may wait for each
         // other, and can then proceed only if the stores report on both in the same round.
-        let mut to_query = without_quorum;
-        to_query.extend(blocked.iter().map(|(shard, _)| *shard).chain(pending_targets.iter().map(|shard| shard.id)));
+        let mut to_query = shards_without_quorum;
+        to_query
+            .extend(blocked_shards.iter().map(|(shard, _)| *shard).chain(pending_targets.iter().map(|shard| shard.id)));
         let queried_shards = to_query.into_iter().collect();
         let next = RecoveryRound {
             started_at: self.now,
             queried_shards,
             gaps,
             pending_targets,
-            withheld: self.withheld_recovery_orders(),
+            withheld: self.withheld_recoveries(),
         };
         self.leader_state.get_mut().replace_recovery_round(Some(next));
-        self.leader_state.view_mut().blocked_repairs.extend(blocked);
+        self.leader_state.view_mut().blocked_repairs.extend(blocked_shards);
         for recovery in recoveries {
             let shard = recovery.new_shards[0].id;
             let store = recovery.new_shards[0].peers[0].store;
@@ -107,14 +103,14 @@ impl Prophet {
             }
             self.record_decision(reason);
         }
-        // Report the restore as complete only if `is_done` shows that every key is in a shard with a quorum. It is not
-        // enough that all planned recoveries have finished. A recovered replica applies the rest of its log, which may
-        // split off a shard that Prophet did not know of, and that needs a recovery too.
-        if is_restoring && is_confirmed && is_done {
+        // Count the shards as recovered only if every key is in a shard with a quorum. It is not enough that all
+        // planned recoveries have finished. A recovered replica applies the rest of its log, which may split off a
+        // shard that Prophet did not know of, and that needs a recovery too.
+        if is_restoring && has_no_pending_recovery && is_every_key_recovered {
             self.leader_state.get_mut().has_recovered_all_shards = true;
             self.record_decision("every shard has been recovered after the restore from snapshots".into());
         }
-        for store in lost.into_iter().filter(|_| is_confirmed && is_done) {
+        for store in lost.into_iter().filter(|_| has_no_pending_recovery && is_every_key_recovered) {
             if self.check_store_removal(store).is_ok() {
                 self.propose(
                     PendingRequest::InternalProposal,
@@ -196,15 +192,16 @@ impl Prophet {
     /// yet. Prophet must not plan a second recovery meanwhile. The store may execute the first recovery at any moment,
     /// and so take over the replica's rows. If a second recovery had invalidated the first, those rows would be lost.
     fn has_pending_recovery_from_restore(&self, shard: &Shard) -> bool {
-        let Some(order) =
-            self.pending_recoveries().find(|order| order.new_shards.iter().any(|target| target.id == shard.id))
+        let Some(recovery) =
+            self.pending_recoveries().find(|recovery| recovery.new_shards.iter().any(|target| target.id == shard.id))
         else {
             return false;
         };
-        let report = self.leader_state.view().stores.get(&order.new_shards[0].peers[0].store);
-        self.cluster_metadata().is_some_and(|meta| meta.predates_restore(order.replica))
-            && report
-                .is_some_and(|report| report.leaderless_replicas.iter().any(|replica| replica.replica == order.replica))
+        let report = self.leader_state.view().stores.get(&recovery.new_shards[0].peers[0].store);
+        self.cluster_metadata().is_some_and(|meta| meta.predates_restore(recovery.replica))
+            && report.is_some_and(|report| {
+                report.leaderless_replicas.iter().any(|replica| replica.replica == recovery.replica)
+            })
     }
 
     /// Whether the replica `peer` appears to have left its store: Prophet's list of the shard's replicas may be stale,
@@ -269,13 +266,13 @@ impl Prophet {
     }
 
     /// Returns the recoveries that `store` must execute, each of which recreates shards that have lost their quorum.
-    pub(super) fn recovery_orders_for(&self, store: StoreId) -> Vec<ShardRecoveryCommand> {
+    pub(super) fn recovery_commands_for(&self, store: StoreId) -> Vec<ShardRecoveryCommand> {
         let all = self.cluster_metadata().into_iter().flat_map(|meta| meta.unfinished_shard_recoveries());
         let is_due = |shard: &Shard| {
             shard.peer_on(store).is_some() && !self.is_recovered(shard) && !self.is_recovery_superseded(shard)
         };
         let withheld = || self.leader_state.get().recovery_round().into_iter().flat_map(|round| &round.withheld);
         let due = all.filter(|recovery| recovery.new_shards.iter().any(is_due));
-        due.filter(|recovery| withheld().all(|withheld| withheld.order != **recovery)).cloned().collect()
+        due.filter(|recovery| withheld().all(|withheld| withheld.command != **recovery)).cloned().collect()
     }
 }

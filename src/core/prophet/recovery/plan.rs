@@ -32,20 +32,19 @@ pub(super) struct RecoveryPlan {
 /// The state of a shard's left neighbour, which may have absorbed the shard in a merge that was never reported.
 #[derive(Clone, Copy, PartialEq)]
 enum LeftNeighbourStatus {
-    /// The shard's left neighbour has a leader, which has sent a heartbeat to Prophet.
+    /// A leader of the left neighbour has sent a heartbeat during this round, or there is no left neighbour.
     HasLeader,
-    /// The left neighbour has a quorum, but Prophet has had no heartbeat from a leader of it.
+    /// The left neighbour has a quorum, but Prophet has had no heartbeat from a leader of it during this round.
     NoLeader,
     /// The left neighbour has lost its quorum, now or at an earlier time.
     QuorumLost,
 }
 
-/// A planned recovery before ids are allocated for it: `shards` are to be recreated on `store` from the rows of
-/// `source`.
-struct RecoveryPlanWithoutIds {
+/// A planned recovery before ids are allocated for it: `shards_to_create` are to be recreated on `target_store` from
+/// the rows of `source_replica`.
+struct RecoveryDraft {
     target_store: StoreId,
-    /// The source of the rows from which the shards are recreated: either a surviving replica, or the rows that a store
-    /// has kept from a former replica (an orphaned range).
+    /// A surviving replica, or an orphaned range (the rows that a store has kept from a former replica).
     source_replica: LeaderlessReplica,
     shards_to_create: Vec<Shard>,
 }
@@ -132,7 +131,7 @@ impl Prophet {
                 continue;
             }
             match best {
-                Some((store, source)) => drafts.push(RecoveryPlanWithoutIds {
+                Some((store, source)) => drafts.push(RecoveryDraft {
                     target_store: store,
                     source_replica: source.clone(),
                     shards_to_create: vec![shard.clone()],
@@ -150,8 +149,7 @@ impl Prophet {
             .iter()
             .any(|(shard, _)| !without_quorum.contains(shard) && !round.queried_shards.contains(shard))
         {
-            let waiting =
-                drafts.iter().flat_map(|draft: &RecoveryPlanWithoutIds| &draft.shards_to_create).chain(&without_data);
+            let waiting = drafts.iter().flat_map(|draft: &RecoveryDraft| &draft.shards_to_create).chain(&without_data);
             plan.blocked_shards.extend(
                 waiting.map(|shard| {
                     (shard.id, "its majority is lost, and the stores are being asked for its data".into())
@@ -244,19 +242,20 @@ impl Prophet {
     fn recovery_blocker(
         &self,
         shard: &Shard,
-        has_data: bool,
+        has_known_copy: bool,
         silent: &[&StoreInfo],
         reported: &[(StoreId, &StoreHeartbeatState)],
     ) -> Option<String> {
         // Do not wait for a Down store whose replicas have all been replaced, unless no other copy of the shard is
         // known. In that case even a stale copy on that store is valuable.
         let is_needed =
-            |store: &&&StoreInfo| !has_data || store.state != StoreState::Down || self.holds_replicas(store.id);
+            |store: &&&StoreInfo| !has_known_copy || store.state != StoreState::Down || self.holds_replicas(store.id);
         if let Some(store) = silent.iter().find(is_needed) {
             return Some(format!("{} was not given up, and does not answer", store.full_name()));
         }
-        let (store, _) =
-            reported.iter().find(|(store, reported)| may_have_unreported_data(shard, *store, reported, has_data))?;
+        let (store, _) = reported
+            .iter()
+            .find(|(store, reported)| may_have_unreported_data(shard, *store, reported, has_known_copy))?;
         Some(format!("{} may have its data, and has not reported that yet", self.store_name(*store)))
     }
 
@@ -335,16 +334,11 @@ fn choose_source<'a>(
 /// Plans to recreate `shard` from the rows of `source`, a replica of another shard that owned the keys before a split
 /// or a merge. If one of the planned recoveries in `drafts` already uses `source`, adds `shard` to it. Otherwise adds a
 /// new one.
-fn add_shard_to_recovery(
-    drafts: &mut Vec<RecoveryPlanWithoutIds>,
-    store: StoreId,
-    source: &LeaderlessReplica,
-    shard: Shard,
-) {
+fn add_shard_to_recovery(drafts: &mut Vec<RecoveryDraft>, store: StoreId, source: &LeaderlessReplica, shard: Shard) {
     probe!(Recovery, "a shard goes on with the rows of a replica that has missed its split");
     match drafts.iter_mut().find(|draft| draft.source_replica == *source) {
         Some(draft) => draft.shards_to_create.push(shard),
-        None => drafts.push(RecoveryPlanWithoutIds {
+        None => drafts.push(RecoveryDraft {
             target_store: store,
             source_replica: source.clone(),
             shards_to_create: vec![shard],
@@ -352,12 +346,17 @@ fn add_shard_to_recovery(
     }
 }
 
-/// Returns whether `store` may have data for `shard` that it has not reported yet. `is_known` says whether another copy
-/// of the shard's data has already been found. In that case, the result is true only if the store hosts one of the
-/// shard's current replicas, and has not quarantined it.
-fn may_have_unreported_data(shard: &Shard, store: StoreId, reported: &StoreHeartbeatState, is_known: bool) -> bool {
+/// Returns whether `store` may have data for `shard` that it has not reported yet. If `has_known_copy` is set, because
+/// a copy of that data has already been found, this is true only if the store hosts one of the shard's current
+/// replicas, and has not quarantined it.
+fn may_have_unreported_data(
+    shard: &Shard,
+    store: StoreId,
+    reported: &StoreHeartbeatState,
+    has_known_copy: bool,
+) -> bool {
     let has_reported = reported.shards_without_data.contains(&shard.id)
         || reported.leaderless_replicas.iter().any(|other| other.shard.id == shard.id);
     let is_quarantined = || reported.quarantined_replicas.iter().any(|(id, _)| *id == shard.id);
-    !has_reported && (!is_known || shard.peer_on(store).is_some() && !is_quarantined())
+    !has_reported && (!has_known_copy || shard.peer_on(store).is_some() && !is_quarantined())
 }

@@ -9,8 +9,7 @@ use crate::{
 /// plans recoveries at its end.
 #[derive(Default)]
 pub(in crate::prophet) struct RecoveryRound {
-    /// When this round of the search for shards without a quorum began. Only heartbeats received since then are used to
-    /// plan recoveries.
+    /// When this round began. Only heartbeats received since then are used to plan recoveries.
     pub started_at: Instant,
     /// The shards for which Prophet asks the stores, in this round, whether they have any data. A store may hold data
     /// for them that it has not reported.
@@ -19,18 +18,18 @@ pub(in crate::prophet) struct RecoveryRound {
     /// consecutive rounds find it uncovered.
     pub gaps: Vec<KeyRange>,
     /// The shards that stores had been told to recreate after a quorum loss, and that no leader had reported yet, when
-    /// this round of recovery planning began.
+    /// this round began.
     pub pending_targets: Vec<Shard>,
     /// Recoveries that are not sent to their stores in this round, because the shards that they would recreate overlap
     /// a shard that has a leader.
-    pub withheld: Vec<WithheldRecoveryOrder>,
+    pub withheld: Vec<WithheldRecovery>,
 }
 
 /// A planned recovery from quorum loss that Prophet does not send to its store, because it overlaps a live shard. The
 /// plan is based on a descriptor from before a split, so it includes the keys of the shard that was split off, and that
 /// shard's leader has since sent a heartbeat.
-pub(in crate::prophet) struct WithheldRecoveryOrder {
-    pub order: ShardRecoveryCommand,
+pub(in crate::prophet) struct WithheldRecovery {
+    pub command: ShardRecoveryCommand,
     /// The shards that the recovery would recreate, each trimmed to end where a split-off shard begins.
     pub trimmed_shards: Vec<Shard>,
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::round::{RecoveryRound, WithheldRecoveryOrder};
+use super::round::{RecoveryRound, WithheldRecovery};
 use crate::{
     prophet::Prophet,
     types::{KeyRange, Shard},
@@ -16,7 +16,7 @@ use crate::{
 impl Prophet {
     /// Returns the pending shard recoveries that must not be sent to their stores, because they cover the first key of
     /// another shard that has reported a leader.
-    pub(super) fn withheld_recovery_orders(&self) -> Vec<WithheldRecoveryOrder> {
+    pub(super) fn withheld_recoveries(&self) -> Vec<WithheldRecovery> {
         let starts: BTreeSet<_> =
             self.leader_state.view().shards.values().map(|heartbeat| &heartbeat.route.shard.range.start).collect();
         let trim = |target: &Shard| {
@@ -26,18 +26,18 @@ impl Prophet {
             Shard { range: KeyRange { start: start.clone(), end: end.clone() }, ..target.clone() }
         };
         self.pending_recoveries()
-            .map(|order| WithheldRecoveryOrder {
-                order: order.clone(),
-                trimmed_shards: order.new_shards.iter().map(trim).collect(),
+            .map(|command| WithheldRecovery {
+                command: command.clone(),
+                trimmed_shards: command.new_shards.iter().map(trim).collect(),
             })
-            .filter(|WithheldRecoveryOrder { order, trimmed_shards }| order.new_shards != *trimmed_shards)
+            .filter(|WithheldRecovery { command, trimmed_shards }| command.new_shards != *trimmed_shards)
             .collect()
     }
 
     /// Returns the shards whose recovery must be planned again, because the first plan included keys that had been
     /// split off. Each shard is trimmed to exclude those keys.
     pub(super) fn shards_to_replan(&self, round: &RecoveryRound) -> Vec<Shard> {
-        let unexecuted = round.withheld.iter().filter(|withheld| self.is_recovery_unexecuted(&withheld.order, round));
+        let unexecuted = round.withheld.iter().filter(|withheld| self.is_recovery_unexecuted(&withheld.command, round));
         unexecuted
             .flat_map(|withheld| &withheld.trimmed_shards)
             .filter(|shard| !self.is_recovery_superseded(shard))
@@ -45,11 +45,11 @@ impl Prophet {
             .collect()
     }
 
-    /// Whether the heartbeat of the store that should execute the recovery `order` shows that it has not done so. Only
-    /// a heartbeat from the second half of the time since `round` began counts, because the order may still have been
-    /// on its way to the store at the start.
-    fn is_recovery_unexecuted(&self, order: &ShardRecoveryCommand, round: &RecoveryRound) -> bool {
-        let report = self.leader_state.view().stores.get(&order.new_shards[0].peers[0].store);
+    /// Whether the heartbeat of the store that should execute `command` shows that it has not done so. Only a heartbeat
+    /// from the second half of the time since `round` began counts, because the command may still have been on its way
+    /// to the store at the start.
+    fn is_recovery_unexecuted(&self, command: &ShardRecoveryCommand, round: &RecoveryRound) -> bool {
+        let report = self.leader_state.view().stores.get(&command.new_shards[0].peers[0].store);
         report
             .filter(|report| self.now.since(report.last_heartbeat_at) < self.now.since(round.started_at) / 2)
             .is_some_and(|report| {
@@ -57,8 +57,8 @@ impl Prophet {
                     .leaderless_replicas
                     .iter()
                     .chain(&report.orphaned_ranges)
-                    .any(|replica| replica.replica == order.replica);
-                has_source || order.replica.is_none() && report.shards_without_data.contains(&order.shard)
+                    .any(|replica| replica.replica == command.replica);
+                has_source || command.replica.is_none() && report.shards_without_data.contains(&command.shard)
             })
     }
 
@@ -69,8 +69,8 @@ impl Prophet {
         known.is_some_and(|known| known.epoch.quorum_losses() > target.epoch.quorum_losses())
     }
 
-    /// Reports to the administrator each shard whose recovery from quorum loss was already ordered when the planning
-    /// round `round` began, and has still not been executed by its store.
+    /// Reports to the administrator each shard whose recovery from quorum loss was already pending when `round` began,
+    /// and has still not been executed by its store.
     pub(super) fn report_stalled_recoveries(&mut self, round: &RecoveryRound) {
         for target in &round.pending_targets {
             let shard = target.id;

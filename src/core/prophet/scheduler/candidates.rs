@@ -32,7 +32,7 @@ impl TargetCandidates {
     pub fn new(cluster: &Cluster, stores: impl Iterator<Item = (StoreId, f64)>) -> TargetCandidates {
         let all: Vec<_> = stores
             .enumerate()
-            .map(|(rank, (store, load))| ReplicaTargetStore { store, load, load_rank: rank })
+            .map(|(load_rank, (store, load))| ReplicaTargetStore { store, load, load_rank })
             .collect();
         let one_of_each = |labels: usize| {
             let mut covered = BTreeSet::new();
@@ -47,9 +47,10 @@ impl TargetCandidates {
             };
             all.iter().copied().filter(is_first).collect()
         };
-        let mut by_label_depth: Vec<Vec<_>> = (1..=cluster.location_labels().len()).map(one_of_each).collect();
-        by_label_depth.push(all);
-        TargetCandidates { shortlists_by_label_depth: by_label_depth }
+        let mut shortlists_by_label_depth: Vec<Vec<_>> =
+            (1..=cluster.location_labels().len()).map(one_of_each).collect();
+        shortlists_by_label_depth.push(all);
+        TargetCandidates { shortlists_by_label_depth }
     }
 
     /// Returns the stores to which the shard's replica on `source` could move. A move must not reduce the replica's

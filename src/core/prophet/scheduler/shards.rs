@@ -68,11 +68,11 @@ pub fn schedule_replica_move(cluster: &Cluster, scan: &mut StoreScanProgress) ->
 /// shard from one copyset (set of stores) to another, one replica at a time. If the remaining replicas of the moving
 /// shards suffice to balance the cluster, starting on more shards would leave many of them halfway between two
 /// copysets.
-fn must_finish_started_moves(cluster: &Cluster, stores: &[(StoreId, f64)], average: f64) -> bool {
+fn must_finish_started_moves(cluster: &Cluster, stores: &[(StoreId, f64)], average_load: f64) -> bool {
     let replicas = cluster.settings.max_replicas;
     let remaining_moves = cluster.view.operators.count(OperatorKind::BalanceShards) * (replicas as u64 - 1);
     let surplus: f64 =
-        stores.iter().map(|(store, load)| (load - average).max(0.0) * cluster.view.capacity_share(*store)).sum();
+        stores.iter().map(|(store, load)| (load - average_load).max(0.0) * cluster.view.capacity_share(*store)).sum();
     // The running balancing moves are expected to be followed by moves of the same shards' other replicas. Wait for
     // those only if there are at least `2 * replicas` stores. With fewer, a shard can never move all of its replicas to
     // other stores.
@@ -116,15 +116,11 @@ fn pick_replica_move_from(
     let shard = &heartbeat.route.shard;
     let target = best.target;
     let reason = format!("{source} has a load of {load:.1} average replicas, {} of {:.1}", target.store, target.load);
-    let add = Some(target.store);
-    let remove = shard.peer_on(source).map(|old| old.replica);
+    let add_replica_on = Some(target.store);
+    let replica_to_remove = shard.peer_on(source).map(|old| old.replica);
     Some((
         shard.id,
-        OperatorDraft {
-            add_replica_on: add,
-            replica_to_remove: remove,
-            ..OperatorDraft::new(OperatorKind::BalanceShards, reason)
-        },
+        OperatorDraft { add_replica_on, replica_to_remove, ..OperatorDraft::new(OperatorKind::BalanceShards, reason) },
     ))
 }
 
@@ -136,7 +132,7 @@ fn best_move(
     (source, load): (StoreId, f64),
     others: &[StoreId],
     candidates: &TargetCandidates,
-    LoadThresholds { average_load: average, tolerated_load_difference: gap }: LoadThresholds,
+    LoadThresholds { average_load, tolerated_load_difference: gap }: LoadThresholds,
 ) -> Option<ReplicaMove> {
     let weight = cluster.replica_weight(heartbeat.size_bytes);
     let lower =
@@ -149,7 +145,7 @@ fn best_move(
     // Skip targets that would end up above the average load, since they would have to give a replica away again.
     let further = allowed
         .take(COMPARED_TARGET_STORES_MAX - 1)
-        .take_while(|target| target.load + weight / cluster.view.capacity_share(target.store) <= average);
+        .take_while(|target| target.load + weight / cluster.view.capacity_share(target.store) <= average_load);
     let affinity = |store| cluster.view.shared_shard_counts.total_shards_shared_with(store, others);
     let source_affinity = affinity(source);
     let moves = once(lowest)
@@ -166,11 +162,8 @@ fn store_loads(cluster: &Cluster) -> (Vec<(StoreId, f64)>, LoadThresholds) {
     // this average, so otherwise one replica on a tiny disk would increase it for all other stores.
     let shares: f64 = stores.iter().map(|(store, _)| cluster.view.capacity_share(*store)).sum();
     let loads: f64 = stores.iter().map(|(store, score)| score * cluster.view.capacity_share(*store)).sum();
-    let average = if stores.is_empty() { 0.0 } else { loads / shares };
-    (
-        stores,
-        LoadThresholds { average_load: average, tolerated_load_difference: (average * BALANCE_TOLERANCE).max(1.0) },
-    )
+    let average_load = if stores.is_empty() { 0.0 } else { loads / shares };
+    (stores, LoadThresholds { average_load, tolerated_load_difference: (average_load * BALANCE_TOLERANCE).max(1.0) })
 }
 
 /// Explains why balancing does not move any replica of a healthy shard.

@@ -49,13 +49,13 @@ fn pick_largest_move(
                 stores.find(|target| move_blocker(cluster, heartbeat, source, *target, SpaceLevel::Ample).is_none())?;
             let shard = &heartbeat.route.shard;
             let reason = format!("the disk of {source} is above low-space-ratio, and {target} has space");
-            let add = Some(target);
-            let remove = shard.peer_on(source).map(|old| old.replica);
+            let add_replica_on = Some(target);
+            let replica_to_remove = shard.peer_on(source).map(|old| old.replica);
             Some((
                 shard.id,
                 OperatorDraft {
-                    add_replica_on: add,
-                    replica_to_remove: remove,
+                    add_replica_on,
+                    replica_to_remove,
                     ..OperatorDraft::new(OperatorKind::BalanceShards, reason)
                 },
             ))

@@ -132,8 +132,8 @@ impl SessionSummary {
         time: u64,
         batch: &mut Batch,
     ) -> Result<Option<[u8; 16]>, EngineError> {
-        let owner = SessionKey::from_sequence(sequence);
-        let last = rows::read_session_entry(shard, owner, batch)?;
+        let session_key = SessionKey::from_sequence(sequence);
+        let last = rows::read_session_entry(shard, session_key, batch)?;
         // Do not overwrite the session's entry if it has the same or a higher sequence number. A transaction is
         // recorded only when it releases its locks, after the client has received the response. The session's next
         // write may therefore have been recorded first.
@@ -144,7 +144,7 @@ impl SessionSummary {
         self.has_authenticated_sessions |= sequence != sequence.with_anonymous_user();
         self.replace_entry(
             shard,
-            owner,
+            session_key,
             last,
             Some(SessionWatermark {
                 last_sequence_number: sequence.number,
@@ -191,8 +191,11 @@ impl SessionSummary {
 
     /// Returns whether the entry count and checksum in this summary match `table`.
     pub fn matches_table(&self, table: &SessionTable) -> bool {
-        let hash =
-            table.0.iter().map(|(owner, entry)| rows::session_entry_hash(*owner, *entry)).fold(0, u64::wrapping_add);
+        let hash = table
+            .0
+            .iter()
+            .map(|(session_key, entry)| rows::session_entry_hash(*session_key, *entry))
+            .fold(0, u64::wrapping_add);
         hash == self.entry_hash_sum && table.0.len() == self.entry_count as usize
     }
 
@@ -217,8 +220,8 @@ impl SessionSummary {
             probe!(Retries, "a split or a snapshot carries client sessions");
             delete_session_rows(shard, batch)?;
         }
-        for (owner, entry) in table.0 {
-            rows::write_session_entry(shard, owner, Some(entry), batch);
+        for (session_key, entry) in table.0 {
+            rows::write_session_entry(shard, session_key, Some(entry), batch);
         }
         Ok(())
     }
@@ -239,28 +242,27 @@ impl SessionSummary {
     ) -> Result<(), EngineError> {
         let mut old = self.load_sessions(shard, batch)?;
         let mut new = old.clone();
-        for (owner, entry) in added.0 {
+        for (session_key, entry) in added.0 {
             // Stamp the session with this shard's current time. Its old timestamp is meaningless here, because it was
             // measured on the clock of the shard that was merged into this one.
-            new.insert_if_higher(owner, SessionWatermark { last_change_millis: time, ..entry });
+            new.insert_if_higher(session_key, SessionWatermark { last_change_millis: time, ..entry });
         }
         self.stale_sequence_number_max = self.stale_sequence_number_max.max(new.prune(time));
         self.last_pruned_at = time;
-        for (owner, entry) in new.0 {
-            self.replace_entry(shard, owner, old.0.remove(&owner), Some(entry), batch);
+        for (session_key, entry) in new.0 {
+            self.replace_entry(shard, session_key, old.0.remove(&session_key), Some(entry), batch);
         }
-        for (owner, entry) in old.0 {
-            self.replace_entry(shard, owner, Some(entry), None, batch);
+        for (session_key, entry) in old.0 {
+            self.replace_entry(shard, session_key, Some(entry), None, batch);
         }
         Ok(())
     }
 
-    /// Replaces the stored record of the client session `owner`, from `old` to `new`. Updates the shard's count and
-    /// checksum of these records.
+    /// Replaces the entry of `session_key`, from `old` to `new`, and updates this summary's count and checksum.
     fn replace_entry(
         &mut self,
         shard: ShardId,
-        owner: SessionKey,
+        session_key: SessionKey,
         old: Option<SessionWatermark>,
         new: Option<SessionWatermark>,
         batch: &mut Batch,
@@ -268,9 +270,10 @@ impl SessionSummary {
         if old == new {
             return;
         }
-        let hash = |entry: Option<SessionWatermark>| entry.map_or(0, |entry| rows::session_entry_hash(owner, entry));
+        let hash =
+            |entry: Option<SessionWatermark>| entry.map_or(0, |entry| rows::session_entry_hash(session_key, entry));
         self.entry_hash_sum = self.entry_hash_sum.wrapping_sub(hash(old)).wrapping_add(hash(new));
         self.entry_count = self.entry_count + u32::from(new.is_some()) - u32::from(old.is_some());
-        rows::write_session_entry(shard, owner, new, batch);
+        rows::write_session_entry(shard, session_key, new, batch);
     }
 }

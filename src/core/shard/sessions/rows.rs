@@ -14,19 +14,20 @@ use crate::{
 /// in every storage format.
 const SESSION_KEY_PREFIX: &[u8] = b"session/";
 
-fn session_row_key(shard: ShardId, owner: SessionKey) -> Vec<u8> {
-    [SESSION_KEY_PREFIX, [shard.0, owner.session, owner.user_hash].map(u64::to_be_bytes).as_flattened()].concat()
+fn session_row_key(shard: ShardId, session_key: SessionKey) -> Vec<u8> {
+    [SESSION_KEY_PREFIX, [shard.0, session_key.session, session_key.user_hash].map(u64::to_be_bytes).as_flattened()]
+        .concat()
 }
 
 fn parse(key: &[u8]) -> Result<(ShardId, SessionKey), EngineError> {
-    let Some((&[shard, session, user], [])) = key.strip_prefix(SESSION_KEY_PREFIX).map(<[u8]>::as_chunks) else {
+    let Some((&[shard, session, user_hash], [])) = key.strip_prefix(SESSION_KEY_PREFIX).map(<[u8]>::as_chunks) else {
         return Err(EngineError::CorruptRow(format!(
             "the key of a client session has an invalid length of {} bytes",
             key.len()
         )));
     };
-    let [shard, session, user] = [shard, session, user].map(u64::from_be_bytes);
-    Ok((ShardId(shard), SessionKey { user_hash: user, session }))
+    let [shard, session, user_hash] = [shard, session, user_hash].map(u64::from_be_bytes);
+    Ok((ShardId(shard), SessionKey { user_hash, session }))
 }
 
 /// Returns the inclusive start key and exclusive end key of a shard's session rows.
@@ -35,37 +36,38 @@ fn session_row_key_range(shard: ShardId) -> [Vec<u8>; 2] {
     [session_row_key(shard, SessionKey { user_hash: 0, session: 0 }), [&last[..], &[0]].concat()]
 }
 
-pub(super) fn session_entry_hash(owner: SessionKey, entry: SessionWatermark) -> u64 {
-    xxh3_64(&encode(&(owner, entry)))
+pub(super) fn session_entry_hash(session_key: SessionKey, entry: SessionWatermark) -> u64 {
+    xxh3_64(&encode(&(session_key, entry)))
 }
 
 pub(super) fn read_session_entry(
     shard: ShardId,
-    owner: SessionKey,
+    session_key: SessionKey,
     batch: &Batch,
 ) -> Result<Option<SessionWatermark>, EngineError> {
-    Ok(batch.get(Table::Meta, &session_row_key(shard, owner))?.map(|row| decode(&row)).transpose()?)
+    Ok(batch.get(Table::Meta, &session_row_key(shard, session_key))?.map(|row| decode(&row)).transpose()?)
 }
 
-/// Returns the stored state of every client session in `shard` that has the session id of `owner`, whichever user it
-/// belongs to.
+/// Returns the stored state of every client session in `shard` that has the session id of `session_key`, whichever user
+/// it belongs to.
 pub(super) fn read_entries_for_all_users(
     shard: ShardId,
-    owner: SessionKey,
+    session_key: SessionKey,
     batch: &Batch,
 ) -> Result<Vec<SessionWatermark>, EngineError> {
-    let [start, mut end] = [0, u64::MAX].map(|user| session_row_key(shard, SessionKey { user_hash: user, ..owner }));
+    let [start, mut end] =
+        [0, u64::MAX].map(|user_hash| session_row_key(shard, SessionKey { user_hash, ..session_key }));
     end.push(0);
     batch.scan(Table::Meta, &start, &end)?.map(|row| Ok(decode(&row?.1)?)).collect()
 }
 
 pub(super) fn write_session_entry(
     shard: ShardId,
-    owner: SessionKey,
+    session_key: SessionKey,
     entry: Option<SessionWatermark>,
     batch: &mut Batch,
 ) {
-    batch.write(Table::Meta, &session_row_key(shard, owner), entry.map(|entry| encode(&entry).into()));
+    batch.write(Table::Meta, &session_row_key(shard, session_key), entry.map(|entry| encode(&entry).into()));
 }
 
 pub(super) fn load(shard: ShardId, batch: &Batch) -> Result<SessionTable, EngineError> {

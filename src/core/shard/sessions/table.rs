@@ -63,9 +63,9 @@ impl SessionTable {
         self.0.is_empty()
     }
 
-    /// Inserts `entry`, unless the existing entry of `owner` has an equal or higher sequence number.
-    pub(super) fn insert_if_higher(&mut self, owner: SessionKey, entry: SessionWatermark) {
-        let kept = self.0.entry(owner).or_insert(entry);
+    /// Inserts `entry`, unless the existing entry of `session_key` has an equal or higher sequence number.
+    pub(super) fn insert_if_higher(&mut self, session_key: SessionKey, entry: SessionWatermark) {
+        let kept = self.0.entry(session_key).or_insert(entry);
         if kept.last_sequence_number < entry.last_sequence_number {
             *kept = entry;
         }
@@ -77,33 +77,31 @@ impl SessionTable {
     pub(super) fn prune(&mut self, time: u64) -> u64 {
         let mut count_by_user = BTreeMap::new();
         let mut sessions = Vec::new();
-        for (owner, entry) in self.newest_first(|owner| owner != owner.expired_sessions_key()) {
-            let rank: &mut usize = count_by_user.entry(owner.user_hash).or_default();
+        for (session_key, entry) in self.newest_first(|session_key| session_key != session_key.expired_sessions_key()) {
+            let rank: &mut usize = count_by_user.entry(session_key.user_hash).or_default();
             *rank += 1;
             let is_idle = entry.last_change_millis.saturating_add(IDLE_TIMEOUT_MILLIS) < time;
-            sessions.push((is_idle, *rank, owner, entry.last_sequence_number));
+            sessions.push((is_idle, *rank, session_key, entry.last_sequence_number));
         }
         // Order the sessions so that every user's newest session comes first, then every user's second newest, and so
         // on. Eviction removes from the end, so a user who opens many sessions evicts only their own.
         sessions.sort_by_key(|(is_idle, rank, ..)| (*is_idle, *rank));
-        for (index, (is_idle, _, owner, number)) in sessions.into_iter().enumerate() {
+        for (index, (is_idle, _, session_key, last_sequence_number)) in sessions.into_iter().enumerate() {
             if is_idle || index >= SESSIONS_AFTER_PRUNING_MAX {
-                self.0.remove(&owner);
+                self.0.remove(&session_key);
                 self.insert_if_higher(
-                    owner.expired_sessions_key(),
-                    SessionWatermark {
-                        last_sequence_number: number,
-                        last_change_millis: time,
-                        write_hash_and_result: None,
-                    },
+                    session_key.expired_sessions_key(),
+                    SessionWatermark { last_sequence_number, last_change_millis: time, write_hash_and_result: None },
                 );
             }
         }
         let mut shared_floor = 0;
-        for (owner, entry) in
-            self.newest_first(|owner| owner == owner.expired_sessions_key()).into_iter().skip(USER_SEQUENCE_FLOORS_KEPT)
+        for (session_key, entry) in self
+            .newest_first(|session_key| session_key == session_key.expired_sessions_key())
+            .into_iter()
+            .skip(USER_SEQUENCE_FLOORS_KEPT)
         {
-            self.0.remove(&owner);
+            self.0.remove(&session_key);
             shared_floor = shared_floor.max(entry.last_sequence_number);
         }
         assert!(self.0.len() < SESSION_ENTRIES_MAX as usize, "the session table is still full after pruning");
@@ -111,7 +109,8 @@ impl SessionTable {
     }
 
     fn newest_first(&self, is_wanted: fn(SessionKey) -> bool) -> Vec<(SessionKey, SessionWatermark)> {
-        let mut entries: Vec<_> = self.0.clone().into_iter().filter(|(owner, _)| is_wanted(*owner)).collect();
+        let mut entries: Vec<_> =
+            self.0.clone().into_iter().filter(|(session_key, _)| is_wanted(*session_key)).collect();
         entries.sort_by_key(|(_, entry)| Reverse((entry.last_change_millis, entry.last_sequence_number)));
         entries
     }
