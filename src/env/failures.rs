@@ -33,8 +33,7 @@ struct FailureRecord {
     last_attempt_at: Instant,
     /// The unexpected node that was found at the address. Reconnecting to the same node does not clear the failure.
     unexpected_node: Option<NodeToken>,
-    /// Whether the unexpected node that was found at the address (`unexpected_node`) has a new data directory and has
-    /// not registered as a store yet.
+    /// Whether `unexpected_node` has a new data directory and has not registered as a store yet.
     has_new_data_dir: bool,
     /// Whether this failure has been logged with its current cause.
     is_logged: bool,
@@ -116,13 +115,13 @@ impl FailureTable {
             log::warn!(?channel, address, reason, "cannot reach peer");
         }
         // Restart the duration after a long gap between two attempts, since the link may have worked in between.
-        let first_attempt = before
+        let first_attempt_at = before
             .filter(|before| now.since(before.last_attempt_at) < UNREACHABLE_REPORT_WINDOW)
             .map_or(now, |before| before.first_attempt_at);
         let is_logged = was_logged || !is_covered;
         let failure = FailureRecord {
             reason,
-            first_attempt_at: first_attempt,
+            first_attempt_at,
             last_attempt_at: now,
             unexpected_node: None,
             has_new_data_dir: false,
@@ -167,10 +166,10 @@ mod tests {
         failures.record_failure(at(4), Channel::Raft, "a:1", DNS_TIMED_OUT.into());
         let address = "a:1".into();
         let reason = DNS_TIMED_OUT.into();
-        let duration = Duration::from_secs(7);
+        let failing_for = Duration::from_secs(7);
         assert_eq!(
             failures.list(at(8)),
-            [LinkFailure { channel: Channel::Raft, address, reason, failing_for: duration, has_new_data_dir: false }]
+            [LinkFailure { channel: Channel::Raft, address, reason, failing_for, has_new_data_dir: false }]
         );
         assert_eq!(failures.list(at(9)), []);
         failures.record_failure(at(20), Channel::Raft, "a:1", TIMED_OUT.into());

@@ -68,22 +68,21 @@ pub struct SharedIdentity {
     /// [`Self::omit_batch_from_announced_count`]. Each outgoing envelope carries the node's count of durable batches.
     /// While the real count equals this range's `end`, envelopes carry its `start` instead.
     unannounced_write_batches: Arc<Mutex<std::ops::Range<u64>>>,
-    /// Whether this node locks out old builds. If so, it sends a handshake message that every build older than
+    /// Whether this node locks out old builds. If so, it sends a hello that every build older than
     /// [`matrixkv_base::types::ClusterVersion::OLDEST_SUPPORTED`] rejects.
     locks_out_old_builds: Arc<AtomicBool>,
 }
 
 impl SharedIdentity {
-    /// Creates a shared node identity without any counters of durable write batches, which would otherwise tell peers
-    /// how far its data directory has advanced.
+    /// Creates a shared identity for a process without a data directory. It announces a batch count of zero.
     pub fn new(identity: Identity) -> Self {
         Self::with_durable_batch_counters(identity, Vec::new())
     }
 
-    /// Creates a shared identity. `durable` holds the number of the last durable batch for each engine file in the data
-    /// directory.
-    pub fn with_durable_batch_counters(identity: Identity, durable: Vec<Arc<AtomicU64>>) -> Self {
-        Self { identity: Arc::new(Mutex::new(identity)), durable_batch_counters: durable, ..Self::default() }
+    /// Creates a shared identity. `durable_batch_counters` holds the number of the last durable batch for each engine
+    /// file in the data directory.
+    pub fn with_durable_batch_counters(identity: Identity, durable_batch_counters: Vec<Arc<AtomicU64>>) -> Self {
+        Self { identity: Arc::new(Mutex::new(identity)), durable_batch_counters, ..Self::default() }
     }
 
     /// Returns the current identity.
@@ -93,16 +92,16 @@ impl SharedIdentity {
 
     /// Returns the total number of durable write batches in the data directory.
     pub fn durable_batch_count(&self) -> u64 {
-        self.durable_batch_counters.iter().map(|durable| durable.load(Ordering::Acquire)).sum()
+        self.durable_batch_counters.iter().map(|counter| counter.load(Ordering::Acquire)).sum()
     }
 
     /// Returns the count of write batches that this node announces in its outgoing messages. Peers remember the count,
     /// and recognize a stale copy of this data directory by a lower one. It includes all durable batches, except the
-    /// latest ones if they were hidden with [`Self::omit_batch_from_announced_count`].
+    /// latest ones if they were left out with [`Self::omit_batch_from_announced_count`].
     pub fn announced_batch_count(&self) -> u64 {
         let batches = self.durable_batch_count();
-        let hidden = self.unannounced_write_batches.lock().expect("lock poisoned");
-        if batches == hidden.end { hidden.start } else { batches }
+        let unannounced = self.unannounced_write_batches.lock().expect("lock poisoned");
+        if batches == unannounced.end { unannounced.start } else { batches }
     }
 
     /// Leaves the write batch that the caller has just committed out of the count of batches that this node announces
@@ -112,9 +111,9 @@ impl SharedIdentity {
     /// `before` is the count before the caller's commit. No peer may depend on the omitted batch being durable. As soon
     /// as any other batch is committed, all batches are announced.
     pub fn omit_batch_from_announced_count(&self, before: u64) {
-        let mut hidden = self.unannounced_write_batches.lock().expect("lock poisoned");
-        let start = if before == hidden.end { hidden.start } else { before };
-        *hidden = start..before + 1;
+        let mut unannounced = self.unannounced_write_batches.lock().expect("lock poisoned");
+        let start = if before == unannounced.end { unannounced.start } else { before };
+        *unannounced = start..before + 1;
     }
 
     /// Returns whether a node of the cluster may still run a release before 0.1.7, which must not receive messages from
@@ -270,8 +269,8 @@ impl LinkFailure {
 pub struct SentWriteRequests {
     /// The RPC call ids of the most recent write requests that were sent on the connection.
     pub recent_call_ids: BTreeSet<CallId>,
-    /// The highest call id that has been evicted from `recent`. Any write whose id is at most this one may have been
-    /// sent on the connection.
+    /// The highest call id that has been evicted from `recent_call_ids`. Any write whose id is at most this one may
+    /// have been sent on the connection.
     pub highest_evicted_call_id: CallId,
 }
 

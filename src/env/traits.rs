@@ -1,6 +1,6 @@
 //! The traits for the parts of a [`Platform`](crate::Platform). [`real`](super::real) implements them with tokio, and
-//! the simulator with madsim. The fourth part, [`Disk`](super::Disk), is defined in `matrixkv-base`, since the engine
-//! needs it too.
+//! the simulator with madsim. [`Network`](super::Network) is defined next to the platform, and [`Disk`](super::Disk) in
+//! `matrixkv-base`, since the engine needs it too.
 
 use std::{io, time::Duration};
 
@@ -42,12 +42,12 @@ pub enum BlockingPool {
     General,
     /// A bounded pool for many short reads, in which a job may wait behind other reads.
     Reads,
-    /// Run the work directly on the caller's thread. Meant for short work that does not sync to disk, for which waking
-    /// another thread would take longer than the work itself.
+    /// The job runs directly on the caller's thread. Used for short jobs that do not sync to disk, for which waking
+    /// another thread would take longer than the job itself.
     Inline,
 }
 
-/// The resources that a process has used. Only metrics and the memory limit may depend on them.
+/// A measure of the resources that a process has used. Only metrics and the memory limit may depend on its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProcessUsageMetric {
     /// The bytes of the process that are in RAM.

@@ -98,14 +98,14 @@ impl Token {
 impl AccessControl {
     /// Creates the user cache. `users` is the list that the node last knew, if any.
     pub fn new(config: &SecurityConfig, users: Option<Vec<User>>) -> AccessControl {
-        let expects_admin = config.first_admin.is_some() && config.token_auth;
+        let awaits_first_admin = config.first_admin.is_some() && config.token_auth;
         AccessControl {
             requires_tokens: config.token_auth,
             is_open_without_users: !config.has_tls()
                 || config.client_cert_auth
                 || config.insecure
                 || !config.token_auth,
-            awaits_first_admin: expects_admin,
+            awaits_first_admin,
             known_users: RwLock::new(users.map(|users| Arc::new(UserIndex::new(users)))),
             status: Arc::default(),
             clock: Box::new(|| Duration::MAX),

@@ -14,7 +14,7 @@ use crate::error::{Cause, Error};
 pub const CHARGED_RESPONSE_BYTES_MIN: u64 = 4 << 10;
 /// Maximum size of one page of a scan or an export, in bytes.
 pub const PAGE_BYTES_MAX: u32 = matrixkv_client::api::export::BYTES_MAX;
-/// The size of the extra memory pool for short requests is that of the main request pool divided by this number.
+/// The reserve for short requests is the size of the pool for request bodies, divided by this number.
 const SHORT_REQUEST_POOL_DIVISOR: usize = 16;
 /// Maximum number of open web consoles. Each one queries the whole cluster every second.
 const OPEN_WEB_CONSOLES_MAX: usize = 64;

@@ -54,9 +54,8 @@ impl Context {
         lock(&self.fencing)
     }
 
-    /// Updates whether this node's connection handshake rejects peers that run a build too old to be supported. It
-    /// rejects them for as long as the address book lists an active store whose last known build is older than
-    /// [`ClusterVersion::OLDEST_SUPPORTED`].
+    /// Updates whether this node sends a hello that builds older than [`ClusterVersion::OLDEST_SUPPORTED`] reject. It
+    /// does so for as long as the address book lists an active store that may still run such a build.
     pub fn update_old_build_lockout(&self) {
         self.identity.set_locks_out_old_builds(migrate::must_lock_out_old_builds(self.address_book().stores.values()));
     }

@@ -7,8 +7,8 @@
 //! # Example: `POST /set` on a node that does not lead the key's shard
 //!
 //! ```text
-//! node A:  Port -> http -> Gateway -> Router -> Rpc -> Transport
-//! node B:  Transport -> dispatcher -> driver and Store -> Outbox -> Transport
+//! node A:  Port -> http -> Gateway -> Router -> RpcClient -> Transport
+//! node B:  Transport -> Dispatcher -> driver and Store -> Outbox -> Transport
 //! ```
 //!
 //! 1. **Accept.** A's `Port` accepts the connection and reads the request. `ApiHandler::route` authenticates the

@@ -105,13 +105,13 @@ async fn run_until_exit(
     protocols: Protocols,
     stop: StopSignal,
 ) -> Result<(), NodeError> {
-    let (fatal, mut failed) = mpsc::channel(16);
+    let (fatal_error_sender, mut failed) = mpsc::channel(16);
     let delay = options.config.shutdown_delay;
     let delayed = SignalSender::new();
     let closing = if delay.is_zero() { stop.clone() } else { delayed.signal() };
     let mut keeper = DataDirLifecycleDriver::new(&env, &options.config);
     let Some(data_dir) = keeper.open(options.newest_supported_version, &stop).await? else { return Ok(()) };
-    let mut node = Node::start(env, options, protocols, data_dir, &keeper, closing, fatal).await?;
+    let mut node = Node::start(env, options, protocols, data_dir, &keeper, closing, fatal_error_sender).await?;
     let context = node.context.clone();
     let disk_state = node.disk_state.clone();
     let (report_failure, failure) = oneshot::channel();
@@ -171,9 +171,9 @@ impl Node {
         mut data_dir: DataDir,
         keeper: &DataDirLifecycleDriver,
         stop: StopSignal,
-        fatal: mpsc::Sender<NodeError>,
+        fatal_error_sender: mpsc::Sender<NodeError>,
     ) -> Result<Node, NodeError> {
-        let NodeOptions { mut config, http_address, newest_supported_version: build } = options;
+        let NodeOptions { mut config, http_address, newest_supported_version } = options;
         // A node that is a Prophet member stays one until it is explicitly removed, whatever its configuration says.
         // Otherwise removing hosts from the `peers` setting could cost Prophet its quorum.
         config.prophet.prophet_node |= matches!(data_dir.node_record.membership, ProphetMembership::Member(_));
@@ -196,7 +196,7 @@ impl Node {
             discovery_urls(&config),
         );
         let router = Router::new(env.clone(), rpc.clone(), prophet.clone(), address_book.clone(), &config);
-        router.node_status().upgrade_hold.initialize(build, config.hold_upgrade);
+        router.node_status().upgrade_hold.initialize(newest_supported_version, config.hold_upgrade);
         let is_forming = data_dir.is_cluster_forming;
         if is_forming {
             if config.waits_for_replicas {
@@ -205,12 +205,12 @@ impl Node {
             router.node_status().refuse_writes(forming::NOT_JOINED_REASON);
         }
         let own_versions = data_dir.node_record.versions.clone();
-        let may_start_sender = SignalSender::new();
+        let checks_passed_sender = SignalSender::new();
         let clock = env.clone();
         let access = AccessControl::new(&config.security, data_dir.known_users());
         let access = Arc::new(access.with_status_and_clock(router.node_status().clone(), move || clock.unix_time()));
         let metrics = Arc::<Metrics>::default();
-        let browsers = port::CrossSiteRequestGuard::new(&config, Some(access.clone()));
+        let browser_guard = port::CrossSiteRequestGuard::new(&config, Some(access.clone()));
         let services =
             ClientServices::new(router.clone(), &config.limits, access.clone(), metrics.clone(), stop.clone());
         let issuers = services.watches.resume_token_issuers.clone();
@@ -229,7 +229,7 @@ impl Node {
             env,
             config,
             protocols,
-            newest_supported_version: build,
+            newest_supported_version,
             identity,
             engine,
             saved_address_book,
@@ -237,7 +237,7 @@ impl Node {
             network,
             router,
             metrics,
-            fatal_error_sender: fatal,
+            fatal_error_sender,
         });
         // Publish the disk report before any task runs, so that no scrub reads a page that the corruption marker file
         // lists as corrupt.
@@ -245,33 +245,33 @@ impl Node {
         if let Some(users) = access.users() {
             context.env.observe(&TraceEvent::UserListApplied { hash: User::hash_all(&users) });
         }
-        let users = ClusterPolicySyncer::new(context.clone(), access.clone(), policy);
+        let policy_sync = ClusterPolicySyncer::new(context.clone(), access.clone(), policy);
         let moved = address_change::restrict_dialling_if_moved(&context, &data_dir).await?;
         sampler::start(&context);
-        let (cluster_contact, contacted) = watch::channel(None);
-        let client = HeartbeatClient {
+        let (contacting_peer_sender, last_contacting_peer) = watch::channel(None);
+        let heartbeat_client = HeartbeatClient {
             context: context.clone(),
             store_mailbox: store.clone(),
             data_dir: data_dir.clone(),
-            policy_sync: users.clone(),
+            policy_sync: policy_sync.clone(),
         };
         let (discovery, discovered) = {
             let data_dir = data_dir.lock().await;
             watch::channel(restore::begin_pending_restore(
                 &context,
                 &data_dir,
-                client.initial_store_info(data_dir.node_record.store, data_dir.node_record.version),
+                heartbeat_client.initial_store_info(data_dir.node_record.store, data_dir.node_record.version),
             )?)
         };
-        let seal = PeerAdmission {
+        let peer_admission = PeerAdmission {
             trusts_peers: context.config.security.trusts_peers(),
             own_node_token: context.identity.get().node,
             access,
             address_book: address_book.clone(),
             discovered_members: discovered.clone(),
         };
-        let rpc_seal = seal.clone();
-        rpc.call_prophet_locally_while(move || rpc_seal.is_closed_to_other_nodes());
+        let rpc_admission = peer_admission.clone();
+        rpc.call_prophet_locally_while(move || rpc_admission.is_closed_to_other_nodes());
         let env = context.env.clone();
         let limits = context.config.limits.clone();
         let transactions = services.transactions.clone();
@@ -281,7 +281,7 @@ impl Node {
         let handles = NodeHandles { gateway: &gateway, config: &context.config, router: &context.router };
         let services: Vec<_> = protocols.iter().map(|protocol| protocol.start(&handles)).collect();
         let peers = DialledPeers::default();
-        let may_start = may_start_sender.signal();
+        let startup_checks_passed = checks_passed_sender.signal();
         let disk_requests =
             DiskRequestHandler { context: context.clone(), disk_state: disk_state.clone(), store: store.clone() };
         let health_reporter =
@@ -293,13 +293,13 @@ impl Node {
             dialled_peers: peers.clone(),
             disk_requests: disk_requests.clone(),
             health_reporter: health_reporter.clone(),
-            policy_sync: users,
+            policy_sync,
             transactions: transactions.clone(),
             watches,
             consistent_snapshots,
-            last_contacting_peer: cluster_contact,
+            last_contacting_peer: contacting_peer_sender,
             fencing_gate: FencingGate::new(context.clone(), issuers),
-            peer_admission: seal,
+            peer_admission,
             dedup: Dedup::default(),
             forwarder: Forwarder::new(context.clone()),
             services: services.clone(),
@@ -308,8 +308,14 @@ impl Node {
         context.env.spawn("dispatch", dispatcher.run(events, local_calls));
         let watch = peers.clone().verify_peers_periodically(context.env.clone(), context.network.clone(), address_book);
         context.env.spawn("judge peers", watch);
-        let startup_checks =
-            run_startup_checks(context.clone(), data_dir.clone(), peers, moved, discovered.clone(), may_start_sender);
+        let startup_checks = run_startup_checks(
+            context.clone(),
+            data_dir.clone(),
+            peers,
+            moved,
+            discovered.clone(),
+            checks_passed_sender,
+        );
         context.spawn("ask whether this is an old copy", startup_checks);
         if context.config.prophet.prophet_node {
             serve_discovery(&context, &discovered, stop.clone()).await?;
@@ -318,21 +324,21 @@ impl Node {
                 context: context.clone(),
                 prophet: prophet.clone(),
                 data_dir: data_dir.clone(),
-                startup_checks_passed: may_start.clone(),
-                last_contacting_peer: contacted,
+                startup_checks_passed: startup_checks_passed.clone(),
+                last_contacting_peer,
                 discovery,
                 watchdog: context.start_watchdog("Prophet's disk"),
             };
             context.spawn("prophet", task.run(inbox));
         }
         let task = StoreTask {
-            heartbeat_client: client,
+            heartbeat_client,
             disk_requests,
             health_reporter,
             transactions,
             disk_state: disk_state.clone(),
             corruption_marker: keeper.corruption_marker().cloned(),
-            startup_checks_passed: may_start.clone(),
+            startup_checks_passed: startup_checks_passed.clone(),
         };
         context.spawn("store", run_store(task));
         if is_forming {
@@ -342,7 +348,7 @@ impl Node {
         if !context.config.peers.is_empty() {
             context.env.spawn(
                 "watch the peers",
-                setup_checks::poll_peers_for_misconfiguration(context.clone(), prophet.clone(), may_start),
+                setup_checks::poll_peers_for_misconfiguration(context.clone(), prophet.clone(), startup_checks_passed),
             );
         }
         context.env.spawn("rejoin", rejoin::monitor_until_rejoined(context.clone()));
@@ -351,7 +357,7 @@ impl Node {
             limits,
             status: context.status().clone(),
             metrics: context.metrics.clone(),
-            browser_guard: browsers,
+            browser_guard,
             stop: stop.clone(),
         };
         let clients_drained = serve_ports(&context, &services, ports, &port_context);
@@ -383,8 +389,8 @@ impl Node {
         // Hand over the duties of the client protocols, such as assigning the revisions of an etcd keyspace, only now
         // that the shard leaderships have moved. Each duty runs on the node that leads a certain shard, and must follow
         // that leadership.
-        let roles_moved = join_all(self.services.iter().map(|service| service.hand_over_before_shutdown()));
-        within(&self.context.env, DRAIN_TIMEOUT, join(self.clients_drained.recv(), roles_moved)).await;
+        let duties_handed_over = join_all(self.services.iter().map(|service| service.hand_over_before_shutdown()));
+        within(&self.context.env, DRAIN_TIMEOUT, join(self.clients_drained.recv(), duties_handed_over)).await;
         planted!(CloseConnectionsWithWritesInFlight, return);
         // Close the connections gracefully, because other nodes may not know yet that the leaderships have moved, and
         // still send requests here.
@@ -407,7 +413,7 @@ async fn run_startup_checks(
     peers: DialledPeers,
     moved: Option<address_change::PendingAddressChange>,
     discovered: watch::Receiver<DiscoveredMembers>,
-    may_start: SignalSender,
+    startup_checks_passed: SignalSender,
 ) -> Result<(), NodeError> {
     let prepared = async {
         if let Some(moved) = moved {
@@ -421,10 +427,10 @@ async fn run_startup_checks(
     if let Err(error) = prepared.await {
         // Leak `startup_checks_passed`, because dropping it would signal the store to start, and the store could then
         // start before the node has exited with this error.
-        std::mem::forget(may_start);
+        std::mem::forget(startup_checks_passed);
         return Err(error);
     }
-    stale_copy::check_data_dir_with_peers(context, peers, may_start).await;
+    stale_copy::check_data_dir_with_peers(context, peers, startup_checks_passed).await;
     Ok(())
 }
 

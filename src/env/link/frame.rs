@@ -11,8 +11,8 @@ use super::hello::{Hello, LinkRefusal, MAGIC, check_protocol};
 
 const HEADER_BYTES: usize = 8;
 
-/// The maximum size in bytes of the first frame on a connection. That frame is either a handshake, which is much
-/// smaller, or a rejection, which is truncated to fit, so a larger frame cannot come from a MatrixKV node.
+/// The maximum size in bytes of the first frame on a connection. That frame is either a hello, which is much smaller,
+/// or a refusal, which is truncated to fit, so a larger frame cannot come from a MatrixKV node.
 pub const FIRST_FRAME_BYTES_MAX: u64 = 1024;
 
 /// The maximum size in bytes of an envelope frame's payload, excluding the body: the frame type, the codec version, and

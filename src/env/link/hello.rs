@@ -18,8 +18,8 @@ pub(super) const MAGIC: [u8; 8] = *b"MATRIXKV";
 pub const DEFAULT_PROTOCOL_NUMBER: u32 = protocol_number(ClusterVersion::FIRST);
 
 /// The protocol number that a node sends after it has migrated the data of a release before 0.1.7, to lock out nodes
-/// that still run such a release. Those nodes reject a handshake with this number, and send no messages without a
-/// completed handshake.
+/// that still run such a release. Those nodes reject a hello with this number, and send no messages without a completed
+/// handshake.
 const PROTOCOL_NUMBER_AFTER_MIGRATION: u32 = protocol_number(ClusterVersion::OLDEST_SUPPORTED);
 
 /// Builds a protocol number. The upper bits hold the cluster version that the peer must support, and the low byte holds
@@ -47,7 +47,7 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// Creates the handshake message (hello) for a connection, with [`DEFAULT_PROTOCOL_NUMBER`] as its protocol number.
+    /// Creates the hello for a connection, with [`DEFAULT_PROTOCOL_NUMBER`] as its protocol number.
     pub fn new(identity: Identity, channel: Channel) -> Self {
         Self { protocol: DEFAULT_PROTOCOL_NUMBER, identity, channel }
     }

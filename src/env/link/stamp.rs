@@ -18,10 +18,16 @@ pub struct EnvelopeSequencer {
 }
 
 impl EnvelopeSequencer {
-    /// Wraps `body` in an envelope for the receiver's incarnation (process run) `to`. Sequence numbers start at 1.
-    /// `durable_batch` is the number of durable write batches in the sender's data directory, from which peers detect a
-    /// stale copy of it.
-    pub fn wrap_in_envelope(&self, ours: &Identity, durable_batch: u64, to: Incarnation, body: Body) -> Envelope {
+    /// Wraps `body` in an envelope for the receiver's process run `to_incarnation`. Sequence numbers start at 1.
+    /// `durable_batch_count` is the number of durable write batches in the sender's data directory, from which peers
+    /// detect a stale copy of it.
+    pub fn wrap_in_envelope(
+        &self,
+        ours: &Identity,
+        durable_batch_count: u64,
+        to_incarnation: Incarnation,
+        body: Body,
+    ) -> Envelope {
         assert!(
             !ours.node.is_none() && !ours.incarnation.is_none(),
             "cannot send without a node token and an incarnation"
@@ -31,9 +37,9 @@ impl EnvelopeSequencer {
             from: ours.node,
             from_store: ours.store,
             from_incarnation: ours.incarnation,
-            to_incarnation: to,
+            to_incarnation,
             seq,
-            sender_last_durable_batch: durable_batch,
+            sender_last_durable_batch: durable_batch_count,
             body,
         }
     }
@@ -49,7 +55,7 @@ pub fn check_envelope(ours: &Identity, theirs: &Identity, envelope: &Envelope) -
         from_incarnation,
         to_incarnation,
         seq,
-        sender_last_durable_batch: durable_batch,
+        sender_last_durable_batch: durable_batch_count,
         ..
     } = *envelope;
     if (from, from_store, from_incarnation, to_incarnation)
@@ -58,5 +64,5 @@ pub fn check_envelope(ours: &Identity, theirs: &Identity, envelope: &Envelope) -
         return Err(LinkRefusal::MisdirectedEnvelope { from, from_incarnation, to_incarnation });
     }
     check_same_cluster(ours, theirs)?;
-    Ok(EnvelopeSender { identity: *theirs, seq, durable_batch_count: durable_batch })
+    Ok(EnvelopeSender { identity: *theirs, seq, durable_batch_count })
 }

@@ -34,13 +34,13 @@ fn body(call: u64, value: &[u8]) -> Body {
 
 /// Encodes what the peer [`PEER_IDENTITY`] would send: a hello, then one write request for each of `values`.
 fn peer_bytes(values: &[Vec<u8>]) -> Vec<u8> {
-    let stamp = EnvelopeSequencer::default();
+    let sequencer = EnvelopeSequencer::default();
     let mut out = Vec::new();
     put_hello(&mut out, &Hello::new(PEER_IDENTITY, Channel::Client));
     for (call, value) in values.iter().enumerate() {
         put_envelope(
             &mut out,
-            &stamp.wrap_in_envelope(&PEER_IDENTITY, 0, OWN_IDENTITY.incarnation, body(call as u64, value)),
+            &sequencer.wrap_in_envelope(&PEER_IDENTITY, 0, OWN_IDENTITY.incarnation, body(call as u64, value)),
         );
     }
     out
@@ -215,14 +215,14 @@ fn nothing_comes_before_the_hello() {
 #[test]
 fn envelope_of_another_incarnation_is_rejected() {
     let hello = peer_bytes(&[]);
-    let stamp = EnvelopeSequencer::default();
+    let sequencer = EnvelopeSequencer::default();
     let next = Identity { incarnation: Incarnation(PEER_IDENTITY.incarnation.0 + 1), ..PEER_IDENTITY };
     let other_store = Identity { store: StoreId(77), ..PEER_IDENTITY };
     for envelope in [
-        stamp.wrap_in_envelope(&PEER_IDENTITY, 0, Incarnation(OWN_IDENTITY.incarnation.0 - 1), body(1, b"")),
-        stamp.wrap_in_envelope(&next, 0, OWN_IDENTITY.incarnation, body(1, b"")),
-        stamp.wrap_in_envelope(&other_store, 0, OWN_IDENTITY.incarnation, body(1, b"")),
-        stamp.wrap_in_envelope(&identity(3, 9, 1), 0, OWN_IDENTITY.incarnation, body(1, b"")),
+        sequencer.wrap_in_envelope(&PEER_IDENTITY, 0, Incarnation(OWN_IDENTITY.incarnation.0 - 1), body(1, b"")),
+        sequencer.wrap_in_envelope(&next, 0, OWN_IDENTITY.incarnation, body(1, b"")),
+        sequencer.wrap_in_envelope(&other_store, 0, OWN_IDENTITY.incarnation, body(1, b"")),
+        sequencer.wrap_in_envelope(&identity(3, 9, 1), 0, OWN_IDENTITY.incarnation, body(1, b"")),
     ] {
         let mut bytes = hello.clone();
         put_envelope(&mut bytes, &envelope);

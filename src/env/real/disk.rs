@@ -61,11 +61,11 @@ impl Lock for RealLock {}
 
 impl Disk for RealDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        let new = dir.ancestors().take_while(|dir| !dir.exists()).count();
+        let missing_count = dir.ancestors().take_while(|dir| !dir.exists()).count();
         fs::create_dir_all(dir).map_err(|error| path_error("create", dir, error))?;
         // Sync the parent of each new directory. Otherwise a power failure could lose the directory entry, and with it
         // all data in the directory.
-        let parent = dir.ancestors().skip(1).take(new);
+        let parent = dir.ancestors().skip(1).take(missing_count);
         parent.map(|parent| if parent.as_os_str().is_empty() { Path::new(".") } else { parent }).try_for_each(
             |parent| {
                 match self.sync_dir(parent) {

@@ -41,9 +41,9 @@ pub trait CallerFilter: fmt::Debug + Send + Sync {
 }
 
 /// Sends `reason` to the client and closes the connection, without blocking the caller.
-pub(super) fn refuse(mut stream: TcpStream, reason: &str, protocol: PortKind) {
+pub(super) fn refuse(mut stream: TcpStream, reason: &str, port_kind: PortKind) {
     log::warn!("a connection is refused: {reason}");
-    let refusal = protocol.encode_refusal(reason);
+    let refusal = port_kind.encode_refusal(reason);
     let Ok(permit) = REJECTED_CONNECTION_PERMITS.try_acquire() else {
         // Too many rejected connections are still open, so write the reason and close without waiting. The socket is
         // non-blocking, and the whole refusal fits into its empty send buffer.

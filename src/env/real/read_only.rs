@@ -55,14 +55,14 @@ impl ReadOnlyDisk {
         }
         let base_file = open(OpenOptions::new().read(true), path)?;
         let len = base_file.len()?;
-        let content = Arc::new(Mutex::new(FileOverlay {
+        let overlay = Arc::new(Mutex::new(FileOverlay {
             base: Some(base_file),
             visible_base_file_len: len,
             len,
             pages: BTreeMap::new(),
         }));
-        files.insert(path.to_owned(), Some(content.clone()));
-        Ok(content)
+        files.insert(path.to_owned(), Some(overlay.clone()));
+        Ok(overlay)
     }
 
     fn files(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Option<SharedOverlay>>> {
@@ -80,14 +80,14 @@ impl Disk for ReadOnlyDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
-        let content = SharedOverlay::default();
-        self.files().insert(path.to_owned(), Some(content.clone()));
-        Ok(Box::new(ReadOnlyFile(content)))
+        let overlay = SharedOverlay::default();
+        self.files().insert(path.to_owned(), Some(overlay.clone()));
+        Ok(Box::new(ReadOnlyFile(overlay)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let content = self.overlay(from)?;
-        self.files().extend([(from.to_owned(), None), (to.to_owned(), Some(content))]);
+        let overlay = self.overlay(from)?;
+        self.files().extend([(from.to_owned(), None), (to.to_owned(), Some(overlay))]);
         Ok(())
     }
 
@@ -140,24 +140,24 @@ impl FileOverlay {
         if offset + out.len() as u64 > self.len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        for (number, from, part) in split_at_page_boundaries(offset, out.len()) {
+        for (page_number, from, part) in split_at_page_boundaries(offset, out.len()) {
             let out = &mut out[part];
-            match self.pages.get(&number) {
+            match self.pages.get(&page_number) {
                 Some(page) => out.copy_from_slice(&page[from..from + out.len()]),
-                None => self.read_base(number * PAGE_BYTES + from as u64, out)?,
+                None => self.read_base(page_number * PAGE_BYTES + from as u64, out)?,
             }
         }
         Ok(())
     }
 
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        for (number, from, part) in split_at_page_boundaries(offset, bytes.len()) {
-            if !self.pages.contains_key(&number) {
+        for (page_number, from, part) in split_at_page_boundaries(offset, bytes.len()) {
+            if !self.pages.contains_key(&page_number) {
                 let mut page = vec![0; PAGE_BYTES as usize];
-                self.read_base(number * PAGE_BYTES, &mut page)?;
-                self.pages.insert(number, page);
+                self.read_base(page_number * PAGE_BYTES, &mut page)?;
+                self.pages.insert(page_number, page);
             }
-            let page = self.pages.get_mut(&number).expect("it was just inserted");
+            let page = self.pages.get_mut(&page_number).expect("it was just inserted");
             page[from..from + part.len()].copy_from_slice(&bytes[part]);
         }
         self.len = self.len.max(offset + bytes.len() as u64);
@@ -179,11 +179,11 @@ fn split_at_page_boundaries(offset: u64, len: usize) -> impl Iterator<Item = (u6
     let mut done = 0;
     std::iter::from_fn(move || {
         let at = offset + done as u64;
-        let number = at / PAGE_BYTES;
+        let page_number = at / PAGE_BYTES;
         let from = (at % PAGE_BYTES) as usize;
         let count = (PAGE_BYTES as usize - from).min(len - done);
         done += count;
-        (count > 0).then_some((number, from, done - count..done))
+        (count > 0).then_some((page_number, from, done - count..done))
     })
 }
 

@@ -36,9 +36,8 @@ pub struct RealStream {
     /// `Some` on an outbound TLS stream until its first write. Reads are blocked until that write, see
     /// [`Self::poll_first_read`]. The inner option holds the waker of a blocked reader.
     reader_awaiting_first_write: Option<Option<Waker>>,
-    /// The verifier that records whether the client's certificate is valid. Set only if the TLS handshake succeeds even
-    /// with an invalid client certificate. The certificate then identifies a user only if this verifier reports it as
-    /// valid.
+    /// Set only on a port whose TLS handshake succeeds even with an invalid client certificate. The certificate then
+    /// identifies a user only if this verifier reports it as valid.
     verifier: Option<Arc<OptionalCertVerifier>>,
 }
 
@@ -166,12 +165,12 @@ impl RealStream {
 
     /// Drives a pending handshake, and returns the underlying stream once it is complete.
     fn poll_handshake(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn Duplex>>> {
-        if let StreamState::Handshaking(TlsHandshake { outcome, wakers: waiting }) = &mut self.transport {
-            if !waiting.iter().any(|waker| waker.will_wake(context.waker())) {
-                waiting.push(context.waker().clone());
+        if let StreamState::Handshaking(TlsHandshake { outcome, wakers }) = &mut self.transport {
+            if !wakers.iter().any(|waker| waker.will_wake(context.waker())) {
+                wakers.push(context.waker().clone());
             }
             let outcome = ready!(outcome.as_mut().poll(context));
-            mem::take(waiting).into_iter().for_each(Waker::wake);
+            mem::take(wakers).into_iter().for_each(Waker::wake);
             self.transport = StreamState::Failed;
             self.transport = StreamState::Encrypted(Box::new(outcome?));
         }

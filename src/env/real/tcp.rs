@@ -47,7 +47,7 @@ pub struct RealListener {
 impl RealListener {
     pub(super) async fn bind(
         address: &str,
-        protocol: PortKind,
+        port_kind: PortKind,
         tls: Option<Tls>,
         filter: Option<Arc<dyn CallerFilter>>,
     ) -> io::Result<Self> {
@@ -56,7 +56,7 @@ impl RealListener {
         }
         let bound = bind_socket(address).await.and_then(|socket| socket.listen(BACKLOG));
         let socket = bound.map_err(|error| with_context(&format!("cannot listen on {address}"), error))?;
-        Ok(Self { socket, port_kind: protocol, tls, filter })
+        Ok(Self { socket, port_kind, tls, filter })
     }
 
     /// Accepts connections until one passes the filter, and returns it.

@@ -86,25 +86,25 @@ struct ConnectionSlot {
 
 impl ConnectionSlot {
     fn acquire(shared: &Arc<NetworkState>, carries_writes: bool) -> Option<Self> {
-        let mut accepted = lock(&shared.inbound_send_queues);
-        if accepted.len() >= shared.limits.connections_max {
+        let mut queues = lock(&shared.inbound_send_queues);
+        if queues.len() >= shared.limits.connections_max {
             return None;
         }
-        let number = shared.last_accepted_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let connection_number = shared.last_accepted_id.fetch_add(1, Ordering::Relaxed) + 1;
         let outbox = Arc::new(Outbox::new(shared.limits));
-        accepted.insert(number, outbox.clone());
-        shared.open_write_request_connections.fetch_add(carries_writes.into(), Ordering::Relaxed);
+        queues.insert(connection_number, outbox.clone());
+        shared.open_write_connections.fetch_add(carries_writes.into(), Ordering::Relaxed);
         invariant!(
-            shared.open_write_request_connections.load(Ordering::Relaxed) <= accepted.len() as u64,
+            shared.open_write_connections.load(Ordering::Relaxed) <= queues.len() as u64,
             "more write connections counted than connections are open"
         );
-        Some(Self { shared: shared.clone(), connection_number: number, outbox, carries_writes })
+        Some(Self { shared: shared.clone(), connection_number, outbox, carries_writes })
     }
 }
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         lock(&self.shared.inbound_send_queues).remove(&self.connection_number);
-        self.shared.open_write_request_connections.fetch_sub(self.carries_writes.into(), Ordering::Relaxed);
+        self.shared.open_write_connections.fetch_sub(self.carries_writes.into(), Ordering::Relaxed);
     }
 }

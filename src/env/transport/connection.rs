@@ -144,9 +144,9 @@ impl Connection {
                 shared.report(NetworkEvent::RaftMessageFromOtherCluster { peer: *peer }).await;
             }
             writer.send_refusal(shared, &mut reader, end).await;
-            // Report a broken connection instead of `NetworkEvent::ConnectionRejected`. The node reacts to `Refused` by
-            // asking to inspect (read before rejecting) the next connection from the foreign cluster. This connection
-            // was already inspected, so reporting `Refused` again would repeat the inspection forever.
+            // Report a broken connection instead of `NetworkEvent::ConnectionRejected`. The node reacts to that event
+            // by asking to inspect the next connection from the foreign cluster, so the inspection would repeat
+            // forever.
             return Err(ConnectionEnd::Broken("the peer belongs to another cluster".into()));
         }
         Self::finish_handshake(shared, reader, writer, link, handshake_result).await
@@ -364,13 +364,13 @@ impl FrameWriter {
     ) {
         let hello = Hello::for_node(&shared.identity, self.hello.channel);
         let ours = hello.identity;
-        let durable = shared.identity.announced_batch_count();
+        let batch_count = shared.identity.announced_batch_count();
         if hello != self.hello {
             self.hello = hello;
             link::put_hello(&mut self.frames, &self.hello);
         }
         for body in bodies {
-            let envelope = shared.envelope_sequencer.wrap_in_envelope(&ours, durable, peer.incarnation, body);
+            let envelope = shared.envelope_sequencer.wrap_in_envelope(&ours, batch_count, peer.incarnation, body);
             writes.record_sent(envelope.seq, &envelope.body);
             link::put_envelope(&mut self.frames, &envelope);
         }

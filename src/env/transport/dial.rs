@@ -89,11 +89,11 @@ impl Dialer {
     /// Closes the queue and removes this peer from the transport. Returns false, and does neither, if an envelope has
     /// been queued in the meantime.
     fn remove_peer_if_idle(&self) -> bool {
-        let mut dialled = lock(&self.shared.outbound_send_queues);
+        let mut queues = lock(&self.shared.outbound_send_queues);
         if !self.outbox.close_if_empty() {
             return false;
         }
-        dialled.get_mut(&self.channel).and_then(|peers| peers.remove(&self.address));
+        queues.get_mut(&self.channel).and_then(|peers| peers.remove(&self.address));
         true
     }
 
@@ -131,8 +131,8 @@ impl Dialer {
         has_broken
     }
 
-    /// Handles a failure to connect to the peer. Closes the send queue, and reports to the node each request that was
-    /// still in it. If the connection was refused during the handshake, also reports that.
+    /// Cleans up after a connection has ended or could not be established. Closes the send queue, and reports each
+    /// request that was still in it as dropped. If one side rejected the other, also reports that.
     async fn close_and_report_failure(&self, end: ConnectionEnd) {
         for event in
             self.outbox.close().into_iter().filter_map(|body| dropped_request_event(self.channel, &self.address, body))

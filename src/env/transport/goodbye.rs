@@ -28,8 +28,7 @@ struct WriteRequestTrackerState {
     /// The most recent write requests that this node has sent on the connection, each as the sequence number of its
     /// message and its call id.
     sent_write_requests: VecDeque<(u64, CallId)>,
-    /// The highest call id among the write requests that were evicted from `sent`, which keeps only the most recent
-    /// ones.
+    /// The highest call id among the write requests that were evicted from `sent_write_requests`.
     highest_evicted_call_id: CallId,
     /// The call ids of the write requests that this end of the connection has accepted but not yet responded to.
     pending: BTreeSet<CallId>,
@@ -50,14 +49,13 @@ impl WriteRequestTracker {
         if let Body::Response { call, .. } = body {
             lock(&self.0).pending.remove(call);
         } else if let Some(call) = write_call_id(body) {
-            let WriteRequestTrackerState { sent_write_requests: sent, highest_evicted_call_id: evicted_max, .. } =
-                &mut *lock(&self.0);
-            if sent.len() == TRACKED_WRITES_MAX
-                && let Some((_, oldest)) = sent.pop_front()
+            let WriteRequestTrackerState { sent_write_requests, highest_evicted_call_id, .. } = &mut *lock(&self.0);
+            if sent_write_requests.len() == TRACKED_WRITES_MAX
+                && let Some((_, oldest)) = sent_write_requests.pop_front()
             {
-                *evicted_max = oldest.max(*evicted_max);
+                *highest_evicted_call_id = oldest.max(*highest_evicted_call_id);
             }
-            sent.push_back((seq, call));
+            sent_write_requests.push_back((seq, call));
         }
     }
 

@@ -91,7 +91,7 @@ struct NetworkState {
     inbound_send_queues: Mutex<BTreeMap<u64, Arc<Outbox>>>,
     last_accepted_id: AtomicU64,
     /// The number of open inbound connections on which other nodes may send write requests.
-    open_write_request_connections: AtomicU64,
+    open_write_connections: AtomicU64,
     /// Raised by [`Transport::stop_accepting_requests`], when the node starts to shut down.
     shutting_down: SignalSender,
     /// Connections from other clusters are rejected. If this is set, the next connection from this cluster is first
@@ -127,7 +127,7 @@ impl Transport {
             outbound_send_queues: Mutex::default(),
             inbound_send_queues: Mutex::default(),
             last_accepted_id: AtomicU64::new(0),
-            open_write_request_connections: AtomicU64::new(0),
+            open_write_connections: AtomicU64::new(0),
             shutting_down: SignalSender::new(),
             foreign_cluster_to_inspect: Mutex::default(),
             failures: Mutex::default(),
@@ -206,7 +206,7 @@ impl Transport {
     /// are still delivered, so that the last writes can commit.
     pub async fn stop_accepting_requests(&self) {
         self.shared.shutting_down.raise();
-        while self.shared.open_write_request_connections.load(Ordering::Relaxed) > 0 {
+        while self.shared.open_write_connections.load(Ordering::Relaxed) > 0 {
             self.shared.env.sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     }
@@ -247,7 +247,6 @@ impl NetworkState {
         self.env.spawn(name, async move {
             tokio::select! {
                 biased;
-                // `stopped` is raised when the last clone of the transport is dropped.
                 () = stopped.raised() => {}
                 () = events.closed() => {}
                 () = task => {}
@@ -262,16 +261,17 @@ impl NetworkState {
 
     /// Returns the send queue for a peer. On first use, creates the queue and spawns the task that dials and drains it.
     fn outbox(self: &Arc<Self>, channel: Channel, address: &str) -> Arc<Outbox> {
-        let mut dialled = lock(&self.outbound_send_queues);
-        let peers = dialled.entry(channel).or_default();
+        let mut queues = lock(&self.outbound_send_queues);
+        let peers = queues.entry(channel).or_default();
         if let Some(outbox) = peers.get(address) {
             return outbox.clone();
         }
         let outbox = Arc::new(Outbox::new(self.limits));
         peers.insert(address.to_owned(), outbox.clone());
-        drop(dialled);
-        let peer = dial::Dialer { shared: self.clone(), channel, address: address.to_owned(), outbox: outbox.clone() };
-        self.spawn("dial", peer.run());
+        drop(queues);
+        let dialer =
+            dial::Dialer { shared: self.clone(), channel, address: address.to_owned(), outbox: outbox.clone() };
+        self.spawn("dial", dialer.run());
         outbox
     }
 
@@ -297,10 +297,16 @@ impl NetworkState {
     }
 
     /// Reports that this node or the peer rejected a connection.
-    async fn report_refused(&self, peer: Option<Identity>, address: &str, channels: &[Channel], verdict: &CloseReason) {
+    async fn report_refused(
+        &self,
+        peer: Option<Identity>,
+        address: &str,
+        channels: &[Channel],
+        close_reason: &CloseReason,
+    ) {
         let address = address.to_owned();
         let channels = channels.to_vec();
-        let reason = self.describe_close_reason(verdict);
+        let reason = self.describe_close_reason(close_reason);
         self.report(NetworkEvent::ConnectionRejected { peer, address, channels, reason }).await;
     }
 

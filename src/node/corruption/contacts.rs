@@ -21,9 +21,9 @@ pub(crate) async fn maintain_peers_file(context: Arc<Context>) -> Result<(), Nod
     loop {
         match cluster_survives_node_loss(&context) {
             Some(true) => {
-                let contacts = current_contacts(&context);
-                if saved.as_ref() != Some(&contacts) && files.save_peer_addresses(&contacts).await? {
-                    saved = Some(contacts);
+                let peers = current_peer_addresses(&context);
+                if saved.as_ref() != Some(&peers) && files.save_peer_addresses(&peers).await? {
+                    saved = Some(peers);
                 }
                 has_file = true;
             }
@@ -37,7 +37,7 @@ pub(crate) async fn maintain_peers_file(context: Arc<Context>) -> Result<(), Nod
     }
 }
 
-fn current_contacts(context: &Context) -> SavedPeerAddresses {
+fn current_peer_addresses(context: &Context) -> SavedPeerAddresses {
     let Identity { cluster, store, .. } = context.identity.get();
     let address_book = context.address_book();
     let in_use = address_book.stores.values().filter(|store| !store.state.is_lost_or_removed());

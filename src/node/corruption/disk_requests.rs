@@ -35,7 +35,7 @@ pub(crate) struct DiskRequestHandler {
 }
 
 impl DiskRequestHandler {
-    /// Handles `request`, and sends the response to `result_to_reply`.
+    /// Handles `request`, and sends the response to `reply_to`.
     pub fn handle_request(&self, reply_to: ReplyTo, request: DiskRequest) {
         let state = &*self.disk_state;
         let ticket = self.store.issue_reply_ticket(reply_to);
@@ -73,8 +73,7 @@ impl DiskRequestHandler {
     /// repairs.
     pub fn respond(&self, ticket: u64, mut reply: DiskReply) {
         if let DiskReply::Report(report) = &mut reply {
-            let DiskReport { store, is_dropping_raft_entries: drops_entries, stalled_shards, .. } =
-                std::mem::take(&mut **report);
+            let DiskReport { store, is_dropping_raft_entries, stalled_shards, .. } = std::mem::take(&mut **report);
             let mut own = self.disk_state.report().clone();
             // Report an unrepaired corrupt block only if no verification (a full-speed scrub) is in progress. A running
             // verification will check that block again.
@@ -84,8 +83,7 @@ impl DiskRequestHandler {
             // Also consult the engine's count of corrupt values. The count in `own` comes from the repair task, which
             // may not have seen the most recently found ones yet.
             let corrupt_values = own.corrupt_values.max(self.context.engine.corrupt_value_count() as u64);
-            **report =
-                DiskReport { store, is_dropping_raft_entries: drops_entries, stalled_shards, corrupt_values, ..own };
+            **report = DiskReport { store, is_dropping_raft_entries, stalled_shards, corrupt_values, ..own };
         }
         self.store.respond(ticket, Response::Disk(reply));
     }
@@ -210,22 +208,22 @@ fn find_intact_value(
         LogSearchResult::Missing { blocked_by } => blocked_by,
     };
     // An unapplied transaction in this node's raft log may produce the only intact copy of the requested value, but
-    // first need another key whose value is corrupt here. Reply that the search is undecided until it is known that no
-    // replica has a copy of that other value either.
+    // first need another key whose value is corrupt here. Reply that the search is inconclusive until it is known that
+    // no replica has a copy of that other value either.
     let search = |key: &[u8]| disk_state.no_intact_copy_reasons().get(key).copied();
     if blocked_by.iter().any(|key| search(key) != Some(NoIntactCopyReason::NoReplicaHasCopy)) {
         disk_state.begin_repair();
         return Ok(inconclusive_search_reply());
     }
     // The key may still be in this node's replica of the parent shard, which has yet to apply the split that created
-    // the requested shard. The requester cannot tell that this replica lags, so reply that the search is undecided,
+    // the requested shard. The requester cannot tell that this replica lags, so reply that the search is inconclusive,
     // unless the replica is stuck and will never apply the split.
     let will_split = followed != shard && blocked_by.is_empty() && !disk_state.has_corrupt_file();
     planted!(LoseValueOfLaggard, let will_split = false);
     let has_other_row = match view.get(Table::Data, key) {
         // This node's copy of the value is corrupt too, but its own search for a copy has found a lagging replica that
         // may still recreate the value by applying its log. The requester may be unable to see that, because it has
-        // truncated too much of its own log. So reply that the search is undecided.
+        // truncated too much of its own log. So reply that the search is inconclusive.
         Err(EngineError::CorruptValue(_)) if search(key) == Some(NoIntactCopyReason::AwaitsLaggingReplica) => {
             return Ok(inconclusive_search_reply());
         }

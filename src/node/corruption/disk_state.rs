@@ -51,8 +51,8 @@ pub(crate) struct DiskState {
 }
 
 impl DiskState {
-    pub fn new(prophet: Option<Engine>) -> DiskState {
-        DiskState { prophet_engine: prophet, ..DiskState::default() }
+    pub fn new(prophet_engine: Option<Engine>) -> DiskState {
+        DiskState { prophet_engine, ..DiskState::default() }
     }
 
     /// Wakes the repair task after a read has found a corrupt value, which the engine has added to its list.

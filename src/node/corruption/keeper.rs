@@ -1,7 +1,7 @@
 //! Executes the actions of the data directory's [`DataDirLifecycle`] one at a time, and feeds their results back. All
 //! decisions are made by that state machine.
 //!
-//! The keeper opens the engines before the node starts, and then runs as one of the node's tasks.
+//! [`DataDirLifecycleDriver`] opens the engines before the node starts, and then runs as one of the node's tasks.
 
 use std::{future::pending, sync::Arc};
 
@@ -69,7 +69,7 @@ impl DataDirLifecycleDriver {
     pub async fn open(&mut self, build: ClusterVersion, stop: &StopSignal) -> Result<Option<DataDir>, NodeError> {
         let lock = SharedLock::new(data_dir::lock(self.env.disk(), &self.config.dir_data)?);
         let mut event = LifecycleEvent::ActionCompleted;
-        let mut surveyor = None;
+        let mut poller = None;
         loop {
             event = match self.step(event, false)? {
                 Action::OpenEngines => match DataDir::open(&self.env, &self.config, build, lock.clone()).await {
@@ -87,7 +87,7 @@ impl DataDirLifecycleDriver {
                 action => tokio::select! {
                     biased;
                     () = stop.raised() => return Ok(None),
-                    event = self.perform_action_without_engines(action, &mut surveyor) => event,
+                    event = self.perform_action_without_engines(action, &mut poller) => event,
                 },
             };
         }
@@ -142,14 +142,14 @@ impl DataDirLifecycleDriver {
     fn step(&mut self, event: LifecycleEvent, has_failed_engine: bool) -> Result<Action, NodeError> {
         let space = self.env.disk().space(&self.config.dir_data);
         let is_short_of_space = space.is_ok_and(|space| space.available_bytes < 2 * self.config.limits.disk_reserve);
-        let names = match self.files.status() {
-            Ok(names) => names,
+        let listed = match self.files.status() {
+            Ok(listed) => listed,
             Err(error) if self.lifecycle.state() == DataDirState::Closed => return Err(error),
             // Listing the data directory failed, so reuse the previous listing: the file names rarely change. A failure
             // such as running out of file descriptors must not stop a node that a quorum may need.
             Err(_) => self.status,
         };
-        self.status = DataDirStatus { has_failed_engine, is_short_of_space, ..names };
+        self.status = DataDirStatus { has_failed_engine, is_short_of_space, ..listed };
         match self.lifecycle.step(self.env.now(), event, &self.status) {
             Action::Exit(NodeExitAction::DiskError(reason)) => Err(NodeError::Disk(reason)),
             Action::Exit(NodeExitAction::Restart(reason)) => Err(NodeError::Corrupt { reason, is_abandoned: false }),
@@ -182,46 +182,46 @@ impl DataDirLifecycleDriver {
         Ok(LifecycleEvent::ActionCompleted)
     }
 
-    /// Executes an action of the data directory's state machine while the storage engines cannot be opened. `surveyor`
+    /// Executes an action of the data directory's state machine while the storage engines cannot be opened. `poller`
     /// is the client for querying the other nodes. It is created on first use, and reused by later calls.
     async fn perform_action_without_engines(
         &self,
         action: Action,
-        surveyor: &mut Option<ClusterHealthPoller>,
+        poller: &mut Option<ClusterHealthPoller>,
     ) -> LifecycleEvent {
         if let Action::Sleep(pause) = action {
             self.env.sleep(pause).await;
             return LifecycleEvent::ActionCompleted;
         }
-        let surveyor = match surveyor {
-            Some(surveyor) => surveyor,
-            // If this node cannot connect to the other nodes, report that as an incomplete result of checking the
-            // cluster's health, which makes the node exit. `DataDirLifecycle` expects exactly that kind of event here,
-            // because the health check is always the first of its actions that needs a connection.
+        let poller = match poller {
+            Some(poller) => poller,
+            // If this node cannot connect to the other nodes, report that as an incomplete survey of the cluster's
+            // health, which makes the node exit. `DataDirLifecycle` expects exactly that kind of event here, because
+            // the survey is always the first of its actions that needs a connection.
             None => match self.connect_to_peers().await {
-                Ok(connected) => surveyor.insert(connected),
+                Ok(connected) => poller.insert(connected),
                 Err(error) => {
                     return LifecycleEvent::ClusterHealthSurveyed(ClusterSurvey::incomplete(error.to_string()));
                 }
             },
         };
-        surveyor.perform_action(action).await
+        poller.perform_action(action).await
     }
 
     async fn connect_to_peers(&self) -> Result<ClusterHealthPoller, Error> {
-        let contacts = self.files.read_peer_addresses().ok_or_else(|| unavailable(
+        let peers = self.files.read_peer_addresses().ok_or_else(|| unavailable(
             "it cannot read the addresses of its peers either; if `ctl status` shows that all shards serve, move its data \
              folder away",
         ))?;
-        let client = OfflineClient::connect(&self.env, &self.config, contacts.cluster)
+        let client = OfflineClient::connect(&self.env, &self.config, peers.cluster)
             .await
             .map_err(|error| unavailable(error.to_string()))?;
-        let (knowledge, _) = client.fetch_inventories(&contacts.addresses).await;
+        let (knowledge, _) = client.fetch_inventories(&peers.addresses).await;
         if knowledge.members.is_empty() {
             return Err(unavailable("no node that knows the cluster responds"));
         }
-        let router = client.router(&self.config, knowledge, contacts.store);
-        Ok(ClusterHealthPoller { router, cluster: contacts.cluster, store: contacts.store })
+        let router = client.router(&self.config, knowledge, peers.store);
+        Ok(ClusterHealthPoller { router, cluster: peers.cluster, store: peers.store })
     }
 
     /// Executes an action that the data directory's lifecycle state machine has requested while the node is running,
@@ -245,12 +245,12 @@ impl DataDirLifecycleDriver {
             }
             action => {
                 let Identity { cluster, store, .. } = context.identity.get();
-                let surveyor = ClusterHealthPoller { router: context.router.clone(), cluster, store };
+                let poller = ClusterHealthPoller { router: context.router.clone(), cluster, store };
                 planted!(QuarantineNeedsOpenStore, let store = context.router.own_store_id());
                 // The router calls Prophet only once it knows this node's store id. Set the id here, because the
                 // corruption may have kept the store from opening, and thus from setting it.
                 context.router.set_store_and_cluster_ids(store, cluster);
-                return surveyor.perform_action(action).await;
+                return poller.perform_action(action).await;
             }
         }
         LifecycleEvent::ActionCompleted

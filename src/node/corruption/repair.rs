@@ -94,21 +94,21 @@ struct Repairer {
 pub(crate) async fn run(
     context: Arc<Context>,
     disk_state: Arc<DiskState>,
-    store: StoreMailbox,
+    store_mailbox: StoreMailbox,
 ) -> Result<(), NodeError> {
     let engine = context.engine.clone();
-    let saved_keys = context.env.offload(move || recheck_known_corrupt_keys(&engine)).await?;
-    let pending = BTreeMap::new();
-    let sent_to_store = Some(BTreeMap::new());
+    let persisted_corrupt_keys = context.env.offload(move || recheck_known_corrupt_keys(&engine)).await?;
+    let pending_repairs_by_offset = BTreeMap::new();
+    let last_reported_corruption = Some(BTreeMap::new());
     let published_at = Instant::default();
     let mut repairer = Repairer {
         context: context.clone(),
         disk_state: disk_state.clone(),
-        store_mailbox: store,
-        pending_repairs_by_offset: pending,
-        last_reported_corruption: sent_to_store,
+        store_mailbox,
+        pending_repairs_by_offset,
+        last_reported_corruption,
         published_at,
-        persisted_corrupt_keys: saved_keys,
+        persisted_corrupt_keys,
     };
     loop {
         let due = repairer.next_values_to_repair();
@@ -187,11 +187,11 @@ impl Repairer {
         buggify!(Corruption, "repair-late");
         for offset in &offsets {
             let pending_repair = self.pending_repairs_by_offset.get_mut(offset).expect("the repair is pending");
-            let now = owners.owner_of(&pending_repair.value.key).map(|owner| (owner.shard.id, owner.applied_index));
+            let current = owners.owner_of(&pending_repair.value.key).map(|owner| (owner.shard.id, owner.applied_index));
             // Reset the recorded applied index if a split or merge has moved the key, because that index refers to the
             // log of the key's previous shard.
-            if pending_repair.applied_index_at_detection.map(|(shard, _)| shard) != now.map(|(shard, _)| shard) {
-                pending_repair.applied_index_at_detection = now;
+            if pending_repair.applied_index_at_detection.map(|(shard, _)| shard) != current.map(|(shard, _)| shard) {
+                pending_repair.applied_index_at_detection = current;
             }
         }
         let results = join_all(

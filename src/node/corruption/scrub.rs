@@ -55,8 +55,7 @@ const REPAIR_BACKLOG_SCRUB_DELAY: Duration = Duration::from_secs(1);
 struct ScrubPosition {
     /// The first key of the next replica to scrub.
     from: Vec<u8>,
-    /// The time at which the background check for corruption (scrub) is due to start on the next replica, measured
-    /// since the Unix epoch.
+    /// The time at which the scrub of the next replica is due, measured since the Unix epoch.
     due: Duration,
 }
 
@@ -75,13 +74,13 @@ pub(crate) async fn run(
     store: StoreMailbox,
     data_dir: SharedDataDir,
 ) -> Result<(), NodeError> {
-    let prophet = disk_state.prophet_engine.clone();
+    let prophet_engine = disk_state.prophet_engine.clone();
     let interval = context.config.limits.scrub_interval;
     let engine = context.engine.clone();
     let saved = context.env.offload(move || engine.view().get(Table::Meta, SCRUB_POSITION_ROW_KEY)).await?;
     let saved = saved.and_then(|row| decode::<ScrubPosition>(&row).ok());
     let scrubber =
-        Scrubber { context: context.clone(), disk_state: disk_state.clone(), store, data_dir, prophet_engine: prophet };
+        Scrubber { context: context.clone(), disk_state: disk_state.clone(), store, data_dir, prophet_engine };
     let mut is_saved = saved.is_some();
     let mut position = saved.unwrap_or(ScrubPosition { from: Vec::new(), due: context.env.unix_time() + interval / 2 });
     loop {
@@ -117,7 +116,8 @@ pub(crate) async fn run(
 
 impl Scrubber {
     /// Scrubs (reads and verifies) the rows of the replica whose key range starts at `from`. If that is the store's
-    /// last replica, also scrubs all remaining rows. Returns the position at which the next call continues.
+    /// last replica, also scrubs all remaining rows, Prophet's engine, and the blocks of the data files. Returns the
+    /// position at which the next call continues.
     async fn scrub_next_replica(&self, from: Vec<u8>, interval: Duration) -> Result<ScrubPosition, EngineError> {
         let env = &self.context.env;
         let began = self.context.env.unix_time();
@@ -153,17 +153,16 @@ impl Scrubber {
     /// Pauses after a step of the background scrub. On a slow disk the pause can last minutes, so it ends early if a
     /// verification (a scrub at full speed) is requested.
     async fn pause_after_step(&self, step_duration: Duration) {
-        let DiskState { wake_scrub, is_verification_requested: must_verify, .. } = &*self.disk_state;
+        let DiskState { wake_scrub, is_verification_requested, .. } = &*self.disk_state;
         within(
             &self.context.env,
             (step_duration * PAUSE_TO_WORK_RATIO).max(SCRUB_STEP_PAUSE_MIN),
             wake_scrub.notified(),
         )
         .await;
-        // If a verification (a scrub at full speed) has been requested, the wait above may have consumed the
-        // notification about it. Notify again, so that the next wait also returns immediately and the request is not
-        // missed.
-        if must_verify.load(Ordering::Acquire) {
+        // The wait above may have consumed the notification of a requested verification. Notify again, so that the next
+        // wait also returns immediately and the request is not missed.
+        if is_verification_requested.load(Ordering::Acquire) {
             wake_scrub.notify_one();
         }
     }

@@ -106,8 +106,8 @@ pub async fn restore_quarantined_files(
         .ok_or_else(|| not_intact(missing_file_error(STORE_FILE)))?;
     let prophet = open_engine_if_exists(reader, &path(PROPHET_FILE)).map_err(not_intact)?;
     let (record, address_book, ..) = data_dir::read_metadata(&engine).map_err(|error| not_intact(error.into()))?;
-    let last = record.as_ref().map(|record| record.incarnation).unwrap_or_default();
-    fencing_errors::ensure_not_fenced(config, fencing_errors::saved_fence_reason(config, &address_book, last))?;
+    let last_run = record.as_ref().map(|record| record.incarnation).unwrap_or_default();
+    fencing_errors::ensure_not_fenced(config, fencing_errors::saved_fence_reason(config, &address_book, last_run))?;
     let mut record = data_dir::prepare_node_record(env, config, ClusterVersion::NEWEST_SUPPORTED, record)?;
     if matches!(record.membership, ProphetMembership::Member(_)) && prophet.is_none() {
         return Err(not_intact(missing_file_error(PROPHET_FILE)));
@@ -120,21 +120,21 @@ pub async fn restore_quarantined_files(
     record.append_data_dir_version(&engine, prophet.as_ref());
     // Collect the peers' addresses from the quarantined `store.peers` file as well as from the address book. The
     // address book is persisted a few seconds later than that file, so it may lack some peers.
-    let addresses =
-        files.read_quarantined_peer_addresses(number).map(|contacts| contacts.addresses).unwrap_or_default();
+    let addresses = files.read_quarantined_peer_addresses(number).map(|peers| peers.addresses).unwrap_or_default();
     let mut known: PeerNames = addresses.into_iter().map(|address| (address.clone(), address)).collect();
     for store in address_book.stores.into_values() {
         add_peer(&mut known, store, record.store);
     }
-    let successor = describe_replacement_node(reader, dir)?;
+    let replacement_node_description = describe_replacement_node(reader, dir)?;
     let mut evidence = UnquarantineEvidence {
         store: record.store,
         data_dir_version_history: record.versions.clone(),
-        replacement_node_description: successor,
+        replacement_node_description,
         ..UnquarantineEvidence::default()
     };
     if evidence.replacement_node_description.is_none() {
-        let identity = Identity { cluster: record.cluster, node: record.node, store: record.store, incarnation: last };
+        let identity =
+            Identity { cluster: record.cluster, node: record.node, store: record.store, incarnation: last_run };
         query_peers(env, config, identity, known, stopped, &mut evidence).await?;
     }
     let permit = lifecycle.authorize_unquarantine(number, &evidence)?;

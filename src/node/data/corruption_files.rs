@@ -3,7 +3,7 @@
 //! | file | meaning |
 //! |---|---|
 //! | `store.peers` | Each shard and Prophet keep a quorum without this node. See [`SavedPeerAddresses`]. |
-//! | `store.damaged` | A page is corrupt or unreadable, and the node runs as well as it can. See [`CorruptionMarker`]. |
+//! | `store.damaged` | A page is corrupt or unreadable, and the node runs as best it can. See [`CorruptionMarker`]. |
 //! | `store.given-up` | The files are abandoned, and the next start quarantines them. |
 //! | `damaged-N.*` | Quarantined files. `damaged-N.txt` contains the error. |
 //! | `displaced-N.*` | Files that were moved away when quarantined ones were taken back. |
@@ -34,7 +34,7 @@ use crate::NodeError;
 const PEERS_FILE: &str = "store.peers";
 const PEERS_TEMP_FILE: &str = "store.peers-new";
 const MARKER_FILE: &str = "store.damaged";
-const ABANDONED_STORE_MARKER_FILE: &str = "store.given-up";
+const ABANDONED_MARKER_FILE: &str = "store.given-up";
 const QUARANTINE_PREFIX: &str = "damaged-";
 const DISPLACED_FILE_PREFIX: &str = "displaced-";
 
@@ -90,7 +90,7 @@ impl CorruptionFiles {
     pub fn status(&self) -> Result<DataDirStatus, NodeError> {
         let names = self.env.disk().list(&self.data_dir).map_err(NodeError::from_disk_error)?;
         Ok(DataDirStatus {
-            is_abandoned: names.iter().any(|name| name == ABANDONED_STORE_MARKER_FILE),
+            is_abandoned: names.iter().any(|name| name == ABANDONED_MARKER_FILE),
             has_peers_file: names.iter().any(|name| name == PEERS_FILE),
             has_quarantined_files: names.iter().any(|name| name.starts_with(QUARANTINE_PREFIX)),
             ..DataDirStatus::default()
@@ -164,10 +164,10 @@ impl CorruptionFiles {
         }
     }
 
-    /// Writes `contacts` to `store.peers`. Returns `false` if the disk is full, in which case the file keeps its old
-    /// content or is left empty.
-    pub async fn save_peer_addresses(&self, contacts: &SavedPeerAddresses) -> Result<bool, NodeError> {
-        let text = serde_json::to_string(contacts).expect("contacts serialize to JSON");
+    /// Writes `peer_addresses` to `store.peers`. Returns `false` if the disk is full, in which case the file keeps its
+    /// old content or is left empty.
+    pub async fn save_peer_addresses(&self, peer_addresses: &SavedPeerAddresses) -> Result<bool, NodeError> {
+        let text = serde_json::to_string(peer_addresses).expect("contacts serialize to JSON");
         let has_file = self.has_peers_file()?;
         self.modify_and_sync_dir(move |files| {
             let path = files.data_dir.join(PEERS_TEMP_FILE);
@@ -180,7 +180,7 @@ impl CorruptionFiles {
             }
         })
         .await?;
-        Ok(self.read_peer_addresses().as_ref() == Some(contacts))
+        Ok(self.read_peer_addresses().as_ref() == Some(peer_addresses))
     }
 
     pub async fn remove_peer_addresses(&self) -> Result<(), NodeError> {
@@ -202,7 +202,7 @@ impl CorruptionFiles {
 
     /// Abandons the data files by writing `store.given-up`, so that the next start quarantines them.
     pub async fn abandon(&self, permit: FileChangePermit<AbandonFilesPermit>) -> Result<(), NodeError> {
-        self.modify_and_sync_dir(move |files| files.write(ABANDONED_STORE_MARKER_FILE, &permit.error_message)).await
+        self.modify_and_sync_dir(move |files| files.write(ABANDONED_MARKER_FILE, &permit.error_message)).await
     }
 
     /// Quarantines the abandoned files of both engines by renaming them to `damaged-N.*`.
@@ -216,7 +216,7 @@ impl CorruptionFiles {
             files.env.disk().sync_dir(&files.data_dir)?;
             probe!(QuarantineRecovery, "a node sets its damaged files aside");
             log::warn!("renamed the damaged files to {QUARANTINE_PREFIX}{number}.*: this node returns as a new store");
-            files.rename(ABANDONED_STORE_MARKER_FILE, &format!("{QUARANTINE_PREFIX}{number}.txt"))
+            files.rename(ABANDONED_MARKER_FILE, &format!("{QUARANTINE_PREFIX}{number}.txt"))
         })
         .await
     }
@@ -241,13 +241,13 @@ impl CorruptionFiles {
             for name in names.iter().filter(|name| is_engine_file(name)) {
                 rename(name, &format!("{displaced}{name}"))?;
             }
-            rename(&format!("{quarantined}txt"), ABANDONED_STORE_MARKER_FILE)?;
+            rename(&format!("{quarantined}txt"), ABANDONED_MARKER_FILE)?;
             for name in
                 names.iter().filter_map(|name| name.strip_prefix(&quarantined)).filter(|name| is_engine_file(name))
             {
                 rename(&format!("{quarantined}{name}"), name)?;
             }
-            rename(ABANDONED_STORE_MARKER_FILE, &format!("{displaced}txt"))
+            rename(ABANDONED_MARKER_FILE, &format!("{displaced}txt"))
         })
         .await?;
         Ok(pattern)
@@ -259,7 +259,7 @@ impl CorruptionFiles {
         permit: FileChangePermit<RemoveQuarantinedFilesPermit>,
     ) -> Result<(), NodeError> {
         for number in self.quarantined_file_set_numbers()? {
-            if self.read_quarantined_peer_addresses(number).is_some_and(|contacts| contacts.cluster == permit.cluster) {
+            if self.read_quarantined_peer_addresses(number).is_some_and(|peers| peers.cluster == permit.cluster) {
                 probe!(QuarantineRecovery, "a node removes its damaged files after it is refilled");
                 log::info!("verified all data: the damaged files that were set aside are removed");
                 self.remove_quarantined_file_set(number).await?;

@@ -155,7 +155,7 @@ impl DataDir {
         if waits && record.as_ref().is_none_or(|record| record.store.is_none()) {
             put_meta(env, &engine, CLUSTER_FORMING_KEY, vec![1]).await?;
         }
-        let is_forming = waits && engine.view().get(Table::Meta, CLUSTER_FORMING_KEY)?.is_some();
+        let is_cluster_forming = waits && engine.view().get(Table::Meta, CLUSTER_FORMING_KEY)?.is_some();
         let mut record = prepare_node_record(env, config, build, record)?;
         record.append_data_dir_version(&engine, prophet.as_ref());
         let mut dir = DataDir {
@@ -164,7 +164,7 @@ impl DataDir {
             node_record: record,
             address_book,
             policy,
-            is_cluster_forming: is_forming,
+            is_cluster_forming,
             restore_history: restores,
             fence_reason,
             users,
@@ -227,9 +227,9 @@ impl DataDir {
     pub fn identity(&self) -> SharedIdentity {
         let NodeRecord { node, incarnation, cluster, store, .. } = self.node_record;
         let engines = [Some(&self.engine), self.prophet.as_ref()];
-        let durable = engines.into_iter().flatten().map(Engine::durable_batch_counter).collect();
+        let counters = engines.into_iter().flatten().map(Engine::durable_batch_counter).collect();
         let identity =
-            SharedIdentity::with_durable_batch_counters(Identity { cluster, node, store, incarnation }, durable);
+            SharedIdentity::with_durable_batch_counters(Identity { cluster, node, store, incarnation }, counters);
         identity.set_locks_out_old_builds(migrate::must_lock_out_old_builds(self.address_book.stores.values()));
         identity
     }
@@ -241,8 +241,8 @@ fn read_restore_record(engine: &Engine) -> Result<RestoreRecord, EngineError> {
 
 /// Returns the name of the restore from volume snapshots that the `restored` configuration key requests. Returns `None`
 /// if the key is not set, or if this data directory has already used that name.
-pub(crate) fn pending_restore_name<'a>(config: &'a Config, restores: &RestoreRecord) -> Option<&'a String> {
-    config.restored.as_ref().filter(|name| !restores.used_restore_names.contains(name))
+pub(crate) fn pending_restore_name<'a>(config: &'a Config, restore_history: &RestoreRecord) -> Option<&'a String> {
+    config.restored.as_ref().filter(|name| !restore_history.used_restore_names.contains(name))
 }
 
 /// Fails if the data directory cannot be migrated, or if it was [fenced](matrixkv_core::fencing) (barred from the
@@ -252,11 +252,11 @@ fn check_not_fenced(
     config: &Config,
     record: Option<&NodeRecord>,
     address_book: &AddressBook,
-    restores: &RestoreRecord,
+    restore_history: &RestoreRecord,
 ) -> Result<Option<FenceReason>, NodeError> {
     let Some(record) = record else { return Ok(None) };
     let saved = fencing_errors::saved_fence_reason(config, address_book, record.incarnation);
-    let is_restore = pending_restore_name(config, restores).is_some();
+    let is_restore = pending_restore_name(config, restore_history).is_some();
     if !record.store.is_none() {
         check_migration(config, record.version, is_restore)?;
     }
@@ -296,11 +296,8 @@ async fn open_engine(
 
 async fn migrate_format6(env: &Platform, config: &Config, lock: SharedLock) -> Result<(), EngineError> {
     let parts = [(PROPHET_FILE, FileKind::for_prophet_member(&config.cluster)), (STORE_FILE, FileKind::Store)];
-    let parts = parts.map(|(name, content)| MigrationSourceFile {
-        name,
-        kind: content,
-        segment_bytes: wal_segment_bytes(config, name),
-    });
+    let parts =
+        parts.map(|(name, kind)| MigrationSourceFile { name, kind, segment_bytes: wal_segment_bytes(config, name) });
     let disk = env.shared_disk();
     let dir = config.dir_data.clone();
     let began = env.now();
@@ -567,7 +564,7 @@ mod tests {
     }
 
     /// A node announces to its peers how many write batches it has committed. A batch that only records the peers'
-    /// counts is hidden from that number, or idle nodes would keep each other writing. The next ordinary batch must be
+    /// counts is omitted from that number, or idle nodes would keep each other writing. The next ordinary batch must be
     /// announced, or a copy of the data directory that lacks it would not be detected as stale.
     #[test]
     fn omitted_batches_are_announced_with_the_next_ordinary_batch() {

@@ -12,8 +12,8 @@ use matrixkv_core::{
 
 use crate::{NodeError, router::AddressBook};
 
-/// The advice in the error message of a single node whose data directory may not rejoin the cluster. It says to keep
-/// that directory, which may hold the last copy of a write unless the other nodes serve all shards.
+/// The advice for a node whose data directory is barred from the cluster. It says to keep that directory, which may
+/// hold the last copy of a write unless the other nodes serve all shards.
 const REJOIN_AS_NEW_STORE_ADVICE: &str = "If `matrixkv ctl status` on another node shows that all shards are served, move this folder away, \
                       keep it, and start again: the node returns as a new store and gets its data from the others";
 

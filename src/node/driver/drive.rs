@@ -65,7 +65,7 @@ pub(crate) trait DrivenMachine: Send + 'static {
     }
     /// Reduces the timeout of a queued input, such as a client request, by the time that it has waited in the driver's
     /// inbox. `_clock` is the current time.
-    fn deduct_queue_time_from_timeout(_: &mut Self::Input, _clock: Instant) {}
+    fn deduct_queue_time(_: &mut Self::Input, _clock: Instant) {}
     /// Reports that the wall clock reads `_unix_time` at `_now`. `_stall` is the length of a pause of the process that
     /// was just excluded from the state machine's time.
     fn set_clocks(&mut self, _now: Instant, _unix_time: Duration, _stall: Duration) {}
@@ -132,32 +132,32 @@ pub(crate) struct DriverOptions {
     pub metrics: Arc<Metrics>,
 }
 
-/// Drives `machine` until the inbox closes or the state machine stops, then returns it. `deliver` sends its messages;
-/// for the store that is `Outbox::deliver` in [`crate::store_tasks`].
+/// Drives `machine` until the inbox closes or the state machine stops, then returns it. `deliver_output` sends its
+/// messages; for the store that is `Outbox::deliver` in [`crate::store_tasks`].
 pub(crate) async fn drive<M: DrivenMachine>(
     env: Platform,
     engine: Engine,
     machine: M,
     inbox: &mut Inbox<M::Input>,
-    setup: DriverOptions,
-    deliver: impl FnMut(&M, Vec<M::Send>) + Send,
+    options: DriverOptions,
+    deliver_output: impl FnMut(&M, Vec<M::Send>) + Send,
 ) -> Result<M, EngineError> {
-    let steady_clock = SteadyClock::new(env.now(), setup.tick_interval * CLOCK_JUMP_TICKS_MAX);
-    let next_tick = env.now() + setup.tick_interval;
-    let syncs = SyncQueue::new();
+    let steady_clock = SteadyClock::new(env.now(), options.tick_interval * CLOCK_JUMP_TICKS_MAX);
+    let next_tick_at = env.now() + options.tick_interval;
+    let disk_sync_queue = SyncQueue::new();
     let pacer = BackgroundPacer::default();
     let mut driver = Driver {
         env,
         engine,
         machine,
-        options: setup,
-        deliver_output: deliver,
+        options,
+        deliver_output,
         steady_clock,
-        next_tick_at: next_tick,
+        next_tick_at,
         last_flush_activity_at: Instant::default(),
         slow_sync_tolerated_until: Instant::default(),
         view: None,
-        disk_sync_queue: syncs,
+        disk_sync_queue,
         pacer,
         pending_cpu_work: CpuWork::default(),
     };
@@ -244,7 +244,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             (count, bytes) = (count + 1, bytes + length);
             // Read the clock for each input, because a key's TTL must not start before its request arrived.
             let clock = self.env.now();
-            M::deduct_queue_time_from_timeout(&mut input, clock);
+            M::deduct_queue_time(&mut input, clock);
             let now = self.advance_state_machine_clock(clock);
             self.machine.step(now, input);
         }
@@ -290,7 +290,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         self.disk_sync_queue.start_if_needed(&self.env, &self.engine, &self.options.data_dir, is_tick);
         poll_immediate(self.disk_sync_queue.wait_for_sync_completion()).await;
         if has_work {
-            // The state machine does long-running work a little at a time, and has more left. Yield before it
+            // The state machine does long-running work a little at a time, and may have more left. Yield before it
             // continues, so that other tasks on this thread can run.
             tokio::task::yield_now().await;
         }
@@ -330,11 +330,13 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         self.engine.check_disk_health().inspect_err(|error| self.report_disk_error(error))?;
         let now = self.advance_state_machine_clock(clock);
         self.machine.step(now, M::tick());
-        if let Some(slack) =
+        if let Some(reusable_bytes) =
             self.options.flusher.poll_reusable_bytes(&self.env, &self.engine, self.machine.live_bytes())
         {
-            self.machine
-                .report_reclaimable_space(slack, self.engine.space_needed_for_flush(self.options.disk_reserve_bytes));
+            self.machine.report_reclaimable_space(
+                reusable_bytes,
+                self.engine.space_needed_for_flush(self.options.disk_reserve_bytes),
+            );
         }
         Ok(())
     }
@@ -416,7 +418,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         // Collect the messages of all write batches that have become durable, and deliver them in one call, so that
         // messages to the same node can be sent together.
         let mut all = Vec::new();
-        while let Some(OutputAwaitingSync { awaited_batch_number: batch, outgoing_messages: sends, trace_events }) =
+        while let Some(OutputAwaitingSync { awaited_batch_number: batch, outgoing_messages, trace_events }) =
             self.disk_sync_queue.pop_durable_output()
         {
             invariant!(batch <= self.engine.last_durable_batch(), "messages released before batch {batch} is durable");
@@ -424,7 +426,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
                 .iter()
                 .filter(|_| batch <= self.engine.last_durable_batch())
                 .for_each(|event| self.emit_trace_event(event));
-            all.extend(sends);
+            all.extend(outgoing_messages);
         }
         if !all.is_empty() {
             (self.deliver_output)(&self.machine, all);
@@ -436,7 +438,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let began = self.env.now();
         let must_sync = batch.must_sync();
         let is_fast = self.engine.is_fast_commit(&batch);
-        let checkpoints_before = self.engine.wal_bypass_count();
+        let bypasses_before = self.engine.wal_bypass_count();
         let committer = self.engine.clone();
         let disk = self.env.shared_disk();
         let dir = self.options.data_dir.clone();
@@ -444,7 +446,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let pool = if is_fast { BlockingPool::Inline } else { BlockingPool::General };
         let space = self.env.offload_to(pool, work).await?;
         self.options.metrics.record_commit(self.env.now().since(began));
-        if self.engine.wal_bypass_count() > checkpoints_before {
+        if self.engine.wal_bypass_count() > bypasses_before {
             self.env.observe(&TraceEvent::Disk(DiskEvent::CommitBypassedWal(self.options.flusher.data_file_name)));
         }
         if must_sync {
@@ -539,7 +541,7 @@ mod tests {
         let engine = Engine::open(env.disk(), &dir.join("hangs.redb")).unwrap();
         let (release, held): (Sender<()>, _) = channel();
         let (input, inbox) = inbox(1, 1);
-        let setup = DriverOptions {
+        let options = DriverOptions {
             tick_interval: limit,
             watchdog: Watchdog::default(),
             last_tick: LastTick::default(),
@@ -548,12 +550,12 @@ mod tests {
             flusher: Flusher::new(&dir, "hangs.redb", &matrixkv_base::config::Config::default().limits),
             metrics: Arc::default(),
         };
-        let watchdog = setup.watchdog.clone();
+        let watchdog = options.watchdog.clone();
         let (end, ended) = tokio::sync::oneshot::channel();
         let own_env = env.clone();
         env.spawn("driver", async move {
             let mut inbox = inbox;
-            end.send(drive(own_env, engine, HangingMachine(held), &mut inbox, setup, |_, _| {}).await.map(drop))
+            end.send(drive(own_env, engine, HangingMachine(held), &mut inbox, options, |_, _| {}).await.map(drop))
                 .unwrap()
         });
         let reported = within(&env, limit * 50, watchdog.run(env.clone(), limit)).await;

@@ -50,10 +50,10 @@ struct FlusherState {
 }
 
 impl FlusherState {
-    fn record_shrink_progress(&mut self, shrinking: ShrinkJob) {
-        self.shrink_job = Some(shrinking).filter(|shrinking| !shrinking.is_done());
-        if shrinking.is_done() {
-            self.reclaimer.on_shrink_done(&shrinking);
+    fn record_shrink_progress(&mut self, job: ShrinkJob) {
+        self.shrink_job = Some(job).filter(|job| !job.is_done());
+        if job.is_done() {
+            self.reclaimer.on_shrink_done(&job);
         }
     }
 }
@@ -63,8 +63,8 @@ fn lock(state: &Mutex<FlusherState>) -> MutexGuard<'_, FlusherState> {
 }
 
 impl Flusher {
-    /// Creates the flusher for the engine whose data file is `file` in `dir`.
-    pub fn new(dir: &Path, file: &'static str, limits: &Limits) -> Flusher {
+    /// Creates the flusher for the engine whose data file is `data_file_name` in `dir`.
+    pub fn new(dir: &Path, data_file_name: &'static str, limits: &Limits) -> Flusher {
         let reclaimer = Reclaimer::new(limits.file_slack_max, limits.disk_reserve);
         let state = FlusherState {
             is_running: false,
@@ -75,8 +75,8 @@ impl Flusher {
             shrink_job: None,
         };
         Flusher {
-            data_file_name: file,
-            path: dir.join(file),
+            data_file_name,
+            path: dir.join(data_file_name),
             disk_reserve_bytes: limits.disk_reserve,
             state: Arc::new(Mutex::new(state)),
             last_reclaim_check: Instant::default(),
@@ -95,20 +95,20 @@ impl Flusher {
         lock(&self.state).is_flushing_or_shrinking
     }
 
-    /// Periodically measures the slack (reusable bytes) in the files, and starts reclaiming space. Called on every
-    /// tick. Returns each new measurement once.
+    /// Periodically measures the reusable bytes in the data files, and starts reclaiming space. Called on every tick.
+    /// Returns each new measurement once.
     pub fn poll_reusable_bytes(&mut self, env: &Platform, engine: &Engine, live: Option<LiveDataSize>) -> Option<u64> {
         let mut state = lock(&self.state);
         if env.now().since(self.last_reclaim_check) >= RECLAIM_CHECK_INTERVAL {
             (self.last_reclaim_check, state.pending_reclaim_check) = (env.now(), Some(live));
         }
         let has_work = state.pending_reclaim_check.is_some() || engine.can_release_space();
-        let slack = state.reusable_file_bytes.take();
+        let reusable_bytes = state.reusable_file_bytes.take();
         drop(state);
         if has_work {
             self.spawn(env, engine);
         }
-        slack
+        reusable_bytes
     }
 
     fn spawn(&self, env: &Platform, engine: &Engine) {
@@ -149,7 +149,7 @@ impl FlushTask {
             let engine = self.engine.clone();
             let disk = self.env.shared_disk();
             let path = self.path.clone();
-            let (slack_check, shrinking, mut reclaimer) = {
+            let (reclaim_check, shrink_job, mut reclaimer) = {
                 let mut state = lock(&self.state);
                 state.is_flushing_or_shrinking =
                     state.pending_reclaim_check.is_none() && (engine.must_flush() || state.shrink_job.is_some());
@@ -157,21 +157,21 @@ impl FlushTask {
             };
             // If a check for reclaimable disk space is pending, run it first, even if a flush is due too. A busy engine
             // always has something to flush, so the check would otherwise never run.
-            if let Some(live) = slack_check {
-                let slack_check = move || {
+            if let Some(live) = reclaim_check {
+                let reclaim_check = move || {
                     engine.check_reclaimable_space(&mut reclaimer, &*disk, &path, live).map(|found| (found, reclaimer))
                 };
-                let ((slack, new_shrink_job), reclaimer) = self.env.offload(slack_check).await?;
+                let ((reusable_bytes, new_shrink_job), reclaimer) = self.env.offload(reclaim_check).await?;
                 let mut state = lock(&self.state);
                 (state.reclaimer, state.reusable_file_bytes, state.shrink_job) =
-                    (reclaimer, Some(slack), shrinking.or(new_shrink_job));
+                    (reclaimer, Some(reusable_bytes), shrink_job.or(new_shrink_job));
             } else if engine.must_flush() {
                 self.flush().await?;
-            } else if let Some(shrinking) = shrinking {
+            } else if let Some(shrink_job) = shrink_job {
                 buggify!(DiskSpace, "file-shrinking-late");
                 let began = self.env.now();
-                let shrinking = self.env.offload(move || engine.shrink(&*disk, &path, shrinking)).await?;
-                lock(&self.state).record_shrink_progress(shrinking);
+                let shrink_job = self.env.offload(move || engine.shrink(&*disk, &path, shrink_job)).await?;
+                lock(&self.state).record_shrink_progress(shrink_job);
                 self.env.sleep(self.env.now().since(began).min(FLUSH_PAUSE_MIN)).await;
             } else if engine.is_row_metadata_index_incomplete() && self.has_space() {
                 let began = self.env.now();

@@ -9,9 +9,9 @@ use crate::budget::semaphore;
 
 /// Every n-th input is taken from the queue of client requests if possible, so that a flood of other inputs cannot
 /// starve clients.
-const PREFER_CLIENT_EVERY_NTH_INPUT: u32 = 4;
+const CLIENT_PRIORITY_INTERVAL: u32 = 4;
 /// A request counts as small if its size is at most the inbox's byte limit divided by this number.
-const SMALL_REQUEST_INBOX_SIZE_DIVISOR: usize = 1024;
+const SMALL_REQUEST_DIVISOR: usize = 1024;
 
 /// An input that waits in a state machine's inbox, with the semaphore permits (one per byte) that count it against the
 /// inbox's size limit.
@@ -51,11 +51,8 @@ impl<I> InboxSender<I> {
     /// Queues a client request, or returns `false` if there is no room. A large request must leave half of the byte
     /// limit free for other inputs, and a small one a quarter.
     pub fn send_request(&self, bytes: usize, input: I) -> bool {
-        let headroom = if bytes > self.bytes_max / SMALL_REQUEST_INBOX_SIZE_DIVISOR {
-            self.bytes_max / 2
-        } else {
-            self.bytes_max / 4
-        };
+        let headroom =
+            if bytes > self.bytes_max / SMALL_REQUEST_DIVISOR { self.bytes_max / 2 } else { self.bytes_max / 4 };
         let fits = self.byte_permits.available_permits() >= (bytes + headroom).min(self.bytes_max);
         fits && self.try_enqueue(&self.requests, bytes, input)
     }
@@ -96,7 +93,7 @@ impl<I> Inbox<I> {
 
     /// Returns the next input with its size in bytes, without waiting.
     pub fn try_recv(&mut self) -> Result<(I, usize), mpsc::error::TryRecvError> {
-        let [first, second] = match self.received_count.wrapping_add(1).is_multiple_of(PREFER_CLIENT_EVERY_NTH_INPUT) {
+        let [first, second] = match self.received_count.wrapping_add(1).is_multiple_of(CLIENT_PRIORITY_INTERVAL) {
             true => [&mut self.requests, &mut self.queue],
             false => [&mut self.queue, &mut self.requests],
         };

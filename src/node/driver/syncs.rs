@@ -16,7 +16,7 @@ use matrixkv_env::{DiskSpaceStats, Platform};
 /// The result of a sync, with the free disk space measured afterwards.
 pub(super) type SyncResult = Result<Option<DiskSpaceStats>, EngineError>;
 
-/// The output of one ready cycle, held back until the write batch with the number `batch` is durable.
+/// The output of one ready cycle, held back until the write batch `awaited_batch_number` is durable.
 pub(super) struct OutputAwaitingSync<S> {
     pub awaited_batch_number: u64,
     pub outgoing_messages: Vec<S>,
@@ -92,10 +92,10 @@ impl<S> SyncQueue<S> {
     /// Resolves when a sync has completed, and never resolves if there is no sync. Cancel-safe.
     pub async fn wait_for_sync_completion(&mut self) {
         match &mut self.in_flight {
-            Some(InFlightSync { sync_future: work, started_at, last_covered_batch: covered_batch }) => {
-                self.completed_sync = Some((work.await, *started_at));
-                planted!(SyncCoversLater, *covered_batch = self.last_batch_needing_sync);
-                self.last_durable_batch = self.last_durable_batch.max(*covered_batch);
+            Some(InFlightSync { sync_future, started_at, last_covered_batch }) => {
+                self.completed_sync = Some((sync_future.await, *started_at));
+                planted!(SyncCoversLater, *last_covered_batch = self.last_batch_needing_sync);
+                self.last_durable_batch = self.last_durable_batch.max(*last_covered_batch);
                 self.in_flight = None;
             }
             None if self.completed_sync.is_some() => {}
@@ -107,18 +107,18 @@ impl<S> SyncQueue<S> {
     pub fn take_completed(&mut self, engine: &Engine) -> Option<(SyncResult, Instant)> {
         let completed = self.completed_sync.take()?;
         // Ask the engine which batch is durable now. The sync may have waited for a thread before it ran, in which case
-        // it has also made the batches durable that were staged during that wait.
+        // it also covers the batches that were staged during that wait.
         self.last_durable_batch = self.last_durable_batch.max(engine.last_durable_batch());
         Some(completed)
     }
 
     /// Holds the messages and trace events of the last ready cycle until every batch that needs a sync so far is
     /// durable.
-    pub fn hold_until_synced(&mut self, sends: Vec<S>, trace_events: Vec<TraceEvent>) {
-        if !sends.is_empty() || !trace_events.is_empty() {
+    pub fn hold_until_synced(&mut self, outgoing_messages: Vec<S>, trace_events: Vec<TraceEvent>) {
+        if !outgoing_messages.is_empty() || !trace_events.is_empty() {
             self.outputs_awaiting_sync.push_back(OutputAwaitingSync {
                 awaited_batch_number: self.last_batch_needing_sync,
-                outgoing_messages: sends,
+                outgoing_messages,
                 trace_events,
             });
         }

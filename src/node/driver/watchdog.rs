@@ -46,13 +46,13 @@ impl Watchdog {
     /// as hung only if this number stops growing. A slow scan therefore raises no alarm as long as other concurrent
     /// scans finish.
     fn finished_cycle_count_if_busy(&self) -> Option<u64> {
-        let ended = self.0.finished_cycles.load(Ordering::Relaxed);
-        let begun = self.0.started_cycles.load(Ordering::Relaxed);
-        (begun > ended).then_some(ended)
+        let finished = self.0.finished_cycles.load(Ordering::Relaxed);
+        let started = self.0.started_cycles.load(Ordering::Relaxed);
+        (started > finished).then_some(finished)
     }
 
-    /// Fails once a disk operation has been running for longer than `limit`. Returns `Ok` when all other clones have
-    /// been dropped.
+    /// Fails once disk operations have been running for longer than `limit` without any of them finishing. Returns `Ok`
+    /// when all other clones have been dropped.
     pub async fn run(self, env: Platform, limit: Duration) -> Result<(), NodeError> {
         let mut last_progress = None;
         let mut stalled_checks = 0;

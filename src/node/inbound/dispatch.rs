@@ -133,7 +133,7 @@ impl Dispatcher {
         }
     }
 
-    /// Reports a lost or closed raft connection to the local store, once for each store at `address`.
+    /// Reports a lost raft connection or an exited peer to the local store, once for each store at `address`.
     fn report_disconnect_to_store(&self, channel: Channel, address: &str, input: impl Fn(StoreId) -> store::Input) {
         if channel == Channel::Raft {
             for store in self.stores_at(address) {
@@ -403,8 +403,8 @@ impl Dispatcher {
                     .network
                     .reply(&via, Body::Response { call, response: self.knows_watch_token_issuer(issuer) });
             }
-            (Channel::Client, Request::HasPolicyVersion(stamp)) => {
-                let response = Response::HasPolicyVersion(self.policy_sync.check_policy_version(stamp));
+            (Channel::Client, Request::HasPolicyVersion(version)) => {
+                let response = Response::HasPolicyVersion(self.policy_sync.check_policy_version(version));
                 self.context.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::Disk(request)) => self.disk_requests.handle_request(reply_to, request),
@@ -514,12 +514,12 @@ impl Dispatcher {
     /// Returns whether the envelope described by `sender` arrives for the first time, and records it as seen.
     fn is_new_envelope(&mut self, sender: &EnvelopeSender) -> bool {
         let Identity { node, incarnation, .. } = sender.identity;
-        let origin = EnvelopeId { node, incarnation, seq: sender.seq };
+        let envelope_id = EnvelopeId { node, incarnation, seq: sender.seq };
         planted!(ProposeDuplicate, {
-            self.dedup.is_new(origin);
+            self.dedup.is_new(envelope_id);
             return true;
         });
-        self.dedup.is_new(origin)
+        self.dedup.is_new(envelope_id)
     }
 
     /// Returns whether `request` is a duplicate delivery of an admin command. Prophet would reject the duplicate, and
@@ -573,8 +573,8 @@ impl Dispatcher {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
             Request::Poll(poll) => ranges::queue_watch_poll(&self.store_mailbox, ReplyTo::Local(reply), poll),
             Request::KnowsWatchTokenIssuer(issuer) => drop(reply.send(self.knows_watch_token_issuer(issuer))),
-            Request::HasPolicyVersion(stamp) => {
-                drop(reply.send(Response::HasPolicyVersion(self.policy_sync.check_policy_version(stamp))))
+            Request::HasPolicyVersion(version) => {
+                drop(reply.send(Response::HasPolicyVersion(self.policy_sync.check_policy_version(version))))
             }
             Request::Routes => drop(reply.send(self.routes_response())),
             Request::Disk(request) => self.disk_requests.handle_request(ReplyTo::Local(reply), request),

@@ -43,15 +43,15 @@ pub(crate) struct FencingGate {
     /// The node incarnations (process runs) whose watch resume tokens this node accepts. Every verified sender is
     /// added, because clients keep its tokens after it has exited.
     resume_token_issuers: TokenIssuerRegistry,
-    messages_held_for_handshake: HeldMessages,
+    held_messages: HeldMessages,
 }
 
 impl FencingGate {
-    pub fn new(context: Arc<Context>, issuers: TokenIssuerRegistry) -> FencingGate {
+    pub fn new(context: Arc<Context>, resume_token_issuers: TokenIssuerRegistry) -> FencingGate {
         for (node, version) in &context.address_book().versions.data_dirs {
-            issuers.record_peer(TokenIssuer::new(*node, version.incarnation));
+            resume_token_issuers.record_peer(TokenIssuer::new(*node, version.incarnation));
         }
-        FencingGate { context, resume_token_issuers: issuers, messages_held_for_handshake: HeldMessages::default() }
+        FencingGate { context, resume_token_issuers, held_messages: HeldMessages::default() }
     }
 
     /// Returns whether the message can be delivered without further fencing, the check for stale or removed senders.
@@ -91,10 +91,9 @@ impl FencingGate {
         }
         let mut deliverable = Vec::new();
         if decision.is_admitted {
-            deliverable = self.messages_held_for_handshake.release(now, &from);
-            // The sender has now passed the fencing check, so release its messages that were held back, and run each
-            // through the check again. This is needed because each message advances the version that this node records
-            // for the sender's data directory.
+            deliverable = self.held_messages.release(now, &from);
+            // Run each released message through the fencing check again, because each one advances the version that
+            // this node records for the sender's data directory.
             deliverable.retain(|held| self.step(now, held).disposition == MessageDisposition::Deliver);
             if !from.store.is_none() {
                 self.resume_token_issuers.record_peer(TokenIssuer::new(from.node, from.incarnation));
@@ -102,7 +101,7 @@ impl FencingGate {
         }
         match decision.disposition {
             MessageDisposition::Deliver => deliverable.push(message),
-            MessageDisposition::BufferUntilHandshake => self.messages_held_for_handshake.push(now, message),
+            MessageDisposition::BufferUntilHandshake => self.held_messages.push(now, message),
             MessageDisposition::Drop => {}
             MessageDisposition::Exit(fence_reason) => {
                 // A full queue means that the node is already exiting.
@@ -137,8 +136,8 @@ fn caller_status(address_book: &AddressBook, own: &Identity, from: &Identity) ->
     // keys that could be lost.
     let is_listed = is_member || has_address && !address_book.unconfirmed.contains(&from.store) || own.store.is_none();
     // Never treat a sender without a cluster id as known, because it could belong to any cluster.
-    let is_known = is_listed && !from.cluster.is_none();
-    CallerStatus { is_removed_or_lost: is_sender_removed_or_lost(address_book, from), is_known_to_cluster: is_known }
+    let is_known_to_cluster = is_listed && !from.cluster.is_none();
+    CallerStatus { is_removed_or_lost: is_sender_removed_or_lost(address_book, from), is_known_to_cluster }
 }
 
 fn is_sender_removed_or_lost(address_book: &AddressBook, from: &Identity) -> bool {

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - a request is relayed once, and never through a second relay (by construction);
-//! - [`Response::NotForwarded`] is returned only for a request that has not left this node (simulator check `Linearizable`).
+//! - [`Response::NotForwarded`] is returned only for a request that has not left this node
+//!   (simulator check `Linearizable`).
 
 use std::{sync::Arc, time::Duration};
 

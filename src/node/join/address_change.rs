@@ -80,10 +80,10 @@ pub(crate) struct DataDirFingerprint {
 
 impl DataDirFingerprint {
     pub fn new(context: &Context) -> Result<DataDirFingerprint, EngineError> {
-        let saved =
+        let saved_fingerprint =
             context.engine.view().get(Table::Meta, DATA_DIR_FINGERPRINT_ROW)?.map(|row| decode(&row)).transpose()?;
         Ok(DataDirFingerprint {
-            saved_fingerprint: saved,
+            saved_fingerprint,
             current_fingerprint: context.env.disk().directory_fingerprint(&context.config.dir_data),
         })
     }
@@ -112,8 +112,8 @@ pub(crate) struct PendingAddressChange {
 }
 
 /// Restricts the addresses that this node may dial if it has moved to new addresses, at this start or an earlier one.
-/// If the addresses changed at this start, returns a [`PendingAddressChange`] on which the caller must call `decide`.
-/// Must run before any task dials another node.
+/// If the addresses changed at this start, returns a [`PendingAddressChange`] on which the caller must call
+/// `decide_dialable_nodes`. Must run before any task dials another node.
 pub(crate) async fn restrict_dialling_if_moved(
     context: &Context,
     data_dir: &SharedDataDir,
@@ -182,8 +182,8 @@ fn is_member_allowed(allowed: &AllowList, member: &MemberInfo) -> bool {
 }
 
 impl PendingAddressChange {
-    /// Decides which other nodes this node may connect to, now that its own addresses may have changed. Neither the
-    /// store nor the Prophet member may start before this returns.
+    /// Decides which other nodes this node may connect to, now that its own addresses have changed. Neither the store
+    /// nor the Prophet member may start before this returns.
     pub async fn decide_dialable_nodes(self, context: &Context, data_dir: &SharedDataDir) -> Result<(), NodeError> {
         let config = &context.config;
         let node = context.identity.get().node;
@@ -410,11 +410,10 @@ async fn discover_members(context: &Context, address_book: &AddressBook) {
     join_all(fetches).await;
 }
 
-/// Deletes the persisted allow-list (the only addresses that this node may dial), so that the node may dial any address
-/// again.
+/// Deletes the persisted allow-list, so that the node may dial any address again.
 async fn remove_allow_list(context: &Context) -> Result<(), EngineError> {
-    // Persist the address book before deleting the allow-list (the addresses that this node may dial). Once the list is
-    // gone, a restarted node relies on the saved address book to find its peers.
+    // Persist the address book before deleting the allow-list. Once the list is gone, a restarted node relies on the
+    // saved address book to find its peers.
     context.save_address_book().await?;
     let _guard = context.saved_address_book.write_lock.lock().await;
     let mut batch = Batch::new(context.engine.view());

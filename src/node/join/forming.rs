@@ -1,4 +1,4 @@
-//! Holds back writes while a new cluster forms. A cluster starts with a single replica of everything. So a node with
+//! Rejects writes while a new cluster forms. A cluster starts with a single replica of everything. So a node with
 //! `peers` and a new data directory rejects writes until the shards and Prophet are replicated, and no acknowledged
 //! write depends on one disk. A node whose role is configured without `peers` does not know how many nodes there will
 //! be. It serves no keys until the shards have `max-replicas` voters.
@@ -81,25 +81,25 @@ async fn wait_for_serving_peer(context: &Context) {
     }
 }
 
-/// Returns the first reason why a cluster with this number of `peers` is not fully replicated, or `None` if it is.
-/// `peers` is zero on a node without a peer list.
-fn under_replication_reason(status: &ClusterStatus, peers: usize, max_replicas: usize) -> Option<String> {
+/// Returns the first reason why a cluster is not fully replicated, or `None` if it is. `peer_count` is the length of
+/// the setting `peers`, and zero without it.
+fn under_replication_reason(status: &ClusterStatus, peer_count: usize, max_replicas: usize) -> Option<String> {
     if !status.is_fresh_from_prophet {
         return Some("Prophet does not answer".into());
     }
     let members = status.members.iter().filter(|member| member.voter).count();
-    let wanted = peers.min(REDUNDANT_VOTERS_MIN);
+    let wanted = peer_count.min(REDUNDANT_VOTERS_MIN);
     if members < wanted {
         return Some(format!("Prophet has {members} of {wanted} members"));
     }
-    let wanted = if peers == 0 { max_replicas } else { peers.min(max_replicas) };
+    let wanted = if peer_count == 0 { max_replicas } else { peer_count.min(max_replicas) };
     if let Some(route) = status.routes.iter().find(|route| route.shard.voters().count() < wanted) {
         let voters = route.shard.voters().count();
         let remedy = format!("; start more nodes, or run `matrixkv ctl config set max-replicas {voters}`");
         return Some(format!(
             "{} has {voters} of {wanted} replicas{}",
             route.shard.id,
-            if peers == 0 { &remedy } else { "" }
+            if peer_count == 0 { &remedy } else { "" }
         ));
     }
     let ranges = status.routes.iter().map(|route| route.shard.range.clone()).collect();

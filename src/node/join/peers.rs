@@ -35,8 +35,8 @@ struct DialledPeer {
 }
 
 impl DialledPeers {
-    pub fn on_connected(&self, now: Instant, channel: Channel, address: String, node: NodeToken) {
-        self.lock().insert((channel, address), DialledPeer { node_token: node, connected_at: now });
+    pub fn on_connected(&self, now: Instant, channel: Channel, address: String, node_token: NodeToken) {
+        self.lock().insert((channel, address), DialledPeer { node_token, connected_at: now });
     }
 
     pub fn on_disconnected(&self, channel: Channel, address: &str) {
@@ -66,8 +66,8 @@ impl DialledPeers {
             planted!(KeepWrongPeer, return);
             env.sleep(CONNECTION_CHECK_INTERVAL).await;
             let peers = self.lock().clone();
-            for ((channel, address), DialledPeer { node_token: node, connected_at }) in peers {
-                let verdict = check_peer(&address_book.lock().expect("lock poisoned"), channel, &address, node);
+            for ((channel, address), DialledPeer { node_token, connected_at }) in peers {
+                let verdict = check_peer(&address_book.lock().expect("lock poisoned"), channel, &address, node_token);
                 let grace = match verdict {
                     PeerIdentityMatch::Expected => Duration::ZERO,
                     PeerIdentityMatch::Unknown => UNKNOWN_PEER_DISCONNECT_DELAY,
@@ -79,7 +79,7 @@ impl DialledPeers {
                         matches!(verdict, PeerIdentityMatch::UnexpectedNode { .. }),
                         "a connection to the wrong node is closed"
                     );
-                    network.record_peer_identity_match(channel, &address, node, verdict);
+                    network.record_peer_identity_match(channel, &address, node_token, verdict);
                 }
             }
         }

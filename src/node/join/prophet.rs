@@ -97,7 +97,7 @@ impl ProphetTask {
             self.refuse_queued(inbox);
             return Ok(());
         }
-        let setup = DriverOptions {
+        let options = DriverOptions {
             tick_interval: self.context.config.raft.tick_interval,
             watchdog: self.watchdog.clone(),
             last_tick: Default::default(),
@@ -114,7 +114,7 @@ impl ProphetTask {
             };
             let prophet = self.open_prophet(&engine)?;
             let prophet =
-                drive(self.context.env.clone(), engine.clone(), prophet, &mut inbox, setup.clone(), deliver).await?;
+                drive(self.context.env.clone(), engine.clone(), prophet, &mut inbox, options.clone(), deliver).await?;
             let Some(exit) = prophet.exit_reason() else { return Ok(()) };
             self.context.metrics.set_cluster_health(None);
             self.publish_other_members(&prophet);
@@ -162,7 +162,9 @@ impl ProphetTask {
                 log::warn!("this node was removed from Prophet and is no longer a member; its store goes on");
                 Ok(())
             }
-            MemberExit::LogDiverged(fork) => Err(fencing_errors::forked_log_error(&self.context.config, fork)),
+            MemberExit::LogDiverged(divergence) => {
+                Err(fencing_errors::forked_log_error(&self.context.config, divergence))
+            }
             MemberExit::ClusterRunsOlderRelease => Err(UnsupportedVersion.into()),
             MemberExit::BootstrappedSecondCluster(first) => {
                 data_dir.node_record.membership = ProphetMembership::SecondCluster(first);

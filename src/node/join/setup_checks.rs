@@ -27,10 +27,14 @@ const MEMBER_LIST_FETCH_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Polls the peers for setup mistakes until the node stops, because a peer may start later or with another data
 /// directory.
-pub(crate) async fn poll_peers_for_misconfiguration(context: Arc<Context>, prophet: ProphetMailbox, may_start: Signal) {
+pub(crate) async fn poll_peers_for_misconfiguration(
+    context: Arc<Context>,
+    prophet: ProphetMailbox,
+    startup_checks_passed: Signal,
+) {
     let mut poller = peer_list::PeerPoller::new();
     let mut observations = PeerObservations::default();
-    may_start.raised().await;
+    startup_checks_passed.raised().await;
     loop {
         let unlisted = unlisted_member_warning(&context.config).filter(|_| prophet.is_open());
         set_warning(&context, "member", unlisted.as_deref());

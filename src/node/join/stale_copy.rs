@@ -27,8 +27,7 @@ use crate::{
 
 /// The interval at which the address book is checked for new stores to query.
 const NEW_STORES_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// At startup, a node asks its peers whether its data directory is a stale copy. This is the capacity of the channel on
-/// which those queries report that they have finished.
+/// The capacity of the channel on which the startup queries to peers report their first response or failure.
 const FINISHED_QUERY_CHANNEL_CAPACITY: usize = 64;
 /// The initial and the maximum backoff before a node is queried again.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
@@ -81,7 +80,11 @@ pub(crate) async fn save_peer_data_dir_versions(context: &Context) {
 /// Asks all known stores whether this data directory is a stale copy or was removed. Raises `startup_checks_passed`
 /// once each has been tried, unless one of them says so. Stores that are discovered later are queried too, so that they
 /// also check and record this directory's version.
-pub(crate) async fn check_data_dir_with_peers(context: Arc<Context>, peers: DialledPeers, may_start: SignalSender) {
+pub(crate) async fn check_data_dir_with_peers(
+    context: Arc<Context>,
+    peers: DialledPeers,
+    startup_checks_passed: SignalSender,
+) {
     let (completion_sender, mut completions) = mpsc::channel(FINISHED_QUERY_CHANNEL_CAPACITY);
     let mut queried = BTreeSet::from([context.config.addr_advertise_client.clone()]);
     let mut pending_count = None;
@@ -94,13 +97,13 @@ pub(crate) async fn check_data_dir_with_peers(context: Arc<Context>, peers: Dial
                 context.clone(),
                 peers.clone(),
                 address,
-                may_start.signal(),
+                startup_checks_passed.signal(),
                 is_start.then(|| completion_sender.clone()),
             );
             context.env.spawn("ask for the last version", task);
         }
         if pending_count == Some(0) && context.fencing().fence_reason().is_none() {
-            may_start.raise();
+            startup_checks_passed.raise();
         }
         if within(&context.env, NEW_STORES_POLL_INTERVAL, completions.recv()).await.is_some() {
             pending_count = pending_count.map(|count| count - 1);
@@ -124,7 +127,7 @@ async fn verify_data_dir_with_peer(
     context: Arc<Context>,
     peers: DialledPeers,
     address: String,
-    may_start: Signal,
+    startup_checks_passed: Signal,
     mut first_try: Option<mpsc::Sender<()>>,
 ) {
     let env = &context.env;
@@ -145,7 +148,7 @@ async fn verify_data_dir_with_peer(
             // Wait until the startup checks have passed before asking the peer to record this data directory's version.
             // Another store may still report that this directory is a stale copy. A peer that had recorded the copy's
             // version would then reject the original directory.
-            may_start.raised().await;
+            startup_checks_passed.raised().await;
             let is_recorded = rpc.call(Channel::Client, &address, Request::RecordDataDirVersion, timeout).await.is_ok();
             // Retry if a different node answered at this address. The node that was meant may be the only one that has
             // seen a later version of this data directory, which would show that it is a stale copy.
@@ -154,9 +157,9 @@ async fn verify_data_dir_with_peer(
             }
         }
         env.sleep(env.rng().jitter(backoff.next_delay())).await;
-        // Stop retrying once the peer's address has left the address book. If this node runs on a copy of another
-        // cluster's data, that address belongs to a store of the original cluster. This node must not contact it, and
-        // the allow-list that prevents that is about to be lifted.
+        // Stop retrying once the peer's address has left the address book. If this node belongs to a copy of a cluster,
+        // that address belongs to a store of the original cluster. This node must not contact it, and the allow-list
+        // that prevents that is about to be lifted.
         if context.address_book().nodes_at(Channel::Client, &address).next().is_none() {
             return;
         }

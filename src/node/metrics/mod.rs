@@ -318,8 +318,8 @@ impl Metrics {
     }
 
     /// Sets whether the node is running with a corrupt file.
-    pub(crate) fn set_has_corrupt_file(&self, has_one: bool) {
-        self.corrupt_files.set(has_one.into());
+    pub(crate) fn set_has_corrupt_file(&self, has_corrupt_file: bool) {
+        self.corrupt_files.set(has_corrupt_file.into());
     }
 
     /// Counts the repair of a corrupt value.
@@ -339,16 +339,16 @@ impl Metrics {
         self.scrubbed_bytes.inc_by(bytes);
     }
 
-    /// Adjusts the number of open watchers by `more`, which may be negative.
-    pub(crate) fn adjust_watcher_count(&self, more: i64) {
-        self.watchers.inc_by(more);
+    /// Adjusts the number of open watchers by `delta`, which may be negative.
+    pub(crate) fn adjust_watcher_count(&self, delta: i64) {
+        self.watchers.inc_by(delta);
     }
 
     /// Counts the key events and the `read-again` events (which tell a watcher to reread a range whose changes it
     /// missed) that were sent to a watcher.
-    pub(crate) fn record_watch_events(&self, changes: u64, read_agains: u64) {
-        self.watch_events.inc_by(changes);
-        self.watch_gap_events.inc_by(read_agains);
+    pub(crate) fn record_watch_events(&self, key_events: u64, gap_events: u64) {
+        self.watch_events.inc_by(key_events);
+        self.watch_gap_events.inc_by(gap_events);
     }
 
     /// Counts a watch that this node ended with the error `code`.
@@ -375,13 +375,13 @@ impl Metrics {
     /// histogram.
     pub fn request_latency_histogram(&self) -> (u64, Vec<(Duration, u64)>) {
         let buckets = self.request_totals().latency_bucket_counts;
-        let mut within = Vec::new();
+        let mut cumulative = Vec::new();
         let mut sum = 0;
         for (limit, count) in latency_buckets().zip(&buckets) {
             sum += count;
-            within.push((Duration::from_secs_f64(limit), sum));
+            cumulative.push((Duration::from_secs_f64(limit), sum));
         }
-        (buckets.iter().sum(), within)
+        (buckets.iter().sum(), cumulative)
     }
 
     /// Returns the request totals, summed over all request kinds.
@@ -457,13 +457,13 @@ impl Metrics {
     }
 
     /// Sets the completion time of the last backup, in seconds since the Unix epoch.
-    pub(crate) fn set_last_backup_time(&self, time: u64) {
-        self.last_backup_time.set(time as i64);
+    pub(crate) fn set_last_backup_time(&self, unix_secs: u64) {
+        self.last_backup_time.set(unix_secs as i64);
     }
 
     /// Sets the latest point in time that a continuous backup can restore, in seconds since the Unix epoch.
-    pub(crate) fn set_last_restore_point(&self, time: u64) {
-        self.last_restore_point.set(time as i64);
+    pub(crate) fn set_last_restore_point(&self, unix_secs: u64) {
+        self.last_restore_point.set(unix_secs as i64);
     }
 
     /// Sets the disk's capacity and available space, in bytes.
@@ -500,10 +500,10 @@ impl Metrics {
         has_some("unavailable") || has_some("leaderless")
     }
 
-    /// Encodes the metrics that `audience` may see as text. `now` holds the values that were sampled for this scrape.
-    pub(crate) fn encode_text(&self, now: &ScrapeTimeMetrics, audience: MetricsAudience) -> String {
+    /// Encodes the metrics that `audience` may see as text. `sampled` holds the values read for this scrape.
+    pub(crate) fn encode_text(&self, sampled: &ScrapeTimeMetrics, audience: MetricsAudience) -> String {
         let _scraping = lock(&self.process.scrape_lock);
-        self.process.set(now);
+        self.process.set(sampled);
         let mut text = String::new();
         encode_registry(&mut text, &self.registry).expect("writing to a String cannot fail");
         if audience == MetricsAudience::Clients {

@@ -77,17 +77,17 @@ impl ProcessGauges {
         own.register_with_unit("peer_round_trip", round_trip, Unit::Seconds, self.round_trips.clone());
     }
 
-    pub fn set(&self, now: &ScrapeTimeMetrics) {
-        self.requests_in_flight.set(now.requests_in_flight as i64);
-        self.resident_memory_bytes.set(now.resident_memory_bytes as i64);
+    pub fn set(&self, sampled: &ScrapeTimeMetrics) {
+        self.requests_in_flight.set(sampled.requests_in_flight as i64);
+        self.resident_memory_bytes.set(sampled.resident_memory_bytes as i64);
         // The counter stores the bits of a float. `fetch_max` works on them, because positive floats are ordered like
         // their bits.
-        self.cpu_time.inner().fetch_max(now.cpu_time.as_secs_f64().to_bits(), Ordering::Relaxed);
-        self.certificate_expiry.set(now.certificate_expiry.unwrap_or_default().as_secs() as i64);
-        self.memory_limit_bytes.set(now.memory_limit_bytes as i64);
-        self.time_since_prophet_contact.set(now.time_since_prophet_contact.as_secs_f64());
+        self.cpu_time.inner().fetch_max(sampled.cpu_time.as_secs_f64().to_bits(), Ordering::Relaxed);
+        self.certificate_expiry.set(sampled.certificate_expiry.unwrap_or_default().as_secs() as i64);
+        self.memory_limit_bytes.set(sampled.memory_limit_bytes as i64);
+        self.time_since_prophet_contact.set(sampled.time_since_prophet_contact.as_secs_f64());
         self.round_trips.clear();
-        for (name, time) in &now.round_trips {
+        for (name, time) in &sampled.round_trips {
             // Escape backslashes and quotes here, because the Prometheus client library does not escape label values.
             let peer = printable(name).replace('\\', "\\\\").replace('"', "\\\"");
             self.round_trips.get_or_create(&PeerLabel { peer }).set(time.as_secs_f64());

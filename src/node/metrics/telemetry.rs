@@ -140,18 +140,18 @@ impl Telemetry {
         }
     }
 
-    /// Records an administrator's command on the timeline, unless it is a retry of one that
-    /// [`Self::mark_admin_command_finished`] has not finished yet. A tool retries a command until the cluster can
-    /// execute it, and those retries would displace all other commands.
+    /// Records an administrator's command on the timeline, unless it is a retry of one that is not yet [marked as
+    /// finished](Self::mark_admin_command_finished). A tool retries a command until the cluster can execute it, and
+    /// those retries would displace all other commands.
     pub fn record_admin_command_start(&self, at: Instant, text: &str) {
         let mut state = self.lock();
-        let open = &mut state.retryable_admin_commands;
-        open.retain(|(_, last)| monotonic_millis(at) - last <= COMMAND_RETRY_WINDOW_MS);
-        let earlier = open.iter().position(|(other, _)| other == text).and_then(|index| open.remove(index));
-        if open.len() == UNFINISHED_ADMIN_COMMANDS_MAX {
-            open.pop_front();
+        let retryable = &mut state.retryable_admin_commands;
+        retryable.retain(|(_, last)| monotonic_millis(at) - last <= COMMAND_RETRY_WINDOW_MS);
+        let earlier = retryable.iter().position(|(other, _)| other == text).and_then(|index| retryable.remove(index));
+        if retryable.len() == UNFINISHED_ADMIN_COMMANDS_MAX {
+            retryable.pop_front();
         }
-        open.push_back((text.to_owned(), monotonic_millis(at)));
+        retryable.push_back((text.to_owned(), monotonic_millis(at)));
         drop(state);
         if earlier.is_none() {
             self.record_event(at, EventKind::AdminCommand, text.to_owned());
@@ -225,11 +225,11 @@ impl Telemetry {
     pub fn record_sample(&self, now: Instant, unix_time: Duration, store: StoreId, sample: LoadSample) {
         let mut state = self.lock();
         let now = monotonic_millis(now);
-        let epoch_ms = unix_time.as_millis() as i64 - now;
+        let offset_ms = unix_time.as_millis() as i64 - now;
         // Ignore small differences, which arise because the two clocks are never read at the same instant. Otherwise an
         // event's time would vary between responses.
-        if epoch_ms.abs_diff(state.unix_time_offset_ms) > CLOCK_JUMP_THRESHOLD_MS {
-            state.unix_time_offset_ms = epoch_ms;
+        if offset_ms.abs_diff(state.unix_time_offset_ms) > CLOCK_JUMP_THRESHOLD_MS {
+            state.unix_time_offset_ms = offset_ms;
         }
         if let Some(run) = state.current_process_telemetry() {
             run.info.store = store;
@@ -345,35 +345,35 @@ impl TelemetryState {
         self.current_process_telemetry().map(|run| run.info.node_name.clone()).unwrap_or_default()
     }
 
-    /// Increments the counter of timeline events in `class`, records `at` as the time of the latest one, and returns
+    /// Increments the counter of timeline events in `class`, records `at_ms` as the time of the latest one, and returns
     /// the new count.
-    fn count_event(&mut self, at: i64, class: EventClass) -> u64 {
+    fn count_event(&mut self, at_ms: i64, class: EventClass) -> u64 {
         let (last, count) = self.event_counts.entry(class).or_default();
-        *last = at;
+        *last = at_ms;
         *count += 1;
         *count
     }
 
-    fn record_event(&mut self, at: i64, kind: EventKind, mut text: String) {
+    fn record_event(&mut self, at_ms: i64, kind: EventKind, mut text: String) {
         if text.len() > EVENT_TEXT_BYTES_MAX {
             text = format!("{}…", &text[..text.floor_char_boundary(EVENT_TEXT_BYTES_MAX)]);
         }
-        self.append_record(at, RecordContent::Event(kind, text));
+        self.append_record(at_ms, RecordContent::Event(kind, text));
     }
 
-    fn append_record(&mut self, at: i64, content: RecordContent) {
+    fn append_record(&mut self, at_ms: i64, content: RecordContent) {
         if let Some(run) = self.current_process_telemetry() {
             run.last_record_number += 1;
             run.records.push_back(TelemetryRecord {
                 sequence_number: run.last_record_number,
-                timestamp_ms: at,
+                timestamp_ms: at_ms,
                 content,
             });
         }
     }
 
     /// Drops the oldest samples, and the oldest events of each kind, until all limits are met.
-    fn drop_oldest_records(&mut self, now: i64) {
+    fn drop_oldest_records(&mut self, now_ms: i64) {
         let kind_of = |record: &TelemetryRecord| match record.content {
             RecordContent::RecordContent(_) => None,
             RecordContent::Event(kind, _) => Some(kind),
@@ -384,17 +384,17 @@ impl TelemetryState {
         }
         // Compute a cutoff time for each kind of event, and one for the load samples under the key `None`. Records at
         // or before their cutoff are dropped.
-        let mut dropped = BTreeMap::from([(None, now - SAMPLE_AGE_MAX_MS)]);
+        let mut cutoffs = BTreeMap::from([(None, now_ms - SAMPLE_AGE_MAX_MS)]);
         for (kind, mut times) in times {
             let limit = if kind.is_some() { EVENTS_PER_KIND_MAX } else { SAMPLES_MAX };
             if let Some(index) = times.len().checked_sub(limit + 1) {
-                let until = dropped.entry(kind).or_insert(i64::MIN);
+                let until = cutoffs.entry(kind).or_insert(i64::MIN);
                 *until = (*until).max(*times.select_nth_unstable(index).1);
             }
         }
         let own = self.own_run_id;
         self.telemetry_by_run.retain(|id, run| {
-            run.records.retain(|record| dropped.get(&kind_of(record)).is_none_or(|until| record.timestamp_ms > *until));
+            run.records.retain(|record| cutoffs.get(&kind_of(record)).is_none_or(|until| record.timestamp_ms > *until));
             // Release the spare capacity of the record buffer. Once a node's process has exited, its buffer receives no
             // more records, but is kept for as long as even one event remains in it.
             run.records.shrink_to(2 * run.records.len());

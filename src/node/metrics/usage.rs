@@ -26,7 +26,7 @@ use matrixkv_base::{
 /// one.
 const USAGE_COUNTING_PERIOD: Duration = Duration::from_secs(10);
 /// Number of requests per period that are counted exactly. Later ones are sampled at a decreasing rate.
-const EXACTLY_COUNTED_REQUESTS_PER_PERIOD: u64 = 1024;
+const EXACT_COUNTS_PER_PERIOD: u64 = 1024;
 /// Lowest sampling rate: on average, at least one in this many requests is counted.
 const SAMPLING_STRIDE_MAX: u64 = 128;
 /// Requests of at least this many bytes are always counted, never sampled.
@@ -132,7 +132,7 @@ impl UsageTracker {
         let stride = if bytes >= LARGE_REQUEST_BYTES {
             1
         } else {
-            (number / EXACTLY_COUNTED_REQUESTS_PER_PERIOD + 1).min(SAMPLING_STRIDE_MAX)
+            (number / EXACT_COUNTS_PER_PERIOD + 1).min(SAMPLING_STRIDE_MAX)
         };
         // Choose the requests to sample by a hash of their sequence number. Simply taking every n-th request would
         // never see some clients if several of them take strict turns.
@@ -176,8 +176,8 @@ impl UsageTracker {
                 .iter()
                 .flat_map(|before| before.usage_tables[nth].busiest(BUSIEST_ENTRIES_KEPT).0);
             before.for_each(|(name, counts)| table.add(&name, counts));
-            let busy = |(name, (requests, bytes))| TopEntry { name, requests, transferred_bytes: bytes };
-            table.busiest(TOP_ENTRIES_REPORTED).0.into_iter().map(busy).collect()
+            let to_entry = |(name, (requests, bytes))| TopEntry { name, requests, transferred_bytes: bytes };
+            table.busiest(TOP_ENTRIES_REPORTED).0.into_iter().map(to_entry).collect()
         });
         TopUsageReport {
             measurement_period: counts.measured_duration(now),

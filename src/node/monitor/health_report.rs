@@ -136,11 +136,11 @@ impl HealthReporter {
     pub fn request_counters_response(&self) -> Response {
         let identity = self.context.identity.get();
         let (requests, latency_buckets) = self.context.metrics.request_latency_histogram();
-        let clock = self.context.env.now().since(Instant::default());
+        let monotonic_time = self.context.env.now().since(Instant::default());
         let traffic = Traffic {
             store: identity.store,
             incarnation: identity.incarnation,
-            monotonic_time: clock,
+            monotonic_time,
             requests,
             latency_buckets,
         };

@@ -1,4 +1,4 @@
-//! Detects when this node is cut off, which means that it can serve no request, and when it recovers. A healthy node
+//! Detects when this node is isolated, which means that it can serve no request, and when it recovers. A healthy node
 //! sends no messages for this check, so its shards can quiesce.
 
 use std::time::Duration;
@@ -12,13 +12,13 @@ use crate::router::Router;
 const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout of a test read. It is as long as that of a client command, so that a slow node keeps its clients.
 const TEST_READ_TIMEOUT: Duration = Duration::from_millis(2500);
-/// The node counts as cut off after this many election timeouts. An election takes up to two, and may be repeated.
+/// The node counts as isolated after this many election timeouts. An election takes up to two, and may be repeated.
 const ISOLATION_ELECTION_TIMEOUTS: u32 = 5;
-/// The minimum time for which a node must fail to serve any request before it counts as cut off from the cluster. It is
-/// long enough for a slow read to succeed.
+/// The minimum time for which a node must fail to serve any request before it counts as isolated. It is long enough for
+/// a slow read to succeed.
 const OUTAGE_BEFORE_ISOLATION_MIN: Duration = Duration::from_secs(3);
 
-/// Keeps the cut-off flag in the node's status up to date.
+/// Keeps the flag `is_isolated` in the node's status up to date.
 pub(crate) async fn monitor_isolation(router: Router) {
     let env = router.env();
     let status = router.node_status();

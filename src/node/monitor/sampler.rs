@@ -103,17 +103,17 @@ impl CounterReading {
     }
 }
 
-/// The state of a neighbour that did not respond to the last telemetry request.
+/// The state of a neighbour (a store that this node polls for telemetry) that did not respond to the last request.
 enum UnresponsiveNeighbourState {
     /// The neighbour has missed only one request, at the given time. That can happen to a busy node.
     Suspected(Instant),
-    /// The other store has missed several telemetry requests in a row, and this node has recorded that as an event on
-    /// the cluster's timeline.
+    /// The neighbour has missed several telemetry requests in a row, and this node has recorded that as an event on the
+    /// cluster's timeline.
     ConfirmedAndReported,
 }
 
-#[derive(Default)]
 /// The stores that this node polls for telemetry, and that did not respond to its last request.
+#[derive(Default)]
 struct UnresponsiveNeighbours(BTreeMap<StoreId, UnresponsiveNeighbourState>);
 
 impl UnresponsiveNeighbours {

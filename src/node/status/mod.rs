@@ -208,7 +208,7 @@ impl NodeStatus {
         }
     }
 
-    /// Records that this node serves etcd's API.
+    /// Records that some node of the cluster serves etcd's API.
     pub fn record_etcd_api_discovered(&self) {
         self.etcd_api_discovered.notify_one();
     }

@@ -82,8 +82,8 @@ impl RejoinTracker {
         self.evaluation_requested.notified().await;
     }
 
-    pub fn publish_status(&self, rejoined: RejoinStatus) {
-        *lock(&self.state) = rejoined;
+    pub fn publish_status(&self, status: RejoinStatus) {
+        *lock(&self.state) = status;
         self.evaluation_finished.notify_waiters();
     }
 

@@ -35,12 +35,12 @@ enum UpgradeHoldPhase {
 }
 
 impl UpgradeHold {
-    /// Initializes the state at startup, with the node's `build` and whether it `holds` back the cluster version
-    /// (`hold-upgrade`).
-    pub fn initialize(&self, build: ClusterVersion, holds: bool) {
+    /// Initializes the state at startup, with the node's `build_version` and whether it `holds` back the cluster
+    /// version (`hold-upgrade`).
+    pub fn initialize(&self, build_version: ClusterVersion, holds: bool) {
         planted!(IgnoreHoldUpgrade, let holds = false);
         *lock(&self.0) = UpgradeHoldState {
-            build_version: build,
+            build_version,
             phase: if holds { UpgradeHoldPhase::HoldingBackVersion } else { UpgradeHoldPhase::NotHolding },
         };
     }
@@ -64,16 +64,16 @@ impl UpgradeHold {
     /// Adjusts this node's heartbeat `info` so that it holds back the cluster version, or asks the other nodes to let
     /// it rise. `version` is the current cluster version.
     pub fn adjust_reported_version(&self, info: &mut StoreInfo, version: ClusterVersion) {
-        let UpgradeHoldState { build_version: build, phase } = *lock(&self.0);
-        // While holding back an upgrade, the node reports an older build version than it has. Never report less than
-        // the version of the data directory, because an upgraded data directory cannot be downgraded.
+        let UpgradeHoldState { build_version, phase } = *lock(&self.0);
+        // While holding back an upgrade, the node reports an older version than its build supports. Never report less
+        // than the version of the data directory, because an upgraded data directory cannot be downgraded.
         let kept = version.max(info.data_dir_version);
         match phase {
-            UpgradeHoldPhase::HoldingBackVersion if kept < build => {
+            UpgradeHoldPhase::HoldingBackVersion if kept < build_version => {
                 info.supported_cluster_version = kept;
-                info.held_back_cluster_version = Some(build);
+                info.held_back_cluster_version = Some(build_version);
             }
-            UpgradeHoldPhase::Finishing if version < build => info.upgrade_target = Some(build),
+            UpgradeHoldPhase::Finishing if version < build_version => info.upgrade_target = Some(build_version),
             _ => {}
         }
     }

@@ -26,32 +26,32 @@ pub(super) async fn fetch_and_save_store_addresses(context: &Context) -> Result<
     Ok(!context.saved_address_book.address_book().stores.is_empty())
 }
 
-/// Persists the address of each store on which Prophet's scheduling commands (`orders`) place a replica, fetching the
-/// address if needed. Without the address, the raft snapshot for the new replica would have to wait for this store's
-/// next heartbeat. Also, a node that is started from a copy of this data directory could not contact the new store to
-/// find out that the copy is stale.
+/// Persists the address of each store on which Prophet's scheduling `commands` place a replica, fetching the address if
+/// needed. Without the address, the raft snapshot for the new replica would have to wait for this store's next
+/// heartbeat. Also, a node that is started from a copy of this data directory could not contact the new store to find
+/// out that the copy is stale.
 ///
 /// Returns the commands that may be executed. Prophet repeats the others in a later heartbeat response.
 pub(super) async fn save_new_replica_addresses(
     context: &Context,
-    mut orders: Vec<OperatorCommand>,
+    mut commands: Vec<OperatorCommand>,
 ) -> Result<Vec<OperatorCommand>, NodeError> {
-    planted!(SaveAddressesLate, return Ok(orders));
-    let is_ready = |order: &OperatorCommand| match order.step {
+    planted!(SaveAddressesLate, return Ok(commands));
+    let is_ready = |command: &OperatorCommand| match command.step {
         ShardStep::PutPeer(peer) => context.saved_address_book.address_book().stores.contains_key(&peer.store),
         _ => true,
     };
-    if orders.iter().all(is_ready) {
-        return Ok(orders);
+    if commands.iter().all(is_ready) {
+        return Ok(commands);
     }
     probe!(Fencing, "a replica is ordered for a store whose address may not be saved");
     fetch_and_save_store_addresses(context).await?;
     if context.env.is_simulated() {
         context.saved_address_book.assert_persisted(&context.engine);
     }
-    planted!(AddWithoutAddress, return Ok(orders));
-    orders.retain(is_ready);
-    Ok(orders)
+    planted!(AddWithoutAddress, return Ok(commands));
+    commands.retain(is_ready);
+    Ok(commands)
 }
 
 /// Requests the addresses of a store that has sent `Alive`, if that store is unknown or has restarted, possibly at new

@@ -36,9 +36,10 @@ impl LeaderChanges {
     /// Returns a summary of how many shards each store has taken over, and resets the counts. Returns `None` if no
     /// leader has changed since the last call.
     pub fn take_summary(&mut self, address_book: &AddressBook) -> Option<String> {
-        let won = std::mem::take(&mut self.leaderships_gained).into_iter();
-        let won: Vec<_> = won.map(|(store, shards)| format!("{shards} on {}", address_book.name_of(store))).collect();
-        (!won.is_empty()).then(|| won.join(", "))
+        let gained = std::mem::take(&mut self.leaderships_gained).into_iter();
+        let gained: Vec<_> =
+            gained.map(|(store, shards)| format!("{shards} on {}", address_book.name_of(store))).collect();
+        (!gained.is_empty()).then(|| gained.join(", "))
     }
 }
 
@@ -51,8 +52,8 @@ mod tests {
     fn led_by(store: Option<u64>, shards: std::ops::Range<u64>) -> StoreStatusDelta {
         let leader = store.map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter });
         let shard = |id| Shard { id: ShardId(id), range: KeyRange::all(), epoch: Epoch::FIRST, peers: Vec::new() };
-        let changed = shards.map(|id| ShardRoute { shard: shard(id), leader, term: 1 }).collect();
-        StoreStatusDelta { changed_routes: changed, ..StoreStatusDelta::default() }
+        let changed_routes = shards.map(|id| ShardRoute { shard: shard(id), leader, term: 1 }).collect();
+        StoreStatusDelta { changed_routes, ..StoreStatusDelta::default() }
     }
 
     #[test]

@@ -146,8 +146,8 @@ impl HeartbeatClient {
 
     /// Returns the [`StoreInfo`] of this store before it has any statistics.
     pub fn initial_store_info(&self, store: StoreId, data_dir_version: ClusterVersion) -> StoreInfo {
-        let heartbeat = self.context.config.replication.store_heartbeat_duration;
-        self.store_info(store, data_dir_version, &StoreStats { heartbeat_interval: heartbeat, ..StoreStats::default() })
+        let heartbeat_interval = self.context.config.replication.store_heartbeat_duration;
+        self.store_info(store, data_dir_version, &StoreStats { heartbeat_interval, ..StoreStats::default() })
     }
 
     fn store_info(&self, store: StoreId, data_dir_version: ClusterVersion, stats: &StoreStats) -> StoreInfo {
@@ -199,13 +199,12 @@ impl HeartbeatClient {
             let info = self.store_info(self.context.identity.get().store, data_dir_version, &stats);
             let StoreStats {
                 quarantined,
-                leaderless_replicas: leaderless,
+                leaderless_replicas,
                 orphaned_ranges,
-                queried_shards_without_data: without_data,
+                queried_shards_without_data: missing_shards,
                 ..
             } = stats;
-            let heartbeat =
-                StoreHeartbeat { info, quarantined, leaderless_replicas: leaderless, missing_shards: without_data };
+            let heartbeat = StoreHeartbeat { info, quarantined, leaderless_replicas, missing_shards };
             buggify!(Prophet, "store-heartbeat-late");
             let response =
                 self.context.router.prophet().call(ProphetRequest::store_heartbeat(heartbeat, orphaned_ranges)).await;
@@ -227,23 +226,23 @@ impl HeartbeatClient {
             }
             match response {
                 Ok(
-                    ProphetReply::StoreHeartbeat(mut orders)
-                    | ProphetReply::StoreHeartbeatWithServedOrphans(mut orders, _),
+                    ProphetReply::StoreHeartbeat(mut reply)
+                    | ProphetReply::StoreHeartbeatWithServedOrphans(mut reply, _),
                 ) => {
                     self.context.router.record_prophet_contact();
-                    self.policy_sync.substitute_confirmed_settings(&mut orders).await?;
-                    self.warn_overridden_settings(&orders.settings, &mut warned);
-                    self.context.address_book().apply_heartbeat_response(&orders);
+                    self.policy_sync.substitute_confirmed_settings(&mut reply).await?;
+                    self.warn_overridden_settings(&reply.settings, &mut warned);
+                    self.context.address_book().apply_heartbeat_response(&reply);
                     self.context.update_old_build_lockout();
                     buggify!(Upgrades, "cluster-version-late");
-                    self.save_version(orders.version).await?;
-                    self.context.router.record_peer_liveness(&orders.stores);
-                    if orders.stores.iter().any(|store| matches!(store.etcd_port, EtcdPort::ServedAt(_))) {
+                    self.save_version(reply.version).await?;
+                    self.context.router.record_peer_liveness(&reply.stores);
+                    if reply.stores.iter().any(|store| matches!(store.etcd_port, EtcdPort::ServedAt(_))) {
                         self.context.status().record_etcd_api_discovered();
                     }
-                    self.context.status().upgrade_hold.on_heartbeat_response(&orders.stores);
-                    self.raise_data_dir_version(orders.target_data_dir_version).await?;
-                    self.store_mailbox.send(store::Input::StoreHeartbeatResponse(orders));
+                    self.context.status().upgrade_hold.on_heartbeat_response(&reply.stores);
+                    self.raise_data_dir_version(reply.target_data_dir_version).await?;
+                    self.store_mailbox.send(store::Input::StoreHeartbeatResponse(reply));
                 }
                 Ok(ProphetReply::Refused(reason)) => return Err(NodeError::rejected_by_prophet(None, &reason)),
                 Ok(ProphetReply::RefusedWithCause(cause, reason)) => {
@@ -347,9 +346,9 @@ impl HeartbeatClient {
                 ProphetQuery::ActivityReport(activity) => {
                     let response =
                         self.context.router.prophet().call(ProphetRequest::ReportStoreActivity(activity)).await;
-                    let Ok(ProphetReply::SplitsAndMerges(orders)) = response else { continue };
+                    let Ok(ProphetReply::SplitsAndMerges(commands)) = response else { continue };
                     buggify!(SplitsAndMerges, "boundary-orders-late");
-                    self.store_mailbox.send(store::Input::SplitAndMergeCommands(orders));
+                    self.store_mailbox.send(store::Input::SplitAndMergeCommands(commands));
                 }
                 ProphetQuery::SplitIds { shard, replicas } => {
                     let response =

@@ -1,5 +1,5 @@
 //! Runs the reads that would make the store's event loop wait for the disk; see `matrixkv_core::store::ReadJob`. Each
-//! [`ReadQueue`] has its own queue, so thousands of uncached gets do not delay log entries, and a backup delays
+//! [`ReadQueue`] has its own permits, so thousands of uncached gets do not delay log entries, and a backup delays
 //! neither.
 
 use std::{
@@ -49,11 +49,11 @@ pub(super) struct ReaderPool {
 }
 
 impl ReaderPool {
-    pub fn new(context: Arc<Context>, store: StoreMailbox, disk_state: Arc<DiskState>) -> Self {
+    pub fn new(context: Arc<Context>, store_mailbox: StoreMailbox, disk_state: Arc<DiskState>) -> Self {
         ReaderPool {
             watchdog: context.start_watchdog("the disk of readers"),
             context,
-            store_mailbox: store,
+            store_mailbox,
             disk_state,
             request_permits: semaphore("reads for requests", CONCURRENT_CLIENT_READS_MAX),
             entry_prefetch_permits: semaphore("reads for entries", CONCURRENT_CLIENT_READS_MAX),
@@ -76,10 +76,11 @@ impl ReaderPool {
                 ReadQueue::Bulk => buggify!(Snapshots, "snapshot-read-late"),
             }
             let began = env.now();
-            let client_jobs = pool.foreground_jobs_started.load(Ordering::Relaxed);
+            let foreground_jobs_before = pool.foreground_jobs_started.load(Ordering::Relaxed);
             let result = pool.offload(queue, move || job.run(began.since(queued))).await;
             pool.store_mailbox.send_reliably(Input::ReadJobFinished(result)).await;
-            if queue == ReadQueue::Bulk && pool.foreground_jobs_started.load(Ordering::Relaxed) > client_jobs {
+            if queue == ReadQueue::Bulk && pool.foreground_jobs_started.load(Ordering::Relaxed) > foreground_jobs_before
+            {
                 let _all_permits =
                     pool.bulk_read_permits.try_acquire_many(pool.bulk_read_permits.available_permits() as u32);
                 env.sleep(env.now().since(began).min(PAUSE_AFTER_BULK_READ_MAX)).await;

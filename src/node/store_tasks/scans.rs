@@ -43,27 +43,27 @@ pub(super) struct ScanRunner {
 }
 
 impl ScanRunner {
-    /// Creates a runner that accepts at most `waiting_max` scans at a time, counting both running and queued ones.
+    /// Creates a runner that accepts at most `pending_max` scans at a time, counting both running and queued ones.
     pub fn new(
         context: Arc<Context>,
-        store: StoreMailbox,
+        store_mailbox: StoreMailbox,
         disk_state: Arc<DiskState>,
         readers: ReaderPool,
-        waiting_max: usize,
+        pending_max: usize,
     ) -> Self {
         let pages = context.config.limits.cycle_response_bytes_max() / OffloadedScan::page_bytes_max();
         // Run fewer scans than there are worker threads, so that one thread stays free for the driver loop and for
         // short requests.
         let running = (pages.min(CONCURRENT_SCANS_MAX) as usize).min(context.env.parallelism() - 1);
         let running_permits = semaphore("running scans", running.max(1));
-        let pending_permits = semaphore("waiting scans", waiting_max.min(Semaphore::MAX_PERMITS));
+        let pending_scan_permits = semaphore("waiting scans", pending_max.min(Semaphore::MAX_PERMITS));
         ScanRunner {
             watchdog: context.start_watchdog("the disk of scans"),
             context,
-            store_mailbox: store,
+            store_mailbox,
             disk_state,
             readers,
-            pending_scan_permits: pending_permits,
+            pending_scan_permits,
             running_permits,
         }
     }
@@ -93,7 +93,7 @@ impl ScanRunner {
     }
 
     async fn run(&self, mut scan: OffloadedScan, until: Instant, _permit: OwnedSemaphorePermit) {
-        let ScanRunner { context, store_mailbox: store, disk_state, readers, .. } = self;
+        let ScanRunner { context, store_mailbox, disk_state, readers, .. } = self;
         let ticket = scan.ticket;
         let mut running = self.running_permits.acquire().await;
         buggify!(Reads, "scan-late");
@@ -130,12 +130,12 @@ impl ScanRunner {
         }
         let ScanResult::Page(page) = page else {
             request.timeout = until.since(context.env.now());
-            if !store.send(Input::RetryOffloadedScan(ticket, Box::new(request))) {
+            if !store_mailbox.send(Input::RetryOffloadedScan(ticket, Box::new(request))) {
                 self.refuse(ticket, Refusal::inbox_full());
             }
             return;
         };
-        store.respond(ticket.0, Response::Data(DataReply::Done(page)));
+        store_mailbox.respond(ticket.0, Response::Data(DataReply::Done(page)));
         // The scan's result counts against no memory limit until the requesting task receives it. Yield, so that this
         // can happen before the next scan starts.
         context.env.yield_now().await;

@@ -57,11 +57,11 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
         transactions,
         disk_state,
         corruption_marker,
-        startup_checks_passed: may_start,
+        startup_checks_passed,
     } = task;
     let context = client.context.clone();
     let mailbox = client.store_mailbox.clone();
-    may_start.raised().await;
+    startup_checks_passed.raised().await;
     let (cluster, id) = client.register().await?;
     let incarnation = context.identity.get().incarnation;
     let mut config = StoreConfig::new(&context.config, last_known_cluster_settings(&context));
@@ -69,7 +69,7 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
         config.first_replica_after_restore = ReplicaId(plan.first_allocated_id());
     }
     let readers = ReaderPool::new(context.clone(), mailbox.clone(), disk_state.clone());
-    let scans = ScanRunner::new(
+    let scan_runner = ScanRunner::new(
         context.clone(),
         mailbox.clone(),
         disk_state.clone(),
@@ -80,9 +80,8 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     if let Some(marker) = corruption_marker.filter(CorruptionMarker::must_stop_applying_entries) {
         store.stop_applying_corrupt_shards(marker.shards(), marker.adjacent_replicas_to_suspend());
     } else {
-        // Use reader threads only if there are no witnesses (replicas that stop applying entries so as not to read a
-        // corrupt page). A reader thread also prefetches the rows of neighbouring shards, so it could hit the corrupt
-        // page.
+        // Use reader threads only if no replica has stopped applying entries to avoid a corrupt page. A reader thread
+        // also prefetches the rows of neighbouring shards, so it could hit the corrupt page.
         store.enable_readers();
     }
     if !context.env.is_simulated() {
@@ -91,7 +90,7 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     store.record_cluster_version(context.address_book().version);
     store.record_store_names(context.address_book().stores.values());
     let (stats_sender, stats_inbox) = mpsc::channel(HEARTBEAT_QUEUE_LEN);
-    let (heartbeats, heartbeat_inbox) = mpsc::channel(HEARTBEAT_QUEUE_LEN);
+    let (shard_heartbeat_sender, heartbeat_inbox) = mpsc::channel(HEARTBEAT_QUEUE_LEN);
     let (queries, query_inbox) = mpsc::channel(QUERY_QUEUE_LEN);
     transactions.set_incarnation(incarnation);
     context.router.set_store_and_cluster_ids(id, cluster);
@@ -103,11 +102,11 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
         transactions,
         disk_state: disk_state.clone(),
         stats_sender,
-        shard_heartbeat_sender: heartbeats,
+        shard_heartbeat_sender,
         queries,
         leader_changes: LeaderChanges::default(),
         readers,
-        scan_runner: scans,
+        scan_runner,
     };
     let mut inbox = mailbox.open(&context.config);
     context.spawn("store heartbeats", client.clone().send_store_heartbeats(stats_inbox));
@@ -123,7 +122,7 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     context.env.spawn("measure delays", condition::sample_node_delays(context.clone(), disk_state.clone(), measured));
     context.env.spawn("report delays", condition::report_condition_to_prophet(context.clone(), reported));
     context.spawn("keep house", client.run_housekeeping());
-    let setup = DriverOptions {
+    let options = DriverOptions {
         tick_interval: context.config.raft.tick_interval,
         watchdog: context.start_watchdog("the store's disk"),
         last_tick: context.status().last_store_tick.clone(),
@@ -133,7 +132,7 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
         metrics: context.metrics.clone(),
     };
     let deliver = move |_: &Store, sends| outbox.deliver(sends);
-    let mut driver = pin!(drive(context.env.clone(), context.engine.clone(), store, &mut inbox, setup, deliver));
+    let mut driver = pin!(drive(context.env.clone(), context.engine.clone(), store, &mut inbox, options, deliver));
     // Measure the time spent polling the driver. It is a single task, so it is saturated when that time reaches 100% of
     // one core.
     let store = poll_fn(|task| {
@@ -146,7 +145,9 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
         polled
     })
     .await?;
-    store.log_divergence().map_or(Ok(()), |fork| Err(fencing_errors::forked_log_error(&context.config, fork)))
+    store
+        .log_divergence()
+        .map_or(Ok(()), |divergence| Err(fencing_errors::forked_log_error(&context.config, divergence)))
 }
 
 /// Returns the cluster settings that this node last received. If it has received none, returns those from its own
@@ -176,7 +177,7 @@ impl DrivenMachine for Store {
         Some(Input::DiskSpace { capacity, available })
     }
 
-    fn deduct_queue_time_from_timeout(input: &mut Input, clock: Instant) {
+    fn deduct_queue_time(input: &mut Input, clock: Instant) {
         input.deduct_queue_time(clock);
     }
 

@@ -53,24 +53,24 @@ impl ClusterPolicySyncer {
     /// Creates the state that keeps this node's copy of the cluster policy (users and settings) up to date. `policy` is
     /// the copy that is stored in the data directory, if any.
     pub fn new(context: Arc<Context>, access: Arc<AccessControl>, policy: Option<ClusterPolicy>) -> Arc<Self> {
-        let stamp_in_use = AtomicU64::new(policy.as_ref().map_or(0, |policy| policy.version));
+        let enforced_policy_version = AtomicU64::new(policy.as_ref().map_or(0, |policy| policy.version));
         Arc::new(ClusterPolicySyncer {
             context,
             access,
             policy: Mutex::new(policy),
-            enforced_policy_version: stamp_in_use,
+            enforced_policy_version,
             fetch_lock: AsyncMutex::new(()),
         })
     }
 
-    /// Returns whether the users and settings with the version number `stamp`, or later ones, are in effect on this
-    /// node. If not, triggers an immediate fetch from Prophet.
-    pub fn check_policy_version(&self, stamp: u64) -> bool {
-        let knows = self.enforced_policy_version.load(Ordering::Acquire) >= stamp;
-        if !knows {
+    /// Returns whether the users and settings with this `version`, or later ones, are in effect on this node. If not,
+    /// triggers an immediate fetch from Prophet.
+    pub fn check_policy_version(&self, version: u64) -> bool {
+        let is_enforced = self.enforced_policy_version.load(Ordering::Acquire) >= version;
+        if !is_enforced {
             self.access.user_refresh_needed.notify_one();
         }
-        knows
+        is_enforced
     }
 
     /// Returns the cluster's policy (users and settings), if this node has received one.
@@ -101,15 +101,15 @@ impl ClusterPolicySyncer {
         setup_checks::set_warning(&self.context, "trusted networks", is_untrusted.then_some(UNTRUSTED_NETWORK_WARNING));
     }
 
-    /// Replaces the cluster settings in a heartbeat response (`orders`) with those of this node's policy, which
-    /// Prophet's leader confirmed with a quorum. A heartbeat response may come from a deposed leader, so different
-    /// settings in it only trigger a fetch of the policy.
-    pub async fn substitute_confirmed_settings(&self, orders: &mut StoreHeartbeatResponse) -> Result<(), NodeError> {
-        if self.policy().is_none_or(|policy| policy.settings != *orders.settings) {
+    /// Replaces the cluster settings in a heartbeat `response` with those of this node's policy, which Prophet's leader
+    /// confirmed with a quorum. A heartbeat response may come from a deposed leader, so different settings in it only
+    /// trigger a fetch of the policy.
+    pub async fn substitute_confirmed_settings(&self, response: &mut StoreHeartbeatResponse) -> Result<(), NodeError> {
+        if self.policy().is_none_or(|policy| policy.settings != *response.settings) {
             self.refresh().await?;
         }
         if let Some(policy) = self.policy() {
-            *orders.settings = policy.settings;
+            *response.settings = policy.settings;
         }
         Ok(())
     }
@@ -119,17 +119,17 @@ impl ClusterPolicySyncer {
     pub async fn refresh(&self) -> Result<bool, NodeError> {
         let _guard = self.fetch_lock.lock().await;
         let known = self.access.users().map(|users| User::hash_all(&users));
-        let stamp = self.policy().map_or(0, |policy| policy.version);
-        let request = ProphetRequest::Policy { known: stamp };
-        planted!(AcceptRemovedStore, let stamp = 0);
+        let known_version = self.policy().map_or(0, |policy| policy.version);
+        let request = ProphetRequest::Policy { known: known_version };
+        planted!(AcceptRemovedStore, let known_version = 0);
         let users = match self.context.router.prophet().call(request).await {
             // Ignore users and settings that are older than this node's. Prophet members that a disaster recovery has
             // excluded may still form their own quorum, and a node that is unaware of the recovery may relay the
             // request to them.
-            Ok(ProphetReply::Policy(Some(policy))) if policy.version < stamp => {
+            Ok(ProphetReply::Policy(Some(policy))) if policy.version < known_version => {
                 log::warn!(
                     sent = policy.version,
-                    known = stamp,
+                    known = known_version,
                     "ignoring users and settings from Prophet that are older than this node's"
                 );
                 return Ok(false);

@@ -113,8 +113,8 @@ async fn supervise_lease_timers(gateway: &Gateway, layer: &EtcdLayer) {
 async fn serve_clients(gateway: Gateway, port: Port, port_context: &PortContext, layer: Arc<EtcdLayer>) {
     gateway.env.spawn("prepare the etcd layer", resume_lease_expiry(gateway.clone(), layer.clone()));
     port.serve_grpc(port_context, move |client| {
-        let peer = Client::new(gateway.for_client(client.address), client.common_name);
-        Arc::new(Handler(Arc::new(Connection::new(layer.clone(), Box::new(peer)))))
+        let connected_client = Client::new(gateway.for_client(client.address), client.common_name);
+        Arc::new(Handler(Arc::new(Connection::new(layer.clone(), Box::new(connected_client)))))
     })
     .await;
 }

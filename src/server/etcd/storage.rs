@@ -46,16 +46,16 @@ impl Storage for NodeHost {
         )
     }
 
-    fn get_stale(&self, key: Bytes, freshness: StalenessBound) -> ResultFuture<'_, StaleRead<Option<Bytes>>> {
+    fn get_stale(&self, key: Bytes, staleness_bound: StalenessBound) -> ResultFuture<'_, StaleRead<Option<Bytes>>> {
         let get = async move {
             let StaleRead { rows, as_of } =
-                self.router.send_bounded_stale_read(RequestOrigin::default(), Op::get(key), freshness).await?;
+                self.router.send_bounded_stale_read(RequestOrigin::default(), Op::get(key), staleness_bound).await?;
             Ok(StaleRead { rows: expect_found(rows)?.map(|found| found.value), as_of })
         };
         faults::inject_read_faults::<_>(get.map_err(to_etcd_error).boxed())
     }
 
-    fn scan_stale(&self, scan: Scan, freshness: StalenessBound) -> ResultFuture<'_, StaleRead<RowPage>> {
+    fn scan_stale(&self, scan: Scan, staleness_bound: StalenessBound) -> ResultFuture<'_, StaleRead<RowPage>> {
         let Scan { range, detail, rows_max, bytes_max, queue } = scan;
         let scan = async move {
             // A scan across several shards is only as fresh as its stalest shard.
@@ -63,7 +63,7 @@ impl Storage for NodeHost {
             let page = move |range, rows_max, bytes_max| async move {
                 let op = Op::Scan { range, rows_max, bytes_max, detail, order: Order::Ascending, is_verifiable: false };
                 let StaleRead { rows, as_of } =
-                    self.router.send_bounded_stale_read(request_origin_for(queue), op, freshness).await?;
+                    self.router.send_bounded_stale_read(request_origin_for(queue), op, staleness_bound).await?;
                 let OpResult::Rows { rows, next } = rows else { return Err(Error::unexpected_reply("a scan")) };
                 let mut oldest = lock(oldest);
                 *oldest = oldest.take().into_iter().chain(as_of).min();

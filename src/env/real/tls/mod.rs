@@ -197,15 +197,15 @@ impl Tls {
     fn from_certificate_source(
         source: CertificateSource,
         clients_need_certificate: bool,
-        hosts: Option<Arc<[String]>>,
+        own_host_names: Option<Arc<[String]>>,
     ) -> Result<Tls, TlsError> {
-        let current = TlsState::read(&source, clients_need_certificate, hosts.as_deref())?;
+        let current = TlsState::read(&source, clients_need_certificate, own_host_names.as_deref())?;
         let state = Arc::new(RwLock::new(current));
         Ok(Tls {
             source: Arc::new(source),
             clients_need_certificate,
             accepts_self_signed: false,
-            own_host_names: hosts,
+            own_host_names,
             state,
         })
     }
@@ -310,11 +310,11 @@ impl Tls {
         tcp: TcpStream,
     ) -> (Accept<TcpStream>, Option<Arc<OptionalCertVerifier>>) {
         let current = self.state();
-        let serve = current.server_configs.as_ref().expect("a TLS listener has a certificate");
+        let configs = current.server_configs.as_ref().expect("a TLS listener has a certificate");
         let config = match callers {
-            CallerKind::Nodes => &serve.for_nodes,
-            CallerKind::Clients => &serve.for_clients,
-            CallerKind::Http2Clients => &serve.for_http2_clients,
+            CallerKind::Nodes => &configs.for_nodes,
+            CallerKind::Clients => &configs.for_clients,
+            CallerKind::Http2Clients => &configs.for_http2_clients,
         };
         if callers != CallerKind::Http2Clients || self.clients_need_certificate {
             return (TlsAcceptor::from(config.clone()).accept(tcp), None);
@@ -353,13 +353,13 @@ impl CertificateSource {
 }
 
 fn stat_files(files: &TlsFiles) -> Vec<Option<FileFingerprint>> {
-    let stamp = |data: fs::Metadata| FileFingerprint {
+    let fingerprint = |data: fs::Metadata| FileFingerprint {
         inode: data.ino(),
         bytes: data.len(),
         ctime: (data.ctime(), data.ctime_nsec()),
     };
     let own = files.own.iter().flat_map(|(cert, key)| [cert, key]);
-    own.chain([&files.ca]).map(|path| fs::metadata(path).ok().map(stamp)).collect()
+    own.chain([&files.ca]).map(|path| fs::metadata(path).ok().map(fingerprint)).collect()
 }
 
 fn host_of(address: &str) -> &str {
@@ -375,8 +375,8 @@ impl TlsState {
         hosts: Option<&[String]>,
     ) -> Result<TlsState, TlsError> {
         let files = &source.files;
-        let file_stamps = stat_files(files);
-        let read_at = SystemTime::now();
+        let file_fingerprints = stat_files(files);
+        let loaded_at = SystemTime::now();
         let authorities = Arc::new(CertificateAuthorities::read(&files.ca)?);
         let dial = ClientConfig::builder_with_provider(authorities.provider.clone())
             .with_safe_default_protocol_versions()
@@ -385,8 +385,8 @@ impl TlsState {
         let Some((chain, key)) = source.own_certificate()? else {
             let client_config = without_resumption(dial.with_no_client_auth());
             return Ok(TlsState {
-                file_fingerprints: file_stamps,
-                loaded_at: read_at,
+                file_fingerprints,
+                loaded_at,
                 authorities,
                 client_config,
                 server_configs: None,
@@ -397,7 +397,7 @@ impl TlsState {
         let (cert, key_path) = source.paths();
         let expires_at =
             hosts.map(|_| authorities.check_node(&chain)).transpose().map_err(|reason| file_error(cert, reason))?;
-        let uncovered_hosts =
+        let hosts_missing_from_certificate =
             hosts.into_iter().flatten().filter(|host| !is_valid_for_host(&chain[0], host)).cloned().collect();
         let describe_pair_error = |error: Error| match error {
             Error::InconsistentKeys(_) => file_error(cert, format!("the key {} does not fit it", key_path.display())),
@@ -424,13 +424,13 @@ impl TlsState {
             for_http2_clients: with_http2.into(),
         });
         Ok(TlsState {
-            file_fingerprints: file_stamps,
-            loaded_at: read_at,
+            file_fingerprints,
+            loaded_at,
             authorities,
             client_config,
             server_configs,
             expires_at,
-            hosts_missing_from_certificate: uncovered_hosts,
+            hosts_missing_from_certificate,
         })
     }
 
