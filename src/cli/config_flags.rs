@@ -49,16 +49,17 @@ impl ConfigFlags {
     }
 
     fn sources(&self, file: Option<PathBuf>) -> ConfigSources {
-        let flags = [
+        let command_line_flags = [
             ("--host", "host", self.host.clone()),
             ("--peers", "peers", self.peers.clone()),
             ("--data", "dir-data", self.data.clone()),
             ("--secret", "security.secret-path", self.secret.clone()),
             ("--hold-upgrade", "hold-upgrade", self.hold_upgrade.then(|| "true".into())),
         ];
-        let flags = flags.into_iter().filter_map(|(flag, key, text)| Some((flag, key, text?))).collect();
+        let command_line_flags =
+            command_line_flags.into_iter().filter_map(|(flag, key, text)| Some((flag, key, text?))).collect();
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();
-        ConfigSources { file, variables, command_line_flags: flags }
+        ConfigSources { file, variables, command_line_flags }
     }
 }

@@ -140,19 +140,23 @@ fn inspect_or_dump(given: &Path, prints_rows: bool) -> Result<Option<InspectionR
 /// Prints the rows that can be salvaged from files that are too corrupt for a node to open.
 fn print_salvage(dir: &Path, open: impl Fn() -> Result<SalvagedRows, EngineError>) -> Result<()> {
     let mut salvage = open().with_context(|| format!("no row of {} can be read", dir.display()))?;
-    let outdated = salvage.possibly_stale_range.take();
-    print_rows(dir, outdated, || match salvage.view() {
+    let possibly_stale_range = salvage.possibly_stale_range.take();
+    print_rows(dir, possibly_stale_range, || match salvage.view() {
         Some(view) => Ok(view),
         None => open().map(|new| salvage = new).map(|()| salvage.view().expect("a freshly opened salvage has a view")),
     })
 }
 
 /// Prints all readable rows in the format of `ctl load`. On an error, the rows read so far have already been printed.
-fn print_rows(dir: &Path, outdated: Option<KeyRange>, open: impl FnMut() -> Result<View, EngineError>) -> Result<()> {
+fn print_rows(
+    dir: &Path,
+    possibly_stale_range: Option<KeyRange>,
+    open: impl FnMut() -> Result<View, EngineError>,
+) -> Result<()> {
     let mut out = BufWriter::new(stdout().lock());
     let mut written = writeln!(out, "{FILE_HEADER_LINE} of {}", dir.display());
-    let mut unreadable = usize::from(outdated.is_some());
-    if let Some(KeyRange { start, end }) = outdated {
+    let mut unreadable = usize::from(possibly_stale_range.is_some());
+    if let Some(KeyRange { start, end }) = possibly_stale_range {
         let start = escape(&start);
         let end = escape(&end);
         written =

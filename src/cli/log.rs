@@ -42,7 +42,6 @@ enum LogWriterMessage {
 #[derive(Clone)]
 pub struct Log {
     queue: Sender<LogWriterMessage>,
-    /// The total size of the queued lines, in bytes.
     queued_bytes: Arc<AtomicUsize>,
     lost_lines: Arc<AtomicU64>,
     node_name: Arc<OnceLock<String>>,
@@ -53,8 +52,8 @@ impl Log {
     pub fn new(out: impl Write + Send + 'static, format: Format) -> Log {
         let (queue, lines) = mpsc::channel();
         let log = Log { queue, queued_bytes: Arc::default(), lost_lines: Arc::default(), node_name: Arc::default() };
-        let Log { queued_bytes, lost_lines, node_name: node, .. } = log.clone();
-        let writer = LogLineWriter { out, format, queued_bytes, lost_lines, node_name: node, recent_lines: Vec::new() };
+        let Log { queued_bytes, lost_lines, node_name, .. } = log.clone();
+        let writer = LogLineWriter { out, format, queued_bytes, lost_lines, node_name, recent_lines: Vec::new() };
         std::thread::spawn(move || writer.run(&lines));
         log
     }

@@ -6,7 +6,6 @@ use futures_util::future::{join, join_all};
 use matrixkv_base::config::{Config, host_port};
 use tokio::{net::lookup_host, time::timeout};
 
-/// The timeout of a DNS lookup.
 const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The loopback address that Debian and Ubuntu assign to the machine's own host name in `/etc/hosts`.

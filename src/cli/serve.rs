@@ -78,18 +78,18 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         config.set_shard_capacity(bytes);
     }
     let runtime = super::runtime();
-    let protection = match runtime.block_on(security::secure_ports(&mut config)) {
-        Ok(protection) => protection,
+    let port_security = match runtime.block_on(security::secure_ports(&mut config)) {
+        Ok(port_security) => port_security,
         Err(error) => {
             eprintln!("matrixkv: {error:#}");
             shut_down_runtime(runtime);
             return ExitCode::FAILURE;
         }
     };
-    protection.warning.iter().for_each(|warning| tracing::warn!("{warning}"));
+    port_security.warning.iter().for_each(|warning| tracing::warn!("{warning}"));
     config.address_mistake_warning = runtime.block_on(own_address::address_warning(&config));
     let options = NodeOptions { config, http_address, newest_supported_version: ClusterVersion::NEWEST_SUPPORTED };
-    let outcome = runtime.block_on(run(options, protection));
+    let outcome = runtime.block_on(run(options, port_security));
     shut_down_runtime(runtime);
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -173,7 +173,7 @@ fn shut_down_runtime(runtime: tokio::runtime::Runtime) {
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
 }
 
-async fn run(options: NodeOptions, protection: PortSecurity) -> Result<(), NodeFailure> {
+async fn run(options: NodeOptions, port_security: PortSecurity) -> Result<(), NodeFailure> {
     let stop = SignalSender::new();
     let stopped = stop.signal();
     tokio::spawn(async move {
@@ -183,10 +183,10 @@ async fn run(options: NodeOptions, protection: PortSecurity) -> Result<(), NodeF
         next_signal().await;
         std::process::exit(1);
     });
-    if let Some(tls) = protection.tls.clone() {
+    if let Some(tls) = port_security.tls.clone() {
         tokio::spawn(tls.run_reload_loop());
     }
-    let env = RealEnv::for_node(protection.tls, protection.filter);
+    let env = RealEnv::for_node(port_security.tls, port_security.filter);
     ignore_sighup(&env.clone().into_platform());
     // Poll the node's future on the main thread, where none of the node's blocking system calls can stall it.
     let running =

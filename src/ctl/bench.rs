@@ -82,22 +82,22 @@ pub(super) async fn bench(env: &Platform, nodes: &[String], options: BenchOption
             return CommandStatus::Failed;
         }
     };
-    let tool = Arc::new(ToolClient::for_bench(env, nodes, REQUEST_RETRY_TIMEOUT));
+    let cluster_client = Arc::new(ToolClient::for_bench(env, nodes, REQUEST_RETRY_TIMEOUT));
     let results = Arc::new(BenchResults::default());
     let began = env.now();
     let (done, mut finished) = tokio::sync::mpsc::channel::<()>(1);
-    for client in 0..options.clients {
+    for index in 0..options.clients {
         let results = results.clone();
         let done = done.clone();
-        let writer = BenchClient { env: env.clone(), cluster_client: tool.clone(), index: client, rng: env.rng() };
+        let client = BenchClient { env: env.clone(), cluster_client: cluster_client.clone(), index, rng: env.rng() };
         env.spawn("bench", async move {
-            writer.run(options, began + options.duration, &results).await;
+            client.run(options, began + options.duration, &results).await;
             drop(done);
         });
     }
     drop(done);
     let (splits, after) = poll_splits(env, nodes, before, began + options.duration, &mut finished).await;
-    let retried = tool.take_retry_counts();
+    let retried = cluster_client.take_retry_counts();
     let retries = retried.after_refusal + retried.after_unknown_outcome;
     print_bench_report(&results, options, retries, &splits, [before, after], env.now().since(began))
 }

@@ -15,18 +15,18 @@ pub(super) fn parse_time_of_day(text: &str) -> Result<u64, &'static str> {
     time.ok_or("expected a time of day in UTC, from 00:00 to 23:59")
 }
 
-/// Returns the next Unix time, in seconds, with this `time` of day. The result is strictly after `now`, so that a job
-/// that restarts immediately does not run twice.
-fn next_occurrence(now: u64, time: u64) -> u64 {
-    let today = now - now % SECONDS_PER_DAY + time;
-    if today > now { today } else { today + SECONDS_PER_DAY }
+/// Returns the next Unix time, in seconds, with this `time_of_day`. The result is strictly after `now_unix_seconds`, so
+/// that a job that restarts immediately does not run twice.
+fn next_occurrence(now_unix_seconds: u64, time_of_day: u64) -> u64 {
+    let today = now_unix_seconds - now_unix_seconds % SECONDS_PER_DAY + time_of_day;
+    if today > now_unix_seconds { today } else { today + SECONDS_PER_DAY }
 }
 
-/// Blocks until the next occurrence of `time`, given in seconds since midnight UTC.
+/// Blocks until the next occurrence of `time_of_day`, given in seconds since midnight UTC.
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the command has no runtime yet")]
-pub(super) fn wait_until(time: u64) {
+pub(super) fn wait_until(time_of_day: u64) {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    let due = SystemTime::UNIX_EPOCH + Duration::from_secs(next_occurrence(now, time));
+    let due = SystemTime::UNIX_EPOCH + Duration::from_secs(next_occurrence(now, time_of_day));
     eprintln!("matrixkv: the backup begins at {}", humantime::format_rfc3339_seconds(due));
     while let Ok(remaining) = due.duration_since(SystemTime::now()) {
         std::thread::sleep(remaining.min(CLOCK_POLL_INTERVAL));

@@ -473,7 +473,7 @@ fn print_response<T: DeserializeOwned>(
         Ok(response) => response.body,
         Err(exit_status) => return exit_status,
     };
-    let RenderedOutput { lines, status, selected_shard_index: shard_index } = match decode(&body) {
+    let RenderedOutput { lines, status, selected_shard_index } = match decode(&body) {
         Ok(response) => show(response),
         Err(error) => {
             if out::is_json() && decode::<Value>(&body).is_ok() {
@@ -482,7 +482,7 @@ fn print_response<T: DeserializeOwned>(
             return operate::report_error(&error);
         }
     };
-    if let Some(index) = shard_index.filter(|_| out::is_json()) {
+    if let Some(index) = selected_shard_index.filter(|_| out::is_json()) {
         out::print(&decode::<Shards<Value>>(&body).expect("the shards were decoded before").all()[index]);
     } else if out::is_json() && status != CommandStatus::NotFound {
         out::print(String::from_utf8_lossy(&body));

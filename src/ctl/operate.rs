@@ -24,7 +24,6 @@ use super::{
 };
 use crate::out::print_line;
 
-/// The interval at which the cluster's state is polled.
 pub(super) const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of consecutive failed polls after which a command gives up.
 const CONSECUTIVE_POLL_FAILURES_MAX: u32 = 25;
@@ -61,8 +60,9 @@ fn parse_outcome(operator: &matrixkv_client::api::operators::Operator) -> Operat
 /// The result of waiting for a command to take effect.
 enum GoalWaitResult {
     Finished(CommandStatus),
-    /// The shard changed before the command was carried out, so the command should be sent again.
-    ShardChanged,
+    /// The shard changed before the command was carried out, or Prophet started no operator for the command. In both
+    /// cases the command should be sent again.
+    MustResend,
 }
 
 impl AdminClient<'_> {
@@ -161,11 +161,9 @@ impl AdminClient<'_> {
             planted!(RestoreWithoutSession, let delivery = CommandDelivery::NotSent);
             match self.poll_goal(&goal, began, deadline, delivery).await {
                 GoalWaitResult::Finished(exit_status) => return exit_status,
-                // The command was based on a stale state of the shard, so send it again.
-                GoalWaitResult::ShardChanged if self.env.now() < deadline => {
-                    self.env.sleep(CLUSTER_POLL_INTERVAL).await
-                }
-                GoalWaitResult::ShardChanged => return report_error("not done: the shard keeps changing"),
+                // The command was based on a stale state of the shard, or Prophet has lost it, so send it again.
+                GoalWaitResult::MustResend if self.env.now() < deadline => self.env.sleep(CLUSTER_POLL_INTERVAL).await,
+                GoalWaitResult::MustResend => return report_error("not done: the shard keeps changing"),
             }
         }
     }
@@ -179,7 +177,7 @@ impl AdminClient<'_> {
         let began = self.env.now();
         match self.poll_goal(&goal, began, began + self.timeout, CommandDelivery::Accepted).await {
             GoalWaitResult::Finished(exit_status) => exit_status,
-            GoalWaitResult::ShardChanged => unreachable!("only a goal with a Prophet operator can be superseded"),
+            GoalWaitResult::MustResend => unreachable!("only a goal with a Prophet operator can be superseded"),
         }
     }
 
@@ -295,7 +293,7 @@ impl AdminClient<'_> {
                         // already, because its knowledge of the shard lags by a heartbeat, or a new Prophet leader has
                         // lost the operator.
                         OperatorLookupResult::Absent if self.env.now().since(began) > OPERATOR_START_TIMEOUT => {
-                            return GoalWaitResult::ShardChanged;
+                            return GoalWaitResult::MustResend;
                         }
                         // A command on a whole store, such as a drain, creates no operator, so after a lost response
                         // nothing shows whether Prophet accepted it. Report an unknown outcome instead of resending the
@@ -314,7 +312,7 @@ impl AdminClient<'_> {
                                 print_line!("done; Prophet has changed the shard again since: {pending_reason}");
                                 return GoalWaitResult::Finished(CommandStatus::Done);
                             }
-                            OperatorOutcome::Overtaken => return GoalWaitResult::ShardChanged,
+                            OperatorOutcome::Overtaken => return GoalWaitResult::MustResend,
                             _ => {
                                 return GoalWaitResult::Finished(report_error(&format!(
                                     "{pending_reason}: {description}"

@@ -64,7 +64,7 @@ pub fn print_bytes(bytes: &[u8]) {
     try_print_bytes(bytes).unwrap_or_else(|error| exit(&error));
 }
 
-/// Prints raw bytes like [`bytes`], but returns errors, so that the caller can clean up before it calls [`exit`].
+/// Prints raw bytes like [`print_bytes`], but returns errors, so that the caller can clean up before it calls [`exit`].
 pub fn try_print_bytes(bytes: &[u8]) -> io::Result<()> {
     stdout().write_all(bytes).and_then(|()| stdout().flush())
 }

@@ -49,10 +49,10 @@ pub(super) fn catch_signals() -> impl Stream<Item = Signal> + Unpin {
 
 impl ProcessTree {
     pub fn start(command: &[OsString], variables: [(&str, &str); 2]) -> io::Result<ProcessTree> {
-        let preexisting = descendants(&BTreeSet::new()).into_iter().map(Pid::as_raw_pid).collect();
+        let preexisting_descendant_pids = descendants(&BTreeSet::new()).into_iter().map(Pid::as_raw_pid).collect();
         let mut root = Command::new(&command[0]);
         tie_child_to_parent(root.args(&command[1..]).envs(variables))?;
-        Ok(ProcessTree { root: Pid::from_child(&root.spawn()?), preexisting_descendant_pids: preexisting })
+        Ok(ProcessTree { root: Pid::from_child(&root.spawn()?), preexisting_descendant_pids })
     }
 
     /// Forwards a signal to the command. Must not be called after [`Self::exit_code`] has returned.
@@ -106,12 +106,12 @@ fn stat_field(pid: Pid, index: usize) -> Option<i32> {
     String::from_utf8_lossy(&stat).rsplit_once(')')?.1.split_whitespace().nth(index)?.parse().ok()
 }
 
-/// Returns the descendants of this process, excluding the processes in `others` and their descendants. Parents come
+/// Returns the descendants of this process, excluding the processes in `excluded` and their descendants. Parents come
 /// first, so that a shell is signalled before it can start its next command.
-fn descendants(others: &BTreeSet<i32>) -> Vec<Pid> {
+fn descendants(excluded: &BTreeSet<i32>) -> Vec<Pid> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
-    let pids = pids.filter(|pid| !others.contains(&pid.as_raw_pid()));
+    let pids = pids.filter(|pid| !excluded.contains(&pid.as_raw_pid()));
     let parents: Vec<_> = pids.filter_map(|pid| Some((pid, stat_field(pid, STAT_PARENT_PID_INDEX)?))).collect();
     let mut found = Vec::new();
     let mut open = vec![getpid()];

@@ -7,16 +7,16 @@ pub(super) fn progress_callback(bar: &indicatif::ProgressBar) -> impl Fn() + Clo
 }
 
 /// Creates a progress bar, which is only drawn on a terminal.
-pub(super) fn new_progress_bar(length: usize, what: &'static str) -> indicatif::ProgressBar {
+pub(super) fn new_progress_bar(length: usize, label: &'static str) -> indicatif::ProgressBar {
     let style = indicatif::ProgressStyle::with_template("{msg} {wide_bar} {pos}/{len} ({per_sec}, {eta} left)");
     let bar = indicatif::ProgressBar::new(length as u64).with_style(style.expect("the progress bar template is valid"));
-    bar.set_message(what);
+    bar.set_message(label);
     bar
 }
 
 /// Creates a spinner for work of unknown length, which is only drawn on a terminal.
-pub(super) fn spinner(what: &'static str) -> indicatif::ProgressBar {
-    indicatif::ProgressBar::new_spinner().with_message(what)
+pub(super) fn spinner(label: &'static str) -> indicatif::ProgressBar {
+    indicatif::ProgressBar::new_spinner().with_message(label)
 }
 
 /// Prints why the command failed. The message is escaped, since it may contain a directory name that was read from a

@@ -13,10 +13,10 @@ use super::{
 use crate::out::{self, print_line};
 
 /// The maximum number of keys that are counted before a range is deleted. Counting also stops after
-/// [`KEY_COUNT_SCAN_BYTES_MAX`]. Counting costs time per key, whereas the deletion does not.
+/// [`COUNTED_BYTES_MAX`]. Counting costs time per key, whereas the deletion does not.
 const COUNTED_KEYS_MAX: u64 = PAGE_ROWS_MAX;
-/// Before a range is deleted, its keys are counted. Counting stops after this many bytes.
-const KEY_COUNT_SCAN_BYTES_MAX: usize = 16 << 20;
+/// The maximum number of bytes that are scanned to count the keys of a range before it is deleted.
+const COUNTED_BYTES_MAX: usize = 16 << 20;
 
 /// The keys to delete.
 pub(super) enum KeysToDelete {
@@ -94,13 +94,13 @@ pub(super) async fn delete(client: &Client<Platform>, range: KeysToDelete) -> Co
 
 /// Counts the keys in a range with a bounded scan. The deletion returns no count, but an administrator should notice
 /// when a prefix matched nothing.
-async fn count_keys(client: &Client<Platform>, mut pages: ScanPager) -> Result<KeyCount, CommandStatus> {
+async fn count_keys(client: &Client<Platform>, mut pager: ScanPager) -> Result<KeyCount, CommandStatus> {
     let mut keys = 0;
     let mut bytes = 0;
-    while !pages.is_done() && keys < COUNTED_KEYS_MAX && bytes < KEY_COUNT_SCAN_BYTES_MAX {
-        let (page, body) = pages.read(client, COUNTED_KEYS_MAX - keys).await?;
+    while !pager.is_done() && keys < COUNTED_KEYS_MAX && bytes < COUNTED_BYTES_MAX {
+        let (page, body) = pager.read(client, COUNTED_KEYS_MAX - keys).await?;
         keys += page.rows.len() as u64;
         bytes += body.len();
     }
-    Ok(KeyCount { keys, is_complete: pages.is_done() })
+    Ok(KeyCount { keys, is_complete: pager.is_done() })
 }

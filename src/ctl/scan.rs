@@ -88,9 +88,9 @@ pub(super) struct ScanPager {
 }
 
 impl ScanPager {
-    fn new(next: Option<Bytes>, end: Bytes) -> ScanPager {
+    fn new(next_page_key: Option<Bytes>, end: Bytes) -> ScanPager {
         ScanPager {
-            next_page_key: next,
+            next_page_key,
             end,
             reverse_scan_lower_bound: None,
             wants_consistent_scan: Some(false),
@@ -167,7 +167,7 @@ impl ScanPager {
     pub async fn read(&mut self, client: &Client<Platform>, limit: u64) -> Result<(Page, Bytes), CommandStatus> {
         let keys_only = if self.is_keys_only { "&keys-only=true" } else { "" };
         let body = self.request_page(client, &format!("limit={limit}{keys_only}")).await?;
-        let page = parse_page_or_report_error(&body)?;
+        let page = parse_page_or_report(&body)?;
         self.next_page_key.clone_from(&page.next);
         Ok((page, body))
     }
@@ -220,7 +220,7 @@ impl ScanPager {
             let body = self.request_page(client, "count-only=true").await?;
             let counted = decode::<Scanned>(&body).map_err(|error| report_error(&error))?.count;
             keys += counted.ok_or_else(|| report_error("the response has no count"))?;
-            self.next_page_key = parse_page_or_report_error(&body)?.next;
+            self.next_page_key = parse_page_or_report(&body)?.next;
         }
         Ok(keys)
     }
@@ -241,26 +241,26 @@ fn bound_parameter(name: &str, key: &[u8]) -> String {
     }
 }
 
-fn parse_page_or_report_error(body: &[u8]) -> Result<Page, CommandStatus> {
+fn parse_page_or_report(body: &[u8]) -> Result<Page, CommandStatus> {
     parse_page(body).ok_or_else(|| report_error("the response is not a valid scan page"))
 }
 
 pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandStatus {
     let ScanArgs { start, end, prefix, limit, all, reverse, consistent, keys_only, count_only } = scan;
-    let mut pages = match prefix {
+    let mut pager = match prefix {
         Some(None) if start.is_empty() => return usage_error("--prefix needs a value"),
         Some(prefix) => ScanPager::for_prefix(prefix.as_ref().unwrap_or(&start), &start),
         None => ScanPager::for_key_range(&start, &end),
     };
     if reverse {
-        pages.reverse();
+        pager.reverse();
     }
-    pages.wants_consistent_scan = if count_only { consistent.or(Some(false)) } else { consistent };
-    pages.is_keys_only = keys_only;
-    pages.wants_ttls = !out::is_json();
+    pager.wants_consistent_scan = if count_only { consistent.or(Some(false)) } else { consistent };
+    pager.is_keys_only = keys_only;
+    pager.wants_ttls = !out::is_json();
     if count_only {
-        let counted = pages.count(client).await;
-        pages.release(client).await;
+        let counted = pager.count(client).await;
+        pager.release(client).await;
         match counted {
             Ok(count) if out::is_json() => out::print(serde_json::json!({ "count": count, "error": "" })),
             Ok(count) => out::print_line!("{count}"),
@@ -275,16 +275,16 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
     // With JSON output, print only one page unless all rows were requested. The program that reads the output expects a
     // single JSON object, which tells it where the next page starts.
     let is_one_page = out::is_json() && !all;
-    while rows_left > 0 && !pages.is_done() {
+    while rows_left > 0 && !pager.is_done() {
         let read = if is_one_page {
-            pages.read(client, rows_left).await
+            pager.read(client, rows_left).await
         } else {
-            pages.read_next_output_page(client, rows_left).await
+            pager.read_next_output_page(client, rows_left).await
         };
         let (page, body) = match read {
             Ok(read) => read,
             Err(exit_status) => {
-                pages.release(client).await;
+                pager.release(client).await;
                 return exit_status;
             }
         };
@@ -297,10 +297,10 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
                 out::try_print_bytes(rows_text(&page.rows, &ttls).as_bytes())
             }
         };
-        if let Err(error) = pages.print(client, print).await {
+        if let Err(error) = pager.print(client, print).await {
             // Release the snapshot before exiting. A store keeps only a few, so repeated runs of `ctl scan | head`
             // would make further scans fail.
-            pages.release(client).await;
+            pager.release(client).await;
             out::exit(&error);
         }
         if is_one_page {
@@ -308,10 +308,10 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
         }
     }
     // Keep the snapshot of an unfinished JSON scan, since the caller may use its ID to read more pages.
-    if pages.is_done() || !out::is_json() {
-        pages.release(client).await;
+    if pager.is_done() || !out::is_json() {
+        pager.release(client).await;
     }
-    if let Some(next) = pages.next_page_key {
+    if let Some(next) = pager.next_page_key {
         let next = String::from_utf8_lossy(&next);
         let position = if reverse { format!("before {next:?}") } else { format!("from {next:?} on") };
         eprintln!("matrixkv: there may be more, {position}; --all prints all");

@@ -28,7 +28,6 @@ use super::{
 };
 use crate::out;
 
-/// The interval at which the cluster's state is polled.
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Two disks count as equal if their capacities differ by at most the capacity divided by this value.
 const CAPACITY_TOLERANCE_DIVISOR: u64 = 50;
@@ -60,7 +59,7 @@ struct ClusterSample {
 }
 
 /// The start of the current period in which no replica has moved, with the operator and shard counts at that time.
-struct PeriodWithoutReplicaMoves {
+struct QuietPeriod {
     since: Instant,
     operators_started: u64,
     shard_count: usize,
@@ -69,7 +68,7 @@ struct PeriodWithoutReplicaMoves {
 pub(super) async fn wait_until_settled(
     env: &Platform,
     nodes: &[String],
-    options: SettledClusterCriteria,
+    criteria: SettledClusterCriteria,
 ) -> CommandStatus {
     let began = env.now();
     let mut progress = ProgressReporter::new(began);
@@ -77,13 +76,13 @@ pub(super) async fn wait_until_settled(
     let mut denials = AuthFailureTracker::default();
     loop {
         let now = env.now();
-        let sampled = sample_cluster(env, nodes, options).await;
+        let sampled = sample_cluster(env, nodes, criteria).await;
         let is_final = denials.is_permanent(env, nodes, sampled.as_ref().is_err_and(|error| error.is_denied)).await;
         let problem = match sampled {
             Err(FetchError { message, .. }) if is_final => return report_error(&message),
             Ok(ClusterSample { unmet_condition: Some(message), .. }) | Err(FetchError { message, .. }) => Some(message),
             Ok(sample) => {
-                let quiet = quiet.get_or_insert(PeriodWithoutReplicaMoves {
+                let quiet = quiet.get_or_insert(QuietPeriod {
                     since: now,
                     operators_started: sample.operators_started,
                     shard_count: sample.shard_count,
@@ -91,19 +90,19 @@ pub(super) async fn wait_until_settled(
                 // Merges do not run as operators, so detect them by a drop in the shard count.
                 if sample.operators_started != quiet.operators_started || sample.shard_count < quiet.shard_count {
                     Some("something moved".into())
-                } else if now.since(quiet.since) >= options.quiet_period {
+                } else if now.since(quiet.since) >= criteria.quiet_period {
                     print_settled_summary(&sample, quiet.since.since(began), now.since(quiet.since));
                     return CommandStatus::Done;
                 } else {
-                    progress.report(now, &format!("all is well, and nothing may move for {:?}", options.quiet_period));
+                    progress.report(now, &format!("all is well, and nothing may move for {:?}", criteria.quiet_period));
                     None
                 }
             }
         };
         if let Some(reason) = problem {
             quiet = None;
-            if now.since(began) > options.timeout {
-                return report_error(&format!("not settled after {:?}: {reason}", options.timeout));
+            if now.since(began) > criteria.timeout {
+                return report_error(&format!("not settled after {:?}: {reason}", criteria.timeout));
             }
             progress.report(now, &reason);
         }
@@ -133,7 +132,7 @@ fn print_settled_summary(
 async fn sample_cluster(
     env: &Platform,
     nodes: &[String],
-    options: SettledClusterCriteria,
+    criteria: SettledClusterCriteria,
 ) -> Result<ClusterSample, FetchError> {
     let shards: Shards = get(env, nodes, "/shards").await?;
     let stores: Stores = get(env, nodes, "/stores").await?;
@@ -142,17 +141,17 @@ async fn sample_cluster(
     let up: BTreeSet<u64> =
         stores.stores.iter().filter(|store| store.state == StoreState::Up).map(|store| store.store_id).collect();
     let health: Status = get(env, nodes, "/status").await?;
-    let replicas = options.replicas_per_shard.unwrap_or_else(|| attainable_replicas(health.replicas, up.len()));
+    let replicas = criteria.replicas_per_shard.unwrap_or_else(|| attainable_replicas(health.replicas, up.len()));
     let replicated = why_shards_unsettled(&shards, &up, replicas);
     let running = operators.running.len();
     let busy = (running > 0).then(|| format!("{running} operators are under way"));
-    let wrong_store_count = options.required_up_stores.filter(|wanted| *wanted != up.len() as u64);
+    let wrong_store_count = criteria.required_up_stores.filter(|wanted| *wanted != up.len() as u64);
     let wrong_store_count = wrong_store_count.map(|wanted| format!("{} stores are in use, not {wanted}", up.len()));
     // Report health problems first, since they explain most of the other unmet conditions.
     let problem = wrong_store_count.or_else(|| why_unhealthy(health, replicas)).or(replicated).or(busy);
     let placement = PlacementSettings::from_settings(&get(env, nodes, "/config").await?);
     let in_use: Vec<&Store> = stores.stores.iter().filter(|store| up.contains(&store.store_id)).collect();
-    let unmet_condition = problem.or_else(|| why_unbalanced(&shards, &in_use, &placement, options.tolerance_percent));
+    let unmet_condition = problem.or_else(|| why_unbalanced(&shards, &in_use, &placement, criteria.tolerance_percent));
     Ok(ClusterSample {
         shard_count: shards.len(),
         up_store_count: up.len(),
@@ -200,8 +199,7 @@ struct PlacementSettings {
     location_labels: Vec<String>,
     avoid_leaders: Vec<String>,
     prefer_leaders: Vec<(String, String)>,
-    /// The values of the settings `high-space-ratio` and `low-space-ratio`, which are the thresholds of disk usage that
-    /// affect where replicas are placed.
+    /// The settings `high-space-ratio` and `low-space-ratio`, which affect where replicas are placed.
     disk_usage_thresholds: Vec<f64>,
 }
 

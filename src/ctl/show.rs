@@ -74,7 +74,7 @@ impl NodeNames {
 }
 
 /// Renders `/status`: a summary, and a paragraph for each problem.
-pub(super) fn render_status(status: Status, now: Duration) -> RenderedOutput {
+pub(super) fn render_status(status: Status, unix_time: Duration) -> RenderedOutput {
     let Status { healthy, stores, shards, replicas, problems, last_backup, last_point, .. } = status;
     let state = if healthy { "healthy" } else { "NOT healthy" };
     let replicas = if replicas == 0 { "unknown".into() } else { replicas.to_string() };
@@ -83,7 +83,7 @@ pub(super) fn render_status(status: Status, now: Duration) -> RenderedOutput {
     )];
     lines.extend(last_backup.map(|time| format!("The last backup was completed at {}", format_utc_timestamp(time))));
     if let Some(time) = last_point {
-        let age = humantime::format_duration(Duration::from_secs(now.as_secs().saturating_sub(time)));
+        let age = humantime::format_duration(Duration::from_secs(unix_time.as_secs().saturating_sub(time)));
         lines
             .push(format!("The newest point of the continuous backup is of {}, {age} ago", format_utc_timestamp(time)));
     }

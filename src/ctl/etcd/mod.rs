@@ -131,8 +131,7 @@ const STATS_COLUMNS: [&str; 6] = ["key-bytes", "history-bytes", "leases", "watch
 async fn list(tool: &ToolClient, keyspaces: &Keyspaces<'_>) -> Result<CommandStatus, Failure> {
     let all = keyspaces.list().await?;
     let default_owner = keyspaces.default_owner().await?;
-    // If fetching the keyspaces' statistics fails, ignore the error, since the list of keyspaces is useful without
-    // them.
+    // Ignore an error, since the list of keyspaces is useful without their statistics.
     let measured = tool.get::<api::keyspaces::Keyspaces>("/keyspaces").await.unwrap_or_default().keyspaces;
     let columns = [&["keyspace", "user", "revision", "compacted", "state"][..], &STATS_COLUMNS].concat();
     let mut table = show::table_with_header(&columns);

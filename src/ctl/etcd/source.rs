@@ -25,7 +25,7 @@ use crate::values;
 
 /// etcd's default client port.
 const PORT: u16 = 2379;
-/// The timeout of one call to the source.
+/// The timeout of one call to the source etcd cluster.
 const SOURCE_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// etcd's marker for an unbounded range. As `key` it selects from the first key, and as `range_end` up to the last.
 pub(super) const UNBOUNDED_RANGE_KEY: Bytes = Bytes::from_static(b"\0");

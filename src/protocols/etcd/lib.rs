@@ -10,11 +10,12 @@
 //! 1. **Accept.** [`Connection::respond`] looks up the gRPC method. The [`EtcdLayer`] opens a `Session` in the keyspace
 //!    of the [`Caller`]. `Session::handle_unary_call` decodes the put into a transaction with one operation, which
 //!    `Session::transact` validates and wraps in a `Command::Put`.
-//! 2. **Route.** One node runs the keyspace's *sequencer*, which orders all its writes. `routing::send` queues the
-//!    command there as a `Job`. If that is another node, the command travels through [`Host::call`] to
-//!    [`EtcdLayer::handle_call`].
-//! 3. **Evaluate.** `Sequencer::commit_job_batch` runs a batch of jobs against a `Draft`, which holds uncommitted
-//!    changes on top of revision 7. `Draft::put` records an event with revision 8 and the previous value of `k`.
+//! 2. **Route.** One node runs the keyspace's *sequencer*, which orders all its writes. `routing::send_to_sequencer`
+//!    queues the command there as a `SequencerJob`. If that is another node, the command travels through [`Host::call`]
+//!    to [`EtcdLayer::handle_call`].
+//! 3. **Evaluate.** `Sequencer::commit_job_batch` runs a batch of jobs against an `UncommittedKeyspace`, which holds
+//!    uncommitted changes on top of revision 7. Its method `put` records an event with revision 8 and the previous
+//!    value of `k`.
 //! 4. **Commit.** `Committer::commit` writes the log row and the new head in one [`Storage::transact`], on the
 //!    condition that the head is unchanged. A sequencer that has been replaced fails this condition, so no revision is
 //!    assigned twice.

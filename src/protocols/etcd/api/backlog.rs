@@ -39,8 +39,7 @@ pub(crate) struct ResponseBacklog {
     response_memory_bytes_max: u32,
 }
 
-/// A guard that keeps a response on its connection's list of responses that the client has not read yet. Dropping the
-/// guard removes the response from that list.
+/// Keeps a response on its connection's list of unread responses until the guard is dropped.
 struct UnreadResponseGuard(Arc<ResponseBacklog>, u64);
 
 impl Drop for UnreadResponseGuard {
@@ -53,11 +52,11 @@ impl ResponseBacklog {
     pub fn new(limits: &Limits) -> ResponseBacklog {
         let share_bytes =
             u32::try_from(limits.read_response_bytes_max / CONNECTION_MEMORY_SHARE_DIVISOR).unwrap_or(u32::MAX);
-        let share = Arc::new(Semaphore::new(share_bytes as usize));
+        let response_memory_permits = Arc::new(Semaphore::new(share_bytes as usize));
         ResponseBacklog {
             unread_response_times: Mutex::default(),
             unread_response_notifier: Notify::new(),
-            response_memory_permits: share,
+            response_memory_permits,
             response_memory_bytes_max: share_bytes,
         }
     }
@@ -89,10 +88,10 @@ impl ResponseBacklog {
     /// Wraps `response` so that it counts as unread until it has been written to the connection.
     pub fn track_until_written(self: &Arc<Self>, response: Bytes, now: Instant) -> Bytes {
         let mut unread = self.lock();
-        let number = unread.last_key_value().map_or(0, |(last, _)| last + 1);
-        unread.insert(number, now);
+        let sequence_number = unread.last_key_value().map_or(0, |(last, _)| last + 1);
+        unread.insert(sequence_number, now);
         self.unread_response_notifier.notify_one();
-        attach_permit(response, Box::new(UnreadResponseGuard(self.clone(), number)))
+        attach_permit(response, Box::new(UnreadResponseGuard(self.clone(), sequence_number)))
     }
 
     /// Resolves when a response has been unread for too long, so that the connection must be closed.

@@ -320,12 +320,9 @@ impl Session {
 
     /// Deletes the candidate key of a `Lock` or `Campaign` call that has given up, unless a later call with the same
     /// lease has rewritten the key. Retries for as long as the cluster is unavailable.
-    async fn withdraw(
-        &self,
-        Candidate { leader_key, written_revision, is_first_election_win: is_first_to_lead }: &Candidate,
-    ) {
+    async fn withdraw(&self, Candidate { leader_key, written_revision, is_first_election_win }: &Candidate) {
         let mut remove = delete_op(&leader_key.key);
-        if !is_first_to_lead {
+        if !is_first_election_win {
             // Delete the candidate's key only if an older candidate exists. Otherwise the key holds the lock: its
             // holder may have repeated the call, and abandoning that second call must not release the lock.
             let KeyRange { start, end } = candidates_range(&leader_key.name);

@@ -67,9 +67,9 @@ pub(crate) fn require_leader(cache: &KeyspaceCache) -> Result<(), Status> {
         return Ok(());
     }
     let timeout = host.scale_timeout(REQUIRE_LEADER_TIMEOUT);
-    // Do not tell the client to try another node if the keyspace's head (metadata) row is unreadable because a quorum's
-    // disks are stalled: no other node could read it either. Detecting a stall takes time, so start asking about one
-    // before the timeout has expired.
+    // Do not tell the client to try another node if the keyspace's head row is unreadable because a quorum's disks are
+    // stalled: no other node could read it either. Detecting a stall takes time, so start asking about one before the
+    // timeout has expired.
     let is_stall = host.is_quorum_stalled(&cache.row_keys.head_row_key(), timeout);
     if (is_isolated || unreachable_for >= timeout) && !is_stall { Err(Status::NO_LEADER) } else { Ok(()) }
 }

@@ -46,11 +46,11 @@ pub(crate) struct RequestReader {
 }
 
 impl RequestReader {
-    pub fn new(shared: Arc<SharedResources>, body: Body, json: Option<&'static [Field]>) -> RequestReader {
+    pub fn new(shared: Arc<SharedResources>, body: Body, json_schema: Option<&'static [Field]>) -> RequestReader {
         RequestReader {
             shared,
             body,
-            json_schema: json,
+            json_schema,
             buffer: BytesMut::new(),
             buffer_memory_permits: Vec::new(),
             has_single_request: false,

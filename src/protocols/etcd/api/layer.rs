@@ -42,14 +42,19 @@ pub struct EtcdLayer {
 }
 
 impl EtcdLayer {
-    /// Creates the layer. `url` is the URL of this node's etcd port, if it has one.
-    pub fn new(host: Box<dyn Host>, storage: Box<dyn Storage>, config: &Config, url: Option<String>) -> EtcdLayer {
+    /// Creates the layer. `client_url` is the URL of this node's etcd port, if it has one.
+    pub fn new(
+        host: Box<dyn Host>,
+        storage: Box<dyn Storage>,
+        config: &Config,
+        client_url: Option<String>,
+    ) -> EtcdLayer {
         let shared = Arc::new(SharedResources::new(host, storage, Limits::new(config)));
         EtcdLayer {
             shared_resources: shared,
             keyspaces: Mutex::default(),
             size_meters: Mutex::default(),
-            members: Members::new(url),
+            members: Members::new(client_url),
         }
     }
 

@@ -59,26 +59,26 @@ pub(crate) async fn evaluate_range_request(
         MemoryPoolKind::RangeReads,
         BUFFERED_PAGES_MAX * cache.limits().row_and_page_bytes_max,
     ));
-    let mut keys = 0;
-    let mut bytes = 0;
+    let mut key_count = 0;
+    let mut encoded_bytes = 0;
     loop {
         // On a memory shortage, drop the buffered pages and switch to streaming. Range reads that kept their pages
         // while waiting for more memory could deadlock each other.
         let switch_to_streaming = || (budget, response.kvs) = (None, Vec::new());
         let Some(page) = next_page(cache, &mut cursor, switch_to_streaming).await? else { break };
         for kv in page {
-            response.more = keys == request.keys_max();
+            response.more = key_count == request.keys_max();
             if response.more {
                 break;
             }
-            (keys, bytes) = (keys + 1, bytes + message::encoded_len(KVS_FIELD, &kv));
+            (key_count, encoded_bytes) = (key_count + 1, encoded_bytes + message::encoded_len(KVS_FIELD, &kv));
             if budget.as_mut().is_some_and(|budget| budget.charge(bytes_of(&kv)).is_ok()) {
                 response.kvs.push(kv);
             } else {
                 (budget, response.kvs) = (None, Vec::new());
             }
         }
-        if bytes > RESPONSE_BYTES_MAX {
+        if encoded_bytes > RESPONSE_BYTES_MAX {
             return Err(Error::exhausted("the response exceeds gRPC's limit of 2 GB; request fewer keys"));
         }
     }
@@ -89,8 +89,8 @@ pub(crate) async fn evaluate_range_request(
         StreamedRangeResponse {
             request: RangeRequest { revision, ..request.clone() },
             keyspace_generation: head.generation,
-            key_count: keys,
-            encoded_bytes: bytes,
+            key_count,
+            encoded_bytes,
         }
     });
     Ok((response, streamed))

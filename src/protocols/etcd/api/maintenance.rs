@@ -149,7 +149,7 @@ async fn read_linearizable_status(
     }
     let session = layer.session(caller).await?;
     let _in_flight = session.caller.admit(route.metric_label)?;
-    let head = session.refresh_revision_and_record_latency(route.metric_label, &Bytes::new()).await?;
+    let head = session.read_head_with_metrics(route.metric_label, &Bytes::new()).await?;
     let status = StatusResponse {
         leader: if head.node != 0 { head.node } else { leader() },
         raft_index: head.commits,

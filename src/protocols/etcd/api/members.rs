@@ -15,7 +15,6 @@ use crate::{
     host::{Host, Node},
 };
 
-/// The timeout for requesting another node's client URL.
 const CLIENT_URL_FETCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Members {
@@ -26,8 +25,8 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    pub fn new(url: Option<String>) -> Members {
-        Members { own_client_url: url.unwrap_or_default(), client_urls_by_node: Mutex::default() }
+    pub fn new(client_url: Option<String>) -> Members {
+        Members { own_client_url: client_url.unwrap_or_default(), client_urls_by_node: Mutex::default() }
     }
 
     /// Returns the nodes that serve etcd clients. As in etcd, an unresponsive node stays in the list. Clients replace

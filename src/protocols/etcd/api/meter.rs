@@ -47,9 +47,9 @@ pub(crate) struct KeyspaceSizeMeter {
 }
 
 impl KeyspaceSizeMeter {
-    pub fn new(shared: Arc<SharedResources>, name: &str) -> KeyspaceSizeMeter {
+    pub fn new(shared_resources: Arc<SharedResources>, name: &str) -> KeyspaceSizeMeter {
         KeyspaceSizeMeter {
-            shared_resources: shared,
+            shared_resources,
             row_keys: RowKeyBuilder::for_keyspace(name),
             state: Mutex::default(),
             measurement_finished: Notify::new(),

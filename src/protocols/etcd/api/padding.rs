@@ -21,7 +21,7 @@ type ResponseStreamItem = Option<Result<Bytes, Status>>;
 /// Counts the bytes sent of one message, and pads it to its announced length if the stream fails. Each chunk must end
 /// at a field boundary.
 pub(super) struct MessagePadder {
-    sent_bytes: usize,
+    total_bytes: usize,
     unsent_bytes: usize,
     failure: Option<Status>,
 }
@@ -29,17 +29,17 @@ pub(super) struct MessagePadder {
 impl MessagePadder {
     /// Creates a padder for a gRPC message whose announced length, including its frame, is `bytes`.
     pub fn new(bytes: usize) -> MessagePadder {
-        MessagePadder { sent_bytes: bytes, unsent_bytes: bytes, failure: None }
+        MessagePadder { total_bytes: bytes, unsent_bytes: bytes, failure: None }
     }
 
     /// Polls for the next chunk of the response. If the stream fails in the middle of a message, first yields padding
     /// up to the message's announced length, and only then returns the error.
     pub fn poll_padded_chunk(
         &mut self,
-        poll_list: impl FnOnce() -> Poll<ResponseStreamItem>,
+        poll_chunk: impl FnOnce() -> Poll<ResponseStreamItem>,
     ) -> Poll<ResponseStreamItem> {
         if self.failure.is_none() {
-            self.failure = match ready!(poll_list()) {
+            self.failure = match ready!(poll_chunk()) {
                 Some(Ok(chunk)) => return Poll::Ready(self.emit_chunk(chunk)),
                 Some(Err(status)) => Some(status),
                 None if self.unsent_bytes == 0 => return Poll::Ready(None),
@@ -48,7 +48,7 @@ impl MessagePadder {
                 None => Some(Status::STOPPED),
             };
         }
-        if self.unsent_bytes == 0 || self.unsent_bytes == self.sent_bytes {
+        if self.unsent_bytes == 0 || self.unsent_bytes == self.total_bytes {
             return Poll::Ready(self.failure.clone().map(Err));
         }
         let fields = if self.unsent_bytes.is_multiple_of(2) {

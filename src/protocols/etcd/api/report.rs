@@ -13,7 +13,6 @@ use crate::format::{
     rows::{Head, RowKeyBuilder},
 };
 
-/// The timeout for requesting another node's watcher counts.
 const WATCHER_COUNT_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The state and statistics of a keyspace at one point in time.
@@ -43,14 +42,14 @@ impl EtcdLayer {
         let (sizes, watchers) =
             join(join_all(meters.iter().map(|meter| meter.wait_for_latest())), self.cluster_watcher_counts()).await;
         for (name, sizes) in names.into_iter().zip(sizes) {
-            let Ok(head) = Head::decode_row(
+            let Ok(head_row) = Head::decode_row(
                 self.shared_resources.storage.get(RowKeyBuilder::for_keyspace(&name).head_row_key()).await?.as_ref(),
             ) else {
                 continue;
             };
             let watchers = watchers.get(&name).copied().unwrap_or(0);
-            let sequencer = self.node_name(head.node);
-            reports.push(KeyspaceReport { name, head_row: head, sizes, watchers, sequencer });
+            let sequencer = self.node_name(head_row.node);
+            reports.push(KeyspaceReport { name, head_row, sizes, watchers, sequencer });
         }
         Ok(reports)
     }
@@ -60,20 +59,20 @@ impl EtcdLayer {
     pub fn local_report(&self) -> Vec<KeyspaceReport> {
         let mut reports = Vec::new();
         for keyspace in self.all_keyspaces() {
-            let Some(head) = keyspace.cache().cached_head().filter(|_| !keyspace.cache().is_replaced_by_default())
+            let Some(head_row) = keyspace.cache().cached_head().filter(|_| !keyspace.cache().is_replaced_by_default())
             else {
                 continue;
             };
             let name = keyspace.cache().keyspace_name.clone();
             let watchers = keyspace.cache().subscriptions().subscription_count() as u64;
-            let is_here =
-                keyspace.writer().has_sequencer() && head.node == self.shared_resources.host.cluster_and_node_id().1;
+            let is_here = keyspace.writer().has_sequencer()
+                && head_row.node == self.shared_resources.host.cluster_and_node_id().1;
             let (sizes, sequencer) = if is_here {
-                (self.keyspace_size_meter(&name).last_measured_sizes(), self.node_name(head.node))
+                (self.keyspace_size_meter(&name).last_measured_sizes(), self.node_name(head_row.node))
             } else {
                 (None, None)
             };
-            reports.push(KeyspaceReport { name, head_row: head, sizes, watchers, sequencer });
+            reports.push(KeyspaceReport { name, head_row, sizes, watchers, sequencer });
         }
         reports
     }

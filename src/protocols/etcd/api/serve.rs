@@ -55,9 +55,9 @@ enum UnaryResponse {
 
 impl Connection {
     /// Creates the state for a new connection from `peer`.
-    pub fn new(layer: Arc<EtcdLayer>, peer: Box<dyn ConnectedClient>) -> Connection {
-        let backlog = Arc::new(ResponseBacklog::new(&layer.shared_resources.limits));
-        Connection { etcd_layer: layer, peer, backlog }
+    pub fn new(etcd_layer: Arc<EtcdLayer>, peer: Box<dyn ConnectedClient>) -> Connection {
+        let backlog = Arc::new(ResponseBacklog::new(&etcd_layer.shared_resources.limits));
+        Connection { etcd_layer, peer, backlog }
     }
 
     /// Resolves when the connection must be closed, because the client is not reading its responses.
@@ -154,14 +154,14 @@ impl Connection {
             if headers.contains_key(header::EXPECT) {
                 requests.fill_buffer().await?;
             }
-            let work = if route.method == Method::Watch {
+            let stream_kind = if route.method == Method::Watch {
                 StreamKind::Watch(requests)
             } else {
                 StreamKind::KeepAlive(requests)
             };
             return Ok(response_with_content_type(
                 content_type,
-                streams::spawn_stream(session, work, options, self.backlog.clone())?,
+                streams::spawn_stream(session, stream_kind, options, self.backlog.clone())?,
             ));
         }
         let response = match self.handle_unary(headers, route, requests, options).await? {
@@ -171,10 +171,10 @@ impl Connection {
                 .reserve_response_memory(to_client_format(response, options), MemoryPoolKind::Responses)
                 .ok_or(Status::TIMED_OUT)?,
             UnaryResponse::Ready(response) => response,
-            UnaryResponse::Streamed(session, work) => {
+            UnaryResponse::Streamed(session, stream_kind) => {
                 return Ok(response_with_content_type(
                     content_type,
-                    streams::spawn_stream(session, *work, options, self.backlog.clone())?,
+                    streams::spawn_stream(session, *stream_kind, options, self.backlog.clone())?,
                 ));
             }
         };
@@ -264,12 +264,12 @@ impl Connection {
         let mut deadline = None;
         let mut share_permit = None;
         loop {
-            let RangeResult { response, memory_pool: pool, streamed } = session.range(route, request.clone()).await?;
-            if let Some(list) = streamed {
+            let RangeResult { response, memory_pool, streamed } = session.range(route, request.clone()).await?;
+            if let Some(streamed_range) = streamed {
                 drop(in_flight);
                 return Ok(UnaryResponse::Streamed(
                     session,
-                    Box::new(StreamKind::LargeRangeRead(response, Box::new(list))),
+                    Box::new(StreamKind::LargeRangeRead(response, Box::new(streamed_range))),
                 ));
             }
             let response = to_client_format(response, options);
@@ -281,7 +281,7 @@ impl Connection {
             // response while waiting would use memory that no budget accounts for.
             match share_permit.take().or_else(|| self.backlog.try_reserve(bytes)) {
                 Some(share_permit) => {
-                    match self.reserve_response_memory(attach_permit(response, Box::new(share_permit)), pool) {
+                    match self.reserve_response_memory(attach_permit(response, Box::new(share_permit)), memory_pool) {
                         Some(response) => return Ok(UnaryResponse::Ready(response)),
                         None => host.sleep(MEMORY_RETRY_DELAY).await,
                     }

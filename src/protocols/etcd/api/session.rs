@@ -35,7 +35,7 @@ impl Session {
         if self.caller.is_still_valid() { Ok(()) } else { Err(Status::INVALID_TOKEN) }
     }
 
-    /// Counts a request of the given `kind` in the metrics like [`Self::refresh_revision_and_record_latency`], but
+    /// Counts a request of the given `kind` in the metrics like [`Self::read_head_with_metrics`], but
     /// skips the read of the keyspace's head (metadata) row. Use it when one such read has already served a batch of
     /// requests. `key` is not read: it only gives the request's key and size for statistics such as `ctl top`. Fails if
     /// the node is not serving keys, in which case the request must be rejected.
@@ -43,9 +43,9 @@ impl Session {
         self.caller.run_with_metrics(kind, key.clone(), key.len(), Box::pin(async { Ok(Bytes::new()) })).await.map(drop)
     }
 
-    /// Reads the keyspace's head (metadata) row linearizably, and records that read in the metrics as a request of the
-    /// given `kind`.
-    pub async fn refresh_revision_and_record_latency(&self, kind: &'static str, key: &Bytes) -> Result<Head, Status> {
+    /// Reads the keyspace's head row linearizably, and records that read in the metrics as a request of the given
+    /// `kind`.
+    pub async fn read_head_with_metrics(&self, kind: &'static str, key: &Bytes) -> Result<Head, Status> {
         let mut head = None;
         let sync = async {
             head = Some(self.cache().read_linearizable_head().await?);

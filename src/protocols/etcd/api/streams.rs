@@ -43,7 +43,7 @@ pub(crate) enum StreamKind {
 /// Spawns the task of a streaming call, and returns the body of its HTTP response.
 pub(crate) fn spawn_stream(
     session: Session,
-    work: StreamKind,
+    kind: StreamKind,
     options: CallOptions,
     backlog: Arc<ResponseBacklog>,
 ) -> Result<Body, Status> {
@@ -52,22 +52,24 @@ pub(crate) fn spawn_stream(
     let permit = shared.try_acquire_stream_permit()?;
     let (sender, mut receiver) = mpsc::channel(1);
     let out = ResponseSender { sender, session: session.clone(), backlog };
-    let is_one_document = options.json_response_schema.is_some() && matches!(work, StreamKind::LargeRangeRead(..));
-    let mut padder = match &work {
-        StreamKind::LargeRangeRead(response_prefix, list) if !is_one_document => {
-            Some(MessagePadder::new(response_prefix.len() + list.encoded_bytes()))
+    let is_one_document = options.json_response_schema.is_some() && matches!(kind, StreamKind::LargeRangeRead(..));
+    let mut padder = match &kind {
+        StreamKind::LargeRangeRead(response_prefix, streamed_range) if !is_one_document => {
+            Some(MessagePadder::new(response_prefix.len() + streamed_range.encoded_bytes()))
         }
         _ => None,
     };
     let run = async move {
         let _permit = permit;
         let work = async {
-            match work {
+            match kind {
                 StreamKind::Watch(requests) => watch::serve(&session, requests, &out).await,
                 StreamKind::KeepAlive(requests) => session.keep_alive(requests, &out).await,
                 StreamKind::Observe(request) => session.observe(request, &out).await,
-                StreamKind::LargeRangeRead(response_prefix, list) => {
-                    list.send(session.cache(), response_prefix, options.json_response_schema.is_some(), &out).await
+                StreamKind::LargeRangeRead(response_prefix, streamed_range) => {
+                    streamed_range
+                        .send(session.cache(), response_prefix, options.json_response_schema.is_some(), &out)
+                        .await
                 }
             }
         };

@@ -71,8 +71,8 @@ impl Session {
         Err(Error::unavailable("the revision was repeatedly compacted during this read; request fewer keys"))
     }
 
-    /// Prefetches the rows that the read-only transaction `txn` needs, and returns an [`UncommittedKeyspace`] against
-    /// which to evaluate it. That is a view of the keyspace plus uncommitted changes, of which this one has none.
+    /// Prefetches the rows that the read-only transaction `txn` needs, and returns an [`UncommittedKeyspace`] without
+    /// any changes, against which to evaluate it.
     async fn prepare_read_only_txn(&self, txn: &TxnRequest) -> Result<UncommittedKeyspace<'_>, Error> {
         let view = View::new(self.cache(), self.memory_timeout);
         prefetch(&view, txn).await?;
@@ -82,7 +82,8 @@ impl Session {
     pub async fn range(&self, route: &Route, request: Bytes) -> Result<RangeResult, Status> {
         let bytes = request.len();
         let range = decode::<RangeRequest>(request)?;
-        let pool = if range.range_end.is_empty() { MemoryPoolKind::Responses } else { MemoryPoolKind::RangeReads };
+        let memory_pool =
+            if range.range_end.is_empty() { MemoryPoolKind::Responses } else { MemoryPoolKind::RangeReads };
         let is_list = !range.range_end.is_empty() && range.is_ascending();
         let txn = TxnRequest::from_op(RequestOp { request_range: Some(range), ..RequestOp::default() });
         let key = txn.first_key();
@@ -91,7 +92,7 @@ impl Session {
             let handling = Box::pin(self.handle_kv(Method::Range, txn, bytes));
             return Ok(RangeResult {
                 response: self.caller.run_with_metrics(route.metric_label, key, bytes, handling).await?,
-                memory_pool: pool,
+                memory_pool,
                 streamed: None,
             });
         }
@@ -108,7 +109,7 @@ impl Session {
         });
         Ok(RangeResult {
             response: self.caller.run_with_metrics(route.metric_label, key, bytes, handling).await?,
-            memory_pool: pool,
+            memory_pool,
             streamed,
         })
     }

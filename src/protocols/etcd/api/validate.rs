@@ -47,9 +47,9 @@ fn count_items(mut txn: &[u8], depth: usize, items: &mut usize) -> Result<(), St
     Ok(())
 }
 
-/// Validates a decoded transaction. `key_bytes` is the maximum length of a key.
-pub(crate) fn validate_txn(txn: &TxnRequest, key_bytes: usize) -> Result<(), Status> {
-    validate_compares_and_ops(txn, TXN_OPS_MAX, key_bytes)?;
+/// Validates a decoded transaction. `key_bytes_max` is the maximum length of a key.
+pub(crate) fn validate_txn(txn: &TxnRequest, key_bytes_max: usize) -> Result<(), Status> {
+    validate_compares_and_ops(txn, TXN_OPS_MAX, key_bytes_max)?;
     collect_writes(&txn.success)?;
     collect_writes(&txn.failure).map(drop)
 }
@@ -58,15 +58,15 @@ fn is_valid_enum(names: &[&str], value: i32) -> bool {
     usize::try_from(value).is_ok_and(|value| value < names.len())
 }
 
-fn validate_compares_and_ops(txn: &TxnRequest, list_max: usize, key_bytes: usize) -> Result<(), Status> {
+fn validate_compares_and_ops(txn: &TxnRequest, list_max: usize, key_bytes_max: usize) -> Result<(), Status> {
     let longest = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     let nested_max = list_max.checked_sub(longest).ok_or(Status::TOO_MANY_OPS)?;
     // Allow the bounds of a range to be one byte longer than a key, because clients continue a paginated read at the
     // last key with a zero byte appended.
     let check_key = |key: &[u8], range_end: &[u8]| match key.len().max(range_end.len()) {
         _ if key.is_empty() => Err(Status::EMPTY_KEY),
-        bytes if bytes > key_bytes + usize::from(!range_end.is_empty()) => Err(Status::invalid(format_args!(
-            "a key of {bytes} bytes exceeds the limit of {key_bytes} (limits.key-bytes-max)"
+        bytes if bytes > key_bytes_max + usize::from(!range_end.is_empty()) => Err(Status::invalid(format_args!(
+            "a key of {bytes} bytes exceeds the limit of {key_bytes_max} (limits.key-bytes-max)"
         ))),
         _ => Ok(()),
     };
@@ -95,7 +95,7 @@ fn validate_compares_and_ops(txn: &TxnRequest, list_max: usize, key_bytes: usize
                 }
             }
             Op::Delete(delete) => check_key(&delete.key, &delete.range_end)?,
-            Op::Txn(nested) => validate_compares_and_ops(nested, nested_max, key_bytes)?,
+            Op::Txn(nested) => validate_compares_and_ops(nested, nested_max, key_bytes_max)?,
         }
     }
     Ok(())

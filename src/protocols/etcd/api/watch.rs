@@ -77,7 +77,7 @@ async fn handle_requests(
                 if is_synced {
                     session.record_request("etcd_watch", &create.key).await?;
                 } else {
-                    session.refresh_revision_and_record_latency("etcd_watch", &create.key).await?;
+                    session.read_head_with_metrics("etcd_watch", &create.key).await?;
                     is_synced = true;
                 }
                 let head = session

@@ -52,8 +52,8 @@ pub(crate) enum Command {
     /// and the key are missing, it reports the missing lease, as etcd's `Put` does.
     #[prost(message, tag = 12)]
     Put(TxnRequest),
-    /// Tells the sequencer (the task that orders a keyspace's writes) with the given id to stop and hand over its lease
-    /// timers. Sent by the node that is taking over.
+    /// Tells the sequencer with the given id to stop and hand over its lease timers. Sent by the node that is taking
+    /// over.
     #[prost(uint64, tag = 13)]
     Resign(u64),
     /// Requests a node's number of watchers per keyspace. Any node can respond.

@@ -33,9 +33,9 @@ pub enum Cause {
     NoLeader,
     /// A restore, an import or a deletion of the keyspace is in progress.
     KeyspaceClosed,
-    /// The sequencer (the task that orders a keyspace's writes) is occupied with a long-running batch of writes.
+    /// The sequencer is occupied with a long-running batch of writes.
     Busy,
-    /// Another sequencer (the task that orders a keyspace's writes) or an admin tool has taken over the keyspace.
+    /// Another sequencer or an admin tool has taken over the keyspace.
     SequencerReplaced,
     /// Any other transient failure.
     Unavailable,

@@ -83,8 +83,8 @@ pub struct Head {
     /// The revision up to which the next automatic compaction will compact.
     #[prost(int64, tag = 6)]
     pub next_compaction: i64,
-    /// How long ago `next_compaction` was the keyspace's latest revision, in milliseconds. The tasks that order the
-    /// keyspace's writes (its sequencers) measure this time.
+    /// How long ago `next_compaction` was the keyspace's latest revision, in milliseconds. The keyspace's sequencers
+    /// measure this time.
     #[prost(uint64, tag = 7)]
     pub next_compaction_age_ms: u64,
     /// Whether a restore, an import or a deletion of the keyspace is in progress. A closed keyspace serves no requests.
@@ -94,7 +94,7 @@ pub struct Head {
     /// drop their caches. After a restore from volume snapshots, the generation is the number of that restore.
     #[prost(uint64, tag = 9)]
     pub generation: u64,
-    /// The id of the node that runs the sequencer (the task that orders a keyspace's writes), or zero if there is none.
+    /// The id of the node that runs the sequencer, or zero if there is none.
     #[prost(uint64, tag = 10)]
     pub node: u64,
     /// The highest revision that the keyspace had before an admin tool last replaced its contents. Clients may have
@@ -147,9 +147,9 @@ impl Head {
         self.revision.max(self.former_revision)
     }
 
-    /// Returns the keyspace's metadata after a restore, and a log record without events that covers the skipped
-    /// revisions. The revision jumps far ahead, so that no client mistakes its cache for up to date. `replaced` is the
-    /// highest revision of the keyspace being overwritten, which may itself come from a restore of the same backup.
+    /// Returns the keyspace's metadata after a restore, and a log row without events that covers the skipped revisions.
+    /// The revision jumps far ahead, so that no client mistakes its cache for up to date. `replaced` is the highest
+    /// revision of the keyspace being overwritten, which may itself come from a restore of the same backup.
     pub fn after_restore_revision_bump(&self, replaced: i64) -> (Head, LogRow) {
         let revision = self.highest_revision().max(replaced) + RESTORE_REVISION_BUMP;
         let applied = self.applied;
@@ -334,10 +334,10 @@ impl RowKeyBuilder {
         (0..FENCE_ROWS_PER_KEYSPACE).map(|lane| self.key(b'q', &[], &[lane]))
     }
 
-    /// Returns the key of the [staged part](LogRow::parts) `number` of a commit attempt. `revision` and `commits` are
-    /// those of the head (the keyspace's metadata row) on which the attempt is based.
-    pub fn commit_part_row_key(&self, revision: i64, commits: u64, number: usize) -> Bytes {
-        self.key(b'p', &[revision as u64, commits, number as u64], &[])
+    /// Returns the key of the [staged part](LogRow::parts) `part_index` of a commit attempt. `revision` and `commits`
+    /// are those of the head (the keyspace's metadata row) on which the attempt is based.
+    pub fn commit_part_row_key(&self, revision: i64, commits: u64, part_index: usize) -> Bytes {
+        self.key(b'p', &[revision as u64, commits, part_index as u64], &[])
     }
 }
 

@@ -16,10 +16,10 @@ pub fn fence_off_log_appliers(mut program: Program) -> Program {
     let mut lanes = Vec::new();
     for step in &mut program.then {
         let Step::Write(key, edit, _) = step else { continue };
-        let Some(rows) = RowKeyBuilder::keyspace_of(key).map(RowKeyBuilder::for_keyspace) else { continue };
-        if *key == rows.applier_id_key() {
-            lanes.extend(rows.fencing_token_keys());
-        } else if key.starts_with(&rows.legacy_fencing_token_key()) {
+        let Some(row_keys) = RowKeyBuilder::keyspace_of(key).map(RowKeyBuilder::for_keyspace) else { continue };
+        if *key == row_keys.applier_id_key() {
+            lanes.extend(row_keys.fencing_token_keys());
+        } else if key.starts_with(&row_keys.legacy_fencing_token_key()) {
             *edit = Edit::Remove;
         }
     }

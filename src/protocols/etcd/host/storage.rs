@@ -48,8 +48,8 @@ impl Scan {
         Scan { range, detail: ScanDetail::Values, rows_max, bytes_max, queue: ScanQueue::Background }
     }
 
-    /// Returns a scan that reads only the keys in `range`, without their values. It waits in the admission queue for
-    /// the node's background work, not in that of a client.
+    /// Returns a scan that reads only the keys in `range`, without their values. It waits in the queue for the node's
+    /// background scans, not in one for a keyspace's clients.
     pub(crate) fn keys(range: KeyRange, rows_max: usize, bytes_max: usize) -> Scan {
         Scan { detail: ScanDetail::Keys, ..Scan::with_values(range, rows_max, bytes_max) }
     }

@@ -1,4 +1,4 @@
-//! The decoded form of one row of a keyspace's change log. Such a row holds the events of one commit, which are indexed
+//! The decoded form of one row of a keyspace's event log. Such a row holds the events of one commit, which are indexed
 //! by key here.
 
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::format::{
 const TRUNCATED_KEY_BOUND_BYTES: usize = 64;
 
 /// The decoded events of one stored row of a keyspace's log, with an index of the events by key. The row is either that
-/// of a commit, or an [overflow row](LogRow::parts) of a large commit.
+/// of a commit, or a [part row](LogRow::parts) of a large commit.
 pub(crate) struct LogBatch {
     pub row: LogRow,
     /// The indexes into `row.events`, sorted by each event's key. Events on the same key stay in their original order.
@@ -33,10 +33,10 @@ impl LogBatch {
         let encoded = value.len();
         let row = LogRow::decode(value).ok().filter(|row| row.events.iter().all(|event| event.kv.is_some()));
         let row = row.ok_or_else(|| Error::corrupt("a row of the log is malformed"))?;
-        let mut by_key = Vec::from_iter(0..row.events.len() as u32);
-        by_key.sort_by_key(|index| &row.events[*index as usize].key_value().key);
+        let mut event_indexes_by_key = Vec::from_iter(0..row.events.len() as u32);
+        event_indexes_by_key.sort_by_key(|index| &row.events[*index as usize].key_value().key);
         let bytes = encoded + size_of::<LogBatch>() + row.events.capacity() * size_of::<Event>();
-        Ok(Arc::new(LogBatch { row, event_indexes_by_key: by_key, bytes }))
+        Ok(Arc::new(LogBatch { row, event_indexes_by_key, bytes }))
     }
 
     fn event(&self, index: u32) -> &Event {
@@ -51,7 +51,7 @@ impl LogBatch {
     }
 
     /// Returns the events of this commit whose keys are in `range`, in log order. Omits the events that a large commit
-    /// stores in [additional rows](LogRow::parts).
+    /// stores in [part rows](LogRow::parts).
     pub fn events_in(&self, range: &KeyRange) -> impl Iterator<Item = &Event> + use<'_> {
         let mut indexes = self.indexes_in(range).to_vec();
         indexes.sort_unstable();
@@ -71,13 +71,13 @@ impl LogBatch {
     }
 
     /// Returns key ranges that together cover the keys of all events in this commit, including the events that a large
-    /// commit stores in [additional rows](LogRow::parts).
+    /// commit stores in [part rows](LogRow::parts).
     pub fn changed_key_ranges(&self) -> impl Iterator<Item = KeyRange> {
         let of_parts = self.row.parts.iter().map(|part| KeyRange { start: part.start.clone(), end: part.end.clone() });
         self.row.events.iter().map(|event| KeyRange::of_key(&event.key_value().key)).chain(of_parts)
     }
 
-    /// Returns the indexes of this commit's [overflow rows](LogRow::parts) that may have events for keys in `range`.
+    /// Returns the indexes of this commit's [part rows](LogRow::parts) that may have events for keys in `range`.
     pub fn staged_parts_overlapping(&self, range: &KeyRange) -> Vec<usize> {
         let overlaps =
             |part: &PartBounds| range.overlaps(&KeyRange { start: part.start.clone(), end: part.end.clone() });

@@ -38,8 +38,8 @@ impl KeyCache {
 
     /// Updates the cached keys with the events in `batch`, which must be the next row of the keyspace's event log.
     pub fn apply_batch(&mut self, batch: &LogBatch, bytes_max: usize) {
-        // The events of a large commit are stored in additional rows, which this method does not read. Any cached key
-        // may therefore have changed, so clear the cache.
+        // The events of a large commit are stored in separate part rows, which this method does not read. Any cached
+        // key may therefore have changed, so clear the cache.
         if !batch.row.parts.is_empty() {
             *self = KeyCache::default();
         }

@@ -1,5 +1,5 @@
 //! A node's cached state of a keyspace, as plain data: the keyspace's metadata row (the *head*), and the recent rows of
-//! its change log.
+//! its event log.
 //!
 //! Invariant: the cached head never goes back to an earlier commit, unless the keyspace's contents were replaced, which
 //! starts a new generation, or a recovery of the cluster has lost commits (asserted).
@@ -30,23 +30,22 @@ pub(super) struct CachedState {
     pub applied_history: AppliedRevisionHistory,
     pub history: HistoryCache,
     pub revision_overlays: OverlayCache,
-    /// The time at which the head (the keyspace's metadata row) was last read or committed.
+    /// The time at which the head was last read or committed.
     head_confirmed_at: Instant,
-    /// The time of the first attempt to read the head (the keyspace's metadata row) since the last successful one.
-    /// `None` if no attempt has begun since.
+    /// The time of the first attempt to read the head since the last successful one. `None` if no attempt has begun
+    /// since.
     head_read_pending_since: Option<Instant>,
 }
 
-/// How a newly read head (the keyspace's metadata row) relates to the cached one.
+/// How a newly read head relates to the cached one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum CommitHistoryRelation {
-    /// The newly read metadata row belongs to the same commit history as the cached one, though it may be older.
+    /// The newly read head belongs to the same commit history as the cached one, though it may be older.
     SameHistory,
-    /// The newly read metadata row does not continue the cached commit history, because an admin tool or a recovery has
-    /// replaced that history. Also used for the first metadata row that the node reads.
+    /// The newly read head does not continue the cached commit history, because an admin tool or a recovery has
+    /// replaced that history. Also used for the first head that the node reads.
     NewHistory,
-    /// The keyspace's contents were replaced while the head (its metadata row) was being read, so that head must be
-    /// ignored.
+    /// The keyspace's contents were replaced while the head was being read, so that head must be ignored.
     ReplacedDuringRead,
 }
 
@@ -73,19 +72,19 @@ impl CachedState {
         self.head_read_pending_since.get_or_insert(now);
     }
 
-    /// Returns how long this node has been trying to read the head (the keyspace's metadata row) without success.
+    /// Returns how long this node has been trying to read the head without success.
     pub fn unreachable_for(&self, now: Instant) -> Duration {
         self.head_read_pending_since.map_or(Duration::ZERO, |started_at| now.since(started_at))
     }
 
-    /// Returns whether the cached rows belong to the same generation of the keyspace as `head` (the keyspace's metadata
-    /// row). The generation changes when an admin tool replaces the keyspace's contents.
+    /// Returns whether the cached rows belong to the same generation of the keyspace as `head`. The generation changes
+    /// when an admin tool replaces the keyspace's contents.
     pub fn has_same_keyspace_generation(&self, head: &Head) -> bool {
         self.head_row().is_some_and(|cached| cached.generation == head.generation)
     }
 
-    /// Determines whether a newly read `head` (the keyspace's metadata row) continues the cached history, starts a new
-    /// one, or is outdated. `before` is the head that was cached when the read of `head` began.
+    /// Determines whether a newly read `head` continues the cached history, starts a new one, or is outdated. `before`
+    /// is the head that was cached when the read of `head` began.
     pub fn compare_commit_history(&self, before: Option<&Head>, head: &Head) -> CommitHistoryRelation {
         let generation = |head: Option<&Head>| head.map(|head| head.generation);
         if generation(self.head_row()) != generation(before) {
@@ -122,7 +121,7 @@ impl CachedState {
         &mut self,
         head: &Head,
         batches: Vec<Arc<LogBatch>>,
-        size: KeyspaceCacheLimits,
+        limits: KeyspaceCacheLimits,
         now: Instant,
     ) {
         let cached = self.head_row.as_mut().expect("the first head is stored by reset, before any advance");
@@ -130,7 +129,7 @@ impl CachedState {
             invariant!(cached.revision <= head.revision, "the keyspace's revision decreased from {}", cached.revision);
             *cached = head.clone();
         }
-        batches.into_iter().for_each(|batch| self.log_tail.push(batch, size));
+        batches.into_iter().for_each(|batch| self.log_tail.push(batch, limits));
         // Events up to the applied revision have already been written to the per-key rows, so reads of the latest
         // revision do not need them from the event log. If the cached tail of that log ends before the applied
         // revision, replace it with an empty one that starts after that revision.

@@ -29,11 +29,17 @@ impl CountCache {
     }
 
     /// Returns the cached key count from which the count of `range` is cheapest to derive: that of the smallest cached
-    /// range which contains `range` and has the same end. Only counts taken at `version`, the keyspace's generation and
-    /// revision, are considered.
-    pub fn smallest_enclosing_count(&self, version: (u64, i64), range: &KeyRange) -> Option<RangeKeyCount> {
+    /// range which contains `range` and has the same end. Only counts taken at `generation_and_revision` are
+    /// considered.
+    pub fn smallest_enclosing_count(
+        &self,
+        generation_and_revision: (u64, i64),
+        range: &KeyRange,
+    ) -> Option<RangeKeyCount> {
         let fits = |count: &&RangeKeyCount| {
-            count.generation_and_revision == version && count.range.end == range.end && count.range.start <= range.start
+            count.generation_and_revision == generation_and_revision
+                && count.range.end == range.end
+                && count.range.start <= range.start
         };
         self.lock().iter().filter(fits).max_by_key(|count| &count.range.start).cloned()
     }

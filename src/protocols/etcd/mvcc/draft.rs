@@ -1,5 +1,6 @@
-//! A *draft* holds the revisions that a sequencer (the task that orders a keyspace's writes) has evaluated but not yet
-//! committed, layered on top of its [`View`] of the keyspace. Read-only requests use a draft that stays empty.
+//! A *draft* ([`UncommittedKeyspace`]) holds the revisions that a sequencer (the task that orders a keyspace's writes)
+//! has evaluated but not yet committed, layered on top of its [`View`] of the keyspace. Read-only requests use a draft
+//! that stays empty.
 
 use std::{collections::BTreeSet, mem, ops::Bound};
 
@@ -31,7 +32,7 @@ pub(crate) struct UncommittedKeyspace<'a> {
     /// Whether an event has already been added to the keyspace's next revision, so that this revision is being built.
     is_revision_in_progress: bool,
     /// The contents of the keys that uncommitted requests have changed, or that were prefetched. For a key that is also
-    /// within a range in `deleted`, the entry here takes precedence.
+    /// within a range in `deleted_ranges`, the entry here takes precedence.
     changed_or_prefetched_keys: Changes,
     /// The key ranges that uncommitted requests have deleted.
     deleted_ranges: Vec<KeyRange>,
@@ -39,8 +40,8 @@ pub(crate) struct UncommittedKeyspace<'a> {
     /// written ahead to separate rows, which `staged_part_bounds` describes.
     events: Vec<Event>,
     event_bytes: usize,
-    /// The key bounds of each overflow row (*staged part*) written so far. If the events of a commit do not fit into
-    /// its single row in the log, they are written to such rows ahead of the commit.
+    /// The key bounds of each part row (*staged part*) written so far. If the events of a commit do not fit into its
+    /// single row in the log, they are written to such rows ahead of the commit.
     staged_part_bounds: Vec<PartBounds>,
     /// The number of keys that the next call of [`Self::get_batch`] reads concurrently.
     read_concurrency: usize,
@@ -48,16 +49,16 @@ pub(crate) struct UncommittedKeyspace<'a> {
 
 impl<'a> UncommittedKeyspace<'a> {
     pub fn new(view: View<'a>) -> UncommittedKeyspace<'a> {
-        let (overrides, deleted, events, parts) = Default::default();
+        let (changed_or_prefetched_keys, deleted_ranges, events, staged_part_bounds) = Default::default();
         UncommittedKeyspace {
             view,
             completed_revision_count: 0,
             is_revision_in_progress: false,
-            changed_or_prefetched_keys: overrides,
-            deleted_ranges: deleted,
+            changed_or_prefetched_keys,
+            deleted_ranges,
             events,
             event_bytes: 0,
-            staged_part_bounds: parts,
+            staged_part_bounds,
             read_concurrency: CONCURRENT_READS_MAX,
         }
     }
@@ -86,7 +87,7 @@ impl<'a> UncommittedKeyspace<'a> {
     }
 
     /// Returns whether the uncommitted events no longer fit into one row of the keyspace's log. If so, some of them may
-    /// already have been written to storage in [separate rows](LogRow::parts).
+    /// already have been written to storage in [part rows](LogRow::parts).
     pub fn has_staged_commit_parts(&self) -> bool {
         !self.staged_part_bounds.is_empty()
     }
@@ -160,13 +161,13 @@ impl<'a> UncommittedKeyspace<'a> {
     pub async fn page(
         &self,
         range: &KeyRange,
-        spec: PageReadMode,
+        mode: PageReadMode,
         revision: Option<i64>,
     ) -> Result<KeyValuePage, Error> {
-        if revision.is_none() && matches!(spec, PageReadMode::SingleKey) {
+        if revision.is_none() && matches!(mode, PageReadMode::SingleKey) {
             return Ok(KeyValuePage { kvs: Vec::from_iter(self.get(&range.start).await?), next_page_start: None });
         }
-        let mut page = self.view.page(range, spec, revision).await?;
+        let mut page = self.view.page(range, mode, revision).await?;
         if revision.is_none() {
             page.kvs.retain(|kv| !self.is_deleted(&kv.key));
             let end = page.next_page_start.as_deref().unwrap_or(&range.end);
@@ -194,12 +195,12 @@ impl<'a> UncommittedKeyspace<'a> {
     pub async fn delete(
         &mut self,
         range: &KeyRange,
-        spec: PageReadMode,
+        mode: PageReadMode,
         mut visit: impl FnMut(&KeyValue) -> Result<(), Error> + Send,
     ) -> Result<(), Error> {
         let mut rest = Some(range.clone());
         while let Some(part) = rest {
-            let KeyValuePage { kvs, next_page_start: next } = self.page(&part, spec, None).await?;
+            let KeyValuePage { kvs, next_page_start: next } = self.page(&part, mode, None).await?;
             for kv in kvs {
                 visit(&kv)?;
                 if let Some(known) = self.changed_or_prefetched_keys.get_mut(&kv.key) {
@@ -216,7 +217,7 @@ impl<'a> UncommittedKeyspace<'a> {
     /// Deletes a key because its lease is being revoked.
     pub async fn delete_leased_key(&mut self, kv: KeyValue) -> Result<(), Error> {
         // Record the deletion, so that later requests in the same commit see it. That is unnecessary once the commit
-        // has grown too large for one row of the change log. Such a commit accepts no further requests, so none could
+        // has grown too large for one row of the event log. Such a commit accepts no further requests, so none could
         // read the key.
         if !self.has_staged_commit_parts() {
             self.changed_or_prefetched_keys.insert(kv.key.clone(), None);
@@ -242,8 +243,8 @@ impl<'a> UncommittedKeyspace<'a> {
     }
 
     /// Writes the buffered events of a large commit to a separate row ahead of the commit, because they would not all
-    /// fit into one row of the change log. Readers ignore that separate row until the commit's own row in the change
-    /// log refers to it.
+    /// fit into one row of the event log. Readers ignore that separate row until the commit's own row in the event log
+    /// refers to it.
     async fn spill_events_to_commit_part(&mut self) -> Result<(), Error> {
         probe!(Etcd, "a large etcd revision is staged in parts");
         let cache = self.view.cache;

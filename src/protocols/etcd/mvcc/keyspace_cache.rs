@@ -39,7 +39,7 @@ use crate::{
     host::{DiskSpacePolicy, Host, Limits, SCAN_PAGE_ROWS_MAX, Scan, ScanQueue, Storage},
 };
 
-/// The maximum number of pages of a keyspace's change log that one call of [`KeyspaceCache::read_linearizable_head`]
+/// The maximum number of pages of a keyspace's event log that one call of [`KeyspaceCache::read_linearizable_head`]
 /// loads into the cache. Any further rows of that log are fetched when a read needs them.
 const LOG_PAGES_PER_REFRESH_MAX: usize = 8;
 
@@ -53,8 +53,7 @@ pub(crate) struct KeyspaceCache {
     /// Notified when this node learns of a later revision of the keyspace, or that its contents were replaced.
     revision_advanced: Notify,
     head_row_reads_started: AtomicU64,
-    /// The sequence number and the result of the last read of the head (the keyspace's metadata row) by
-    /// [`Self::read_linearizable_head`].
+    /// The sequence number and the result of the last read of the head by [`Self::read_linearizable_head`].
     last_head_row_read: AsyncMutex<(u64, Result<Head, Error>)>,
     subscriptions: Subscriptions,
     key_count_cache: CountCache,
@@ -63,7 +62,7 @@ pub(crate) struct KeyspaceCache {
 
 impl KeyspaceCache {
     pub fn new(shared: Arc<SharedResources>, name: &str) -> KeyspaceCache {
-        let number = shared.register_keyspace();
+        let keyspace_number = shared.register_keyspace();
         KeyspaceCache {
             keyspace_name: name.to_owned(),
             row_keys: RowKeyBuilder::for_keyspace(name),
@@ -73,7 +72,7 @@ impl KeyspaceCache {
             last_head_row_read: AsyncMutex::new((0, Ok(Head::empty()))),
             subscriptions: Subscriptions::default(),
             key_count_cache: CountCache::default(),
-            read_queues: ReadQueues::new(shared.clone(), number),
+            read_queues: ReadQueues::new(shared.clone(), keyspace_number),
             shared_resources: shared,
         }
     }
@@ -144,8 +143,8 @@ impl KeyspaceCache {
     }
 
     fn cache_limits(&self) -> KeyspaceCacheLimits {
-        let cache_bytes = self.shared_resources.per_keyspace_bytes(self.limits().key_cache_bytes);
-        KeyspaceCacheLimits { log_tail_cache_bytes: self.log_tail_cache_bytes(), key_cache_bytes: cache_bytes }
+        let key_cache_bytes = self.shared_resources.per_keyspace_bytes(self.limits().key_cache_bytes);
+        KeyspaceCacheLimits { log_tail_cache_bytes: self.log_tail_cache_bytes(), key_cache_bytes }
     }
 
     /// Returns the latest head (the keyspace's metadata row) that this node has seen, which may be stale.
@@ -153,29 +152,28 @@ impl KeyspaceCache {
         self.lock().head_row().cloned()
     }
 
-    /// Returns the time at which this node last read or committed the head (the keyspace's metadata row).
+    /// Returns the time at which this node last read or committed the head.
     pub fn head_confirmed_at(&self) -> Instant {
         self.lock().head_confirmed_at()
     }
 
-    /// Returns how long this node has been trying to read the head (the keyspace's metadata row) without success.
+    /// Returns how long this node has been trying to read the head without success.
     pub fn unreachable_for(&self) -> Duration {
         let now = self.host().now();
         self.lock().unreachable_for(now)
     }
 
-    /// Updates the cache with a committed `head` (the keyspace's metadata row), and with `batches`, the rows of the
-    /// keyspace's event log that were read before it. `before` is the metadata row that was cached when those reads
-    /// began.
+    /// Updates the cache with a committed `head`, and with `batches`, the rows of the keyspace's event log that were
+    /// read before it. `before` is the head that was cached when those reads began.
     pub fn update_from_head_and_log(&self, before: Option<&Head>, head: &Head, batches: Vec<Arc<LogBatch>>) {
-        let size = self.cache_limits();
+        let limits = self.cache_limits();
         let now = self.host().now();
         let mut state = self.lock();
         let has_advanced = state.head_row().is_some_and(|cached| cached.revision < head.revision);
         // Wake the watch subscriptions while still holding the cache's lock. A watch stream that sees the new revision
         // in the cache can then rely on all watchers with events up to that revision having been woken.
-        let lineage = state.compare_commit_history(before, head);
-        match lineage {
+        let relation = state.compare_commit_history(before, head);
+        match relation {
             CommitHistoryRelation::ReplacedDuringRead => return,
             CommitHistoryRelation::NewHistory => {
                 self.subscriptions.restart_at_revision(head.revision);
@@ -183,11 +181,11 @@ impl KeyspaceCache {
             }
             CommitHistoryRelation::SameHistory => {
                 self.subscriptions.advance_to_revision(head.revision, &batches);
-                state.update_from_head_and_log(head, batches, size, now);
+                state.update_from_head_and_log(head, batches, limits, now);
             }
         }
         drop(state);
-        if has_advanced || lineage == CommitHistoryRelation::NewHistory {
+        if has_advanced || relation == CommitHistoryRelation::NewHistory {
             self.revision_advanced.notify_waiters();
         }
     }
@@ -214,7 +212,7 @@ impl KeyspaceCache {
         last.1.clone()
     }
 
-    /// Reads the head (the keyspace's metadata row), along with the log rows that are missing from the cached log tail.
+    /// Reads the head, along with the log rows that are missing from the cached log tail.
     async fn read_head(&self) -> Result<Head, Error> {
         let head_key = self.row_keys.head_row_key();
         let mut pages = 0;
@@ -270,8 +268,7 @@ impl KeyspaceCache {
         self.lock().log_tail.has_key(key)
     }
 
-    /// Returns the value and metadata of `key` as of the revision in `head` (the keyspace's metadata row), if they are
-    /// cached.
+    /// Returns the value and metadata of `key` as of the revision in `head`, if they are cached.
     pub fn cached_key(&self, key: &[u8], head: &Head) -> Option<KeyValue> {
         let state = self.lock();
         state.log_tail.key_at(key, head.revision).filter(|_| state.has_same_keyspace_generation(head))
@@ -280,16 +277,16 @@ impl KeyspaceCache {
     /// Caches the key-value pair `kv`. It must be the state of its key at `head.revision`, where `head` is the
     /// keyspace's metadata row.
     pub fn cache_key_value(&self, kv: &KeyValue, head: &Head) {
-        let (size, mut state) = (self.cache_limits(), self.lock());
+        let (limits, mut state) = (self.cache_limits(), self.lock());
         // Cache the pair only if the cached head (the keyspace's metadata row) equals `head` in every field. Comparing
         // only their generations is not enough: after a recovery, the same revision can be reused for other events.
         if state.head_row() == Some(head) {
-            state.log_tail.cache_key(kv, head.revision, size);
+            state.log_tail.cache_key(kv, head.revision, limits);
         }
     }
 
     /// Returns whether the cache of the keyspace's latest events has those that directly follow `revision`. Returns
-    /// false if the cache belongs to another generation of the keyspace than `head` (the keyspace's metadata row).
+    /// false if the cache belongs to another generation of the keyspace than `head`.
     pub fn has_cached_log_after(&self, revision: i64, head: &Head) -> bool {
         let state = self.lock();
         state.has_same_keyspace_generation(head) && !state.log_tail.contiguous_batches_after(revision, 1).is_empty()
@@ -304,8 +301,8 @@ impl KeyspaceCache {
         work(&mut state.revision_overlays)
     }
 
-    /// Returns about one page of the change log after `revision`, taken from the cache of the log's newest rows.
-    /// Returns `None` if the row that follows `revision` is not in that cache.
+    /// Returns about one page of the event log after `revision`, taken from the cache of the log's newest rows. Returns
+    /// `None` if the row that follows `revision` is not in that cache.
     pub fn cached_log_batches_after(&self, revision: i64, head: &Head) -> Option<Vec<Arc<LogBatch>>> {
         let state = self.lock();
         let batches = state.log_tail.contiguous_batches_after(revision, self.limits().row_and_page_bytes_max);
@@ -325,9 +322,9 @@ impl KeyspaceCache {
         let _reading = self.read_queues.acquire_log_read().await;
         // Check the cache again: while this reader waited for its permit, another reader may have fetched the same part
         // of the log.
-        let epoch = match self.lookup_history(revision, head) {
+        let clear_count = match self.lookup_history(revision, head) {
             Ok(batches) => return Ok(batches),
-            Err(epoch) => epoch,
+            Err(clear_count) => clear_count,
         };
         probe!(Etcd, "an etcd reader gets rows of the log that its node does not keep");
         let range = KeyRange {
@@ -347,7 +344,7 @@ impl KeyspaceCache {
         }
         let mut state = self.lock();
         if state.has_same_keyspace_generation(head) {
-            state.history.add(epoch, &batches, self.log_tail_cache_bytes());
+            state.history.add(clear_count, &batches, self.log_tail_cache_bytes());
         }
         if batches.is_empty() { Err(Cause::Compacted.into()) } else { Ok(batches) }
     }
@@ -372,12 +369,12 @@ impl KeyspaceCache {
         self.lock().evict_unused_history(now);
     }
 
-    /// Returns part `number` of the events of `batch`, a commit so large that its events are stored in [separate
+    /// Returns the part `part_index` of the events of `batch`, a commit so large that its events are stored in [part
     /// rows](crate::format::rows::LogRow::parts). Reads the part from the cluster if it is not cached.
-    pub async fn read_commit_part(&self, batch: &LogBatch, number: usize) -> Result<Arc<LogBatch>, Error> {
-        let key = self.row_keys.commit_part_row_key(batch.row.after, batch.row.commits, number);
+    pub async fn read_commit_part(&self, batch: &LogBatch, part_index: usize) -> Result<Arc<LogBatch>, Error> {
+        let key = self.row_keys.commit_part_row_key(batch.row.after, batch.row.commits, part_index);
         let _reading = self.read_queues.acquire_log_read().await;
-        let epoch = {
+        let clear_count = {
             let (now, mut state) = (self.host().now(), self.lock());
             state.history.used_at = now;
             match state.history.cached_commit_part(&key) {
@@ -387,7 +384,7 @@ impl KeyspaceCache {
         };
         let part = LogBatch::decode(self.storage().get(key.clone()).await?.ok_or(Cause::Compacted)?)?;
         let bytes_max = self.log_tail_cache_bytes() / 4;
-        self.lock().history.cache_commit_part(epoch, key, part.clone(), bytes_max);
+        self.lock().history.cache_commit_part(clear_count, key, part.clone(), bytes_max);
         Ok(part)
     }
 
@@ -407,8 +404,8 @@ impl KeyspaceCache {
         while done < head.revision {
             let batches = self.read_log(done, head).await?;
             for batch in batches.iter().take_while(|batch| batch.row.after < head.revision) {
-                for number in batch.staged_parts_overlapping(range) {
-                    visit_batch(&*self.read_commit_part(batch, number).await?);
+                for part_index in batch.staged_parts_overlapping(range) {
+                    visit_batch(&*self.read_commit_part(batch, part_index).await?);
                 }
                 visit_batch(batch);
                 done = batch.row.last;

@@ -54,8 +54,8 @@ impl LeasedKeys {
             .await?;
         let begin = |lease: &i64| {
             let prefix = cache.row_keys.lease_attachment_key(*lease, &[]);
-            let candidates = recent.remove(lease).unwrap_or_default();
-            LeasedKeys { lease: *lease, candidate_keys: candidates, next_index_key: Some(prefix.clone()), prefix }
+            let candidate_keys = recent.remove(lease).unwrap_or_default();
+            LeasedKeys { lease: *lease, candidate_keys, next_index_key: Some(prefix.clone()), prefix }
         };
         Ok(leases.iter().map(begin).collect())
     }

@@ -33,10 +33,10 @@ pub(crate) struct HistoryCache {
 
 impl HistoryCache {
     /// Caches `batches`, which are decoded commits from the keyspace's log, unless the cache was cleared while they
-    /// were being read. `epoch` is the value that `clear_count` had at the start of that read. Evicts the batches that
-    /// were cached first, to stay within `bytes_max`.
-    pub fn add(&mut self, epoch: u64, batches: &[Arc<LogBatch>], bytes_max: usize) {
-        for batch in batches.iter().filter(|_| epoch == self.clear_count) {
+    /// were being read. `clear_count` is the value that `self.clear_count` had at the start of that read. Evicts the
+    /// batches that were cached first, to stay within `bytes_max`.
+    pub fn add(&mut self, clear_count: u64, batches: &[Arc<LogBatch>], bytes_max: usize) {
+        for batch in batches.iter().filter(|_| clear_count == self.clear_count) {
             if let Entry::Vacant(new) = self.batches.entry(batch.row.last) {
                 self.bytes += new.insert(batch.clone()).bytes;
                 self.eviction_order.push_back(batch.row.last);
@@ -48,11 +48,11 @@ impl HistoryCache {
         }
     }
 
-    /// Caches one of the [separate rows](crate::format::rows::LogRow::parts) that hold the events of a large commit,
-    /// unless the cache was cleared while the row was being read. `epoch` is the cache's epoch at the start of that
-    /// read. Evicts the rows that were cached first, to stay within `bytes_max`.
-    pub fn cache_commit_part(&mut self, epoch: u64, key: Bytes, part: Arc<LogBatch>, bytes_max: usize) {
-        if epoch == self.clear_count {
+    /// Caches one of the [part rows](crate::format::rows::LogRow::parts) that hold the events of a large commit, unless
+    /// the cache was cleared while the row was being read. `clear_count` is the value that `self.clear_count` had at
+    /// the start of that read. Evicts the rows that were cached first, to stay within `bytes_max`.
+    pub fn cache_commit_part(&mut self, clear_count: u64, key: Bytes, part: Arc<LogBatch>, bytes_max: usize) {
+        if clear_count == self.clear_count {
             self.large_commit_parts.push_front((key, part));
         }
         while self.large_commit_parts.iter().map(|(_, part)| part.bytes).sum::<usize>() > bytes_max {
@@ -96,8 +96,7 @@ pub(crate) struct LogTail {
     key_cache: KeyCache,
 }
 
-/// The memory limits of two caches of an etcd keyspace: the one for its most recent commits (the tail of its log), and
-/// the one for its keys.
+/// The memory limits of a keyspace's two caches: that of its latest commits, and that of its keys.
 #[derive(Clone, Copy)]
 pub(crate) struct KeyspaceCacheLimits {
     pub log_tail_cache_bytes: usize,
@@ -111,22 +110,22 @@ impl LogTail {
         LogTail { last_revision: revision, ..LogTail::default() }
     }
 
-    /// Appends `batch` to the cached end of the keyspace's log, and evicts the oldest batches to stay within `size`.
+    /// Appends `batch` to the cached end of the keyspace's log, and evicts the oldest batches to stay within `limits`.
     /// Does nothing unless `batch` starts right after the last cached revision.
-    pub fn push(&mut self, batch: Arc<LogBatch>, size: KeyspaceCacheLimits) {
+    pub fn push(&mut self, batch: Arc<LogBatch>, limits: KeyspaceCacheLimits) {
         if batch.row.after != self.last_revision {
             return;
         }
-        self.key_cache.apply_batch(&batch, size.key_cache_bytes);
+        self.key_cache.apply_batch(&batch, limits.key_cache_bytes);
         self.last_revision = batch.row.last;
         self.bytes += batch.bytes;
         self.log_batches.push_back(batch);
-        while self.bytes > size.log_tail_cache_bytes {
+        while self.bytes > limits.log_tail_cache_bytes {
             self.bytes -= self.log_batches.pop_front().expect("a cache with a non-zero size has entries").bytes;
         }
     }
 
-    /// Returns the revision just before the first revision in this cache of the change log.
+    /// Returns the revision just before the first revision in this cache of the event log.
     pub fn start_revision(&self) -> i64 {
         self.log_batches.front().map_or(self.last_revision, |batch| batch.row.after)
     }
@@ -143,9 +142,9 @@ impl LogTail {
 
     /// Caches the contents that a key had at `revision`. Does nothing unless `revision` is the newest revision in the
     /// cached log, since the key may have changed in a later one.
-    pub fn cache_key(&mut self, kv: &KeyValue, revision: i64, size: KeyspaceCacheLimits) {
+    pub fn cache_key(&mut self, kv: &KeyValue, revision: i64, limits: KeyspaceCacheLimits) {
         if revision == self.last_revision {
-            self.key_cache.insert(kv, size.key_cache_bytes);
+            self.key_cache.insert(kv, limits.key_cache_bytes);
         }
     }
 

@@ -1,4 +1,4 @@
-//! An overlay holds the result of replaying a keyspace's change log for a read. For each key that has events in the
+//! An overlay holds the result of replaying a keyspace's event log for a read. For each key that has events in the
 //! replayed part, it has the key's contents at the requested revision.
 
 use std::{
@@ -51,16 +51,22 @@ fn bytes_of(key: &Bytes, kv: &Option<KeyValue>) -> usize {
 
 impl RevisionOverlay {
     /// Creates an empty set of corrections that will bring the stored rows of `range` to their state at `revision`. It
-    /// is filled by replaying the events that follow the revision `after`.
-    pub fn new(head: &Head, revision: i64, range: KeyRange, after: i64, bytes_max: usize) -> RevisionOverlay {
-        let generation = head.generation;
+    /// is filled by replaying the events that follow the revision `replay_base_revision`.
+    pub fn new(
+        head: &Head,
+        revision: i64,
+        range: KeyRange,
+        replay_base_revision: i64,
+        bytes_max: usize,
+    ) -> RevisionOverlay {
+        let keyspace_generation = head.generation;
         let changes = Changes::new();
         RevisionOverlay {
-            keyspace_generation: generation,
+            keyspace_generation,
             revision,
             range,
-            replay_base_revision: after,
-            last_replayed_revision: after,
+            replay_base_revision,
+            last_replayed_revision: replay_base_revision,
             changes,
             used_bytes: 0,
             bytes_max,
@@ -68,8 +74,8 @@ impl RevisionOverlay {
         }
     }
 
-    /// Attaches `permit`, the memory reservation for this value, so that the memory stays reserved until the value is
-    /// dropped. [`OverlayCache::insert`] caches only values that have such a reservation.
+    /// Attaches `permit`, so that the overlay's memory stays reserved until the overlay is dropped.
+    /// [`OverlayCache::insert`] caches only overlays that have such a reservation.
     pub fn with_memory(self, permit: Permit<'static>) -> RevisionOverlay {
         RevisionOverlay { memory_permit: Some(permit), ..self }
     }
@@ -140,7 +146,7 @@ impl OverlayCache {
         self.0.remove(self.0.iter().position(fits)?)
     }
 
-    /// Caches `overlay`, the result of replaying the change log for a range read, and evicts the oldest cached overlay
+    /// Caches `overlay`, the result of replaying the event log for a range read, and evicts the oldest cached overlay
     /// if the cache is full. Does nothing if no memory is reserved for `overlay`.
     pub fn insert(&mut self, overlay: RevisionOverlay) {
         if overlay.memory_permit.is_some() {

@@ -14,11 +14,11 @@ pub(crate) struct KeyValuePage {
 /// Specifies which rows to read for a page.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PageReadMode {
-    /// The page reads a single key: the one at the start of the requested range.
+    /// Read only the key at the start of the requested range.
     SingleKey,
     /// Read approximately the given number of keys, together with their values.
     KeysWithValues(usize),
-    /// A page of approximately the given number of rows. Only their keys are needed, not their values.
+    /// Read approximately the given number of keys, without their values.
     KeysOnly(usize),
 }
 

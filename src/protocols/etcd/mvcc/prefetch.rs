@@ -21,7 +21,7 @@ const PREFETCH_KEYS_MAX: usize = 128;
 struct ReadSet<'a> {
     /// The individual keys that the transaction may read. The flag is set if a key is read at an explicit revision, in
     /// which case the cache of current key values cannot serve it.
-    has_explicit_revision_by_key: BTreeMap<&'a [u8], bool>,
+    single_keys: BTreeMap<&'a [u8], bool>,
     ranges: Vec<Cow<'a, RangeRequest>>,
 }
 
@@ -29,7 +29,7 @@ impl<'a> ReadSet<'a> {
     fn add(&mut self, txn: &'a TxnRequest) {
         for Compare { key, range_end, .. } in &txn.compare {
             if range_end.is_empty() {
-                self.has_explicit_revision_by_key.entry(key).or_default();
+                self.single_keys.entry(key).or_default();
             } else {
                 self.ranges.push(Cow::Owned(RangeRequest {
                     key: key.clone(),
@@ -41,7 +41,7 @@ impl<'a> ReadSet<'a> {
         for op in txn.ops() {
             match op {
                 Op::Range(range) if range.range_end.is_empty() => {
-                    *self.has_explicit_revision_by_key.entry(&range.key).or_default() |= range.revision > 0
+                    *self.single_keys.entry(&range.key).or_default() |= range.revision > 0
                 }
                 Op::Range(range) => self.ranges.push(Cow::Borrowed(range)),
                 Op::Txn(nested) => self.add(nested),
@@ -64,10 +64,9 @@ pub(crate) async fn prefetch(view: &View<'_>, txn: &TxnRequest) -> Result<(), Er
 async fn prefetch_read_set(view: &View<'_>, txn: &TxnRequest) -> Result<(), Error> {
     let mut read_set = ReadSet::default();
     read_set.add(txn);
-    read_set.has_explicit_revision_by_key.retain(|key, is_old| *is_old || !view.cache.has_cached_key(key));
+    read_set.single_keys.retain(|key, is_old| *is_old || !view.cache.has_cached_key(key));
     let mut bytes_left = view.cache.limits().row_and_page_bytes_max;
-    let ranges =
-        Vec::from_iter(read_set.has_explicit_revision_by_key.into_keys().take(PREFETCH_KEYS_MAX).map(KeyRange::of_key));
+    let ranges = Vec::from_iter(read_set.single_keys.into_keys().take(PREFETCH_KEYS_MAX).map(KeyRange::of_key));
     let mut reads =
         FuturesUnordered::from_iter(ranges.iter().map(|range| view.prefetch(range, PageReadMode::SingleKey)));
     while bytes_left > 0

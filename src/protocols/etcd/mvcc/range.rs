@@ -28,11 +28,11 @@ const KEYS_ONLY_PAGE_ROWS_FACTOR: usize = 10;
 
 /// Returns what each page reads when visiting all keys of an etcd request: the single key if `range_end` is empty, and
 /// otherwise a full page of keys with their values.
-pub(crate) fn full_page_spec(range_end: &[u8]) -> PageReadMode {
+pub(crate) fn full_page_mode(range_end: &[u8]) -> PageReadMode {
     if range_end.is_empty() { PageReadMode::SingleKey } else { PageReadMode::KeysWithValues(SCAN_PAGE_ROWS_MAX.get()) }
 }
 
-fn keys_only_page_spec() -> PageReadMode {
+fn keys_only_page_mode() -> PageReadMode {
     PageReadMode::KeysOnly(KEYS_ONLY_PAGE_ROWS_FACTOR * SCAN_PAGE_ROWS_MAX.get())
 }
 
@@ -91,10 +91,10 @@ impl RangeRequest {
 
     /// Returns what to read from storage for the next page of results. Unless the request has filters, the page is
     /// limited to `wanted`, the number of keys that are still needed.
-    fn next_page_spec(&self, wanted: usize) -> PageReadMode {
-        match full_page_spec(&self.range_end) {
+    fn next_page_mode(&self, wanted: usize) -> PageReadMode {
+        match full_page_mode(&self.range_end) {
             PageReadMode::KeysWithValues(rows) if !self.has_filters() => PageReadMode::KeysWithValues(rows.min(wanted)),
-            spec => spec,
+            mode => mode,
         }
     }
 
@@ -126,12 +126,16 @@ pub(crate) struct RangeCursor<'a> {
 }
 
 impl<'a> RangeCursor<'a> {
-    pub fn new(draft: &'a UncommittedKeyspace<'a>, request: &'a RangeRequest, wanted: usize) -> RangeCursor<'a> {
+    pub fn new(
+        draft: &'a UncommittedKeyspace<'a>,
+        request: &'a RangeRequest,
+        keys_left_to_return: usize,
+    ) -> RangeCursor<'a> {
         RangeCursor {
             uncommitted_keyspace: draft,
             request,
             remaining_range: key_range(&request.key, &request.range_end),
-            keys_left_to_return: wanted,
+            keys_left_to_return,
             seen_key_count: 0,
         }
     }
@@ -146,9 +150,9 @@ impl<'a> RangeCursor<'a> {
             self.remaining_range = None;
             return Ok(None);
         }
-        let spec = request.next_page_spec(self.keys_left_to_return);
+        let mode = request.next_page_mode(self.keys_left_to_return);
         let KeyValuePage { mut kvs, next_page_start: next } =
-            self.uncommitted_keyspace.page(range, spec, revision).await?;
+            self.uncommitted_keyspace.page(range, mode, revision).await?;
         self.remaining_range = next.map(|start| KeyRange { start, end: range.end.clone() });
         self.seen_key_count += kvs.len() as i64;
         kvs.retain(|kv| request.passes_filters(kv) && !request.count_only);
@@ -170,22 +174,23 @@ pub(super) async fn prefetch(view: &View<'_>, request: &RangeRequest) -> Result<
     let Some(mut range) = key_range(&request.key, &request.range_end) else { return Ok(0) };
     let mut bytes = 0;
     if !request.count_only {
-        let spec = request.next_page_spec(request.key_read_limit());
-        let Some((page_bytes, next)) = view.prefetch(&range, spec).await? else { return Ok(0) };
+        let mode = request.next_page_mode(request.key_read_limit());
+        let Some((page_bytes, next)) = view.prefetch(&range, mode).await? else { return Ok(0) };
         bytes = page_bytes;
-        let Some(next) = next.filter(|_| spec == PageReadMode::KeysWithValues(request.key_read_limit())) else {
+        let Some(next) = next.filter(|_| mode == PageReadMode::KeysWithValues(request.key_read_limit())) else {
             return Ok(bytes);
         };
         range.start = next;
     }
     let head = view.cache.cached_head().unwrap_or_else(Head::empty);
-    let version = (head.generation, if request.revision > 0 { request.revision } else { head.revision });
-    let counted = match view.cache.key_count_cache().smallest_enclosing_count(version, &range) {
+    let generation_and_revision =
+        (head.generation, if request.revision > 0 { request.revision } else { head.revision });
+    let counted = match view.cache.key_count_cache().smallest_enclosing_count(generation_and_revision, &range) {
         Some(earlier) if earlier.range == range => return Ok(bytes),
         Some(earlier) => KeyRange { end: range.start, ..earlier.range },
         None => range,
     };
-    Ok(bytes + view.prefetch(&counted, keys_only_page_spec()).await?.map_or(0, |(page_bytes, _)| page_bytes))
+    Ok(bytes + view.prefetch(&counted, keys_only_page_mode()).await?.map_or(0, |(page_bytes, _)| page_bytes))
 }
 
 /// Evaluates `request`. The caller must already have checked its revision.
@@ -238,8 +243,8 @@ async fn count_remaining(
     }
     let counts = draft.view.cache.key_count_cache();
     let head = draft.view.head_row().await?;
-    let version = (head.generation, revision.unwrap_or(head.revision));
-    let keys = match counts.smallest_enclosing_count(version, &range) {
+    let generation_and_revision = (head.generation, revision.unwrap_or(head.revision));
+    let keys = match counts.smallest_enclosing_count(generation_and_revision, &range) {
         Some(earlier) if earlier.range == range => return Ok(earlier.keys),
         Some(earlier) => {
             probe!(Etcd, "a page of an etcd list takes its count from an earlier page");
@@ -247,14 +252,14 @@ async fn count_remaining(
         }
         None => count_keys(draft, range.clone(), revision).await?,
     };
-    counts.add(RangeKeyCount { generation_and_revision: version, range, keys });
+    counts.add(RangeKeyCount { generation_and_revision, range, keys });
     Ok(keys)
 }
 
 async fn count_keys(draft: &UncommittedKeyspace<'_>, mut range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
     let mut keys = 0;
     loop {
-        let page = draft.page(&range, keys_only_page_spec(), revision).await?;
+        let page = draft.page(&range, keys_only_page_mode(), revision).await?;
         keys += page.kvs.len() as i64;
         let Some(next) = page.next_page_start else { return Ok(keys) };
         range.start = next;

@@ -35,52 +35,52 @@ impl StoredPage {
     pub async fn read(
         cache: &KeyspaceCache,
         range: &KeyRange,
-        spec: PageReadMode,
+        mode: PageReadMode,
         before: &Head,
         queue: ScanQueue,
     ) -> Result<StoredPage, Error> {
-        let generation = before.generation;
+        let keyspace_generation = before.generation;
         // Do not read the key's stored value if the cached part of the keyspace's log has a newer event for the key
         // that is not applied yet. That event determines the key's contents anyway, and the stored row may be locked by
         // the transaction that applies the event.
-        if spec == PageReadMode::SingleKey && cache.has_unapplied_event_in(range, before) {
+        if mode == PageReadMode::SingleKey && cache.has_unapplied_event_in(range, before) {
             return Ok(StoredPage {
                 page: KeyValuePage::default(),
-                keyspace_generation: generation,
+                keyspace_generation,
                 applied_revision: before.applied,
             });
         }
-        let span = cache
+        let bounds = cache
             .with_applied_history(AppliedRevisionHistory::stale_read_bounds)
             .expect("an applied revision is recorded with the first head");
         let bytes_max = cache.limits().row_and_page_bytes_max;
         let rows = || cache.row_keys.current_value_range(range);
-        let StaleRead { rows: page, as_of } = match spec {
-            PageReadMode::SingleKey => get_current_value(cache, &range.start, span.freshness).await?,
+        let StaleRead { rows: page, as_of } = match mode {
+            PageReadMode::SingleKey => get_current_value(cache, &range.start, bounds.freshness).await?,
             PageReadMode::KeysWithValues(rows_max) => {
-                scan(cache, Scan::with_values(rows(), rows_max, bytes_max).in_queue(queue), span.freshness).await?
+                scan(cache, Scan::with_values(rows(), rows_max, bytes_max).in_queue(queue), bounds.freshness).await?
             }
             PageReadMode::KeysOnly(rows_max) => {
-                scan(cache, Scan::keys(rows(), rows_max, bytes_max).in_queue(queue), span.freshness).await?
+                scan(cache, Scan::keys(rows(), rows_max, bytes_max).in_queue(queue), bounds.freshness).await?
             }
         };
         let Some(as_of) = as_of else {
-            return Ok(StoredPage { page, keyspace_generation: generation, applied_revision: before.applied });
+            return Ok(StoredPage { page, keyspace_generation, applied_revision: before.applied });
         };
         invariant!(
-            as_of > span.freshness.last_read_required_after,
+            as_of > bounds.freshness.last_read_required_after,
             "the local replica served rows older than every recorded applied revision"
         );
-        let applied = cache
+        let applied_revision = cache
             .with_applied_history(|history| history.latest_before(as_of))
-            .unwrap_or(span.oldest_applied_revision)
+            .unwrap_or(bounds.oldest_applied_revision)
             .min(before.applied);
         probe!(
             Etcd,
-            applied < before.applied,
+            applied_revision < before.applied,
             "an etcd read corrects the rows of its node's replica from an older mark"
         );
-        Ok(StoredPage { page, keyspace_generation: generation, applied_revision: applied })
+        Ok(StoredPage { page, keyspace_generation, applied_revision })
     }
 }
 

@@ -49,7 +49,7 @@ struct SubscriptionEntry {
 #[derive(Default)]
 struct Wakeup {
     /// Maps the id of each woken subscription to the first revision that may have an event for it.
-    pending_revision_by_subscription: Mutex<BTreeMap<i64, i64>>,
+    woken_subscriptions: Mutex<BTreeMap<i64, i64>>,
     notify: Notify,
 }
 
@@ -101,20 +101,21 @@ impl Subscriptions {
 
     /// Registers a subscription to `range`. When it is woken, `wakeup` reports it under `id`.
     fn add(&self, range: KeyRange, id: i64, wakeup: &Arc<Wakeup>) -> Subscription {
-        let (mut table, is_parked) = (self.lock(), Arc::<AtomicBool>::default());
-        let number = table.next_subscription_number;
+        let (mut table, is_awaiting_event) = (self.lock(), Arc::<AtomicBool>::default());
+        let subscription_number = table.next_subscription_number;
         table.index.insert(
             &range,
-            number,
-            SubscriptionEntry { id, wakeup: wakeup.clone(), is_awaiting_event: is_parked.clone() },
+            subscription_number,
+            SubscriptionEntry { id, wakeup: wakeup.clone(), is_awaiting_event: is_awaiting_event.clone() },
         );
-        (table.next_subscription_number, table.subscription_count) = (number + 1, table.subscription_count + 1);
-        Subscription { subscriptions: self.clone(), range, subscription_number: number, is_awaiting_event: is_parked }
+        (table.next_subscription_number, table.subscription_count) =
+            (subscription_number + 1, table.subscription_count + 1);
+        Subscription { subscriptions: self.clone(), range, subscription_number, is_awaiting_event }
     }
 
     /// Wakes the subscriptions that are affected by the events up to `revision`, the keyspace's new latest revision.
-    /// `batches` are the decoded rows of the change log that hold those events. If some revisions are missing from
-    /// them, all subscriptions are woken.
+    /// `batches` are the decoded rows of the event log that hold those events. If some revisions are missing from them,
+    /// all subscriptions are woken.
     pub fn advance_to_revision(&self, revision: i64, batches: &[Arc<LogBatch>]) {
         let mut table = self.lock();
         for batch in batches {
@@ -147,10 +148,10 @@ impl Subscriptions {
 
 impl SubscriptionTable {
     fn wake(&self, range: &KeyRange) {
-        for SubscriptionEntry { id, wakeup, is_awaiting_event: is_parked } in self.index.watchers(range) {
-            if is_parked.swap(false, SeqCst) {
+        for SubscriptionEntry { id, wakeup, is_awaiting_event } in self.index.watchers(range) {
+            if is_awaiting_event.swap(false, SeqCst) {
                 wakeup
-                    .pending_revision_by_subscription
+                    .woken_subscriptions
                     .lock()
                     .expect("lock poisoned")
                     .insert(*id, self.last_dispatched_revision + 1);
@@ -163,13 +164,13 @@ impl SubscriptionTable {
 impl EventListener {
     pub fn subscribe(&self, range: KeyRange, id: i64) -> Subscription {
         // Clear any wakeup left over from an earlier subscription with the same id.
-        self.wakeup.pending_revision_by_subscription.lock().expect("lock poisoned").remove(&id);
+        self.wakeup.woken_subscriptions.lock().expect("lock poisoned").remove(&id);
         self.subscriptions.add(range, id, &self.wakeup)
     }
 
     /// Returns the ids of the subscriptions woken since the last call, each with the first revision that may affect it.
     pub fn take_woken_subscriptions(&self) -> BTreeMap<i64, i64> {
-        std::mem::take(&mut self.wakeup.pending_revision_by_subscription.lock().expect("lock poisoned"))
+        std::mem::take(&mut self.wakeup.woken_subscriptions.lock().expect("lock poisoned"))
     }
 
     /// Resolves once a subscription has been woken since this method last resolved.
@@ -185,13 +186,13 @@ impl Drop for EventListener {
 }
 
 impl Subscription {
-    /// Marks the subscription as waiting, so that the next event in its key range wakes its listener. The caller must
-    /// have processed all revisions before `next`. Returns false if the node has already seen the revision `next`,
-    /// because waiting would then miss an event in that revision.
-    pub fn try_await_next_event(&self, next: i64) -> bool {
+    /// Parks the subscription, so that the next event in its key range wakes its listener. The caller must have
+    /// processed all revisions before `next_revision`. Returns false if the node has already seen the revision
+    /// `next_revision`, because waiting would then miss an event in that revision.
+    pub fn try_await_next_event(&self, next_revision: i64) -> bool {
         let table = self.subscriptions.lock();
-        self.is_awaiting_event.store(table.last_dispatched_revision < next, SeqCst);
-        table.last_dispatched_revision < next
+        self.is_awaiting_event.store(table.last_dispatched_revision < next_revision, SeqCst);
+        table.last_dispatched_revision < next_revision
     }
 }
 

@@ -12,7 +12,7 @@ use matrixkv_base::types::KeyRange;
 
 use super::{
     draft::UncommittedKeyspace,
-    range::{self, bytes_of, full_page_spec},
+    range::{self, bytes_of, full_page_mode},
 };
 use crate::{
     format::{Cause, Error, proto::*},
@@ -136,7 +136,7 @@ async fn compare_holds(draft: &UncommittedKeyspace<'_>, compare: &Compare) -> Re
     let mut rest = key_range(&compare.key, &compare.range_end);
     let mut has_keys = false;
     while let Some(range) = rest {
-        let page = draft.page(&range, full_page_spec(&compare.range_end), None).await?;
+        let page = draft.page(&range, full_page_mode(&compare.range_end), None).await?;
         if !page.kvs.iter().all(|kv| kv_matches(kv, compare)) {
             return Ok(false);
         }
@@ -223,7 +223,7 @@ async fn delete(
             }
             Ok(())
         };
-        draft.delete(&range, full_page_spec(&request.range_end), visit).await?;
+        draft.delete(&range, full_page_mode(&request.range_end), visit).await?;
     }
     Ok(DeleteRangeResponse { header: ResponseHeader::with_revision(draft.revision().await?), deleted, prev_kvs })
 }

@@ -44,20 +44,19 @@ pub(crate) struct View<'a> {
     /// every read of key rows must be followed by a read of the head anyway, so the first such read also sets this
     /// field.
     head_row: OnceLock<Head>,
-    /// Set if the view belongs to a write sequencer. Such a view never reads the head (the keyspace's metadata row)
-    /// from the cluster, because the sequencer's commit verifies that the head is unchanged.
+    /// Set if the view belongs to a write sequencer. Such a view never reads the head from the cluster, because the
+    /// sequencer's commit verifies that the head is unchanged.
     sequencer_progress_observer: Option<&'a dyn SequencerProgressObserver>,
-    /// The maximum time to wait for the memory for a page.
     page_memory_timeout: Duration,
-    /// Rows that were fetched for the request before the keyspace's metadata row (`head`) was read. Stored rows must be
-    /// validated against a later read of the metadata row, so fetching them first lets one such read validate them all.
+    /// Rows that were fetched for the request before the head row was read. Stored rows must be validated against a
+    /// later read of the head, so fetching them first lets one such read validate them all.
     prefetched: Mutex<Vec<PrefetchedPage>>,
 }
 
 /// Rows that were prefetched for a request, along with the permits for their memory.
 struct PrefetchedPage {
     range: KeyRange,
-    spec: PageReadMode,
+    mode: PageReadMode,
     stored_page: StoredPage,
     _page_permit: Option<PageMemoryPermit>,
     _memory_permits: Vec<Permit<'static>>,
@@ -76,8 +75,8 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Returns a view for the keyspace's write sequencer, as of `head` (the keyspace's metadata row). What is read
-    /// through it is valid only once the sequencer has confirmed that the stored head still equals `head`.
+    /// Returns a view for the keyspace's write sequencer, as of `head`. What is read through it is valid only once the
+    /// sequencer has confirmed that the stored head still equals `head`.
     pub fn for_sequencer(
         cache: &'a KeyspaceCache,
         head: Head,
@@ -113,8 +112,8 @@ impl<'a> View<'a> {
     /// Returns the contents of `key` at the view's revision.
     pub async fn get(&self, key: &[u8]) -> Result<Option<KeyValue>, Error> {
         // Try the cache of recently used keys first. A cache lookup needs the keyspace's metadata row (the head), but
-        // fetch that row only if the key is cached. On a cache miss, the metadata row must be read after the key is
-        // read from storage, so fetching it here would mean fetching it twice.
+        // fetch the head only if the key is cached. On a cache miss, the head must be read after the key is read from
+        // storage, so fetching it here would mean fetching it twice.
         if self.cache.has_cached_key(key)
             && let Some(kv) = self.cache.cached_key(key, self.head_row().await?)
         {
@@ -140,11 +139,11 @@ impl<'a> View<'a> {
     pub(super) async fn prefetch(
         &self,
         range: &KeyRange,
-        spec: PageReadMode,
+        mode: PageReadMode,
     ) -> Result<Option<(usize, Option<Vec<u8>>)>, Error> {
-        let page_permit = match spec {
+        let page_permit = match mode {
             PageReadMode::SingleKey => None,
-            _ if self.prefetched().iter().all(|entry| entry.spec == PageReadMode::SingleKey) => {
+            _ if self.prefetched().iter().all(|entry| entry.mode == PageReadMode::SingleKey) => {
                 Some(self.cache.read_queues().acquire_page_memory(self.page_memory_timeout).await?)
             }
             _ => match self.cache.read_queues().try_acquire_page_memory() {
@@ -152,19 +151,19 @@ impl<'a> View<'a> {
                 page_permit => page_permit,
             },
         };
-        let entry = self.read_rows(range, spec, page_permit).await?;
+        let entry = self.read_rows(range, mode, page_permit).await?;
         assert!(self.head_row.get().is_none(), "rows must be prefetched before the head is read");
         let found = (entry.stored_page.page.bytes(), entry.stored_page.page.next_page_start.clone());
         self.prefetched().push(entry);
         Ok(Some(found))
     }
 
-    fn take_prefetched(&self, range: &KeyRange, spec: PageReadMode) -> Option<StoredPage> {
+    fn take_prefetched(&self, range: &KeyRange, mode: PageReadMode) -> Option<StoredPage> {
         let mut entries = self.prefetched();
-        let index = entries.iter().position(|entry| entry.spec == spec && entry.range == *range)?;
+        let index = entries.iter().position(|entry| entry.mode == mode && entry.range == *range)?;
         // Keep the prefetched row of a single key for reuse, because a transaction often both compares and reads the
         // same key. A page of a range is used only once.
-        Some(if spec == PageReadMode::SingleKey {
+        Some(if mode == PageReadMode::SingleKey {
             entries[index].stored_page.clone()
         } else {
             entries.remove(index).stored_page
@@ -177,49 +176,49 @@ impl<'a> View<'a> {
     async fn read_rows(
         &self,
         range: &KeyRange,
-        spec: PageReadMode,
+        mode: PageReadMode,
         mut page_permit: Option<PageMemoryPermit>,
     ) -> Result<PrefetchedPage, Error> {
         let before = match self.cache.cached_head() {
             Some(head) => head,
             None => self.cache.read_linearizable_head().await?,
         };
-        let stored =
-            StoredPage::read(self.cache, range, spec, &before, self.cache.read_queues().client_scan_queue()).await?;
-        let bytes = stored.page.bytes();
+        let stored_page =
+            StoredPage::read(self.cache, range, mode, &before, self.cache.read_queues().client_scan_queue()).await?;
+        let bytes = stored_page.page.bytes();
         page_permit.iter_mut().for_each(|page_permit| page_permit.shrink(bytes));
-        let pool = if spec == PageReadMode::SingleKey { MemoryPoolKind::Responses } else { MemoryPoolKind::RangeReads };
+        let pool = if mode == PageReadMode::SingleKey { MemoryPoolKind::Responses } else { MemoryPoolKind::RangeReads };
         let mut budget = MemoryBudget::new(self.cache.host(), pool, usize::MAX);
         budget.charge(bytes)?;
         Ok(PrefetchedPage {
             range: range.clone(),
-            spec,
-            stored_page: stored,
+            mode,
+            stored_page,
             _page_permit: page_permit,
             _memory_permits: budget.into_permits(),
         })
     }
 
     /// Returns the stored rows of a page, and a head (the keyspace's metadata row) that was read after them.
-    async fn read_page_and_head_row(&self, range: &KeyRange, spec: PageReadMode) -> Result<(StoredPage, Head), Error> {
+    async fn read_page_and_head_row(&self, range: &KeyRange, mode: PageReadMode) -> Result<(StoredPage, Head), Error> {
         if self.is_for_sequencer() {
             let head = self.head_row().await?;
-            let stored = StoredPage::read(self.cache, range, spec, head, ScanQueue::Background).await?;
+            let stored = StoredPage::read(self.cache, range, mode, head, ScanQueue::Background).await?;
             self.record_sequencer_progress();
             return Ok((stored, head.clone()));
         }
         if !self.prefetched().is_empty() {
             let head = self.head_row().await?;
-            if let Some(stored) = self.take_prefetched(range, spec) {
+            if let Some(stored) = self.take_prefetched(range, mode) {
                 return Ok((stored, head.clone()));
             }
         }
         let mut page_permit = None;
-        if spec != PageReadMode::SingleKey {
-            self.prefetched().retain(|entry| entry.spec == PageReadMode::SingleKey);
+        if mode != PageReadMode::SingleKey {
+            self.prefetched().retain(|entry| entry.mode == PageReadMode::SingleKey);
             page_permit = Some(self.cache.read_queues().acquire_page_memory(self.page_memory_timeout).await?);
         }
-        let entry = self.read_rows(range, spec, page_permit).await?;
+        let entry = self.read_rows(range, mode, page_permit).await?;
         let head = self.cache.read_linearizable_head().await?;
         Ok((entry.stored_page, head))
     }
@@ -228,20 +227,20 @@ impl<'a> View<'a> {
     pub async fn page(
         &self,
         range: &KeyRange,
-        spec: PageReadMode,
+        mode: PageReadMode,
         revision: Option<i64>,
     ) -> Result<KeyValuePage, Error> {
         for _ in 0..READ_ATTEMPTS {
-            let (StoredPage { mut page, keyspace_generation: generation, applied_revision: applied }, after) =
-                self.read_page_and_head_row(range, spec).await?;
+            let (StoredPage { mut page, keyspace_generation, applied_revision }, after) =
+                self.read_page_and_head_row(range, mode).await?;
             let view_head = self.head_row.get_or_init(|| after.clone());
             if view_head.generation != after.generation {
                 return Err(Cause::Compacted.into());
             }
-            if generation == after.generation {
+            if keyspace_generation == after.generation {
                 planted!(EtcdReadWithoutLog, return Ok(page));
                 let revision = revision.unwrap_or(view_head.revision);
-                match self.adjust_page_to_revision(&mut page, range, spec, revision, applied, &after).await {
+                match self.adjust_page_to_revision(&mut page, range, mode, revision, applied_revision, &after).await {
                     Err(error)
                         if error.is(Cause::Compacted)
                             && revision >= self.cache.read_linearizable_head().await?.compacted => {}
@@ -259,7 +258,7 @@ impl<'a> View<'a> {
         &self,
         page: &mut KeyValuePage,
         range: &KeyRange,
-        spec: PageReadMode,
+        mode: PageReadMode,
         revision: i64,
         applied: i64,
         head: &Head,
@@ -272,7 +271,7 @@ impl<'a> View<'a> {
             return Ok(());
         }
         let page_bytes = cache.limits().row_and_page_bytes_max;
-        let is_costly = !matches!(spec, PageReadMode::SingleKey) && !cache.has_cached_log_after(after, head);
+        let is_costly = !matches!(mode, PageReadMode::SingleKey) && !cache.has_cached_log_after(after, head);
         let shared = if is_costly { self.cached_or_new_overlay(range, revision, after, head) } else { None };
         let new_page_overlay = || RevisionOverlay::new(head, revision, window.clone(), after, page_bytes);
         let mut overlay = self.extend_overlay(shared.unwrap_or_else(new_page_overlay), head).await?;

@@ -74,7 +74,7 @@ pub(crate) struct WatchStream<'a> {
 #[derive(Clone, Copy)]
 pub(crate) enum NextRoundTiming {
     Immediately,
-    /// Look for new watch events again only after a delay, because a read has failed or there is no memory for events.
+    /// After a delay, because a read has failed or there is no memory for events.
     AfterDelay,
     OnNotification,
 }
@@ -87,14 +87,14 @@ impl Drop for WatchStream<'_> {
 
 impl<'a> WatchStream<'a> {
     pub async fn open(cache: &'a KeyspaceCache) -> Result<WatchStream<'a>, Error> {
-        let generation = cache.read_linearizable_head().await?.generation;
+        let keyspace_generation = cache.read_linearizable_head().await?.generation;
         Ok(WatchStream {
             cache,
             listener: cache.subscriptions().listen(),
             watchers: BTreeMap::new(),
             awake_watcher_ids: BTreeSet::new(),
             next_id: 0,
-            keyspace_generation: generation,
+            keyspace_generation,
             progress_request_revision: None,
             next_progress_notify_at: cache.host().now() + PROGRESS_NOTIFY_INTERVAL,
             served_lagging_watchers_last: false,
@@ -296,8 +296,8 @@ impl<'a> WatchStream<'a> {
                         continue;
                     }
                     // A commit that is too large for one row of the keyspace's log stores its events in any number of
-                    // additional rows, so reserve memory before reading those. Ordinary rows of the log need no
-                    // reservation, because their size is bounded.
+                    // part rows, so reserve memory before reading those. Ordinary rows of the log need no reservation,
+                    // because their size is bounded.
                     let staged = watcher.staged_event_bytes(cache, &batches);
                     let granted =
                         (staged > 0).then(|| cache.shared_resources.reserve_memory(MemoryPoolKind::Events, staged));
@@ -307,8 +307,8 @@ impl<'a> WatchStream<'a> {
                     }
                     let responses = match watcher.responses(cache, &batches, &header).await {
                         Ok(responses) => responses,
-                        Err(DeliveryError { resume_revision: resume_at, error }) => {
-                            failed.push((watcher.id, resume_at, error));
+                        Err(DeliveryError { resume_revision, error }) => {
+                            failed.push((watcher.id, resume_revision, error));
                             continue;
                         }
                     };
@@ -346,13 +346,13 @@ impl<'a> WatchStream<'a> {
                 failed.extend(waiting.map(|watcher| (watcher.id, first + 1, error.clone())));
             }
         }
-        for (id, resume_at, error) in failed {
+        for (id, resume_revision, error) in failed {
             if error.is_transient() {
                 has_all = false;
             } else {
                 let head = cache.cached_head().unwrap_or_else(|| head.clone());
                 let reason = if error.is(Cause::Compacted) { String::new() } else { error.to_string() };
-                self.cancel_as_compacted(id, &head, resume_at.max(head.compacted), reason);
+                self.cancel_as_compacted(id, &head, resume_revision.max(head.compacted), reason);
             }
         }
         has_all

@@ -60,7 +60,7 @@ pub(crate) struct DeliveryError {
 
 impl Watcher {
     /// Returns an upper bound on the response bytes that this watcher needs for the large commits in `batches`. Counts
-    /// only the events that did not fit into a commit's log record, and are stored in separate [overflow
+    /// only the events that did not fit into a commit's log row, and are stored in separate [part
     /// rows](crate::format::rows::LogRow::parts).
     pub fn staged_event_bytes(&self, cache: &KeyspaceCache, batches: &[Arc<LogBatch>]) -> usize {
         let unseen = batches.iter().filter(|batch| batch.row.last >= self.next_revision);
@@ -83,8 +83,8 @@ impl Watcher {
         let mut responses = ResponseBuilder::default();
         for batch in batches.iter().filter(|batch| batch.row.last >= self.next_revision) {
             let undeliverable = |error| DeliveryError { resume_revision: batch.row.last + 1, error };
-            for number in batch.staged_parts_overlapping(&self.subscription.range) {
-                let part = cache.read_commit_part(batch, number).await.map_err(undeliverable)?;
+            for part_index in batch.staged_parts_overlapping(&self.subscription.range) {
+                let part = cache.read_commit_part(batch, part_index).await.map_err(undeliverable)?;
                 self.add_events(&mut responses, &part, cache, header).map_err(undeliverable)?;
                 for put in part.events_in(&self.subscription.range).filter(|it| self.request.prev_kv && it.kind == PUT)
                 {

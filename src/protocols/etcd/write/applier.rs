@@ -50,12 +50,12 @@ pub(crate) struct Applier<'a> {
 impl<'a> Applier<'a> {
     pub fn new(writer: &'a KeyspaceWriter, head: &Head, progress: &'a ApplyProgress) -> Applier<'a> {
         let cache = &*writer.cache;
-        let fence = FencedWriter::new(cache, head.sequencer);
+        let fenced_writer = FencedWriter::new(cache, head.sequencer);
         Applier {
             writer,
             cache,
             progress,
-            fenced_writer: fence,
+            fenced_writer,
             space_policy: DiskSpacePolicy::MayNotUseReserve,
             lacks_space: false,
         }
@@ -83,7 +83,7 @@ impl<'a> Applier<'a> {
         }
     }
 
-    /// Copies the next committed events from the keyspace's change log to the per-key rows. Returns whether more events
+    /// Copies the next committed events from the keyspace's event log to the per-key rows. Returns whether more events
     /// should be copied right away.
     async fn apply_next(&mut self) -> Result<bool, Error> {
         let head = self.progress.committed_head_row();
@@ -114,7 +114,7 @@ impl<'a> Applier<'a> {
         Ok(has_more)
     }
 
-    /// Copies the next batch of commits from the keyspace's change log to the rows that hold each key's current
+    /// Copies the next batch of commits from the keyspace's event log to the rows that hold each key's current
     /// contents, and returns the last applied revision. Client writes are throttled when the unapplied part of the log
     /// reaches a size limit. A batch is about half of that limit, so that client writes can continue while it is
     /// applied.
@@ -125,8 +125,8 @@ impl<'a> Applier<'a> {
         while done < last {
             let batches = self.cache.read_log(done, head).await?;
             for batch in batches.iter().take_while(|batch| batch.row.after < last) {
-                for number in 0..batch.row.parts.len() {
-                    let part = self.cache.read_commit_part(batch, number).await?;
+                for part_index in 0..batch.row.parts.len() {
+                    let part = self.cache.read_commit_part(batch, part_index).await?;
                     self.add_event_writes(&mut writes, &part.row.events).await?;
                 }
                 self.add_event_writes(&mut writes, &batch.row.events).await?;
@@ -138,7 +138,7 @@ impl<'a> Applier<'a> {
     }
 
     async fn add_event_writes(&mut self, writes: &mut PendingWrites, events: &[Event]) -> Result<(), Error> {
-        let rows = &self.cache.row_keys;
+        let row_keys = &self.cache.row_keys;
         let bytes_max = self.progress.log_bytes_per_apply_pass().max(self.cache.limits().row_and_page_bytes_max);
         for event in events {
             let key = &event.key_value().key;
@@ -148,13 +148,13 @@ impl<'a> Applier<'a> {
             // the pending writes, merely dropping it is not enough: before a failover, another node may already have
             // stored the row.
             if old_lease != lease && old_lease != 0 {
-                writes.insert(rows.lease_attachment_key(old_lease, key), Edit::Remove, 0);
+                writes.insert(row_keys.lease_attachment_key(old_lease, key), Edit::Remove, 0);
             }
             if old_lease != lease && lease != 0 {
-                writes.insert(rows.lease_attachment_key(lease, key), Edit::Put(Bytes::new()), 0);
+                writes.insert(row_keys.lease_attachment_key(lease, key), Edit::Put(Bytes::new()), 0);
             }
             let edit = event.new_contents().map_or(Edit::Remove, |kv| Edit::Put(encode_key_row_value(kv)));
-            writes.insert(rows.current_value_key(key), edit, event.prev_kv.as_ref().map_or(0, |kv| kv.value.len()));
+            writes.insert(row_keys.current_value_key(key), edit, event.prev_kv.as_ref().map_or(0, |kv| kv.value.len()));
             if writes.bytes() >= bytes_max {
                 self.fenced_writer.write(mem::take(writes), self.space_policy).await?;
             }

@@ -40,7 +40,7 @@ pub(super) struct Committer<'a> {
     writer: &'a KeyspaceWriter,
     cache: &'a KeyspaceCache,
     head: Head,
-    /// The encoded value of the head (metadata) row, or `None` if the row does not exist yet.
+    /// The encoded value of the head row, or `None` if the row does not exist yet.
     encoded_head_row: Option<Bytes>,
     /// Roughly when the last commit began. The next commit adds the time since then to
     /// [`Head::next_compaction_age_ms`].
@@ -50,8 +50,8 @@ pub(super) struct Committer<'a> {
 }
 
 impl<'a> Committer<'a> {
-    /// Takes over the keyspace by writing a new id for its write sequencer into the head (metadata) row. Fails if the
-    /// head no longer has the id `predecessor`.
+    /// Takes over the keyspace by writing a new id for its write sequencer into the head row. Fails if the head no
+    /// longer has the id `predecessor`.
     pub async fn take_over(writer: &'a KeyspaceWriter, predecessor: u64) -> Result<Committer<'a>, Error> {
         let cache = &*writer.cache;
         let host = cache.host();
@@ -66,14 +66,14 @@ impl<'a> Committer<'a> {
         probe!(Etcd, head.applied < head.revision, "a new etcd sequencer finds revisions that are not applied");
         let sequencer_id = host.random();
         let progress = Arc::new(ApplyProgress::from_head_row(cache, &head).await);
-        let retention = cache.shared_resources.retention();
+        let history_retention = cache.shared_resources.retention();
         let mut committer = Committer {
             writer,
             cache,
             head,
             encoded_head_row: head_row,
             committed_at: host.now(),
-            history_retention: retention,
+            history_retention,
             apply_progress: progress,
         };
         let (lease_clock, lease_time) = lessor::initial_lease_clock(cache, &committer.head);
@@ -129,9 +129,9 @@ impl<'a> Committer<'a> {
     }
 
     /// Discards changes that were evaluated but will not be committed. `has_parts` says whether some of their events
-    /// were already written to [part rows](crate::format::rows::LogRow::parts), the overflow rows of a large commit.
-    /// The keys of those rows include the keyspace's commit count. In that case this method makes an empty commit,
-    /// which raises the count, so that the next attempt does not reuse those keys.
+    /// were already written to [part rows](crate::format::rows::LogRow::parts) of a large commit. If so, this method
+    /// makes an empty commit. That raises the keyspace's commit count, which is part of the keys of those rows, so the
+    /// next attempt does not reuse them.
     pub async fn discard_uncommitted_changes(&mut self, has_parts: bool) -> Result<(), Error> {
         if !has_parts {
             return self.check_still_sequencer().await;
@@ -156,8 +156,8 @@ impl<'a> Committer<'a> {
         next.lease_time = self.writer.state().lease_clock_millis(self.head.sequencer, now).unwrap_or(next.lease_time);
         let is_due =
             |retention: Duration| !retention.is_zero() && Duration::from_millis(next_compaction_age_ms) >= retention;
-        // Also check the retention period as it is configured right now. `self.retention` is refreshed only by `tick`,
-        // which does not run while writes keep arriving.
+        // Also check the retention period as it is configured right now. `self.history_retention` is refreshed only by
+        // `tick`, which does not run while writes keep arriving.
         if is_due(self.history_retention) && is_due(self.cache.shared_resources.retention()) {
             probe!(Etcd, next.next_compaction > next.compacted, "an etcd keyspace is compacted by its retention");
             next.compacted = next.compacted.max(next.next_compaction);
@@ -181,16 +181,16 @@ impl<'a> Committer<'a> {
             (self.head.applied..=next.revision).contains(&next.applied),
             "the applied revision must neither decrease nor exceed the latest revision"
         );
-        let rows = &self.cache.row_keys;
+        let row_keys = &self.cache.row_keys;
         let next_row = Bytes::from(next.encode_to_vec());
         let began = self.cache.host().now();
         let elapsed = began.since(self.committed_at);
-        writes.extend(row.clone().map(|row| (rows.log_row_key(next.revision), Edit::Put(row))));
-        writes.push((rows.head_row_key(), Edit::Put(next_row.clone())));
+        writes.extend(row.clone().map(|row| (row_keys.log_row_key(next.revision), Edit::Put(row))));
+        writes.push((row_keys.head_row_key(), Edit::Put(next_row.clone())));
         let unchanged =
             self.encoded_head_row.clone().map_or(KeyCondition::ExistenceOrVersion(When::Absent), KeyCondition::Value);
         planted!(EtcdCommitWithoutConflictCheck, let unchanged = KeyCondition::ExistenceOrVersion(When::Always));
-        let mut conditions = vec![(rows.head_row_key(), unchanged)];
+        let mut conditions = vec![(row_keys.head_row_key(), unchanged)];
         if row.is_some() && self.head.is_open_and_never_written() && !self.cache.keyspace_name.is_empty() {
             // The first write to a user's keyspace must not race with `ctl etcd give`, which assigns the default
             // keyspace to a user. If both succeeded, the user would have two keyspaces.
@@ -205,7 +205,7 @@ impl<'a> Committer<'a> {
         let program = Program {
             conditions,
             then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect(),
-            otherwise: vec![Step::Get(rows.head_row_key())],
+            otherwise: vec![Step::Get(row_keys.head_row_key())],
         };
         probe!(Etcd, row.is_some(), "an etcd sequencer sends a commit with revisions");
         self.swap_head_row(program, &next_row, space).await?;

@@ -112,10 +112,10 @@ impl<'a> FencedWriter<'a> {
             return Ok(token);
         }
         let token = self.cache.host().random();
-        let rows = &self.cache.row_keys;
-        let writes = rows
+        let row_keys = &self.cache.row_keys;
+        let writes = row_keys
             .fencing_token_keys()
-            .chain([rows.legacy_fencing_token_key()])
+            .chain([row_keys.legacy_fencing_token_key()])
             .map(|fence| (fence, Edit::Put(encode_number_row_value(token))));
         // Write the new fencing token. It is safe even if this write reports a failure but takes effect later. In that
         // case no transaction has ever used the new token, so the late write authorizes none. It only invalidates the
@@ -139,7 +139,7 @@ impl<'a> FencedWriter<'a> {
             writes.edits_by_row_key.into_iter().map(|(key, (edit, old))| ((key, edit), old)).unzip();
         let groups = self.cache.storage().group_by_shard(&rows);
         let mut rows = rows.into_iter().zip(old_bytes);
-        groups.into_iter().map(|groups| self.split_into_transactions(rows.by_ref().take(groups.len()))).collect()
+        groups.into_iter().map(|group| self.split_into_transactions(rows.by_ref().take(group.len()))).collect()
     }
 
     fn split_into_transactions(

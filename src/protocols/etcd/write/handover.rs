@@ -25,14 +25,13 @@ use crate::{
 /// How long a new sequencer (the task that orders a keyspace's writes) waits for a response from the node of the
 /// sequencer that it replaces. A failover from an unresponsive node is delayed by this much.
 const PREVIOUS_SEQUENCER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a node waits for its sequencer (the task that orders a keyspace's writes) to finish the current batch of
-/// commands, after being asked to make it resign.
+/// How long a node waits for its sequencer to finish the current batch of commands, after being asked to make it
+/// resign.
 pub(super) const FINISH_BATCH_TIMEOUT: Duration = Duration::from_millis(300);
-/// The minimum time without progress after which a sequencer (the task that orders a keyspace's writes) counts as
-/// stalled, assuming low network latency.
+/// The minimum time without progress after which a sequencer counts as stalled, assuming low network latency.
 const SEQUENCER_STALL_TIMEOUT: Duration = Duration::from_millis(800);
-/// How long a stopping node tries to hand over a sequencer (the task that orders a keyspace's writes). It keeps trying
-/// beyond that only while the sequencer is working on a batch of commands.
+/// How long a stopping node tries to hand over a sequencer. It keeps trying beyond that only while the sequencer is
+/// working on a batch of commands.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay between two handover attempts of a stopping node.
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -54,8 +53,8 @@ pub(super) async fn ask_sequencer_to_resign(
         return Ok(BTreeMap::new());
     }
     // Take over only if a linearizable read has confirmed since `began` that this node leads the shard with the
-    // keyspace's head (metadata) row. A node with a hung disk still believes that it is the leader, and would keep
-    // taking the keyspace back from the real one.
+    // keyspace's head row. A node with a hung disk still believes that it is the leader, and would keep taking the
+    // keyspace back from the real one.
     if !host.has_led_since(&cache.row_keys.head_row_key(), began) {
         return Err(Cause::NoLeader.into());
     }
@@ -106,7 +105,7 @@ pub(super) fn resign_if_stalled(writer: &KeyspaceWriter, sequencer_id: u64) -> R
     Ok(resign(writer, sequencer_id))
 }
 
-/// Returns the node that should run the sequencer (the task that orders a keyspace's writes), unless that is this node.
+/// Returns the node that should run the sequencer, unless that is this node.
 fn next_sequencer_node(cache: &KeyspaceCache) -> Option<u64> {
     let host = cache.host();
     host.leader_of(&cache.row_keys.head_row_key(), 0).filter(|leader| *leader != host.cluster_and_node_id().1)
@@ -115,8 +114,7 @@ fn next_sequencer_node(cache: &KeyspaceCache) -> Option<u64> {
 /// Asks `node` to start a write sequencer, which it does if it leads the shard of the head (the keyspace's metadata
 /// row).
 async fn request_takeover(cache: &KeyspaceCache, node: u64) {
-    // Ignore the result: the caller reads the head (the keyspace's metadata row) to see whether the write sequencer has
-    // moved.
+    // Ignore the result: the caller reads the head to see whether the write sequencer has moved.
     let _ = cache
         .send_command_to_node(
             node,

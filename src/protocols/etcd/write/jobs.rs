@@ -31,12 +31,11 @@ impl SequencerJob {
     }
 }
 
-/// The commands that a sequencer (the task that orders a keyspace's writes) has accepted. They are stored outside its
-/// future, which a handover can cancel at any time, so that their callers can still be sent an error.
+/// The commands that a sequencer has accepted. They are stored outside its future, which a handover can cancel at any
+/// time, so that their callers can still be sent an error.
 #[derive(Default)]
 pub(super) struct Jobs {
-    /// The commands that are queued until the sequencer (the task that orders a keyspace's writes) takes them into a
-    /// later batch.
+    /// The commands that are queued until the sequencer takes them into a later batch.
     pub queue: VecDeque<SequencerJob>,
     /// The jobs that the sequencer (the task that orders a keyspace's writes) is evaluating and committing together.
     pub current_batch: VecDeque<SequencerJob>,
@@ -52,7 +51,7 @@ impl Jobs {
         self.current_batch.drain(first..).rev().for_each(|job| self.queue.push_front(job));
     }
 
-    /// Fails all jobs, because the sequencer (the task that orders a keyspace's writes) has exited with `error`.
+    /// Fails all jobs, because the sequencer has exited with `error`.
     pub fn fail(self, error: Error) {
         // Jobs that were not part of a commit certainly had no effect. If `error` has an unknown outcome, give them a
         // definite error instead, so that their callers may retry.
@@ -80,7 +79,7 @@ pub(crate) fn take_resign_request(jobs: &mut VecDeque<SequencerJob>, sequencer_i
 /// are past their deadline are failed.
 pub(crate) fn take_runnable_jobs(
     jobs: &mut VecDeque<SequencerJob>,
-    capacity: WriteAdmissionState,
+    admission_state: WriteAdmissionState,
     now: Instant,
 ) -> VecDeque<SequencerJob> {
     let mut batch = VecDeque::new();
@@ -90,9 +89,9 @@ pub(crate) fn take_runnable_jobs(
     {
         if job.deadline <= now || job.reply.is_closed() {
             job.respond(Err(Error::unavailable("the writes of this keyspace are too far behind")));
-        } else if capacity == WriteAdmissionState::DiskFull && job.command.needs_disk_space() {
+        } else if admission_state == WriteAdmissionState::DiskFull && job.command.needs_disk_space() {
             job.respond(Err(Cause::NoSpace.into()));
-        } else if capacity == WriteAdmissionState::DiskFull && job.command.only_deletes() {
+        } else if admission_state == WriteAdmissionState::DiskFull && job.command.only_deletes() {
             // On a full disk, run a deletion in a batch of its own. It may be rejected for lack of space, which must
             // not also fail a compaction in the same batch.
             if batch.is_empty() {
@@ -101,7 +100,7 @@ pub(crate) fn take_runnable_jobs(
                 deferred.push(job)
             }
             break;
-        } else if capacity == WriteAdmissionState::ApplierBehind && job.command.may_append_events() {
+        } else if admission_state == WriteAdmissionState::ApplierBehind && job.command.may_append_events() {
             probe!(Etcd, "an etcd write waits for the applier");
             deferred.push(job);
         } else {

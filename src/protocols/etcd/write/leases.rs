@@ -56,10 +56,9 @@ pub(crate) struct Lease {
 enum LeaseCheckpointState {
     /// The lease's expiry time does not need to be persisted in its row.
     NotNeeded,
-    /// The lease's expiry time must be persisted (as a checkpoint) at the given time.
+    /// The lease's expiry time must be persisted at the given time.
     DueAt(Instant),
-    /// This checkpoint (the lease's persisted expiry time) has been written to the lease's row, or the outcome of that
-    /// write is unknown.
+    /// This checkpoint has been written to the lease's row, or the outcome of that write is unknown.
     Written(LeaseCheckpoint),
 }
 
@@ -69,8 +68,8 @@ pub(super) struct LeaseClock {
     /// The random id of this lease clock. A stored lease expiry time is valid only for the id under which it was
     /// written, see [`crate::format::rows::Head::lease_clock`].
     pub id: u64,
-    /// The reading of the clock by which leases expire, in milliseconds, at the instant `since`. The clock does not
-    /// advance during an outage, so each outage moves `since` forward by its duration.
+    /// The reading of the clock by which leases expire, in milliseconds, at `reading_taken_at`. The clock does not
+    /// advance during an outage, so each outage moves `reading_taken_at` forward by its duration.
     pub clock_time_millis: u64,
     pub reading_taken_at: Instant,
 }
@@ -95,7 +94,6 @@ pub(crate) struct Leases {
     by_deadline: BTreeSet<(Instant, i64)>,
     /// The leases in the state [`LeaseCheckpointState::DueAt`], ordered by the time at which their checkpoint is due.
     by_checkpoint_time: BTreeSet<(Instant, i64)>,
-    /// The number of leases that have a checkpoint.
     checkpointed_lease_count: usize,
     /// The leases that the write sequencer's pending commit may grant, revoke or checkpoint. Their keep-alives wait for
     /// its outcome.
@@ -282,8 +280,8 @@ impl Leases {
         self.checkpointed_lease_count > 0
     }
 
-    /// Returns the id of the lease that expires next, but only if its remaining TTL has been persisted as a checkpoint.
-    /// A keep-alive for such a lease needs a write, to clear the checkpoint.
+    /// Returns the id of the lease that expires next, but only if its expiry time has been persisted as a checkpoint. A
+    /// keep-alive for such a lease needs a write, to clear the checkpoint.
     pub fn next_to_expire_if_checkpointed(&self) -> Option<i64> {
         self.ids().next().filter(|id| matches!(self.by_id[id].checkpoint_state, LeaseCheckpointState::Written(_)))
     }
@@ -320,8 +318,9 @@ impl Leases {
     }
 
     /// Forgets the checkpoint (a lease's persisted expiry time) in `row`, and schedules the lease's next checkpoint for
-    /// `time`. The caller must be certain that `row` was not written to storage and never will be.
-    pub fn discard_unwritten_checkpoint(&mut self, row: LeaseRow, time: Instant) {
+    /// `time`. The caller must be certain that the checkpoint is not in storage and never will be: either it has been
+    /// removed, or its write was rejected.
+    pub fn forget_checkpoint(&mut self, row: LeaseRow, time: Instant) {
         if let Some(lease) = self
             .get(row.id)
             .filter(|lease| Some(lease.checkpoint_state) == row.checkpoint.map(LeaseCheckpointState::Written))

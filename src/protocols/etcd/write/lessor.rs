@@ -52,9 +52,9 @@ pub(super) fn restore_and_recovery_count(cache: &KeyspaceCache, id: i64) -> Opti
     Some(host.restore_generation().wrapping_add(recoveries))
 }
 
-/// Loads the leases for a new sequencer (the task that orders a keyspace's writes). `head` is the keyspace's metadata
-/// row. Each lease gets its full TTL, unless it has a valid checkpoint (a stored expiry time), or the previous
-/// sequencer has handed over its remaining time in `remaining`.
+/// Loads the leases for a new sequencer. `head` is the keyspace's metadata row. Each lease gets its full TTL, unless it
+/// has a valid checkpoint (a stored expiry time), or the previous sequencer has handed over its remaining time in
+/// `remaining`.
 pub(super) async fn load_leases(
     cache: &KeyspaceCache,
     head: &Head,
@@ -145,10 +145,10 @@ async fn clear_checkpoint(writer: &KeyspaceWriter, row: LeaseRow) -> Result<(), 
     writer.cache.storage().transact(program, DiskSpacePolicy::MayUseReserve).await?;
     let now = writer.host().now();
     let mut state = writer.state();
-    state.leases.discard_unwritten_checkpoint(row, now);
-    // Renew the lease while `state` is still locked. Otherwise an identical checkpoint (the lease's stored expiry time)
-    // could be written before the renewal. A concurrent keep-alive that has just removed the old checkpoint would then
-    // wrongly mark the new one as removed.
+    state.leases.forget_checkpoint(row, now);
+    // Renew the lease while `state` is still locked. Otherwise an identical checkpoint could be written before the
+    // renewal. A concurrent keep-alive that has just removed the old checkpoint would then wrongly mark the new one as
+    // removed.
     state.renew(row.id, now);
     Ok(())
 }
@@ -173,8 +173,8 @@ pub(super) async fn watch_for_outages(writer: &KeyspaceWriter, sequencer: u64) -
 async fn can_renew_next_expiring_lease(writer: &KeyspaceWriter, sequencer: u64) -> bool {
     let cache = &writer.cache;
     let blocked = writer.state().leases.next_to_expire_if_checkpointed();
-    // A keep-alive for a lease with a checkpoint (a persisted remaining TTL) must write the lease's row. That row may
-    // be in a different shard than the keyspace's head (metadata) row, so check that it is reachable too.
+    // A keep-alive for a lease with a checkpoint (a persisted expiry time) must write the lease's row. That row may be
+    // in a different shard than the keyspace's head (metadata) row, so check that it is reachable too.
     let read_row = async {
         let Some(id) = blocked else { return true };
         cache.storage().get(cache.row_keys.lease_key(id)).await.is_ok()

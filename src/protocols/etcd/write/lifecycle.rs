@@ -16,23 +16,22 @@ use crate::format::rows::LeaseRow;
 /// A sequencer (the task that orders a keyspace's writes) counts as stalled after making no progress for a fixed
 /// timeout plus this many times its average commit latency.
 const STALL_TIMEOUT_LATENCY_MULTIPLIER: u32 = 4;
-/// The smoothing factor of the moving average of the commit latency. Each new sample has a weight of one divided by
-/// this number.
+/// In the moving average of the commit latency, each new sample has a weight of one divided by this number.
 const COMMIT_LATENCY_EWMA_DIVISOR: u32 = 8;
 /// After a commit has failed on a full disk, writes are rejected for this long without being tried. Other commands,
 /// such as compactions, still run.
 const DISK_FULL_BACKOFF: Duration = Duration::from_millis(300);
 
-/// The stage of its lifecycle that a keyspace's sequencer (the task that orders its writes) has reached on this node.
+/// The stage of its lifecycle that a keyspace's sequencer has reached on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum SequencerPhase {
-    /// No sequencer (the task that orders a keyspace's writes) runs on this node.
+    /// No sequencer runs on this node.
     #[default]
     NotRunning,
     /// The write sequencer is deposing its predecessor, writing its id to the head (the keyspace's metadata row), and
     /// loading the leases.
     TakingOver,
-    /// The sequencer (the task that orders a keyspace's writes) is waiting for jobs.
+    /// The sequencer is waiting for jobs.
     Idle,
     /// The sequencer (the task that orders a keyspace's writes) is evaluating and committing jobs.
     ProcessingJobs,
@@ -56,8 +55,8 @@ pub(super) enum WriteAdmissionState {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum LeaseRenewalResult {
     NoSequencer,
-    /// The keep-alive must wait, because the leases are not loaded yet or the write sequencer's pending commit may
-    /// grant or revoke this lease.
+    /// The keep-alive must wait, because the sequencer is still taking over or has resigned, or because its pending
+    /// commit may grant, revoke or checkpoint this lease.
     MustWait,
     /// The given lease row has a checkpoint (a stored expiry time), which must be removed before the keep-alive is
     /// acknowledged.
@@ -81,7 +80,6 @@ pub(super) struct SequencerState {
     /// The time at which the sequencer (the task that orders a keyspace's writes) last completed a storage access or
     /// checked for jobs.
     last_progress: Instant,
-    /// The moving average of the commit latency.
     average_commit_latency: Duration,
     /// After a commit has failed on a full disk, the keyspace treats the disks as full until this time.
     disk_full_until: Instant,
@@ -143,8 +141,8 @@ impl SequencerState {
         self.transition(SequencerPhase::Idle, SequencerPhase::ProcessingJobs);
     }
 
-    /// Ends a round, the evaluation and commit of one batch of jobs, once its outcome is known. Returns whether
-    /// keep-alives may be waiting for that outcome.
+    /// Ends a batch of jobs, once the outcome of its commit is known. Returns whether keep-alives may be waiting for
+    /// that outcome.
     pub fn end_job_batch(&mut self) -> bool {
         self.transition(SequencerPhase::ProcessingJobs, SequencerPhase::Idle);
         self.leases.clear_leases_awaiting_commit()
@@ -154,7 +152,7 @@ impl SequencerState {
         self.last_progress = now;
     }
 
-    /// Records a successful commit with the latency `latency`.
+    /// Records a successful commit, which counts as progress and updates the average commit latency.
     pub fn record_commit(&mut self, latency: Duration, now: Instant) {
         self.average_commit_latency =
             (self.average_commit_latency * (COMMIT_LATENCY_EWMA_DIVISOR - 1) + latency) / COMMIT_LATENCY_EWMA_DIVISOR;
@@ -167,8 +165,8 @@ impl SequencerState {
         now.since(self.last_progress) > timeout + self.average_commit_latency * STALL_TIMEOUT_LATENCY_MULTIPLIER
     }
 
-    /// Records that the sequencer (the task that orders a keyspace's writes) has exited, so that the next job starts a
-    /// new one. The lease timers are kept, unless the sequencer was replaced or has resigned.
+    /// Records that the sequencer has exited, so that the next job starts a new one. The lease timers are kept, unless
+    /// the sequencer was replaced or has resigned.
     pub fn on_exit(&mut self, is_replaced: bool) {
         assert!(self.has_sequencer(), "a sequencer exited although none was running");
         let SequencerState { sequencer_id, leases, phase, .. } = mem::take(self);
@@ -229,8 +227,8 @@ impl SequencerState {
         self.disk_full_until = now + DISK_FULL_BACKOFF;
     }
 
-    pub fn set_applier_disk_full(&mut self, lacks_space: bool) {
-        self.is_applier_disk_full = lacks_space;
+    pub fn set_applier_disk_full(&mut self, is_disk_full: bool) {
+        self.is_applier_disk_full = is_disk_full;
     }
 
     /// Records that a deletion adds `bytes` to the keyspace's event log while the disk is full, which uses up reserved

@@ -8,7 +8,6 @@ use tokio::sync::oneshot;
 
 use crate::format::{Error, call::Reply};
 
-/// The maximum number of writes in one forwarded batch.
 const WRITES_PER_BATCH_MAX: usize = 64;
 
 /// A batch of encoded writes for one call to the write sequencer's node, with the channels for their results.

@@ -1,4 +1,4 @@
-//! Tracks which part of a keyspace's change log is committed but not yet copied to the per-key rows, and which part may
+//! Tracks which part of a keyspace's event log is committed but not yet copied to the per-key rows, and which part may
 //! be deleted after a compaction.
 
 use std::{
@@ -41,8 +41,8 @@ struct ProgressState {
     apply_backlog_bytes: usize,
     /// The revision before which the log has been removed.
     log_trimmed_to_revision: i64,
-    /// The failed commit attempts that have left rows behind. A large commit writes some of its events to [separate
-    /// rows](crate::format::rows::LogRow::parts) beforehand. If it fails, the change log can never refer to those rows,
+    /// The failed commit attempts that have left rows behind. A large commit writes some of its events to [part
+    /// rows](crate::format::rows::LogRow::parts) beforehand. If it fails, the event log can never refer to those rows,
     /// so they must be removed.
     failed_commits_to_clean: Vec<FailedCommitAttempts>,
 }
@@ -54,8 +54,8 @@ impl ProgressState {
     }
 
     fn next_trim_revision(&self) -> Option<i64> {
-        // Trim the log only up to the applied revision in the committed head (metadata) row, not the newer one in
-        // memory. Other nodes, and a new sequencer after a failover, replay the log from the committed revision.
+        // Trim the log only up to the applied revision in the committed head row, not the newer one in memory. Other
+        // nodes, and a new sequencer after a failover, replay the log from the committed revision.
         Some(self.committed_head_row.compacted.min(self.committed_head_row.applied))
             .filter(|bound| *bound > self.log_trimmed_to_revision)
     }
@@ -173,7 +173,7 @@ impl ApplyProgress {
     }
 
     /// Returns the oldest failed commit attempts that still need cleaning up. A large commit first stores its events in
-    /// [separate rows](crate::format::rows::LogRow::parts), which a failed attempt leaves behind.
+    /// [part rows](crate::format::rows::LogRow::parts), which a failed attempt leaves behind.
     pub fn oldest_failed_commit_attempts(&self) -> Option<FailedCommitAttempts> {
         self.lock().failed_commits_to_clean.first().copied()
     }

@@ -46,10 +46,10 @@ impl<'a> CommitProposal<'a> {
     /// Returns a proposal without any changes, for the keyspace's next commit. `head` is the keyspace's metadata row as
     /// of its last commit.
     pub fn new(writer: &'a KeyspaceWriter, head: &Head) -> CommitProposal<'a> {
-        let draft = UncommittedKeyspace::new(View::for_sequencer(&writer.cache, head.clone(), writer));
+        let uncommitted_keyspace = UncommittedKeyspace::new(View::for_sequencer(&writer.cache, head.clone(), writer));
         CommitProposal {
             writer,
-            uncommitted_keyspace: draft,
+            uncommitted_keyspace,
             lease_changes: BTreeMap::new(),
             compacted_revision: head.compacted,
         }

@@ -36,13 +36,13 @@ pub(super) struct SequencerLocator {
     /// The id of the write sequencer for which the last attempt failed, if any.
     failed_sequencer: Option<u64>,
     /// Whether the next attempt skips the leader of the shard that holds the keyspace's head (metadata) row, and goes
-    /// to the last known write sequencer instead. Set after that leader has declined to take over as the sequencer.
-    has_leader_declined_takeover: bool,
+    /// to the last known write sequencer instead. Set after that leader has failed to take over, or after the sequencer
+    /// has responded that it is busy.
+    prefers_known_sequencer: bool,
 }
 
 impl SequencerLocator {
-    /// Returns the node of the last known sequencer (the task that orders a keyspace's writes), unless an attempt to
-    /// reach that sequencer has failed.
+    /// Returns the node of the last known sequencer, unless an attempt to reach that sequencer has failed.
     fn known_node(&self, cache: &KeyspaceCache) -> Option<u64> {
         cache
             .cached_head()
@@ -50,13 +50,13 @@ impl SequencerLocator {
             .map(|head| head.node)
     }
 
-    /// Returns the node to try next. Prefers the leader of the shard with the keyspace's head (metadata) row, because a
-    /// write sequencer on a former leader may be frozen and would leave a write hanging.
+    /// Returns the node to try next. Prefers the leader of the shard with the keyspace's head row, because a write
+    /// sequencer on a former leader may be frozen and would leave a write hanging.
     pub fn next_node_to_try(&self, writer: &KeyspaceWriter) -> Option<u64> {
         let host = writer.host();
         let leader = |failures| host.leader_of(&writer.cache.row_keys.head_row_key(), failures);
         let Some(node) = self.known_node(&writer.cache) else { return leader(self.failed_attempts) };
-        if self.has_leader_declined_takeover {
+        if self.prefers_known_sequencer {
             return Some(node);
         }
         leader(0).or(Some(node))
@@ -92,15 +92,11 @@ impl SequencerLocator {
             // but busy. Or the request went to a shard leader that should have taken over as the sequencer, but could
             // not. In both cases, send the next attempt to the node of the current sequencer.
             Err(error) if error.is(Cause::Busy) || error.is_transient() && is_successor => {
-                SequencerLocator { has_leader_declined_takeover: true, ..SequencerLocator::default() }
+                SequencerLocator { prefers_known_sequencer: true, ..SequencerLocator::default() }
             }
             Err(error) if error.is_transient() => {
-                let failures = if self.failed_sequencer == sequencer { self.failed_attempts + 1 } else { 0 };
-                SequencerLocator {
-                    failed_attempts: failures,
-                    failed_sequencer: sequencer,
-                    has_leader_declined_takeover: false,
-                }
+                let failed_attempts = if self.failed_sequencer == sequencer { self.failed_attempts + 1 } else { 0 };
+                SequencerLocator { failed_attempts, failed_sequencer: sequencer, prefers_known_sequencer: false }
             }
             _ => SequencerLocator::default(),
         };
@@ -108,8 +104,8 @@ impl SequencerLocator {
     }
 }
 
-/// Sends `command` to the sequencer (the task that orders a keyspace's writes) and returns its reply. Retries only if
-/// the command certainly had no effect, or is idempotent.
+/// Sends `command` to the sequencer and returns its reply. Retries only if the command certainly had no effect, or is
+/// idempotent.
 pub(crate) async fn send_to_sequencer(writer: &Arc<KeyspaceWriter>, command: Command) -> Result<Reply, Error> {
     let cache = &writer.cache;
     let host = cache.host();
@@ -153,9 +149,8 @@ pub(crate) async fn execute(writer: &Arc<KeyspaceWriter>, command: Command, time
         } else {
             None
         };
-        // If the sequencer (the task that orders a keyspace's writes) did not reply successfully, try to resign on its
-        // behalf. That works even if the task has exited in the meantime, because its lease timers outlive it and can
-        // still be handed over.
+        // If the sequencer did not reply successfully, try to resign on its behalf. That works even if the task has
+        // exited in the meantime, because its lease timers outlive it and can still be handed over.
         return reply.filter(Result::is_ok).unwrap_or_else(|| handover::resign_if_stalled(writer, sequencer_id));
     }
     if !writer.has_sequencer()

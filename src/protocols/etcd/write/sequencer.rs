@@ -1,6 +1,6 @@
 //! The sequencer assigns revisions to the writes of a keyspace. In each *round* it evaluates a batch of commands
 //! against the keyspace's metadata row (the *head*) as it last wrote it. It then [commits](super::commit) the resulting
-//! events, as one row of the change log, together with the updated head.
+//! events, as one row of the event log, together with the updated head.
 //!
 //! Invariants:
 //! - no result is returned until a commit or a read has shown that the head is unchanged. This also applies to range
@@ -98,7 +98,7 @@ struct Sequencer<'a> {
     committer: Committer<'a>,
     /// Whether lease expiries filled the last commit and left no room for any job. If so, the next commit is reserved
     /// for jobs.
-    did_expiries_fill_last_commit: bool,
+    expiries_filled_last_commit: bool,
 }
 
 impl<'a> Sequencer<'a> {
@@ -113,7 +113,7 @@ impl<'a> Sequencer<'a> {
         // still acknowledge keep-alives.
         let leases = lessor::load_leases(cache, committer.head_row(), remaining).await?;
         writer.activate_sequencer(committer.head_row().sequencer, leases);
-        Ok(Sequencer { writer, committer, did_expiries_fill_last_commit: false })
+        Ok(Sequencer { writer, committer, expiries_filled_last_commit: false })
     }
 
     /// Evaluates and commits batches of commands until this task must exit, and returns the reason.
@@ -135,9 +135,9 @@ impl<'a> Sequencer<'a> {
             }
             let now = host.now();
             self.writer.state().record_progress(now);
-            let capacity =
+            let admission_state =
                 self.writer.state().write_admission_state(self.committer.progress().is_apply_backlog_full(), now);
-            if capacity != WriteAdmissionState::DiskFull
+            if admission_state != WriteAdmissionState::DiskFull
                 && now >= next_checkpoints
                 && self.writer.state().leases.is_checkpoint_due(now)
             {
@@ -149,15 +149,19 @@ impl<'a> Sequencer<'a> {
                 next_checkpoints = host.now() + host.now().since(now) * 9;
                 continue;
             }
-            jobs.current_batch = take_runnable_jobs(&mut jobs.queue, capacity, now);
-            let expiry =
-                self.writer.state().leases.next_expiry(now).filter(|_| capacity == WriteAdmissionState::Available);
+            jobs.current_batch = take_runnable_jobs(&mut jobs.queue, admission_state, now);
+            let expiry = self
+                .writer
+                .state()
+                .leases
+                .next_expiry(now)
+                .filter(|_| admission_state == WriteAdmissionState::Available);
             let compacted = self.committer.head_row().compacted;
             let outcome = if !jobs.current_batch.is_empty() || expiry.is_some_and(|expiry| expiry <= now) {
                 self.writer.state().begin_job_batch();
-                // Call `end_job_batch` only on success, because it unblocks the keep-alives that wait for this commit.
-                // A failed commit may still take effect, so they must wait until this task has exited.
-                self.commit_job_batch(jobs, capacity, now).await.map(|()| self.writer.finish_job_batch())
+                // Call `finish_job_batch` only on success, because it unblocks the keep-alives that wait for this
+                // commit. A failed commit may still take effect, so they must wait until this task has exited.
+                self.commit_job_batch(jobs, admission_state, now).await.map(|()| self.writer.finish_job_batch())
             } else if now >= next_tick {
                 next_tick = now + now.since(began).min(TICK_INTERVAL);
                 self.committer.tick(now.since(began)).await
@@ -180,16 +184,16 @@ impl<'a> Sequencer<'a> {
     async fn commit_job_batch(
         &mut self,
         jobs: &mut Jobs,
-        capacity: WriteAdmissionState,
+        admission_state: WriteAdmissionState,
         now: Instant,
     ) -> Result<(), Error> {
-        let is_full = capacity == WriteAdmissionState::DiskFull;
+        let is_full = admission_state == WriteAdmissionState::DiskFull;
         let mut proposal = CommitProposal::new(self.writer, self.committer.head_row());
-        let may_expire = capacity == WriteAdmissionState::Available
-            && (jobs.current_batch.is_empty() || !self.did_expiries_fill_last_commit);
+        let may_expire = admission_state == WriteAdmissionState::Available
+            && (jobs.current_batch.is_empty() || !self.expiries_filled_last_commit);
         let expired = if may_expire { proposal.expire_leases(now).await } else { Ok(()) };
         let mut results = if expired.is_ok() { proposal.evaluate(&jobs.current_batch).await } else { Vec::new() };
-        self.did_expiries_fill_last_commit = may_expire && results.is_empty() && !jobs.current_batch.is_empty();
+        self.expiries_filled_last_commit = may_expire && results.is_empty() && !jobs.current_batch.is_empty();
         jobs.requeue_from(results.len());
         let CommitProposal { uncommitted_keyspace: draft, lease_changes, compacted_revision: compacted, .. } = proposal;
         probe!(
@@ -267,7 +271,7 @@ impl<'a> Sequencer<'a> {
         if is_no_space(&outcome) {
             let mut state = self.writer.state();
             state.record_full_disk(now);
-            rows.into_iter().for_each(|row| state.leases.discard_unwritten_checkpoint(row, now + TICK_INTERVAL));
+            rows.into_iter().for_each(|row| state.leases.forget_checkpoint(row, now + TICK_INTERVAL));
         } else {
             outcome?;
         }

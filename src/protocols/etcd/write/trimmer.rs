@@ -61,14 +61,14 @@ impl<'a> CompactedHistoryTrimmer<'a> {
 
     /// Trims the log until the sequencer (the task that orders a keyspace's writes) exits and drops this future.
     pub async fn run(mut self) -> Infallible {
-        let rows = &self.cache.row_keys;
+        let row_keys = &self.cache.row_keys;
         loop {
             while let Some(FailedCommitAttempts { base_revision: revision, commit_count_upper_bound: commits }) =
                 self.progress.oldest_failed_commit_attempts()
             {
                 self.remove_rows_in_range(
-                    rows.commit_part_row_key(revision, 0, 0),
-                    rows.commit_part_row_key(revision, commits, 0),
+                    row_keys.commit_part_row_key(revision, 0, 0),
+                    row_keys.commit_part_row_key(revision, commits, 0),
                 )
                 .await;
                 self.progress.pop_failed_commit_attempts();
@@ -80,29 +80,30 @@ impl<'a> CompactedHistoryTrimmer<'a> {
         }
     }
 
-    /// Removes the rows of the keyspace's log before the revision `bound`. Also removes the additional rows in which
-    /// large commits have stored their events.
+    /// Removes the rows of the keyspace's log before the revision `bound`. Also removes the part rows in which large
+    /// commits have stored their events.
     async fn trim_log_before(&mut self, bound: i64) {
-        let rows = &self.cache.row_keys;
+        let row_keys = &self.cache.row_keys;
         self.cache.host().sleep(TRIM_DELAY_AFTER_COMPACTION).await;
-        self.remove_rows_in_range(rows.log_row_key(self.progress.trimmed_revision()), rows.log_row_key(bound)).await;
+        self.remove_rows_in_range(row_keys.log_row_key(self.progress.trimmed_revision()), row_keys.log_row_key(bound))
+            .await;
         let first_parts = self
-            .oldest_needed_commit_part_revision(bound, &self.progress.committed_head_row())
+            .oldest_needed_part_revision(bound, &self.progress.committed_head_row())
             .await
             .max(self.commit_parts_trim_revision);
         self.remove_rows_in_range(
-            rows.commit_part_row_key(self.commit_parts_trim_revision, 0, 0),
-            rows.commit_part_row_key(first_parts, 0, 0),
+            row_keys.commit_part_row_key(self.commit_parts_trim_revision, 0, 0),
+            row_keys.commit_part_row_key(first_parts, 0, 0),
         )
         .await;
         self.commit_parts_trim_revision = first_parts;
         self.progress.record_trimmed_revision(bound);
     }
 
-    /// A large commit stores some of its events in [overflow rows](crate::format::rows::LogRow::parts), which are keyed
-    /// by the revision that precedes the commit. Returns the lowest such revision whose overflow rows must be kept when
-    /// the change log is trimmed to `bound`. Because of how they are keyed, the result is below `bound`.
-    async fn oldest_needed_commit_part_revision(&self, bound: i64, head: &Head) -> i64 {
+    /// Returns the lowest revision whose [part rows](crate::format::rows::LogRow::parts) must be kept when the log is
+    /// trimmed to `bound`. Part rows hold events of a large commit, and are keyed by the revision that precedes that
+    /// commit, so the result is below `bound`.
+    async fn oldest_needed_part_revision(&self, bound: i64, head: &Head) -> i64 {
         loop {
             match self.cache.read_log(bound - 1, head).await {
                 Ok(batches) => return batches[0].row.after,

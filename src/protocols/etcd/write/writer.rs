@@ -20,13 +20,12 @@ use crate::{
 pub(crate) struct KeyspaceWriter {
     pub cache: Arc<KeyspaceCache>,
     state: Mutex<SequencerState>,
-    /// The jobs that the sequencer (the task that orders a keyspace's writes) has not picked up yet, bounded by the
-    /// limit on in-flight requests. Pushes hold the lock on `state`, so that no job is stranded when a sequencer exits.
+    /// The jobs that the sequencer has not picked up yet, bounded by the limit on in-flight requests. Pushes hold the
+    /// lock on `state`, so that no job is stranded when a sequencer exits.
     inbox: Mutex<VecDeque<SequencerJob>>,
     /// Notified when a job arrives, and when the log applier has made progress.
     work_available: Notify,
-    /// Notified when a sequencer (the task that orders a keyspace's writes) takes over, resigns or exits, and after a
-    /// commit that has changed leases.
+    /// Notified when a sequencer takes over, resigns or exits, and after a commit that has changed leases.
     sequencer_or_leases_changed: Notify,
     pub(super) outbox: Outbox,
 }
@@ -55,7 +54,7 @@ impl KeyspaceWriter {
         self.state.lock().expect("lock poisoned")
     }
 
-    fn lock_job_queue(&self) -> MutexGuard<'_, VecDeque<SequencerJob>> {
+    fn lock_inbox(&self) -> MutexGuard<'_, VecDeque<SequencerJob>> {
         self.inbox.lock().expect("lock poisoned")
     }
 
@@ -64,14 +63,14 @@ impl KeyspaceWriter {
     pub(super) fn push(&self, job: Option<SequencerJob>) -> bool {
         let mut state = self.state();
         if let Some(job) = job {
-            self.lock_job_queue().push_back(job);
+            self.lock_inbox().push_back(job);
             self.wake_sequencer();
         }
         state.try_start()
     }
 
     pub(super) fn take_jobs(&self, jobs: &mut VecDeque<SequencerJob>) {
-        jobs.append(&mut self.lock_job_queue());
+        jobs.append(&mut self.lock_inbox());
     }
 
     pub(super) fn wake_sequencer(&self) {
@@ -105,7 +104,7 @@ impl KeyspaceWriter {
         remaining
     }
 
-    /// Resolves when the sequencer (the task that orders a keyspace's writes) has resigned.
+    /// Resolves when the sequencer has resigned.
     pub(super) async fn wait_until_resigned(&self) {
         loop {
             let changed = self.state_changed();

@@ -39,8 +39,8 @@ pub(super) struct KeyspaceRepair<'a> {
     highest_seen_revision: i64,
     /// The buffered events from the keyspace's log that have yet to be compared with the rows that store the keys'
     /// current values. Holds only the latest event of each key, indexed by the key of that row.
-    unverified_events_by_row_key: BTreeMap<Bytes, Event>,
-    pending_event_bytes: usize,
+    buffered_events: BTreeMap<Bytes, Event>,
+    buffered_event_bytes: usize,
 }
 
 impl<'a> KeyspaceRepair<'a> {
@@ -51,8 +51,8 @@ impl<'a> KeyspaceRepair<'a> {
             keyspace_name: name,
             row_keys: RowKeyBuilder::for_keyspace(name),
             highest_seen_revision: 0,
-            unverified_events_by_row_key: BTreeMap::new(),
-            pending_event_bytes: 0,
+            buffered_events: BTreeMap::new(),
+            buffered_event_bytes: 0,
         }
     }
 
@@ -140,16 +140,17 @@ impl<'a> KeyspaceRepair<'a> {
                 let Ok(batch) = LogBatch::decode(row) else { continue };
                 let row = &batch.row;
                 self.highest_seen_revision = self.highest_seen_revision.max(row.last);
-                // A commit that is too large for one row of the log stores its events in extra rows. Skip the commit if
-                // one of those rows is missing, because replaying the others would apply only part of a transaction.
+                // A commit that is too large for one row of the log stores its events in separate part rows. Skip the
+                // commit if one of those rows is missing, because replaying the others would apply only part of a
+                // transaction.
                 if !self.has_all_staged_parts(row).await? {
                     continue;
                 }
-                for number in 0..row.parts.len() {
+                for part_index in 0..row.parts.len() {
                     let part = self
                         .shared_resources
                         .storage
-                        .get(self.row_keys.commit_part_row_key(row.after, row.commits, number))
+                        .get(self.row_keys.commit_part_row_key(row.after, row.commits, part_index))
                         .await?;
                     if let Some(Ok(part)) = part.map(LogBatch::decode) {
                         self.buffer_events(&part.row.events).await?;
@@ -163,11 +164,10 @@ impl<'a> KeyspaceRepair<'a> {
 
     async fn buffer_events(&mut self, events: &[Event]) -> Result<(), Error> {
         for event in events {
-            self.pending_event_bytes += event.encoded_len();
-            self.unverified_events_by_row_key
-                .insert(self.row_keys.current_value_key(&event.key_value().key), event.clone());
-            if self.unverified_events_by_row_key.len() >= ROWS_PER_BATCH
-                || self.pending_event_bytes >= self.shared_resources.limits.row_and_page_bytes_max
+            self.buffered_event_bytes += event.encoded_len();
+            self.buffered_events.insert(self.row_keys.current_value_key(&event.key_value().key), event.clone());
+            if self.buffered_events.len() >= ROWS_PER_BATCH
+                || self.buffered_event_bytes >= self.shared_resources.limits.row_and_page_bytes_max
             {
                 self.flush().await?;
             }
@@ -177,8 +177,8 @@ impl<'a> KeyspaceRepair<'a> {
 
     /// Applies the buffered events to the per-key rows, except where a row is already newer.
     async fn flush(&mut self) -> Result<(), Error> {
-        let events = mem::take(&mut self.unverified_events_by_row_key);
-        self.pending_event_bytes = 0;
+        let events = mem::take(&mut self.buffered_events);
+        self.buffered_event_bytes = 0;
         let found = try_join_all(events.keys().map(|key| self.shared_resources.storage.get(key.clone()))).await?;
         let mut writes = Vec::new();
         for ((key, event), row) in events.into_iter().zip(found) {
