@@ -54,7 +54,7 @@ pub fn run_with_invariant_checks<T>(on_failure: impl Fn(&str) + 'static, work: i
     ARE_INVARIANTS_ENABLED.set(true);
     let result = work();
     ARE_INVARIANTS_ENABLED.set(false);
-    (result, FAILURES.take().expect("calls of checked must not be nested").messages)
+    (result, FAILURES.take().expect("calls of run_with_invariant_checks must not be nested").messages)
 }
 
 /// Returns whether this thread evaluates invariants. Use it to guard a check that needs several statements.

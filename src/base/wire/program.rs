@@ -144,7 +144,7 @@ pub struct KeyEvaluationState {
 
 /// Returns the evaluation state of `key` from `states`, which must be sorted by key and must include `key`.
 fn key_state_mut<'a>(states: &'a mut [KeyEvaluationState], key: &Bytes) -> &'a mut KeyEvaluationState {
-    &mut states[states.binary_search_by(|state| state.key.cmp(key)).expect("key has no slot")]
+    &mut states[states.binary_search_by(|state| state.key.cmp(key)).expect("the key has no state")]
 }
 
 impl Program {

@@ -231,8 +231,8 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for JsonObjectOnly<T> {
     }
 }
 
-/// Deserializes a list of objects. Fails beyond [`TXN_LIST_LEN_MAX`] entries, since an entry takes many times more memory
-/// than its JSON.
+/// Deserializes a list of objects. Fails beyond [`TXN_LIST_LEN_MAX`] entries, since an entry takes many times
+/// more memory than its JSON.
 fn deserialize_bounded_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<T>, D::Error> {
     struct Entries<T>(PhantomData<T>);
 

@@ -389,7 +389,7 @@ impl Store {
                     self.status_reporting_state.replica_status.mark_dirty(shard);
                 }
                 self.ready_cycle_state.shards_in_current_batch.push(shard);
-                let awaits_merge_keys = group.shard_awaiting_free_range().is_some();
+                let awaits_merge_keys = group.shard_to_take_over().is_some();
                 let miss = group.take_cache_miss();
                 let log_miss = group.take_log_cache_miss();
                 if group.blocking_corrupt_key().is_some() {

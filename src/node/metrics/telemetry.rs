@@ -241,7 +241,7 @@ impl Telemetry {
                 state.record_event(at, kind, text);
             }
         }
-        state.append_record(now, RecordContent::RecordContent(sample));
+        state.append_record(now, RecordContent::Sample(sample));
         state.drop_oldest_records(now);
     }
 
@@ -375,7 +375,7 @@ impl TelemetryState {
     /// Drops the oldest samples, and the oldest events of each kind, until all limits are met.
     fn drop_oldest_records(&mut self, now_ms: i64) {
         let kind_of = |record: &TelemetryRecord| match record.content {
-            RecordContent::RecordContent(_) => None,
+            RecordContent::Sample(_) => None,
             RecordContent::Event(kind, _) => Some(kind),
         };
         let mut times: BTreeMap<Option<EventKind>, Vec<i64>> = BTreeMap::new();

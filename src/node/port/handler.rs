@@ -53,7 +53,7 @@ pub trait DynHandler: Send + Sync + 'static {
     fn reject_unless_health_probe(&self, request: &Request, error: Error) -> Option<Response>;
 
     /// Returns whether `request` is cancelled when its client half-closes. See [`Handler::cancels_on_half_close`].
-    fn cancels_on_close(&self, _: &Request) -> bool {
+    fn cancels_on_half_close(&self, _: &Request) -> bool {
         false
     }
 
@@ -74,7 +74,7 @@ impl Handler for ErasedHandler {
     }
 
     fn cancels_on_half_close(&self, request: &Request) -> bool {
-        self.0.cancels_on_close(request)
+        self.0.cancels_on_half_close(request)
     }
 
     fn close_requested(&self) -> impl Future<Output = ()> + Send {

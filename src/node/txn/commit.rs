@@ -111,7 +111,7 @@ impl Transactions {
     ) -> Result<CommitOutcome, Error> {
         invariant!(
             attempt.locked_keys().eq(settlements.iter().map(|(key, _)| key)),
-            "the keys in Decide differ from those that the attempt locked"
+            "the keys in CommitPrimary differ from those that the attempt locked"
         );
         attempt.may_have_committed = true;
         let response =

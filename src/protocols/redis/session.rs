@@ -344,7 +344,7 @@ impl Session {
                 batch.error_reply(&Error::from(PoolExhausted))
             }
             _ => {
-                let queue = self.queue.as_mut().expect("enqueue is only called inside MULTI");
+                let queue = self.queue.as_mut().expect("queue_in_multi is only called inside MULTI");
                 if queue.push(command, self.gateway.limits.body_bytes_max) {
                     return Reply::status("QUEUED");
                 }

@@ -133,7 +133,7 @@ impl DynHandler for Handler {
             .then(|| Connection::error_response(request.headers(), &to_etcd_error(error).into()))
     }
 
-    fn cancels_on_close(&self, request: &Request) -> bool {
+    fn cancels_on_half_close(&self, request: &Request) -> bool {
         Connection::is_lock_or_campaign(request.uri().path())
     }
 

@@ -154,8 +154,8 @@ impl Route<'_> {
         self
     }
 
-    /// Declares errors like [`Self::with_error_statuses`], but with a `T` as their body, unless the request was rejected before it
-    /// reached the route.
+    /// Declares errors like [`Self::with_error_statuses`], but with a `T` as their body, unless the request was
+    /// rejected before it reached the route.
     pub fn fails_with<T: JsonSchema>(self, statuses: &[u16]) -> Self {
         let schema =
             json!({ "anyOf": [self.responses.subschema_for::<T>(), self.responses.subschema_for::<Written>()] });

@@ -410,14 +410,14 @@ impl<M: Machine> Group<M> {
 
     /// If the next committed entry waits for a key range to become free, as a merge does, returns the shard whose range
     /// the entry takes over. The replica applies nothing until the store calls [`Self::allow_range_takeover`].
-    pub(crate) fn shard_awaiting_free_range(&self) -> Option<&Shard> {
+    pub(crate) fn shard_to_take_over(&self) -> Option<&Shard> {
         // Ignore a waiting merge entry if raft-rs has just accepted a snapshot. The snapshot covers that entry, and the
         // snapshot's rows already occupy the merged key range.
         self.apply_queue.shard_to_take_over().filter(|_| self.raft.snap().is_none())
     }
 
     /// Allows the next call of [`Self::ready`] to apply the entry that takes over the key range of
-    /// [`Self::shard_awaiting_free_range`]. The caller guarantees that the range is free during that call.
+    /// [`Self::shard_to_take_over`]. The caller guarantees that the range is free during that call.
     pub(crate) fn allow_range_takeover(&mut self) {
         self.apply_queue.allow_range_takeover();
     }

@@ -47,7 +47,7 @@ impl ReplicasAwaitingMerge {
     /// neighbour's key range. Stops tracking the shards that no longer wait for that.
     pub fn shards_awaiting_free_range(&mut self, replicas: &Replicas) -> Vec<ShardId> {
         self.shards_awaiting_free_range
-            .retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.shard_awaiting_free_range().is_some()));
+            .retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.shard_to_take_over().is_some()));
         self.shards_awaiting_free_range.keys().copied().collect()
     }
 
@@ -118,13 +118,13 @@ impl RangeTakeoverChecker<'_> {
             targets
                 .any(|target| own.is_some_and(|own| target.range.overlaps(own)) && target.range.overlaps(&right.range))
         };
-        group.shard_awaiting_free_range().filter(|right| !group.has_left_group() || is_planned(right))
+        group.shard_to_take_over().filter(|right| !group.has_left_group() || is_planned(right))
     }
 
     /// Returns whether a recovery from quorum loss must stop applying the raft log of `shard`, because the next entry
     /// is a shard merge that Prophet's recovery plan does not include.
     pub fn is_next_entry_unplanned_merge(&self, shard: ShardId) -> bool {
-        self.replicas.active(shard).is_some_and(|group| group.shard_awaiting_free_range().is_some())
+        self.replicas.active(shard).is_some_and(|group| group.shard_to_take_over().is_some())
             && self.awaited_merge_source(shard).is_none()
     }
 
