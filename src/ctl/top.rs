@@ -16,7 +16,7 @@ use crate::out;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// The ANSI sequence that moves the cursor to the top and clears the screen.
-const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
+const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[2J";
 /// The maximum number of slow requests in the text output.
 const SLOW_REQUESTS_SHOWN_MAX: usize = 5;
 
@@ -25,7 +25,10 @@ pub(super) async fn top(env: &Platform, nodes: &[String], once: bool) -> Command
     loop {
         let response = send_request(env, nodes, "GET", "/top", &[]).await;
         let exit_status = print_response(response, |top| {
-            format!("{}{}", if refreshes { CLEAR_SCREEN } else { "" }, render(&top)).into()
+            if refreshes {
+                out::print_bytes(CLEAR_SCREEN);
+            }
+            render(&top).into()
         });
         if !refreshes || exit_status != CommandStatus::Done {
             return exit_status;

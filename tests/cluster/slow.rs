@@ -1,9 +1,15 @@
 //! Slow nodes, the places of leaders, and the origin of the load, on real processes.
 
+use std::{
+    io::{BufRead, BufReader},
+    process::{Command, Stdio},
+};
+
 use serde_json::Value;
 
 use crate::{
     members::three_with,
+    skipped::skipped,
     support::{Folder, Node, asked, ctl, done, single, within},
 };
 
@@ -59,4 +65,22 @@ fn top_names_the_busiest_key_as_text() {
     assert!(top["slow-requests"].as_array().unwrap().iter().any(|slow| slow["kind"] == "set"), "{top}");
     let (code, said, _) = ctl(&node, &["top"]);
     assert!(code == 0 && said.contains("often") && said.contains("hot") && !said.contains('\x1b'), "{said}");
+}
+
+#[test]
+fn top_clears_a_terminal_before_it_draws() {
+    let folder = Folder::new();
+    let node = single(&folder, "");
+    let top = format!("exec {} ctl --node {} top", env!("CARGO_BIN_EXE_matrixkv"), node.plan.address());
+    let mut script = Command::new("script");
+    let Ok(mut terminal) = script.args(["-qc", &top, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()
+    else {
+        return skipped("there is no `script`, which makes a terminal");
+    };
+    let mut first_line = String::new();
+    BufReader::new(terminal.stdout.as_mut().unwrap()).read_line(&mut first_line).unwrap();
+    // The closed terminal ends `ctl` with SIGHUP.
+    terminal.kill().unwrap();
+    terminal.wait().unwrap();
+    assert!(first_line.starts_with("\x1b[H\x1b[2J"), "{first_line:?}");
 }
