@@ -22,7 +22,8 @@ pub fn set_listener(listener: fn(Gauge)) {
     NEW_GAUGE_LISTENER.set(Some(listener));
 }
 
-/// Declares a gauge over `owner` that must read zero on an idle node. The gauge does not keep `owner` alive.
+/// Declares a gauge whose value is `count(owner)`, and must be zero on an idle node. The gauge does not keep `owner`
+/// alive.
 pub fn gauge<T: 'static>(name: &'static str, owner: &Arc<T>, count: impl Fn(&T) -> usize + 'static) {
     if let Some(listener) = NEW_GAUGE_LISTENER.get() {
         let owner = Arc::downgrade(owner);

@@ -3,7 +3,7 @@
 
 use std::sync::{Mutex, MutexGuard};
 
-/// Locks `mutex`.
+/// Locks `mutex`. Panics if it is poisoned.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("lock poisoned")
 }

@@ -142,7 +142,7 @@ pub enum Subsystem {
 
 inventory::collect!(Probe);
 
-/// The group of probes that one [`probe_each`] declares.
+/// The coverage probes that one [`probe_each`] declares, for example one for each Redis command.
 #[doc(hidden)]
 pub struct ProbeGroup {
     pub source_file: &'static str,

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::types::{Epoch, KeyRange, ShardId};
 
-/// The point in a shard's history at which a traced read happened.
+/// The point in a shard's history at which a read happened, as reported in a read trace.
 #[derive(Clone, Copy, Debug)]
 pub struct ShardHistoryPosition {
     /// The shard that was read.

@@ -76,8 +76,8 @@ pub fn read_normalized_text(input: impl Read) -> io::Result<String> {
     Ok(text)
 }
 
-/// Returns the lines of the input, each including its LF, with only one line in memory at a time. CRs and all but the
-/// first byte order mark are preserved, since they may be part of a value.
+/// Returns the lines of the input, each including its LF, with only one line in memory at a time. A byte order mark at
+/// the start of the input is removed. Later ones and CRs are preserved, since they may be part of a value.
 pub fn lines(input: impl Read) -> impl Iterator<Item = io::Result<String>> {
     // Pass invalid UTF-8 through unchanged, so that it causes an error instead of a replacement character.
     let mut input = BufReader::new(DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input));
@@ -92,7 +92,8 @@ fn read_line(input: &mut impl BufRead, number: usize) -> io::Result<String> {
         let message = format!("line {number} is longer than the limit of {} MiB", LINE_BYTES_MAX >> 20);
         return Err(io::Error::new(ErrorKind::InvalidData, message));
     }
-    // UTF-16 without a BOM is often valid UTF-8, and would produce keys with a zero byte next to each letter.
+    // Reject a zero byte in the first line, as a sign of UTF-16 without a byte order mark. Such text is often valid
+    // UTF-8, and would produce keys with a zero byte next to each letter.
     if number == 1 && bytes.contains(&0) {
         return Err(encoding_error(number));
     }

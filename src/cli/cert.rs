@@ -38,19 +38,20 @@ pub struct CertArgs {
 
 #[derive(Debug, Subcommand)]
 enum CertCommand {
-    /// Make the authority that signs all others. Keep `ca.key` away from the nodes
+    /// Make the certificate authority, which signs node and client certificates. Keep `ca.key` away from the nodes
     Ca,
     /// Make the certificate of a node
     Node {
-        /// Names and addresses at which others reach the node; the first one names the files
+        /// Host names and IP addresses at which others reach the node; the certificate and key files are named after
+        /// the first
         #[arg(required = true)]
         hosts: Vec<String>,
     },
     /// Make the certificate of a client
     Client {
-        /// Its name
+        /// The client's name
         name: String,
-        /// Sign with the secret of a cluster instead of `ca.key`, and write `ca.crt` too
+        /// Sign with the cluster secret in FILE instead of `ca.key`, and also write `ca.crt`
         #[arg(long, value_name = "FILE")]
         secret: Option<PathBuf>,
     },

@@ -15,7 +15,8 @@ pub struct ConfigFlags {
     /// The name or IP address at which others reach this node, on the ports 8080 to 8085 and 6379 [env: MATRIXKV_HOST]
     #[arg(long)]
     host: Option<String>,
-    /// The hosts of Prophet's members, the same on every node; any other host is a store [env: MATRIXKV_PEERS]
+    /// The hosts of Prophet's members, the same list on every node; a node that is not listed runs only a store [env:
+    /// MATRIXKV_PEERS]
     #[arg(long, value_name = "HOST,...")]
     peers: Option<String>,
     /// The data folder [env: MATRIXKV_DATA]
@@ -25,7 +26,8 @@ pub struct ConfigFlags {
     /// MATRIXKV_SECRET]
     #[arg(long, value_name = "FILE")]
     secret: Option<String>,
-    /// Keep an upgrade open for a rollback, until `ctl upgrade --finish` [env: MATRIXKV_HOLD_UPGRADE]
+    /// Keep an upgrade unfinished until `ctl upgrade --finish`, so that it can still be rolled back [env:
+    /// MATRIXKV_HOLD_UPGRADE]
     #[arg(long)]
     hold_upgrade: bool,
 }

@@ -26,13 +26,14 @@ use super::out::escape;
 #[command(after_help = "Exit codes: 0 the data are consistent, 1 they are not or cannot be read, 2 usage.\n\n\
     The node must be stopped. Nothing in the folder is changed.")]
 pub struct InspectArgs {
-    /// The folder: a configuration's dir-data. Or a file in it that was set aside, such as damaged-1.store.redb
+    /// A node's data folder (dir-data in its configuration), or a file that the node set aside there, such as
+    /// damaged-1.store.redb
     pub dir: PathBuf,
-    /// Fail also where rows of destroyed replicas are still to be swept
+    /// Also fail if the node has not yet deleted all rows of its destroyed replicas
     #[arg(long)]
     pub swept: bool,
-    /// Print all rows with their TTLs instead, for `matrixkv ctl load`. Writes that stand only in a raft log are
-    /// comments, and so are the keys that cannot be read
+    /// Print all rows with their TTLs instead, as input for `matrixkv ctl load`. Unreadable keys, and writes that are
+    /// only in a raft log, are printed as comment lines
     #[arg(long, conflicts_with = "swept")]
     pub rows: bool,
 }

@@ -40,12 +40,12 @@ pub use self::config_flags::ConfigFlags;
 
 /// A distributed, strongly consistent key-value store.
 ///
-/// Without a command this runs one node. Each key of its configuration has a variable, as
+/// Without a command, this runs one node. Each configuration key can also be set with an environment variable, such as
 /// MATRIXKV_LIMITS_MEMORY_MAX. `matrixkv demo` runs a whole cluster on this machine.
 #[derive(Debug, Parser)]
 #[command(name = "matrixkv", version = env!("MATRIXKV_VERSION"), args_conflicts_with_subcommands = true)]
 pub struct Cli {
-    /// A command instead of running a node.
+    /// The command to run. Without one, the program runs a node.
     #[command(subcommand)]
     pub command: Option<Command>,
     /// How to run the node.
@@ -53,7 +53,7 @@ pub struct Cli {
     pub node: NodeArgs,
 }
 
-/// How to run a node.
+/// The command-line options for running a node.
 #[derive(Debug, Clone, Args)]
 pub struct NodeArgs {
     /// HTTP address of this node [default: port 8080 of --host, or of 127.0.0.1]
@@ -62,7 +62,7 @@ pub struct NodeArgs {
     /// Configuration file [default: ./cube.toml, if it is there]
     #[arg(long, value_name = "FILE")]
     pub cfg: Option<PathBuf>,
-    /// The flags that stand in for a file.
+    /// The flags that set configuration keys without a configuration file.
     #[command(flatten)]
     pub keys: ConfigFlags,
     /// Size at which a shard splits, by default 64MB. It applies only when this node founds a cluster; change it later
@@ -107,7 +107,7 @@ pub fn default_to_local_node(args: &mut ctl::CtlArgs) {
     }
 }
 
-/// The other commands.
+/// The subcommands of `matrixkv`. Without one, the program runs a node.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run a demo cluster of four nodes on this machine, and print commands to try
@@ -120,19 +120,19 @@ pub enum Command {
     TakeBack(take_back::TakeBackArgs),
     /// Write the one file that secures a cluster with TLS and a first administrator
     Secret {
-        /// The new file
+        /// The path of the secret file to create
         file: PathBuf,
     },
     /// Create a CA, and certificates for nodes and clients
     Cert(cert::CertArgs),
     /// Print a script that completes commands in a shell, as in `matrixkv completions bash`
     Completions {
-        /// The shell.
+        /// The shell to print the script for
         shell: clap_complete::Shell,
     },
     /// Check a configuration file, or print one
     Config {
-        /// Which of the two.
+        /// Whether to check or to print a configuration file.
         #[command(subcommand)]
         command: ConfigCommand,
     },
@@ -144,7 +144,7 @@ pub enum ConfigCommand {
     /// Check whether a node would start with FILE, these flags and the environment, and show where each value comes
     /// from
     Check {
-        /// The file; without it the one that a node would read, if there is one
+        /// The configuration file to check. Defaults to the file that a node would read, if there is one
         file: Option<PathBuf>,
         /// The flags of the node.
         #[command(flatten)]

@@ -35,8 +35,9 @@ pub async fn address_warning(config: &Config) -> Option<String> {
         return None;
     }
     let found = join_all(peers.iter().map(|peer| resolve(peer))).await;
-    // Warn if this node is not a Prophet member although it runs on the machine of one of the configured peers. Skip
-    // the check if the node's own host name did not resolve in time, since its machine is then unknown.
+    // Warn if this node runs on the machine of a configured peer but is not a Prophet member, since it was probably
+    // meant to be that peer. Skip the check if the node's own host name did not resolve in time, because its machine is
+    // then unknown.
     if is_store && !own.is_empty() {
         // A peer is on this machine if it resolves to one of the addresses of this node's own host name. If that host
         // name resolves only to loopback, a peer at any other address of this machine counts too. Otherwise the
@@ -53,9 +54,9 @@ pub async fn address_warning(config: &Config) -> Option<String> {
             ));
         }
     }
-    // A peer's name may not resolve yet, in which case it has no IP addresses. Treat such a peer as being on another
-    // machine only if this node binds 127.0.1.1, the loopback address that Debian assigns to the machine's own host
-    // name.
+    // A peer whose name does not resolve yet may or may not be on another machine. Assume that it is only if this node
+    // binds 127.0.1.1. Debian maps the machine's own host name to that address, so the node probably listens on
+    // loopback by accident.
     let is_distant =
         |ips: &Vec<IpAddr>| if ips.is_empty() { bound.contains(&DEBIAN_HOSTNAME_IP.into()) } else { !is_loopback(ips) };
     (is_loopback(&bound) && found.iter().any(is_distant)).then(|| {

@@ -53,7 +53,8 @@ impl PreflightReport {
         self.warnings.push(format!("a start on this machine would currently fail: {error}"));
     }
 
-    /// Checks the security settings. `--addr` is not part of the configuration, so its default is assumed.
+    /// Checks the security settings. The HTTP address comes from the flag `--addr` and not from the configuration, so
+    /// its default is assumed.
     async fn check_security(&mut self, config: &Config) {
         let mut config = config.clone();
         config.http_address.get_or_insert_with(|| "127.0.0.1:8080".into());
@@ -118,8 +119,8 @@ async fn bind(address: &str) -> io::Result<SocketAddr> {
     timeout(BIND_TIMEOUT, bind_socket(address)).await??.local_addr()
 }
 
-/// Returns whether two socket addresses are the same. Validating the file cannot catch different spellings of one
-/// address, such as `localhost` and `127.0.0.1`.
+/// Returns whether two resolved socket addresses are the same. Validation of the configuration file cannot catch
+/// different spellings of one address, such as `localhost` and `127.0.0.1`.
 fn is_same_address(one: SocketAddr, other: SocketAddr) -> bool {
     one.port() == other.port() && one.ip().to_canonical() == other.ip().to_canonical()
 }

@@ -1,11 +1,11 @@
 //! `MATRIXKV_RUN_AS=UID:GID`: a node that is started as root transfers its data directory to that user, and then runs
 //! as that user.
 //!
-//! Docker creates the missing directory of a bind mount with root as its owner. Other images change the owner in a
-//! shell script, but ours may have no shell.
+//! Docker creates the missing directory of a bind mount with root as its owner. Other container images change the owner
+//! in a shell script, but ours may have no shell.
 //!
-//! Under `--cap-drop ALL`, root cannot change owners, switch users, or read the user's files. The image therefore has a
-//! set-user-ID helper, which needs no capability to switch.
+//! Under `--cap-drop ALL`, root cannot change owners, switch users, or read the user's files. Our image therefore
+//! includes a set-user-ID program (`SETUID_HELPER`), which starts the node as that user without needing any capability.
 
 use std::{
     env, fs, io,
@@ -29,7 +29,8 @@ const STICKY_BIT: u32 = 0o1000;
 /// `docker/as-user.c`.
 const SETUID_HELPER: &str = "/usr/local/libexec/matrixkv-as-user";
 
-/// Transfers `dir_data` to the user in `MATRIXKV_RUN_AS`, and then calls [`exec_as_user`].
+/// Makes the user in `MATRIXKV_RUN_AS` the owner of `dir_data`, and then calls [`exec_as_user`]. Returns `Ok` only if
+/// the process keeps its current user, with a warning if it could not switch.
 pub fn switch_user(dir_data: &Path) -> Result<Option<String>> {
     if let Some((user, group)) = uid_gid_to_switch_to()? {
         // Ignore errors: the directory may be usable anyway, as on a network share without owners. If it is not, the

@@ -188,7 +188,8 @@ async fn run(options: NodeOptions, port_security: PortSecurity) -> Result<(), No
     }
     let env = RealEnv::for_node(port_security.tls, port_security.filter);
     ignore_sighup(&env.clone().into_platform());
-    // Poll the node's future on the main thread, where none of the node's blocking system calls can stall it.
+    // Poll the node's future on the main thread. The node's other tasks run on other threads, so their blocking system
+    // calls cannot stall it.
     let running =
         AssertUnwindSafe(matrixkv_server::run(env.clone().into_platform(), options, stopped.clone())).catch_unwind();
     let panicked = tokio::select! {

@@ -17,10 +17,11 @@ pub struct TakeBackArgs {
     /// The node's configuration file [default: ./cube.toml, if it is there]
     #[arg(long, value_name = "FILE")]
     pub cfg: Option<PathBuf>,
-    /// The flags of the node.
+    /// The flags that override the node's configuration file.
     #[command(flatten)]
     pub config_flags: ConfigFlags,
-    /// Nodes that need not answer. You vouch that no `ctl recover --yes` has run since the files were set aside
+    /// Stopped nodes to skip when checking that the files are safe to take back. You vouch that no `ctl recover --yes`
+    /// has run since the files were set aside
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     pub stopped: Vec<String>,
 }

@@ -16,8 +16,8 @@ const USER_PROPAGATION_DELAY: Duration = Duration::from_secs(8);
 /// Tracks how long a tool has been getting only 401 and 403 responses.
 #[derive(Default)]
 pub struct AuthFailureTracker {
-    /// When the current unbroken series of 401 and 403 responses began. A response counts only if the node that sent it
-    /// can reach Prophet.
+    /// When the current unbroken series of 401 and 403 responses began. The series ends if the responding node cannot
+    /// reach Prophet, because that node may not have learned of a new user or permission yet.
     denied_since: Option<Instant>,
 }
 
@@ -37,7 +37,8 @@ impl AuthFailureTracker {
 /// Returns whether the first responsive node in `nodes`, which is the one that receives the requests, cannot reach
 /// Prophet. Also returns `true` if no node responds.
 async fn cannot_reach_prophet(env: &Platform, nodes: &[String]) -> bool {
-    // Use a separate client for each node, because a client of all nodes would skip one that is not ready.
+    // Use a separate client for each node. A client of all nodes would fail over from a node that reports that it is
+    // not ready, but that report is the one needed here.
     for node in nodes {
         let client = Client::with_env(env.clone(), [host_of(node)]);
         if let Ok(response) = client.request("GET", "/ready?verbose", None, &[]).await {

@@ -31,7 +31,7 @@ const SAFETY_MARGIN_TTL_DIVISOR: u32 = 10;
 /// node.
 const REQUEST_TIMEOUT_TTL_DIVISOR: u32 = 5;
 const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// Retry period for lock requests, if the client has no retries configured.
+/// How long a failed lock request keeps being retried, if the client has no retries configured.
 const DEFAULT_RETRY_PERIOD: Duration = Duration::from_secs(30);
 /// Delay before the next attempt, when a waiter could not open a watch or a renewal returned an error.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -219,8 +219,8 @@ impl<E: Env> LockTask<E> {
         drop(grant.send(Ok(Some(Lock { key, holder, token, lost: lost.signal(), is_before_deadline, release }))));
         let released = match select(&mut is_released, pin!(self.keep_alive())).await {
             Either::Left((released, _)) => released,
-            // Signal the loss, but do not delete the key until the program unlocks. It may need the rest of the TTL to
-            // finish its work.
+            // The lock could not be kept alive. Signal that it is lost, but do not delete the key until the program
+            // unlocks, because the program may need the rest of the TTL to finish its work.
             Either::Right(((), is_released)) => {
                 probe!(Client, "a holder learns that its lock is lost");
                 lost.raise();
@@ -241,9 +241,9 @@ impl<E: Env> LockTask<E> {
         let taken = self.client.txn(&take).await?;
         let token = match (taken.is_then, taken.results.as_deref()) {
             (true, Some([set])) => set.version,
-            // An earlier attempt of this transaction took the lock, but the cluster did not keep its results. Read the
-            // lock's key instead. The fencing token is the version with which the key was created, and no renewal has
-            // changed that version yet.
+            // The transaction was retried. An earlier attempt took the lock, but the response lacks that attempt's step
+            // results, and so the fencing token. Read it from the lock's key: the token is the version with which the
+            // key was created, and no renewal has changed that version yet.
             (true, _) => {
                 self.client.get(&self.key).await?.filter(|own| own.value == self.holder_value).map(|own| own.version)
             }

@@ -76,7 +76,8 @@ struct NodeClientState {
     /// Until this time, the client sends each request to this node on its own, instead of combining requests into
     /// batches.
     batching_disabled_until: Instant,
-    /// The opaque name by which the node identified itself in its latest route hint, and the time of that response.
+    /// The opaque name by which the node identified itself in its latest route hint (the response header that tells
+    /// which node leads a key's shard), and the time of that response.
     reported_node_id: Option<(NodeIdHash, Instant)>,
 }
 
@@ -102,13 +103,13 @@ impl NodeClient {
         }
     }
 
-    /// Returns the opaque name by which the node identified itself in its latest route hint, and the time of that
-    /// response.
+    /// Returns the hashed id with which the node last identified itself, in the route hint of a response, and the time
+    /// of that response.
     pub fn reported_node_id(&self) -> Option<(NodeIdHash, Instant)> {
         self.state().reported_node_id
     }
 
-    /// Returns whether a readiness check is due. If so, the next one becomes due only after `pause`.
+    /// Returns whether it is time to check the node's readiness. If so, schedules the next check for `now + pause`.
     pub fn begin_readiness_check(&self, now: Instant, pause: Duration) -> bool {
         let mut state = self.state();
         let is_due = now >= state.next_readiness_check;

@@ -102,8 +102,8 @@ impl RetryPolicy {
         std::mem::take(&mut self.counts())
     }
 
-    /// Sends a write in a session, and retries it until its outcome is known or the period expires. `classify` converts
-    /// the response of each attempt into a result.
+    /// Sends a write in a session, and retries it until its outcome is known or `retry_period` has elapsed. `classify`
+    /// converts the response of each attempt into a result.
     pub async fn write<T>(
         &self,
         nodes: &NodePool,

@@ -74,7 +74,8 @@ impl SessionPool {
         Err(Failure::NotNow(last_error))
     }
 
-    /// Leases a session for one write, with a sequence number of `at_least` or higher.
+    /// Takes an idle session, or a new one, for the exclusive use of one write. The write gets a sequence number of
+    /// `at_least` or higher.
     pub fn lease(&self, unix_time: Duration, at_least: u64) -> SessionLease<'_> {
         let mut state = self.state();
         // Derive sequence numbers from the wall clock. A shard cannot tell a new session from one that has expired, so

@@ -99,8 +99,8 @@ impl ToolClient {
         let attempts = Mutex::new(WriteAttemptHistory::default());
         let classify = |response| match fail_if_retryable(response) {
             // An earlier attempt of this write has an unknown outcome, and may still be applied. Only a result from the
-            // shard itself (200 or 412) rules that out, because the shard records it in the client's session and then
-            // skips duplicates. Report any other status as a failure.
+            // shard itself (200 or 412) is final, because the shard records it in the client's session and then skips
+            // any other attempt. Report any other status as a failure.
             Ok(refusal) if lock(&attempts).may_have_happened() && !matches!(refusal.status, 200 | 412) => {
                 Err(failure_from_response(&refusal))
             }

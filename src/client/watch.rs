@@ -176,8 +176,8 @@ impl Watch {
         lock(&self.position).token().expect("the first event has a token")
     }
 
-    /// Returns the watch's resume token like [`Self::token`], or `None` if the token is too long to be encoded after
-    /// every event.
+    /// Returns the watch's resume token like [`Self::token`], or `None` if it spans so many key ranges, or such long
+    /// keys, that encoding it after every event would be too costly.
     #[doc(hidden)]
     pub fn short_token(&self) -> Option<String> {
         lock(&self.position).decoded_token().filter(|token| token.fits_in_event_id()).map(api::Token::encode)

@@ -40,7 +40,7 @@ pub struct CtlArgs {
     /// Print text, or one JSON object for each line
     #[arg(short, long, global = true, help_heading = GLOBAL_HEADING, value_enum, default_value_t)]
     pub output: OutputFormat,
-    /// The command.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: CtlCommand,
 }
@@ -48,7 +48,7 @@ pub struct CtlArgs {
 /// The format of a command's output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum OutputFormat {
-    /// Tables and sentences.
+    /// Human-readable text and tables.
     #[default]
     Text,
     /// JSON.
@@ -60,13 +60,14 @@ pub enum OutputFormat {
 pub enum CtlCommand {
     /// Show whether the cluster is healthy, and how to fix each problem. Exit code 5 if it is not healthy
     Status {
-        /// Check instead whether all shards and Prophet keep a majority if NODE stops now. Exit code 5 if not
+        /// Instead of showing the health, check whether all shards and Prophet keep a majority if NODE stops now. Exit
+        /// code 5 if not
         #[arg(long, value_name = "NODE")]
         can_stop: Option<String>,
     },
     /// Show the shard that holds KEY, and the nodes with its replicas
     Where {
-        /// The key.
+        /// The key to locate. It need not exist
         key: String,
     },
     /// The commands for keys.
@@ -88,116 +89,118 @@ pub enum CtlCommand {
     },
     /// Split a shard, so that KEY is the first key of the new shard. Prophet never merges these two by itself
     Split {
-        /// The key.
+        /// The first key of the new shard
         key: String,
-        /// The time limit.
+        /// How long to wait for the split to take effect.
         #[command(flatten)]
         wait: WaitArgs,
     },
     /// Merge the small shard that begins at KEY into the preceding shard. This also undoes a `split`
     Merge {
-        /// The first key of the shard.
+        /// The first key of the shard to merge.
         key: String,
-        /// The time limit.
+        /// How long to wait for the change to take effect.
         #[command(flatten)]
         wait: WaitArgs,
     },
     /// Transfer the leadership of SHARD to its replica on STORE
     TransferLeader {
-        /// The shard.
+        /// The id of the shard.
         shard: u64,
-        /// The store.
+        /// The store, given by its node name or its number.
         store: String,
-        /// The time limit.
+        /// How long to wait for the transfer to take effect.
         #[command(flatten)]
         wait: WaitArgs,
     },
     /// Add a replica of SHARD on STORE. If the shard then has too many, Prophet removes one
     AddReplica {
-        /// The shard.
+        /// The id of the shard.
         shard: u64,
-        /// The store.
+        /// The store, by node name or store id.
         store: String,
-        /// The time limit.
+        /// How long to wait for the change to take effect.
         #[command(flatten)]
         wait: WaitArgs,
     },
     /// Remove the replica of SHARD from STORE. If the shard then has too few, Prophet adds one
     RemoveReplica {
-        /// The shard.
+        /// The id of the shard.
         shard: u64,
-        /// The store.
+        /// The name of the store's node, or the number of the store.
         store: String,
-        /// The time limit.
+        /// How long to wait for the change to take effect.
         #[command(flatten)]
         wait: WaitArgs,
     },
     /// Move all replicas off STORE, and place no new ones there
     Drain {
-        /// The store.
+        /// The name of the store's node, or the number of the store.
         store: String,
-        /// The time limit.
+        /// How long to wait for the change to take effect.
         #[command(flatten)]
         wait: WaitArgs,
     },
     /// Let a drained STORE receive replicas again
     Undrain {
-        /// The store.
+        /// The store's ID, or the name of its node
         store: String,
-        /// The time limit.
+        /// How long to wait for the change to take effect.
         #[command(flatten)]
         wait: WaitArgs,
     },
     /// Remove an empty STORE from the cluster permanently
     RemoveStore {
-        /// The store.
+        /// The store's id, or the name of its node
         store: String,
-        /// The time limit.
+        /// How long to wait for the change to take effect.
         #[command(flatten)]
         wait: WaitArgs,
     },
     /// Recover shards that have lost their majority, by giving up the lost STORES. This can lose acknowledged writes.
     /// Without --yes it only shows what would be lost
     Recover {
-        /// The stores.
+        /// The lost stores, each by name or number.
         #[arg(required = true)]
         stores: Vec<String>,
-        /// Make the change, instead of only showing what would be lost
+        /// Recover the shards, instead of only showing what would be lost
         #[arg(long)]
         yes: bool,
-        /// The time limit.
+        /// How long to wait for the change to take effect.
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Follow a restore from snapshots of volumes, after all nodes were started with `restored = NAME`. Waits until
-    /// every shard is served, and fails if keys would be lost. For a backup, see `restore`
+    /// Wait until every shard is served after a restore from volume snapshots, and fail if keys would be lost. Run this
+    /// after starting all nodes with `restored = NAME`. To restore a backup, see `restore`
     Restored {
-        /// Give up this store for good, since it has no snapshot
+        /// Permanently give up STORE (a node name or store ID), because there is no snapshot of its volume
         #[arg(long, value_name = "STORE")]
         without: Vec<String>,
-        /// Go on although the listed keys lose writes or begin empty
+        /// Continue even if key ranges would lose writes or start empty. Without this flag, the command lists them and
+        /// fails
         #[arg(long)]
         accept_loss: bool,
-        /// The time limit.
+        /// How long to wait for the restore to finish.
         #[command(flatten)]
         wait: WaitArgs,
     },
     /// Wait until the cluster is healthy, fully replicated and balanced, and no replica is moving
     Settled {
-        /// Voting replicas that each shard must have. 0 means max-replicas, reduced to the number of stores but not
-        /// below three
+        /// Voting replicas that each shard must have. 0 means max-replicas, capped at the number of stores or at three,
+        /// whichever is greater
         #[arg(long, default_value_t = 0)]
         replicas: u64,
         /// Also wait until this many stores are in use
         #[arg(long)]
         stores: Option<u64>,
-        /// Allowed deviation of a store's replicas and leaders from those of stores with like disks, in percent
+        /// How far a store's replica and leader counts may deviate from those of stores with similar disks, in percent
         #[arg(long, default_value_t = 20.0)]
         even: f64,
-        /// Seconds during which nothing may move
+        /// Seconds that must pass without a move of a replica or leader, or a merge, before the cluster counts as
+        /// settled
         #[arg(long, default_value_t = 10, value_parser = values::parse_seconds)]
         calm: u64,
-        /// Seconds to wait for the start of that quiet period
+        /// Seconds to wait for the quiet period of --calm to begin
         #[arg(long, default_value_t = 600, value_parser = values::parse_seconds)]
         wait: u64,
     },
@@ -227,7 +230,7 @@ pub enum CtlCommand {
     },
     /// Show the settings of the cluster, or change one
     Config {
-        /// The command.
+        /// Whether to show or to change the settings.
         #[command(subcommand)]
         command: ConfigCommand,
     },
@@ -245,30 +248,31 @@ pub enum CtlCommand {
         #[arg(long)]
         once: bool,
     },
-    /// Show the versions of the cluster and its nodes, and whether an upgrade is held open (`hold-upgrade`)
+    /// Show the versions of the cluster and its nodes, and whether `hold-upgrade` is keeping an upgrade reversible
     Upgrade {
-        /// Make a held upgrade final, and wait for that. No node can be rolled back afterwards
+        /// Finish an upgrade that `hold-upgrade` holds open, and wait until it is final. No node can be rolled back
+        /// afterwards
         #[arg(long)]
         finish: bool,
-        /// The time limit.
+        /// How long `--finish` waits for the upgrade to become final.
         #[command(flatten)]
         wait: WaitArgs,
     },
     /// Users and their tokens
     User {
-        /// The command.
+        /// The operation on users.
         #[command(subcommand)]
         command: UserCommand,
     },
-    /// The keyspaces of etcd's API
+    /// Manage the keyspaces that are served through the etcd API
     Etcd {
-        /// The command.
+        /// The operation to perform on etcd keyspaces.
         #[command(subcommand)]
         command: EtcdCommand,
     },
     /// Show the members and the leader of Prophet, or remove a member
     Prophet {
-        /// The command.
+        /// The change to make to Prophet's members. Without one, they are only shown.
         #[command(subcommand)]
         change: Option<ProphetMemberCommand>,
     },
@@ -302,11 +306,11 @@ pub enum ConfigCommand {
     Show,
     /// Change the setting KEY, for all nodes and at once
     Set {
-        /// Its name, as `config show` prints it
+        /// The name of the setting, as `config show` prints it
         key: String,
         /// Its value, as in a configuration file; the quotes around a duration or a size may be left out
         value: String,
-        /// The time limit.
+        /// How long to wait for the change to take effect.
         #[command(flatten)]
         wait: WaitArgs,
     },
@@ -318,9 +322,9 @@ pub enum ProphetMemberCommand {
     /// Remove MEMBER permanently. This is refused if Prophet would lose its quorum. A leader transfers its leadership
     /// first
     Remove {
-        /// Its name or its number.
+        /// The name or id of the Prophet member.
         member: String,
-        /// The time limit.
+        /// How long to wait for the change to take effect.
         #[command(flatten)]
         wait: WaitArgs,
     },

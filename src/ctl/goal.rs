@@ -71,7 +71,7 @@ impl fmt::Display for Goal {
 }
 
 impl Goal {
-    /// Returns the shard that the goal refers to by ID, if any.
+    /// Returns the id of the shard that the goal names, if any.
     pub fn shard(&self) -> Option<u64> {
         match *self {
             Goal::IsLeader { shard, .. } | Goal::HasVoter { shard, .. } | Goal::HasNoReplica { shard, .. } => {
@@ -175,8 +175,8 @@ impl AdminClient<'_> {
         if held > 0 {
             return Ok(Some(format!("{store} holds {held} replicas")));
         }
-        // No shard has a member on the store any more. Also check the store's own heartbeats, which may still report
-        // replicas that it has yet to destroy.
+        // No shard lists a replica on the store any more. Also check the store's own heartbeats, which still count
+        // removed replicas until the store has destroyed them.
         let is_reporting = |info: &cluster::Store| {
             info.last_heartbeat_ms_ago.is_some() && info.state != StoreState::Down && !info.silent
         };

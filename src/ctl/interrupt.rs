@@ -57,7 +57,8 @@ pub(super) fn exit_if_signal_caught() {
 }
 
 fn exit_with_signal(signal: Signal) {
-    // The default action of a signal does not terminate PID 1 of a container, which must exit explicitly.
+    // Terminate through the signal's default action. PID 1 of a container is immune to that action, so it calls `exit`
+    // instead.
     if !getpid().is_init() {
         let _ = signal_hook::low_level::emulate_default_handler(signal.as_raw());
     }

@@ -44,35 +44,35 @@ pub enum KeyCommand {
     /// Write a key; exit code 1 if a condition does not hold
     #[command(alias = "put")]
     Set {
-        /// The key.
+        /// The key to write
         key: String,
-        /// Its value; without it, the exact bytes of standard input
+        /// The value to write. If omitted, the exact bytes of standard input are written
         #[arg(allow_negative_numbers = true)]
         value: Option<String>,
         /// The key is deleted after this time, such as 30s or 1h30m; a plain number is seconds
         #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
         ttl: Option<Duration>,
-        /// The condition.
+        /// The condition under which the key is written.
         #[command(flatten)]
         condition: WriteCondition,
     },
     /// Read a key; exit code 4 if it is missing. A pipe or a file gets the exact bytes, a terminal gets escapes
     Get {
-        /// The key.
+        /// The key to read
         key: String,
-        /// Print the version of its value instead, for --if-version
+        /// Print the key's version instead of its value, for use with --if-version
         #[arg(long)]
         print_version: bool,
     },
     /// Remove a key, or all keys with a prefix or in a range
     Delete {
-        /// The key.
+        /// The key to remove, or the first key of the range with --end
         #[arg(required_unless_present = "prefix")]
         key: Option<String>,
-        /// Remove all keys that begin with PREFIX; without a value, with KEY
+        /// Remove all keys that begin with PREFIX. If PREFIX is omitted, KEY is the prefix
         #[arg(long)]
         prefix: Option<Option<String>>,
-        /// Remove all keys from KEY on and before END
+        /// Remove all keys from KEY (inclusive) to END (exclusive)
         #[arg(long, conflicts_with = "prefix")]
         end: Option<String>,
         /// Only if its value has this version
@@ -101,10 +101,10 @@ pub enum KeyCommand {
 pub struct VerifyArgs {
     #[command(flatten)]
     pub(super) file: Option<RowsFile>,
-    /// With FILE: number of concurrent requests
+    /// With FILE: number of concurrent reads when comparing its keys with the cluster
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096), requires = "file")]
     pub(super) in_flight: u64,
-    /// With FILE: seconds for which the read of a key is retried
+    /// With FILE: how many seconds to keep retrying the read of a key
     #[arg(long, default_value_t = 60, value_parser = values::parse_seconds, requires = "file")]
     pub(super) give_up: u64,
     /// Delete the keys whose values are damaged on all their replicas. A shard that has stopped at such a key resumes
@@ -117,8 +117,8 @@ pub struct VerifyArgs {
 pub struct LoadArgs {
     #[command(flatten)]
     pub(super) file: RowsFile,
-    /// Give each key the TTL that it had left in the file. Without it, the time since the file's stamp is subtracted,
-    /// and keys whose TTL has ended are skipped
+    /// Give each key the full TTL that the file records for it. By default, the time since the file's timestamp is
+    /// subtracted, and keys that have expired are skipped
     #[arg(long)]
     pub(super) keep_ttls: bool,
     /// Number of concurrent requests
@@ -129,14 +129,14 @@ pub struct LoadArgs {
     pub(super) give_up: u64,
 }
 
-/// The condition of a write.
+/// The flags that make a write depend on the key's existence or version. At most one may be given.
 #[derive(Clone, Copy, Debug, Default, Args)]
 #[group(multiple = false)]
 pub struct WriteCondition {
-    /// Only if the key is missing
+    /// Write only if the key does not exist
     #[arg(long)]
     if_absent: bool,
-    /// Only if the key is there
+    /// Write only if the key exists
     #[arg(long)]
     if_present: bool,
     /// Only if its value has this version, which `get --print-version` prints
@@ -201,7 +201,8 @@ pub(super) async fn run(env: &Platform, nodes: &[String], command: KeyCommand) -
 /// Returns the value to write: the argument if there is one, and otherwise standard input. The argument `-` is rejected
 /// as ambiguous if standard input is a pipe or a file.
 fn read_value(argument: Option<String>) -> Result<Vec<u8>, CommandStatus> {
-    // If standard input is a terminal or `/dev/null`, the user more likely forgot the value.
+    // A terminal or `/dev/null` does not count as input: without an argument, the user has probably forgotten the
+    // value.
     let has_input = !fs::metadata("/dev/stdin").is_ok_and(|input| input.file_type().is_char_device());
     if let Some(value) = argument {
         if value == "-" && has_input {
@@ -232,7 +233,8 @@ async fn set(
     condition: WriteCondition,
 ) -> Result<Answer, RequestError> {
     let header = condition.header();
-    // Use `/set` only for short text. JSON escapes could push a long value over the size limit of a request body.
+    // Use `/set` only for short text, and otherwise `PUT` the raw bytes. `/set` takes JSON, whose escapes could push a
+    // long value over the size limit of a request body.
     if let Some(value) =
         out::as_plain_text(value).filter(|value| ttl.is_none() && header.is_none() && value.len() < 1 << 16)
     {

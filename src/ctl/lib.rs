@@ -225,7 +225,7 @@ fn connect_and_run(args: CtlArgs) -> Result<CommandStatus> {
         {
             return operate::report_error(&error);
         }
-        // Skip the version check for a health check, which concerns one node and must stay a single cheap request.
+        // `ctl health` skips the version check, because it concerns one node and must stay a single cheap request.
         let needs_cluster = needs_node && !matches!(args.command, CtlCommand::Health { .. });
         if needs_cluster && let Err(error) = check_version(&env, &nodes).await {
             return operate::report_error(&error);
@@ -257,9 +257,9 @@ fn tls_files(args: &CtlArgs) -> Result<Option<TlsFiles>> {
     }
 }
 
-/// Returns the token from `--token`, or else the one in the secret. The secret's token is not used if an address in
-/// `--node` has its own token, nor for health checks, which need none and must keep working after that token has been
-/// rotated.
+/// Returns the token from `--token`, or else the one in the `--secret` file. The file's token is not used if an address
+/// in `--node` has its own token, nor for health checks, which need none and must keep working after the file's token
+/// has been rotated.
 fn load_auth_token(args: &CtlArgs) -> Result<Option<String>> {
     if let Some(given) = &args.token {
         return values::parse_token(given).map(Some);

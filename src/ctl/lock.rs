@@ -24,7 +24,7 @@ use crate::values;
 /// When the lock is lost, the command gets the TTL divided by this value to exit after SIGTERM. The client treats a
 /// lock as lost when a tenth of its TTL is still left, so the command has half of that margin.
 const SIGTERM_GRACE_TTL_DIVISOR: u32 = 20;
-/// The timeout of the initial connectivity check, and of the first read before a lock attempt.
+/// The timeout of the initial connectivity check. Also the initial timeout of the read that precedes each lock attempt.
 const CONNECT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum timeout of the first lock attempt. It applies even under a shorter `--wait`, so that a failover does not
 /// fail the attempt.
@@ -42,12 +42,13 @@ pub struct LockArgs {
     /// Time after which the lock is released if its holder dies; a plain number is seconds
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_ttl)]
     ttl: Duration,
-    /// Exit with 1 if another program holds the lock, or the cluster is out of service, for this long; 0 does not wait.
-    /// The cluster has at least 5s for its first answer. Without it there is no limit
+    /// Exit with 1 if the lock is not acquired within this time, because another program holds it or the cluster is
+    /// unavailable; 0 does not wait for the holder. The cluster always gets at least 5s for its first response. By
+    /// default there is no limit
     #[arg(long, value_name = "DURATION", value_parser = values::parse_duration)]
     wait: Option<Duration>,
-    /// The command and its arguments. It gets the fencing token in MATRIXKV_LOCK_TOKEN, and the value of the key in
-    /// MATRIXKV_LOCK_HOLDER
+    /// The command to run while holding the lock, and its arguments. It gets the fencing token in MATRIXKV_LOCK_TOKEN,
+    /// and the value of the lock's key in MATRIXKV_LOCK_HOLDER
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
@@ -154,8 +155,8 @@ async fn retry_during_outage<T, F: Future<Output = Result<T, Failure>>>(
     attempt: impl Fn() -> F,
 ) -> Result<T, CommandStatus> {
     let mut is_reported = false;
-    // Start with a short timeout to move on quickly from a partitioned node, and increase it to reach a distant
-    // cluster.
+    // The timeout of the read that precedes each attempt. It starts short, to move on quickly from a partitioned node,
+    // and doubles after each failure, to reach a distant cluster.
     let mut timeout = CONNECT_CHECK_TIMEOUT;
     loop {
         // A write sent during an outage may commit later, when nobody is left to release the lock. So first confirm

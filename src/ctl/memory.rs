@@ -15,8 +15,8 @@ const DEFAULT_MEMORY_LIMIT_MAX: u64 = 4 << 30;
 /// faults.
 const SMALL_NODE_THRESHOLD_BYTES: u64 = 500_000_000;
 
-/// How long the allocator retains freed memory, unless the node is small. Each flush of the storage engine frees memory
-/// that the next flush needs again.
+/// How long the allocator retains freed memory, unless the memory limit is below `SMALL_NODE_THRESHOLD_BYTES`. Each
+/// flush of the storage engine frees memory that the next flush needs again.
 const PURGE_DELAY_MS: std::ffi::c_long = 10_000;
 
 /// The interval at which a node that retains freed memory compares its RSS with its limit.

@@ -85,7 +85,8 @@ impl AdminClient<'_> {
         self.run_command(command, goal).await
     }
 
-    /// Runs a command on `store`. `build_command` builds the command and its goal from the resolved store.
+    /// Runs a command on `store`, a node name or a store ID. Given the resolved store, `build_command` returns the
+    /// command and the cluster state to wait for.
     pub async fn run_store_command(
         &self,
         store: &str,
@@ -241,8 +242,8 @@ impl AdminClient<'_> {
                     }
                     self.env.sleep(CLUSTER_POLL_INTERVAL).await;
                 }
-                // Do not retry: a merge that has started completes by itself, and a second request could undo a later
-                // split.
+                // The request timed out, but do not retry it. A merge that has started completes by itself, and if the
+                // shard is then split at the same key, a second request would undo that split.
                 Ok(Answer { status: 504, body, .. }) if !was_reached => {
                     eprintln!(
                         "matrixkv: {}; checking whether the command took effect",
@@ -379,7 +380,7 @@ impl AdminClient<'_> {
                 let goal = Goal::StoreInState { store: store.clone(), state: StoreState::Draining };
                 self.is_reached(&goal).await
             }
-            // Always report these goals as still in progress. Prophet runs an operator for each of them, and the caller
+            // Assume that these commands are in progress. Prophet runs an operator for each of them, and the caller
             // checks separately whether that operator is still running.
             Goal::IsLeader { .. } | Goal::HasVoter { .. } | Goal::HasNoReplica { .. } => true,
             Goal::SplitAt { .. }

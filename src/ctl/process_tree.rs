@@ -37,7 +37,8 @@ pub(super) fn catch_signals() -> impl Stream<Item = Signal> + Unpin {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     if getpid().is_init() {
-        // Disable the handlers that make this process exit on a signal when it is PID 1.
+        // As PID 1, this process has handlers that exit on SIGINT and SIGTERM. Disable them, so that it can forward
+        // these signals to the command.
         drop(stop_signal());
     }
     let all = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::USR1, Signal::USR2];

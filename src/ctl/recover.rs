@@ -38,7 +38,8 @@ struct RecoveryImpact {
     ranges_without_quorum: Vec<String>,
     /// The formatted key ranges of the shards that lose all replicas.
     ranges_without_replica: Vec<String>,
-    /// The ranges of all shards that lose their quorum, with adjacent ranges merged.
+    /// The key ranges that need recovery: those in `ranges_without_quorum` and `ranges_without_replica`, with adjacent
+    /// ranges merged.
     recovered_ranges: Vec<KeyRange>,
 }
 
@@ -77,8 +78,8 @@ impl RecoveryImpact {
         if self.recovered_ranges.is_empty() {
             return print_line!("no transaction is torn");
         }
-        // The warning also covers transactions that merely read a lost key. A transaction's commit record is stored in
-        // the shard of its first key, even if that key is only read.
+        // The warning below includes transactions that only read a lost key, because a transaction's commit record is
+        // stored in the shard of its first key, even if that key is only read.
         print_line!("these transactions may be torn, so that only some of their writes remain, also on other keys:");
         self.recovered_ranges
             .iter()
@@ -103,7 +104,8 @@ impl AdminClient<'_> {
     /// Previews the loss of the stores in `wanted`. If `is_confirmed` is set, gives them up and waits until every shard
     /// is available.
     pub async fn recover(&self, wanted: &[String], is_confirmed: bool) -> CommandStatus {
-        // Fetch the preview first. The node queries all other nodes for it, so its `/stores` is complete afterwards.
+        // Fetch the preview before `/stores`. Building the preview makes the node query all other nodes, which
+        // completes its list of stores.
         let preview = match self.fetch_recovery_preview(wanted).await {
             Ok(preview) => preview,
             Err(error) => return report_error(&error),
@@ -135,8 +137,8 @@ impl AdminClient<'_> {
         let gone: BTreeSet<_> = gone.chain(lost.iter().map(|store| store.id)).collect();
         let lost_nodes = Lost { lost: names, stores: Some(gone.into_iter().collect()) };
         print_preview(&preview);
-        // Reject a live store up front. Prophet would reject it too, but only after giving up the stores listed before
-        // it.
+        // Reject a live store up front. Prophet would reject it too, but the stores before it in `lost` would already
+        // have been declared permanently lost.
         if let Some(store) = running {
             return report_error(&format!("{store} still answers, so no store is given up; drain it if it lives"));
         }
@@ -199,7 +201,8 @@ impl AdminClient<'_> {
                     continue;
                 }
                 Ok(Answer { status: status @ (503 | 504), body, .. }) => format_error_response(status, &body),
-                // Retry, because Prophet detects a dead store a few heartbeats later than `ctl status` does.
+                // Prophet refuses to give up a store that it still considers alive. Retry, because it detects a dead
+                // store a few heartbeats later than `ctl status` does.
                 Ok(Answer { status: 400, body, .. }) if self.is_store_unresponsive(*store).await => {
                     format_error_response(400, &body)
                 }

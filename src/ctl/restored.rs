@@ -1,5 +1,5 @@
-//! `ctl restored`: monitors a restore from volume snapshots, and submits the administrator's decisions that it waits
-//! for.
+//! `ctl restored`: monitors a restore from volume snapshots and, if the restore waits for the administrator's decision,
+//! submits it.
 
 use std::time::Duration;
 
@@ -49,8 +49,8 @@ impl AdminClient<'_> {
     async fn await_restore_plan(&self, without: Vec<String>, accept_loss: bool) -> Result<Restored> {
         let deadline = self.env.now() + self.timeout;
         let mut restore: Restored = self.get("/restored").await?;
-        // Do not send the administrator's confirmation of the restore again if the nodes have already agreed on a
-        // restore plan, so that a script can safely rerun the command.
+        // Skip the confirmation request below if the nodes have already agreed on a restore plan that gives up all
+        // stores in `without`, so that a script can safely rerun the command.
         let is_given_up = |name: &String| {
             restore.given_up.iter().any(|store| store.name == *name || store.store_id.to_string() == *name)
         };

@@ -57,7 +57,7 @@ const MISSING_CLOSING_LINE_WARNING: &str =
 const FILE_TOO_LARGE_HINT: &str =
     "the rows may take a third of the memory of this process; use a larger machine, or smaller files";
 
-/// The advice for a file that was truncated in the middle of a line.
+/// The advice in the error message for a file that was truncated in the middle of a line. It follows the word "to".
 const TRUNCATION_HINT: &str =
     "load or verify the whole lines, remove the last one, as in `sed '$d' FILE | matrixkv ctl load -`";
 
@@ -66,10 +66,10 @@ const TRUNCATION_HINT: &str =
 pub struct RowsFile {
     /// The file, in UTF-8, or in UTF-16 with a byte order mark; - is standard input
     file: PathBuf,
-    /// Without it, a file whose first row has a TAB is tsv, and any other one csv
+    /// The format of the file. The default is tsv if its first row has a TAB, and csv otherwise
     #[arg(long, value_enum)]
     format: Option<RowFileFormat>,
-    /// Read CSV with this character between key and value; `tab` is a TAB
+    /// Read the file as CSV, with this character between key and value; write `tab` for the tab character
     #[arg(long, value_name = "CHARACTER", value_parser = parse_separator)]
     separator: Option<char>,
     /// Skip the first row, which names the columns
@@ -82,9 +82,9 @@ pub struct RowsFile {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum RowFileFormat {
-    /// KEY TAB VALUE, each as it stands
+    /// KEY TAB VALUE, taken literally, without CSV quoting
     Tsv,
-    /// As spreadsheets write it: with quotes, and a comma, a semicolon or a TAB
+    /// CSV as spreadsheets export it: fields may be quoted, and are separated by a comma, a semicolon or a TAB
     Csv,
 }
 
@@ -146,8 +146,8 @@ impl RowsFile {
     }
 }
 
-/// Returns the limit, in bytes, for both the file's size and the memory of its rows. The limit is a third of the usable
-/// memory, because all rows are held at the same time and a load needs more on top.
+/// Returns the limit, in bytes, for both the size of an input file and the memory of its parsed rows. It is a third of
+/// the usable memory, because all rows are held at once, and loading them into the cluster needs more memory still.
 fn input_file_bytes_max() -> u64 {
     static MEMORY_MAX: LazyLock<u64> =
         LazyLock::new(|| memory::usable_memory_bytes().map_or(u64::MAX, |bytes| bytes / 3));
@@ -177,7 +177,7 @@ struct RowParser<'a> {
     /// title.
     possible_title_line: Option<usize>,
     /// Whether the file has had a block of rows with backslash escapes, which shows that a MatrixKV tool wrote it. This
-    /// stays set after the block ends, since `ctl scan` prints later pages without escapes where it can.
+    /// stays set after the block ends, since `ctl scan` may print later pages of the same file without escapes.
     has_escaped_rows: bool,
     /// The line number of the header with which `ctl scan` opened a block of escaped rows, until the line that closes
     /// the block is seen.
@@ -378,7 +378,8 @@ fn is_header(key: &str, value: &str) -> bool {
     is_name(column_name(key)) && is_name(column_name(value))
 }
 
-/// Returns whether `load` might reject this row as ambiguous if it were written without escapes.
+/// Returns whether `load` might reject this row as ambiguous if it were written without escapes: it looks like a header
+/// line, a field looks quoted, or the key has surrounding spaces.
 pub(super) fn is_ambiguous_row(key: &str, value: &str) -> bool {
     is_quoted(key) || is_quoted(value) || has_surrounding_spaces(key) || is_header(key, value)
 }

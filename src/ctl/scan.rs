@@ -41,13 +41,13 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(2500);
 /// The options of `scan`.
 #[derive(Debug, Default, Args)]
 pub struct ScanArgs {
-    /// The first key; from the beginning if it is empty
+    /// The first key of the range; if it is empty, the range begins at the lowest key
     #[arg(default_value = "")]
     pub(super) start: String,
     /// The end of the range, which is excluded; no end if it is empty
     #[arg(default_value = "")]
     pub(super) end: String,
-    /// Only keys that begin with PREFIX; without a value, with START
+    /// Only keys that begin with PREFIX. If --prefix has no value, START is the prefix
     #[arg(long, conflicts_with = "end")]
     pub(super) prefix: Option<Option<String>>,
     /// Maximum number of keys [default: 100 for a terminal and for a page of JSON, otherwise all]
@@ -59,14 +59,15 @@ pub struct ScanArgs {
     /// Read the same range from its last key backwards
     #[arg(long, conflicts_with = "count_only")]
     pub(super) reverse: bool,
-    /// With false, the rows need no snapshot, and may show a part of a transaction. With true, a count shows one moment
-    /// too, and a page of JSON names the snapshot for the next pages. By default all rows show one moment
+    /// Whether to read at a single point in time. By default, rows are read that way and a count is not. With false, no
+    /// snapshot is needed, but the rows may show part of a transaction. With true, a page of JSON also names the
+    /// snapshot for the next pages
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(super) consistent: Option<bool>,
-    /// Print the keys alone, one in a line, with escapes for backslashes, control characters and a leading #
+    /// Print only the keys, one per line; backslashes, control characters and a leading # are escaped
     #[arg(long)]
     pub(super) keys_only: bool,
-    /// Print only the number of all keys in the range
+    /// Print only how many keys the range contains
     #[arg(long, conflicts_with_all = ["limit", "keys_only"])]
     pub(super) count_only: bool,
 }
@@ -79,7 +80,8 @@ pub(super) struct ScanPager {
     end: Bytes,
     /// The start of the range in a reverse scan, and `None` in a forward scan.
     reverse_scan_lower_bound: Option<Bytes>,
-    /// The `consistent` query parameter of the first page.
+    /// The value of the `consistent` query parameter for the first page. `None` means that a consistent snapshot is
+    /// requested only if the scan needs more than one page.
     wants_consistent_scan: Option<bool>,
     is_keys_only: bool,
     wants_ttls: bool,
@@ -172,9 +174,9 @@ impl ScanPager {
         Ok((page, body))
     }
 
-    /// Reads the next page of an output of up to `rows_max` rows. A single response is consistent by itself, so this
-    /// first tries without a consistent snapshot, since a store keeps only a few of those. If the output needs more
-    /// than one page, the scan restarts in a snapshot.
+    /// Reads the next page of an output of up to `rows_max` rows. The first attempt uses no consistent snapshot,
+    /// because a store keeps only a few of them and a single page is consistent anyway. If the output needs more than
+    /// one page, the scan restarts in a snapshot.
     async fn read_next_output_page(
         &mut self,
         client: &Client<Platform>,
@@ -208,7 +210,8 @@ impl ScanPager {
             if let Ok(printed) = tokio::time::timeout(KEEP_ALIVE_INTERVAL, &mut printing).await {
                 return printed?;
             }
-            // Ignore errors: if the snapshot is lost, reading the next page will report it.
+            // Read one key to keep the snapshot from expiring. Ignore errors: if the snapshot is lost, reading the next
+            // page will report it.
             let _ = client.request("GET", &self.path("limit=1&keys-only=true"), None, &[]).await;
         }
     }

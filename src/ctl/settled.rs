@@ -29,7 +29,7 @@ use super::{
 use crate::out;
 
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Two disks count as equal if their capacities differ by at most the capacity divided by this value.
+/// Two disks count as equal in size if their capacities differ by at most the smaller one divided by this value.
 const CAPACITY_TOLERANCE_DIVISOR: u64 = 50;
 
 /// The conditions that `ctl settled` waits for: the cluster is fully replicated and balanced, and no replica is moving.
@@ -37,11 +37,11 @@ const CAPACITY_TOLERANCE_DIVISOR: u64 = 50;
 pub(super) struct SettledClusterCriteria {
     /// The required number of voters per shard, or `None` to use the cluster's setting.
     pub replicas_per_shard: Option<usize>,
-    /// The required number of stores that are up, if any.
+    /// The exact number of stores that must be up, or `None` to accept any number.
     pub required_up_stores: Option<u64>,
     /// How far a store's replica or leader count may deviate from the average, in percent.
     pub tolerance_percent: f64,
-    /// The length of the quiet period, during which nothing may move.
+    /// How long no replica may move before the cluster counts as settled.
     pub quiet_period: Duration,
     /// How long to wait for the cluster to settle. The `quiet_period`, in which no replica may move, has to begin
     /// within this time.
@@ -87,7 +87,8 @@ pub(super) async fn wait_until_settled(
                     operators_started: sample.operators_started,
                     shard_count: sample.shard_count,
                 });
-                // Merges do not run as operators, so detect them by a drop in the shard count.
+                // A new operator or a merge ends the quiet period. Merges do not run as operators, so detect them by a
+                // drop in the shard count.
                 if sample.operators_started != quiet.operators_started || sample.shard_count < quiet.shard_count {
                     Some("something moved".into())
                 } else if now.since(quiet.since) >= criteria.quiet_period {
@@ -226,8 +227,8 @@ impl PlacementSettings {
     }
 
     /// Groups `stores` by similar disk capacity, since Prophet fills stores in proportion to capacity. Omits each store
-    /// whose disk usage is above a threshold that the emptiest store in `all` is still below. What such a store holds
-    /// is limited by its free space rather than by its capacity.
+    /// whose disk usage exceeds `high-space-ratio` or `low-space-ratio` while some store in `all` is still below that
+    /// ratio. What such a store holds is limited by its free space rather than by its capacity.
     fn group_by_capacity<'a>(&self, stores: &[&'a Store], all: &[&Store]) -> Vec<Vec<&'a Store>> {
         let least = all.iter().map(|store| self.count_disk_thresholds_exceeded(store)).min();
         let mut stores = Vec::from_iter(
@@ -240,7 +241,8 @@ impl PlacementSettings {
     }
 
     /// Returns the groups of stores that should hold equal numbers of replicas. Each zone gets its share of replicas
-    /// regardless of its number of stores and their disks, so unequal zones are compared separately.
+    /// regardless of its number of stores and their disks. So unless all zones are alike in both, stores are compared
+    /// only within their zone.
     fn replica_balance_groups<'a>(&self, stores: &[&'a Store]) -> Vec<Vec<&'a Store>> {
         let mut zones: BTreeMap<_, Vec<&Store>> = BTreeMap::new();
         let by_default = stores.iter().all(|store| store.labels.iter().any(|(name, _)| name == ZONE_LABEL));
@@ -258,7 +260,8 @@ impl PlacementSettings {
         zones.values().flat_map(|zone| self.group_by_capacity(zone, stores)).collect()
     }
 
-    /// Returns the stores that should have equal numbers of leaders: those that the leader settings rank highest.
+    /// Returns the stores that should have equal numbers of leaders: those that the settings `avoid-leaders` and
+    /// `prefer-leaders` rank highest.
     fn preferred_leader_stores<'a>(&self, stores: &[&'a Store]) -> Vec<&'a Store> {
         let dislike = |store: &Store| {
             let is_preferred = self.prefer_leaders.iter().all(|label| store.labels.contains(label));
@@ -270,7 +273,7 @@ impl PlacementSettings {
 }
 
 /// Describes the first store whose replica or leader count is more than `tolerance_percent` percent off the average of
-/// the stores that should hold as many.
+/// comparable stores, such as those with similar disks.
 fn why_unbalanced(
     shards: &[Shard],
     stores: &[&Store],

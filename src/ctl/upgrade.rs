@@ -18,8 +18,8 @@ use super::{
 };
 
 const UPGRADE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval at which the nodes that still block the upgrade are printed. A running node acknowledges the command
-/// within a few heartbeats.
+/// The interval at which the nodes that still block the upgrade are printed. A running node stops blocking it within a
+/// few heartbeats of the request to finish the upgrade.
 const PENDING_NODES_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) async fn show_upgrade_status(env: &Platform, nodes: &[String]) -> CommandStatus {

@@ -34,13 +34,13 @@ const TOKEN_BYTES: usize = 32;
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(60);
 const BOOTSTRAP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The commands about users.
+/// The subcommands of `ctl user`.
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
     /// Add a user, and print its token. An existing user gets a new token and only these rights, and its old tokens end
     /// at once. The first user must be an administrator
     Add {
-        /// Its name.
+        /// The name of the user
         name: String,
         /// Allow reading the keys that begin with PREFIX, or all keys with ""; can be repeated
         #[arg(long, value_name = "PREFIX")]
@@ -51,8 +51,8 @@ pub enum UserCommand {
         /// The role of the user
         #[arg(long, value_enum, default_value_t)]
         role: RoleArg,
-        /// For etcd's API, share the keyspace NAME of `ctl etcd list` instead of having a separate one. --read and
-        /// --write then apply to the keys of that keyspace too
+        /// For etcd's API, use the keyspace NAME from `ctl etcd list` instead of giving the user its own keyspace.
+        /// --read and --write then apply to the keys of that keyspace too
         #[arg(long, value_name = "NAME")]
         keyspace: Option<String>,
         /// Allow `ctl backup`. The user can then read all keys and the state of the cluster, and still changes nothing
@@ -62,23 +62,24 @@ pub enum UserCommand {
         #[arg(long, value_name = "FILE")]
         save_ca: Option<PathBuf>,
     },
-    /// Give a user a new token, and print it. The user keeps its rights, and its old token for a while
+    /// Give a user a new token, and print it. The user keeps its rights, and its old token stays valid for the time
+    /// given by --keep-old
     Rotate {
-        /// Its name.
+        /// The name of the user
         name: String,
-        /// All earlier tokens of the user end after this time at the latest; 0 ends them at once
+        /// How long the user's earlier tokens stay valid, at most; 0 revokes them at once
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = values::parse_duration)]
         keep_old: Duration,
     },
     /// Give a user more rights. It keeps its token
     Grant(RightsArgs),
-    /// Take rights from a user, as `user list` shows them. It keeps its token
+    /// Take rights from a user. Write them as `user list` shows them. The user keeps its token
     Revoke(RightsArgs),
     /// Show all users
     List,
     /// Remove a user, with all its tokens. The last user cannot be removed
     Remove {
-        /// Its name.
+        /// The user's name.
         name: String,
     },
 }
@@ -90,7 +91,7 @@ impl UserCommand {
         let UserCommand::Add { save_ca: Some(path), .. } = self else { return Ok(()) };
         let certificates = tls.context("--save-ca needs --secret or --ca")?.ca_pem()?;
         let path = expand_home(path);
-        // Never overwrite a private key: the path may point to the secret itself.
+        // Never overwrite a private key: the user may have given the path of the `--secret` file by mistake.
         if path.is_file() && fs::read_to_string(&path).is_ok_and(|text| text.contains("PRIVATE KEY")) {
             bail!("--save-ca: {} has a private key, and is not replaced", path.display());
         }
@@ -132,10 +133,10 @@ pub struct RightsArgs {
     /// Reading and writing the keys that begin with PREFIX; can be repeated
     #[arg(long, value_name = "PREFIX", group = "rights")]
     write: Vec<String>,
-    /// A role. A user that loses one has the role client afterwards
+    /// The role to grant or revoke. A user whose role is revoked gets the role `client`
     #[arg(long, value_enum, group = "rights")]
     role: Option<RoleArg>,
-    /// The right to back up
+    /// The right to run `ctl backup`
     #[arg(long, group = "rights")]
     backup: bool,
 }
@@ -151,15 +152,15 @@ impl RightsArgs {
     }
 }
 
-/// A role.
+/// What a user may do in addition to its rights on key prefixes.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub enum RoleArg {
-    /// Nothing else
+    /// Use only the keys and permissions that the other options grant
     #[default]
     Client,
     /// See the state of the cluster, but no values
     Viewer,
-    /// Everything, with all keys
+    /// Access all keys, and run all commands
     Admin,
 }
 
@@ -226,9 +227,9 @@ async fn add(env: &Platform, nodes: &[String], user: User) -> CommandStatus {
         warn_of_empty_keyspace(env, nodes, &name, keyspace.as_deref()).await;
     }
     let before = find_user(env, nodes, &name).await;
-    // Send `prefixes_apply`, which limits the user's etcd access to its prefixes, even though it is the default. A node
-    // of an older build does not know the field and rejects the request. Without the field, that node would give the
-    // user the whole etcd keyspace.
+    // Send `prefixes_apply: true`, which limits the user's etcd access to its prefixes, although current nodes assume
+    // it by default. A node of an older build then rejects the request because of the unknown field, instead of giving
+    // the user the whole etcd keyspace.
     let prefixes_apply = user.prefixes_apply.then_some(true);
     let put = |token_hash| Change::Put { name, token_hash, role, read, write, keyspace, prefixes_apply, backup };
     let exit_status = issue_token(env, nodes, &user.name, put).await;

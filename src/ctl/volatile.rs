@@ -78,8 +78,9 @@ impl Mounts {
         let directory = resolve_path(directory)?;
         let mount = self.mount_of(&directory)?;
         let top = self.mount_of(Path::new("/"))?;
-        // A file of `CONTAINER_MARKERS` does not prove that this is a container: a machine that was built from a
-        // container image has it too, but its root is a whole disk.
+        // The presence of one of the `CONTAINER_MARKERS` files does not prove that this is a container, since a machine
+        // built from a container image has it too. Such a machine differs in that `/` is a whole file system, not a
+        // subdirectory of one.
         let is_container =
             top.fs_type.contains("overlay") || self.has_container_marker && (top.root != "/" || top.fs_type == "zfs");
         let tmp = Path::new("/tmp");
@@ -105,7 +106,8 @@ impl Mounts {
 
     fn mount_of(&self, directory: &Path) -> Option<Mount<'_>> {
         let above = self.mountinfo.lines().filter_map(Mount::parse).filter(|mount| directory.starts_with(&mount.point));
-        // Among equal mount points, `max_by_key` picks the last, which hides the earlier ones.
+        // If several file systems are mounted at the same point, the last one hides the others. `max_by_key` picks that
+        // one on a tie.
         above.max_by_key(|mount| mount.point.components().count())
     }
 }

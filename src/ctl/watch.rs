@@ -21,16 +21,16 @@ const SIGNAL_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The options of `watch`.
 #[derive(Debug, Args)]
 pub struct WatchArgs {
-    /// The key
+    /// The key to watch, or the start of the range with --end
     #[arg(required_unless_present_any = ["prefix", "resume"])]
     key: Option<String>,
-    /// All keys that begin with PREFIX; without a value, with KEY. An empty one stands for all keys
+    /// Watch all keys that begin with PREFIX, or with KEY if PREFIX is omitted. An empty prefix matches all keys
     #[arg(long, conflicts_with = "end")]
     prefix: Option<Option<String>>,
-    /// All keys from KEY on and before END; to the last key if it is empty
+    /// Watch all keys from KEY up to, but not including, END. An empty END means no upper bound
     #[arg(long)]
     end: Option<String>,
-    /// Print the present keys first, without a gap between them and their changes
+    /// Print the existing keys first, and then every later change
     #[arg(long)]
     list: bool,
     /// Resume an earlier watch after the line that had this token; file:PATH reads it from a file

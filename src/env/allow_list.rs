@@ -6,7 +6,8 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-/// The maximum number of addresses in the list. A node has five addresses, so only a faulty peer can fill it.
+/// The maximum number of addresses in the list. Each node of the cluster adds only five, so only a faulty peer can fill
+/// the list.
 const ADDRESSES_MAX: usize = 65_536;
 
 /// The addresses (`host:port`) that this node may dial. All addresses are allowed until a list is set. Clones are cheap
@@ -25,7 +26,8 @@ impl AllowList {
         *self.lock() = addresses;
     }
 
-    /// Returns whether a list is set, so that dialling is restricted.
+    /// Returns whether this node may dial only the addresses on the allow-list. If no list is set, it may dial any
+    /// address.
     pub fn is_set(&self) -> bool {
         self.lock().is_some()
     }

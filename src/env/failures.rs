@@ -31,7 +31,8 @@ struct FailureRecord {
     reason: String,
     first_attempt_at: Instant,
     last_attempt_at: Instant,
-    /// The unexpected node that was found at the address. Reconnecting to the same node does not clear the failure.
+    /// The node that answered at the address, if the failure is that a different node was expected there. Reconnecting
+    /// to this node does not clear the failure.
     unexpected_node: Option<NodeToken>,
     /// Whether `unexpected_node` has a new data directory and has not registered as a store yet.
     has_new_data_dir: bool,
@@ -114,7 +115,8 @@ impl FailureTable {
         if !was_logged && !is_covered {
             log::warn!(?channel, address, reason, "cannot reach peer");
         }
-        // Restart the duration after a long gap between two attempts, since the link may have worked in between.
+        // After a long gap between two attempts, treat the failure as starting now, since the link may have worked in
+        // between.
         let first_attempt_at = before
             .filter(|before| now.since(before.last_attempt_at) < UNREACHABLE_REPORT_WINDOW)
             .map_or(now, |before| before.first_attempt_at);

@@ -64,9 +64,9 @@ pub struct SharedIdentity {
     identity: Arc<Mutex<Identity>>,
     /// The number of the last durable write batch, for each engine file in the data directory.
     durable_batch_counters: Vec<Arc<AtomicU64>>,
-    /// Recent write batches that this node does not announce to its peers yet, see
-    /// [`Self::omit_batch_from_announced_count`]. Each outgoing envelope carries the node's count of durable batches.
-    /// While the real count equals this range's `end`, envelopes carry its `start` instead.
+    /// Recent write batches that this node does not announce to its peers yet, so that idle nodes do not keep each
+    /// other writing; see [`Self::omit_batch_from_announced_count`]. Each outgoing envelope carries the node's count of
+    /// durable batches. While the real count equals this range's `end`, envelopes carry its `start` instead.
     unannounced_write_batches: Arc<Mutex<std::ops::Range<u64>>>,
     /// Whether this node locks out old builds. If so, it sends a hello that every build older than
     /// [`matrixkv_base::types::ClusterVersion::OLDEST_SUPPORTED`] rejects.
@@ -74,18 +74,19 @@ pub struct SharedIdentity {
 }
 
 impl SharedIdentity {
-    /// Creates a shared identity for a process without a data directory. It announces a batch count of zero.
+    /// Creates a shared identity for a process without a data directory. Its envelopes report zero durable write
+    /// batches.
     pub fn new(identity: Identity) -> Self {
         Self::with_durable_batch_counters(identity, Vec::new())
     }
 
-    /// Creates a shared identity. `durable_batch_counters` holds the number of the last durable batch for each engine
-    /// file in the data directory.
+    /// Wraps a node's `identity` for sharing with its transport. `durable_batch_counters` holds the number of the last
+    /// durable write batch for each engine file in the data directory.
     pub fn with_durable_batch_counters(identity: Identity, durable_batch_counters: Vec<Arc<AtomicU64>>) -> Self {
         Self { identity: Arc::new(Mutex::new(identity)), durable_batch_counters, ..Self::default() }
     }
 
-    /// Returns the current identity.
+    /// Returns this node's current identity.
     pub fn get(&self) -> Identity {
         *self.identity.lock().expect("lock poisoned")
     }
@@ -95,9 +96,9 @@ impl SharedIdentity {
         self.durable_batch_counters.iter().map(|counter| counter.load(Ordering::Acquire)).sum()
     }
 
-    /// Returns the count of write batches that this node announces in its outgoing messages. Peers remember the count,
-    /// and recognize a stale copy of this data directory by a lower one. It includes all durable batches, except the
-    /// latest ones if they were left out with [`Self::omit_batch_from_announced_count`].
+    /// Returns the count of write batches that this node announces in its outgoing messages. Peers remember it, and
+    /// treat a data directory that later announces a lower count as a stale copy. All durable batches are counted,
+    /// except the latest ones if [`Self::omit_batch_from_announced_count`] left them out.
     pub fn announced_batch_count(&self) -> u64 {
         let batches = self.durable_batch_count();
         let unannounced = self.unannounced_write_batches.lock().expect("lock poisoned");
@@ -116,8 +117,8 @@ impl SharedIdentity {
         *unannounced = start..before + 1;
     }
 
-    /// Returns whether a node of the cluster may still run a release before 0.1.7, which must not receive messages from
-    /// this build.
+    /// Returns whether this node sends a hello that releases before 0.1.7 reject. It does so while another node of the
+    /// cluster may still run such a release, which must not receive messages from this build.
     pub fn locks_out_old_builds(&self) -> bool {
         self.locks_out_old_builds.load(Ordering::Relaxed)
     }
@@ -243,7 +244,7 @@ pub enum PeerIdentityMatch {
 /// A peer address for which this node has messages but no working connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkFailure {
-    /// The channel on which connecting fails.
+    /// The kind of traffic that the failing connection carries, such as raft messages or client requests.
     pub channel: Channel,
     /// The unreachable address, as `host:port`.
     pub address: String,
@@ -293,12 +294,12 @@ pub enum NetworkEvent {
         sender: EnvelopeSender,
         /// The connection on which to reply.
         via: ReplyPath,
-        /// The message.
+        /// The envelope's payload, such as a request or a response.
         body: Body,
     },
     /// An outbound connection was established, and the peer's hello was accepted.
     PeerUp {
-        /// The connection's channel.
+        /// The kind of traffic that the connection carries.
         channel: Channel,
         /// The address that was dialled.
         address: String,
@@ -336,7 +337,7 @@ pub enum NetworkEvent {
     },
     /// A peer that is shutting down did not accept these requests, so they had no effect.
     RequestsNotAccepted {
-        /// The call ids of the requests.
+        /// The call ids of the requests that the peer did not accept.
         calls: Vec<CallId>,
     },
     /// A node of an existing cluster connected while this node has no cluster. This node may have to join that cluster
@@ -349,7 +350,7 @@ pub enum NetworkEvent {
     /// address.
     #[doc(hidden)]
     RaftMessageFromOtherCluster {
-        /// The identity of the foreign node.
+        /// The identity of the node that sent the message.
         peer: Identity,
     },
     /// A connection was rejected, either by this node or by the peer.

@@ -58,7 +58,7 @@ pub struct PlatformParts {
     pub clock: Arc<dyn Clock>,
     /// Tasks, blocking jobs and random numbers.
     pub executor: Arc<dyn Executor>,
-    /// Byte streams.
+    /// Connections to clients and other nodes, as byte streams.
     pub network: Arc<dyn Network>,
     /// Files and directories.
     pub disk: Arc<dyn Disk>,

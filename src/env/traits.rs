@@ -92,7 +92,7 @@ pub trait Executor: Send + Sync {
 /// tells a caller why it is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortKind {
-    /// HTTP/1 clients.
+    /// A port for HTTP/1 clients.
     Http,
     /// Redis clients.
     Redis,
@@ -123,7 +123,7 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {
 pub struct CpuWork {
     /// The number of requests and messages processed.
     pub processed_message_count: u64,
-    /// The total size in bytes of the inputs and of the rows written.
+    /// The size in bytes of the state machine's inputs, plus that of the write batch that it produced.
     pub processed_bytes: u64,
     /// The number of rows read by scans.
     pub rows_scanned: u64,

@@ -9,8 +9,9 @@ use super::{StopSignal, context::Context};
 const READINESS_WAIT_MAX: Duration = Duration::from_secs(5);
 const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Resolves when the node should start accepting connections. That is immediately, except on a standalone node with a
-/// `founding-wait` of zero, which first waits a limited time to become ready.
+/// Resolves when the node should start accepting connections. A standalone node with a `founding-wait` of zero first
+/// waits a limited time to become ready, so that early clients queue in the listen backlog instead of being rejected.
+/// Other nodes do not wait.
 pub(super) async fn wait_until_accepting(context: Arc<Context>, stop: StopSignal) {
     let Context { env, config, router, .. } = &*context;
     if !config.is_standalone() || !config.prophet.founding_wait.is_zero() {

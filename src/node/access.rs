@@ -1,9 +1,9 @@
 //! Authenticates and authorizes clients. Every node caches the cluster's users, so that requests do not wait for
 //! Prophet.
 //!
-//! While the cluster has no users, any client that can reach the node has full access, unless connections are encrypted
-//! but clients present no certificate. A node whose secret contains the first administrator's token serves no client
-//! until Prophet has added that user.
+//! While the cluster has no users, any client that can reach the node has full access. The exception is a node that
+//! uses TLS and tokens without requiring client certificates, unless it is configured as `insecure`. A node whose
+//! cluster secret contains the first administrator's token serves no client until Prophet has added that user.
 
 use std::{
     collections::BTreeMap,
@@ -39,7 +39,7 @@ pub struct AccessControl {
     awaits_first_admin: bool,
     /// The cluster's users. `None` until the node has learned them.
     known_users: RwLock<Option<Arc<UserIndex>>>,
-    /// The node's status, which explains why the users are not known yet.
+    /// The node's status. While `known_users` is `None`, it provides the reason.
     status: Arc<NodeStatus>,
     /// Returns the time since the Unix epoch, against which rotated tokens expire.
     clock: Box<dyn Fn() -> Duration + Send + Sync>,
@@ -71,7 +71,8 @@ pub enum Caller {
 /// The credentials that a client presents.
 #[derive(Clone)]
 pub struct Token {
-    /// SHA-256 of the secret. `None` if a client certificate authenticates the name instead.
+    /// The SHA-256 hash of the secret token that the client sent. `None` if the client authenticated as `name` with a
+    /// certificate instead.
     hash: Option<[u8; 32]>,
     /// The user name, if the client sent one.
     name: Option<String>,
@@ -113,8 +114,8 @@ impl AccessControl {
         }
     }
 
-    /// Returns this access control with the node's status, from which it learns why the node has not joined its cluster
-    /// yet, and with a function that reads the wall clock.
+    /// Sets the node's `status`, which explains why the node has not joined its cluster yet, and the function that
+    /// reads the wall clock.
     pub(crate) fn with_status_and_clock(
         self,
         status: Arc<NodeStatus>,
@@ -123,7 +124,8 @@ impl AccessControl {
         AccessControl { status, clock: Box::new(clock), ..self }
     }
 
-    /// Returns why the node has not joined its cluster yet, or `None` once it knows the users.
+    /// Returns why the node has not joined its cluster yet, or `None` if it has. It counts as joined once it knows the
+    /// cluster's users.
     pub fn why_not_joined(&self) -> Option<Arc<str>> {
         self.known_users().is_none().then(|| self.status.why_not_joined())
     }

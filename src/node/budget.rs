@@ -31,7 +31,7 @@ pub struct ClientResourcePools {
     /// Bytes of monitoring responses, such as `/status`. A separate pool, so that slow readers of values cannot starve
     /// monitoring.
     pub status_response_bytes: Pool,
-    /// One permit for each scan or export page whose rows are being read.
+    /// Limits how many scan or export pages are read at the same time. Each page takes one permit.
     pub page_read_permits: Pool,
     /// One permit for each open event stream of the web console.
     pub console_stream_permits: Pool,
@@ -84,12 +84,12 @@ pub fn semaphore(name: &'static str, permits: usize) -> Arc<Semaphore> {
 impl Pool {
     /// Creates a pool with `size` units. `name` describes the resource in leak reports.
     pub fn new(name: &'static str, size: usize) -> Pool {
-        // tokio counts the permits of one acquisition in 32 bits.
+        // Cap the size, because tokio can acquire at most `u32::MAX` permits in one call.
         let size = size.min(u32::MAX as usize);
         Pool { free_permits: semaphore(name, size), capacity: size }
     }
 
-    /// Returns the number of units that the pool has in total.
+    /// Returns the pool's capacity, in bytes or permits, including the reserved part.
     pub fn size(&self) -> usize {
         self.capacity
     }

@@ -54,8 +54,9 @@ impl Context {
         lock(&self.fencing)
     }
 
-    /// Updates whether this node sends a hello that builds older than [`ClusterVersion::OLDEST_SUPPORTED`] reject. It
-    /// does so for as long as the address book lists an active store that may still run such a build.
+    /// Updates whether this node locks out builds older than [`ClusterVersion::OLDEST_SUPPORTED`], by opening its
+    /// connections with a hello message that they reject. The lockout lasts while the address book lists an active
+    /// store that may still run such a build.
     pub fn update_old_build_lockout(&self) {
         self.identity.set_locks_out_old_builds(migrate::must_lock_out_old_builds(self.address_book().stores.values()));
     }
@@ -72,9 +73,9 @@ impl Context {
         }
         let before = self.identity.durable_batch_count();
         self.save_address_book().await?;
-        // If only the peers' data directory versions (their counts of write batches) have changed, leave the batch that
-        // saved them out of the count that this node announces. Otherwise each peer would persist this node's new
-        // count, which would raise its own count in turn, and idle nodes would keep each other writing forever.
+        // This node announces its count of durable write batches, and saves the counts that its peers announce in
+        // `versions`. If nothing else has changed, do not count the batch that saved them. Otherwise each peer would
+        // save this node's new count, raising its own in turn, and idle nodes would keep each other writing forever.
         if address_book == (AddressBook { versions, ..saved }) {
             self.identity.omit_batch_from_announced_count(before);
         }

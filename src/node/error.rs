@@ -78,8 +78,8 @@ pub struct Error {
     outcome: Outcome,
     cause: Cause,
     text: Box<str>,
-    /// Whether `text` already explains what may have happened. Otherwise `Display` adds a prefix when the outcome is
-    /// unknown.
+    /// Whether `text` already says that the request may have taken effect. If it does not and the outcome is unknown,
+    /// `Display` adds a prefix that says so.
     is_outcome_in_message: bool,
 }
 
@@ -105,7 +105,7 @@ impl Error {
     }
 
     /// Creates an internal error for a reply of the wrong type. `request` names the request, which must have no side
-    /// effects.
+    /// effects, because the error reports it as not done.
     #[cold]
     pub fn unexpected_reply(request: &str) -> Error {
         Error::new(Cause::Internal, format!("{request} got a reply of an unexpected type"))

@@ -8,7 +8,7 @@ use matrixkv_client::api::keyspaces::Keyspace;
 
 use crate::error::Error;
 
-/// What the node needs to know about the keyspaces in the key range that is reserved for the etcd API.
+/// The node's interface to the etcd layer, which stores its keyspaces in a reserved key range.
 pub trait Keyspaces: Send + Sync {
     /// Returns the statistics of all keyspaces in the cluster.
     fn report(&self) -> BoxFuture<'_, Result<Vec<Keyspace>, Error>>;

@@ -127,7 +127,8 @@ pub enum NodeError {
     Corrupt {
         /// The message of the error that revealed the corruption.
         reason: String,
-        /// Whether the files were abandoned, so that the next start quarantines them and rejoins as a new store.
+        /// Whether the node has given up on its data files. If so, its next start quarantines them, and the node
+        /// rejoins as a new store.
         is_abandoned: bool,
     },
 }

@@ -32,7 +32,8 @@ pub trait Protocol: Send + Sync {
 /// A running instance of one protocol, such as HTTP, Redis or etcd, on a node. It serves that protocol's port, and
 /// handles its requests from other nodes.
 pub trait Service: Send + Sync {
-    /// Returns the task that serves `port` and does the protocol's background work, until the node stops.
+    /// Returns the task that serves `port` and does the protocol's background work, until the node stops. `port` is
+    /// `None` if the protocol has no port on this node.
     fn serve(self: Arc<Self>, port: Option<Port>, context: PortContext) -> Task;
 
     /// Returns whether the port is for clients of the database. Such a port opens only once the node can answer, and a

@@ -452,8 +452,8 @@ async fn serve_discovery(
     let port = Port::open(&context.env, PortType::Tool, &address)
         .await
         .map_err(|error| NodeError::StartupFailed(error.to_string()))?;
-    // This port serves member discovery rather than clients, so it gets its own status and metrics instead of sharing
-    // those of the client ports.
+    // Give the discovery port its own `status` and `metrics`. The node's are meant for the client ports, and this port
+    // only serves the discovery of Prophet members.
     let port_context = PortContext {
         limits: context.config.limits.clone(),
         status: Arc::default(),

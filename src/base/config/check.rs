@@ -113,8 +113,8 @@ impl Config {
         self.peers.is_empty() && self.host.as_deref() == Some("127.0.0.1")
     }
 
-    /// Returns the `host:port` at which a browser can probably reach this node. No key advertises the HTTP address, so
-    /// a wildcard host is replaced with the host that other nodes dial.
+    /// Returns the `host:port` at which a browser can probably reach this node. The configuration has no advertised
+    /// HTTP address, so a wildcard host is replaced with the host that other nodes dial.
     pub fn console_address(&self) -> Option<String> {
         let bound = self.http_address.as_deref()?;
         let (host, port) = split_address(bound)?;
@@ -321,7 +321,7 @@ fn check_distinct_addresses(earlier: &ListenPort<'_>, later: &ListenPort<'_>) ->
     if addresses_conflict(bare_address(earlier.bind), bare_address(later.bind)) {
         return Err((later.bind_config_key, quoted(later.bind), used_by_message(earlier.bind_config_key)));
     }
-    // Client ports need not have an advertised address.
+    // A client port may have no advertised address, and two empty addresses do not conflict.
     if !later.advertise.is_empty() && bare_address(earlier.advertise) == bare_address(later.advertise) {
         return Err((
             later.advertise_config_key,
@@ -345,7 +345,7 @@ pub(super) fn quoted(text: &str) -> String {
 }
 
 /// Rejects `{n}` in the name of the data directory. Releases before 0.2.0 replaced it with a number, so taking it
-/// literally would start an empty node.
+/// literally would start the node in a new, empty directory instead of its existing one.
 fn check_dir_data(config: &Config) -> Result<(), InvalidSetting> {
     if config.dir_data.file_name().is_some_and(|name| name.to_string_lossy().contains("{n}")) {
         let valid = "a path without {n}; give each node one of the numbered directories, see docs/upgrades.md";

@@ -29,7 +29,7 @@ macro_rules! configuration {
         pub const KEYS: &[KeyInfo] = {
             use {Fallback::*, SettingType::*};
             const fn key(path: &'static str, default: Fallback, kind: SettingType, doc: &'static str) -> KeyInfo {
-                // Each line of a doc comment begins with a space.
+                // Trim the space that follows the slashes of the doc comment.
                 KeyInfo { path, default, kind, meaning: doc.trim_ascii_start() }
             }
             &[$(
@@ -75,7 +75,7 @@ pub(super) fn field_value_or_default<T: FromSetting + Default>(values: SettingLo
     values(path).map(T::from_setting).unwrap_or_default()
 }
 
-/// A field type that can be converted from the parsed value of a key.
+/// The type of a configuration struct's field, which can be converted from the parsed value of a configuration key.
 pub(super) trait FromSetting {
     /// Converts a parsed value. Panics if the key's kind does not match the type, which is a bug in the key's
     /// declaration and cannot be caused by a configuration file.

@@ -43,7 +43,7 @@ pub enum ConfigError {
     UnknownVariable {
         /// The name of the unknown variable.
         name: String,
-        /// The most similar valid variable of the section `[security]`.
+        /// The valid `[security]` variable whose name is closest to `name`, suggested as a correction.
         meant: String,
     },
     /// The value is not valid for its key.
@@ -90,17 +90,17 @@ pub enum Warning {
         file: String,
         /// The key with its section.
         key: String,
-        /// A message that explains which of the value's possible meanings applies, and how to write each of them
-        /// unambiguously.
+        /// A message that explains how the value is interpreted, and what the user may have meant instead.
         why: String,
     },
-    /// An environment variable or a flag changes the node's data directory or identity.
+    /// An environment variable or a flag overrides the data directory or the node identity that the configuration file
+    /// sets.
     Overridden {
         /// The name of the configuration file.
         file: String,
-        /// The key with its section.
+        /// The name of the overridden configuration key, including its section.
         key: String,
-        /// A message that gives both values of the key, and says where the value that takes effect comes from.
+        /// A message that names the variable or flag, and gives the value that it sets and what that value replaces.
         why: String,
     },
 }

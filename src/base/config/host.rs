@@ -1,5 +1,5 @@
-//! Derives keys from `host` and `peers`: the addresses, on the ports that the tutorial uses, and the node's role. A key
-//! that is set explicitly is never changed.
+//! Derives configuration keys from `host` and `peers`: the node's role, and its addresses on fixed ports such as 8080
+//! for HTTP. A key that is set explicitly is never changed.
 
 use std::time::Duration;
 
@@ -37,8 +37,9 @@ pub(super) const ALL_INTERFACES: &str = "[::]";
 pub(super) struct NodeStartupFacts {
     /// Whether the node starts without a configuration file.
     pub has_no_config_file: bool,
-    /// Whether the configuration file sets at least one key and caused no warning. Only then does a file without a role
-    /// default to a single-node cluster: an empty file or a misspelled role must not bootstrap a cluster.
+    /// Whether the configuration file sets at least one key and caused no warning. A node with no configured role
+    /// (Prophet member or plain store) defaults to a single-node cluster only with such a file, since an empty file or
+    /// a misspelled role must not bootstrap a cluster.
     pub has_warning_free_config_file: bool,
     /// Whether the node runs in MatrixKV's container image.
     pub is_in_image: bool,

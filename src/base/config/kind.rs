@@ -125,7 +125,7 @@ impl SettingType {
             Self::Urls | Self::Names | Self::Networks | Self::AscendingKeys => items.collect::<Vec<_>>().into(),
             Self::Labels => {
                 let pairs = items.map(|item| item.split_once('=').map(|(name, value)| vec![name.trim(), value.trim()]));
-                // Kubernetes leaves a label's value empty if the machine has no zone.
+                // Ignore labels with an empty value. Kubernetes produces one if, for example, the machine has no zone.
                 let pairs = pairs.collect::<Option<Vec<_>>>()?.into_iter().filter(|pair| !pair[1].is_empty());
                 pairs.collect::<Vec<_>>().into()
             }
@@ -147,7 +147,7 @@ impl SettingType {
         }
     }
 
-    /// Returns an explanation if `text` is ambiguous as a value of this kind.
+    /// Returns an error message if `text` is a duration with the unit `M`, which may mean minutes or months.
     pub(super) fn explain_ambiguity(self, text: &str) -> Option<&'static str> {
         (matches!(self, Self::Duration(..)) && has_ambiguous_month_unit(text)).then_some(AMBIGUOUS_M_UNIT_ERROR)
     }

@@ -15,7 +15,7 @@ const PAGE_CACHE_BYTES_MAX: Threshold<u64> = threshold!("page-cache-bytes", u64:
 /// The maximum size of the [deferred rows](Limits::deferred_rows_bytes_max) (flushed rows that are not in redb's B-tree
 /// yet), as a multiple of the WAL segment size. Limited because a node has to read all of them at startup.
 const DEFERRED_ROWS_SEGMENTS_MAX: usize = 32;
-/// The size in bytes below which a small `disk-reserve` does not shrink a WAL segment.
+/// The WAL segment size is capped at a fraction of `disk-reserve`. This is the minimum of that cap, in bytes.
 const WAL_SEGMENT_BYTES_MIN: u64 = 1 << 20;
 /// The maximum number of raft snapshots that a store sends concurrently, regardless of memory. Each pins a read view of
 /// the engine, which keeps the data file from reusing pages.
@@ -70,9 +70,9 @@ impl Limits {
 
     /// Returns the size in bytes of one WAL segment of `store.redb`. At most two segments are in memory.
     pub fn wal_segment_bytes(&self) -> usize {
-        // Rows take space in the data file only once they are flushed from the WAL. A nearly full disk must still be
-        // able to flush both WAL segments, so their rows must fit into the disk reserve, or into the space that
-        // deleting the ballast (placeholder) file frees.
+        // Limit the segment size to a fraction of the disk reserve. Rows take space in the data file only once they are
+        // flushed from the WAL, and a nearly full disk must still be able to flush both segments. Their rows must
+        // therefore fit into the reserve, or into the space that deleting the ballast (placeholder) file frees.
         let by_reserve =
             if self.disk_reserve == 0 { u64::MAX } else { (self.disk_reserve / 32).max(WAL_SEGMENT_BYTES_MIN) };
         self.journal_bytes_max
@@ -91,8 +91,8 @@ impl Limits {
     /// Returns the maximum number of raft snapshots that a store sends concurrently. Further snapshots wait until raft
     /// requests them again.
     ///
-    /// Each snapshot pins a read view of the engine, which keeps up to two WAL segments of rows in memory. Exports also
-    /// pin a read view, and are limited to half the returned number.
+    /// Each snapshot pins a read view of the engine, which keeps up to two WAL segments of rows in memory. An export
+    /// also pins a read view, so the number of concurrent exports is limited to half the returned number.
     pub fn outgoing_snapshots_max(&self) -> usize {
         let segments = 2 * self.wal_segment_bytes() as u64;
         usize::try_from(self.memory_budget_bytes() / 4 / segments.max(1))
@@ -100,8 +100,8 @@ impl Limits {
             .clamp(1, OUTGOING_SNAPSHOTS_MAX)
     }
 
-    /// Returns how long writes may be paused at most while a consistent snapshot is taken. This is `cut-pause-max` if
-    /// that key is set. Otherwise it is one second, which a slow cluster may need.
+    /// Returns the longest time for which a consistent snapshot may pause writes. This is `cut-pause-max` if that
+    /// setting is given. Otherwise it is one second, because a slow cluster may exceed the setting's default.
     pub fn longest_write_pause(&self) -> Duration {
         if self.is_write_pause_adaptive { Duration::from_secs(1) } else { self.cut_pause_max }
     }

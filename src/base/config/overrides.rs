@@ -1,5 +1,6 @@
-//! Warnings about environment variables and flags that change a node's identity or data directory. They still override
-//! the file, but builds before 0.1.3 ignored the variables, so an environment may define one for another purpose.
+//! Warnings about environment variables and flags that change a node's identity or data directory. Both override the
+//! configuration file, but the override may be accidental: builds before 0.1.3 ignored the variables, so one may have
+//! been defined for another purpose.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -81,9 +82,9 @@ pub(super) fn hidden_data_dir_warnings(
 /// the configuration file implies.
 pub(super) fn changed_identity_warnings(file: &str, mut file_settings: Settings, settings: &Settings) -> Vec<Warning> {
     host::normalize(&mut file_settings);
-    // A config file that sets the node's role, but neither `host` nor `peers`, is complete by itself. If an environment
-    // variable or a flag then sets `host` or `peers`, that changes the name, addresses and peers which the file left at
-    // their defaults.
+    // A config file that sets the node's Prophet role, but neither `host` nor `peers`, relies on the defaults for the
+    // node's name, addresses and peers. So warn if an environment variable or a flag sets `host` or `peers`, because
+    // that changes those defaults.
     let is_complete = host::has_explicit_prophet_role(&file_settings)
         && !file_settings.is_set("host")
         && !file_settings.is_set("peers");

@@ -21,7 +21,7 @@ pub(super) enum Origin {
     /// The value was not set explicitly, but derived from another configuration key or from the environment in which
     /// the node runs. The string names that source.
     Derived(&'static str),
-    /// The value is the machine's hostname.
+    /// The value was not set explicitly, so the machine's hostname is used.
     Hostname,
 }
 
@@ -46,7 +46,7 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    /// Parses the text of a file.
+    /// Parses the TOML `text` of a configuration file. `file` is its name, for errors and warnings.
     pub(super) fn read(text: &str, file: &str) -> Result<(Self, Vec<Warning>), ConfigError> {
         let table = text
             .parse::<Table>()
@@ -59,7 +59,7 @@ impl Settings {
         Ok((walker.settings, walker.warnings))
     }
 
-    /// Replaces the value of a key.
+    /// Sets the configuration key at `path`, replacing any earlier value.
     pub(super) fn set(&mut self, path: &'static str, setting: SettingValue, origin: Origin) {
         self.values_by_key.insert(path, (setting, origin));
     }

@@ -38,7 +38,7 @@ pub struct LoadedConfig {
     pub warnings: Vec<Warning>,
     /// The configuration file that was read, if any.
     pub file: Option<PathBuf>,
-    /// The value and source of every key, in the order of the reference.
+    /// The value and source of every key, in the order in which the configuration reference lists the keys.
     pub values: Vec<SourcedValue>,
 }
 
@@ -78,8 +78,9 @@ impl ConfigSources {
         warnings.extend(overrides::hidden_data_dir_warnings(&name, &file_settings, &self.variables, facts, &settings));
         warnings.extend(overrides::changed_identity_warnings(&name, file_settings, &settings));
         if self.file.is_none() && file.as_deref() == Some(CONTAINER_CONFIG_FILE.as_ref()) {
-            // In a container, listen on all interfaces by default. Published ports are forwarded to the container's own
-            // address, and a configuration file has no way to set `--addr`.
+            // In a container, listen on all interfaces by default, because published ports are forwarded to the
+            // container's own address and not to loopback. The container's configuration file cannot do this, since
+            // only `--addr` sets the HTTP address.
             config.http_address.get_or_insert_with(|| format!("{}:8080", host::ALL_INTERFACES));
         }
         let values = KEYS.iter().map(|key| sourced_value(key, &settings)).collect();

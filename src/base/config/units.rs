@@ -98,7 +98,7 @@ pub(super) fn format_size(bytes: u64) -> String {
 /// The error message for a duration with the ambiguous unit `M`.
 pub(super) const AMBIGUOUS_M_UNIT_ERROR: &str = "M may mean minutes or months; write \"m\" or \"months\"";
 
-/// Returns whether `text` contains a number with the unit `M`.
+/// Returns whether `text` contains a number with the unit `M`, which could mean minutes or months.
 pub(super) fn has_ambiguous_month_unit(text: &str) -> bool {
     let has_number = text.contains(|letter: char| letter.is_ascii_digit());
     has_number && text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M")

@@ -8,16 +8,16 @@ use super::{
 /// The prefix of all MatrixKV environment variables.
 const VARIABLE_PREFIX: &str = "MATRIXKV_";
 
-/// The short name of the variable for `dir-data`.
+/// The short name of the environment variable that sets the configuration key `dir-data`.
 const DATA_DIR_VARIABLE: &str = "MATRIXKV_DATA";
-/// The short name of the variable for `security.secret-path`, which `ctl` reads too.
+/// A short alias for the environment variable that sets `security.secret-path`. `ctl` reads it too.
 const SECRET_PATH_VARIABLE: &str = "MATRIXKV_SECRET";
 /// The short variable names, each with the key that it sets.
 pub(super) const SHORT_NAMES: [(&str, &str); 2] =
     [(DATA_DIR_VARIABLE, "dir-data"), (SECRET_PATH_VARIABLE, "security.secret-path")];
 
-/// The variable that the container image sets, so that a node without a file uses the image's volume and serves on its
-/// published ports.
+/// The environment variable that the container image sets, so that a node without a configuration file uses the image's
+/// volume and serves on its published ports.
 pub const CONTAINER_IMAGE_VARIABLE: &str = "MATRIXKV_IN_IMAGE";
 
 /// Known variables that set no configuration key, without their prefix. They belong to flags, `ctl`, the simulator and

@@ -40,7 +40,8 @@ impl From<ZeroedBlockError> for io::Error {
 }
 
 impl ReadFault {
-    /// Classifies `error` as a read fault. Returns `None` for other errors, such as a full disk.
+    /// Returns the fault if `error` means that a read returned wrong bytes or hit unreadable data. Returns `None` for
+    /// other errors, such as a full disk.
     pub fn from_error(error: &io::Error) -> Option<ReadFault> {
         match error.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => Some(ReadFault::WrongBytes),

@@ -35,7 +35,8 @@ bugs! {
     ReadWithoutQuorum = "read-without-quorum",
     /// A starting node admits every client until it has received the user list from Prophet.
     ForgetUsers = "forget-users",
-    /// Prophet admits any new node to a cluster that has users, although the network is not trusted.
+    /// Prophet admits any new node to a cluster that has users, although neither TLS nor `security.trusted-networks`
+    /// restricts who can join.
     AdmitAnyNode = "admit-any-node",
     /// A follower serves reads without requesting a read index from its leader.
     ReadWithoutLeader = "read-without-leader",
@@ -51,7 +52,8 @@ bugs! {
     BootstrapTwice = "found-second-cluster",
     /// The first node in `peers` bootstraps a cluster although another peer has not responded.
     BootstrapDespiteSilentPeer = "found-on-silence",
-    /// A node with `peers` accepts writes before its new cluster is replicated.
+    /// A node with the `peers` setting accepts writes before the shards and Prophet of its new cluster have enough
+    /// replicas.
     WriteUnreplicated = "write-before-replication",
     /// An upgraded node reports its new version to Prophet although `hold-upgrade` is set, so that no rollback is
     /// possible.
@@ -64,21 +66,23 @@ bugs! {
     AdmitPeerWithoutHandshake = "admit-unproven-folder",
     /// A node accepts messages, and an outdated user list, from a store that it knows was removed from the cluster.
     AcceptRemovedStore = "listen-to-given-up",
-    /// A node rounds down the batch counts that it remembers of its peers' data directories before it persists them, so
-    /// it may miss a stale copy.
+    /// A node rounds down the `batch_count` (the number of durable write batches) that it persists for each peer's data
+    /// directory. After a restart it may therefore accept a stale copy of that directory.
     RoundSavedVersions = "round-saved-versions",
     /// A follower keeps running and serving reads although its committed entries conflict with its leader's log.
     IgnoreDivergedLog = "ignore-forked-log",
-    /// A restore from volume snapshots destroys the replica of a merged-away shard as soon as the surviving shard is
-    /// serving. That replica may still have the newest log for other keys, which were split off before the merge.
+    /// A restore from volume snapshots destroys the replica of a merged-away shard as soon as the shard that absorbed
+    /// it is serving. If that replica's snapshot predates a split of its shard, the replica may still have the newest
+    /// log for the split-off keys, which the merge did not include.
     RestoreDestroysMergedReplica = "restore-absorber-first",
-    /// After a restore, missing replicas are rebuilt only on stores whose disk usage is below `low-space-ratio`.
+    /// After a restore, Prophet does not rebuild missing replicas on stores whose disk usage exceeds `low-space-ratio`,
+    /// even if they would fit. A shard may then be left with a single replica.
     RestoreOneReplica = "restore-one-replica",
     /// A removed replica deletes all of its rows, including those that a split moved to another shard. The replica
     /// never applied that split, so it has no proof that another copy of them exists.
     DeleteRowsOfMissedSplit = "remove-unproven-keys",
-    /// A follower that missed a split does not offer its rows for the recovery of a shard that lost its quorum, because
-    /// the follower's own shard still has a leader.
+    /// When the split-off shard loses its quorum, a follower that missed the split does not offer its rows for the
+    /// recovery, because the original shard still has a leader.
     RecoveryIgnoresLaggingFollower = "ignore-follower-behind",
     /// A replica that misses a split, because it installs a later snapshot instead, eventually deletes its rows of the
     /// split-off shard.
@@ -120,8 +124,8 @@ bugs! {
     PhantomVoter = "phantom-voter",
     /// A read with the epoch from just before a split uses the parent shard's read index for keys that were split off.
     ReadAcrossSplit = "read-index-kept-across-split",
-    /// Every leader that applies a split becomes the leader of the new shard's first term, not only the one that
-    /// proposed the split.
+    /// Any replica that is the leader when it applies a split leads the new shard's first term, even if another replica
+    /// proposed the split. That term can then have several leaders.
     ManyFirstLeaders = "inherit-without-proposing",
     /// Installing a raft snapshot keeps the old rows that the snapshot does not overwrite.
     KeepOldRows = "snapshot-over-old-rows",
@@ -130,8 +134,8 @@ bugs! {
     LeakHashOrder = "leak-hash-order",
     /// The router's retry delay depends on a process-wide counter, which breaks determinism.
     LeakCounter = "leak-global-counter",
-    /// The router's retry delay depends on the host's clock, read before the simulation. (During a simulation, madsim
-    /// intercepts `clock_gettime`.)
+    /// The router's retry delay depends on the host's clock, which breaks determinism. The clock is read before the
+    /// simulation starts, because madsim intercepts `clock_gettime` during a simulation.
     LeakClock = "leak-real-clock",
     /// After installing a snapshot, a replica persists the term of its previously truncated log entry instead of the
     /// snapshot's term, and uses that wrong term after a restart.
@@ -181,8 +185,8 @@ bugs! {
     TtlsIgnoreProcessPauses = "ttls-ignore-stalls",
     /// A write's absolute expiry is pushed back by the time that the request spent waiting.
     TtlsIgnoreQueueTime = "ttls-ignore-waits",
-    /// A restarted leader measures how long the shard was down by the wall clock that is furthest ahead, instead of by
-    /// the clocks of a majority.
+    /// To advance TTLs after a restart, a leader measures the shard's downtime by the wall clock that is furthest
+    /// ahead, instead of by the clocks of a majority.
     TrustFastestWallClock = "trust-fastest-wall-clock",
     /// A shard counts an outage towards the time for which it remembers write ids to deduplicate retries, and so
     /// forgets them too early.
@@ -205,7 +209,8 @@ bugs! {
     PanicOnHangup = "panic-on-hangup",
     /// A follower serves reads while a snapshot is replacing its rows.
     ReadDuringInstall = "read-during-install",
-    /// A follower serves the etcd layer's local reads, but no others, while a snapshot is replacing its rows.
+    /// While a snapshot is replacing a follower's rows, the follower still serves the etcd layer's local reads (those
+    /// without a read index). Other reads are not affected.
     ReadLocallyDuringInstall = "read-locally-during-install",
     /// A leader uses the context from a follower's ReadIndex request as the context of its own ReadIndex round, even if
     /// the request is a duplicate.
@@ -221,8 +226,8 @@ bugs! {
     BackUpWithoutTtls = "back-up-without-ttls",
     /// A restore gives each key the TTL that it had at backup time, ignoring the backup's age.
     RestoreIgnoresBackupAge = "restore-ignores-stamp",
-    /// When restoring a continuous backup, the TTLs of unchanged keys are shortened by the wall clock of the machine
-    /// that took the backup, instead of by the shard's clock.
+    /// Restoring a continuous backup computes the remaining TTLs of unchanged keys from the wall clock of the machine
+    /// that took the backup, instead of from the shard's clock.
     AgeRestoredTtlsByWallClock = "age-points-by-wall-clock",
     /// A restore sends text values as JSON, whose escapes can push a valid value over the request body limit.
     RestoreAsJson = "restore-as-json",
@@ -254,7 +259,8 @@ bugs! {
     ScanTtlsBeforeOwnTerm = "walk-before-own-term",
     /// An export whose pinned read view is lost continues with a newer view of the data instead of failing.
     ResumeLostExport = "resume-lost-export",
-    /// Pipelined Redis commands are ordered only within each shard, regardless of the setting.
+    /// Pipelined Redis commands are ordered only within each shard, even if `PipelineOrder::PerConnection` is
+    /// configured.
     OvertakeInPipeline = "overtake-in-pipeline",
     /// A Redis pipeline reads keys on several shards without the second read that verifies their consistency.
     PipelineReadsOnce = "pipeline-reads-once",
@@ -296,7 +302,8 @@ bugs! {
     /// When a row is deleted, the memtable drops both the deletion and the row's last write, although redb still has an
     /// older version of the row.
     ForgetRemoval = "forget-removal",
-    /// After a restart, a row is assumed to be absent from redb, although an interrupted flush may have written it.
+    /// A row replayed from the WAL after a restart is assumed to be absent from redb, although an interrupted flush may
+    /// have written it there. A later deletion of the row may then never reach redb.
     AssumeRowAbsentAfterRestart = "new-after-start",
     /// The batches of deferred rows (flushed rows that are not in redb's B-tree yet) are deleted from disk before those
     /// rows have been moved into the tree.
@@ -380,7 +387,7 @@ bugs! {
     SplitKeepsOldNeighbour = "split-keeps-next",
     /// After a merge, the surviving shard still records the absorbed shard as its right neighbour.
     MergeKeepsOldNeighbour = "merge-keeps-next",
-    /// The epoch version after a merge exceeds only that of the left shard, not that of the right.
+    /// A merge derives the new epoch version from the left shard's alone, so it may not exceed the right shard's.
     MergeLowVersion = "merge-low-version",
     /// A merge keeps the left shard's revision, even if the right shard's is higher.
     MergeLosesRevision = "merge-loses-revision",
@@ -467,8 +474,8 @@ bugs! {
     CountRowHeaderAsValue = "count-head-of-long",
     /// After a restart, rows that earlier flushes moved into redb's B-tree are treated as still waiting to be moved.
     ForgetMovedRowsOnRestart = "forget-slices",
-    /// After a restart, a row that is still waiting in a sorted run is treated as already merged into redb's B-tree,
-    /// because a flush merged its key range before the row was written.
+    /// After a restart, the engine assumes that a row in a sorted run is already in redb's B-tree if any flush has
+    /// merged the row's key range into the tree, even a flush that ran before the row was written.
     EarlierFlushCoversLaterRow = "slice-covers-later",
     /// A leader does not throttle writes while its flush is falling behind.
     SkipWriteThrottling = "outrun-flush",
@@ -552,8 +559,8 @@ bugs! {
     RejectStoreWithoutQuorum = "refuse-unconfirmed",
     /// A Prophet member cannot respond to a raft message if its own metadata does not list the sender as a member.
     IgnoreUnknownMember = "ignore-unknown-member",
-    /// A new Prophet leader whose node should avoid leading transfers the leadership away immediately, even to a member
-    /// that is about to be removed.
+    /// A Prophet member on a node that should not lead transfers the leadership as soon as it is elected, instead of
+    /// waiting first. The target may be a member that is about to be removed.
     TransferProphetLeaderAtOnce = "hand-back-at-once",
     /// Prophet promotes a learner whose store was removed.
     PromoteOnRemovedStore = "promote-on-removed-store",
@@ -570,8 +577,8 @@ bugs! {
     FixedRegistrationTimeout = "fixed-registration-timeout",
     /// A node learns the addresses of a new store only from Prophet, and never requests them from the store itself.
     NeverRequestAddresses = "ask-no-addresses",
-    /// A leader adds a replica on a store before it has persisted that store's address. The bug also disables the check
-    /// for stale copies of data directories, which would otherwise mask it.
+    /// A leader adds a replica on a store before it has persisted that store's address. The bug also admits peers
+    /// without the fencing handshake, which would otherwise mask it.
     SaveAddressesLate = "save-addresses-late",
     /// The rows that an unfinished snapshot has written to the data table are not marked as garbage on disk.
     KeepUnfinishedRows = "keep-unfinished-rows",
@@ -603,7 +610,8 @@ bugs! {
     ScrubSkipsLastShard = "scrub-skips-last-shard",
     /// A corrupt value is declared lost although one replica has not responded.
     LoseValueOnSilence = "lose-value-on-silence",
-    /// A corrupt value is declared lost although a lagging replica can still receive the entry that wrote it.
+    /// A corrupt value is declared lost, although a lagging replica could still produce an intact copy by applying the
+    /// raft entry that wrote it.
     LoseValueOfLaggard = "lose-value-of-laggard",
     /// A node that is shutting down closes its connections while writes from other nodes are in flight.
     CloseConnectionsWithWritesInFlight = "leave-without-goodbye",

@@ -25,8 +25,8 @@ static IS_ANY_BUG_PLANTED: AtomicBool = AtomicBool::new(false);
 
 static PROCESS_WIDE_PLANTED_BUG: OnceLock<Bug> = OnceLock::new();
 
-/// Plants `bug` on this thread, replacing any earlier one. Call this before a simulation starts, since some bugs
-/// capture state from the host.
+/// Plants `bug` on this thread, replacing any earlier one. Call this before a simulation starts, because some bugs read
+/// the real clock or real randomness here, which the simulator would intercept.
 #[allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "what is forbidden elsewhere is what leaks")]
 pub fn plant(bug: Option<Bug>) {
     PLANTED.set(bug);

@@ -31,7 +31,8 @@ pub fn encode_garbage_key(shard: ShardId, origin: GarbageOrigin) -> Vec<u8> {
     [shard.0.to_be_bytes(), replica.0.to_be_bytes()].concat()
 }
 
-/// Decodes a key of the garbage table into its shard and origin. Returns `None` if the key is malformed.
+/// Decodes a key of the garbage table into a shard id and the source of the garbage rows, such as a destroyed replica
+/// or an unfinished snapshot. Returns `None` if the key is malformed.
 pub fn parse_garbage_key(key: &[u8]) -> Option<(ShardId, GarbageOrigin)> {
     let (&[shard, replica], []) = key.as_chunks() else { return None };
     let origin = match ReplicaId(u64::from_be_bytes(replica)) {

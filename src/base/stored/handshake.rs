@@ -23,15 +23,15 @@ pub enum HandshakeMessage {
     Challenge {
         /// The latest version of the receiver's data directory that the sender has seen, if any.
         version: Option<DataDirVersion>,
-        /// Whether this challenge is sent as the response to an RPC of the receiver, so that the receiver is waiting
-        /// for it.
+        /// Whether this challenge is the response to a pending RPC of the receiver. If so, the receiver passes it to
+        /// that call even before the handshake is complete.
         is_awaited: bool,
     },
     /// Tells the receiver that its store was removed from the cluster or declared lost. Sent instead of a `Challenge`,
     /// which would ask it to prove that its data directory is not a stale copy.
     StoreRemoved,
-    /// The reply to a [`Self::Challenge`]: the sender's data directory contains this version, so it is not a stale
-    /// copy.
+    /// The reply to a [`Self::Challenge`], which echoes the challenge's `version`. It confirms that the sender's data
+    /// directory has reached that version, and so is not a stale copy.
     ChallengeResponse(Option<DataDirVersion>),
     /// A handshake message meant for another data directory that previously had this node's address.
     WrongRecipient,
@@ -59,9 +59,9 @@ impl HandshakeMessage {
     }
 }
 
-/// Returns the call id for a handshake challenge to the data directory `node`. The id identifies that directory,
-/// because the challenge may reach a different one: the node at the dialed address may have restarted with a new
-/// directory.
+/// Returns the call id for a handshake challenge to the data directory `node`. The id encodes `node`, so that a
+/// receiver can tell whether the challenge was meant for it: the node at the dialed address may have restarted with a
+/// new directory.
 pub fn challenge_call_id(node: NodeToken) -> CallId {
     // Clear the two highest bits of the node token, so that the resulting call id never equals the reserved ids
     // `CHALLENGE_RESPONSE_CALL_ID` or `REQUEST_CHALLENGE_CALL_ID`.
@@ -74,7 +74,8 @@ pub fn ask_for_challenge() -> Body {
     Body::Response { call: REQUEST_CHALLENGE_CALL_ID, response: Response::DataDirVersion(None) }
 }
 
-/// Builds the reply to a challenge, which confirms that the sender's data directory contains `version`.
+/// Builds the reply to a fencing challenge, in which a peer checks that the sender's data directory is not a stale
+/// copy. The reply confirms that the directory contains `version`.
 pub fn challenge_response(version: DataDirVersion) -> Body {
     Body::Response { call: CHALLENGE_RESPONSE_CALL_ID, response: Response::DataDirVersion(Some(version)) }
 }

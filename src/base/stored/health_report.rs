@@ -11,7 +11,7 @@ use crate::{
     wire::{HealthReport, SelfReportedCondition, StoreHealthReport},
 };
 
-/// The string under which each kind of note is encoded, as a fake entry in the report's list of unreachable addresses.
+/// The string that encodes each `SelfReportedCondition`, as a fake entry in the report's list of unreachable addresses.
 /// Released builds treat an unknown string as an address that belongs to no node, and ignore it.
 const NOTE_WIRE_NAMES: [(SelfReportedCondition, &str); 12] = [
     (SelfReportedCondition::ProtectedMode, "public addresses"),
@@ -28,8 +28,8 @@ const NOTE_WIRE_NAMES: [(SelfReportedCondition, &str); 12] = [
     (SelfReportedCondition::RestorePending, "a decided restore"),
 ];
 
-/// The fixed text of [`SelfReportedCondition::ProtectedMode`]. Released builds recognize the note only if it has
-/// exactly this text.
+/// The fixed text of [`SelfReportedCondition::ProtectedMode`] in an encoded health report. Released builds recognize
+/// the condition only if it has exactly this text.
 const PROTECTED_MODE: &str = "protected mode";
 
 impl ReleasedEncoding for HealthReport {

@@ -45,9 +45,9 @@ trait ReleasedEncoding: HasTaggedFields {
 
     fn to_encoded_form(&self, fields_follow: bool) -> Self::EncodedForm;
 
-    /// Converts `form`, the encoding that released builds use, into the in-memory value. Returns that value, whose
-    /// tagged fields are not set yet, and whether such fields follow in the input. Returns `None` if no build writes
-    /// such an encoding.
+    /// Converts `form`, the encoding that released builds use, into the in-memory value. Newer fields are not part of
+    /// `form` and stay unset. The flag tells whether they follow in the input, as tagged fields. Returns `None` if no
+    /// build writes such a `form`.
     fn from_encoded_form(form: Self::EncodedForm) -> Option<(Self, bool)>;
 }
 
@@ -66,8 +66,8 @@ macro_rules! encode_as_released {
 
         impl<'de> Deserialize<'de> for $type {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                // Decode a pair of the encoding that released builds use and the fields that were added since. postcard
-                // writes no length for a tuple, so the second element may be absent.
+                // Decode a pair: the part that earlier releases can decode, and then the fields that were added later.
+                // postcard writes no length for a tuple, so the second element may be absent.
                 deserializer.deserialize_tuple(2, ReleasedEncodingVisitor(PhantomData))
             }
         }

@@ -1,5 +1,5 @@
-//! The released encoding of an operator, with its fields by position. A sentinel as the last step signals that tagged
-//! fields follow.
+//! The encoding of an operator that released builds can read. They identify fields by position, so newer fields are
+//! appended with tags, and a sentinel at the end of `steps` signals that such fields follow.
 
 use super::{ReleasedEncoding, TAGGED_FIELDS_SENTINEL};
 use crate::{tagged::HasTaggedFields, types::ShardId, wire::OperatorInfo};

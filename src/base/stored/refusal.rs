@@ -9,7 +9,8 @@ use crate::{
     wire::{Refusal, RefusalCause as Cause},
 };
 
-/// The released encoding of a refusal. postcard numbers variants by position, so their order must not change.
+/// The encoding of a refusal that released builds can read. postcard numbers variants by position, so their order must
+/// not change.
 #[derive(Serialize, Deserialize)]
 pub(super) enum EncodedRefusal {
     NotLeader(Box<ShardRoute>),
@@ -22,7 +23,8 @@ pub(super) enum EncodedRefusal {
     KeyIsBusy(String),
     Locked,
     Lost(String),
-    /// A refusal with any cause: the cause, the message, and whether tagged fields follow.
+    /// A refusal that states its cause in a field, rather than implying it by its variant. Holds the cause, the
+    /// message, and whether tagged fields follow this value in the encoding.
     WithExplicitCause(Cause, String, bool),
 }
 

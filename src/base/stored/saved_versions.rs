@@ -1,5 +1,6 @@
-//! The released encoding of the fencing state in the address book. If the node's own data directory was fenced, the
-//! reason is stored among the versions of the other directories, under a reserved token.
+//! The format in which released builds store the fencing state in the address book: a map from the token of each peer's
+//! data directory to its latest known version. If this node's own directory was fenced (barred from the cluster), the
+//! reason is stored in the same map, under a reserved token.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{DataDirVersion, Incarnation, NodeToken};
 
-/// The reserved token under which [`SavedFencingState::fence_reason`] is stored among the versions of the peers.
+/// The encoded state is a map from each peer's node token to the version of its data directory.
+/// [`SavedFencingState::fence_reason`] is stored in that map under this token, which no node has.
 const FENCE_REASON_RESERVED_TOKEN: NodeToken = NodeToken::NONE;
 
 type EncodedSavedFencingState = BTreeMap<NodeToken, DataDirVersion>;

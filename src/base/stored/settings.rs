@@ -1,8 +1,12 @@
 //! The encoding of the cluster settings that released builds use.
 //!
-//! The original encoding begins with `max_replicas`, which is never zero. A leading zero therefore marks an extension:
-//! it introduces a group of settings that was added later, which precedes the original settings. Such a group is
-//! omitted while it has its defaults. A third zero signals that tagged fields follow.
+//! The original encoding begins with `max_replicas`, which is never zero. Each later extension is placed before it, and
+//! begins with a zero:
+//! - the first zero introduces `merge_after` and `split_load`;
+//! - the second introduces `avoid_leaders` and `prefer_leaders`;
+//! - the third signals that tagged fields follow the original settings.
+//!
+//! An extension is omitted if it has its defaults and no later one is present.
 
 use std::{fmt, time::Duration};
 
@@ -20,7 +24,8 @@ use crate::{
 /// The values of `merge_after` and `split_load` if the encoding omits them.
 const MERGE_AND_SPLIT_DEFAULTS: (Duration, u64) = (MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING);
 
-/// The cluster settings, encoded as released builds expect them, and a flag that tells whether tagged fields follow.
+/// The cluster settings in the encoding that earlier releases can decode. The flag is set if fields that were added
+/// later follow it, as tagged fields.
 pub(super) struct EncodedSettings(ClusterSettings, bool);
 
 impl ReleasedEncoding for ClusterSettings {

@@ -1,5 +1,5 @@
-//! The encoding of the row that holds a shard's state machine. Releases have appended fields to it, and the encoding
-//! ends after the last field that is in use. Tagged fields follow all the others.
+//! The encoding of the row that holds a shard's state machine. The original fields come first, then the fields that
+//! later releases appended, and finally the tagged fields. Unused fields at the end are omitted.
 
 use serde::{Serialize, Serializer, de::DeserializeOwned, ser::SerializeTuple};
 

@@ -16,7 +16,7 @@ const UPGRADE_HOLD_LABEL: &str = "matrixkv-holds-upgrade";
 const UPGRADE_FINISH_LABEL: &str = "matrixkv-finishes-upgrade";
 /// The label for the node's etcd client URL. The value is empty if the node has no etcd port.
 const ETCD_URL_LABEL: &str = "matrixkv-etcd-url";
-/// The label for the node's retention of etcd revisions, in milliseconds.
+/// The name of the store label that says how long the node retains etcd revisions, in milliseconds.
 const ETCD_RETENTION_LABEL: &str = "matrixkv-etcd-retention";
 const RESTORED_LABEL: &str = "matrixkv-restored";
 
@@ -40,9 +40,9 @@ pub(super) struct EncodedStoreInfo {
     heartbeat_age_ms: Option<u64>,
 }
 
-/// Removes the last label if it has the given name, and returns its parsed value. A label whose value would not be
-/// re-encoded identically stays among the configured labels, so that every Prophet member writes exactly the row that
-/// it received.
+/// Decodes a field that is stored as a label with the reserved `name`: removes the last label if it has that name, and
+/// returns its parsed value. A label whose value would not be re-encoded identically stays among the configured labels,
+/// so that every Prophet member writes exactly the row that it received.
 fn pop_trailing_label<T: std::str::FromStr + ToString>(labels: &mut Vec<(String, String)>, name: &str) -> Option<T> {
     let (_, text) = labels.last().filter(|(last, _)| last == name)?;
     let value = text.parse().ok().filter(|value: &T| value.to_string() == *text)?;

@@ -14,15 +14,16 @@ use crate::{
 };
 
 const PSEUDO_GRANT_KEY_PREFIX: &[u8] = b"\xff";
-/// The reserved prefix of the pseudo-grant that encodes a user's etcd keyspace. The keyspace's name follows.
+/// The reserved prefix of the pseudo-grant (a grant that carries data instead of a permission) that encodes a user's
+/// etcd keyspace. The keyspace's name follows.
 const KEYSPACE_GRANT_PREFIX: &[u8] = b"\xffkeyspace:";
 /// The reserved prefix of the pseudo-grant that encodes the permission to take backups.
 const BACKUP_GRANT_PREFIX: &[u8] = b"\xffbackup";
 /// The reserved prefix of the pseudo-grant that encodes a rotated token that is still valid. The token's hash and its
 /// expiry in milliseconds follow.
 const OLD_TOKEN_GRANT_PREFIX: &[u8] = b"\xffold-token:";
-/// The reserved prefix of the pseudo-grant that signals that the user's tagged fields follow. It is always the last
-/// grant.
+/// The reserved prefix of a marker that is encoded as a user's last grant, and signals that tagged fields follow the
+/// list of grants.
 const TAGGED_FIELDS_SENTINEL: &[u8] = b"\xfffields";
 
 fn pseudo_grant(parts: &[&[u8]]) -> Grant {
@@ -38,9 +39,9 @@ impl User {
     /// Returns this user with `edit` applied, or the reason why the edit is rejected.
     #[doc(hidden)]
     pub fn apply_edit(self, edit: UserEdit) -> Result<User, UserEditError> {
-        // All Prophet members must write the same row for this user, including those that run an older build. Order the
-        // grants as such a build does: new grants go at the end, and a token rotation moves all old tokens, which are
-        // encoded as grants, to the end.
+        // Prophet members that run an older build must write the same row for this user, so order the grants as they
+        // do. New grants go at the end. Old tokens are encoded as grants too, and a token rotation moves all of them to
+        // the end.
         let mut grants = self.grants_in_stored_format();
         if matches!(edit, UserEdit::Rotate { .. }) {
             grants.retain(|grant| !grant.prefix.starts_with(OLD_TOKEN_GRANT_PREFIX));
@@ -54,7 +55,8 @@ impl User {
         Ok(edited)
     }
 
-    /// Returns the pseudo-grants that encode the backup permission, the keyspace and the old tokens.
+    /// Returns the user's backup permission, keyspace and old tokens as *pseudo-grants*: read-only grants with special
+    /// key prefixes, which is how these fields are stored.
     fn pseudo_grants(&self) -> impl Iterator<Item = Grant> {
         let backup = self.may_back_up.then(|| pseudo_grant(&[BACKUP_GRANT_PREFIX]));
         let keyspace = self.keyspace.as_ref().map(|name| pseudo_grant(&[KEYSPACE_GRANT_PREFIX, name.as_bytes()]));

@@ -24,9 +24,9 @@ const STORED_RESULTS_SENTINEL: [u8; 16] = [0xfe; 16];
 /// A reserved value that is encoded in place of a write id's hash. It signals that an `Idempotency-Key` follows that is
 /// [scoped to a user](WriteId::scoped_to_user).
 const USER_SCOPED_SENTINEL: [u8; 16] = [0xfd; 16];
-/// A reserved value that is encoded in place of a write id's hash. It signals that an `Idempotency-Key` follows that
-/// [may be stored in an overflow row](WriteId::with_overflow_bucket_allowed) when the written key's own row holds too
-/// many ids.
+/// A reserved value that is encoded in place of a write id's hash. It signals that the real id follows, and is an
+/// `Idempotency-Key` that [may be stored in an overflow row](WriteId::with_overflow_bucket_allowed) if the row of the
+/// key being written already holds too many ids.
 const OVERFLOW_ALLOWED_SENTINEL: [u8; 16] = [0xfc; 16];
 /// The sentinel hash that encodes [`RecentWrite::IdInOverflowBucket`], the marker that a key has more write ids in
 /// overflow rows.
@@ -52,7 +52,8 @@ impl WriteId {
     }
 }
 
-/// The serialized form of a write id that released builds can decode. The flag is set if tagged fields follow it.
+/// A write id in the serialized form that released builds can decode. The `bool` is true if tagged fields follow the
+/// id.
 pub(super) struct EncodedWriteId(WriteId, bool);
 
 impl ReleasedEncoding for WriteId {

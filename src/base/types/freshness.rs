@@ -2,8 +2,8 @@
 
 use super::Instant;
 
-/// The staleness bound for a read from the local replica. Once a replica has served a linearizable read, it has every
-/// write that was committed before that read began.
+/// The staleness bound for a read from the local replica. Staleness is measured from the start of the last linearizable
+/// read that the replica served, because the replica has every write that was committed before then.
 #[derive(Clone, Copy)]
 pub struct StalenessBound {
     /// The local replica may serve the read only if the last linearizable read that it served began after this time.

@@ -95,7 +95,7 @@ impl Incarnation {
     /// The zero incarnation, which means absent or not yet known.
     pub const NONE: Self = Self(0);
 
-    /// The number of random bits above the 32-bit counter.
+    /// The number of random bits in an incarnation. They lie above its low 32 bits, which count the node's starts.
     pub const RANDOM_BITS: u32 = 20;
 
     /// Whether this is [`Self::NONE`].

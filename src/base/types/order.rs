@@ -66,7 +66,8 @@ impl Order {
         }
     }
 
-    /// Returns the part of `range` that remains to be scanned from `position`, or `None` if nothing remains.
+    /// Returns the part of `range` that remains to be scanned from `position`, or `None` if nothing remains. `position`
+    /// is inclusive in an ascending scan, and exclusive in a descending one.
     pub fn remaining_range(self, range: KeyRange, position: &[u8]) -> Option<KeyRange> {
         let rest = match self {
             Order::Ascending => KeyRange { start: position.to_vec(), ..range },

@@ -35,8 +35,9 @@ impl SteadyClock {
         SteadyClock { steady_now: now, last_reading: now, advance_max }
     }
 
-    /// Advances the clock, given that the underlying clock reads `now`. Returns the time with jumps removed, and the
-    /// duration that this call skipped.
+    /// Advances this clock by the time that the underlying clock, which now reads `now`, has advanced since the last
+    /// call, but by at most `advance_max`. Returns this clock's new time, and the excess over `advance_max` that was
+    /// not counted.
     pub fn advance(&mut self, now: Instant) -> (Instant, Duration) {
         let passed = now.since(self.last_reading);
         self.steady_now = self.steady_now + passed.min(self.advance_max);

@@ -22,7 +22,7 @@ pub enum TraceEvent {
         rolling_hash: u64,
         /// The replica's persisted term.
         term: u64,
-        /// The candidate that the replica voted for in `term`, if any.
+        /// The candidate that the replica voted for in `term`, or `ReplicaId::NONE` if it has not voted.
         vote: ReplicaId,
     },
     /// A vote is about to be persisted. [`TraceEvent::Voted`] follows once the vote is durable.
@@ -40,7 +40,7 @@ pub enum TraceEvent {
         replica: ReplicaId,
         /// The replica's persisted term.
         term: u64,
-        /// The candidate that the replica voted for in `term`, if any.
+        /// The candidate that the replica voted for in `term`, or zero if it has not voted.
         vote: ReplicaId,
     },
     /// A replica won an election.
@@ -127,7 +127,7 @@ pub enum TraceEvent {
     DescriptorChanged {
         /// The replica whose descriptor changed.
         replica: ReplicaId,
-        /// The new descriptor.
+        /// The replica's shard descriptor after the change.
         shard: Shard,
         /// The voters according to raft-rs, or `None` if the membership changed again in the same ready cycle of the
         /// store.
@@ -160,8 +160,8 @@ pub enum TraceEvent {
     StoreDownProposed {
         /// The store to be marked as down.
         store: StoreId,
-        /// How long the member that made the proposal has been Prophet's leader, by its own clock. Only the leader
-        /// receives heartbeats, so it cannot have observed the store's silence for longer than this.
+        /// How long the member that proposed to mark the store as down has been Prophet's leader, by its own clock.
+        /// Only the leader receives heartbeats, so it cannot have observed the store's silence for longer than this.
         led_for: Duration,
     },
     /// A replica was quarantined, because its rows are unreadable or its state is inconsistent.
@@ -173,7 +173,7 @@ pub enum TraceEvent {
         /// The reason for the quarantine.
         reason: String,
     },
-    /// A message arrived too late, twice or too early, and was handled accordingly.
+    /// A message arrived too late, twice or too early.
     StaleMessage {
         /// The shard that the message was addressed to.
         shard: ShardId,
@@ -183,7 +183,7 @@ pub enum TraceEvent {
     /// The counts of pending work in one component of a node. An idle, healthy node has none, so a count that persists
     /// indicates a leak.
     PendingWork {
-        /// The component that reports the counts.
+        /// The component whose pending work is counted.
         component: NodeComponent,
         /// The name and count of each kind of pending work. Zero counts are omitted.
         counts: Vec<(&'static str, u64)>,
@@ -211,18 +211,19 @@ pub enum TraceEvent {
         shard: ShardId,
         /// The replica that persisted the log.
         replica: ReplicaId,
-        /// The index of the last entry.
+        /// The index of the last entry in the raft log.
         index: u64,
-        /// The term of the last entry.
+        /// The term of the last entry in the raft log.
         term: u64,
         /// Whether the entry was just written, as opposed to found on disk when the replica was opened.
         is_new: bool,
     },
-    /// A leader advanced its commit index to an entry of its own term, so the proposers get their responses.
+    /// A leader advanced its commit index to an entry of its own term. The proposals up to that entry can now be
+    /// acknowledged.
     Committed {
         /// The shard whose commit index advanced.
         shard: ShardId,
-        /// The leader.
+        /// The replica id of the leader.
         replica: ReplicaId,
         /// The commit index.
         index: u64,
@@ -295,13 +296,14 @@ pub enum TraceEvent {
     /// Prophet acknowledged an administrator's command.
     AdminCommandAcknowledged {
         /// A version of Prophet's [policy](crate::wire::ClusterPolicy) (its users, settings and drains). Every policy
-        /// with this version or a higher one reflects the command.
+        /// with this version or a higher one reflects the acknowledged command.
         stamp: u64,
     },
     /// A node has persisted its copy of the cluster [policy](crate::wire::ClusterPolicy), which it received from
     /// Prophet. The policy consists of the users, the cluster settings and the list of stores that are being drained.
     PolicyPersisted {
-        /// The version of the persisted users, settings and drains. A higher version never has older contents.
+        /// The version of the persisted policy (users, settings and drains). A policy reflects every change that one
+        /// with a lower version does.
         stamp: u64,
     },
     /// A node has persisted its fencing state: what it knows about each peer's data directory, in order to detect stale
@@ -337,8 +339,8 @@ pub enum TraceEvent {
         /// The descriptor of the frozen shard.
         shard: Shard,
     },
-    /// A committed command merges `right` into another shard, so this store destroys the replicas that owned those keys
-    /// before.
+    /// A committed command merges `right` into `shard`, so this store destroys its replicas that held the keys of
+    /// `right`.
     ShardMerging {
         /// The shard that takes over the keys of `right`.
         shard: ShardId,
@@ -391,8 +393,8 @@ pub struct RowChange {
 pub enum DecisionKind {
     /// Prophet started an operator that repairs a shard.
     Repair,
-    /// Prophet started an operator for a purpose other than repair, such as balancing, or failed to restart an
-    /// operator.
+    /// Prophet started an operator for a purpose other than repair, such as balancing. Also used when Prophet tries to
+    /// replan an administrator's command and finds that it no longer applies.
     Move,
     /// An operator finished or was cancelled.
     OperatorEnd,
@@ -417,7 +419,7 @@ pub enum RowChangeCause {
     Lock,
     /// A transaction changed the value, and released its lock on the key if it held one.
     Transaction {
-        /// The id that the key's row records in order to deduplicate retries of the transaction, if any.
+        /// The transaction's write id, if the changed row stores it in order to deduplicate retries.
         id: Option<[u8; 16]>,
     },
     /// The physical removal of a value that has been invisible since a [`TraceEvent::RangeDeleted`].
@@ -457,7 +459,8 @@ impl TraceEvent {
         )
     }
 
-    /// Returns whether the event occurs for every read or write. Such events are too frequent for anything but checks.
+    /// Returns whether the event occurs for every read or write. Such events are too frequent for anything but the
+    /// simulator's checks.
     pub fn is_per_request(&self) -> bool {
         matches!(
             self,
@@ -469,8 +472,8 @@ impl TraceEvent {
         )
     }
 
-    /// Returns the event that announces this one before it is committed to disk, if there is one. Only a vote is
-    /// announced in this way.
+    /// Returns the event to trace before the change that this event reports is committed to disk. Only a vote has one:
+    /// `VoteAboutToPersist`.
     pub fn pre_commit_event(&self) -> Option<TraceEvent> {
         match *self {
             TraceEvent::Voted { shard, replica, vote, .. } if !vote.is_none() => {
@@ -522,7 +525,7 @@ pub enum DiskEvent {
     Failed(String),
     /// A flush started to write a full WAL segment to the named data file.
     FlushStarted(&'static str),
-    /// A flush finished: the named data file contains the rows, and they were evicted from memory.
+    /// A flush finished: the rows of a WAL segment are now in the named data file, and were evicted from memory.
     Flushed(&'static str),
     /// A commit did not fit into the WAL, so it was written directly to the named data file, along with all rows in
     /// memory.

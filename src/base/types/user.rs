@@ -107,7 +107,7 @@ impl User {
         self.old_tokens.iter().map(|old| old.hash).chain([self.token_hash])
     }
 
-    /// Returns whether the user may read all keys, and the list of users with their token hashes.
+    /// Returns whether the user may read everything: all keys, and also the list of users with their token hashes.
     #[doc(hidden)]
     pub fn may_read_all(&self) -> bool {
         self.role == Role::Admin || self.may_back_up

@@ -17,9 +17,10 @@ pub enum UserEdit {
     Rotate {
         /// The SHA-256 hash of the new token.
         token_hash: [u8; 32],
-        /// The Unix time on the node that received the command.
+        /// The Unix time at which a node received the command, by that node's clock.
         now: Duration,
-        /// The grace period after which all earlier tokens expire at the latest.
+        /// How long after `now` the user's previous tokens stay valid. A token that was due to expire sooner keeps its
+        /// expiry.
         keep_old: Duration,
     },
     /// Adds the permissions that the user does not have yet.
@@ -35,7 +36,7 @@ pub struct Rights {
     pub role: Option<Role>,
     /// The key prefixes to grant or revoke.
     pub grants: Vec<Grant>,
-    /// Whether the permission to take backups is granted or revoked.
+    /// True to grant or revoke the permission to take backups, and false to leave it unchanged.
     pub may_back_up: bool,
 }
 
@@ -52,7 +53,8 @@ pub enum UserEditError {
     MissingRight {
         /// The user's name.
         user: String,
-        /// The permission, written as an option of `matrixkv ctl user`.
+        /// The permission, written as the option of `matrixkv ctl user` that grants it, such as `--read` with its
+        /// prefix.
         right: String,
     },
     /// The role to be revoked is [`Role::Client`], which every user has.
@@ -61,8 +63,8 @@ pub enum UserEditError {
 }
 
 impl User {
-    /// Returns this user with `edit` applied. Use [`Self::apply_edit`] instead if the user will be stored, since it
-    /// also keeps the user's grants in the order in which released builds store them.
+    /// Returns this user with `edit` applied. Use [`Self::apply_edit`] instead if the user will be stored. It also
+    /// orders the grants as older builds do, so that all Prophet members write the same row.
     pub(crate) fn with_edit(mut self, edit: UserEdit) -> Result<User, UserEditError> {
         match edit {
             UserEdit::Rotate { token_hash, now, keep_old } => self.rotate(token_hash, now, keep_old)?,

@@ -4,7 +4,8 @@
 use super::{Change, CommittedKeyChange, Program, Step, Ttl, TxnOp};
 
 impl Ttl {
-    /// Deducts `elapsed_millis` from a TTL with an absolute expiry, leaving at least one. Other TTLs are unchanged.
+    /// Deducts `elapsed_millis` from a TTL with an absolute expiry, leaving at least one millisecond. Other TTLs are
+    /// unchanged.
     pub fn deduct_elapsed_millis(&mut self, elapsed_millis: u64) {
         if let Ttl::ExpiresAt { millis, .. } = self {
             *millis = millis.saturating_sub(elapsed_millis).max(1);

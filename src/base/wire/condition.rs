@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::StoreId;
 
-/// The reason why a node is slow. CPU comes first, because a CPU-starved node also measures a slow disk and network.
+/// The reason why a node is slow. If several causes apply, `Cpu` takes precedence, because a CPU-starved node also
+/// measures a slow disk and network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SlowCause {
     /// The node's timers and ready cycles run late.
@@ -44,7 +45,8 @@ impl SlowCause {
 pub struct NodeCondition {
     /// The store on the reporting node.
     pub store: StoreId,
-    /// The delay for each cause in [`SlowCause::ALL`], or zero if the node has no measurement.
+    /// The node's typical CPU, disk and network delay, in the order of [`SlowCause::ALL`]. Zero where it has no
+    /// measurement.
     pub delay_by_cause: [Duration; 3],
     /// Whether the node is running with a corrupt file, whose bad page a read could hit.
     pub has_corrupt_file: bool,

@@ -17,7 +17,7 @@ pub struct LeadershipCheckMessage {
     pub term: u64,
     /// Uniquely identifies the confirmation round: the current run of the requesting node, and its round counter.
     pub round_id: (Incarnation, u64),
-    /// Whether this is the request, or which of its responses.
+    /// Whether this message is a request or a response, and which response.
     pub kind: LeadershipCheckKind,
 }
 

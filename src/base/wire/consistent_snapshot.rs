@@ -59,11 +59,12 @@ impl FromStr for ConsistentSnapshotId {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConsistentSnapshotStep {
     /// Pauses writes for at most the given duration. The store pins a read view once its raft logs are applied, or
-    /// after half of the duration. The flag is set if the requester is an administrator, for whom a store reserves the
-    /// last of its limited snapshot slots.
+    /// after half of the duration. The `bool` is true if the requester is an administrator, for whom a store allows one
+    /// more open snapshot than for other users.
     PauseWrites(Duration, bool),
-    /// Ends the store's write pause, and confirms that the store still leads the shards whose raft logs have not
-    /// changed since it pinned its read view. The store contributes these shards to the consistent snapshot.
+    /// Ends the pause that `PauseWrites` began. The store contributes a shard to the consistent snapshot if the shard's
+    /// raft log has not changed since the store pinned its read view during the pause, and the store confirms that it
+    /// still leads the shard.
     ResumeWrites,
     /// Requests the key ranges of the shards that the store contributes to the snapshot. The response to
     /// [`Self::ResumeWrites`] contains the same ranges.
@@ -82,8 +83,8 @@ pub enum ConsistentSnapshotStep {
     ReadCommittedWrites(LockOwner),
     /// Resumes writes and releases the pinned view.
     Release,
-    /// Reads a page of rows in descending order. The page is empty if the range extends beyond the shard that contains
-    /// its start.
+    /// Reads a page of rows in descending order from the shard that contains the start of `range`. The page is empty if
+    /// `range` extends beyond that shard, because the highest keys are then in another shard.
     ReadReversePage {
         /// The key range to read.
         range: KeyRange,
@@ -113,17 +114,19 @@ pub enum ConsistentSnapshotStep {
         bytes_max: u32,
     },
     /// Announces a snapshot that the scans of all nodes will share, and asks how long it is until the store would
-    /// accept [`Self::PauseForSharedSnapshot`]. From then on, the store tells other requesters to copy the shared
-    /// snapshot instead of pausing writes. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// accept [`Self::PauseForSharedSnapshot`]. From then on, the store tells other requesters to reuse the shared
+    /// snapshot with `CopySharedSnapshot`, instead of pausing writes again. Requires
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     AnnounceSharedSnapshot,
-    /// Pauses writes for a snapshot that is shared by the scans of all nodes. A store holds a limited number of
-    /// snapshots, and reserves one slot for a shared one. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Pauses writes for at most this long, to take a snapshot that the scans of all nodes share. A store holds a
+    /// limited number of snapshots, and reserves one slot for a shared one. Requires
+    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     PauseForSharedSnapshot(Duration),
     /// Creates the requested snapshot from an existing shared snapshot (one that the scans of all nodes use). The new
     /// snapshot reuses the shared one's pinned read view, so writes need not be paused again. Requires
     /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     CopySharedSnapshot {
-        /// The shared snapshot whose pinned read view the new snapshot reuses.
+        /// The existing snapshot, shared by the scans of all nodes, whose pinned read view the new snapshot reuses.
         shared: ConsistentSnapshotId,
         /// Whether the requester is an administrator, for whom a store reserves the last of its limited snapshot slots.
         is_admin: bool,
@@ -143,7 +146,7 @@ pub enum ConsistentSnapshotStep {
 }
 
 impl ConsistentSnapshotStep {
-    /// Returns the step that reads a page of `range` in the given `order`.
+    /// Returns the request to read a page of `range` from a consistent snapshot, in the given `order`.
     pub fn page(range: KeyRange, rows_max: u32, bytes_max: u32, order: Order) -> ConsistentSnapshotStep {
         match order {
             Order::Ascending => ConsistentSnapshotStep::ReadPage { range, rows_max, bytes_max },
@@ -161,8 +164,8 @@ pub enum ConsistentSnapshotReply {
     ShardViewRanges(Vec<KeyRange>),
     /// A page of rows from the snapshot.
     Page(ConsistentSnapshotPage),
-    /// The writes stored in the transaction's primary lock. Empty unless the transaction is committed as of the
-    /// snapshot.
+    /// Response to `ReadCommittedWrites`: the transaction's unapplied writes, which are stored in its primary lock.
+    /// Empty unless the transaction is committed as of the snapshot.
     CommittedWrites(KeysToUnlock),
     /// The store cannot execute the step at the moment, for the given reason.
     RetryLater(String),
@@ -177,17 +180,17 @@ pub enum ConsistentSnapshotReply {
     /// Response to [`ConsistentSnapshotStep::AnnounceSharedSnapshot`]: how long to wait before retrying, or zero if the
     /// store is ready to pause.
     RetryAfter(Duration),
-    /// Response to [`ConsistentSnapshotStep::PauseWrites`]: the store refuses a separate write pause for this snapshot.
-    /// It currently pauses writes only for the snapshots that the scans of all nodes share. The requester must instead
-    /// copy the next shared snapshot with [`ConsistentSnapshotStep::CopySharedSnapshot`]. Sent only by a store that has
-    /// received [`ConsistentSnapshotStep::AnnounceSharedSnapshot`].
+    /// Response to [`ConsistentSnapshotStep::PauseWrites`]: the store refuses, because its next write pause is reserved
+    /// for a shared snapshot, which serves the scans of all nodes. The requester must instead copy that snapshot with
+    /// [`ConsistentSnapshotStep::CopySharedSnapshot`]. Sent only by a store that has received
+    /// [`ConsistentSnapshotStep::AnnounceSharedSnapshot`].
     MustUseSharedSnapshot,
-    /// A [`Self::Page`] together with its [`ConsistentSnapshotPage::ttl_base_unix_millis`]. Shards have a timestamp
-    /// only from [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on, so an older build never receives this variant or
-    /// [`Self::RevisionsWithTimes`].
+    /// A [`Self::Page`] together with its [`ConsistentSnapshotPage::ttl_base_unix_millis`], the Unix time from which
+    /// the page's TTLs count. Shards record that time only from [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on, so
+    /// an older build never receives this variant or [`Self::RevisionsWithTimes`].
     PageWithTimestamp(ConsistentSnapshotPage, u64),
-    /// The response that lists the revisions of the store's shards, extended by their TTL clock readings. Sent instead
-    /// of [`Self::Revisions`] if some of the shards have a timestamp.
+    /// Like [`Self::Revisions`], but also carries the shards' TTL clock readings. Sent instead of it if any of the
+    /// store's shards has a timestamp.
     RevisionsWithTimes(StoreId, Incarnation, Vec<ShardViewRevision>, Vec<ShardViewTime>),
 }
 

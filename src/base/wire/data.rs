@@ -29,9 +29,9 @@ pub enum Op {
         bytes_max: u32,
         /// What to return for each row.
         detail: ScanDetail,
-        /// The direction of the scan. A descending scan is also routed to the shard that contains the start of the
-        /// range. If the range extends beyond that shard, the response is [`RangeReply::ContinueAt`] with the shard's
-        /// end key.
+        /// The direction of the scan. In either direction, the request is routed to the shard that contains the start
+        /// of the range. If the range of a descending scan extends beyond that shard, the later shards must be read
+        /// first, so the response is [`RangeReply::ContinueAt`] with the shard's end key.
         order: Order,
         /// Whether to return the page as [`RangeReply::ScanPageWithRevision`], which includes its revision. A scan over
         /// several pages uses that to verify later that the page has not changed. Requires
@@ -66,7 +66,7 @@ pub enum Op {
 /// What a scan returns for each row. Without values, only the keys count towards the page's byte limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScanDetail {
-    /// Keys and values.
+    /// Each row's key and value.
     Values,
     /// Keys only, returned as [`OpResult::Rows`] with empty values.
     Keys,
@@ -238,7 +238,7 @@ pub struct PinnedViewId {
     /// The incarnation of the store's node (which changes with each start) at the time when the read view was pinned.
     /// The view does not survive a restart.
     pub incarnation: Incarnation,
-    /// A counter that increases with each export since the node started.
+    /// The number of the export, from a counter that restarts with each start of the node.
     pub number: u64,
 }
 
@@ -251,8 +251,8 @@ pub struct ExportedPage {
     pub shard_end_key: Bytes,
     /// The start key and the pinned read view with which to request the next page, or `None` at the end of the shard.
     pub next_page_cursor: Option<(Bytes, PinnedViewId)>,
-    /// The index and remaining TTL of each row that has a TTL, in milliseconds as of the first page. `None` unless the
-    /// export requested TTLs.
+    /// For each row that has a TTL: its index in `rows`, and its remaining TTL in milliseconds when the first page was
+    /// read. `None` unless the export requested TTLs.
     pub ttl_millis_by_row_index: Option<Vec<(usize, u64)>>,
     /// The Unix time in milliseconds from which the TTLs in `ttl_millis_by_row_index` count. Shards have this timestamp
     /// only from [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on.
@@ -297,7 +297,8 @@ pub enum DataReply {
 /// The result of an [`Op`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResult {
-    /// The result of a read, or `None` if the key does not exist, and the level of detail that the read requested.
+    /// The result of a read: the value (`None` if the key does not exist), and the level of detail that the read
+    /// requested.
     Found(Option<FoundValue>, ReadDetail),
     /// The result of a write or a split.
     Written(WriteResult),

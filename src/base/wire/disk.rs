@@ -18,7 +18,7 @@ pub enum DiskRequest {
         key: Bytes,
         /// The hash that an intact copy must have, computed over the key and its row.
         hash: u64,
-        /// The first bytes of the corrupt value's row, which contain its version.
+        /// The first bytes of the row whose value is corrupt. They contain the key's version.
         start: Bytes,
     },
     /// Requests the node's [`DiskReport`].
@@ -51,8 +51,8 @@ pub enum DiskReply {
         /// The applied index of the store's replica: zero if it has no replica, and `u64::MAX` if the replica was
         /// merged into another shard.
         applied: u64,
-        /// Whether the store has a row for the key, but with a different hash. That row need not be newer, because
-        /// stores may keep the same locked row in different encodings.
+        /// Whether the store has a row for the key whose hash differs from the requested one. That row is not
+        /// necessarily newer, because stores may keep the same locked row in different encodings.
         has_other_row: bool,
     },
     /// The state of the node's disk.

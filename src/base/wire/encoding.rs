@@ -144,7 +144,8 @@ impl Write {
     /// Panics unless the write is a put or a delete that does not request the old value. A key's row records only
     /// whether a write succeeded and its version, so any other result could not be returned to a retry.
     pub fn with_deduplication_id(self, name: &[u8]) -> Write {
-        // A retry may arrive through a node that runs a different build, so every build must compute the same hash.
+        // The hash's inputs and their encoding must never change, because a retry may arrive through a node that runs a
+        // different build.
         let hash = xxh3_128(&encode(&(name, self.when, self.as_put_or_remove(), self.ttl)));
         Write { id: Some(WriteId::from_hash(hash.to_be_bytes())), ..self }
     }
@@ -187,21 +188,21 @@ enum EncodedOp<'a> {
     Txn(Cow<'a, TxnOp>),
     Range(Cow<'a, Box<RangeOp>>),
     ScanKeys(Cow<'a, KeyRange>, u32, u32),
-    /// A scan that returns only the number of keys.
+    /// A scan that returns only the number of keys. Holds the range, `rows_max` and `bytes_max`.
     Count(Cow<'a, KeyRange>, u32, u32),
     /// A split that does not pin the new boundary, so Prophet may merge the two shards again.
     MergeableSplit(Key<'a>),
     ScanStoredBytes(Cow<'a, KeyRange>, u32, u32),
     ReverseScan(Cow<'a, KeyRange>, u32, u32, ScanDetail),
-    /// A scan whose page includes its revision, so that it can later be checked for changes. The flag is set for a
-    /// descending scan.
+    /// A scan whose page includes its revision, so that it can later be checked for changes. The numbers are `rows_max`
+    /// and `bytes_max`, and the flag is set for a descending scan.
     VerifiableScan(Cow<'a, KeyRange>, u32, u32, ScanDetail, bool),
     ScanWithTtls(Cow<'a, KeyRange>, u32, u32),
 }
 
 impl Op {
-    /// Returns the first cluster version in which all nodes can decode the operation, or
-    /// [`ClusterVersion::OLDEST_SUPPORTED`] if that is later.
+    /// Returns the oldest supported cluster version in which all nodes can decode the operation. This is never below
+    /// [`ClusterVersion::OLDEST_SUPPORTED`].
     #[inline]
     pub fn min_version(&self) -> ClusterVersion {
         match EncodedOp::from_op(self) {
@@ -332,7 +333,8 @@ impl<'de> Deserialize<'de> for Op {
     }
 }
 
-/// The encoding of an export page: the rows, the shard's end key, and the start key and view for the next page.
+/// The encoding of an export page: the rows, the shard's end key, and, if another page follows, its start key and the
+/// id of the pinned read view to read it from.
 #[derive(Serialize, Deserialize)]
 struct EncodedExportPage<'a>(Rows<'a>, Key<'a>, Cow<'a, Option<(Bytes, PinnedViewId)>>);
 

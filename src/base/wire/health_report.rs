@@ -28,7 +28,8 @@ pub struct HealthReport {
     pub certificate_expires_in: Option<Duration>,
     /// The conditions that the node reports about itself, each with an explanatory message.
     pub notes: Vec<(SelfReportedCondition, String)>,
-    /// The unreachable addresses whose node has a new data directory and has not registered its store yet.
+    /// The addresses in `unreachable` at which a node is running, but with a new data directory whose store it has not
+    /// registered yet.
     pub new_data_dirs: Vec<String>,
 }
 
@@ -54,7 +55,7 @@ impl HealthReport {
 /// a tagged field of [`HealthReport`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SelfReportedCondition {
-    /// Sent by release 0.1.7 when it rejects public addresses. This build ignores the note.
+    /// Sent by a node of release 0.1.7 that rejects public addresses. This build ignores this condition.
     ProtectedMode,
     /// The node's data directory is not on persistent storage. The message gives the reason.
     DataDirNotPersistent,
@@ -65,8 +66,8 @@ pub enum SelfReportedCondition {
     /// The node failed its last strict readiness check, which passes only once the node has fully rejoined the cluster.
     /// The message gives the reason.
     NotRejoined,
-    /// When the node last checked whether it has fully rejoined the cluster, it did not even pass the basic readiness
-    /// check.
+    /// The node's last strict readiness check found that it is not even ready in the basic sense, which does not
+    /// require it to have fully rejoined the cluster.
     NotReady,
     /// Some hosts in the node's `peers` setting belong to other clusters. The message lists them.
     PeersInOtherClusters,
@@ -74,8 +75,8 @@ pub enum SelfReportedCondition {
     LikelyMisconfiguration,
     /// The node has neither a host nor peers configured, so no other machine can join it.
     Standalone,
-    /// Not a problem: the note's message is the `host:port` of the node's HTTP API, to which the web consoles of other
-    /// nodes link.
+    /// Carries information instead of a problem: the message is the `host:port` of the node's HTTP API, to which the
+    /// web consoles of other nodes link.
     ConsoleAddress,
     /// The node ignores other stores because their data directories may be stale copies or have left the cluster. The
     /// message lists the stores and the reasons.
@@ -85,7 +86,7 @@ pub enum SelfReportedCondition {
 }
 
 impl SelfReportedCondition {
-    /// Pairs this kind of note with the message `text`, to form an entry for [`HealthReport::notes`].
+    /// Pairs this condition with the message `text`, to form an entry for [`HealthReport::notes`].
     pub fn with_message(self, text: &str) -> (SelfReportedCondition, String) {
         (self, text.into())
     }

@@ -187,14 +187,14 @@ pub struct FoundValue {
 /// The result of a [`Write`]. Fields beyond the requested [`WriteReplyDetail`] are zero or `None`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteResult {
-    /// Whether the condition held, and the version of the key.
+    /// Whether the condition held, and the key's version after the write.
     pub condition_result: ConditionalWriteResult,
     /// The number that [`Edit::apply`] returned for this write, such as the new value of an incremented counter.
     pub numeric_result: i64,
     /// The value before the write, if the key existed.
     pub old_value: Option<Value>,
-    /// Which fields of this result are filled in. This only selects the wire encoding, and may differ from the
-    /// [`WriteReplyDetail`] that the write requested, so callers should rely on the one that they requested.
+    /// Selects the fields that are sent on the wire. The decoder infers it from the fields that arrive, so it may
+    /// differ from the [`WriteReplyDetail`] that the write requested. Callers should rely on the requested one.
     pub detail_level: WriteReplyDetail,
 }
 

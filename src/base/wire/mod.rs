@@ -173,11 +173,11 @@ pub enum Body {
     LeadershipChecks(Vec<LeadershipCheckMessage>),
     /// A batch of raft messages, possibly for different shards.
     RaftBatch(Vec<RaftMessage>),
-    /// Requests a store's addresses over a connection that the store has dialled.
+    /// On the raft channel, asks the store that dialled the connection for its addresses.
     ///
-    /// When sent to a node that is joining or registering, the message instead signals that the cluster's addresses
-    /// have changed, as they do when it runs on copied data directories. The receiver must then connect only to
-    /// addresses that it has learned from this cluster.
+    /// On the member and Prophet channels, it has another meaning. It tells a joining or registering node that the
+    /// sender restricts the addresses that it dials, because the cluster may be running on copied data directories. The
+    /// receiver must then also dial only addresses that it has learned from this cluster.
     RequestAddresses,
     /// The response to [`Self::RequestAddresses`]: Prophet's latest record of the sending store.
     StoreAddresses(Box<StoreInfo>),
@@ -252,9 +252,9 @@ pub struct RemovalNotice {
     pub shard: ShardId,
     /// The removed replica.
     pub replica: ReplicaId,
-    /// An epoch of the shard in which the removed replica is no longer a member. If the notice comes from another
-    /// replica, it also proves that the sender has the shard's rows, for the key range that the shard had at this
-    /// epoch's `version`.
+    /// An epoch of the shard in which the removed replica is no longer a member. A replica that sends this
+    /// `RemovalNotice` also vouches that another copy of the rows exists, for the key range that the shard had at
+    /// `epoch.version`.
     pub epoch: Epoch,
 }
 
@@ -269,8 +269,9 @@ pub enum Request {
     Prophet(ProphetRequest),
     /// Requests that the sender be added to Prophet's group. May be sent to any member.
     Join(JoinRequest),
-    /// Requests the last version (run and number of write batches) of the sender's data directory that the receiver has
-    /// seen. A starting node uses it to check that its directory is not a stale copy.
+    /// Requests the latest version of the sender's data directory that the receiver has seen. A version consists of a
+    /// start count and a number of durable write batches. A starting node uses it to check that its directory is not a
+    /// stale copy.
     GetDataDirVersion,
     /// Makes the receiver record the current version of the sender's data directory. Sent once the node has verified
     /// that its directory descends from the version returned by [`Self::GetDataDirVersion`].
@@ -322,7 +323,7 @@ pub enum Request {
     RequestCountsByShard,
     /// Requests the wall clock of a store's node. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     WallClock,
-    /// Makes a store's node include this range in the next consistent snapshot that it takes on behalf of all scans.
+    /// Asks the node that takes the shared consistent snapshots for scans to include this range in its next one.
     /// Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
     AcquireSharedSnapshot(KeyRange),
     /// Releases a snapshot obtained with [`Self::AcquireSharedSnapshot`] once the reader has finished. Sent to the

@@ -49,8 +49,8 @@ pub struct StoreInfo {
     pub state: StoreState,
     /// Milliseconds since Prophet's leader last heard from the store, or `None` if it has not since its election.
     pub heartbeat_age_ms: Option<u64>,
-    /// The newest cluster version that the node's build supports. Set only while `hold-upgrade` makes the node report
-    /// an older version in [`Self::supported_cluster_version`].
+    /// The newest cluster version that the node's build really supports, while the `hold-upgrade` setting makes the
+    /// node report an older one in [`Self::supported_cluster_version`]. `None` otherwise.
     pub held_back_cluster_version: Option<ClusterVersion>,
     /// The cluster version up to which an administrator has allowed the cluster to upgrade. It overrides the
     /// `hold-upgrade` setting, which otherwise keeps the cluster at its old version.
@@ -59,9 +59,8 @@ pub struct StoreInfo {
     pub etcd_port: EtcdPort,
     /// The node's `etcd.auto-compaction-retention`, in whole milliseconds. Set only on a node that serves etcd clients.
     pub etcd_retention: Option<Duration>,
-    /// The first id that Prophet allocated after the cluster's last restore from volume snapshots, if any. Every node
-    /// reports the highest such id that it knows, so a new node learns it as soon as it learns the addresses of any
-    /// stores.
+    /// The first id that Prophet allocated after the cluster's last restore from volume snapshots, if any. Each node
+    /// reports the highest value in its address book, so a new node learns it from the `StoreInfo` of any store.
     pub first_id_after_restore: Option<u64>,
 }
 

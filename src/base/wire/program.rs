@@ -87,7 +87,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// Returns this change with `elapsed_millis` deducted from the TTL that it sets, leaving at least one.
+    /// Returns this change with `elapsed_millis` deducted from the TTL that it sets, leaving at least one millisecond.
     pub fn with_ttl_reduced_by(mut self, elapsed_millis: u64) -> Change {
         if let Change::Put(_, ttl) | Change::KeepValue(ttl) = &mut self
             && let Ttl::Millis(millis) | Ttl::ExpiresAt { millis, .. } = ttl
@@ -194,8 +194,8 @@ impl Program {
         keys
     }
 
-    /// Returns the index of the first key that the program may write. The row of that key records the id by which
-    /// retries of the program are deduplicated.
+    /// Returns the index of the first key that the program may write. The program's write id, which deduplicates its
+    /// retries, is stored in that key's row.
     pub fn write_id_key_index<K>(keys: &[(K, KeyUse)]) -> Option<usize> {
         keys.iter().position(|(_, key_use)| key_use.may_write)
     }

@@ -50,8 +50,9 @@ impl LeaderlessReplica {
     pub const PER_HEARTBEAT_MAX: usize = 1024;
 }
 
-/// A part of an orphaned range (rows that a store has kept from a former replica) that a live shard serves. The shard's
-/// leader has reported these keys since Prophet learned of the range, which proves that another copy exists.
+/// A part of an orphaned range (rows that a store has kept from a former replica) that a live shard now serves. That
+/// shard's leader has reported to Prophet that it owns these keys, and did so after Prophet learned of the orphaned
+/// range. The orphaned rows are therefore not the only copy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrphanedKeysServedElsewhere {
     /// The former replica whose rows the store has kept.
@@ -160,12 +161,12 @@ pub enum ProphetRequest {
     /// Requests a Prophet member's copy of the cluster metadata, even if the member is not the leader. The response
     /// includes the stores that have contacted that member while searching for a leader.
     ClusterKnowledge,
-    /// Makes a leaderless member continue as Prophet's only member, because the majority was on the `lost` nodes. The
-    /// member first adopts the metadata that it has missed.
+    /// Makes a leaderless Prophet member continue as the only member, because a majority of the members ran on the
+    /// `lost` nodes. The member first catches up on the metadata in `knowledge`.
     CatchUpAndBecomeSoleMember {
         /// The names of the lost nodes.
         lost: Vec<String>,
-        /// The merged metadata of all surviving nodes.
+        /// The cluster metadata that the surviving nodes know, merged into one copy.
         knowledge: Box<ClusterKnowledge>,
     },
     /// Reports the request load and the idle shards of a store.
@@ -175,9 +176,10 @@ pub enum ProphetRequest {
     CheckMergeAllowed(Vec<u8>),
     /// Lists the keys that receive too many requests.
     HotKeys,
-    /// Lists the slow stores. A store includes its own latency measurements.
+    /// Lists the slow stores. A store also uses this request to report its own latency measurements; other callers send
+    /// `None`.
     SlowStores(Option<super::NodeCondition>),
-    /// Changes the user with this name.
+    /// Edits the named user, for example to rotate its token or grant it rights.
     EditUser(String, UserEdit),
     /// Records that a backup completed at this Unix time, in seconds.
     RecordBackup(u64),
@@ -217,7 +219,7 @@ impl ProphetRequest {
     }
 }
 
-/// A cause of rejection by Prophet that the sender handles specifically.
+/// A reason for which Prophet rejects a request, where the sender must tell it apart from other rejections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProphetRefusal {
     /// An administrator has removed the store that sent the heartbeat.
@@ -315,11 +317,11 @@ pub enum ProphetReply {
     HotKeys(Vec<HotKey>),
     /// Response to [`ProphetRequest::SlowStores`].
     SlowStores(Vec<super::SlowStore>),
-    /// Response to [`ProphetRequest::LastBackup`] and [`ProphetRequest::LastRestorePoint`]: the Unix time in seconds,
-    /// if one was recorded.
+    /// Response to [`ProphetRequest::LastBackup`] and [`ProphetRequest::LastRestorePoint`]: the time of the last backup
+    /// or restore point in Unix seconds, or `None` if none was recorded.
     LastBackup(Option<u64>),
-    /// Response to [`ProphetRequest::StoreHeartbeatWithOrphans`] if live shards serve some of the keys that the store
-    /// has kept from former replicas.
+    /// Response to [`ProphetRequest::StoreHeartbeatWithOrphans`]. Also lists the parts of the store's orphaned ranges
+    /// (rows kept from former replicas) that live shards now serve, which proves that another copy exists.
     StoreHeartbeatWithServedOrphans(StoreHeartbeatResponse, Vec<OrphanedKeysServedElsewhere>),
     /// A rejection like [`Self::Refused`], with a cause that the sender can match on.
     RefusedWithCause(ProphetRefusal, String),
@@ -348,12 +350,13 @@ pub struct StoreHeartbeatResponse {
     pub members: Vec<MemberInfo>,
     /// The shards whose first replica this store must create. No store has reported them yet.
     pub shards_to_create: Vec<Shard>,
-    /// The recoveries from quorum loss that this store must execute. No store has reported the recovered shards yet.
+    /// The recoveries from quorum loss that this store must execute. Each is listed until its recovered shards have
+    /// been reported to Prophet.
     pub recoveries_to_run: Vec<ShardRecoveryCommand>,
     /// Shards that have lost their quorum and may have data on this store. The store's next heartbeat reports whether
     /// they do.
     pub lost_quorum_shards: Vec<ShardId>,
-    /// The version of the cluster.
+    /// The cluster version that is in effect, which determines the messages and commands that nodes may send.
     pub version: ClusterVersion,
     /// The cluster version to which the store must raise its data directory. All builds in the cluster support it.
     pub target_data_dir_version: ClusterVersion,
@@ -505,7 +508,7 @@ pub enum JoinReply {
 }
 
 impl JoinReply {
-    /// Returns the response to a node whose data directory belongs to a removed member.
+    /// Returns the permanent rejection for a node that tries to join with the data directory of a removed member.
     pub fn removed() -> JoinReply {
         JoinReply::Removed("this member was removed from Prophet; with an empty data folder it can join again".into())
     }

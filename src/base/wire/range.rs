@@ -25,12 +25,12 @@ pub enum RangeOp {
     Merge(Bytes),
     /// Makes the left shard of a merge take over the keys of its frozen right neighbour.
     AbsorbRightNeighbour {
-        /// A key to the left of the frozen shard, by which the request is routed.
+        /// A key to the left of the frozen shard. It serves only to route the request to the left shard.
         via: Bytes,
         /// The frozen shard to absorb.
         right: FrozenShard,
-        /// If true, the request merges nothing, and only asks whether all replicas of the left shard have applied the
-        /// merge. The field `right` then contains no rows.
+        /// If true, the request merges nothing, and only asks whether all replicas of the absorbing (left) shard have
+        /// applied the merge. The field `right` then contains no rows.
         confirm_only: bool,
     },
     /// Makes all future key versions in a shard belong to this generation (the high bits of a version) or a later one.
@@ -38,7 +38,8 @@ pub enum RangeOp {
     RaiseGeneration {
         /// Any key in the shard, by which the request is routed.
         key: Bytes,
-        /// The minimum generation that the shard must use, as in [`crate::config::ClusterSettings::first_generation`].
+        /// The minimum generation of the shard's future key versions, as in
+        /// [`crate::config::ClusterSettings::first_generation`].
         generation: u64,
     },
     /// Checks, as a linearizable read, whether the keys of a [scanned page](RangeReply::ScanPageWithRevision) are
@@ -60,7 +61,7 @@ impl FrozenShard {
     /// Maximum total size of a shard's rows for the shard to be merged, in bytes.
     pub const MERGEABLE_BYTES_MAX: u64 = 256 << 10;
 
-    /// Returns the total size of the state machine row, the keys and the rows, in bytes.
+    /// Returns the total size in bytes of `encoded_state_machine` and of `rows`, including their keys.
     pub fn bytes(&self) -> usize {
         self.encoded_state_machine.len() + self.rows.iter().map(|(key, row)| key.len() + row.len()).sum::<usize>()
     }
@@ -68,8 +69,8 @@ impl FrozenShard {
 
 impl RangeOp {
     /// The highest generation (the high bits of a key's version) that a restore from a backup may set. Each recovery
-    /// from quorum loss increments the generation. The limit leaves room for another `KEY_VERSION_GENERATION_MAX` such
-    /// recoveries before versions need all 64 bits.
+    /// from quorum loss increments the generation. Even from this limit, versions fit in 63 bits for about 2^18 more
+    /// recoveries.
     pub const KEY_VERSION_GENERATION_MAX: u64 = 1 << 18;
 
     /// Returns the key by which the operation is routed.
@@ -125,11 +126,12 @@ pub enum RangeReply {
         /// The revision at which the rows were read.
         revision: u64,
     },
-    /// The whole range has been deleted, or the merge is complete.
+    /// The request is complete: the whole range has been deleted, or the shards have been merged.
     Done,
     /// The sender must repeat the request at this key, which lies in a later shard.
     /// - For a range deletion, the keys before this key have been deleted.
-    /// - For a merge, the left neighbour of the frozen shard is at this key or further right.
+    /// - For a merge, the responding shard is not adjacent to the frozen shard that is to be absorbed. That shard's
+    ///   left neighbour is at this key or further right.
     /// - For a descending scan, the range extends into later shards, which have to be read first.
     ContinueAt(Bytes),
     /// The keys before this key have been deleted, but this key is locked. The sender must delete it separately, which

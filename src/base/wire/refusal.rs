@@ -55,7 +55,8 @@ pub enum RefusalCause {
     IdempotencyKeyReused,
 }
 
-/// Details of a rejected session sequence number, which the shard may already have executed.
+/// Details of a write that was rejected because the shard may already have executed its sequence number in the client
+/// session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StaleSequenceNumber {
     /// The lowest sequence number that the shard would have accepted for a write in this client session.
@@ -66,7 +67,7 @@ pub struct StaleSequenceNumber {
 /// `Idempotency-Key`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BusyKey {
-    /// The number of seconds until the key has room to record the write's `Idempotency-Key`.
+    /// The number of seconds until the written key can record another `Idempotency-Key`.
     pub retry_after_seconds: u64,
 }
 

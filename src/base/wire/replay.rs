@@ -21,9 +21,9 @@ impl StoredTxnResults {
         (encoded_bytes(&content) <= StoredTxnResults::BYTES_MAX).then(|| StoredTxnResults(encode(&content).into()))
     }
 
-    /// Returns the stored results, but only if `program` has the same keys. The shard looks results up by a hash that a
-    /// user could forge. Comparing the keys, for which the retry was authorized, keeps the user from reading the
-    /// results for other keys.
+    /// Returns the stored results if the retried `program` has the same keys as the original one. The shard finds
+    /// results by a hash that a user could forge. The user was authorized only for the keys of `program`, so this
+    /// comparison keeps them from reading results for other keys.
     pub fn results(&self, program: &Program) -> Option<Vec<StepResult>> {
         let (keys, results): (Vec<Bytes>, _) = decode(&self.0).ok()?;
         program.sorted_key_accesses().iter().map(|(key, _)| *key).eq(&keys).then_some(results)
@@ -39,7 +39,7 @@ impl StoredTxnResults {
 /// `Some`, because released builds store an `Option` in this position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RetryRecord {
-    /// Record nothing.
+    /// Record nothing about the transaction, so a retry of it is not recognised.
     NoRecord,
     /// Record the transaction's id, and whether its conditions held.
     ConditionOutcome(WriteId, bool),
@@ -48,7 +48,7 @@ pub enum RetryRecord {
 }
 
 impl RetryRecord {
-    /// Returns the transaction's id and whether its conditions held, unless nothing is to be recorded.
+    /// Returns the transaction's id and whether its conditions held, or `None` for `NoRecord`.
     pub fn id_and_branch_taken(&self) -> Option<(WriteId, bool)> {
         match *self {
             RetryRecord::NoRecord => None,

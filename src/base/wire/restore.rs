@@ -56,7 +56,7 @@ pub struct RestoreReport {
 /// A key range that may lose writes in a restore, even writes made before the oldest volume snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreLoss {
-    /// The affected key range.
+    /// The key range that may lose writes.
     pub range: KeyRange,
     /// Whether no data directory contains the range, so that it starts empty.
     pub is_entirely_lost: bool,
@@ -71,8 +71,8 @@ pub struct RestorePlan {
     /// bars all members with an id below [`Self::first_allocated_id`] from voting again.
     pub survivor: MemberInfo,
     /// The cluster state with which the restore continues: all stores, the shards in their data directories, the
-    /// cluster version, the users and the settings. Each store is either marked as lost or removed, or listed with the
-    /// incarnation (the run of its node) that waited for the restore.
+    /// cluster version, the users and the settings. Each store that is not marked as lost or removed has the
+    /// incarnation (the run of its node) that was waiting for this plan.
     pub cluster_knowledge: ClusterKnowledge,
     /// The data losses that an administrator has accepted.
     pub losses: Vec<RestoreLoss>,

@@ -29,7 +29,7 @@ pub struct TelemetryPage {
 /// A description of one run of a node's process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRunInfo {
-    /// The id of the run.
+    /// Identifies this run of the node's process, from its start to its exit.
     pub id: ProcessRunId,
     /// The node's store, or zero if it has not registered yet.
     pub store: StoreId,
@@ -37,7 +37,7 @@ pub struct NodeRunInfo {
     pub node_name: String,
     /// The version of the node's binary.
     pub version: String,
-    /// The start time of the run, in milliseconds on the clock of [`TelemetryPage::sender_clock_ms`].
+    /// When the node's process started, in milliseconds on the clock of [`TelemetryPage::sender_clock_ms`].
     pub started_at_ms: i64,
 }
 

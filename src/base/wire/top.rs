@@ -57,7 +57,8 @@ pub struct SlowRequest {
     pub address: String,
     /// The first key of the request, possibly truncated.
     pub key: Bytes,
-    /// A breakdown of the time spent on the shard that contains `key`, if that part of the request was slow.
+    /// A breakdown of the time that the request spent on the shard that contains `key`. `None` unless the access to
+    /// that shard was slow.
     pub attempt_breakdown: Option<SlowAttempts>,
 }
 

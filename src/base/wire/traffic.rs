@@ -10,7 +10,7 @@ use crate::types::{Incarnation, StoreId};
 /// difference between two readings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
-    /// The node's store.
+    /// The id of the store on the node that reports these counters.
     pub store: StoreId,
     /// Identifies the node's current run. Counters and clock readings are comparable only within one run.
     pub incarnation: Incarnation,

@@ -14,8 +14,8 @@ use super::{
 };
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
-/// If more than this many steps of a transaction copy a whole value, the transaction may produce far more bytes than
-/// its request contains. See [`TxnOp::may_copy_many_values`].
+/// The maximum number of steps that copy a whole value in a transaction that still counts as cheap. With more,
+/// [`TxnOp::may_copy_many_values`] is true, since the transaction may produce far more bytes than its request contains.
 const VALUE_COPY_STEPS_MAX: usize = 4;
 
 /// Identifies one attempt of a transaction, and the node that coordinates it.
@@ -130,10 +130,10 @@ pub struct LockRequest {
     /// The keys to lock, each with its kind of access. May include the key of the primary lock.
     #[serde(deserialize_with = "shared::deserialize_shared_key_pairs")]
     pub keys: Vec<(Bytes, KeyUse)>,
-    /// Whether to wait for a key that is already locked. If set, the request locks the keys before that key, or waits
-    /// if there are none. If not set, a conflict locks nothing.
+    /// What to do if another transaction has locked one of `keys`. If set, the request locks only the keys that precede
+    /// that key, and waits for the lock if it is the first key. If not set, the request fails and locks nothing.
     pub waits_on_conflict: bool,
-    /// The transaction's idempotency id, preceded by the key in whose row that id gets recorded. If that row already
+    /// A key, and the transaction's idempotency id, which is to be recorded in that key's row. If the row already
     /// contains the id, this request is a retry of a transaction that has been executed.
     pub write_id: Option<(Bytes, WriteId)>,
     /// Whether the transaction may write a value, in which case a store with a nearly full disk rejects the request.
@@ -172,30 +172,33 @@ pub enum TxnOp {
         #[serde(deserialize_with = "shared::deserialize_shared_key_pairs")]
         Vec<(Bytes, (TxnId, Option<CommittedKeyChange>))>,
     ),
-    /// Aborts a transaction that has not committed yet, like [`TxnOp::Resolve`], and reports whether it had committed.
-    /// The outcome is reported even if the transaction's primary lock is already gone, provided that it was committed
-    /// by [`TxnOp::CommitPrimary`], or by a [`TxnOp::Commit`] [without earlier locks](TxnOp::is_commit_without_locks).
-    /// The `u64` is a lower bound on the revision that the shard has after that commit.
+    /// Reports whether a transaction has committed, and aborts it if it has not, like [`TxnOp::Resolve`]. The shard
+    /// remembers recent commits by [`TxnOp::CommitPrimary`], or by a [`TxnOp::Commit`] [without earlier
+    /// locks](TxnOp::is_commit_without_locks), so it can report those even if the primary lock is gone. The `u64` is a
+    /// lower bound on the shard's revision after the commit, and tells the shard whether its record reaches back far
+    /// enough.
     QueryOutcomeOrAbort(LockOwner, u64),
-    /// Runs a program's steps in order, each as a separate write, if its conditions hold. Execution stops before a
-    /// failing step, unless that is the first step, and the response has the results of the completed steps. The
-    /// program has no `otherwise` branch, and conditions require [`ClusterVersion::SAFE_DEFAULTS`].
+    /// If the program's conditions hold, runs its steps in order, each as a separate write. If the first step fails,
+    /// its error is returned. If a later one fails, execution stops, and the response has the results of the steps
+    /// before it. The program must have no `otherwise` branch, and may have conditions only from cluster version
+    /// [`ClusterVersion::SAFE_DEFAULTS`] on.
     RunSteps(Program),
-    /// Reads keys like [`TxnOp::Read`], and also returns [`ObservedKey::unix_time`]. Served only by the leader.
+    /// Reads keys like [`TxnOp::Read`], and also returns [`ObservedKey::unix_time`]. Each flag specifies whether to
+    /// return that key's value. Served only by the leader.
     ReadWithUnixTime(Vec<(Bytes, bool)>),
 }
 
 impl TxnOp {
-    /// Returns the first cluster version in which all nodes support the operation, or
-    /// [`ClusterVersion::OLDEST_SUPPORTED`] if that is later.
+    /// Returns the lowest cluster version at which the operation may be sent, because all nodes then support it. It is
+    /// never below [`ClusterVersion::OLDEST_SUPPORTED`].
     pub fn min_version(&self) -> ClusterVersion {
         match self {
             TxnOp::ReadWithUnixTime(_) => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::RunSteps(program) if !program.conditions.is_empty() => ClusterVersion::SAFE_DEFAULTS,
             TxnOp::CommitPrimary(_, keys) if keys.len() > PROGRAM_KEYS_MAX + 1 => ClusterVersion::SAFE_DEFAULTS,
-            // A write id that includes the hash of its `Idempotency-Key` requires `SAFE_DEFAULTS`. The ids in
-            // `CommitPrimary` and `ApplyAndUnlock` need no such check, since the transaction has already used the same
-            // id in `Lock`.
+            // A write id that includes the hash of its `Idempotency-Key` requires `SAFE_DEFAULTS`. `CommitPrimary` and
+            // `ApplyAndUnlock` can carry such an id too, but are not listed, since the transaction's `Lock` has already
+            // required that version for the same id.
             TxnOp::Run(_, Some(id)) | TxnOp::Lock(LockRequest { write_id: Some((_, id)), .. })
                 if id.has_idempotency_key_hash() =>
             {
@@ -302,8 +305,9 @@ impl TxnOp {
         )
     }
 
-    /// Returns whether the operation starts a transaction that may use more disk space. A store with a nearly full disk
-    /// accepts all other operations, so that keys can still be deleted and no key stays locked.
+    /// Returns whether the operation starts a transaction that may use more disk space. These are the only transaction
+    /// operations that a store with a nearly full disk rejects, so that keys can still be deleted and no key stays
+    /// locked.
     pub fn may_use_more_disk(&self) -> bool {
         match self {
             TxnOp::Run(program, id) => id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_deletes_keys(),
@@ -333,8 +337,8 @@ pub enum TxnReply {
     TxnNumberTooLow(u64),
     /// The transaction is committed.
     CommitDecided {
-        /// The range of indexes, in the request's key list, of the keys that the commit has already written and
-        /// unlocked.
+        /// The keys that the commit has already written and unlocked, as a range of indexes into the request's key
+        /// list.
         settled: Range<usize>,
         /// Whether the transaction's primary lock still exists. If so, it is kept until the remaining keys have been
         /// written and unlocked.
@@ -352,8 +356,8 @@ pub enum TxnReply {
     /// coordinator must still write and unlock the listed keys, which the transaction had locked in earlier requests. A
     /// primary lock exists only if the transaction writes any of those keys.
     EvaluatedAndCommitted(ProgramResult, KeysToUnlock),
-    /// Whether the transaction has committed, or `None` if the shard's leader no longer remembers the outcome. A
-    /// transaction that has not committed by the time of this response can never commit.
+    /// Whether the transaction has committed, or `None` if the shard's leader no longer remembers the outcome. The
+    /// request aborts a transaction that has not committed, so it cannot commit later.
     CommitStatus(Option<bool>),
     /// An earlier request with the same id was already executed, as with [`TxnReply::AlreadyExecuted`]. Contains
     /// whether its conditions held, and its stored results.

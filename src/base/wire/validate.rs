@@ -185,8 +185,9 @@ fn is_valid_op(op: &Op) -> bool {
     }
 }
 
-/// Validates a transaction operation. An operation may exceed the limit on its number of keys by one, to leave room for
-/// the key of the primary lock. That key must not be among the keys that a [`TxnOp::CommitPrimary`] writes and unlocks.
+/// Returns whether a transaction operation is well-formed. It may have one key more than the limit, to leave room for
+/// the key of the transaction's primary lock. A [`TxnOp::CommitPrimary`] must not list the primary lock's key among the
+/// keys that it writes and unlocks.
 fn is_valid_txn_op(op: &TxnOp) -> bool {
     let are_keys_valid =
         |max: usize| op.keys().is_sorted_by(|a, b| a < b) && (1..=max + 1).contains(&op.keys().count());

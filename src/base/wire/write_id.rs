@@ -10,8 +10,8 @@ use super::encode;
 use crate::tagged::HasTaggedFields;
 
 /// The separator between a key and the bucket number in the key of an overflow bucket (an extra row for the key's write
-/// ids). A shard cannot be split between a key and its buckets, so the leading zeros keep other keys from sorting in
-/// between, even tuples whose next element is a small binary number.
+/// ids). A shard cannot be split between a key and its buckets, so other keys should not sort between them. The leading
+/// zeros prevent that, even for a key that extends this one with a small binary number, as tuple encodings do.
 const BUCKET_KEY_SEPARATOR: &[u8] = b"\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0!ids.";
 /// The number of hexadecimal digits that number the overflow buckets of a key.
 const BUCKET_NUMBER_HEX_DIGITS: usize = 3;
@@ -27,13 +27,15 @@ pub struct WriteId {
     /// Whether the id may be stored in an extra row when the written key's own row holds too many ids. See
     /// [`Self::with_overflow_bucket_allowed`].
     pub(crate) may_use_overflow_bucket: bool,
-    /// A hash of the `Idempotency-Key` alone. See [`Self::with_idempotency_key`].
+    /// A hash of only the `Idempotency-Key` header, with which a shard detects that a different write reuses that key.
+    /// See [`Self::with_idempotency_key`].
     pub(crate) idempotency_key_hash: Option<[u8; 8]>,
 }
 
 crate::tagged_fields!(WriteId { untagged: [request_hash, scope, stores_txn_results, may_use_overflow_bucket], 2 => idempotency_key_hash });
 
-/// The namespace within which a write id identifies retries.
+/// Determines which writes can count as retries of each other: those of any user, of one user, or of one client
+/// session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DeduplicationScope {
     /// The write id comes from an `Idempotency-Key` header, and matches retries regardless of which user sends them.
@@ -53,7 +55,8 @@ pub struct SessionSequence {
     pub user: u64,
     /// A hash of the session's name.
     pub session: NonZeroU64,
-    /// The sequence number, which increases with each write in the session and acknowledges all lower numbers.
+    /// The sequence number, which increases with each write in the session. By sending it, the client declares that it
+    /// will not retry any write with a lower number.
     pub number: u64,
 }
 
@@ -65,8 +68,8 @@ impl SessionSequence {
         SessionSequence { user: xxh3_64(user.as_bytes()), session, number }
     }
 
-    /// Returns this session and sequence number with an anonymous user, as a node computes them if it knows no users or
-    /// requires no tokens.
+    /// Returns a copy with the user replaced by the anonymous one. A node attributes writes to that user if it knows no
+    /// users or requires no tokens.
     pub fn with_anonymous_user(self) -> SessionSequence {
         SessionSequence { user: xxh3_64(b""), ..self }
     }
@@ -82,8 +85,8 @@ impl WriteId {
         WriteId { request_hash, scope, ..WriteId::with_default_fields() }
     }
 
-    /// Returns this write id, which comes from an `Idempotency-Key` header, restricted to the requests of `user`. An id
-    /// from a client session already has a user and is returned unchanged. The id's hash stays the same, so that
+    /// Ties this `Idempotency-Key` write id to `user`, so that it does not match the writes of other users. An id from
+    /// a client session already has a user and is returned unchanged. The id's hash stays the same, so that
     /// [`Self::is_same_write`] still matches an attempt of the same write that was made without a user.
     pub fn scoped_to_user(self, user: &str) -> WriteId {
         match self.scope {
@@ -168,21 +171,23 @@ impl WriteId {
     /// Returns the key of the overflow bucket for this id: an internal row that records writes to `key` when the key's
     /// own row holds too many ids.
     ///
-    /// The hash of the `Idempotency-Key` selects the bucket, so that a different request that reuses the key finds the
-    /// first one and is rejected. If the id lacks that hash, the hash of the request selects the bucket.
+    /// The hash of the `Idempotency-Key` selects the bucket, so that a different request with the same
+    /// `Idempotency-Key` finds the first request's id and is rejected. If the id lacks that hash, the hash of the
+    /// request selects the bucket.
     pub fn overflow_bucket_key(self, key: &[u8]) -> Bytes {
         let hash = self.idempotency_key_hash.as_ref().map_or(&self.request_hash[..], |name| name);
         let number = u16::from_be_bytes([hash[0], hash[1]]) >> 4;
         [key, BUCKET_KEY_SEPARATOR, format!("{number:03x}").as_bytes()].concat().into()
     }
 
-    /// Returns the key of the last overflow [bucket](Self::overflow_bucket_key) of `key`, in sort order.
+    /// Returns the row key of the last overflow [bucket](Self::overflow_bucket_key) of `key`, in sort order. Overflow
+    /// buckets are extra rows that hold a key's write ids.
     pub fn last_overflow_bucket_key(key: &[u8]) -> Bytes {
         WriteId::with_scope([u8::MAX; 16], DeduplicationScope::AnyUser).overflow_bucket_key(key)
     }
 
     /// Returns the keys that a shard boundary at `position` would separate from some of their overflow buckets (extra
-    /// rows for their write ids), shortest first.
+    /// rows for their write ids). These keys are prefixes of `position`, and the shortest comes first.
     #[doc(hidden)]
     pub fn keys_split_from_overflow_buckets(position: &[u8]) -> impl Iterator<Item = &[u8]> {
         let last = WriteId::last_overflow_bucket_key(&[]);

@@ -27,11 +27,12 @@ const REPLICAS: usize = 3;
 const HTTP_PORT: u16 = 8080;
 /// The base of the demo's internal ports. The ports of node `i` are small offsets from this port plus `10 * i`.
 const INTERNAL_PORT_BASE: u16 = 18_080;
-/// The offset of a node's Redis port from the base of its internal ports.
+/// The offset of the Redis port of node `i` from `INTERNAL_PORT_BASE + 10 * i`.
 const REDIS_PORT_OFFSET: u16 = 6;
 /// etcd's default port. The first node serves the etcd API here if the port is free, so that `etcdctl` needs no flag.
 const DEFAULT_ETCD_PORT: u16 = 2379;
-/// The offset of a node's etcd port from the base of its internal ports, unless it uses the default port.
+/// The offset of a node's etcd port from the base of its internal ports. Not used for a node that listens on
+/// `DEFAULT_ETCD_PORT`.
 const ETCD_PORT_OFFSET: u16 = 7;
 /// How long to wait for all nodes to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(60);

@@ -17,7 +17,7 @@ use super::interfaces::{self, InterfaceAddress};
 const DOCKER_DESKTOP_GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 65, 1));
 /// How long the list of interfaces is cached. `docker network connect` can add interfaces while a node is running.
 const INTERFACES_MAX_AGE: Duration = Duration::from_millis(100);
-/// How long `ctl status` reports a rejected address.
+/// How long `ctl status` keeps reporting an untrusted address after its last connection was rejected.
 const REFUSAL_MAX_AGE: Duration = Duration::from_mins(10);
 /// The maximum number of rejected addresses that are remembered for `ctl status`.
 const REMEMBERED_REFUSALS_MAX: usize = 32;
@@ -30,7 +30,7 @@ pub(super) struct TrustedCallers {
     is_in_container: bool,
     /// The cached addresses of this machine, with the time at which they were read.
     interfaces: Mutex<Option<(Instant, Arc<[InterfaceAddress]>)>>,
-    /// The time of the last rejected connection from each private address.
+    /// The time of the last rejected connection from each private IP address, for `ctl status`.
     refusals: Mutex<BTreeMap<IpAddr, Instant>>,
 }
 
@@ -70,7 +70,7 @@ impl TrustedCallers {
     }
 
     /// Returns this machine's addresses, from the cache if it is fresh. If the kernel query fails, the list is empty,
-    /// so fewer callers are admitted.
+    /// so no caller is admitted for being on one of this machine's networks.
     fn interfaces(&self) -> Arc<[InterfaceAddress]> {
         let mut cached = self.interfaces.lock().expect("lock poisoned");
         cached.take_if(|(read_at, _)| read_at.elapsed() > INTERFACES_MAX_AGE);

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub struct Shards<S = Shard> {
     /// The id of the store on the node that responds.
     pub store_id: u64,
-    /// The shards; null if there are none.
+    /// The shards that the responding node knows of; null if there are none.
     pub shards: Option<Vec<S>>,
 }
 
@@ -81,10 +81,10 @@ pub struct Replica {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub enum ReplicaRole {
-    /// The leader.
+    /// The replica leads its shard.
     #[serde(rename = "L")]
     Leader,
-    /// Any other replica.
+    /// A replica that is not the leader.
     #[default]
     #[serde(rename = "F")]
     Follower,
@@ -95,14 +95,16 @@ pub enum ReplicaRole {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Range {
-    /// The first key. Bytes that are not UTF-8 are shown as replacement characters, which sort differently.
+    /// The first key. Bytes that are not UTF-8 are shown as replacement characters, so this text may not sort like the
+    /// real key.
     pub start: String,
     /// The exclusive end of the range, shown like `start`; empty if the range has no upper bound.
     pub end: String,
-    /// The exact `start` in base64, if that has a replacement character.
+    /// The exact first key in base64. Present only if `start` contains the Unicode replacement character, which stands
+    /// for bytes that are not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_base64: Option<String>,
-    /// The exact `end` in base64, if that has a replacement character.
+    /// The exact bytes of `end` in base64. Present only if `end` contains a replacement character.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end_base64: Option<String>,
 }

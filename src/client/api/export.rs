@@ -30,9 +30,9 @@ pub struct Page {
     pub next: Option<Next>,
     /// For each row with a TTL: its line number, counted from 0, and its remaining TTL in milliseconds.
     pub ttls: Vec<(usize, u64)>,
-    /// The Unix time in milliseconds from which the TTLs count. It is about a second after the point in time that the
-    /// page shows, so that no key expires early. It is absent if the shard never had a TTL, and before cluster version
-    /// 18.
+    /// The Unix time in milliseconds at which the remaining TTLs in `ttls` start: a key expires at `stamp` plus its
+    /// TTL. It is about a second later than the point in time that the page shows, as a margin so that no key expires
+    /// early. It is absent if the shard never had a TTL, and before cluster version 18.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stamp: Option<u64>,
     /// The id of the cluster.
@@ -58,7 +58,7 @@ pub struct Next {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct ClusterTime {
-    /// The highest Unix time in milliseconds that the clocks of a majority of the nodes have reached.
+    /// The latest Unix time, in milliseconds, such that the clocks of a majority of the nodes are at or past it.
     pub unix_ms: u64,
     /// The error message, which is empty on success.
     pub error: String,
@@ -82,7 +82,8 @@ pub struct ExportedMetadata {
 pub struct Metadata {
     /// The id of the cluster.
     pub cluster_id: u64,
-    /// False if Prophet did not respond. The response then shows the last state that the node received.
+    /// Whether the users and settings came directly from Prophet. If Prophet did not respond, they are the last ones
+    /// that the node received.
     pub fresh: bool,
     /// All users.
     pub users: Vec<ExportedUser>,
@@ -94,7 +95,7 @@ pub struct Metadata {
     pub generation: u64,
 }
 
-/// A user, with the fields of the command `put` of `POST /users`.
+/// A user, with the same fields that `POST /users` takes in its `put` command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ExportedUser {
@@ -112,9 +113,8 @@ pub struct ExportedUser {
     /// The etcd keyspace that the user accesses instead of its own: the name of the owning user, or `default`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keyspace: Option<String>,
-    /// Replaces `keyspace` for a user whose `read` and `write` prefixes also apply within that keyspace. A `ctl` that
-    /// does not know this field drops the keyspace with it, and so cannot accidentally grant access to the whole
-    /// keyspace.
+    /// Set instead of `keyspace` if the user's `read` and `write` prefixes also apply within that keyspace. An older
+    /// `ctl` ignores this field and sees no `keyspace`, so it cannot accidentally grant access to the whole keyspace.
     #[serde(default, rename = "limited-keyspace", skip_serializing_if = "Option::is_none")]
     pub limited_keyspace: Option<String>,
     /// Whether the user may take backups.
@@ -122,12 +122,12 @@ pub struct ExportedUser {
     pub backup: bool,
 }
 
-/// A notification about a backup or a restore.
+/// A command that tells the cluster about a completed backup, a new restore point or an upcoming restore.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum BackupCommand {
-    /// A backup has just been completed.
+    /// Tells the cluster that a backup has just been completed.
     Done {},
     /// A continuous backup has saved a new point in time that can be restored.
     #[serde(rename_all = "kebab-case")]
@@ -138,7 +138,8 @@ pub enum BackupCommand {
     /// A backup of another cluster is about to be restored. All later key versions will be higher than those of that
     /// cluster. This command needs the role `admin`.
     Restore {
-        /// The `generation` in the backup's metadata.
+        /// The key version generation of the cluster that was backed up, from the field `generation` in the backup's
+        /// metadata.
         generation: u64,
     },
 }
@@ -161,8 +162,8 @@ pub struct Revisions {
     /// The id of the cluster.
     pub cluster_id: u64,
     /// The stores that hold the snapshot, each under a name that changes whenever its node starts. The revisions of two
-    /// snapshots are comparable only if their lists share a name. Otherwise the cluster may have been restarted from a
-    /// copy of its data directories, and would reuse revisions.
+    /// snapshots are comparable only if some name is in the `stores` of both. Otherwise all nodes have restarted in
+    /// between, possibly from older copies of their data directories, which would make them reuse revisions.
     pub stores: Vec<String>,
     /// All shards, ascending. Each ends where the next one begins.
     pub shards: Vec<ShardRevision>,
@@ -170,8 +171,8 @@ pub struct Revisions {
     /// own clock, by which its TTLs are measured.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub times: Vec<(u64, u64)>,
-    /// The Unix time in milliseconds from which TTLs count, as in a page of `/export`. It is the latest such time among
-    /// the shards in `times`.
+    /// The Unix time in milliseconds at which the exported remaining TTLs start to run, like the `stamp` of a page of
+    /// `/export`. It is the latest `stamp` among the shards in `times`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stamp: Option<u64>,
     /// The error message, which is empty on success.
@@ -187,8 +188,8 @@ pub struct ShardRevision {
     pub start: String,
     /// The revision of the shard in the snapshot.
     pub revision: u64,
-    /// The keys that transactions have locked, which may change without a new revision. The field is absent if there
-    /// are none.
+    /// The keys that transactions have locked. Their values may change even if the shard's revision does not. The field
+    /// is absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub locked: Vec<String>,
 }
@@ -213,7 +214,8 @@ pub struct ChangesRequest {
     pub cut: String,
     /// A key range that lies within one shard of the snapshot.
     pub range: EscapedRange,
-    /// The revision that the range had in an earlier snapshot, or the `next` of the previous page.
+    /// Only changes after this revision are listed. For the first page, give the revision that the range had in an
+    /// earlier snapshot. For later pages, give the `next` of the previous page.
     pub after: u64,
 }
 
@@ -243,7 +245,7 @@ pub struct RowsRequest {
     /// the response, and sorts before the start of the next page, it does not exist.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<String>,
-    /// A range whose keys are all read.
+    /// A range to read in full. Give either this or `keys`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub range: Option<EscapedRange>,
     /// The approximate size of the page's keys and values, in bytes. The default and maximum is 1 MB.

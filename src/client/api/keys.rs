@@ -28,7 +28,7 @@ pub struct Pair<'a> {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Key<'a> {
-    /// The key.
+    /// The key that the request operates on.
     pub key: &'a str,
 }
 
@@ -54,7 +54,7 @@ pub struct Written<'a> {
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(extend("required" = ["key", "error", "found"])))]
 #[serde(rename_all = "kebab-case")]
 pub struct Read<'a> {
-    /// The key of the request.
+    /// The key that was requested.
     pub key: Cow<'a, str>,
     /// The value. It is left out if it is not UTF-8.
     #[serde(default)]
@@ -81,7 +81,8 @@ pub struct Scanned<R = Row> {
     /// The `start` of the next page, or its `end` with `reverse`. On the last page it is null, and `next-base64` is
     /// absent.
     pub next: Option<String>,
-    /// The `start-base64` or `end-base64` of the next page, if that key is not UTF-8.
+    /// Replaces `next` if that key is not UTF-8. Pass it as `start-base64` to get the next page, or as `end-base64`
+    /// with `reverse`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_base64: Option<String>,
     /// The id of the consistent snapshot, to pass as `cut` so that the next page shows the same point in time. It is
@@ -124,7 +125,7 @@ pub struct Row {
     /// With the header `Want-Ttls`: the key's remaining TTL, such as `1500ms`, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<String>,
-    /// The Unix time in milliseconds from which `ttl` counts, as in a page of `/export`.
+    /// The Unix time in milliseconds from which `ttl` counts down, like the `stamp` in a page of `/export`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stamp: Option<u64>,
 }
@@ -149,7 +150,7 @@ pub struct DeleteRange {
     /// The exclusive end of the range. It must not be empty, and needs a `start`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end: Option<String>,
-    /// The end in base64; empty for a range without an upper bound.
+    /// The exclusive end of the range, in base64; empty for a range without an upper bound.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end_base64: Option<String>,
     /// True to delete all keys of the cluster.
@@ -161,9 +162,9 @@ pub struct DeleteRange {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-// A shard boundary. The type keeps its name because the OpenAPI description publishes it.
+// A shard boundary. The type is not renamed to `Boundary`, because the OpenAPI description publishes the name `Border`.
 pub struct Border {
-    /// The key.
+    /// The shard's first key, as text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// The key in base64.

@@ -36,7 +36,7 @@ pub const OPENAPI: &str = include_str!("openapi.json");
 
 pub use code::ErrorCode;
 
-/// The response to a command. Every error body also has its `error` field.
+/// The response to a command that has no result. Error responses of all routes have the same `error` field.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Outcome {

@@ -40,11 +40,11 @@ pub struct Operator {
     pub age_ms: u64,
 }
 
-/// A decision by Prophet to change the state of a store.
+/// A decision by Prophet, such as marking a store as down, removing a member or raising the cluster version.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Decision {
-    /// A description of the store, its new state and the reason.
+    /// A description of the decision, such as a store's new state and the reason for it.
     pub what: String,
     /// Milliseconds since the decision.
     pub age_ms: u64,
@@ -89,7 +89,7 @@ pub enum Admin {
     },
     /// Moves all replicas off the store, and places no new ones there.
     Drain {
-        /// The id of the store.
+        /// The id of the store that may receive replicas again.
         store: u64,
     },
     /// Lets a drained store receive replicas again.

@@ -9,7 +9,7 @@ use super::cluster::Range;
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct Recovery {
-    /// The remaining stores that have responded.
+    /// The stores that are not listed as lost, and have responded.
     pub left: Vec<NamedStore>,
     /// The stores that are not listed as lost, but have not responded. A recovery cannot begin without them.
     pub silent: Vec<NamedStore>,
@@ -29,7 +29,7 @@ pub struct Recovery {
     /// False if `locked-keys` may be incomplete, because a store was not searched fully or runs an older build.
     #[serde(default)]
     pub locked_keys_complete: bool,
-    /// Whether a majority of Prophet's members remains.
+    /// Whether a majority of Prophet's members remains without the stores that are listed as lost.
     pub prophet_keeps_majority: bool,
     /// The number of users that the remaining nodes know of.
     pub users: usize,
@@ -55,12 +55,12 @@ pub struct NamedStore {
 pub struct Outlook {
     /// The id of the range's shard; null if no node knows it.
     pub shard_id: Option<u64>,
-    /// The key range.
+    /// The key range to which this outcome applies.
     #[serde(flatten)]
     pub range: Range,
     /// What the recovery would do to the shard.
     pub fate: Fate,
-    /// False if `fate` may still improve as a replica catches up.
+    /// False if a replica is still catching up, so that the recovery may keep more data than `fate` says.
     #[serde(rename = "final")]
     pub is_final: bool,
 }
@@ -83,10 +83,10 @@ pub enum Fate {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Lost {
-    /// The names of the nodes.
+    /// The names of the permanently lost nodes.
     pub lost: Vec<String>,
-    /// The ids of the lost nodes' stores. They make a retry safe even after these nodes have returned with empty data
-    /// directories, and so with new stores.
+    /// The ids of the lost nodes' stores. With these ids, a retry cannot affect the new stores that the nodes get if
+    /// they return with empty data directories.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stores: Option<Vec<u64>>,
 }

@@ -12,7 +12,7 @@ pub struct Restored {
     /// The name of the restore that the node is waiting to complete, or else of its last restore; empty if there is
     /// none.
     pub name: String,
-    /// The state of the restore in `name`.
+    /// The state of the restore that the field `name` identifies.
     pub state: RestoreState,
     /// The stores that have not joined the restore yet, and for which the node waits.
     pub missing: Vec<NamedStore>,
@@ -26,7 +26,7 @@ pub struct Restored {
     pub why: String,
 }
 
-/// The state of a restore from snapshots.
+/// The state of a node's restore from volume snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -36,8 +36,8 @@ pub enum RestoreState {
     None,
     /// The node is waiting for other stores or for an administrator's confirmation, and has changed no data.
     Waiting,
-    /// The nodes have agreed on how to restore: each shard continues from the most recent raft log among its replicas,
-    /// or has already done so.
+    /// The nodes have agreed on how to restore, and the restore is in progress or complete. Each shard continues from
+    /// the most recent raft log among its replicas.
     Decided,
 }
 
@@ -46,7 +46,7 @@ pub enum RestoreState {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub struct LostKeys {
-    /// The key range.
+    /// The key range that lacks a majority of its replicas.
     pub range: Range,
     /// Whether no restored data directory has a replica of the range, so that it starts empty.
     pub is_empty: bool,

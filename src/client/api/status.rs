@@ -20,7 +20,7 @@ pub struct Status {
     pub shards: usize,
     /// The number of shards with too few replicas in service to be read or written.
     pub shards_unavailable: usize,
-    /// The number of shards without a leader, excluding unavailable ones.
+    /// The number of shards that have enough replicas in service but no leader.
     pub shards_leaderless: usize,
     /// The number of shards with fewer replicas in service than wanted, excluding unavailable and leaderless ones.
     pub shards_short: usize,
@@ -103,7 +103,7 @@ pub enum Severity {
     Notice,
 }
 
-/// Whether a node may stop now.
+/// Whether it is safe to stop a node now.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct CanStop {

@@ -10,7 +10,8 @@ use serde::{
     de::{Error, MapAccess, SeqAccess, Visitor, value::MapAccessDeserializer},
 };
 
-/// The maximum length of each list in a transaction, which is enough to both read and write each of its keys.
+/// The maximum length of each list of conditions or steps in a transaction. It allows a read and a write for each of
+/// 1,024 keys.
 pub const TXN_LIST_LEN_MAX: usize = 2048;
 
 /// Conditions and steps on up to 1,024 keys. The transaction takes effect atomically.
@@ -74,7 +75,7 @@ pub struct Condition {
 pub struct Step {
     /// The kind of the step.
     pub op: StepKind,
-    /// The key.
+    /// The key that the step operates on, as text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// The key in base64, instead of `key`.
@@ -177,8 +178,8 @@ pub struct StepResult {
 impl Transaction {
     /// Parses a transaction from JSON. An error includes the line and column.
     pub fn parse(json: &[u8]) -> serde_json::Result<Transaction> {
-        // Validating all the UTF-8 up front is faster than once per string, but reports no line. So invalid input takes
-        // the slow path.
+        // Validating the UTF-8 of the whole input at once is faster than letting `from_slice` validate each string.
+        // Invalid UTF-8 still goes to `from_slice`, whose error has the line and column.
         let read = str::from_utf8(json).map_or_else(|_| serde_json::from_slice(json), serde_json::from_str);
         read.map(|JsonObjectOnly(transaction)| transaction)
     }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A command for an upgrade.
+/// An administrator's command that controls a rolling upgrade of the cluster.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
@@ -28,7 +28,7 @@ pub struct Upgrade {
     pub error: String,
 }
 
-/// The versions of a node.
+/// A node's state in an upgrade: the cluster versions of its build and of its data directory.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]

@@ -51,13 +51,13 @@ pub fn is_shared_keyspace(name: &str, keyspace: Option<&str>) -> bool {
 pub enum Role {
     /// May only access the keys that its prefixes allow.
     Client,
-    /// May also view the state of the cluster.
+    /// May access the keys that its prefixes allow, and view the state of the cluster.
     Viewer,
     /// May access all keys and run all commands.
     Admin,
 }
 
-/// A change of the users.
+/// A request to add, change or remove a user.
 #[derive(Clone, Debug, Serialize, Deserialize, strum::IntoStaticStr, strum::VariantNames)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[cfg_attr(test, schemars(rename = "UserChange"))]
@@ -108,7 +108,7 @@ pub enum Change {
         #[serde(rename = "keep-old")]
         keep_old: String,
     },
-    /// Adds rights to those of a user, and keeps its token.
+    /// Grants additional rights to a user. The user's token does not change.
     Grant {
         /// The name of the user.
         name: String,
@@ -133,7 +133,7 @@ pub struct Rights {
     /// The role to grant or revoke.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<Role>,
-    /// Prefixes of keys to read.
+    /// The key prefixes for which read access is granted or revoked.
     #[serde(default)]
     pub read: Vec<String>,
     /// Prefixes of keys to read and write.
@@ -144,18 +144,18 @@ pub struct Rights {
     pub backup: bool,
 }
 
-/// The response to a change of the users that Prophet has accepted.
+/// The response to a request that adds, changes or removes a user, once Prophet has accepted it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct UserChanged {
     /// The error message, which is empty on success.
     pub error: String,
-    /// All nodes, each with whether it has received the change.
+    /// For each node, whether it has received the change to the users.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeKnowledge>,
 }
 
-/// Whether a node has received a change of the users.
+/// Whether a node has received the change to the cluster's users.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct NodeKnowledge {

@@ -12,7 +12,7 @@ pub struct Verify {
     pub delete_lost: bool,
 }
 
-/// The state of the last verification.
+/// The progress and the findings of the latest check of the stored data for corruption.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]

@@ -141,7 +141,7 @@ pub enum LifecycleEvent {
         fault: ReadFault,
         /// The error message.
         message: String,
-        /// The error as an entry for the [`CorruptionMarker`] file.
+        /// The details of the error, to be stored as one line of the [`CorruptionMarker`] file.
         line: FileFault,
     },
     /// [`Action::RecheckDataFiles`] has reread the data files. Carries the fault that it found, or `None` if the files

@@ -12,9 +12,9 @@ use crate::{
 pub(super) const PERSISTENT_READ_ERROR_THRESHOLD: usize = 3;
 /// The maximum number of read errors that the corruption marker file keeps.
 const RECORDED_READ_ERRORS_MAX: usize = 256;
-/// After hitting a corrupt page, a node stops applying entries to the affected shard and to some neighbouring replicas
-/// ([`CorruptionMarker::adjacent_replicas_to_suspend`]). The number of those neighbours grows by this factor with each
-/// additional corrupt shard.
+/// After hitting a corrupt page, a node stops applying entries to the affected shard and to some replicas with adjacent
+/// key ranges, whose rows may be on the same page ([`CorruptionMarker::adjacent_replicas_to_suspend`]). The number of
+/// those neighbours grows by about this factor with each additional corrupt shard.
 const SUSPENDED_REPLICAS_GROWTH_FACTOR: usize = 8;
 
 /// A read error that made the node exit or restart, stored as one line of the corruption marker file `store.damaged`.
@@ -83,10 +83,11 @@ impl CorruptionMarker {
         self.0.first().map_or(CORRUPTION_MESSAGE_SUFFIX, |fault| &fault.message)
     }
 
-    /// Returns this marker extended by `last`, the newest error that makes the node exit or restart.
+    /// Returns a copy of this marker that also records `last`, the error for which the node is about to exit or
+    /// restart.
     pub(super) fn with_fault_added(&self, last: FileFault) -> CorruptionMarker {
-        // Keep a few repeats of an error, since their number shows that it is persistent, but not so many that they
-        // evict the errors of other shards.
+        // Keep a few copies of a recurring error, since their number shows that it is persistent. Limit them so that
+        // they do not evict the errors of other shards from the marker.
         let (same, others): (Vec<_>, Vec<_>) = std::iter::once(&last).chain(&self.0).partition(|fault| **fault == last);
         same.into_iter()
             .take(PERSISTENT_READ_ERROR_THRESHOLD)
@@ -96,7 +97,7 @@ impl CorruptionMarker {
             .collect()
     }
 
-    /// Returns how many times the node has exited or restarted because of a read error, as far as the marker records.
+    /// Returns the number of read errors in the corruption marker file. Each of them made the node exit or restart.
     pub(super) fn failed_runs(&self) -> usize {
         self.0.len()
     }

@@ -106,8 +106,9 @@ pub enum DataDirState {
     /// A [`CorruptionMarker`] file shows that the node hit a read error before its restart. The node serves requests
     /// while it rereads its data files to see whether the error persists.
     CorruptionSuspected {
-        /// The number of rereads that have failed with an I/O error. A checksum mismatch proves corruption, and sets
-        /// this to the limit immediately.
+        /// The number of times that rereading the data files has failed with an I/O error. At
+        /// `PERSISTENT_READ_ERROR_THRESHOLD` the files count as corrupt. A checksum mismatch proves corruption, and
+        /// sets this to that threshold immediately.
         failed_checks: usize,
     },
     /// The data files were reread without an error, and the corruption marker file is being removed.
@@ -120,7 +121,8 @@ pub enum DataDirState {
     Leaving(AbandonFilesCause, RedundancyCheckPhase),
     /// The node has given up its corrupt files, and the next start quarantines them by renaming.
     Abandoned,
-    /// Quarantined files exist, and the node is checking whether the cluster has all their data.
+    /// Corrupt files have been quarantined, and the node is checking whether the cluster has all their data, so that
+    /// they can be deleted.
     AwaitingReReplication(RedundancyCheckPhase),
     /// The quarantined files are being deleted.
     Removing,
@@ -148,8 +150,8 @@ pub enum AbandonFilesCause {
 pub enum RedundancyCheckPhase {
     /// The node waits before it checks again whether the other nodes have all of its data.
     WaitingToRetry,
-    /// The node polls the health of the cluster. This cheap check comes first, so that the stores read all their data
-    /// in the next phase only if the cluster looks healthy enough.
+    /// The node polls the health of the cluster. The next phase makes every store read all of its data, so it starts
+    /// only if this cheap check passes.
     SurveyingClusterHealth,
     /// The node has asked every store to read all of its data and check it for corruption, and waits for the results.
     VerifyingAllStores,
@@ -158,7 +160,8 @@ pub enum RedundancyCheckPhase {
     RecheckingClusterHealth,
 }
 
-/// The backoff schedule for an operation that reads a lot of data.
+/// The backoff schedule for repeating an expensive check: rereading this node's files, or having all stores verify
+/// their data.
 #[derive(Clone, Debug)]
 struct RetrySchedule {
     /// The earliest time of the next attempt.
@@ -371,7 +374,8 @@ impl DataDirLifecycle {
             !has_failed && self.state != DataDirState::Abandoned,
             "only the first read error since startup may be reported"
         );
-        // Without other replicas, abandoning the files would lose the data, so the administrator must decide.
+        // The peers file exists only if the cluster can survive the loss of this node. Without it, abandoning the files
+        // could lose data, so the administrator must decide.
         if !status.has_peers_file {
             return Action::Exit(NodeExitAction::DiskError(message));
         }
@@ -391,7 +395,8 @@ impl DataDirLifecycle {
         if fault == ReadFault::Unreadable && runs < PERSISTENT_READ_ERROR_THRESHOLD {
             log::error!(error = self.error_message, "failed to read a data file; this node starts again to reread it");
             self.state = DataDirState::Restarting;
-            // Give the error time to clear before the restart. The delay grows with each run that has hit a read error.
+            // Give the read error time to clear before the restart. The delay grows each time that the node restarts
+            // because of a read error.
             return Action::Sleep(FILE_AND_PEER_POLL_INTERVAL * (runs as u32 - 1));
         }
         log::error!(
@@ -420,9 +425,9 @@ impl DataDirLifecycle {
         if marker.has_zeroed_block() {
             return self.on_files_rechecked(now, failed_checks, Some(ReadFault::WrongBytes), status);
         }
-        // Reread the data files. A checksum mismatch alone does not prove corruption, because a node that exits during
-        // a flush leaves harmless free blocks without valid checksums. Count a mismatch as corruption only if the
-        // corruption marker file shows that a running engine has hit one too.
+        // Reread the data files. A node that exits during a flush leaves harmless free blocks without valid checksums.
+        // So a checksum mismatch counts as corruption only if the corruption marker file shows that a running engine,
+        // which reads no free blocks, has hit one too.
         Action::RecheckDataFiles { counts_wrong_bytes: marker.proves_corruption() }
     }
 
@@ -435,8 +440,8 @@ impl DataDirLifecycle {
     ) -> Action {
         planted!(KeepCorruptionMarker, let fault = Some(ReadFault::WrongBytes));
         let failed_checks = match fault {
-            // Rereading the files found no error, but a storage engine failed in the meantime. Wait, because that error
-            // is about to be added to the corruption marker file.
+            // Rereading the data files found no error, but a storage engine has failed in the meantime. Do not clear
+            // the corruption marker file, because the engine's error is about to be added to it.
             None if status.has_failed_engine => return Action::WaitPollInterval,
             None => {
                 log::warn!(
@@ -508,10 +513,10 @@ impl DataDirLifecycle {
                     Err(reason) => reason,
                 }
             }
-            // From the `RecheckingClusterHealth` phase on, this node's disk report tells other nodes that it is about
-            // to abandon its files. It then polls the cluster once more, so if two nodes reach this phase together, the
-            // later poll sees the other node's report, and its node backs off. A node whose files do not open sends no
-            // such report, but the other nodes count it as down.
+            // Poll the cluster's health once more, so that two nodes do not abandon their corrupt files at the same
+            // time. From the `RecheckingClusterHealth` phase on, a node's disk report says that it is about to abandon
+            // them. If two nodes reach this phase together, the one that polls later sees the other's report and backs
+            // off. A node whose files do not open sends no such report, but the other nodes count it as down.
             (RedundancyCheckPhase::VerifyingAllStores, LifecycleEvent::StoresVerified(Ok(stores))) => {
                 (self.state, self.verified_stores) =
                     (DataDirState::Leaving(cause, RedundancyCheckPhase::RecheckingClusterHealth), stores);
@@ -529,7 +534,8 @@ impl DataDirLifecycle {
         self.postpone_abandoning_files(now, cause, phase, reason.0)
     }
 
-    /// Keeps the files for now, because `reason` stopped the attempt to abandon them in `phase`.
+    /// Keeps the data files for now, after an attempt to abandon them has stopped in `phase`. `cause` is why the
+    /// attempt was made, and `reason` is why it stopped.
     fn postpone_abandoning_files(
         &mut self,
         now: Instant,
@@ -623,8 +629,8 @@ impl DataDirLifecycle {
     }
 
     /// Deletes the quarantined files, unless the cluster has ever been recovered from a quorum loss, since they may
-    /// then hold the only copy of lost writes. `survey` was taken after [`Action::VerifyAllStores`], so it also reveals
-    /// a recovery that happened in the meantime.
+    /// then hold the only copy of lost writes. `survey` is a health poll taken after [`Action::VerifyAllStores`], so it
+    /// also reveals a recovery that happened during that verification.
     fn remove_quarantined_files(&mut self, survey: &ClusterSurvey, status: &DataDirStatus) -> Action {
         planted!(RemoveFilesAfterRecovery, let survey = &ClusterSurvey { was_recovered: false, ..survey.clone() });
         if survey.was_recovered {

@@ -12,7 +12,7 @@ use crate::{
 /// The results of one health poll of all nodes, reduced to what the polling node needs to decide about its own files.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterSurvey {
-    /// The id of the polled cluster.
+    /// The id of the cluster whose nodes were polled.
     pub cluster: ClusterId,
     /// The reason why this health poll is incomplete: shards may be missing from it, or a store that counts as healthy
     /// has not reported on its disk. An incomplete poll proves nothing.

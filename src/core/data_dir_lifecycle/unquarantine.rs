@@ -1,4 +1,5 @@
-//! The evidence needed to restore quarantined files, and the rules that evaluate it.
+//! Decides whether the store in a node's quarantined files may rejoin the cluster, based on what the other nodes know
+//! about that store.
 
 use crate::{
     fencing::contains_version,
@@ -25,18 +26,20 @@ pub struct UnquarantineEvidence {
 pub enum PeerResponse {
     /// The node does not respond.
     Unreachable,
-    /// The node does not respond, but the administrator has vouched that it is stopped and knows of no recovery from
-    /// quorum loss.
+    /// The node does not respond, but the administrator has listed it in `--stopped`, vouching that no recovery from
+    /// quorum loss has run since the files were quarantined.
     Stopped,
-    /// The node is running, but has not yet reported which [`DataDirVersion`] of the quarantined files it remembers.
+    /// The other node is running, but has not yet reported the last [`DataDirVersion`] that it saw of the data
+    /// directory that is now quarantined.
     Pending,
-    /// The node has reported the last version that it saw of the data directory that is now quarantined, or `None` if
-    /// it remembers none.
+    /// The peer has responded with the last `DataDirVersion` that it saw from this node's now quarantined files, or
+    /// `None` if it remembers none.
     LastSeenDataDirVersion(Option<DataDirVersion>),
 }
 
 impl UnquarantineEvidence {
-    /// Returns the reason why the store must not rejoin the cluster, regardless of which writes its files contain.
+    /// Returns the reason, if any, why the store in the quarantined files must not rejoin the cluster, even if those
+    /// files lack no writes.
     pub fn reason_store_cannot_rejoin(&self) -> Option<String> {
         if self.is_store_lost_or_removed {
             return Some(format!("{} was given up or removed, and its shards have gone on without it", self.store));

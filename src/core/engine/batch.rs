@@ -56,8 +56,9 @@ pub struct Batch {
     /// For a command that is applied in several parts: the number of bytes of the command that follow the current part.
     /// See [`Batch::set_remaining_command_bytes`].
     remaining_command_bytes: u32,
-    /// For each long row, the position in its raft entry at which the command that wrote it ends. The commit uses these
-    /// hints to find the value in that entry, so that the WAL stores it only once.
+    /// For each data row of at least `REFERENCED_ROW_BYTES_MIN` bytes: where the command that wrote it ends within its
+    /// raft entry. The commit uses this to find the row's value in that entry, so that the WAL can refer to it instead
+    /// of storing a second copy.
     wal_reference_hints: RaftEntryReferences,
     /// False only if no row has a separately stored header ([`Table::Headers`] is empty in both the view and this
     /// batch), which lets reads skip that table.
@@ -129,8 +130,8 @@ impl Batch {
         self.get_decoded(table, key)
     }
 
-    /// Looks up `key` like [`Self::get`], but does not read the value log: a value stored there is returned as a
-    /// summary.
+    /// Looks up `key` like [`Self::get`], but does not read the value log. For a value stored there, returns only its
+    /// first bytes, length and hash.
     pub(crate) fn get_preview(&self, table: Table, key: &[u8]) -> Result<Option<RowPreview>, EngineError> {
         self.get_decoded(table, key)
     }
@@ -227,14 +228,15 @@ impl Batch {
         self.may_have_separate_row_headers = true;
     }
 
-    /// Writes a row whose value is unchanged but whose header (its metadata) is new, like [`Self::update_row_header`].
-    /// Use this method if the new header may stay indefinitely, as when it sets a new TTL.
+    /// Writes a row whose value is unchanged but whose header (its metadata) is new. Use this method if the new header
+    /// may stay indefinitely, as with a new TTL. Unlike [`Self::update_row_header`], it stores the header separately
+    /// only if a corrupt value could then still be repaired from another replica.
     pub fn put_long_lived_header(&mut self, key: &[u8], row: Bytes, value_bytes: usize) {
         let stored = self.get_raw::<RowPreview>(Table::Data, key).ok().flatten();
-        // Store the header separately only if both the old and the new header fit in the prefix that a value pointer
-        // keeps. A raft snapshot delivers the value joined with the new header, so replicas may store the same value
-        // under different headers. To repair a corrupt value from another replica's copy, a replica needs its own
-        // header, and only the pointer keeps that intact.
+        // Store the new header apart from the value only if both the old and the new header fit in the row prefix that
+        // a value pointer keeps. A raft snapshot sends the new header and the value as one row, so replicas may store
+        // the same value under different headers. To repair a corrupt value from another replica's copy, a replica
+        // therefore needs its own header, and only the copy in the pointer survives the corruption.
         let is_short = |row_bytes: usize| row_bytes <= value_bytes + INLINE_VALUE_PREFIX_BYTES;
         let are_short = is_short(row.len()) && stored.as_ref().is_some_and(|stored| is_short(stored.full_row_bytes()));
         if are_short && self.view.has_current_format() && !is_same_row(stored, key, &row) {

@@ -1,6 +1,7 @@
 //! Lets scans skip long stretches of deleted keys. A deleted key may leave a *tombstone* row in [`Table::Data`], which
-//! only records its write ids. A *gap* is a key range that contains only tombstone rows. A queue leaves such a row for
-//! every finished job, so without gaps a scan for the head of the queue would step over them all for ten minutes.
+//! only records its write ids, for ten minutes, so that retried writes are recognized. A *gap* is a key range that
+//! contains only tombstone rows. An application's job queue leaves such a row for every finished job, so without gaps a
+//! scan for the head of the queue would step over them all.
 //!
 //! A scan that steps over many tombstone rows reports their range, and later scans seek past it. Gaps exist only in
 //! memory and the rows stay in place, so snapshots, splits, merges and expiry are unaffected.
@@ -29,7 +30,8 @@ use crate::{
 /// A scan that passes this many consecutive tombstone rows reports their key range, so that later scans seek past it. A
 /// seek costs about as much as reading this many rows.
 const DELETED_ROWS_PER_GAP_MIN: Threshold<usize> = threshold!("gap-rows", 16);
-/// Maximum number of gaps that an engine keeps, and of newly reported gaps that wait to be added to the next view.
+/// Maximum number of gaps (ranges that contain only deleted keys) that an engine keeps. Also limits the gaps that scans
+/// have reported and that wait to be added to the next view.
 const DELETED_KEY_GAPS_MAX: Threshold<usize> = threshold!("gaps", 1024);
 
 /// The first bytes of a tombstone row, which is what remains of a deleted key. Such a row has neither a value nor a
@@ -38,22 +40,23 @@ const TOMBSTONE_ROW_PREFIX: [u8; 2] = [2, 0];
 
 struct DeletedKeyGap {
     range: KeyRange,
-    /// The sequence number of the last report that created or extended this gap. The gap with the lowest number is
-    /// evicted first.
+    /// The sequence number of the last `GapReport` (a scan's finding that a range has only deleted keys) that created
+    /// or extended this gap. The gap with the lowest number is evicted first.
     last_report_number: u64,
 }
 
-/// A gap that a scan has found, together with the version of the flushed tables that the scan read.
+/// A gap (a range that contains only deleted keys) that a scan has found, and the version of the flushed tables that
+/// the scan read.
 struct GapReport(KeyRange, Weak<FlushedTables>);
 
 /// The known gaps (ranges that contain only deleted keys) as of one commit. Cheap to clone.
 #[derive(Clone, Default)]
 pub(super) struct DeletedKeyGaps {
-    /// The gaps, sorted by key. They do not overlap, and none is unbounded.
+    /// The ranges that contain only deleted keys, sorted by key. They do not overlap, and none is unbounded.
     known_gaps: Arc<Vec<Arc<DeletedKeyGap>>>,
-    /// The number of reports that have been merged into `known_gaps` so far.
+    /// The number of `GapReport`s (ranges of deleted keys that scans have found) merged into `known_gaps` so far.
     merged_report_count: u64,
-    /// The reports of scans that are not yet merged into `known_gaps`. All clones share this list.
+    /// The gaps that scans have reported, and that are not merged into `known_gaps` yet. All clones share this list.
     pending_gap_reports: Arc<Mutex<Vec<GapReport>>>,
 }
 
@@ -96,7 +99,8 @@ impl DeletedKeyGaps {
         })
     }
 
-    /// Updates the gaps for a committed batch, by splitting them at every key that the batch writes again.
+    /// Splits the gaps (ranges of deleted keys that scans skip) at every key that the committed `changes` may make
+    /// visible again.
     #[inline]
     pub fn on_commit(&mut self, changes: &BatchChanges) {
         if self.known_gaps.is_empty() {
@@ -124,7 +128,8 @@ impl DeletedKeyGaps {
         self.evict_oldest();
     }
 
-    /// Evicts the least recently reported gaps until at most [`DELETED_KEY_GAPS_MAX`] remain.
+    /// Evicts gaps (ranges of deleted keys) until at most [`DELETED_KEY_GAPS_MAX`] remain, starting with the one that a
+    /// scan reported least recently.
     fn evict_oldest(&mut self) {
         while self.known_gaps.len() > DELETED_KEY_GAPS_MAX.get() {
             let oldest = (0..self.known_gaps.len())
@@ -134,8 +139,9 @@ impl DeletedKeyGaps {
         }
     }
 
-    /// Adds the gaps that scans have reported to the known ones. `tables` and `layers` are the engine's current state.
-    /// Keys that were written again in `layers` are excluded from the new gaps.
+    /// Adds the gaps (key ranges that hold only tombstone rows) that scans have reported to the known ones. `tables`
+    /// and `layers` are the engine's current state. Keys that were written again in `layers` are excluded from the new
+    /// gaps.
     pub fn merge_pending_gap_reports(&mut self, tables: &Arc<FlushedTables>, layers: &[Arc<Layer>]) {
         let reports = std::mem::take(&mut *self.lock_gap_reports());
         // Drop reports from scans that began before the last flush. Keys may have been written since such a scan, and
@@ -172,8 +178,8 @@ impl DeletedKeyGaps {
     }
 }
 
-/// Returns whether writing `row` to `table` may make the row's key visible to reads. This holds for any put into
-/// [`Table::Headers`], and for any other put except the tombstone of a deleted key. `row` is `None` for a deletion.
+/// Returns whether writing `row` to `table` may make the row's key visible to reads. A deletion (`row` is `None`)
+/// cannot, nor can a put of a deleted key's tombstone. Every other put may, including any put into [`Table::Headers`].
 fn may_make_key_visible(table: Table, row: Option<&[u8]>) -> bool {
     row.is_some_and(|row| table == Table::Headers || !row.starts_with(&TOMBSTONE_ROW_PREFIX))
 }
@@ -184,7 +190,8 @@ pub(crate) struct DeletedKeyGapFinder<'a> {
     gaps: &'a DeletedKeyGaps,
     tables: &'a Arc<FlushedTables>,
     order: Order,
-    /// The scan position just past the last row that had a value or a lock, or the position at which the scan began.
+    /// The key at which the current stretch of deleted keys may begin, in scan order: just past the last row that had a
+    /// value or a lock, or where the scan began if there was no such row.
     scan_position: Vec<u8>,
     /// The first key of the sequence of consecutive tombstone rows that the scan is passing. `last_tombstone_key` is
     /// the latest key of that sequence, and `tombstone_rows` is its number of rows.
@@ -262,7 +269,8 @@ impl<'a> DeletedKeyGapFinder<'a> {
         }
     }
 
-    /// Ends the scan, and reports the final stretch of deleted keys if it is long enough to be worth skipping.
+    /// Ends the scan. If it ended in a long enough run of deleted keys, reports that run as a gap for later scans to
+    /// skip.
     pub fn finish(mut self) {
         self.report_gap_if_long();
     }

@@ -29,7 +29,8 @@ pub(crate) const LONG_LIVED_HEADER_VALUE_BYTES_MIN: Threshold<usize> = threshold
 /// Flag set in the encoded value length if a hash follows it.
 const HAS_HASH_FLAG: u32 = 1 << 31;
 
-/// A decoded row of [`Table::Headers`]: a header that supersedes the one stored with the value.
+/// A decoded row of [`Table::Headers`]: a data row's newer header (its metadata, such as the TTL), which supersedes the
+/// one stored with the value.
 pub(super) struct HeaderUpdate<'a> {
     value_bytes: usize,
     hash: Option<u64>,

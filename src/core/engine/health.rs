@@ -58,8 +58,8 @@ impl DiskHealth {
 
     /// Records `error`, unless an earlier error is already recorded.
     pub fn record_error(&self, error: EngineError) {
-        // Turn everything but a corrupt file into a disk error. The recorded error is fatal, and callers would mistake
-        // a corrupt row or value for a recoverable error.
+        // Record any error other than `CorruptFile` as `EngineError::Disk`. `first_error` is always fatal, but if it
+        // reported a corrupt row or value, callers would treat it as recoverable.
         self.first_error.get_or_init(|| match error {
             EngineError::CorruptFile(..) => error,
             other => EngineError::Disk(other.to_string()),

@@ -19,8 +19,8 @@ pub(super) fn end_bound(end: &[u8]) -> Bound<&[u8]> {
 #[derive(Clone, Debug)]
 pub struct Key {
     bytes: SortKey,
-    /// Whether the row did not exist before its first unflushed change, see [`super::Batch::put_new`]. A map keeps the
-    /// key of the first insertion, so later changes to the row preserve this flag.
+    /// Whether the row did not exist before its first unflushed change, see [`super::Batch::put_new`]. Later changes to
+    /// the row preserve this flag, because inserting an equal `Key` into a map replaces only the value.
     pub is_new_row: bool,
 }
 

@@ -73,8 +73,8 @@ use self::tree::files::DEFAULT_PAGE_CACHE_BYTES;
 /// one, which lack some of these parts until [`Engine::upgrade_format`] adds them.
 pub const FORMAT_VERSION: u64 = 15;
 
-/// The format version of Prophet's file and of every new file. These have the *plain* layout, in which all rows are
-/// stored in redb's tables.
+/// The format version of Prophet's file and of every new file. These have the *plain* layout: all rows are stored in
+/// redb's tables, and there is no value log.
 const REDB_ONLY_FORMAT_VERSION: u64 = 11;
 
 /// The data format that released builds wrote with the older layout of block checksums. `migrate` converts such a file

@@ -71,8 +71,9 @@ impl Prefetcher {
         self.prefetch_values(&pointers)
     }
 
-    /// Prefetches the first rows with `start <= key < end`. `limits` is a row count and a byte count, and the prefetch
-    /// stops one row past either. Keys always count as bytes, and values do if `depth` includes them.
+    /// Prefetches the first rows with `start <= key < end`. `limits` holds the maximum numbers of rows and of bytes,
+    /// and the prefetch stops one row past either. Keys always count towards the byte limit, and values only if `depth`
+    /// includes them.
     pub fn prefetch_range(
         &self,
         table: Table,

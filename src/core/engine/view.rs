@@ -92,8 +92,8 @@ impl View {
         self.get_decoded(table, key)
     }
 
-    /// Looks up `key` like [`Self::get`], but does not read the value log: a value stored there is returned as a
-    /// summary.
+    /// Looks up `key` like [`Self::get`], but does not read the value log. For a value stored there, returns only its
+    /// prefix, length and hash.
     pub(crate) fn get_preview(&self, table: Table, key: &[u8]) -> Result<Option<RowPreview>, EngineError> {
         self.get_decoded(table, key)
     }

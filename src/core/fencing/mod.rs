@@ -46,8 +46,8 @@ const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(100);
 const REJECTING_PEER_HANDSHAKE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a peer must keep sending messages without completing the handshake before it is reported as ignored.
 const IGNORED_PEER_REPORT_DELAY: Duration = Duration::from_secs(3);
-/// If a peer sends nothing for this long, the time that it has spent waiting for the handshake is reset. The peer was
-/// probably down, so it should not be reported as ignored.
+/// A peer that keeps sending messages without completing the handshake is eventually reported as ignored. A silence of
+/// this length restarts the timer for that report, because the peer was probably just down.
 const HANDSHAKE_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time after its last message for which an ignored peer is still reported.
 const IGNORED_PEER_REPORT_TTL: Duration = Duration::from_secs(15);
@@ -60,19 +60,19 @@ const HANDSHAKES_MAX: usize = 4096;
 pub struct LocalDataDir {
     /// The token that identifies the data directory.
     pub node: NodeToken,
-    /// The data directory's versions, oldest first: one for each start of the node, with the number of batches stored
-    /// by then. The last one belongs to the current run.
+    /// The data directory's versions, oldest first. Each start of the node adds one, which records how many write
+    /// batches had been committed by then. The last one belongs to the current run.
     pub version_history: Vec<DataDirVersion>,
-    /// The value of the setting `disown-incarnation`, with which an administrator lets a node start from a data
-    /// directory that would be rejected as a stale copy. Each run of a node has an incarnation number. The directory
-    /// may lack the runs up to this number, even if a peer remembers them.
+    /// The setting `disown-incarnation`, an administrator's override of the check for stale copies. Normally the node
+    /// stops if a peer remembers a version of its data directory that is missing from `version_history`. It keeps
+    /// running if that version's incarnation (the number of the node's run) is at most this value.
     pub disown_incarnation: u64,
 }
 
 /// The sender of a message, as described by its envelope.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
-    /// The token of the sender's data directory.
+    /// The token that identifies the sender's data directory.
     pub node: NodeToken,
     /// The sender's store id, which is `NONE` until it has registered.
     pub store: StoreId,
@@ -115,16 +115,17 @@ pub struct FencingDecision {
     pub is_admitted: bool,
     /// Handshake messages to send back over the connection on which the message arrived.
     pub replies: Vec<Body>,
-    /// The reason why this node ignores the sender's messages. It is set only in the first decision after the sender
-    /// appears in [`Fencing::ignored_stores`] for that reason, and is `None` otherwise.
+    /// The reason why this node ignores the sender's messages. Reported only once, in the first decision after the
+    /// sender is added to [`Fencing::ignored_stores`] with that reason.
     pub newly_ignored: Option<IgnoreReason>,
 }
 
 /// The reason why this node ignores a peer that keeps sending messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IgnoreReason {
-    /// The peer claims that this node's data directory is a stale copy or was declared lost, but is not trusted enough
-    /// to make this node exit.
+    /// The peer claims that this node's data directory is a stale copy or was declared lost. This node does not exit,
+    /// because the peer itself is unknown to the cluster, was removed or declared lost, or has not proved that its own
+    /// data directory is current.
     RejectsOurDataDir,
     /// The peer's store was removed from the cluster or declared lost.
     RemovedOrDeclaredLost,
@@ -168,7 +169,7 @@ struct HandshakeState {
     last_message_at: Instant,
     /// When this node last sent handshake messages to the peer, for rate limiting.
     last_handshake_at: Option<Instant>,
-    /// The reason for ignoring the peer that was last reported in [`FencingDecision::newly_ignored`].
+    /// Why this node ignores the peer, as last reported in [`FencingDecision::newly_ignored`].
     last_reported_ignore_reason: Option<IgnoreReason>,
 }
 
@@ -210,8 +211,8 @@ pub struct Fencing {
 }
 
 impl Fencing {
-    /// Starts from the state that the node `saved` before its restart. `fence_reason` is the reason why the node was
-    /// barred from the cluster then, or `None` if it was not, or if `disown-incarnation` overrides that reason.
+    /// Starts from the state that the node `saved` before its restart. `fence_reason` says why the node was barred from
+    /// the cluster. It is `None` if the node was not barred, or if the `disown-incarnation` setting lifts the bar.
     pub fn new(local_data_dir: LocalDataDir, saved: &SavedFencingState, fence_reason: Option<FenceReason>) -> Fencing {
         let incarnation = local_data_dir.version_history.last().expect("data directory has no version").incarnation;
         Fencing {
@@ -390,16 +391,17 @@ impl Fencing {
         (caller.node, caller.incarnation) == (self.local_data_dir.node, self.incarnation)
     }
 
-    /// Returns whether this node accepts the data directory of `caller`, the sender of a message. It does if the
-    /// sender's store was not removed or declared lost, and the directory is not a stale copy: it must contain the
-    /// latest version of it that this node has seen.
+    /// Returns whether this node accepts the data directory of `caller`, the sender of a message. It does unless the
+    /// sender's store was removed or declared lost, or the directory is a stale copy, which lacks writes that this node
+    /// knows it once had.
     fn trusts(&self, caller: &Caller, status: &CallerStatus, peer: &HandshakeState) -> bool {
         self.is_self(caller)
             || !status.is_removed_or_lost && self.state.is_peer_data_dir_current(caller, peer.proven_data_dir_version)
     }
 
-    /// Returns whether this node's data directory lacks write batches of `remembered`, the version of it that a peer
-    /// has seen, unless an administrator has overridden that with `disown-incarnation`.
+    /// Returns whether this node's data directory is a stale copy: it lacks write batches that a peer has seen it make,
+    /// up to the version `remembered`. Returns false if an administrator has overridden the check with
+    /// `disown-incarnation`.
     fn is_own_data_dir_stale(&self, remembered: DataDirVersion) -> bool {
         if contains_version(&self.local_data_dir.version_history, remembered) {
             return false;
@@ -446,8 +448,8 @@ impl Fencing {
 }
 
 /// Returns whether this node must exit when a peer with this `status` reports that the node's data directory is a stale
-/// copy or was declared lost. One trusted peer is enough, because a sole surviving node must be able to stop two
-/// returning nodes that were declared lost.
+/// copy or was declared lost. One trusted peer is enough, without a majority: if two of three nodes were declared lost
+/// and then return, the sole survivor must be able to stop them.
 fn must_exit_on_peer_rejection(status: &CallerStatus, is_trusted: bool) -> bool {
     status.is_known_to_cluster && !status.is_removed_or_lost && is_trusted
 }

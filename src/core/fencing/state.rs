@@ -17,10 +17,10 @@ const TRACKED_DATA_DIRS_MAX: usize = 65_536;
 /// The reason why this node's data directory is fenced off from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceReason {
-    /// The data directory is a stale copy: it lacks write batches that this incarnation (one run of the node) wrote to
-    /// the original.
+    /// The data directory is a stale copy: it lacks write batches that were written to the original. The field
+    /// identifies the run of the node that wrote them.
     StaleCopy(Incarnation),
-    /// The store was removed or declared lost. The field identifies the run of the node that learned of it.
+    /// This node's store was removed or declared lost. Holds the incarnation in which this node found out.
     RemovedOrDeclaredLost(Incarnation),
 }
 
@@ -38,7 +38,8 @@ impl FenceReason {
         })
     }
 
-    /// Returns the lowest value of `disown-incarnation` that overrides this fencing reason.
+    /// Returns the lowest value of the `disown-incarnation` setting that lets the node start despite this fencing
+    /// reason.
     pub fn overriding_incarnation_min(self) -> u64 {
         let (FenceReason::StaleCopy(incarnation) | FenceReason::RemovedOrDeclaredLost(incarnation)) = self;
         incarnation.number().into()
@@ -55,8 +56,8 @@ impl FenceReason {
 /// The fencing state that is persisted across restarts.
 #[derive(Default)]
 pub(super) struct FencingState {
-    /// The last version (run of the node and number of durable batches) at which each peer's data directory took part
-    /// in the cluster.
+    /// For each peer's data directory, the last version at which it took part in the cluster. A version consists of the
+    /// peer's incarnation (which changes with each start) and its number of durable write batches.
     last_data_dir_versions: BTreeMap<NodeToken, DataDirVersion>,
     pub fence_reason: Option<FenceReason>,
 }
@@ -84,9 +85,8 @@ impl FencingState {
         }
     }
 
-    /// Records how many write batches the calling node has made durable in its data directory. Returns false, and
-    /// records nothing, unless the version that this node remembers for that directory is from the caller's current
-    /// process run.
+    /// Updates the count of durable write batches that this node remembers for the data directory of `caller`. Returns
+    /// false, and changes nothing, if it remembers no count from the caller's current incarnation.
     #[inline]
     pub fn record_peer_batch_count(&mut self, caller: &Caller) -> bool {
         let last =
@@ -100,7 +100,8 @@ impl FencingState {
     /// `caller`, so that a stale copy of that directory can be detected later. The peer must have completed the
     /// handshake, and be [trusted](Self::is_peer_data_dir_current).
     pub fn record_data_dir_version(&mut self, caller: &Caller) {
-        // Do not add an entry for a node that has no store id, because there is no limit on the number of such nodes.
+        // Do not add an entry for a node that has no store id. Unlike stores, such nodes are not limited in number, so
+        // the map could grow without bound.
         let is_kept = !caller.store.is_none() || self.last_data_dir_versions.contains_key(&caller.node);
         if !self.record_peer_batch_count(caller) && is_kept {
             let version = DataDirVersion { incarnation: caller.incarnation, batch_count: caller.durable_batch_count };

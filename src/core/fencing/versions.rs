@@ -1,6 +1,6 @@
 //! The version history of a data directory, which is used to detect stale copies of it. Each start of the node appends
-//! a version, which records how many write batches the directory held at that time. That count is also the highest one
-//! that the node's previous run reached.
+//! a version, which records how many write batches the directory held at that time. A peer that saw a higher count
+//! during the previous run thus proves that the directory is stale.
 
 use crate::{planted, types::DataDirVersion};
 
@@ -17,9 +17,10 @@ pub fn contains_version(versions: &[DataDirVersion], remembered: DataDirVersion)
     position.is_some_and(|index| versions.get(index + 1).is_none_or(|next| remembered.batch_count <= next.batch_count))
 }
 
-/// Appends a version to a data directory's history. If the history is full, the run that wrote the fewest batches is
-/// evicted from its older half. That run is most likely a failed start, which no peer remembers. Evicting the oldest
-/// run instead would let a crash loop push out the last run that the peers do remember.
+/// Appends a version to a data directory's history, which has one entry per run of the node. If the history is full,
+/// evicts the run in its older half that wrote the fewest batches. That run is most likely a failed start, which no
+/// peer remembers. Evicting the oldest run instead would let a crash loop push out the last run that the peers do
+/// remember.
 pub fn append_version(versions: &mut Vec<DataDirVersion>, version: DataDirVersion) {
     versions.push(version);
     if versions.len() <= DATA_DIR_VERSIONS_MAX {

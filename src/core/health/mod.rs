@@ -82,7 +82,7 @@ pub enum ProphetLeaderStatus {
     },
     /// The leader is newly elected, and is waiting for heartbeats.
     WarmingUp,
-    /// No leader responds. Holds the time since the last response, if known.
+    /// No Prophet leader responds. Holds the time since one last responded, if known.
     Unresponsive(Option<Duration>),
 }
 
@@ -277,8 +277,8 @@ impl ObservedCluster {
         let is_declared_lost = |store| {
             !matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_)) && !self.stores.contains_key(store)
         };
-        // A node with a new data directory normally registers as a new store, which `replacement_store` finds. It
-        // cannot register while Prophet is unavailable, so check `stores_with_new_data_dir` too.
+        // A node with a new data directory normally registers as a new store, and `replacement_store` then returns that
+        // store. The node cannot register while Prophet is unavailable, so check `stores_with_new_data_dir` too.
         let has_new_data_dir =
             |store: &StoreId| self.replacement_store(*store).is_some() || stores_with_new_data_dir.contains(store);
         let procedure = self.recovery_docs_section();

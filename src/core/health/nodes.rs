@@ -75,8 +75,8 @@ impl HealthPoll {
         let members = self.prophet_members.iter().filter(|(_, status, _)| *status != MemberPollStatus::NoResponse);
         let members =
             members.flat_map(|(info, ..)| [(&info.name, &info.peer_address), (&info.name, &info.rpc_address)]);
-        // Skip a node that has returned with a new data directory. Its failed connections are expected, because each
-        // other node rejects it until a heartbeat response from Prophet lists the new store.
+        // Report no broken link to a node that has returned with a new data directory, and so has a new store. Other
+        // nodes are expected to reject that node until a heartbeat response from Prophet tells them of the new store.
         let has_new_data_dir = |name: &String| self.stores.values().filter(|(info, _)| info.name == *name).count() > 1;
         let unreached =
             stores.chain(members).filter(|(name, _)| !has_new_data_dir(name)).filter_map(|(name, address)| {
@@ -98,8 +98,9 @@ impl HealthPoll {
     /// Reports running stores that share a shard but receive no messages from each other. The shard is at risk, because
     /// two voters that are disconnected cannot elect a leader if the third one fails.
     fn broken_link_problems(&self, shards: &BTreeMap<ShardId, ObservedShard>) -> impl Iterator<Item = Problem> {
-        // Also use the shard descriptors from the latest health poll. Those in `shards` may come from an earlier poll,
-        // and a replica may have moved since, so that two stores newly share a shard and must reach each other.
+        // Check the shard descriptors from the latest health poll as well as those in `shards`, which may come from an
+        // earlier poll. If a replica has moved in between, two more stores may now share a shard and need to reach each
+        // other.
         let latest = LazyCell::new(|| self.shards());
         let broken_links = self.store_reports().filter_map(move |health_report| {
             let shares = |other| {

@@ -43,7 +43,7 @@ pub struct HealthPoll {
     pub stores: BTreeMap<StoreId, (StoreInfo, PollResponse)>,
     /// The voters of Prophet's group, each with its status and the time since the leader last heard from it.
     pub prophet_members: Vec<(MemberInfo, MemberPollStatus, Option<Duration>)>,
-    /// The shard routes, as Prophet or the node that runs the health poll knew them beforehand.
+    /// The shard routes that Prophet or the polling node knew before the stores were polled.
     pub routes: Vec<ShardRoute>,
     /// The addresses that the polling node cannot reach, each with the error.
     pub unreachable_addresses: Vec<(String, String)>,
@@ -71,8 +71,9 @@ impl HealthPoll {
     /// Returns the most votes that any one of `stores` could win in an election among them. A store gets its own vote,
     /// and that of each store with which it has two-way contact.
     ///
-    /// If `share_a_shard` is set, two stores count as being in contact only if both have reported so. The absence of an
-    /// error is not enough, because right after a replica move the stores have not tried to reach each other yet.
+    /// Set `share_a_shard` if the stores hold replicas of the same shard. Two stores then count as being in contact
+    /// only if each has reported reaching the other. The absence of an error is not enough, because right after a
+    /// replica move the stores have not tried to reach each other yet.
     pub(super) fn max_winnable_votes(&self, stores: &[StoreId], share_a_shard: bool) -> usize {
         let misses = |one: StoreId, other: StoreId| {
             let address = &self.stores[&other].0.raft_address;

@@ -38,9 +38,9 @@ impl Diagnosis {
         self.stores().filter(|info| info.id != store && self.poll.has_responded(info.id)).collect()
     }
 
-    /// Whether the node of `store` should report ready although it has not rejoined, because otherwise no node would
-    /// serve clients. Only one node makes this exception, and only while another node is known to be unready. A
-    /// Kubernetes disruption budget therefore still sees an unready pod, and allows no eviction.
+    /// Whether the node of `store` should report ready although it has not rejoined the cluster since its start,
+    /// because otherwise no node would serve clients. Only one node does so, and only while another node is known to be
+    /// unready. A Kubernetes disruption budget therefore still sees an unready pod, and allows no eviction.
     pub fn must_serve_before_rejoin(&self, store: StoreId) -> bool {
         let Some((own, _)) = self.poll.stores.get(&store) else { return false };
         let nodes = self.poll.node_reports();
@@ -60,8 +60,8 @@ impl Diagnosis {
         self.poll.stores.values().map(|(info, _)| info)
     }
 
-    /// Returns why the shard `observed` lacks a healthy replica, if this node is the cause, and otherwise `None`. `own`
-    /// is this node's store.
+    /// Returns why the shard `observed` is still waiting for this node to provide a healthy replica, or `None` if it is
+    /// not. `own` is this node's store.
     fn shard_rejoin_blocker(&self, observed: &ObservedShard, own: &StoreInfo) -> Option<&'static str> {
         // Recognise this node's earlier stores by name or by address, since a restarted container may have changed
         // either one.
@@ -76,9 +76,8 @@ impl Diagnosis {
             return Some("still counts on its earlier data folder");
         }
         if !observed.shard.voters().any(|peer| peer.store == own.id) {
-            // The shard has no voter on this node. If it has too few voters, it may be waiting for one here: the
-            // replica in this node's previous data directory may have been removed before its replacement became a
-            // voter.
+            // The shard has no voter on this node. If it has too few voters, this node may be about to get one: the
+            // replica in its previous data directory may have been removed before the replacement became a voter.
             let wanted = self.poll.settings.as_ref().map_or(0, |settings| settings.max_replicas);
             return (voters < wanted && own.state == StoreState::Up).then_some("has too few voters, and none here");
         }
@@ -103,7 +102,8 @@ impl Diagnosis {
         (is_wanted && !participates).then(|| "this node does not vote in Prophet yet".into())
     }
 
-    /// Returns a reason if a running peer cannot reach the node of `own`, or has not responded to it.
+    /// Returns why the node of `own` does not count as rejoined yet, if a running peer cannot reach it or has not
+    /// responded to it.
     fn connectivity_rejoin_blocker(&self, own: &StoreInfo) -> Option<String> {
         let member = self.poll.prophet_members.iter().map(|(member, ..)| member).find(|member| member.node == own.node);
         let of_member = member.into_iter().flat_map(|member| [&member.peer_address, &member.rpc_address]);

@@ -32,7 +32,8 @@ pub(super) struct ObservedShard {
     pub leader: Option<(Peer, u64)>,
     /// The stores of the voters that are not known to be healthy.
     pub unhealthy_stores: Vec<StoreId>,
-    /// The stores in `unhealthy_stores` whose replica is quarantined, or that no node can reach.
+    /// The subset of `unhealthy_stores` that are unreachable from every node, or whose replica of this shard is
+    /// quarantined.
     pub failed_stores: Vec<StoreId>,
     /// The size of the shard's keys and values in bytes, if its leader responded.
     pub size_bytes: Option<u64>,
@@ -125,7 +126,8 @@ impl HealthPoll {
             Some(own) => own.quarantined_shards.binary_search(&shard.id).is_ok(),
             None => !self.has_responded(peer.store) && !reachable_stores.contains(&peer.store),
         };
-        // The leader may be on a store that is running but returned no health report.
+        // A store that is running but returned no health report may hold the leader. So assume that the shard has a
+        // leader if such a store has a voter, unless some voter reports that it has none.
         let lacks_report = |peer: &Peer| self.store_report(peer.store).is_none() && !has_failed(peer);
         let has_leader = leader.is_some() || shard.voters().any(lacks_report) && !shard.voters().any(is_leaderless);
         let follows = |peer: &Peer| {

@@ -9,11 +9,12 @@ impl ObservedCluster {
     /// Reports the nodes that run an older build than the others.
     pub(super) fn mixed_builds_problem(&self) -> Option<Problem> {
         let newest = self.stores.values().map(|store| store.info.newest_supported_version()).max()?;
-        // A store is behind if it runs an older build. It is also behind if it became unresponsive right after its
-        // upgrade, before it persisted the new cluster version, because it then blocks the upgrade too.
+        // A store is behind if it runs an older build. It is also behind if it has the new build, but became
+        // unresponsive before it reported the new cluster version for its data directory. The cluster switches to that
+        // version only after every store has reported it.
         let is_behind = |store: &&ObservedStore| {
-            // A store first reports its data directory's cluster version in a heartbeat, not at registration. Only a
-            // heartbeat carries the disk capacity, so a nonzero capacity shows that the version is known.
+            // `data_dir_version` is not known until the store's first heartbeat. That heartbeat also sets the disk
+            // capacity, so a nonzero capacity shows that the version is known.
             let has_old_data_dir = store.info.data_dir_version < newest
                 && store.info.disk_capacity_bytes > 0
                 && !is_holding_back_upgrade(store);

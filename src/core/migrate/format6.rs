@@ -64,14 +64,15 @@ type Row = (Vec<u8>, Vec<u8>);
 pub enum FileKind {
     /// The file holds a store's shard replicas, and the record of the node's identity.
     Store,
-    /// A Prophet member's metadata, with the cluster settings that it starts with after the migration.
+    /// The file holds a Prophet member's metadata. The field has the cluster settings that the migration writes into
+    /// it.
     Prophet(ClusterSettings),
 }
 
 impl FileKind {
-    /// Returns the kind for a Prophet member's file, with the cluster settings to write into it. Storage format 6 did
-    /// not store these settings, so they are taken from the node's configuration, `configured`. Settings that did not
-    /// exist in that format get the values that apply when a stored row omits them.
+    /// Returns the `FileKind` of a Prophet member's file, with the cluster settings to write into it. Storage format 6
+    /// did not store these settings, so they are taken from the node's configuration, `configured`. Settings introduced
+    /// after format 6 get the defaults that apply when a stored row omits them.
     pub fn for_prophet_member(configured: &ClusterSettings) -> FileKind {
         let mut settings = configured.clone();
         settings.merge_after = MERGE_AFTER_IF_MISSING;
@@ -237,7 +238,7 @@ impl RowConverter for FileKind {
     }
 }
 
-/// Converts the rows of one file.
+/// Converts the rows of one data file from format 6 to the current format.
 #[derive(Clone, Copy)]
 struct Format6RowConverter<'a> {
     /// A view of the file in format 6.
@@ -289,8 +290,8 @@ impl<'a> Format6RowConverter<'a> {
                 Some(b'm') => encode(&decode::<MemberInfo>(old)?),
                 _ => encode(&decode::<Shard>(old)?),
             },
-            // An empty row in [`Table::Garbage`] stands for rows to delete whose key range is unknown. Such a row fails
-            // to decode here, and rows that fail to decode are copied unchanged.
+            // A row in [`Table::Garbage`] holds a key range to delete, or is empty if the range is unknown. An empty
+            // row needs no special case: it fails to decode here, and such rows are copied unchanged.
             (Table::Garbage, _) => encode(&decode::<KeyRange>(old)?),
             (Table::Group, _) => self.convert_group(decode(old)?)?,
             (Table::Install, _) => self.convert_snapshot_install(decode(old)?)?,
@@ -385,8 +386,8 @@ fn unsynced_settings_marker_row() -> Row {
     ([&[UNSYNCED_SETTINGS_MARKER_PREFIX][..], &0u64.to_be_bytes()].concat(), encode(&()))
 }
 
-/// Converts the node record. The Prophet membership is encoded as an `Option`. The version history starts empty, since
-/// no other node has seen a version of this data directory.
+/// Converts the record of the node's identity from format 6. The Prophet membership is encoded as an `Option`. The list
+/// of data directory versions starts empty, since no other node has recorded a version of this directory yet.
 fn convert_node_record(old: &[u8]) -> Result<Vec<u8>, CodecError> {
     let (node, incarnation, cluster, store, name, member): OldNodeRecord = decode(old)?;
     let versions = Vec::<DataDirVersion>::new();

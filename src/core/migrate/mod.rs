@@ -69,7 +69,8 @@ pub fn migrated_version(version: ClusterVersion) -> ClusterVersion {
 }
 
 /// Checks whether a registered store whose data directory is at `version` may start with `config`. `is_restore` is true
-/// if the key `restored` is set to a name that this directory has not used before.
+/// if the node starts from a volume snapshot: its setting `restored` names a restore that this directory has not seen
+/// before.
 pub fn check_start(config: &Config, version: ClusterVersion, is_restore: bool) -> Result<(), MigrationRefusal> {
     if is_pre_migration(version) && config.hold_upgrade {
         return Err(MigrationRefusal::UpgradeHeld(version));
@@ -97,9 +98,10 @@ pub fn must_lock_out_old_builds<'a>(stores: impl IntoIterator<Item = &'a StoreIn
         .any(|store| !store.state.is_lost_or_removed() && is_pre_migration(store.supported_cluster_version))
 }
 
-/// Returns the store records that Prophet must update before it can raise the version of a cluster that predates the
-/// data migration. Every store in use is marked as migrated, even one that is down, since it can only rejoin by
-/// migrating. Each record keeps its `supported_cluster_version`, which [`must_lock_out_old_builds`] still needs.
+/// Returns the updated store records that Prophet must save before it raises the version of a cluster that predates the
+/// data migration. They mark the data directory of every store that is not lost or removed as migrated, even if the
+/// store is down, since it must migrate before it can rejoin. `supported_cluster_version` is unchanged, because
+/// [`must_lock_out_old_builds`] still needs it.
 pub fn migrated_stores<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> Vec<StoreInfo> {
     let old = stores
         .into_iter()

@@ -29,8 +29,8 @@ const UNTRUSTED_NETWORK_HELP: &str = "Start all nodes with --secret, or set secu
 /// The leader's decision on a node's request to join Prophet or to register a store.
 pub(super) enum JoinDecision {
     Allowed,
-    /// The node must retry. The cluster may be adding its first user, and once it has users it admits no new node from
-    /// an untrusted network.
+    /// The node must retry, because the leader cannot tell yet whether the cluster has users: a change that adds one
+    /// may still be unapplied. A cluster with users refuses new nodes from an untrusted network.
     RetryLater,
     Refused(String),
 }

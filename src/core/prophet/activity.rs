@@ -39,8 +39,8 @@ pub(super) struct SplitCandidate {
     /// The shard's epoch version when `key` was chosen as the split key.
     pub epoch_version: u64,
     pub chosen_at: Instant,
-    /// Consecutive rounds of load-based scheduling in which the shard exceeded `split-load`, including the round that
-    /// chose the key.
+    /// The number of consecutive rounds of load-based scheduling in which the shard exceeded `split-load`, starting
+    /// with the round in which `key` became the candidate.
     pub consecutive_hot_rounds: u32,
 }
 
@@ -111,9 +111,9 @@ pub(super) struct MergeTracker {
 }
 
 impl MergeTracker {
-    /// Returns whether a heartbeat has arrived since `since` from a shard that overlaps `range`, and that Prophet has
-    /// already dropped from its metadata as merged. Such a shard still has its rows, and is trying to merge them into
-    /// its neighbour.
+    /// Returns whether a shard that overlaps `range` has sent a heartbeat since `since`, although Prophet has dropped
+    /// it from its metadata as merged. Such a shard still has its rows and is trying to merge them into its neighbour,
+    /// so a recovery must not treat `range` as lost.
     pub fn has_merged_shard_reported_in(&self, range: &KeyRange, since: Instant) -> bool {
         self.merged_shards_still_reporting
             .values()

@@ -13,7 +13,8 @@ use crate::{
     wire::{AdminRequest, ProphetReply, ShardHeartbeat, ShardStep, StoreState},
 };
 
-/// The maximum number of shard ids that Prophet's leader remembers having allocated for recent splits.
+/// The maximum number of shard ids that Prophet's leader remembers having allocated for recent splits. An admin command
+/// for such a shard is retried rather than rejected until the shard reports.
 const SPLIT_IDS_MAX: usize = 1024;
 
 impl Prophet {

@@ -15,8 +15,8 @@ use crate::{
     wire::{ShardHeartbeat, StoreInfo, StoreState},
 };
 
-/// Approximate disk space that a new replica needs per byte of data. Rows are first written to the WAL, and then leave
-/// their pages half empty.
+/// Approximate disk space that a new replica needs per byte of data. Rows take space in the WAL first, and then in
+/// B-tree pages that are only half full.
 const SPACE_AMPLIFICATION: u64 = 3;
 
 /// When replicas are rebuilt after a restore, each store keeps `capacity / RESTORE_HEADROOM_DIVISOR` bytes free in
@@ -36,7 +36,8 @@ const STUCK_STORE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) enum SpaceLevel {
     /// The store's disk usage is at most `high-space-ratio`.
     Ample,
-    /// The store's disk usage is above `high-space-ratio`, but at most `low-space-ratio`.
+    /// The store's disk usage is above `high-space-ratio`, but at most `low-space-ratio`. As in PD, the names refer to
+    /// free space, so `low-space-ratio` is the higher usage.
     Tight,
     /// The store's disk usage is above `low-space-ratio`.
     Full,
@@ -47,7 +48,7 @@ pub(super) enum SpaceLevel {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LeaderPenalty {
     None,
-    /// The store lacks the labels in `prefer-leaders`.
+    /// The store lacks at least one of the labels that the `prefer-leaders` setting lists.
     NotPreferred,
     Slow,
     /// The store is listed in `avoid-leaders`.
@@ -184,9 +185,9 @@ impl Cluster<'_> {
     pub(super) fn must_shed_replicas(&self, store: StoreId) -> bool {
         let free = |report: &StoreHeartbeatState, available: u64| {
             let outgoing = self.view.operators.outgoing_shards(store).map(|shard| self.view.shard_size(shard));
-            // Count the disk space used since the previous heartbeat as free. This delays moving replicas off a store
-            // until one heartbeat after it becomes full. Several disks may fill up together, and the delay gives the
-            // potential target stores time to report that they are full too.
+            // Treat the growth in disk usage since the previous heartbeat as if it were still free. Replicas are then
+            // moved off a store only one heartbeat after it becomes full. Several disks may fill up together, and the
+            // delay gives the potential target stores time to report that they are full too.
             outgoing
                 .chain([report.reclaimable_space.bytes, report.disk_usage_growth_bytes])
                 .fold(available, u64::saturating_add)
@@ -363,8 +364,8 @@ impl Cluster<'_> {
     /// rejects writes, so a store that [is full](Self::is_full) is used only to rebuild replicas after a restore, and
     /// never beyond its `disk-reserve`.
     pub(super) fn has_space_for(&self, shard: &Shard, store: StoreId) -> bool {
-        // After a restore, only the shards with the fewest voters may use full stores. Space may run out, so every
-        // shard must get its second replica before any gets its third.
+        // After a restore, only the shards with the fewest voters may place new replicas on full stores. Space may run
+        // out, so every shard must get its second replica before any gets its third.
         let voters = shard.voters().count();
         let is_rebuilding = self.fewest_voters_during_restore.is_some_and(|fewest| voters <= fewest)
             && voters < self.settings.max_replicas;

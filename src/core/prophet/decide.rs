@@ -180,7 +180,7 @@ impl Prophet {
     }
 
     /// Makes the [periodic check of all shards](Self::patrol) run in the next scheduling round. Called after proposing
-    /// that a store is Down: the change is applied by then, so repairs can start.
+    /// that a store is Down: that proposal is applied by the next round, so the check can start repairs.
     pub(super) fn patrol_soon(&mut self) {
         self.next_shard_patrol_at = self.next_shard_patrol_at.min(self.now + SCHEDULE_INTERVAL);
     }
@@ -291,8 +291,9 @@ impl Prophet {
         };
         operators.expire(self.now, catch_up_timeout, |shard, peer| match peer {
             peer if !in_use(peer.store) => Some("the target store is not in use any more"),
-            // Match the quarantined replica by its exact id. A report without a readable id may concern an older
-            // replica of the shard on the same store, and must not cancel the operator.
+            // Cancel the operator only if the store has reported this exact replica id as quarantined. A store that
+            // cannot read a quarantined replica's id reports it without one, and that may be an older replica of the
+            // shard.
             peer if self.leader_state.view().is_replica_id_quarantined(shard, peer) => {
                 Some("its new replica is quarantined")
             }

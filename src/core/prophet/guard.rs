@@ -94,8 +94,8 @@ impl Prophet {
             return Err(Rejection(format!("{store} holds {replicas} replicas; drain it first")));
         }
         planted!(RemoveNeededStore, return Ok(()));
-        // A gap in the key space means that the new shard of a split has not reported yet. That shard may have a
-        // replica on this store.
+        // If the known shards do not cover the whole key space, the new shard of a split has not reported to Prophet
+        // yet. That shard may have a replica on this store.
         let ranges = meta.shards().values().map(|shard| shard.range.clone()).collect();
         if !KeyRange::all().subtract(ranges).is_empty() {
             return Err(Rejection(format!("a new shard has not reported yet, and may have a replica on {store}")));

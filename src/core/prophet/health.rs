@@ -43,8 +43,8 @@ impl Prophet {
             .find_map(|heartbeat| {
                 let shard = &heartbeat.route.shard;
                 let has_learner = shard.peers.iter().any(|peer| peer.role == PeerRole::Learner);
-                // A shard with a surplus voter needs no target store: the surplus voter is removed once the others have
-                // caught up.
+                // A shard with a surplus voter can be repaired without a store for a new replica: the surplus voter is
+                // simply removed once the others have caught up.
                 let has_surplus = shard.voters().count() > cluster.settings.max_replicas;
                 let can_host =
                     |store: &StoreId| shard.peer_on(*store).is_none() && cluster.has_space_for(shard, *store);

@@ -52,7 +52,8 @@ pub enum Input {
     },
     /// A notice from another member that the given replica was removed from the group.
     Removed(ReplicaId),
-    /// A notice from another member that the given replica was replaced, and that its node may join again.
+    /// A notice from another member that the given replica of Prophet's group was replaced. The node that ran that
+    /// replica may join the group again.
     MemberReplacedNotice(ReplicaId),
     /// A node of another cluster sent a raft message to this member's peer address, which means that the other cluster
     /// counts this node as a member.
@@ -103,7 +104,8 @@ pub enum Send {
         /// The removed replica's id.
         id: ReplicaId,
     },
-    /// Notifies a replica that it was replaced.
+    /// Notifies a replica that it was removed from Prophet's raft group, and that its node should join again as a new
+    /// member.
     MemberReplacedNotice {
         /// The replaced replica's peer address.
         address: String,
@@ -134,7 +136,8 @@ pub enum MemberExit {
     /// This Prophet member was replaced by a member with another data directory, or was dropped from the group when
     /// Prophet recovered from a quorum loss. Its node joins Prophet again under a new member id.
     Replaced,
-    /// The node belongs to the given cluster, but is running a second, small cluster that was bootstrapped by mistake.
+    /// The node belongs to the cluster with this id, but this member is part of a second, small cluster that was
+    /// bootstrapped by mistake.
     BootstrappedSecondCluster(ClusterId),
     /// The member's log has diverged from the leader's.
     LogDiverged(LogDivergence),
@@ -166,9 +169,11 @@ pub struct ProphetConfig {
     pub join_addresses: Vec<String>,
     /// The keys at which the first shard is split when it is created.
     pub initial_split_keys: Vec<Vec<u8>>,
-    /// The configured interval between store heartbeats. Short down-time settings may lower the effective interval.
+    /// The configured interval between store heartbeats. It is shortened if necessary, so that several heartbeats are
+    /// sent before an unreachable replica is replaced.
     pub store_heartbeat_interval: Duration,
-    /// The configured interval between shard heartbeats. Short down-time settings may lower the effective interval.
+    /// The configured interval between shard heartbeats. It is shortened if necessary, so that several heartbeats are
+    /// sent before an unreachable replica is replaced.
     pub shard_heartbeat_interval: Duration,
     /// Whether only the cluster's own nodes can reach the inter-node ports, either because of TLS or because the
     /// administrator has declared the network trusted.

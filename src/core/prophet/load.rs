@@ -19,8 +19,8 @@ use crate::{
 
 /// Number of consecutive heartbeat intervals that a shard must exceed `split-load` before it is split.
 const HOT_ROUNDS_BEFORE_SPLIT: u32 = 5;
-/// Fraction of `split-load` at which a shard counts as busy. A busy shard is not merged, and its leader is placed by
-/// load.
+/// Fraction of `split-load` at which a shard counts as busy. A busy shard is not merged, and its leader is placed so as
+/// to balance the stores' request rates.
 const BUSY_SHARD_LOAD_FRACTION: f64 = 0.25;
 /// A shard is split only if its request rate exceeds this multiple of the average rate per store.
 const HOT_SHARD_FACTOR: f64 = 1.5;

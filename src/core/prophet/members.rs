@@ -1,10 +1,10 @@
 //! Adds members to Prophet's group: a node requests to join, becomes a learner, and is promoted once it has caught up.
 //! [`super::removal`] removes members.
 //!
-//! A data directory that repeats its join request gets its old id back only while it is a learner that has acknowledged
-//! nothing, since it cannot have voted then. A new data directory with an existing member's name replaces that member
-//! under a new id. The leader first waits until it has lost contact with the old replica and removes it, so that the
-//! two never both vote.
+//! A node that repeats its join request from the same data directory gets its old replica id back only while it is a
+//! learner that has acknowledged nothing, since it cannot have voted then. A node with a new data directory and an
+//! existing member's name replaces that member under a new id. The leader first waits until it has lost contact with
+//! the old replica and removes it, so that the two never both vote.
 
 use super::{
     MetaMachine, PendingRequest, Prophet, ReplyTicket, Send,

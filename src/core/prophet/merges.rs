@@ -74,9 +74,9 @@ impl Prophet {
         is_merged
     }
 
-    /// Returns whether Prophet's metadata proves that `shard` was merged into the shard that now owns its first key.
-    /// The owner's descriptor is no proof while the owner is being recovered from quorum loss, because it is only a
-    /// plan until a leader reports it.
+    /// Returns whether Prophet's metadata proves that `shard` was merged into the shard that now owns its first key. An
+    /// owner that is being recovered from quorum loss proves nothing: until a leader reports it, its descriptor only
+    /// shows the range that Prophet plans to give it.
     fn is_merged_away(&self, shard: &Shard) -> bool {
         let owner = self.cluster_metadata().and_then(|meta| meta.shard_of(&shard.range.start));
         owner.is_some_and(|owner| has_absorbed(owner, shard) && !self.is_being_recovered(owner.id))
@@ -156,8 +156,8 @@ impl Prophet {
         Ok((left?, right?))
     }
 
-    /// Checks whether an administrator may merge the shard that starts at `key` into its left neighbour. The shard's
-    /// leader enforces the limit on the shard's own size.
+    /// Checks whether an administrator may merge the shard that starts at `key` into its left neighbour. This checks
+    /// the combined size of the two shards. The limit on the right-hand shard's size alone is left to its leader.
     pub(super) fn check_merge(&self, key: &[u8]) -> ProphetReply {
         let meta = self.cluster_metadata().expect("a leader that serves requests has metadata");
         let Some(right) = meta.shard_of(key).filter(|_| self.is_ready_to_schedule()) else {
@@ -179,8 +179,8 @@ impl Prophet {
         }
     }
 
-    /// Chooses which shards to merge, out of the shards that `store` leads and has reported as `idle`. Returns the
-    /// merge commands for that store. No shard takes part in two merges at once.
+    /// Chooses which shards to merge, and returns the merge commands for `store`. `idle` lists the shards that the
+    /// store leads and has reported as idle, each with its epoch version. No shard takes part in two merges at once.
     pub(super) fn schedule_merges(&mut self, store: StoreId, idle: &[(ShardId, u64)]) -> Vec<SplitOrMergeCommand> {
         let now = self.now;
         let interval = self.shard_heartbeat_interval();

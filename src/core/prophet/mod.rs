@@ -122,7 +122,7 @@ pub struct Prophet {
     exit_reason: Option<MemberExit>,
     /// The messages and trace events collected for the next [`Self::ready`].
     next_ready: ProphetReady,
-    /// Whether `ready` has run the raft group since the last `advance`.
+    /// Whether the next `advance` must advance the raft group, because `ready` has processed the group's ready state.
     needs_raft_advance: bool,
 }
 
@@ -357,7 +357,7 @@ impl Prophet {
         let had_metadata = self.cluster_metadata().is_some();
         let ready = self.group.ready(batch)?;
         if !had_metadata && self.is_migrating() {
-            // The first raft snapshot shows that this member has joined a cluster that runs an older release. Discard
+            // The metadata in this member's first raft snapshot has the cluster version of an older release. Discard
             // the snapshot without acknowledging it. Otherwise the member could become a voter that the quorum depends
             // on, or a leader that migrates the metadata to a version that the other members cannot read.
             *batch = Batch::new(batch.view().clone());
@@ -438,7 +438,7 @@ impl Prophet {
             }
             PendingRequest::Register(ticket) => {
                 if let Some(leader) = self.leader_state.try_get_mut() {
-                    // The registration has allocated ids above the block of ids that this leader has reserved, so
+                    // Registering the store has allocated ids above the block of ids that this leader has reserved, so
                     // discard the rest of that block. Ids must keep increasing, because stores recognise a stale
                     // replica by its id.
                     leader.discard_reserved_ids();

@@ -39,7 +39,7 @@ pub enum OperatorKind {
     /// Spreads a shard's replicas over more failure domains. Shares `resource-schedule-limit` with
     /// [`OperatorKind::BalanceShards`].
     SpreadLocations,
-    /// Requested by an administrator. Not limited.
+    /// Requested by an administrator. No schedule limit applies.
     Admin,
 }
 

@@ -16,8 +16,8 @@ use crate::{
 pub(super) enum PolicyQuery {
     Settings,
     Users,
-    /// A node reads the users, the cluster settings and the list of draining stores together. Holds the token of that
-    /// node's data directory.
+    /// A node's read of the users, the cluster settings and the draining stores, all at once. The token identifies that
+    /// node's data directory, which must belong to an active store.
     FullPolicy(NodeToken),
 }
 

@@ -5,8 +5,8 @@
 //!
 //! Invariants:
 //! - a replica is told of its removal only if some of its keys are served, and its store keeps the other keys as an
-//!   orphaned range. A replica that would lose data that way stays intact until all its keys are served (test
-//!   `a_removed_replica_stays_until_its_keys_are_served`);
+//!   orphaned range. During a restore, which needs the replica's unapplied log entries too, the replica stays intact
+//!   until all its keys are served (test `a_removed_replica_stays_until_its_keys_are_served`);
 //! - keys are deleted from an orphaned range only if their leader reported after Prophet learned of the range, because
 //!   a store that has just died still counts as alive for a few heartbeats (test
 //!   `a_remnant_goes_as_far_as_leaders_report_its_keys`).
@@ -21,7 +21,7 @@ use crate::{
 
 impl Prophet {
     /// Returns the parts of `range` that are served by a shard whose leader is alive and has reported since `since`,
-    /// and whose data supersedes that of a replica at `epoch`.
+    /// and whose data is at least as new as that of a replica at `epoch`.
     fn ranges_superseded_by_live_shards(&self, range: &KeyRange, epoch: Epoch, since: Instant) -> Vec<KeyRange> {
         let (Some(meta), view) = (self.cluster_metadata(), self.leader_state.view()) else { return Vec::new() };
         let first = meta.shard_of(&range.start).filter(|first| first.range.start < range.start);
@@ -87,15 +87,15 @@ impl Prophet {
         queries.iter().filter_map(removal_for).collect()
     }
 
-    /// Returns whether a replica that is no longer a member of its shard may be destroyed, which depends on whether
-    /// live shards serve the keys in its range. That range is taken from `report`, the last report of the replica's
-    /// store. If the report does not list the replica, `known_range`, which the replica is known to hold, is used
-    /// instead.
+    /// Returns whether a replica that is no longer a member of its shard may be destroyed. That requires live shards to
+    /// serve some of the keys in its range, or all of them if a restore still needs the replica's log. The range is
+    /// taken from `report`, the last report of the replica's store. If the report does not list the replica,
+    /// `known_range`, which the replica is known to hold, is used instead.
     fn may_destroy(&self, replica: ReplicaId, report: Option<&StoreHeartbeatState>, known_range: &KeyRange) -> bool {
         let reported = report.and_then(|report| report.leaderless_replicas.iter().find(|own| own.replica == replica));
-        // When a store destroys a replica, it keeps the rows that no shard serves, but discards the unapplied log
-        // entries. A restore must preserve the writes in those entries, so it keeps the replica until all of its keys
-        // are served.
+        // When a store destroys a replica, it keeps the rows that no live shard serves, but discards the unapplied log
+        // entries. A restore must not lose the writes in those entries, so a replica from before the restore is kept
+        // until live shards serve all of its keys.
         let needs_log =
             self.is_restoring() && self.cluster_metadata().is_some_and(|meta| meta.predates_restore(replica));
         planted!(RestoreDestroysMergedReplica, let needs_log = false);

@@ -193,8 +193,9 @@ impl Prophet {
             return Some(ProphetReply::Refused(format!("the cluster has {STORES_MAX} stores, which is the maximum")));
         }
         let Some(state) = self.initial_store_state(&info) else {
-            // The store's initial state cannot be determined yet. Reply with `NotLeader` although this member is the
-            // leader, because that makes the node retry its registration.
+            // It is not known yet whether the store starts as Up or Draining, because a command to drain the node's
+            // previous store may be unapplied. Reply with `NotLeader` although this member is the leader, because that
+            // makes the node retry its registration.
             return Some(ProphetReply::NotLeader(self.leader_rpc_address()));
         };
         if state == StoreState::Draining {

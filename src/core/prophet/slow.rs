@@ -30,9 +30,9 @@ impl Prophet {
         let Some(cluster) = self.scheduling_view() else { return };
         let settings = &cluster.settings;
         let has_preference = !settings.prefer_leaders.is_empty();
-        // While the setting `prefer-leaders` decides where the leaders are, a store is not marked slow for long network
-        // round trips. Check whether the setting is in effect, which requires a preferred store that is fit to lead. If
-        // there is none, the other stores lead instead, so the normal latency limit must apply to them again.
+        // While the setting `prefer-leaders` is in effect, no store is marked slow for long network round trips. It is
+        // in effect only if some preferred store is fit to lead. Otherwise the non-preferred stores lead, so the normal
+        // latency limit must apply to them.
         let is_preference_met =
             has_preference && cluster.usable_stores().any(|store| cluster.leader_penalty(store) == LeaderPenalty::None);
         let mut stores = Vec::new();
@@ -68,8 +68,8 @@ impl Prophet {
         };
         let own = penalty_of(self.group.replica())
             .filter(|(own, ..)| matches!(own, LeaderPenalty::Slow | LeaderPenalty::InAvoidLeadersList));
-        // Do not transfer right after an election. The previous leader may have stepped down so that it can be removed
-        // from the group, and must not get the leadership back before that removal.
+        // Do not transfer Prophet's leadership right after an election. The previous leader may have stepped down so
+        // that it can be removed from the group, and must not get the leadership back before that removal.
         let earliest_transfer = self
             .leader_state
             .view()

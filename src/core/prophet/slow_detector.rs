@@ -39,8 +39,8 @@ const SLOW_STORE_HYSTERESIS_FACTOR: u32 = 2;
 pub(super) enum LeaderPreference {
     /// Neither `prefer-leaders` nor `avoid-leaders` applies to the store.
     Neutral,
-    /// The `prefer-leaders` setting decides whether the store gets leaders, so the store is not marked slow for a
-    /// moderate network latency.
+    /// `prefer-leaders` selects this store, or leaders can go to another store that it selects. Either way, leader
+    /// placement is the administrator's choice, so a moderate network latency does not mark this store slow.
     ExplicitlyConfigured,
     /// The store is listed in `avoid-leaders`.
     Avoided,
@@ -114,9 +114,9 @@ impl SlowStoreDetector {
                 |store| self.reports.get(store).map_or(Duration::ZERO, |(report, _)| report.delay_by_cause[nth]);
             let mut median_delay = median(stores.iter().map(|(store, _)| delay(store)));
             if cause == SlowCause::Network {
-                // If most stores are listed in `avoid-leaders` and share one remote site, their short round trips set
-                // the median, and every store that may lead would look slow. So use the median of the stores that may
-                // lead if it is higher.
+                // Suppose that most stores are listed in `avoid-leaders` and share one remote site. Their short round
+                // trips to each other would set the median, and all other stores would look slow. So also compute the
+                // median without the avoided stores, and use the higher of the two.
                 let wanted = stores.iter().filter(|(_, preference)| *preference != LeaderPreference::Avoided);
                 median_delay = median_delay.max(median(wanted.map(|(store, _)| delay(store))));
             }
@@ -159,8 +159,8 @@ impl SlowStoreDetector {
                 changes.push((store, None));
             }
         }
-        // The latency that leaders on the store would suffer now. It is zero for a store that is listed in
-        // `avoid-leaders`, because such a store leads no shard whether or not it is marked slow.
+        // The latency that leaders on the store would suffer now. It counts as zero for a store in `avoid-leaders`,
+        // because that store leads no shard anyway, so marking it slow gains nothing.
         let leader_latency = |store: &StoreId| match found.get(store) {
             Some((_, (delay, _))) if !is_avoided(*store) => *delay,
             _ => Duration::ZERO,
@@ -178,8 +178,9 @@ impl SlowStoreDetector {
             else {
                 return changes;
             };
-            // Move the slow mark from `mildest` to `worst`. If `mildest` is still over the latency limit, keep it in
-            // the list of suspects, so that balancing moves no leaders to it.
+            // Fewer than half of the stores may be marked as slow, so unmark the least slow one (`mildest`) to make
+            // room for `worst`. If `mildest` is still over the latency limit, keep it as a suspect, so that balancing
+            // moves no leaders to it.
             if found.contains_key(&mildest) {
                 self.suspects.entry(mildest).and_modify(|suspect| suspect.slow_since = None);
             } else {
@@ -278,8 +279,9 @@ mod tests {
         let distant = (Neutral, 1, 30);
         let slow_disk = (Neutral, 200, 1);
         let avoided = (Avoided, 900, 1);
-        // In each case the third store is marked slow first, and then the first store becomes slower. Meanwhile the
-        // third store keeps its high network latency, stays slow while leaders avoid it anyway, or recovers.
+        // Each case holds the third store's initial state, its later state, and the first store's later state. The
+        // third store is marked slow, and then the first becomes slower. Meanwhile the third keeps its high network
+        // latency (case 1), stays slow but is in `avoid-leaders` (case 2), or recovers (case 3).
         let cases = [(distant, distant, slow_disk), (avoided, avoided, distant), (slow_disk, FAST, slow_disk)];
         for (before, after, slower) in cases {
             let detector = &mut SlowStoreDetector::default();

@@ -42,9 +42,9 @@ impl Prophet {
                 .stores
                 .get(&old.id)
                 .is_none_or(|old| old.last_heartbeat_at < new.first_heartbeat_at);
-            // The store that replaces `old` normally has a higher id. It has a lower one if the node has returned to an
-            // earlier data directory. In that case wait until `old` has timed out, because the heartbeat from the
-            // earlier directory may just be an old one that was delayed.
+            // The store that replaces `old` normally has a higher id. It has a lower one if the node was restarted on a
+            // data directory that it used before `old`. In that case wait until `old` has timed out, because the
+            // heartbeat of `new` may just be a delayed one from that earlier use.
             let has_timed_out = self.store_responsiveness(old.id) != Responsiveness::Responsive
                 && self.leader_state.view().is_alive(new.info.id, self.now);
             (has_ended && new.info.id > old.id || has_timed_out).then_some((old.id, new.info.id))

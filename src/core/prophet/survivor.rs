@@ -69,8 +69,8 @@ impl Prophet {
         }
     }
 
-    /// Returns the time that every running store needs to contact this member while Prophet has no leader. A store that
-    /// is searching for a leader sends it at least one heartbeat within this time.
+    /// Returns the time within which every running store sends this member at least one heartbeat, if Prophet has no
+    /// leader and the stores are searching for one.
     fn store_discovery_time(&self) -> Duration {
         self.store_heartbeat_interval() * 2 + HEARTBEAT_RETRY_DELAY
     }

@@ -27,7 +27,8 @@ impl Prophet {
         !self.is_migrating() || meta.stores().is_empty() && matches!(request, ProphetRequest::Register(_))
     }
 
-    /// Proposes to complete a [migration](migrate), once all commands from the older release are applied.
+    /// Proposes the commands that complete the [migration](migrate) of an older release's metadata, once all log
+    /// entries from that release are applied.
     pub(super) fn finish_migration(&mut self) {
         let Some(meta) = self.cluster_metadata().filter(|meta| !meta.stores().is_empty()) else { return };
         if !self.group.has_applied_own_term() {
@@ -39,7 +40,8 @@ impl Prophet {
         }
     }
 
-    /// Proposes to raise the cluster version once all data directories have the next version.
+    /// Proposes to raise the cluster version once every store that is not lost or removed has upgraded its data
+    /// directory to a newer version.
     pub(super) fn maybe_raise_cluster_version(&mut self) {
         let next = self.cluster_metadata().and_then(MetaMachine::next_version);
         if let Some(version) = next

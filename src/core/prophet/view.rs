@@ -38,8 +38,8 @@ pub struct StoreHeartbeatState {
     /// Total bytes of the replicas that operators were adding to the store when its heartbeat arrived, or have begun to
     /// add since.
     pub(super) incoming_replica_bytes: u64,
-    /// When the store last made progress in receiving new replicas. This is the arrival time of its latest heartbeat
-    /// for which either no replica was being added to the store, or one that was being added has since become a voter.
+    /// When the store was last known not to be stuck receiving replicas. Advances to the time of its latest heartbeat
+    /// if no replica is being added to it, and whenever one of its replicas becomes a voter.
     pub(super) last_transfer_progress_at: Instant,
     /// The disk space that replicas removed from the store will free, and that its heartbeats do not show as free yet.
     pub(super) reclaimable_space: ReclaimableSpace,
@@ -79,7 +79,7 @@ impl StoreHeartbeatState {
 /// Replica totals for a store, computed from shard heartbeats.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreLoad {
-    /// The number of replicas.
+    /// The number of replicas on the store.
     pub replicas: u64,
     /// The total size of the replicas' keys and values, in bytes.
     pub replica_bytes: u64,
@@ -89,7 +89,7 @@ pub struct StoreLoad {
     pub pending_learners: u64,
 }
 
-/// The total disk capacity and the number of the stores that have reported a capacity.
+/// The number of stores that have reported their disk capacity, and the sum of those capacities.
 #[derive(Clone, Copy, Debug, Default)]
 struct StoreCapacityTotals {
     total_disk_bytes: u128,
@@ -202,9 +202,8 @@ impl ClusterView {
         is_listed(peer.replica) || is_listed(ReplicaId::NONE)
     }
 
-    /// Whether the store has reported the replica id of `peer` as quarantined. A store that cannot read the id of a
-    /// quarantined replica reports it without an id. [`Self::is_quarantined`] counts such a report, but this method
-    /// does not.
+    /// Whether the store has reported the exact replica id of `peer` as quarantined. Unlike [`Self::is_quarantined`],
+    /// this ignores a report without an id, which a store sends if it cannot read the replica's id.
     pub fn is_replica_id_quarantined(&self, shard: ShardId, peer: &Peer) -> bool {
         let report = self.stores.get(&peer.store);
         report.is_some_and(|report| report.quarantined_replicas.binary_search(&(shard, peer.replica)).is_ok())
@@ -299,8 +298,8 @@ impl ClusterView {
         self.total_store_load
     }
 
-    /// Asserts that the loads count each replica exactly once. A wrong load only affects balancing, so release builds
-    /// skip the check.
+    /// Asserts that `total_store_load` counts each replica exactly once. A wrong count only affects balancing, so
+    /// release builds skip the check.
     pub(super) fn assert_invariants(&self) {
         debug_assert_eq!(
             self.total_store_load.replicas,
@@ -349,8 +348,8 @@ impl ClusterView {
     }
 }
 
-/// Records the voters that a shard has gained and lost since the descriptor `before`, updating each store's progress
-/// time and the space it is about to free.
+/// Compares the shard's voters in `heartbeat` with those in `before`. A store that gained a voter is recorded as making
+/// progress in receiving replicas. A store that lost one is expected to free the shard's size in disk space.
 fn record_voter_moves(stores: &mut BTreeMap<StoreId, StoreHeartbeatState>, before: &Shard, heartbeat: &ShardHeartbeat) {
     let after = &heartbeat.route.shard;
     for arrived in after.voters().filter(|peer| !before.peers.contains(peer)) {

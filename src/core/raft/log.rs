@@ -63,16 +63,16 @@ impl EntryMeta {
     }
 }
 
-/// Returns the size charged for an entry, which is an upper bound of its encoded length.
+/// Returns the size in bytes that `entry` counts for in the log, which is an upper bound of its encoded length.
 pub(super) fn entry_bytes(entry: &Entry) -> u64 {
     (entry.data.len() + entry.context.len()) as u64 + ENTRY_OVERHEAD_BYTES
 }
 
 /// A request from raft-rs for entries that are only on disk.
 pub(super) struct FetchRequest {
-    /// The index of the first requested entry.
+    /// The index of the first entry that raft-rs requested.
     pub first_index: u64,
-    /// Identifies the request for raft-rs.
+    /// The context that raft-rs passed with the request. It identifies the follower that needs the entries.
     pub context: GetEntriesContext,
 }
 
@@ -84,7 +84,7 @@ impl FetchRequest {
     }
 }
 
-/// The overhead in bytes charged for each entry, in addition to its payload.
+/// The bytes added to an entry's payload when computing its size, to cover the rest of its encoding.
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
 
 impl Log {

@@ -63,8 +63,8 @@ pub trait Machine: Sized + Send + 'static {
     fn apply(&mut self, command: Self::Command, batch: &mut Batch) -> Result<Self::Reply, EngineError>;
 
     /// Resets the state machine to the metadata encoded in `row`, undoing the commands that were applied since then. If
-    /// `is_repeated` is set, the caller will apply the same commands again next, and they have the same results. Only a
-    /// machine that stores user data needs to implement this.
+    /// `is_repeated` is set, the caller will next apply the same commands again, with the same results, so the machine
+    /// may keep its in-memory records of recent commits. Only a machine that stores user data needs to implement this.
     fn roll_back(&mut self, _row: &[u8], _is_repeated: bool) -> Result<(), EngineError> {
         unreachable!("only a state machine with user data is rolled back")
     }
@@ -90,7 +90,8 @@ pub trait Machine: Sized + Send + 'static {
     /// Returns the membership change that `command` requests, if any.
     fn membership_change(command: &Self::Command) -> Option<MemberChange>;
 
-    /// Returns the most expensive way in which `command` may use existing rows.
+    /// Returns how `command` uses existing rows, which determines how many commands may share a log entry. If it may
+    /// use them in several ways, returns the most expensive one.
     fn row_access(_command: &Self::Command) -> RowAccess {
         RowAccess::ReplacesRow
     }
@@ -126,7 +127,7 @@ pub trait Machine: Sized + Send + 'static {
         None
     }
 
-    /// Returns whether any command applied since the last call carried a proposal timestamp.
+    /// Returns whether any command applied since the last call carried a timestamp from the leader that proposed it.
     fn take_has_applied_timestamp(&mut self) -> bool {
         false
     }
@@ -143,15 +144,16 @@ pub trait Machine: Sized + Send + 'static {
     fn data_hash(&self) -> u64;
 }
 
-/// How a command uses existing rows, which determines how many commands may share a log entry. A small command may read
-/// a large row, and an entry is applied atomically, so the size of the commands alone does not bound the work.
+/// How a command uses existing rows, which determines how many commands may share a log entry. An entry is applied in
+/// one step, so its work must be bounded. The size of its commands is no such bound, because a small command may read a
+/// large row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowAccess {
-    /// The command overwrites or deletes the row that it reads. However many such commands share a log entry, only the
-    /// first one for each key reads the row that existed before the entry.
+    /// The command reads a row, and then overwrites or deletes it. A large existing row is therefore read only once,
+    /// however many such commands for its key share a log entry.
     ReplacesRow,
-    /// The command reads the row but may leave it unchanged, so several commands of one raft entry may each read the
-    /// same row.
+    /// The command reads the row but may leave it unchanged. Every such command in a raft entry may therefore read the
+    /// same large row again.
     ReadsRow,
     /// The command may copy the row's old value into the write batch or into the command's result. The copy stays in
     /// memory until the ready cycle ends.

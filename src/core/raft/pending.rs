@@ -51,8 +51,8 @@ impl Proposals {
             .map_or(&[], |(_, tokens)| tokens)
     }
 
-    /// Stops tracking the proposals at `index`, whose entry has been applied. If the applied entry has a different
-    /// term, it overwrote the proposed one. That entry can then never commit, so its proposals are rejected.
+    /// Stops tracking the proposals at `index`, after an entry with `term` has been applied there. If they were
+    /// proposed in a different term, their entry was overwritten and can never commit, so they are rejected.
     pub fn finish_entry<R>(&mut self, index: u64, term: u64, outcomes: &mut Vec<(Token, ProposalOutcome<R>)>) {
         let Some((proposed, tokens)) = self.appended_by_log_index.remove(&index) else { return };
         self.appended_proposal_count -= tokens.len();
@@ -101,11 +101,11 @@ pub(super) struct PendingReads {
     pub waiting_for_disk: BTreeSet<Token>,
     /// The in-flight rounds that confirm reads with messages between stores, bypassing raft-rs. Oldest first.
     direct_read_rounds: Vec<DirectReadRound>,
-    /// Whether leadership may be confirmed for linearizable reads with messages between stores, instead of with a
-    /// ReadIndex round of raft-rs.
+    /// Whether linearizable reads may bypass raft-rs's ReadIndex, and confirm the leadership with messages that the
+    /// stores exchange directly.
     pub allows_read_index_bypass: bool,
-    /// Whether confirming some of the queued reads with messages between stores has failed, so that they need a
-    /// ReadIndex round of raft-rs.
+    /// Whether the queued reads need a ReadIndex round of raft-rs, because a direct round (one that bypasses raft-rs)
+    /// failed to confirm some of them.
     needs_read_index_fallback: bool,
     /// The sequence number of the most recent round of read confirmation.
     pub last_confirmation_round: u64,
@@ -147,8 +147,8 @@ impl PendingReads {
         }
     }
 
-    /// Gives up the store-to-store confirmation rounds that match `is_over`, and requeues their reads for a ReadIndex
-    /// round of raft-rs. Returns whether any read was requeued.
+    /// Abandons the rounds that confirm the leadership directly between stores, bypassing raft-rs, for which `is_over`
+    /// returns true. Their reads are requeued for raft-rs's ReadIndex. Returns whether any read was requeued.
     pub fn fall_back_to_read_index(&mut self, mut is_over: impl FnMut(&DirectReadRound) -> bool) -> bool {
         let before = self.queued.len();
         self.queued
@@ -166,7 +166,8 @@ impl PendingReads {
             || self.read_index_rounds_in_flight.values().any(|(_, tokens)| !tokens.is_empty())
     }
 
-    /// Returns the number of reads that are being confirmed with messages between stores, bypassing raft-rs.
+    /// Returns the number of reads that are waiting for other stores to confirm this replica's leadership directly,
+    /// rather than through the ReadIndex of raft-rs.
     pub fn direct_read_count(&self) -> usize {
         self.direct_read_rounds.iter().map(|round| round.tokens.len()).sum()
     }
@@ -190,8 +191,8 @@ impl PendingReads {
     }
 
     /// Extends a follower's ReadIndex context with a counter, to make it unique on the leader. The network may
-    /// duplicate the follower's request. If the context were reused, late responses to the first round would confirm
-    /// all reads that have arrived since.
+    /// duplicate the follower's request. If both copies used the same context, late heartbeat responses for the first
+    /// copy would confirm the second, and with it all reads that arrived in between.
     pub fn unique_read_index_context(&mut self, context: &[u8]) -> Bytes {
         self.last_confirmation_round += 1;
         [context, &self.last_confirmation_round.to_be_bytes()].concat().into()
@@ -218,7 +219,7 @@ impl PendingReads {
         }
     }
 
-    /// Returns the reads of the unconfirmed round with this context.
+    /// Returns the reads that wait for the unconfirmed ReadIndex round identified by `context`.
     pub fn reads_in_round(&self, context: &[u8]) -> &[Token] {
         self.read_index_rounds_in_flight.get(context).map_or(&[], |(_, tokens)| tokens)
     }

@@ -17,8 +17,8 @@ use crate::{
 pub struct ApplyState {
     /// The id of this store's replica.
     pub replica: ReplicaId,
-    /// The membership version (`conf_ver`) of the leader or candidate whose message created this replica. Only a later
-    /// membership that excludes the replica may remove it.
+    /// The membership version (`conf_ver`) of the leader or candidate whose message created this replica. Only a
+    /// membership that has a higher `conf_ver` and excludes the replica may remove it.
     pub conf_ver_at_creation: u64,
     /// The index of the last applied entry, or zero before the first snapshot.
     pub applied: u64,

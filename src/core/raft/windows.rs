@@ -12,7 +12,8 @@ use crate::{
 
 /// The smallest send window in bytes. It applies to a store that has acknowledged little recently.
 pub(crate) const SEND_WINDOW_MIN: Threshold<u64> = threshold!("window-bytes", 128 << 10);
-/// The largest send window in bytes. A connection's send queue holds more than this.
+/// The largest send window in bytes. It is smaller than a connection's send queue, so a full window fits into that
+/// queue.
 const SEND_WINDOW_MAX: u64 = 16 << 20;
 /// All shards that replicate to one store share that store's send window, the limit on the bytes in flight to it. Each
 /// shard's share is at least `SEND_WINDOW_MIN` divided by this value, however many shards there are.

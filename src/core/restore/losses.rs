@@ -61,7 +61,7 @@ impl<'a> ReplicaRanges<'a> {
         ReplicaRanges(ranges)
     }
 
-    /// Returns the first replica key range, in key order, that overlaps `range`.
+    /// Returns the first of these ranges, in key order, that overlaps `range`.
     fn overlapping(&self, range: &KeyRange) -> Option<&'a KeyRange> {
         let first = self.0.partition_point(|held| !held.end.is_empty() && held.end <= range.start);
         self.0.get(first).copied().filter(|held| held.overlaps(range))

@@ -32,8 +32,8 @@ use crate::{
 /// A data directory's persisted record of cluster restores.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct RestoreRecord {
-    /// The values of the setting `restored` with which this data directory has already been started. Starting with one
-    /// of them again does not begin another restore.
+    /// The restore names with which this data directory has already been started. An administrator begins a restore by
+    /// setting `restored` to a new name, so a name in this list does not begin another one.
     pub used_restore_names: Vec<String>,
     /// The plan of the last restore in which this data directory took part.
     pub plan: Option<RestorePlan>,
@@ -46,9 +46,9 @@ pub struct NodeRestoreState {
     pub persisted_record: RestoreRecord,
     /// The state of the wait for a restore plan. `None` unless the node is waiting.
     pub wait_for_plan: Option<RestorePlanWaiter>,
-    /// Whether the last restore was already complete when the node started, meaning that no replica from before it was
-    /// left. If so, the setting `restored` had no effect on this start, even if the volumes were rolled back to
-    /// snapshots again.
+    /// Whether the last restore was already complete when the node started, meaning that no replica from before that
+    /// restore was left. If so, the setting `restored` did not trigger a restore on this start, even if the volumes
+    /// were rolled back to snapshots again.
     pub was_restored_before_startup: bool,
 }
 

@@ -1,5 +1,5 @@
-//! The state of a node that waits for a restore plan. The node polls all other nodes in rounds, and evaluates each
-//! round using only that round's responses, because an administrator may stop a node in between and give it a different
+//! The state of a node that waits for a restore plan. The node polls all other nodes in rounds, and discards the
+//! responses of earlier rounds, because an administrator may since have restarted a node from a different volume
 //! snapshot.
 
 use std::{
@@ -30,7 +30,8 @@ const QUERYING_STORES_MAX: usize = 1024;
 pub enum RestoreWaitOutcome {
     /// The node must persist this plan and follow it.
     Participate(Box<RestorePlan>),
-    /// The restore took place without this data directory. The node starts as if `restored` were not set.
+    /// The cluster was restored without this data directory. The node ignores its `restored` setting and starts
+    /// normally.
     ClusterRestoredWithoutThisNode,
 }
 
@@ -42,8 +43,8 @@ pub struct RestorePlanWaiter {
     data_dir_incarnations: Vec<Incarnation>,
     /// The reports of the other nodes that were waiting for this restore in the last round of polling.
     peer_reports: BTreeMap<StoreId, RestoreReport>,
-    /// The stores that responded in the last round of polling, but whose `restored` setting was absent or different.
-    /// `None` before the first round.
+    /// The stores that responded in the last round of polling, but whose `restored` setting was absent or differed from
+    /// `restore_name`. `None` before the first round.
     stores_not_restoring: Option<BTreeSet<StoreId>>,
 }
 
@@ -142,8 +143,8 @@ impl RestorePlanWaiter {
         self.reports().filter(|report| !gone.contains(&report.store.id)).collect()
     }
 
-    /// Returns the stores that the restore still needs: those that are not waiting, and were neither removed nor
-    /// declared lost.
+    /// Returns the stores that the restore still needs: those that have not reported that they are waiting for it, and
+    /// were neither removed nor declared lost.
     pub fn missing_stores(&self) -> Vec<StoreInfo> {
         let mut stores = self.merged_cluster_knowledge().stores;
         stores.retain(|store| {
@@ -163,8 +164,8 @@ impl RestorePlanWaiter {
             .collect()
     }
 
-    /// Returns the key ranges that may lack writes from before the oldest volume snapshot. The result is empty while
-    /// any store is missing, because the losses are not known yet.
+    /// Returns the key ranges in which the restore may lose writes, even ones that were acknowledged before the oldest
+    /// volume snapshot was taken. The result is empty while any store is missing, because the losses are not known yet.
     pub fn possible_data_losses(&self) -> Vec<RestoreLoss> {
         if self.missing_stores().is_empty() { find_losses(&self.participating_store_reports()) } else { Vec::new() }
     }
@@ -173,8 +174,8 @@ impl RestorePlanWaiter {
         self.stores_not_restoring.as_ref().is_some_and(|stores| stores.contains(&store))
     }
 
-    /// Returns the Prophet member with the most up-to-date log, whose node decides on the plan. If no node may decide
-    /// yet, the error explains why and what to do.
+    /// Returns the Prophet member with the most up-to-date log, whose node decides on the restore plan. If no node may
+    /// decide yet, the error explains why and what to do.
     fn most_up_to_date_member(&self) -> Result<&MemberInfo, Rejection> {
         let missing = self.missing_stores();
         if let Some(store) = missing.iter().find(|store| self.is_running_without_restore(store.id)) {
@@ -207,8 +208,8 @@ impl RestorePlanWaiter {
                 loss.range
             )));
         }
-        // Wait until all participants agree on which stores are declared lost. A node that has not learned that yet
-        // could still accept a different plan from one of the lost stores.
+        // Wait until all participants agree on which stores are declared lost. A node that does not yet know that a
+        // store is lost could still accept a different restore plan from it.
         if let Some(report) =
             participants.iter().find(|report| report.stores_declared_lost != self.own_report.stores_declared_lost)
         {
@@ -262,8 +263,9 @@ impl RestorePlanWaiter {
             });
         }
         // Believe a `NameAlreadyUsed` response, which says that a restore with this name is already done, only if it
-        // comes from a known store. An unknown store may have been created with the `restored` setting just after the
-        // restore plan was decided. It has then recorded the name as used, without ever having received the plan.
+        // comes from a known store that this node is waiting for. An unknown store may have been created with the
+        // `restored` setting just after the restore plan was decided. It has then recorded the name as used, without
+        // ever having received the plan.
         if self.missing_stores().iter().any(|store| used_by.contains(&store.id)) {
             return Some(RestoreWaitOutcome::ClusterRestoredWithoutThisNode);
         }
@@ -312,14 +314,16 @@ impl RestorePlanWaiter {
         }
     }
 
-    /// Handles an administrator's confirmation. Declares the missing stores whose names or ids are in `without` lost,
-    /// and accepts the remaining losses if `accepts_loss` is set. Changes nothing on error.
+    /// Handles an administrator's confirmation that a restore may proceed despite losses. Declares the missing stores
+    /// whose names or ids are in `without` lost. If `accepts_loss` is set, also accepts the possible data loss, which
+    /// fails while any other store is missing. Changes nothing on error.
     pub fn confirm_losses(&mut self, without: &[String], accepts_loss: bool) -> Result<(), Rejection> {
         if self.stores_not_restoring.is_none() {
             return Err("this node has not queried the other nodes yet; try again".into());
         }
-        // The administrator was authenticated only against the users in this node's volume snapshot. Refuse the command
-        // if a newer snapshot has different users, since the administrator's access may have been revoked.
+        // The administrator was authenticated only against the users in this node's volume snapshot. Refuse the
+        // confirmation if another node's snapshot is newer and has different users, since the administrator's access
+        // may have been revoked.
         let users = |report: &RestoreReport| {
             report.cluster_knowledge.policy.clone().map(|policy| policy.users).unwrap_or_default()
         };

@@ -1,5 +1,5 @@
-//! Chooses valid split keys. Every split that an administrator has not pinned gets its boundary from here, whether the
-//! candidate key comes from a search by size, from Prophet's load samples or from a bulk load.
+//! Chooses valid split keys. Unless an administrator has fixed its exact key, every split gets its boundary from here,
+//! whether the candidate key comes from a search by size, from Prophet's load samples or from a bulk load.
 
 use super::RowHeader;
 use crate::{
@@ -18,10 +18,11 @@ use crate::{
 pub(crate) fn valid_split_key(view: &View, range: &KeyRange, wanted: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
     let is_valid = |key: &Vec<u8>| *key > range.start && range.contains(key) && !is_etcd_head_row_key(key);
     for key in WriteId::keys_split_from_overflow_buckets(wanted).filter(|key| range.contains(key)) {
-        // A shard boundary should not separate a key from its buckets. If the key has buckets, move the boundary. If it
-        // has none yet, it may get some later, but then move the boundary only if it is the key followed by zero bytes,
-        // which is the form in which scans return a resume position. Avoiding every position where a bucket could
-        // appear might make a shard unsplittable, since clients may store any number of keys there.
+        // A shard boundary should not separate a key from its buckets, the rows just after it that store its write ids.
+        // If the key has buckets, move the boundary. A key without buckets may get some later, but for such a key move
+        // the boundary only if `wanted` is the key followed by zero bytes, as in the resume position of a scan.
+        // Avoiding every position where a bucket could appear might make a shard unsplittable, since clients may store
+        // any number of keys there.
         let is_position = wanted[key.len()..].iter().all(|byte| *byte == 0) && RowHeader::read(view, wanted)?.is_none();
         let needs_buckets =
             |header: RowHeader| is_position || header.row_without_value.recent_writes.has_write_ids_in_overflow();

@@ -1,11 +1,11 @@
-//! Stores the `Idempotency-Key`s of writes to a key. The key's own row holds the first few. A busy key spills the rest
-//! into 4,096 *buckets*: private rows that sort just after the key. The id's idempotency key selects the bucket, or the
-//! request's hash before cluster version 18. A write therefore touches two short rows, however many ids there are, and
-//! splits, merges, snapshots and expiry treat buckets like any other row.
+//! Stores the ids of the writes to a key that carry an `Idempotency-Key`. The key's own row holds the first few. A busy
+//! key spills the rest into 4,096 *buckets*: private rows that sort just after the key. The idempotency key selects the
+//! bucket (before cluster version 18, the request's hash does). A write therefore touches two short rows, however many
+//! ids there are, and splits, merges, snapshots and expiry treat buckets like any other row.
 //!
-//! Invariant: while a bucket holds a write id, the key's row has a spill marker. A retry therefore finds an earlier
-//! attempt even if it may not spill itself, and a key that a shard boundary has separated from its buckets rejects the
-//! writes that it cannot look up (tests below).
+//! Invariant: while a bucket holds a write id, the key's row has a spill marker. The marker makes a retry search its
+//! bucket for an earlier attempt, even if the retry is not allowed to spill. If a shard boundary has separated that
+//! bucket from the key, the search is impossible and the write is rejected (tests below).
 
 use bytes::Bytes;
 
@@ -26,9 +26,9 @@ use crate::{
 /// every write to the key rewrites the ids in its row.
 const INLINE_WRITE_IDS_MAX: Threshold<usize> = threshold!("row-write-ids", 16);
 
-/// The retry delay in milliseconds for a write from a node that has not learned of cluster version 18. Such a node's
-/// write id lacks the idempotency key, without which the shard cannot search the written key's buckets for an earlier
-/// attempt.
+/// The retry delay in milliseconds for a write from a node that has not learned of cluster version 18 yet. Until it
+/// has, its write ids lack the idempotency key, which the shard needs to search the written key's buckets for an
+/// earlier attempt.
 const LEGACY_WRITE_ID_RETRY_MILLIS: u64 = 1000;
 
 /// A decoded bucket: an internal overflow row that holds write ids which do not fit into the row of a frequently
@@ -40,18 +40,20 @@ pub(super) struct OverflowBucket {
 }
 
 impl OverflowBucket {
-    /// Returns the milliseconds until the bucket can accept another write id, or `None` if it can at `time`.
+    /// Returns how many milliseconds after shard time `time` this overflow row can store another write id, or `None` if
+    /// it already can.
     fn millis_until_free_slot(&self, time: u64) -> Option<u64> {
-        // A bucket is internal, but a client may happen to use the same row key and lock it in a transaction. In that
-        // case, tell the write to retry after a millisecond.
+        // A client may happen to use the bucket's row key as its own key, and lock it in a transaction. While the row
+        // is locked, report a wait of one millisecond, so that the write is retried.
         self.row.recent_writes.millis_until_free_slot(time).or(self.row.lock.as_ref().map(|_| 1))
     }
 }
 
 impl KvMachine {
-    /// Looks up an earlier attempt of the write `id` in `writes`, from the row of `key`, and in the key's buckets.
-    /// Returns that attempt's id and result, if any. Rejects the write if an earlier attempt cannot be ruled out, if a
-    /// different request has used its idempotency key, or if there is no room to store its id.
+    /// Looks up an earlier attempt of the write `id`: first in `writes`, the write ids stored in the row of `key`, and
+    /// then in the key's buckets (overflow rows for write ids). Returns that attempt's id and result, if any. Rejects
+    /// the write if an earlier attempt cannot be ruled out, if a different request has used its idempotency key, or if
+    /// there is no room to store its id.
     pub(super) fn find_write(
         &mut self,
         key: &[u8],
@@ -80,9 +82,10 @@ impl KvMachine {
                 continue;
             }
             if OverflowBucketSelector::for_write_id(lookup_id) != selector {
-                // This write id lacks the idempotency key that is needed to find its bucket. The sending node omits
-                // that key until it learns of the upgrade to cluster version 18, which it soon will, so tell it to
-                // retry.
+                // The earlier attempt may be recorded in an overflow bucket (a row for write ids that do not fit into
+                // the key's own row), but this write id lacks the idempotency key that selects the bucket. The sending
+                // node omits that key until it learns of the upgrade to cluster version 18, which it soon will, so tell
+                // it to retry.
                 wait_for_lookup = Some(LEGACY_WRITE_ID_RETRY_MILLIS);
                 continue;
             }
@@ -108,8 +111,8 @@ impl KvMachine {
         Ok(wait_for_lookup.or(wait).map_or(Ok(None), |millis| Err(key_busy_reply(millis))))
     }
 
-    /// Returns the bucket that should store the new write `id` of `key`, or `None` if it belongs in `writes`, in the
-    /// key's own row.
+    /// Returns the overflow bucket in which to record `id`, the id of a new write to `key`. Returns `None` if the id
+    /// belongs in `writes`, the list in the key's own row.
     pub(super) fn overflow_bucket_for(
         &mut self,
         key: &[u8],
@@ -122,7 +125,8 @@ impl KvMachine {
         Ok(bucket.filter(|bucket| bucket.millis_until_free_slot(self.time_excluding_outages()).is_none()))
     }
 
-    /// Writes a bucket that [`record_write_id`] has updated. Returns the bucket's key and its expiry in shard time.
+    /// Writes a bucket that [`record_write_id`] has updated. Returns the bucket's key and its next expiry time on the
+    /// shard's TTL clock.
     pub(super) fn write_overflow_bucket(
         &mut self,
         OverflowBucket { key, row, stats }: OverflowBucket,
@@ -139,7 +143,8 @@ impl KvMachine {
             && writes.count_unexpired(self.time_excluding_outages()) >= INLINE_WRITE_IDS_MAX.get()
     }
 
-    /// Reads the bucket in which the write `id` of `key` belongs. Returns `None` if the bucket is in another shard.
+    /// Reads the overflow bucket (an extra row for the write ids of `key`) to which `id` maps. Returns `None` if the
+    /// bucket is in another shard.
     fn read_overflow_bucket(
         &mut self,
         key: &[u8],
@@ -264,7 +269,8 @@ mod tests {
         let mut fixture = Fixture::with_writes(100, true);
         (0..200).for_each(|number| assert_eq!(fixture.write_with_idempotency_key(number, "v"), Some(number + 1)));
         (0..200).for_each(|number| assert_eq!(fixture.write_with_idempotency_key(number, "v"), Some(number + 1)));
-        // These retries come through a node that has not learned of the upgrade to cluster version 18.
+        // Retry without the hash of the idempotency key, like a node that has not learned of the upgrade to cluster
+        // version 18.
         (0..100).for_each(|number| assert_eq!(fixture.write(number, true), Ok(number + 1)));
         for number in 100..200 {
             let retried = fixture.write(number, true);

@@ -51,7 +51,8 @@ impl KvMachine {
             && (wall_clock_offset_millis(wall.latest_unix_millis, time) - high).abs() <= CLOCK_OFFSET_TOLERANCE_MILLIS
     }
 
-    /// Returns an upper bound for the offset from shard time to Unix time, or `None` if the offsets are unknown.
+    /// Returns an upper bound for Unix time minus shard time, in milliseconds, or `None` if the shard has not recorded
+    /// that offset.
     fn wall_clock_offset_max(&self) -> Option<i64> {
         let clock = self.clock?;
         Some(clock.wall_clock_offset_lower_bound?.max(clock.latest_wall_clock_offset?) + CLOCK_OFFSET_TOLERANCE_MILLIS)

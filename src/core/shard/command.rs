@@ -18,7 +18,7 @@ pub enum Command {
     Write(Write, ProposalContext),
     /// Add a learner, or promote a learner to a voter.
     ChangePeer {
-        /// The membership version on which the change is based. The command is a no-op if it is stale.
+        /// The shard's membership version at proposal time. The command is a no-op if the membership has changed since.
         conf_ver: u64,
         /// The peer, with its new role.
         peer: Peer,
@@ -53,11 +53,11 @@ pub enum Command {
         /// Whether an administrator requested the split, in which case no automatic merge removes the boundary.
         is_pinned: bool,
     },
-    /// Remove the expired values and expired write ids of these keys.
+    /// Remove the expired values of these keys, and their expired write ids (kept to deduplicate retries).
     RemoveExpired {
         /// The shard's epoch version at proposal time. The command is a no-op if the range has changed since.
         epoch_version: u64,
-        /// The shard time at which the command was proposed, in milliseconds.
+        /// The time on the shard's TTL clock when the command was proposed, in milliseconds.
         time: u64,
         /// The keys to check for expiry.
         keys: Vec<Bytes>,
@@ -85,8 +85,8 @@ pub enum Command {
     Absorb {
         /// The state machine and rows of the right neighbour, which is frozen for the merge.
         right: Box<FrozenShard>,
-        /// The absorbing shard's time when the command was proposed, in milliseconds. Zero if neither of the two shards
-        /// has a nonzero time.
+        /// The time on the absorbing shard's clock when the command was proposed, in milliseconds. Zero if neither
+        /// shard's clock has started.
         time: u64,
     },
     /// Pin the boundary at the shard's start key, so that no automatic merge removes it.
@@ -94,9 +94,9 @@ pub enum Command {
         /// The shard's epoch version at proposal time.
         epoch_version: u64,
     },
-    /// Record that all members have applied the last merge.
+    /// Record that all replicas of this shard have applied its last merge.
     ConfirmMerge {
-        /// The shard's epoch version after the merge that is being confirmed.
+        /// The epoch version that the last merge gave this shard.
         epoch_version: u64,
     },
     /// Raise the shard's revision, so that the high bits (the generation) of later key versions are at least
@@ -109,10 +109,11 @@ pub enum Command {
     },
     /// Advance the shard time, and record its offset from the voters' wall clocks.
     SetClock {
-        /// The shard time at which the command was proposed, in milliseconds.
+        /// The time on the shard's replicated clock, which measures TTLs, when the command was proposed, in
+        /// milliseconds.
         time: u64,
-        /// Whether this command may mark the end of an outage: since the last timestamp in its raft log, the shard may
-        /// have been unable to accept writes.
+        /// Whether the shard may have been unable to accept writes between the previous timestamp in its raft log and
+        /// this command.
         ends_outage: bool,
         /// The voters' wall-clock time at proposal, if the leader has readings from a majority.
         wall: Option<WallClockBounds>,
@@ -127,14 +128,14 @@ pub struct ProposalContext {
     /// The maximum size in bytes of the value that results from the write, such as from an append. The limit is part of
     /// the raft entry so that all replicas apply the same one, even if their nodes are configured differently.
     pub value_bytes_max: u64,
-    /// The shard time at which the write was proposed. Zero unless the write [needs a
+    /// The shard time (the clock by which TTLs expire) at which the write was proposed. Zero unless the write [needs a
     /// timestamp](Write::needs_shard_time).
     pub shard_time_millis: u64,
 }
 
 impl ProposalContext {
     /// Creates the proposal context for a write that needs neither a timestamp nor a size check when it is applied.
-    /// Such a write contains its entire new value, so the leader has already checked the size.
+    /// Unlike an append, such a write contains its entire new value, so the leader has already checked the size.
     pub fn without_time_or_size_limit(epoch_version: u64) -> ProposalContext {
         ProposalContext { epoch_version, value_bytes_max: u64::MAX, shard_time_millis: 0 }
     }
@@ -147,7 +148,7 @@ pub enum Reply {
     /// ever. The third is the key and expiry time of the overflow row that stores the write's id, if the id did not fit
     /// into the key's own row.
     Written(WriteResult, Option<u64>, Option<Box<(Bytes, u64)>>),
-    /// The split was prepared.
+    /// A `PrepareSplit` command was applied.
     SplitPrepared,
     /// The command has removed the expired values and write ids of its keys. Lists those of its keys that still have
     /// something that expires later, each with that expiry in shard time.
@@ -174,7 +175,7 @@ pub enum Reply {
     /// Nothing changed, because earlier transactions in the same log entry have reached the limit on the bytes of rows
     /// that one entry may read and rewrite.
     EntryBudgetExceeded,
-    /// The range was deleted up to `end`.
+    /// A range deletion has deleted the keys from the start of its range up to `end`.
     RangeDeleted {
         /// The exclusive end of the deleted range.
         end: Bytes,
@@ -196,7 +197,7 @@ pub struct TxnCommandResult {
     pub response: TxnReply,
     /// The keys whose locks the command released.
     pub released_keys: Vec<Bytes>,
-    /// The keys that the command has written or unlocked, and whose rows hold something that expires, such as a value
-    /// with a TTL. Each comes with its expiry in shard time.
+    /// The keys that the command has written or unlocked, and whose rows now hold something that expires, such as a
+    /// value with a TTL. Each is paired with its expiry time on the shard's TTL clock.
     pub expiries: Vec<(Bytes, u64)>,
 }

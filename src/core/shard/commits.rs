@@ -12,8 +12,8 @@ use crate::{
     wire::TxnId,
 };
 
-/// How long a shard remembers that a transaction has committed, in milliseconds, excluding outages. The transaction's
-/// coordinator has given up by then.
+/// How long a shard remembers that a transaction has committed, in milliseconds, not counting time in which the shard
+/// cannot accept writes. By then, the transaction's coordinator has stopped asking for the outcome.
 const COMMIT_RECORD_RETENTION_MILLIS: u64 = 10_000;
 /// The maximum number of bitmaps of committed transactions that a shard retains. Each bitmap records up to 64 commits.
 const COMMIT_BITMAPS_MAX: Threshold<usize> = threshold!("commit-blocks", 2048);
@@ -28,8 +28,8 @@ pub(super) struct RecentCommits {
     /// Which transactions have recently committed, as bitmaps that each cover 64 consecutive transaction ids of one
     /// coordinator. Oldest first.
     committed_txn_bitmaps: VecDeque<CommittedTxnBitmap>,
-    /// The bitmaps may lack transactions that committed at or before this shard revision. They contain all that
-    /// committed later.
+    /// The shard revision after which the bitmaps are complete. They may lack transactions that committed at or before
+    /// it.
     untracked_up_to_revision: u64,
 }
 
@@ -67,7 +67,7 @@ impl RecentCommits {
         RecentCommits { committed_txn_bitmaps: VecDeque::new(), untracked_up_to_revision: revision }
     }
 
-    /// Notes that transactions which committed at or before `revision` may be missing from this record.
+    /// Notes that transactions which committed at or before `revision` may be missing from `committed_txn_bitmaps`.
     pub fn mark_untracked_up_to(&mut self, revision: u64) {
         self.untracked_up_to_revision = self.untracked_up_to_revision.max(revision);
     }
@@ -105,8 +105,8 @@ impl RecentCommits {
         self.committed_txn_bitmaps.shrink_to(4 * self.committed_txn_bitmaps.len());
     }
 
-    /// Returns whether transaction `id` has committed, given that its commit would have left the shard at `revision` or
-    /// later. Returns `None` if the record does not reach back that far.
+    /// Returns whether transaction `id` has committed. `revision` is the lowest shard revision at which it could have
+    /// done so. Returns `None` if the commit is not found and the tracked commits do not reach back to `revision`.
     pub fn has_txn_committed(&self, id: TxnId, revision: u64) -> Option<bool> {
         let (first, bit) = bitmap_position(id);
         let is_found = self

@@ -1,5 +1,5 @@
-//! Handles corrupt values in a shard. If applying a raft entry hits a corrupt value or an uncached row, the commands of
-//! that entry are rolled back. A row that no replica can read can be discarded.
+//! Handles corrupt values in a shard. If applying a raft entry hits a corrupt value, or a row that must first be
+//! prefetched from disk, the commands of that entry are rolled back. A row that no replica can read can be discarded.
 
 use bytes::Bytes;
 
@@ -47,8 +47,8 @@ impl KvMachine {
         Ok(())
     }
 
-    /// Computes the stats of the rows in `range`, skipping those with a corrupt header. Only [`Self::discard_row`] can
-    /// remove such a row, and it recomputes the stats.
+    /// Computes the stats of the rows in `range`, skipping those with a corrupt header. Skipping is safe, because only
+    /// [`Self::discard_row`] can remove such a row, and it recomputes the stats.
     pub(crate) fn stats_of_readable_rows(range: &KeyRange, batch: &Batch) -> Result<ShardStats, EngineError> {
         let mut stats = ShardStats::default();
         for row in batch.scan_previews(Table::Data, &range.start, &range.end)? {

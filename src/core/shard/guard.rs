@@ -57,8 +57,8 @@ pub struct ShardView<'a> {
     shard: ShardId,
     /// The applied index and the state machine, loaded from the view on first use.
     machine: OnceCell<Result<Option<(u64, KvMachine)>, EngineError>>,
-    /// The applied index and the replica's in-memory state machine, if the caller passed them in to avoid loading them
-    /// from the view. Takes precedence over `machine`.
+    /// The applied index and the replica's in-memory state machine, if the caller supplied them. They are then used
+    /// instead of `machine`, which saves loading them from the view.
     preloaded_machine: Option<(u64, &'a KvMachine)>,
     /// Whether a raft snapshot is replacing the replica's rows in this view. Loaded on first use.
     pub(crate) is_installing_snapshot: OnceCell<bool>,
@@ -76,8 +76,8 @@ impl<'a> ShardView<'a> {
         }
     }
 
-    /// Returns a copy of this view that uses the caller's `machine` instead of loading it. The machine must be at the
-    /// view's `applied` index.
+    /// Returns a copy of this view that uses the caller's `machine` instead of loading it. `applied` is the machine's
+    /// applied index, and must equal the one stored in the view.
     pub(crate) fn with_preloaded_machine(
         &self,
         applied: u64,
@@ -175,8 +175,9 @@ impl<'a> ShardView<'a> {
     }
 
     /// Passes the rows of `range` to `take`, until it returns false or the rows total about `bytes_max` bytes. Returns
-    /// the position of the next page, which may be in the next shard, and this shard's end key. The shard must own
-    /// `range.start`. A descending scan yields no rows if the range extends beyond the shard.
+    /// the key at which the scan resumes, if any, and this shard's end key. The scan may resume in the next shard.
+    ///
+    /// The shard must own `range.start`. A descending scan yields no rows if the range extends beyond the shard.
     pub(crate) fn scan(
         &self,
         range: &KeyRange,
@@ -343,8 +344,10 @@ impl<'a> ShardView<'a> {
 
 impl Row {
     /// Returns whether this row of `key` is internal and must be hidden from clients: it holds only a transaction's
-    /// primary lock, or the write ids of another key. A client's key may collide with an internal key, but its row then
-    /// has a value, or the lock of a transaction that may write one.
+    /// primary lock, or only write ids that overflowed from another key's row.
+    ///
+    /// The key alone does not decide this, because a client may write the same key. The row then has a value, or the
+    /// lock of a transaction that may write one, and is not hidden.
     #[inline]
     pub(crate) fn is_hidden_from_clients(&self, key: &[u8]) -> bool {
         self.content.is_none()
@@ -355,7 +358,7 @@ impl Row {
 /// The parameters that determine which locks and expired values a linearizable read must wait for.
 #[derive(Clone, Copy)]
 pub(crate) struct LinearizableReadBounds {
-    /// The read must not return a value that expires before this shard time.
+    /// The read must not return a value that expires before this time on the shard's TTL clock.
     pub expiry_cutoff: u64,
     /// The transaction whose lock this read has already waited for, if any. A lock that another transaction now holds
     /// on the same key must have been taken after the read began.
@@ -375,8 +378,8 @@ pub(crate) enum LinearizableKeyState {
     ExpiredAt(u64),
 }
 
-/// The state of a key in a point-in-time snapshot, whose reader cannot wait for a lock to be released or an expired
-/// value to be removed.
+/// The state of a key in a point-in-time snapshot. A snapshot never changes, so its reader cannot wait for a lock to be
+/// released or an expired value to be removed.
 pub(crate) struct PointInTimeValue {
     pub content: Option<VersionedValue>,
     /// The transaction that holds a write lock on the key, and so may have committed a newer value, with the version
@@ -441,11 +444,12 @@ impl ReadCheckedRow {
         let may_write = lock.reserved_version.is_some();
         planted!(ReadIgnoresLock, let may_write = false);
         // A lock that was taken before the read began blocks the read, since its transaction may already have been
-        // acknowledged. A lock that was taken later does not.
+        // acknowledged. A later lock does not. The lock must be a later one if the read has already waited for another
+        // transaction's lock on this key.
         let is_later = bounds.waited_for_txn.is_some_and(|id| id != lock.owner.id);
         probe!(Ttls, is_later && may_write, "a read passes a hold that began during it");
-        // An expired key cannot be removed while it is locked, even by a read lock. A read of an expired key must
-        // therefore wait until the lock is released.
+        // An expired key cannot be reported as missing until its removal is applied, and any lock, even a read lock,
+        // blocks that removal. A read of an expired key must therefore wait until the lock is released.
         if may_write && !is_later || expired.is_some() {
             LinearizableKeyState::Locked(lock.owner)
         } else if may_write {
@@ -467,9 +471,11 @@ impl ReadCheckedRow {
     }
 
     /// Returns the key's state for a transaction that reads without taking locks. If the key is write-locked or
-    /// expired, the transaction has to fall back to locking. `revision` is the shard's revision at the time of the
-    /// read, and `last_removal_revision` is the revision of the key's last known removal. The remaining TTL is computed
-    /// at shard time `time`, and a value counts as expired if its expiry is before `expiry_cutoff`.
+    /// expired, the transaction has to fall back to locking.
+    ///
+    /// `revision` is the shard's revision at the time of the read, and `last_removal_revision` is an upper bound on the
+    /// revision at which the key was last deleted. `time` and `expiry_cutoff` are on the shard's TTL clock: the
+    /// remaining TTL counts from `time`, and a value is expired if its expiry is before `expiry_cutoff`.
     pub(super) fn for_txn_read(
         &self,
         needs_value: bool,

@@ -31,8 +31,8 @@ use crate::{
 /// raises the generation.
 const GENERATION_SHIFT: u32 = 44;
 
-/// In simulations, the shards of a new cluster start with a revision and a time that are multiples of this value. That
-/// makes them look old, so that runs cover high revisions and widely differing shard clocks. Zero in production.
+/// In simulations, each shard of a new cluster starts with its revision and its time advanced by this value times
+/// `shard id % 7`. Runs thus cover high revisions and widely differing shard clocks. Zero in production.
 const SIMULATED_INITIAL_SHARD_AGE: Threshold<u64> = threshold!("first-shard-age", 0);
 
 /// The key-value state machine of one replica: the shard descriptor, statistics over its rows, and other replicated
@@ -50,8 +50,8 @@ pub struct KvMachine {
     /// A transaction whose number is at most this cannot create its primary lock (the row that decides whether it
     /// commits) in this shard. This keeps an aborted transaction from committing later.
     pub(super) fenced_txn_number_max: u64,
-    /// The state of merges, range tombstones and boundaries that an administrator created. `None` until the shard has
-    /// had one of them.
+    /// The state of the shard's merges, its range tombstones, and any shard boundary that an administrator has pinned.
+    /// `None` until the shard has had one of these.
     pub(super) merge_and_tombstone_state: Option<Box<MergeAndTombstoneState>>,
     /// A summary of the client sessions. The sessions themselves are stored in separate rows.
     pub(super) session_summary: SessionSummary,
@@ -190,8 +190,8 @@ pub enum ApplySideEffect {
 impl KvMachine {
     /// Creates the state machine for a shard whose existing rows add up to `stats`, with no record of earlier writes.
     pub fn new(shard: Shard, stats: ShardStats) -> KvMachine {
-        // Put the number of quorum losses into the high bits of the revision. A recovery from such a loss may drop
-        // writes, but their versions must never be reused.
+        // Key versions are taken from the revision, so start it with the number of quorum losses in its high bits. A
+        // recovery from such a loss may drop writes, but their versions must never be reused.
         let revision = shard.epoch.quorum_losses() << GENERATION_SHIFT;
         KvMachine { shard, stats, revision, ..KvMachine::with_default_fields() }.clear_recent_history()
     }

@@ -106,16 +106,15 @@ impl Machine for KvMachine {
     fn row_access(command: &Command) -> RowAccess {
         match command {
             Command::Write(write, _) => row_access_of_write(write),
-            // These commands may copy the old values of rows. For example, dropping an expired write id (which
-            // deduplicates retries) from a row's header rewrites the whole row, including its unchanged value.
+            // These commands may rewrite a row without changing its value, which copies that value. That happens, for
+            // example, when an expired write id (which deduplicates retries) is dropped from a row's header.
             Command::RemoveExpired { .. } | Command::DeleteRange { .. } | Command::SweepTombstones => {
                 RowAccess::CopiesOldValue
             }
             Command::Absorb { .. } => RowAccess::ImportsShardRows,
             Command::Txn(op, _) if op.may_copy_many_values() => RowAccess::CopiesOldValue,
-            // The remaining transaction commands count as plain reads here, although they may rewrite rows. They
-            // enforce their own limit on the bytes that they rewrite in one raft entry, see
-            // `Reply::EntryBudgetExceeded`.
+            // All other transaction commands count as plain reads, although they may rewrite rows, because they enforce
+            // their own limit on the bytes rewritten per raft entry; see `Reply::EntryBudgetExceeded`.
             Command::Txn(..) => RowAccess::ReadsRow,
             _ => RowAccess::ReplacesRow,
         }
@@ -180,8 +179,8 @@ impl Machine for KvMachine {
 fn row_access_of_write(write: &Write) -> RowAccess {
     match (write.id.filter(|id| id.is_stored_in_key_row()), write.when, &write.edit) {
         (Some(_), When::Always, _) => RowAccess::ReadsRow,
-        // The write's idempotency id is stored in the key's row. That rewrites the whole row, including the old value
-        // if the condition fails.
+        // A conditional write stores its idempotency id in the key's row even if the condition fails. The whole row is
+        // then rewritten, which copies the old value.
         (Some(_), ..) => RowAccess::CopiesOldValue,
         _ if write.reply_detail == WriteReplyDetail::OldValue || write.edit.may_copy_old_value() => {
             RowAccess::CopiesOldValue

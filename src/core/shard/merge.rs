@@ -80,9 +80,9 @@ impl KvMachine {
     pub(super) fn absorb(&mut self, frozen: FrozenShard, time: u64, batch: &mut Batch) -> Result<Reply, EngineError> {
         let right = KvMachine::decode(&frozen.encoded_state_machine)?;
         if !self.can_absorb_right_neighbour(&right.shard) {
-            // This `Absorb` cannot be applied, possibly because the merge has already happened. That is the case if
-            // this shard contains the first key of `right`. `has_absorbed` alone cannot tell, because it also compares
-            // epoch versions, and so returns false if `right` was recreated with a higher version after a quorum loss.
+            // This `Absorb` cannot be applied, so check whether the merge has already happened. It has if this shard
+            // contains the first key of `right`. `has_absorbed` alone cannot tell, because it also compares epoch
+            // versions, and so returns false if `right` was recreated with a higher version after a quorum loss.
             let has_key = self.shard.range.contains(&right.shard.range.start);
             let is_done = !self.is_frozen() && (has_key || self.has_absorbed(&right.shard));
             return Ok(if is_done {

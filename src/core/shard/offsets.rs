@@ -4,19 +4,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::planted;
 
-/// The drift in milliseconds between shard time and wall clocks above which the leader replicates new offsets between
-/// the two. The logged offsets can be off by this much, so time conversions add the same margin, in the direction that
-/// makes keys expire later.
+/// The leader replicates the offsets between shard time (the clock by which TTLs expire) and wall-clock time, and
+/// updates them once they have drifted by more than this many milliseconds. They can thus be off by this much, so time
+/// conversions add the same margin, in the direction that makes keys expire later.
 pub(super) const CLOCK_OFFSET_TOLERANCE_MILLIS: i64 = 1000;
 
 /// Lower and upper bounds for the current Unix time in milliseconds, from the wall clocks of a shard's voters. If a
 /// majority of the clocks is correct, the true time lies between the bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WallClockBounds {
-    /// The lower bound on the current time: the highest time that a majority of the voters' clocks has reached.
+    /// The lower bound on the current Unix time: the highest time such that a majority of the voters' wall clocks show
+    /// that time or a later one.
     pub earliest_unix_millis: u64,
-    /// The upper bound on the current Unix time: the lowest time such that a majority of the voters' wall clocks show
-    /// that time or an earlier one.
+    /// The upper bound on the current time: the lowest time that a majority of the voters' clocks has not passed.
     pub latest_unix_millis: u64,
 }
 
@@ -44,16 +44,16 @@ impl WallClockBounds {
 pub(super) struct ReplicatedClockState {
     /// The total shard time in milliseconds during which the shard could not accept writes.
     pub outage_millis: u64,
-    /// The highest value so far of the wall-clock time ([`WallClockBounds::earliest_unix_millis`]) minus the shard
-    /// time. It never decreases. If it did, and the wall clocks fell behind and were then corrected while the shard was
-    /// down, their jump forward would be mistaken for downtime.
+    /// The highest offset so far between the wall clock ([`WallClockBounds::earliest_unix_millis`]) and the shard time.
+    /// A rise in this offset counts as downtime, so it is never lowered. Otherwise, if the wall clocks fell behind and
+    /// were corrected while the shard was down, the correction would count as downtime too.
     pub wall_clock_offset_lower_bound: Option<i64>,
-    /// The offset from the shard time to the upper bound of the Unix time ([`WallClockBounds::latest_unix_millis`]), as
-    /// last measured. `None` if the leader had no readings from a majority of the voters' wall clocks.
+    /// The upper bound of the Unix time ([`WallClockBounds::latest_unix_millis`]) minus the shard time, as last
+    /// measured. `None` if the leader had no readings from a majority of the voters' wall clocks.
     pub latest_wall_clock_offset: Option<i64>,
-    /// The Unix time minus the shard time, as measured when the voters' wall clocks last agreed. While the clocks
-    /// disagree, this offset is not measured anew, because their lowest or highest reading may be wrong. It is only
-    /// clamped to the range of their readings.
+    /// The Unix time minus the shard time (the clock by which TTLs expire), as measured when the voters' wall clocks
+    /// last agreed. While they disagree, their lowest or highest reading may be wrong, so this offset is not measured
+    /// anew. It is only clamped to the range of their readings.
     pub agreed_wall_clock_offset: Option<i64>,
 }
 

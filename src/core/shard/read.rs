@@ -16,8 +16,8 @@ use crate::{
     wire::{FoundValue, LockOwner, ObservedKey, OpResult, RangeReply, RevisionSpan, ScanDetail, ValueWithTtl},
 };
 
-/// The maximum number of rows searched for further expired keys when a page starts at an expired key, so that one log
-/// entry can remove many.
+/// When a scan finds that its first key has expired, it searches up to this many rows for more expired keys, so that
+/// one log entry can remove them all.
 const EXPIRY_SEARCH_ROWS_MAX: Threshold<usize> = threshold!("expired-rows", 1024);
 
 /// A page of rows.
@@ -33,7 +33,7 @@ pub(crate) struct Page<T = Bytes> {
 /// How a locked key ended a page of a scan.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LockedKeyScanOutcome {
-    /// The page ends before the locked key.
+    /// The scan stopped at the locked key, so the page contains only the rows before it.
     BeforeLockedKey,
     /// The scan has read the locked key without waiting for its lock. The page contains only that key, with the value
     /// that it had before it was locked.
@@ -47,12 +47,11 @@ pub(crate) struct BlockingLock(pub Bytes, pub LockOwner);
 pub(crate) enum ReadBlocker {
     /// The shard does not own the key.
     KeyNotInShard,
-    /// These keys have expired, at the given shard times, but their removal is not applied yet. An empty list means
-    /// that no key has to be removed, but the leader must write its current time into the log before the read can
-    /// proceed.
+    /// These keys have expired, each at the given shard time, but their removal is not applied yet. The list is empty
+    /// if the read waits only for the leader to write its current shard time into the log.
     Expired(Vec<(Bytes, u64)>),
     /// The read asks for a key's remaining TTL, but this follower cannot compute it, because it does not know the
-    /// leader's current shard time.
+    /// leader's current shard time (the clock by which TTLs expire).
     LeaderClockUnknown,
     /// The key is locked, and the read must wait until the lock owner releases it.
     Locked(Box<BlockingLock>),
@@ -60,8 +59,10 @@ pub(crate) enum ReadBlocker {
 
 /// Reads `keys` in order for a transaction that has not locked them, and stops at the first key that this shard cannot
 /// serve. The flag of each key says whether its value is needed. `newest` is the replica's current state machine, which
-/// may be ahead of the read view in `shard`. A value that expires before the shard time `expiry_cutoff` is marked as
-/// possibly stale, which makes the transaction lock the key.
+/// may be ahead of the read view in `shard`.
+///
+/// `time` and `expiry_cutoff` are on the shard's TTL clock. Remaining TTLs are computed at `time`. A value that expires
+/// before `expiry_cutoff` is marked as possibly stale, which makes the transaction lock the key.
 pub(crate) fn read_for_txn(
     shard: &ShardView,
     keys: &[(Bytes, bool)],
@@ -111,9 +112,10 @@ pub(crate) fn export(
 
 /// Reads the first page of `range` in `order`, within the row and byte `limits` and within this shard.
 ///
-/// The page ends before a locked or expired key, and the read has to wait only if the range [begins
-/// with](Order::is_first_key_of) that key. If that key was locked after the scan started, the page contains only that
-/// key. `time` is the shard time, which [`ScanDetail::ValuesWithTtls`] needs.
+/// The page ends before a locked or expired key. The read has to wait only if the range [begins
+/// with](Order::is_first_key_of) such a key. If the lock on that first key was taken after the scan started, the page
+/// instead contains just that key, with its value from before the lock. `time` is the shard time, which
+/// [`ScanDetail::ValuesWithTtls`] needs.
 pub(crate) fn scan(
     shard: &ShardView,
     range: &KeyRange,
@@ -212,7 +214,7 @@ pub(crate) fn is_span_unchanged(
     }
     planted!(CheckIgnoresLocks, return Ok(Ok(true)));
     // Search the whole range for locks, without a row limit. The search is still short: the range fit into one page
-    // when it was scanned, and the only rows added to it since are those that hold just a lock.
+    // when it was scanned, and no value in it has changed since, so any new row holds only a lock.
     let Ok((locked, _)) = shard.locked_keys(&span.range, usize::MAX)? else {
         return Ok(Err(ReadBlocker::KeyNotInShard));
     };
@@ -275,9 +277,9 @@ fn read_linearizable_page<T>(
         }
         Some(_) => Err(expired_keys(shard, range, order, bytes_max, bounds, detail)?),
         // If the page's only key was locked after the scan began, the page has that key's value from before the lock,
-        // which may be older than the rest of the view. In that case always set `next`, the position of the following
-        // page. A page without `next` counts as an atomic read of the whole range, but this one combines the old value
-        // with later deletions of other keys.
+        // which may be older than the rest of the view. In that case set `next`, the start of the following page, even
+        // if no more rows exist. A page without `next` counts as an atomic read of the whole range. This one is not:
+        // the other keys may have been deleted after the old value was replaced.
         None => {
             let next = next.or_else(|| key_past_lock.map(|key| resume_key_after_single_row(key, range, order)));
             Ok((Page { rows, next_page_start: next, shard_end_key: end }, lock))
@@ -306,9 +308,10 @@ fn expired_keys(
     Ok(scanned.map_or(ReadBlocker::KeyNotInShard, |_| ReadBlocker::Expired(keys)))
 }
 
-/// Returns the key from which a scan continues after it has returned `key`, the only row in the scanned range. An
-/// ascending scan can then continue at the end of the range, so a short key is chosen rather than the successor of
-/// `key`. If nothing of the range is left after that key, the router tells the client that the scan is complete.
+/// Returns the key from which a scan continues after it has returned `key`, the only row in the scanned range. A
+/// descending scan continues from `key`. An ascending scan continues from the end of the range or, if the range is
+/// unbounded, from a short key above its start, rather than from the possibly long successor of `key`. If nothing of
+/// the range is left from there, the router tells the client that the scan is complete.
 fn resume_key_after_single_row(key: Bytes, KeyRange { start, end }: &KeyRange, order: Order) -> Bytes {
     match start.iter().position(|byte| *byte < u8::MAX) {
         _ if order == Order::Descending => key,

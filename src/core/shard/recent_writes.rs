@@ -22,12 +22,13 @@ pub struct RecentWrites(Vec<ExpiringWriteRecord>);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ExpiringWriteRecord {
     write: RecentWrite,
-    /// The service time after which the entry expires.
+    /// The time after which this record expires, in milliseconds on the shard's clock, not counting outages
+    /// (`time_excluding_outages`).
     expires_at: u64,
 }
 
-/// The part of a write id that selects the [bucket](WriteId::overflow_bucket_key) (overflow row) in which the id is
-/// stored: the request hash, or the idempotency key.
+/// The part of a write id, its request hash or its idempotency key, that determines which
+/// [bucket](WriteId::overflow_bucket_key) stores the id when the key's own row is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OverflowBucketSelector {
     RequestHash,
@@ -45,11 +46,12 @@ impl OverflowBucketSelector {
 }
 
 impl ExpiringWriteRecord {
-    /// A key whose own row is full records further write ids in [buckets](super::buckets), and keeps a marker entry
-    /// that says so. If this entry is such a marker, returns what selects the bucket for a write id:
-    /// - The request's hash, if the entry is `IdInOverflowBucket`.
-    /// - The idempotency key, if the entry is a write id with the `may_use_overflow_bucket` flag. Such an entry is a
-    ///   copy of the last id that was stored in a bucket. The flag is cleared in all other stored ids.
+    /// Returns which part of a write id selects its bucket, or `None` if this entry is not an overflow marker. When a
+    /// key's own row is full, further write ids go into [buckets](super::buckets), and a marker entry in the row says
+    /// so. There are two kinds of marker:
+    /// - `IdInOverflowBucket`: the request's hash selects the bucket.
+    /// - A copy of the last id that was stored in a bucket: the idempotency key selects the bucket. This is the only
+    ///   stored id whose `may_use_overflow_bucket` flag is not cleared.
     fn overflow_bucket_selector(&self) -> Option<OverflowBucketSelector> {
         match self.write {
             RecentWrite::IdInOverflowBucket => Some(OverflowBucketSelector::RequestHash),
@@ -67,7 +69,8 @@ impl RecentWrites {
         self.0.is_empty()
     }
 
-    /// Returns the service time after which all entries have expired, or `None` if there are none.
+    /// Returns the service time (shard time minus outages) after which all entries have expired, or `None` if there are
+    /// none.
     pub fn last_expiry(&self) -> Option<u64> {
         self.0.last().map(|write| write.expires_at)
     }
@@ -84,8 +87,8 @@ impl RecentWrites {
     /// Looks up an earlier attempt of the write `id` that has not expired at `time`, and returns its id and result. The
     /// returned id differs from `id` if one attempt was authenticated and the other anonymous.
     pub fn find_earlier_attempt(&self, id: WriteId, time: u64) -> Option<(WriteId, ConditionalWriteResult)> {
-        // Search the newest entries first. An attempt without a user may match the recorded writes of several users,
-        // and is most likely a retry of the latest one.
+        // Search the newest entries first. An anonymous `id` may match the writes of several users, and is most likely
+        // a retry of the latest one.
         planted!(ForgetWriteIds, return None);
         self.unexpired(time).rev().find_map(|entry| match entry.write {
             RecentWrite::IdAndResult(known, result) if known.is_same_write(id) => Some((known, result)),

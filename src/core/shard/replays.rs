@@ -17,8 +17,9 @@ use crate::{
     wire::{StoredTxnResults, WriteId, decode, encode},
 };
 
-/// How long a transaction's results are retained for retries, in milliseconds, excluding outages. A key retains a write
-/// id at least as long, so stored results never belong to an earlier use of the same id.
+/// How long a transaction's results are retained for retries, in milliseconds, not counting time in which the shard
+/// could not accept writes. A key's row retains a write id at least as long, so stored results never belong to an
+/// earlier use of the same id.
 const STORED_RESULTS_RETENTION_MILLIS: u64 = 10 * 60_000;
 /// The minimum interval in milliseconds at which transactions trigger a search for expired results.
 const RESULT_PRUNE_INTERVAL_MILLIS: u64 = 60_000;
@@ -55,8 +56,8 @@ fn result_row_key_range(shard: ShardId, first: &StoredResultsKey, last: &StoredR
     [result_row_key(shard, first), [&result_row_key(shard, last)[..], &[0]].concat()]
 }
 
-/// The results of one committed transaction with the time of its commit. A shard stores them in order to return them
-/// again to a retry.
+/// The results of one committed transaction, and its commit time. A shard stores them so that a retry gets the same
+/// results.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct TimestampedTxnResults {
     /// The shard's service time (its clock minus outages) when the transaction committed.
@@ -65,8 +66,8 @@ struct TimestampedTxnResults {
 }
 
 impl TimestampedTxnResults {
-    /// Returns the approximate size in bytes of these stored transaction results, including their timestamp and the key
-    /// under which they are stored.
+    /// Returns the approximate stored size in bytes of these results, including `committed_at_millis` and their row
+    /// key.
     fn bytes(&self) -> u64 {
         self.results.bytes() as u64 + 40
     }
@@ -146,9 +147,9 @@ impl StoredResultsSummary {
             batch,
         )?
         .0;
-        // The first attempt of a write in a client session may have been made without authentication, so also look for
-        // results stored under the anonymous user. A write with an `Idempotency-Key` needs no such fallback: its `id`
-        // was read from the row of the written key, and already names the user of the first attempt.
+        // The first attempt of a write in a client session may have been unauthenticated, so also look for results
+        // stored under the anonymous user. A write with an `Idempotency-Key` needs no such fallback: here its `id` is
+        // the one that the first attempt recorded in the written key's row, so it already names that attempt's user.
         let anonymous = id.session_sequence().map(|sequence| sequence.with_anonymous_user().user);
         let own = [user_hash_of(id)]
             .into_iter()
@@ -199,8 +200,9 @@ impl StoredResultsSummary {
         Ok(())
     }
 
-    /// Adds the stored transaction results of a shard that is merged into this one. `merged_shard_time` and `time` are
-    /// the same moment in that shard's service time and in this shard's, and are used to convert the entries' times.
+    /// Adds `table`, the stored transaction results of a shard that is merged into this one. Each shard has its own
+    /// service time (its clock minus outages), so the entries' times are converted: `merged_shard_time` in that shard
+    /// is the same moment as `time` in this one.
     pub fn import_merged_shard_results(
         &mut self,
         shard: ShardId,
@@ -227,7 +229,8 @@ impl StoredResultsSummary {
         self.prune(shard, time, batch)
     }
 
-    /// Returns whether the size and checksum in this summary match `table`.
+    /// Returns whether the total size and the checksum that `self` records for the shard's stored results match
+    /// `table`.
     pub fn matches_table(&self, table: &StoredResultsTable) -> bool {
         let hash = table.0.iter().map(|(entry_key, entry)| entry.entry_hash(entry_key)).fold(0, u64::wrapping_add);
         hash == self.entry_hash_sum
@@ -246,7 +249,7 @@ impl StoredResultsSummary {
     }
 
     /// Writes the transaction results in `table`, which arrived with a raft snapshot or a split, as the replica's rows.
-    /// Fails if they do not match this summary.
+    /// Fails if their size or checksum differs from that recorded in `self`.
     pub fn install_results_table(
         &self,
         shard: ShardId,

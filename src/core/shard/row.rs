@@ -87,8 +87,8 @@ impl Row {
         self.lock.as_ref().and_then(|lock| Some((&lock.owner, lock.reserved_version?)))
     }
 
-    /// Returns the shard time after which the row's value or its write ids expire, whichever is first, assuming no
-    /// further outage.
+    /// Returns the shard time after which the row's value or its write ids expire, whichever is first. Write ids do not
+    /// age during outages, so their expiry is postponed by `outage_millis`, the shard's total outage time so far.
     pub fn next_expiry(&self, outage_millis: u64) -> Option<u64> {
         let expiry = self.content.as_ref().and_then(|content| content.expiry);
         expiry

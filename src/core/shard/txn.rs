@@ -32,7 +32,8 @@ use crate::{
     },
 };
 
-/// The limit on the bytes of rows that one request reads. Once it is reached, the request processes no further key.
+/// The maximum bytes of rows that one transaction command reads. Once it is reached, the command leaves its remaining
+/// keys unprocessed.
 pub(super) const READ_BYTES_PER_COMMAND_MAX: Threshold<u64> = threshold!("command-row-bytes", 1 << 20);
 
 /// A list with one item for each key of a command, stored inline because most commands have few keys.
@@ -60,7 +61,7 @@ impl LoadedRow<'_> {
 struct TxnApplier<'a> {
     machine: &'a mut KvMachine,
     batch: &'a mut Batch,
-    /// The total bytes of the rows that the command has read with their values.
+    /// The total bytes of the rows that the command has read. A row does not count if its value was not needed.
     bytes_read: u64,
     /// The encoded size in bytes of the steps of a [`TxnOp::RunSteps`] that have not run yet.
     remaining_txn_step_bytes: usize,
@@ -263,7 +264,8 @@ impl TxnApplier<'_> {
         }))
     }
 
-    /// Runs each step of a program as a separate write. Each step gets its own revision, so that watches see every one.
+    /// Runs a `TxnOp::RunSteps` program: if its conditions hold, applies each step as a separate write. Each step gets
+    /// its own revision, so that watches see every one.
     fn run_steps_as_separate_writes(
         &mut self,
         program: Program,
@@ -307,9 +309,9 @@ impl TxnApplier<'_> {
         value_bytes_max: u64,
     ) -> Result<Result<TxnReply, Reply>, EngineError> {
         let mut primary = self.load_row(&owner.primary, true)?;
-        // A row already exists at the key chosen for the transaction's primary lock, so that key collides with a
-        // client's key. Make the coordinator fall back to an explicit lock request: the leader must know of a lock on
-        // such a key in advance, or a range deletion could cover the locked key.
+        // The key generated for the transaction's primary lock collides with a client's key. Make the coordinator fall
+        // back to an explicit lock request, which tells the leader about the lock in advance. Otherwise the leader
+        // could allow a range deletion that covers the locked key.
         if primary.row != Row::default() {
             return Ok(Ok(TxnReply::NeedsMultipleRaftCommands));
         }
@@ -332,8 +334,8 @@ impl TxnApplier<'_> {
         Ok(outcome)
     }
 
-    /// Returns whether the transaction must be denied a primary lock, because another node may have aborted it while
-    /// resolving its locks.
+    /// Returns whether the transaction `id` must be denied a primary lock, because it may already have been aborted by
+    /// a node that found and resolved its other locks.
     fn must_deny_primary_lock(&self, id: TxnId) -> bool {
         let is_fenced = id.number <= self.machine.fenced_txn_number_max;
         planted!(RelockAbortedTxn, let is_fenced = false);
@@ -439,13 +441,15 @@ impl TxnApplier<'_> {
     fn resolve_txn_outcome(&mut self, owner: LockOwner, revision: u64) -> Result<TxnReply, EngineError> {
         let remembered = self.machine.recent_commits.has_txn_committed(owner.id, revision);
         // Abort the transaction unless it has committed, and bar it from taking its primary lock again. Otherwise a
-        // commit that is still in flight could contradict the response.
+        // commit that is still in flight could succeed after this response has reported the transaction as not
+        // committed.
         let has_primary = matches!(self.resolve_primary_lock(owner)?, TxnReply::Committed(_));
         Ok(TxnReply::CommitStatus(if has_primary { Some(true) } else { remembered }))
     }
 
-    /// Releases the locks on `keys` in order, applying their committed changes. Stops at the end of the shard or of the
-    /// read budget, and returns the number of keys processed.
+    /// Releases the locks on `keys` in order, applying their committed changes. Stops at the first key outside the
+    /// shard, or once the command has read `READ_BYTES_PER_COMMAND_MAX` bytes of rows. Returns the number of keys
+    /// processed.
     fn apply_and_unlock<T: Serialize>(
         &mut self,
         keys: &[(Bytes, T)],
@@ -498,16 +502,15 @@ impl TxnApplier<'_> {
         mut loaded: LoadedRow,
         key_change: Option<&CommittedKeyChange>,
     ) -> Result<(), EngineError> {
-        // Raise the shard's revision if the transaction writes the key. This matters if the write is a deletion: a
-        // deleted key has no version to compare, so readers can detect the deletion only because its revision is higher
-        // than any that they have seen.
+        // Raise the shard's revision if the transaction writes the key. Readers depend on this for a deletion: a
+        // deleted key has no version to compare, so they can detect the change only by the higher revision.
         self.machine.revision += u64::from(key_change.is_some());
         loaded.row.lock = None;
         self.released_keys.push(loaded.key.clone());
         self.write(&mut loaded, key_change.cloned())
     }
 
-    /// Writes the row `loaded` to the batch. If `key_change` is given, it is applied to the row first.
+    /// Applies `key_change`, if any, to the row in `loaded`, and writes that row to the batch.
     fn write(&mut self, loaded: &mut LoadedRow, key_change: Option<CommittedKeyChange>) -> Result<(), EngineError> {
         let time = self.machine.shard_time_millis;
         let service_time = self.machine.time_excluding_outages();

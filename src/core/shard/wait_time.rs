@@ -1,4 +1,4 @@
-//! Adjusts the times in a request for how long it has waited for a lock, a leader or a retry.
+//! Adjusts a request's TTLs and clock readings for the time that it has waited for a lock, a leader or a retry.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,9 +9,9 @@ use crate::{
     wire::{Op, RangeOp},
 };
 
-/// Adjusts `op` after it has waited for `waited`. A TTL with an absolute deadline gets shorter, and the clock of a
-/// shard that is in transit for a merge advances. A TTL that was given as a duration is unchanged, since it starts only
-/// when the write is applied.
+/// Adjusts `op` after it has waited for `waited`. A TTL with an absolute deadline gets shorter. A TTL that was given as
+/// a duration is unchanged, since it starts only when the write is applied. If `op` is a merge request, which carries
+/// the shard to be absorbed, that shard's TTL clock advances.
 ///
 /// Every component that delays a request must call this for its own part of the delay.
 #[inline]
@@ -25,9 +25,10 @@ pub fn deduct_wait_from_ttls(op: &mut Op, waited: Duration) {
         Op::Write(write) => write.ttl.deduct_elapsed_millis(millis),
         Op::Txn(op) if op.has_absolute_expiry() => Arc::make_mut(op).deduct_elapsed_millis(millis),
         Op::Range(op) => {
-            // Add the time that the request has waited to the shard time of the shard that is being merged. A time of
-            // zero stays zero, because it means that the shard has no TTLs. A decoding error can be ignored here, since
-            // the receiver will reject the request.
+            // A merge request carries the state of the right-hand shard, including its shard time (the clock by which
+            // TTLs expire). Advance that clock by the time that the request has waited. A time of zero stays zero,
+            // because it means that the shard has no TTLs. A decoding error can be ignored here, since the receiver
+            // will reject the request.
             if let RangeOp::AbsorbRightNeighbour { right, .. } = &mut **op
                 && let Ok(mut machine) = KvMachine::decode(&right.encoded_state_machine)
                 && machine.shard_time_millis > 0

@@ -160,8 +160,8 @@ impl KvMachine {
                 self.revision += 1;
             }
             remaining.extend(row.next_expiry(self.outage_millis()).map(|expires_at| (key.clone(), expires_at)));
-            // Write the row even if only write ids expired. Otherwise every new leader would propose it for expiry
-            // again.
+            // Write the row even if the value is unchanged and only its write ids expired. Otherwise every new leader
+            // would find those ids and propose their expiry again.
             if row != before {
                 let stored = RowSummary::with_stats(stats, before.content.as_ref());
                 self.replace_row(key, stored, &row, RowChangeCause::Expiry, batch);

@@ -20,8 +20,9 @@ use crate::{
 
 /// Keys longer than this many bytes are not sampled.
 const SAMPLED_KEY_BYTES_MAX: usize = 4 << 10;
-/// A store reports its key samples to Prophet once its request rate reaches the `split-load` setting divided by this
-/// value. The threshold is lower than `split-load` because a shard's requests may be spread over several stores.
+/// A store reports the keys that it has sampled from requests to Prophet once its request rate reaches the `split-load`
+/// setting divided by this value. The threshold is lower than `split-load` because a shard's requests may be spread
+/// over several stores.
 const SPLIT_TO_REPORT_LOAD_RATIO: u64 = 16;
 
 /// Measures the load on a store since its last report to Prophet: counts requests, samples keys and finds idle shards.
@@ -172,8 +173,8 @@ mod tests {
     #[test]
     fn samples_first_client_key_not_primary_lock() {
         let id = TxnId { number: 1, store: StoreId(1), incarnation: Incarnation(1) };
-        // The key of a transaction's primary lock is derived from one of the client's keys. If that key is long, only a
-        // prefix of it is used. The lock's key can then sort before the client's key, as it does here.
+        // The key of a primary lock is a client key plus a suffix, and a long client key is truncated first. This one
+        // is built from `cou`, so it sorts before its client key `count`.
         let owner = LockOwner { id, primary: "cou!txn.1.1.1".into() };
         let lock = |keys: &[Bytes]| {
             let keys = keys.iter().map(|key| (key.clone(), KeyUse::UPDATE)).collect();

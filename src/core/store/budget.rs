@@ -76,8 +76,8 @@ pub(super) fn delete_within_budget(
 ) -> Result<Option<Vec<u8>>, EngineError> {
     planted!(CleanupFailsOnCorruptValue, batch.scan_previews(table, start, end)?.try_for_each(|row| row.map(drop))?);
     let lengths = batch.scan_previews(table, start, end)?.map(|row| match row {
-        // This scan normally skips long values, but it reads the value of a locked row, which may be corrupt. Delete
-        // such a row anyway.
+        // `scan_previews` normally does not read long values, but it does for a locked row. If that value is corrupt,
+        // delete the row anyway.
         Err(EngineError::CorruptValue(key)) => Ok((key.into(), 0)),
         row => row.map(|(key, preview)| (key, preview.full_row_bytes())),
     });

@@ -18,12 +18,13 @@ pub struct Context {
     pub now: Instant,
     /// The highest cluster version that this store has seen. See [`super::Store::record_cluster_version`].
     pub cluster_version: ClusterVersion,
-    /// The highest cluster version that any request has required so far.
+    /// The highest cluster version that any request to this store has needed for its operation. Each increase emits a
+    /// trace event.
     pub max_required_cluster_version: ClusterVersion,
     /// Whether to emit a trace event for each request, which only the simulator needs. See
     /// [`super::Store::disable_request_tracing`].
     pub traces_requests: bool,
-    /// The owner of each key range on the store.
+    /// Which replica, incoming snapshot, garbage range or orphaned range owns each key on the store.
     pub key_space: KeySpace,
     pub pending_requests: PendingDataRequests,
     pub proposal_tokens: RequestTokenAllocator,

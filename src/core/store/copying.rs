@@ -34,8 +34,9 @@ impl CopyPacer {
 /// Whether the store must wait for the sync of a batch that writes snapshot rows or deletes garbage.
 #[derive(Clone, Copy, PartialEq)]
 pub enum BatchSyncMode {
-    /// The store keeps working while the batch is synced to disk, and delays only the acknowledgements that depend on
-    /// the batch. If the node crashes before the sync completes, the batch's work is redone after the restart.
+    /// The store keeps working while the write batch is synced to disk, and delays only the acknowledgements that
+    /// depend on it. If the node crashes before the sync completes, it writes or deletes the batch's rows again after
+    /// the restart.
     Deferred,
     /// The store blocks until the write batch is synced to disk, because that batch starts the installation of a raft
     /// snapshot.
@@ -84,8 +85,8 @@ impl Store {
         if self.jobs.copy_pacer.is_paused {
             return Ok(());
         }
-        // Let the store continue without waiting for the batch's disk sync only if the batch needed no such wait before
-        // `work` ran. The changes that were already in the batch may require an immediate sync.
+        // Defer the batch's disk sync only if `work` alone made the sync necessary. The changes that were already in
+        // the batch may require the store to wait for it.
         let was_awaited = batch.must_wait_for_sync();
         if work(self, batch)? == BatchSyncMode::Deferred && batch.must_wait_for_sync() && !was_awaited {
             batch.defer_sync();

@@ -39,12 +39,12 @@ pub(super) fn attribute_to_shard(error: EngineError, shard: ShardId) -> EngineEr
 #[derive(Default)]
 pub(super) struct CorruptionTracker {
     corrupt_values: BTreeMap<Bytes, CorruptionStatus>,
-    /// Shards whose replica may be unable to apply its next entry because of a corrupt value.
+    /// Shards whose replica could not apply its next entry because of a corrupt value. Some may have resumed since.
     pub stalled_shards: BTreeSet<ShardId>,
 }
 
 impl CorruptionTracker {
-    /// Returns whether the value of `key` is corrupt on all replicas.
+    /// Returns whether the repair of the corrupt value of `key` has concluded that no replica has an intact copy.
     pub fn is_lost(&self, key: &[u8]) -> bool {
         self.corrupt_values.get(key).is_some_and(|corrupt| corrupt.repair_state >= RepairState::Lost)
     }
@@ -93,10 +93,13 @@ impl CorruptionTracker {
         if self.corrupt_values.is_empty() || op.is_read() {
             return Ok(());
         }
-        // Reject a write to a key whose stored value is corrupt. A write that does not read the old value is accepted
-        // in two cases: the corrupt value may be overwritten (`can_overwrite_value`), or an administrator has discarded
-        // it because it is corrupt on all replicas. Applying such a write stalls the replica on purpose, so that
-        // `resume_stalled_replicas` removes the unreadable row.
+        // Reject a write to a key whose stored value is corrupt. The exception is a write that does not read the old
+        // value (`is_plain`), provided that either:
+        // - the corrupt value can be replaced without being read (`can_overwrite_value`); or
+        // - an administrator has discarded the value, because it is corrupt on all replicas.
+        //
+        // Applying such a write stalls the replica on purpose, so that `resume_stalled_replicas` removes the unreadable
+        // row.
         let needs = |key: &[u8], is_plain: bool| {
             let corrupt = self.corrupt_values.get(key);
             corrupt.is_some_and(|corrupt| {
@@ -119,7 +122,7 @@ impl CorruptionTracker {
 impl Store {
     /// Turns the replicas of `shards`, which hit a corrupt page in earlier runs, into witnesses (voters that apply no
     /// entries), so that they do not read the page again. The nearest `neighbours` replicas on each side, in key order,
-    /// become witnesses too.
+    /// become witnesses too, because the page may also hold their rows.
     pub fn stop_applying_corrupt_shards(&mut self, shards: impl IntoIterator<Item = ShardId>, neighbours: usize) {
         let mut by_key: Vec<_> = self.replicas.groups().filter_map(|(id, _)| self.replicas.descriptor(id)).collect();
         by_key.sort_by_key(|shard| &shard.range.start);
@@ -173,8 +176,8 @@ impl Store {
         }
     }
 
-    /// Responds with the hashes of all replicas if `wants_hashes` is set, and otherwise with the store's part of the
-    /// disk report.
+    /// Responds with each replica's recent state hashes if `wants_hashes` is set. Otherwise responds with a
+    /// `DiskReport` that has the fields known to the store, such as the shards that are stalled on a corrupt value.
     pub(super) fn handle_disk_request(&mut self, ticket: Ticket, wants_hashes: bool) {
         let reply = if wants_hashes {
             let hashes =

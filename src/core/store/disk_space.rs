@@ -47,9 +47,9 @@ const FULL_DISK_ALLOWANCE_DIVISOR: u64 = 256;
 /// The size in bytes up to which a raft append with a membership change is accepted, however full the disk is. This is
 /// safe because the WAL's space is already allocated.
 const CONF_CHANGE_BYTES_MAX: u64 = 4 << 10;
-/// Limits the disk space that the pinned views of backups and snapshots may keep from being reused on a nearly full
-/// disk. The limit is `disk_reserve` divided by this value. The views are released if they exceed it while the free
-/// space above `disk_reserve` is less than twice the limit.
+/// On a nearly full disk, the pinned views of backups and snapshots are released if they keep more than `disk_reserve`
+/// divided by this value from being reused. The disk counts as nearly full once its free space above `disk_reserve` is
+/// less than twice that fraction.
 const PINNED_SPACE_RESERVE_DIVISOR: u64 = 8;
 /// An upper bound on the disk space in bytes that the read views of backups and snapshots may keep from being reused on
 /// a nearly full disk. The limit is normally a fraction of `disk_reserve`, so this matters only if that setting is very
@@ -64,8 +64,9 @@ pub(super) struct DiskSpace {
     available_bytes: u64,
     /// Reusable bytes inside the data files.
     reusable_file_bytes: u64,
-    /// The minimum of `reusable_file_bytes` since the last time at which no backup or snapshot had pinned a read view.
-    /// Any reusable bytes above this are assumed to be unavailable, because the pinned views still refer to them.
+    /// The part of `reusable_file_bytes` that is available while a backup or snapshot pins a read view: its minimum
+    /// since the last time that no view was pinned. Bytes that were freed later are assumed to be still in use by the
+    /// pinned views.
     reusable_bytes_before_pinning: u64,
     live_data_size: LiveDataSize,
     /// The free disk space in bytes that the next memtable flush may need, or `None` until the driver has reported it.
@@ -99,8 +100,8 @@ impl DiskSpace {
     }
 
     /// Returns whether client writes must be rejected because less than `reserve` bytes are free. Once writes are
-    /// rejected, slightly more than `reserve` must be free to accept them again. Without this hysteresis, the store
-    /// would lose its leaderships every few rows.
+    /// rejected, slightly more than `reserve` must be free to accept them again. Otherwise the store would become full
+    /// again every few rows, and each time Prophet would move its leaderships away.
     fn is_below_reserve(&self, reserve: u64) -> bool {
         let enough = if self.is_full { reserve + reserve / 16 } else { reserve };
         self.capacity_bytes > 0 && self.effective_free_bytes(reserve) < enough
@@ -149,9 +150,9 @@ impl Store {
             _ => op.is_idempotent(),
         };
         let refused_from = if is_harmless || op.only_deletes_keys() && !leaves_dedup_row {
-            // Keep accepting these operations on a full disk, until it is so full that the store drops raft entries.
-            // Deletions are among them, because they eventually free space. The exception is a deletion that leaves a
-            // row behind to deduplicate its retries.
+            // Accept these operations on a full disk, until it is so full that the store drops raft entries. They
+            // include deletions, which eventually free space, except those that leave a row behind to deduplicate their
+            // retries.
             Fullness::DropsRaftEntries
         } else if op.is_read() {
             return Ok(());
@@ -223,9 +224,9 @@ impl Store {
 
     pub(super) fn tick_disk_space(&mut self) {
         let counted = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(KvMachine::bytes).sum();
-        // `counted` is the size of the active replicas' rows. It omits all other rows on disk, such as those awaiting
-        // deletion or those of a quarantined replica. While such rows exist, do not let the recorded size of the live
-        // rows decrease.
+        // `counted` is the size of the active replicas' rows. It omits other rows that still occupy the disk, such as
+        // those awaiting deletion or those of a quarantined replica. While such rows exist, `counted` is too low, so do
+        // not let it reduce `live_data_size`.
         let is_all = self.replicas.are_all_active()
             && self.cx.key_space.garbage.is_empty()
             && self.cx.key_space.orphaned_ranges.is_empty();
@@ -269,9 +270,9 @@ impl Store {
         self.disk_state.space.snapshot_request_due_ticks.entry(shard).or_insert(due);
     }
 
-    /// While the disk is too full for raft entries, requests a raft snapshot for a replica that has been dropping them.
-    /// The snapshot may be smaller than the replica's current data, and so free space. Each tick serves only one
-    /// replica: the one that has waited longest.
+    /// While the disk is too full for raft entries, requests a raft snapshot for a replica that has been dropping
+    /// entries. The snapshot may be smaller than the data that it replaces, and so free space. Each tick requests at
+    /// most one, for the replica that has waited longest.
     fn request_snapshot_to_free_space(&mut self) {
         if !self.has_no_space_for_entries() {
             return self.disk_state.space.snapshot_request_due_ticks.clear();
@@ -301,15 +302,16 @@ impl Store {
         } else {
             SNAPSHOT_WRITE_AMPLIFICATION * new
         };
-        // Only a tiny snapshot may use the last free space on the disk. If a larger one did, the disk might stay
-        // completely full, because a file system that cannot punch holes may never get back the space that the
-        // snapshot's rows took. Then not even an empty snapshot could be installed.
+        // Only a tiny snapshot may use the last free space on the disk. A file system that cannot punch holes may never
+        // get back the space that a snapshot's rows took. A larger snapshot could therefore leave the disk so full that
+        // not even an empty one could be installed.
         let reserve = self.cx.config.disk_reserve;
         let is_tiny = new <= reserve / FULL_DISK_ALLOWANCE_DIVISOR;
         planted!(SnapshotTakesLastSpace, let is_tiny = true);
-        // Compute how much disk space must stay free after the snapshot is written. A memtable flush may need up to a
-        // quarter of the disk reserve, so keep more than that. Otherwise a few more writes would leave too little space
-        // to ever flush again.
+        // Compute how much disk space must stay free after the snapshot is written. A tiny snapshot only has to leave
+        // enough for a memtable flush, if that amount is known. Otherwise keep 3/8 of the disk reserve: a flush may
+        // need up to a quarter, and without a margin, a few more writes would leave too little space to ever flush
+        // again.
         let kept = self.disk_state.space.bytes_needed_for_flush.filter(|_| is_tiny).unwrap_or(reserve / 8 * 3);
         planted!(SnapshotLeavesOneFlush, let kept = kept.min(reserve / 4));
         planted!(OverestimateFlushSpace, let kept = reserve / 4);
@@ -329,7 +331,8 @@ impl Store {
         if was_full == is_full {
             return;
         }
-        // Send a heartbeat immediately, so that Prophet moves leaderships off this store, or may assign some again.
+        // Send a heartbeat immediately, so that Prophet moves leaderships off this store if its disk is now full, or
+        // may assign some again if it has space.
         self.status_reporting_state.timers.next_store_heartbeat_at = self.cx.now;
         let available = self.disk_state.space.available_bytes;
         let free = self.disk_state.space.effective_free_bytes(reserve);

@@ -95,8 +95,9 @@ impl Store {
         if now < self.status_reporting_state.timers.next_store_heartbeat_at {
             return;
         }
-        // Send heartbeats more often while the store has orphaned ranges. Prophet needs two heartbeats to prove that
-        // their rows can be deleted, and they occupy disk space until then.
+        // Send heartbeats more often while the store has orphaned ranges, whose rows occupy disk space. Freeing them
+        // takes two heartbeats: one reports the ranges, and Prophet's response to the next lists those that live shards
+        // have served since.
         let interval = if self.cx.key_space.orphaned_ranges.is_empty() {
             self.store_heartbeat_interval()
         } else {
@@ -250,9 +251,9 @@ impl Store {
             if is_due {
                 heartbeats.extend(heartbeat(group));
             }
-            // Record the shard as quiesced, which makes its heartbeats less frequent, only if a heartbeat is being sent
-            // in that state. A shard may wake, change and quiesce again between two periodic heartbeats, and Prophet
-            // still needs its new size.
+            // A shard that is recorded as quiesced gets fewer heartbeats, so record that only when a heartbeat is sent
+            // for the quiesced shard. Otherwise a shard that wakes, changes and quiesces again between two periodic
+            // heartbeats would be late to report its new size to Prophet.
             *last_heartbeat = Some(LastHeartbeat { reported_raft_state, is_quiesced: is_quiesced && is_due });
         }
         // Send the message even if it contains no shard heartbeats, because Prophet delivers its scheduling orders in

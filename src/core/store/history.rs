@@ -25,7 +25,8 @@ use crate::{
 
 /// The approximate memory overhead of one change in bytes, excluding its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 2 * size_of::<ChangeEvent>();
-/// The maximum number of key ranges in one history that have their own floor. Each merge adds one.
+/// The maximum length of `KeyChangeHistory::merged_range_floors`. Each shard merge adds one key range to that list,
+/// with the revision above which the range's history is complete.
 const HISTORY_RANGES_MAX: Threshold<usize> = threshold!("history-floors", 256);
 /// The size limit of one page of [`ChangedKeys`] in bytes, exceeded only to finish a revision. Pages are built on the
 /// store's loop, so they must stay small.
@@ -90,7 +91,8 @@ impl KeyChangeHistory {
         }
     }
 
-    /// Returns the last revision and total size of all changes in the history, or `None` if it has none.
+    /// Returns the revision of the newest change and the total size of all changes in bytes, or `None` if the history
+    /// is empty.
     pub fn last_revision_and_size(&self) -> Option<ChangeBatchSummary> {
         let last_revision = self.changes.back()?.revision;
         Some(ChangeBatchSummary { last_revision, bytes: self.changes.iter().map(bytes_of).sum() })
@@ -226,10 +228,12 @@ impl KeyChangeHistory {
     }
 }
 
-/// The change histories of one replica. A replica without data has none.
+/// A replica's two histories of key changes: one for watches, and one for a continuous backup. A replica without data
+/// has neither.
 #[derive(Default)]
 pub struct ChangeHistories {
-    /// The replica's recent key changes, including their values. Watches and scans use this history.
+    /// The replica's recent key changes, including their values. Watches read their events from it, and atomic scans
+    /// use it to check whether the keys that they have read have changed.
     pub for_watches: Option<KeyChangeHistory>,
     /// The history of changed keys, without their values. It exists only while a continuous backup is active.
     pub for_backup: Option<KeyChangeHistory>,
@@ -245,7 +249,8 @@ impl ChangeHistories {
         }
     }
 
-    /// Discards the histories and starts new ones at `revision`, after a raft snapshot was installed.
+    /// Discards the replica's key change histories and starts empty ones at `revision`, after a raft snapshot was
+    /// installed.
     pub fn reset(&mut self, revision: u64, is_backup_active: bool) {
         planted!(SnapshotKeepsWatchHistory, return self.init_at_revision(revision, is_backup_active));
         *self = ChangeHistories::default();

@@ -117,15 +117,14 @@ pub enum Input {
     WritePauseTimer {
         /// The consistent snapshot that paused writes.
         snapshot: ConsistentSnapshotId,
-        /// True if the time allowed for the consistent snapshot's pause of client writes is over, and false if only
-        /// half of it has passed.
+        /// True if the timer marks the end of the write pause, and false if it marks the halfway point.
         has_expired: bool,
     },
     /// A long-poll request for key changes, which a node sends on behalf of its watch clients.
     Poll(Ticket, Box<WatchPoll>),
     /// Prophet's split and merge orders, in response to [`Send::LoadReport`].
     SplitAndMergeCommands(Vec<SplitOrMergeCommand>),
-    /// The result of a [`Send::AbsorbRequest`] call.
+    /// The result of a [`Send::AbsorbRequest`], which asks a shard's left neighbour to absorb it in a merge.
     AbsorbResponse {
         /// The shard that has stopped serving, and has asked its left neighbour to absorb it in a merge.
         shard: ShardId,
@@ -194,7 +193,7 @@ pub enum Send {
     },
     /// The acknowledgement of a received snapshot chunk.
     ChunkAck {
-        /// The store that sent the chunk.
+        /// The destination: the store that sent the chunk.
         to: StoreId,
         /// The progress or the result of the snapshot transfer.
         ack: SnapshotAck,
@@ -223,7 +222,7 @@ pub enum Send {
         to: StoreId,
         /// The shards that both stores replicate, and for which the sending store's replica is quarantined.
         without: Vec<ShardId>,
-        /// This node's wall clock in Unix milliseconds, if the cluster version supports it.
+        /// This node's wall clock in Unix milliseconds. Sent only from cluster version `SAFE_DEFAULTS` on.
         wall_clock: Option<u64>,
     },
     /// Reports to another store how full this store's disk is.
@@ -255,7 +254,7 @@ pub enum Send {
     LeadershipConfirmations {
         /// The destination store.
         to: StoreId,
-        /// The requests and responses for all shards, batched into one message.
+        /// The leadership confirmation requests and responses of all shards for store `to`, batched into one message.
         confirmations: Vec<LeadershipCheckMessage>,
     },
     /// A disk read that the node must run on a reader thread. The result comes back as [`Input::ReadJobFinished`].
@@ -344,7 +343,7 @@ impl PartialEq for OffloadedScan {
 /// Keys of one shard that a transaction has kept locked for longer than expected.
 #[derive(Debug, PartialEq)]
 pub struct OverdueTxnKeys {
-    /// The shard, the transaction id and the age of the locks.
+    /// A summary of the locks: their shard, their transaction's id and their age.
     pub lock: LongHeldLock,
     /// The transaction that holds the locks.
     pub owner: LockOwner,
@@ -363,11 +362,12 @@ pub struct StoreStats {
     pub stored_bytes: u64,
     /// The quarantined replicas. The replica id is zero if the replica's metadata is unreadable.
     pub quarantined: Vec<(ShardId, ReplicaId)>,
-    /// Replicas with data that Prophet may need for a recovery, mainly those that know no leader.
+    /// Replicas with data that Prophet may need for a recovery: those that know no leader and, while a recovery is
+    /// being planned, also the learners of the affected shards and the followers that missed a split.
     pub leaderless_replicas: Vec<LeaderlessReplica>,
     /// The orphaned ranges: rows of former replicas that the store keeps because no other copy is known.
     pub orphaned_ranges: Vec<LeaderlessReplica>,
-    /// Shards for which Prophet is looking for data to recover from, and of which this store has none.
+    /// The shards that Prophet has asked about in order to recover them, and for which this store has no data.
     pub queried_shards_without_data: Vec<ShardId>,
     /// The total size of the disk in bytes.
     pub disk_capacity_bytes: u64,
@@ -406,11 +406,11 @@ impl StoreReady {
 pub struct StoreConfig {
     /// The configuration of each raft group.
     pub group: GroupConfig,
-    /// The interval between store heartbeats. It is shortened if the cluster settings declare silent stores down so
-    /// soon that heartbeats would be too rare.
+    /// The interval between store heartbeats. It is shortened if necessary, so that several heartbeats are sent within
+    /// the time after which the cluster considers a silent store down.
     pub store_heartbeat_interval: Duration,
-    /// The interval between shard heartbeats. It is shortened if the cluster settings declare silent stores down so
-    /// soon that heartbeats would be too rare.
+    /// The interval between shard heartbeats. It is shortened if necessary, so that several heartbeats fit into the
+    /// time after which the cluster settings declare a silent store down.
     pub shard_heartbeat_interval: Duration,
     /// The cluster settings. Prophet replaces them at runtime.
     pub settings: ClusterSettings,

@@ -89,8 +89,9 @@ impl Store {
             self.refresh_stores_sharing_a_shard();
         }
         if ticks.is_multiple_of(self.cx.config.group.heartbeat_ticks as u64) {
-            // A replica without data does not know its peers. While this store has such a replica, it also sends
-            // "alive" messages to every store from which it has just received one.
+            // A replica without data does not know its peers, but they still expect "alive" messages from this store.
+            // So while this store has such a replica, it also sends them to every store from which it has just received
+            // one.
             let lacks_peers = self.replicas.awaits_data();
             let callers = self
                 .peers
@@ -180,8 +181,9 @@ impl Store {
         self.with_each_active_group(|group| group.on_store_down(store));
     }
 
-    /// Makes all quiesced leaders verify that a quorum still responds in time. Called after another leader on this
-    /// store stepped down because its quorum responded too slowly.
+    /// Makes all quiesced leaders verify that a quorum still responds in time. Called after a leader on this store
+    /// stepped down because its quorum responded too slowly. The quiesced leaders may have the same problem, but send
+    /// no heartbeats that would reveal it.
     pub(super) fn check_quiesced_leaderships(&mut self) {
         self.with_each_active_group(|group| {
             let must_check = group.is_quiesced() && group.is_leader();
@@ -210,7 +212,7 @@ impl Store {
 /// The event at a peer store for which a quiesced raft group is woken.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WakeReason {
-    /// The peer store is silent, or its replica is quarantined.
+    /// The peer store has been silent for an election timeout, or its replica of the shard is quarantined.
     PeerStoreLost,
     /// The connection to the peer store broke.
     Unreachable,
@@ -220,16 +222,17 @@ enum WakeReason {
 
 /// Wakes `group` if the event at `store` affects it, and returns whether it did.
 ///
-/// If the leader was on `store` and is lost, the local replica campaigns. If neither replica is the leader, the group
-/// stays quiesced and leaves the matter to the leader: two followers that lost contact with each other would otherwise
-/// wake, get no heartbeat from their quiesced leader, and elect a new one. Only the return of a store wakes every
-/// replica, since a follower may be the only one to notice it.
+/// If the leader was on `store` and is lost, the local replica campaigns. If the local replica and the one on `store`
+/// are both followers, the group stays quiesced and leaves the matter to the leader: two followers that lost contact
+/// with each other would otherwise wake, get no heartbeat from their quiesced leader, and elect a new one. The
+/// exception is `WakeReason::Reconnected`, which wakes every replica, since a follower may be the only one to notice
+/// that `store` is back.
 fn wake_if_affected(group: &mut Group<KvMachine>, store: StoreId, reason: WakeReason) -> bool {
     let peer = group.machine().and_then(|machine| machine.shard().peer_on(store));
     let Some(peer) = peer.copied() else { return false };
     let is_peer_leader = group.leadership().0 == peer.replica;
-    // If the leader's store is lost, campaign even if the group is not quiesced. A request may have woken the group
-    // just now, in which case its election timer has barely started.
+    // If the leader's store is silent or its replica is quarantined, campaign even if the group is not quiesced. A
+    // request may have woken the group just now, in which case its election timer has barely started.
     if is_peer_leader && reason == WakeReason::PeerStoreLost {
         group.wake_to_campaign();
         return true;

@@ -155,8 +155,8 @@ impl Store {
     #[inline]
     fn step_decoded(&mut self, message: RaftMessage, mut inner: Message) {
         let shard = message.shard;
-        // Ignore a bare `MsgSnapshot`. That message travels in the header of each chunk, and the group receives it only
-        // once all rows are installed.
+        // Ignore a `MsgSnapshot` that arrives as an ordinary raft message. A valid one travels in the header of each
+        // snapshot chunk, and is passed to the group only once all rows are installed.
         let is_snapshot = inner.get_msg_type() == MessageType::MsgSnapshot;
         if !self.admit_message(&message) || self.replicas.is_in_state(shard, StateKind::Installing) || is_snapshot {
             return;
@@ -299,8 +299,8 @@ impl Store {
             self.run_shard_ready_cycle(shard, read_bytes_max, batch)?;
         }
 
-        // 5. Send raft snapshots and exports. This follows phase 4, which starts new snapshots, and serves client
-        //    reads, which have priority over exports for the response memory.
+        // 5. Send raft snapshots and exports. This must follow phase 4, because that phase starts new snapshots and
+        //    serves client reads. Those reads have priority over exports for the response memory.
         let failed = self.jobs.outgoing_snapshots.read_and_send_chunks(
             &self.cx.config,
             &mut self.jobs.background_reads,
@@ -320,8 +320,8 @@ impl Store {
 
         // 6. Remove replicas and rows. This must happen after the raft groups have run, or they would write rows for a
         //    replica that was just erased. Recoveries from quorum loss run first, so that they take over the surviving
-        //    rows before those can become garbage. A recovery is allowed to block on the disk: it has to count rows
-        //    only if it divides a shard, and a shard without a quorum serves nothing anyway.
+        //    rows before those can become garbage. A recovery may block on disk reads: it needs them only to count the
+        //    rows of a shard that it splits, and a shard without a quorum serves nothing anyway.
         BlockingMode::Blocking.run_in_this_mode(|| self.work_on_recoveries(batch))?;
         self.destroy_removed_replicas(batch)?;
         self.drop_orphans_served_elsewhere(batch);
@@ -477,8 +477,8 @@ impl Store {
 
     /// Serves reads whose read index is confirmed. Returns the error message if a row is corrupt.
     ///
-    /// `is_view_current` means that the replica has applied nothing in this batch, so its metadata need not be decoded
-    /// from the view.
+    /// `is_view_current` means that the replica has applied nothing in this ready cycle's write batch. Its in-memory
+    /// metadata then matches `view`, and need not be decoded from it.
     fn serve_reads(
         &mut self,
         shard: ShardId,

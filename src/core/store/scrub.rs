@@ -17,8 +17,8 @@ use crate::{
     wire::decode,
 };
 
-/// The bytes that each row counts for in the budget of a scrub step, in addition to its key and value. Without them, a
-/// step over tiny rows would read very many rows and take long.
+/// The bytes that each row counts for in the budget of a scrub step, in addition to its key and value. Without this
+/// overhead, a step over tiny rows would read very many of them and take long.
 const ROW_OVERHEAD_BYTES: u64 = 64;
 
 /// The persisted metadata of a replica with data, read from a view.
@@ -48,8 +48,8 @@ impl StoredReplica {
         }))
     }
 
-    /// Returns the applied index of this store's replica of `shard`. Returns `u64::MAX` if the shard was merged into
-    /// the replica that now owns `key`, and zero if there is no such replica either.
+    /// Returns the applied index of this store's replica of `shard`. If there is none, returns `u64::MAX` if the shard
+    /// was merged into the local replica that now owns `key`, and zero otherwise.
     pub fn applied_index(view: &View, shard: ShardId, key: &[u8]) -> Result<u64, EngineError> {
         if let Some(replica) = StoredReplica::read(view, shard)? {
             return Ok(replica.applied_index);
@@ -108,14 +108,15 @@ pub struct Scrub {
     /// A cached list of the replicas that are still to be scrubbed. Splits, merges and moves may have made it stale.
     remaining_replicas: VecDeque<Shard>,
     current_replica_scan: Option<ReplicaScan>,
-    /// The unread key ranges of the snapshots that were in progress when the scrub began.
+    /// The key ranges that the scrub still has to read of the raft snapshots that were being received or installed when
+    /// it began.
     incoming_ranges: Vec<KeyRange>,
     /// The tables, other than that of the replicas' rows, that the scrub still has to read, and the next key to read in
     /// the first of them.
     remaining_tables: (VecDeque<Table>, Vec<u8>),
     /// The total size of the keys and values of all replicas when the scrub began, in bytes.
     pub bytes_total: u64,
-    /// The number of replicas when the scrub began.
+    /// The number of replicas on the store when the scrub began.
     pub replica_count: usize,
 }
 
@@ -124,8 +125,8 @@ struct ReplicaScan {
     view: View,
     replica: StoredReplica,
     unread_range: KeyRange,
-    /// The stats of the rows read so far. `None` if they cannot be verified, because a value is corrupt or a snapshot
-    /// is replacing the rows.
+    /// The stats of the rows read so far, to be compared with the shard's stored stats. `None` if no comparison is
+    /// possible, because a value is corrupt or a snapshot is replacing the rows.
     scanned_row_stats: Option<ShardStats>,
 }
 
@@ -161,7 +162,7 @@ impl Scrub {
         Ok(Scrub { incoming_ranges: incoming_snapshot_ranges(view)?, ..self })
     }
 
-    /// Creates a scrub of all tables of a file that contains no shards.
+    /// Creates a scrub of all tables of a data file that contains no shards, such as Prophet's.
     pub fn for_file_without_shards() -> Scrub {
         Scrub {
             next_key: None,

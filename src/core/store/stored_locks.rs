@@ -1,5 +1,5 @@
-//! Lists the write locks in a store's rows, for the preview of a recovery. This only needs a view, so the node runs it
-//! outside the driver loop.
+//! Lists the write locks in a store's rows, for the dry run of a recovery from quorum loss. This only needs a read view
+//! of the engine, so the node runs it outside the driver loop.
 
 use super::stored_replicas;
 use crate::{

@@ -26,19 +26,19 @@ use crate::out::{self, print_line};
 /// How long a request to the cluster is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The commands about keyspaces.
+/// The subcommands that manage the keyspaces of the etcd API.
 #[derive(Debug, Subcommand)]
 pub enum EtcdCommand {
-    /// Show the keyspaces with their revisions, sizes, leases, watchers and sequencers. The one that is used without
-    /// users is called "default"
+    /// Show the keyspaces with their revisions, sizes, leases, watchers and sequencers (the nodes that order their
+    /// writes). A cluster without users has the keyspace "default"
     List,
     /// Copy the keys and leases of an etcd into an unused keyspace, with their revisions. Stop its clients first: the
     /// import fails if they write meanwhile
     Import {
-        /// The etcd.
+        /// How to connect to the etcd cluster to import from.
         #[command(flatten)]
         source: SourceArgs,
-        /// The user whose keyspace gets them. Without it, the keyspace "default"
+        /// Import into this user's keyspace, instead of the keyspace "default"
         #[arg(long, value_name = "NAME")]
         user: Option<String>,
     },
@@ -49,7 +49,7 @@ pub enum EtcdCommand {
     },
     /// Remove all keys, leases and revisions of KEYSPACE. Without --yes it only shows what would be lost
     Delete {
-        /// Its name, as `etcd list` shows it
+        /// The name of the keyspace, as `etcd list` shows it
         keyspace: String,
         /// Make the change, instead of only showing what would be lost
         #[arg(long)]

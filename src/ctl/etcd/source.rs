@@ -33,22 +33,22 @@ pub(super) const UNBOUNDED_RANGE_KEY: Bytes = Bytes::from_static(b"\0");
 /// The options that specify the source etcd cluster and how to connect to it.
 #[derive(Debug, Args)]
 pub struct SourceArgs {
-    /// The client URL of one member of the etcd
+    /// The client URL of any member of the source etcd cluster
     #[arg(long, value_name = "URL")]
     from: String,
-    /// Certificate of its authority, in PEM, for https://
+    /// CA certificate of the source etcd, in PEM, if --from is an https:// URL
     #[arg(long, value_name = "FILE")]
     from_ca: Option<PathBuf>,
     /// Certificate of this client, if the etcd wants one
     #[arg(long, value_name = "FILE", requires_all = ["from_ca", "from_key"])]
     from_cert: Option<PathBuf>,
-    /// Private key of this certificate
+    /// Private key of the certificate given with --from-cert
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     from_key: Option<PathBuf>,
-    /// A user of the etcd who may read all keys
+    /// The user to log in to the source etcd as; it must be allowed to read all keys
     #[arg(long, value_name = "NAME", requires = "from_password")]
     from_user: Option<String>,
-    /// The password of this user; file:PATH reads it from a file
+    /// The password of --from-user; file:PATH reads it from a file
     #[arg(long, value_name = "PASSWORD", requires = "from_user", allow_hyphen_values = true)]
     from_password: Option<String>,
 }

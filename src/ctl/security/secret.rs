@@ -20,7 +20,8 @@ use super::authority::{self, CLOCK_SKEW_TOLERANCE, CertificateSubject, IssuedCer
 
 /// The PEM label of the token's section. The section's text is the token itself, so that a person can copy it.
 const TOKEN_LABEL: &str = "MATRIXKV ADMIN TOKEN";
-/// The number of random bytes in a token. In hexadecimal they fill one PEM line, and are also valid base64.
+/// The number of random bytes in a token. Their 64 hexadecimal digits fill one PEM line and are valid base64, so the
+/// token can appear verbatim as a PEM section of the secret file.
 const TOKEN_BYTES: usize = 32;
 
 /// The confidential parts of a cluster's secret file: the CA's private key and the first administrator's token.
@@ -65,8 +66,8 @@ pub fn create_file(path: &Path) -> Result<()> {
     let mut random = [0; TOKEN_BYTES];
     SystemRandom::new().fill(&mut random).map_err(|_| anyhow!("the system's random number generator failed"))?;
     let token = hex::encode(random);
-    // Put the token first. A truncated copy then lacks the key, and cannot be mistaken for a valid secret without a
-    // token.
+    // Put the token first and the private key last. A truncated copy of the file then lacks the private key, and cannot
+    // be mistaken for a valid secret that has no token.
     let text = format!(
         "-----BEGIN {TOKEN_LABEL}-----\n{token}\n-----END {TOKEN_LABEL}-----\n{}{}",
         certificate.pem(),

@@ -13,8 +13,8 @@ use crate::{Channel, Identity, SharedIdentity};
 /// The first bytes of every hello (handshake) frame.
 pub(super) const MAGIC: [u8; 8] = *b"MATRIXKV";
 
-/// The protocol number that a node normally sends in its hello (handshake). Releases up to 0.1.7 send this number and
-/// reject any other.
+/// The protocol number that a node sends in its hello (handshake), unless it must lock out older builds. Releases up to
+/// 0.1.7 send this number and reject any other.
 pub const DEFAULT_PROTOCOL_NUMBER: u32 = protocol_number(ClusterVersion::FIRST);
 
 /// The protocol number that a node sends after it has migrated the data of a release before 0.1.7, to lock out nodes
@@ -42,7 +42,7 @@ pub struct Hello {
     pub protocol: u32,
     /// The sender's identity.
     pub identity: Identity,
-    /// The channel of the connection.
+    /// The class of traffic that the connection carries.
     pub channel: Channel,
 }
 
@@ -134,7 +134,8 @@ pub(super) fn check_same_cluster(ours: &Identity, theirs: &Identity) -> Result<(
 }
 
 /// Fails if the peer has this node's token (the id of its data directory) but a different incarnation (start count).
-/// The one with the lower incarnation then runs on a copy of the data directory. A node may connect to itself.
+/// The one with the lower incarnation then runs on a copy of the data directory. Equal incarnations are accepted,
+/// because a node may connect to itself.
 fn check_not_cloned_data_dir(ours: &Identity, theirs: &Identity) -> Result<(), LinkRefusal> {
     let Identity { node, incarnation, .. } = *theirs;
     match ours.node == node {

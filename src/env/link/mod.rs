@@ -68,7 +68,7 @@ pub struct Link {
     channels: Vec<Channel>,
     frame_bytes_max: u64,
     input: BytesMut,
-    /// The peer's last accepted hello.
+    /// The last `Hello` handshake message that was accepted from the peer.
     peer: Option<Hello>,
     claimed_identity: Option<Identity>,
     /// The reason why the link was closed, once it has been.

@@ -15,7 +15,8 @@ const FAST_READS_TO_ASSUME_CACHED: u32 = 64;
 #[derive(Debug, Default)]
 pub(super) struct PageCacheEstimator {
     is_enabled: AtomicBool,
-    /// The number of fast reads still needed before the file counts as cached.
+    /// The number of further consecutive reads that must be as fast as a cache hit before the file counts as cached.
+    /// Zero if it already does.
     fast_reads_needed: AtomicU32,
 }
 
@@ -24,7 +25,8 @@ impl PageCacheEstimator {
         self.is_enabled.load(Relaxed)
     }
 
-    /// Enables latency-based guessing, once the file system turns out not to support non-blocking reads.
+    /// Starts to guess from read latencies whether the file is in the page cache. Called once the file system turns out
+    /// not to support non-blocking reads.
     pub fn enable(&self) {
         self.is_enabled.store(true, Relaxed);
     }
@@ -33,7 +35,8 @@ impl PageCacheEstimator {
         self.fast_reads_needed.load(Relaxed) > 0
     }
 
-    /// Runs `read`, which reads `bytes` bytes, and records its latency if latency-based guessing is enabled.
+    /// Runs `read`, which reads `bytes` bytes. If `is_enabled`, also records its latency, which is used to guess
+    /// whether the file is in the page cache.
     #[allow(clippy::disallowed_methods, reason = "it measures a system call of the real disk")]
     pub fn run_timed_read<T>(&self, bytes: usize, read: impl FnOnce() -> T) -> T {
         if !self.is_enabled() {

@@ -38,7 +38,8 @@ impl RealDisk {
     fn copy_without_copy_on_write(&self, path: &Path, copy: &Path) -> io::Result<()> {
         let file = self.open_private(OpenOptions::new().create(true).truncate(true), copy)?;
         os::set_no_copy_on_write(&file.file)?;
-        // Copy the bytes explicitly, since `fs::copy` would make both files share their blocks.
+        // Copy the bytes explicitly. `fs::copy` would make both files share their blocks, and btrfs would still use
+        // copy-on-write for those.
         file.write_at(0, &self.read(path)?)?;
         file.sync()
     }

@@ -125,7 +125,7 @@ mod portable {
 
     use rustix::io::{Errno, Result};
 
-    /// Always fails, since there is no portable equivalent.
+    /// Always fails, since only Linux can have a child process killed when its parent exits.
     pub fn tie_child_to_parent(_: &mut std::process::Command) -> std::io::Result<()> {
         Err(std::io::Error::other("only on Linux can all processes of a command be ended"))
     }

@@ -125,7 +125,7 @@ impl Disk for ReadOnlyDisk {
 }
 
 impl FileOverlay {
-    /// Fills `out` from the underlying file, padding with zeros beyond its visible length.
+    /// Fills `out` from the underlying file at `offset`. Bytes at or beyond `visible_base_file_len` read as zeros.
     fn read_base(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let visible_len = self.visible_base_file_len.saturating_sub(offset).min(out.len() as u64) as usize;
         let (read, zeros) = out.split_at_mut(visible_len);

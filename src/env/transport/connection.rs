@@ -41,9 +41,9 @@ const DRAIN_BEFORE_CLOSE_BYTES_MAX: u64 = 1 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const WRITE_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// How long a connection from a foreign cluster is read before it is rejected, to see whether that cluster treats this
-/// node as a Prophet member. That shows in a raft message, and even a Prophet member without a leader sends one (a vote
-/// request) within this time.
+/// How long to read from a connection of another cluster before rejecting it. A raft message on it reveals that the
+/// other cluster treats this node as a Prophet member. The timeout is long enough for even a leaderless Prophet member
+/// to send one, a vote request.
 const FOREIGN_CONNECTION_INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why a connection closed or could not be established.
@@ -144,9 +144,9 @@ impl Connection {
                 shared.report(NetworkEvent::RaftMessageFromOtherCluster { peer: *peer }).await;
             }
             writer.send_refusal(shared, &mut reader, end).await;
-            // Report a broken connection instead of `NetworkEvent::ConnectionRejected`. The node reacts to that event
-            // by asking to inspect the next connection from the foreign cluster, so the inspection would repeat
-            // forever.
+            // Report a broken connection instead of `NetworkEvent::ConnectionRejected`. That event makes the node ask
+            // the transport to check the other cluster's next connection for raft messages, as was just done for this
+            // one, so the check would repeat forever.
             return Err(ConnectionEnd::Broken("the peer belongs to another cluster".into()));
         }
         Self::finish_handshake(shared, reader, writer, link, handshake_result).await
@@ -244,9 +244,9 @@ async fn read_hello(
     }
 }
 
-/// Checks whether a foreign peer treats this node as a Prophet member. Sends a hello without a cluster id, so that the
-/// peer accepts it, and reads until a Prophet raft message arrives. No message is delivered to the node. Returns `None`
-/// if the connection closes first.
+/// Checks whether a node of another cluster treats this node as a Prophet member. Sends a hello without a cluster id,
+/// so that the peer accepts it, and returns `Some` once a Prophet raft message arrives. Returns `None` if the
+/// connection closes first. All messages are discarded.
 async fn wait_for_foreign_raft_message(
     shared: &NetworkState,
     reader: &mut ReadHalf<Box<dyn ByteStream>>,
@@ -353,8 +353,8 @@ impl FrameWriter {
         }
     }
 
-    /// Encodes `bodies` into the write buffer. A new hello precedes them if this node's cluster id, store id or
-    /// protocol number has changed.
+    /// Encodes `bodies` into the write buffer. If this node's cluster id, store id or protocol number has changed since
+    /// its last hello (handshake frame), a new hello goes first.
     fn encode_envelopes(
         &mut self,
         shared: &NetworkState,

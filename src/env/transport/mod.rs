@@ -94,8 +94,9 @@ struct NetworkState {
     open_write_connections: AtomicU64,
     /// Raised by [`Transport::stop_accepting_requests`], when the node starts to shut down.
     shutting_down: SignalSender,
-    /// Connections from other clusters are rejected. If this is set, the next connection from this cluster is first
-    /// inspected, see [`Transport::inspect_next_foreign_connection`].
+    /// A foreign cluster whose next connection is inspected before it is rejected, see
+    /// [`Transport::inspect_next_foreign_connection`]. Connections from all other foreign clusters are rejected at
+    /// once.
     foreign_cluster_to_inspect: Mutex<Option<ClusterId>>,
     failures: Mutex<FailureTable>,
     events: mpsc::Sender<NetworkEvent>,
@@ -180,8 +181,8 @@ impl Transport {
 
     /// Sends `body` back to the sender of an envelope. The message is lost if that connection has closed.
     pub fn reply(&self, via: &ReplyPath, mut body: Body) {
-        // Remove a leader hint whose address this node may not dial. After this node has moved, Prophet's metadata may
-        // still contain the leader's old address, and the receiver would follow the redirect there.
+        // Drop the leader hint if this node's allow list forbids dialling its address. After this node has moved,
+        // Prophet's metadata may still contain the leader's old address, and the hint would send the requester there.
         if let Body::Response { response, .. } = &mut body
             && let Response::Prophet(ProphetReply::NotLeader(leader)) | Response::Join(JoinReply::NotLeader(leader)) =
                 response
@@ -216,8 +217,8 @@ impl Transport {
         lock(&self.shared.failures).list(self.shared.env.now())
     }
 
-    /// Inspects the next [`Channel::Member`] connection from the foreign cluster `cluster` before rejecting it. If the
-    /// peer sends a raft message, [`NetworkEvent::RaftMessageFromOtherCluster`] is reported.
+    /// Delays the rejection of the next [`Channel::Member`] connection from the foreign cluster `cluster`, to see
+    /// whether the peer sends a raft message. If it does, [`NetworkEvent::RaftMessageFromOtherCluster`] is reported.
     pub fn inspect_next_foreign_connection(&self, cluster: ClusterId) {
         *lock(&self.shared.foreign_cluster_to_inspect) = Some(cluster);
     }

@@ -327,8 +327,8 @@ impl HealthChecker {
     /// Returns the `stores` that are neither removed nor lost, with this node's own address brought up to date.
     fn stores_to_poll(&self, mut stores: Vec<StoreInfo>) -> Vec<StoreInfo> {
         stores.retain(|store| !store.state.is_lost_or_removed());
-        // If this node restarted at a new address, Prophet still lists the old one until it receives the node's next
-        // heartbeat.
+        // Use this node's current address. If it restarted at a new one, Prophet still lists the old one until it
+        // receives the node's next heartbeat.
         if let Some(own) = stores.iter_mut().find(|store| store.id == self.router.own_store_id()) {
             own.client_address = self.router.rpc().own_address().into();
         }
@@ -336,9 +336,9 @@ impl HealthChecker {
     }
 
     async fn poll_stores(&self, stores: Vec<StoreInfo>) -> Vec<(StoreInfo, PollResponse)> {
-        // A response without a health report carries no store id, so attribute it only to the last store listed at that
-        // address. Several can be listed, because a node that restarts with an empty data directory becomes a new store
-        // at the old address.
+        // If a node responds without a health report, the response has no store id, so attribute it only to the last
+        // entry of `stores` with that address. Several stores can share an address, because a node that restarts with
+        // an empty data directory becomes a new store at the old address.
         let last: BTreeMap<String, StoreId> =
             stores.iter().map(|info| (info.client_address.clone(), info.id)).collect();
         let responses = stores.into_iter().map(async |info| {
@@ -407,8 +407,8 @@ impl ExpectedClusterTopology {
         }
     }
 
-    /// Builds the expected cluster from this node's address book, because Prophet has not responded for the duration
-    /// `silence`.
+    /// Builds the expected topology from this node's address book, for when Prophet does not respond. `silence` is the
+    /// time since Prophet's last response, if known.
     fn from_address_book(
         address_book: AddressBook,
         routes: Vec<ShardRoute>,

@@ -24,9 +24,8 @@ const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of extra progress polls after all stores have verified their data. These polls give the stores time to repair
 /// the corruption that they found.
 const REPAIR_WAIT_POLLS_MAX: u32 = 10;
-/// How long to keep polling the replicas for the state hashes by which they are compared. Hashes are comparable only at
-/// the same log index. Under load, a replica may lag so far that it has no such index in common with the others, until
-/// it reaches one for which they reported a hash earlier.
+/// How long to keep polling a shard's replicas for state hashes at a common log index, since only those can be
+/// compared. Under load, a lagging replica may need time to reach an index for which the others have reported a hash.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between two polls for replica hashes.
 const COMPARISON_POLL_INTERVAL: Duration = Duration::from_millis(100);

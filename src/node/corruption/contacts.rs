@@ -1,5 +1,6 @@
 //! Keeps `store.peers` up to date. The file exists while the cluster has enough replicas to survive the loss of this
-//! node, and lists the nodes to contact if the engines cannot be opened. A file written by release 0.1.3 is empty.
+//! node, and lists the nodes to contact if the engines cannot be opened. Release 0.1.3 created the file without that
+//! list, so it may be empty.
 
 use std::sync::Arc;
 
@@ -12,8 +13,9 @@ use crate::{
     data::corruption_files::{CorruptionFiles, SavedPeerAddresses},
 };
 
-/// Periodically updates the file `store.peers`, which holds the addresses of the other nodes. The file is written while
-/// the cluster can survive the loss of this node, and is deleted when it cannot.
+/// Periodically updates the file `store.peers`, which lists the nodes to contact if the engines cannot be opened. Its
+/// presence also allows this node to abandon corrupt data files, so it is deleted whenever the cluster could not
+/// survive the loss of this node.
 pub(crate) async fn maintain_peers_file(context: Arc<Context>) -> Result<(), NodeError> {
     let files = CorruptionFiles::new(&context.env, &context.config);
     let mut has_file = files.has_peers_file()?;

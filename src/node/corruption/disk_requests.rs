@@ -80,8 +80,8 @@ impl DiskRequestHandler {
             if own.corrupt_file.is_none() && own.verification.as_ref().is_none_or(|scrub| scrub.is_done) {
                 own.corrupt_file = self.disk_state.pending_block_repair_message(&self.context.engine);
             }
-            // Also consult the engine's count of corrupt values. The count in `own` comes from the repair task, which
-            // may not have seen the most recently found ones yet.
+            // The repair task updates `own.corrupt_values`, and may not have seen the most recently found corrupt
+            // values yet. Use the engine's count if it is higher.
             let corrupt_values = own.corrupt_values.max(self.context.engine.corrupt_value_count() as u64);
             **report = DiskReport { store, is_dropping_raft_entries, stalled_shards, corrupt_values, ..own };
         }
@@ -121,9 +121,9 @@ impl DiskRequestHandler {
             let engine = self.context.engine.clone();
             let id = RowKeyAndHash { key: key.clone(), hash, header: Bytes::copy_from_slice(row_header_bytes(&start)) };
             // If this node has a corrupt file, look for the value directly in the value log before trying the B-tree.
-            // Reading a corrupt B-tree page would make the node exit without responding. It may hold the last intact
-            // copy of the value, and it cannot abandon its corrupt files until the requester has repaired the value
-            // from that copy.
+            // Reading a corrupt B-tree page would make this node exit without responding. This node may hold the last
+            // intact copy of the value, and so cannot abandon its corrupt files until the requester has fetched that
+            // copy and repaired its own.
             let has_corrupt_file = self.disk_state.has_corrupt_file();
             planted!(MissCopyBehindCorruptPage, let has_corrupt_file = false);
             if has_corrupt_file {
@@ -207,9 +207,9 @@ fn find_intact_value(
         LogSearchResult::Found(copy) => return Ok(DiskReply::RowCopy(copy)),
         LogSearchResult::Missing { blocked_by } => blocked_by,
     };
-    // An unapplied transaction in this node's raft log may produce the only intact copy of the requested value, but
-    // first need another key whose value is corrupt here. Reply that the search is inconclusive until it is known that
-    // no replica has a copy of that other value either.
+    // An unapplied transaction in this node's raft log may produce the only intact copy of the requested value.
+    // Replaying it may be blocked by other keys whose values are corrupt here (`blocked_by`). Those may still be
+    // repaired, so reply that the search is inconclusive unless each is known to have no copy on any replica.
     let search = |key: &[u8]| disk_state.no_intact_copy_reasons().get(key).copied();
     if blocked_by.iter().any(|key| search(key) != Some(NoIntactCopyReason::NoReplicaHasCopy)) {
         disk_state.begin_repair();
@@ -222,13 +222,13 @@ fn find_intact_value(
     planted!(LoseValueOfLaggard, let will_split = false);
     let has_other_row = match view.get(Table::Data, key) {
         // This node's copy of the value is corrupt too, but its own search for a copy has found a lagging replica that
-        // may still recreate the value by applying its log. The requester may be unable to see that, because it has
-        // truncated too much of its own log. So reply that the search is inconclusive.
+        // may still recreate the value by applying its log. The requester may have truncated too much of its own log to
+        // tell that the lagging replica can do so. So reply that the search is inconclusive.
         Err(EngineError::CorruptValue(_)) if search(key) == Some(NoIntactCopyReason::AwaitsLaggingReplica) => {
             return Ok(inconclusive_search_reply());
         }
-        // Reply that this node's copy is corrupt too only if that copy is still the key's current row. Otherwise a
-        // later log entry has replaced it.
+        // This node's copy of the requested value is corrupt too. Report that only if the key's current row is the
+        // corrupt one. If that row is readable, a later log entry has replaced the requested value.
         Err(EngineError::CorruptValue(_)) if is_also_corrupt => return Ok(DiskReply::CopyIsCorrupt),
         Err(EngineError::CorruptValue(_)) => false,
         row => row?.is_some(),

@@ -127,7 +127,8 @@ impl DataDirLifecycleDriver {
         }
     }
 
-    /// Copies the data directory's state into the node's disk report.
+    /// Updates the node's disk report with whether the data directory has corrupt or quarantined files, and whether a
+    /// quarantine is pending or refused.
     pub fn update_disk_report(&self, context: &Context, disk_state: &DiskState) {
         let own = self.lifecycle.report();
         context.metrics.set_has_corrupt_file(own.corrupt_file.is_some());
@@ -182,8 +183,8 @@ impl DataDirLifecycleDriver {
         Ok(LifecycleEvent::ActionCompleted)
     }
 
-    /// Executes an action of the data directory's state machine while the storage engines cannot be opened. `poller`
-    /// is the client for querying the other nodes. It is created on first use, and reused by later calls.
+    /// Executes an action that `DataDirLifecycle` requests while the storage engines cannot be opened. `poller` is the
+    /// client for querying the other nodes. It is created on first use, and reused by later calls.
     async fn perform_action_without_engines(
         &self,
         action: Action,
@@ -236,9 +237,9 @@ impl DataDirLifecycleDriver {
             Action::RecheckDataFiles { counts_wrong_bytes } => {
                 match recheck::find_persistent_read_fault(context, disk_state, counts_wrong_bytes).await {
                     Ok(fault) => return LifecycleEvent::DataFilesRechecked(fault),
-                    // Report the error on the node's channel for fatal errors, as any other task would. The node then
-                    // exits, unless the error indicates corruption. Such an error comes back to this task as a failed
-                    // read.
+                    // Send the error to the node's channel for fatal errors, as any other task would. An error that
+                    // indicates corruption is passed back to this task as a failed read. Any other error makes the node
+                    // exit.
                     Err(error) => drop(context.fatal_error_sender.try_send(error)),
                 }
                 pending::<()>().await;

@@ -32,21 +32,21 @@ pub(super) struct OfflineClient {
 }
 
 impl OfflineClient {
-    /// Creates a client with a new random node token.
+    /// Creates a client with a new random identity, so that peers do not associate it with any data directory.
     pub async fn connect(env: &Platform, config: &Config, cluster: ClusterId) -> io::Result<Self> {
         let node = NodeToken(env.rng().nonzero_id() >> 11);
         let incarnation = Incarnation::NONE.next(env.rng().nonzero_id());
         Self::connect_as(env, config, Identity { cluster, node, store: StoreId::NONE, incarnation }).await
     }
 
-    /// Creates a client that identifies itself as the data directory of `identity`, but without its store id. Peers
-    /// remember the last version (start count and number of durable batches) of each data directory by its node token,
-    /// so a request for that version must carry the directory's token.
+    /// Creates a client that presents the node token of `identity`, but no store id. Peers remember the last version
+    /// (start count and number of durable batches) of each data directory by its node token, so a request for that
+    /// version must carry the directory's token.
     pub async fn connect_as(env: &Platform, config: &Config, identity: Identity) -> io::Result<Self> {
         let identity = SharedIdentity::new(Identity { store: StoreId::NONE, ..identity });
         let setup = NetworkSetup { identity: identity.clone(), listen: Vec::new(), limits: (&config.limits).into() };
         let (network, mut events) = Transport::start(env.clone(), setup).await?;
-        // Calls to the node's own address fail immediately, because the receiver of the local channel is dropped.
+        // Pass a local channel whose receiver is dropped, so that calls to the node's own address fail immediately.
         let rpc = RpcClient::new(env.clone(), network, config.addr_advertise_client.clone(), mpsc::channel(1).0);
         let calls = rpc.clone();
         env.spawn("receive answers", async move {

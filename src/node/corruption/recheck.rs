@@ -12,8 +12,9 @@ use crate::{NodeError, context::Context};
 /// The number of bytes that are read at a time.
 const READ_CHUNK_BYTES: u64 = 1 << 20;
 
-/// Rereads the data files, and returns the first fault that persists. The reads bypass the engines, which would fail
-/// permanently on an error.
+/// Rereads the data files after a failed read, and returns the first fault that still occurs: an I/O error or, if
+/// `counts_wrong_bytes` is set, a checksum mismatch. The reads bypass the engines, which would fail permanently on an
+/// error.
 pub(super) async fn find_persistent_read_fault(
     context: &Context,
     disk_state: &DiskState,

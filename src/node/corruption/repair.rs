@@ -31,7 +31,8 @@ use matrixkv_env::{BlockingPool, Channel, within};
 use super::disk_state::{DiskState, NoIntactCopyReason};
 use crate::{NodeError, context::Context, data::data_dir::put_meta, driver::mailbox::StoreMailbox};
 
-/// The `Table::Meta` key of the row that lists the unrepaired keys, so that a restart finds them without a scrub.
+/// The `Table::Meta` key of the row that lists the keys whose corrupt values are not repaired yet, so that a restart
+/// finds them without a scrub.
 const CORRUPT_KEYS_ROW_KEY: &[u8] = b"damage";
 /// The maximum number of unrepaired keys that are persisted.
 const PERSISTED_CORRUPT_KEYS_MAX: usize = 1024;
@@ -272,8 +273,9 @@ impl Repairer {
                 if self.repair_from(&other_replies, value).await? {
                     return Ok(None);
                 }
-                // Look up the shard's epoch in the route cache, because the shard may have moved to stores that this
-                // replica does not know about.
+                // Check the route cache for a newer epoch, which may mean that this replica's value is obsolete. The
+                // replies alone may not show that, because the shard may have moved to stores that this replica does
+                // not know about.
                 let routed = self.context.router.routes().find(&value.key).map(|route| route.shard.epoch);
                 let is_superseded = repair_state_from_replies(&other_replies, owner.applied_index)
                     == RepairState::Superseded
@@ -313,8 +315,9 @@ impl Repairer {
         Ok(None)
     }
 
-    /// Requests a copy from this store and from the stores that have no replica of the shard. Their quarantined files
-    /// may hold one, because a node rejoins as a new store after a quarantine.
+    /// Requests an intact copy of `value` from this store and from the stores that have no replica of its shard. A node
+    /// that has quarantined its data files rejoins as a new store, so even a store without a replica may find the value
+    /// in those old files.
     async fn request_from_non_replicas(&self, owner: &StoredReplica, value: &CorruptValue) -> Vec<Option<DiskReply>> {
         let own = self.context.identity.get().store;
         let stores = self.context.address_book().stores.clone();
@@ -346,8 +349,8 @@ impl Repairer {
     }
 
     /// Returns whether the replica of `shard` on `store` can apply no further entries, because it is stalled at a
-    /// corrupt value or its node has a corrupt page. Waiting for such a replica is pointless: its response to a request
-    /// for an intact value already covers everything that its log can provide.
+    /// corrupt value or its node has a corrupt page. A repair does not wait for such a replica to catch up: if its log
+    /// held an intact copy of the value, it would already have returned that copy.
     async fn is_replica_stalled(&self, store: StoreId, shard: ShardId) -> bool {
         let Some(DiskReply::Report(report)) = self.call(store, DiskRequest::GetDiskReport).await else { return false };
         report.corrupt_file.is_some() || report.stalled_shards.iter().any(|(stalled, _)| *stalled == shard)
@@ -428,26 +431,27 @@ fn repair_state_from_replies(replies: &[Option<DiskReply>], own: u64) -> RepairS
     }
 }
 
-/// Returns whether the corrupt value is obsolete, because its key belongs to a shard that split or merged after this
-/// replica's epoch `own`. `routed` is the epoch of the key's cached route.
+/// Returns whether the corrupt value is obsolete: its key belongs to a shard that split or merged after this replica's
+/// epoch `own`, and none of the stores' `replies` reports a corrupt copy too. `routed` is the epoch of the key's cached
+/// route.
 ///
-/// Comparing the applied indexes of the replicas cannot detect this case: after a shard was merged and then moved, no
-/// store has a replica of the old shard any longer.
+/// Comparing the replicas' applied indexes cannot detect this case: once a shard has been merged and then moved, no
+/// store has a replica of the old shard.
 fn has_newer_shard<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iterator<Item = &'a DiskReply>) -> bool {
     // Compare only the epochs' range versions, and ignore `conf_ver`. The route may belong to a neighbouring shard that
     // owned the key earlier, but has a higher `conf_ver` because it had more membership changes.
     let is_later = routed.is_some_and(|routed| routed.version > own.version);
-    // The shard with the later epoch may come from a split. A split does not read the values that it hands to the new
-    // shard, so that shard may have inherited the same corrupt value. Return true only if no store has replied that its
-    // copy of the value is corrupt too.
+    // A later epoch alone does not make the value obsolete. It may come from a split, which hands values to the new
+    // shard without reading them, so that shard may have inherited the corrupt value. Also require that no store has
+    // reported its own copy as corrupt.
     is_later && replies.all(|reply| *reply != DiskReply::CopyIsCorrupt)
 }
 
-/// Deletes a key whose value is corrupt on all replicas, after an administrator has asked for that. The delete is
-/// conditional on the row's version, so it spares a key that a client has overwritten since.
+/// Deletes a key whose value is corrupt on all replicas, at an administrator's request. The delete is conditional on
+/// the row's version, so it spares a key that a client has overwritten since.
 ///
-/// If the version is unreadable too, the delete uses a version that cannot match. It still has an effect: applying it
-/// stalls on the corrupt value, and the leader then removes the row.
+/// If the version is unreadable too, the delete uses one that cannot match, and removes the key indirectly: applying it
+/// stalls on the corrupt value, and the leader resolves that stall by removing the row.
 fn delete_lost_key(context: &Context, value: &CorruptValue) {
     let when = When::Version(version_of_corrupt_value(value).unwrap_or(u64::MAX));
     let router = context.router.clone();

@@ -3,8 +3,9 @@
 //! Invariants:
 //! - the files are intact, and no responding node knows of a write that they lack (test
 //!   `an_old_copy_is_not_taken_back`);
-//! - the files' store has no successor and was not given up, since in both cases another store may have voted or served
-//!   in its place (test `files_that_were_set_aside_outlast_a_recovery_and_cannot_return_after_it`);
+//! - the files' store was not replaced by a newer store at its address, removed or declared lost, since another store
+//!   may then have voted or served in its place (test
+//!   `files_that_were_set_aside_outlast_a_recovery_and_cannot_return_after_it`);
 //! - no file is deleted, and a rejected attempt changes engine files only as the next start would (test
 //!   `whole_files_are_taken_back_with_all_their_writes`).
 
@@ -40,13 +41,12 @@ use crate::{
 /// The number of bytes that each step of the integrity check reads.
 const INTEGRITY_CHECK_STEP_BYTES: u64 = 1 << 20;
 
-/// The names of the other nodes, by their `addr-client`. A node whose name is unknown is listed under its address
-/// instead.
+/// Maps the `addr-client` of each other node to its name, or to that same address if the name is unknown.
 type PeerNames = BTreeMap<String, String>;
 
 /// The result of putting a node's quarantined files back into use with [`restore_quarantined_files`].
 pub struct RestoredQuarantinedFiles {
-    /// The id of the store that the data directory holds again.
+    /// The id of the store whose quarantined files were put back into use.
     pub store: StoreId,
     /// The file name pattern, such as `displaced-1.*`, of the newer files that were renamed to make room for the
     /// quarantined ones.
@@ -56,7 +56,7 @@ pub struct RestoredQuarantinedFiles {
 /// The reason why [`restore_quarantined_files`] did not put the quarantined files back into use.
 #[derive(Debug, thiserror::Error)]
 pub enum UnquarantineError {
-    /// The files are missing, corrupt or outdated, or it cannot be shown that using them is safe.
+    /// The quarantined files are missing, corrupt or outdated, or it cannot be shown that using them is safe.
     #[error(transparent)]
     Rejected(#[from] Rejection),
     /// The data directory is in use or fenced, does not match the configuration, or its disk failed.
@@ -71,8 +71,8 @@ pub enum UnquarantineError {
 }
 
 /// Puts the latest quarantined files of the node with `config` back into use, or fails with the reason why that is
-/// unsafe. Every other store must respond, unless its name is in `stopped`. `reader` must not pass writes through to
-/// the real files.
+/// unsafe. Every other store must respond, unless its name is in `stopped`. The files are inspected through `reader`,
+/// which must keep writes from reaching them, because opening an engine may write.
 pub async fn restore_quarantined_files(
     env: &Platform,
     reader: &dyn Disk,
@@ -185,7 +185,8 @@ fn describe_replacement_node(reader: &dyn Disk, dir: &Path) -> Result<Option<Str
 }
 
 /// Queries the other nodes about the store `own`, and records their responses in `evidence`. Starts with the `known`
-/// nodes, which the quarantined files list.
+/// nodes, which the quarantined files list. `stopped` holds the names or addresses of nodes that need not respond
+/// (`--stopped`).
 async fn query_peers(
     env: &Platform,
     config: &Config,
@@ -197,7 +198,8 @@ async fn query_peers(
     let client = OfflineClient::connect(env, config, own.cluster).await?;
     let mut queried = BTreeSet::from([config.addr_advertise_client.clone()]);
     let mut responded = BTreeSet::new();
-    // Repeat until no new address turns up, because the other nodes may know stores that the files do not.
+    // Repeat until no new address turns up, because the other nodes may know stores that the quarantined files do not
+    // list.
     loop {
         let new: Vec<_> = known.keys().filter(|address| queried.insert((*address).clone())).cloned().collect();
         if new.is_empty() {

@@ -1,9 +1,9 @@
-//! Searches [quarantined files](crate::data::corruption_files) for large values. A node whose files cannot be opened
-//! abandons them without consulting its peers, so they may hold the last intact copy of a value. A node with a corrupt
-//! page searches its live value log in the same way, because that page may be the one that points to the value.
+//! Searches [quarantined files](crate::data::corruption_files) for large values. These files may hold the last intact
+//! copy of a value, because a node that cannot open its files quarantines them without consulting its peers. A node
+//! with a corrupt page also searches its live value log, because that page may hold the pointer to the value.
 //!
-//! A search reads the whole files, which may exceed a peer's timeout. So it runs in the background for all requested
-//! values together, and the peer gets the result when it retries.
+//! A search reads the whole files, which may exceed the timeout of the peer that requested the value. So it runs in the
+//! background for all requested values together, and the peer gets the result when it retries.
 
 use std::{
     collections::BTreeMap,

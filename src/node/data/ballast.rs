@@ -1,6 +1,6 @@
-//! The ballast file, which reserves disk space for a start. Other programs may fill the disk to the last byte, but a
-//! start needs some space to write the WAL batches into the data files. So a start on a full disk deletes this file,
-//! and the node can run and serve reads. The file is recreated once there is room for it in addition to the disk
+//! The ballast file, which reserves the disk space that a node needs at startup to write the WAL batches into the data
+//! files. Other programs may fill the disk to the last byte. A node that starts on a full disk deletes this file, so
+//! that it can still run and serve reads. The file is recreated once there is room for it in addition to the disk
 //! reserve.
 
 use std::{io, path::Path};
@@ -17,8 +17,8 @@ const BALLAST_FILE_BYTES_MAX: u64 = 128 << 20;
 /// three redb pages: one for each of the two segments, since each row may dirty a page, and one as a margin for
 /// everything else.
 const WAL_REPLAY_BYTES_PER_ROW: u64 = 3 * 4096;
-/// The lower bound for the number of rows that one WAL segment can hold. It applies even if the ballast file reserves
-/// too little disk space to replay that many rows.
+/// The minimum for `wal_segment_rows_max`. It applies even if the ballast file reserves too little disk space to replay
+/// that many rows.
 const WAL_SEGMENT_ROWS_MIN: u64 = 2048;
 
 /// The size in bytes of each write to the ballast file.
@@ -32,8 +32,9 @@ fn ballast_file_bytes(reserve: u64) -> u64 {
     BALLAST_FILE_BYTES_MAX.min(reserve / 4)
 }
 
-/// Returns the maximum number of rows per WAL segment such that deleting the ballast file frees enough space to replay
-/// the WAL at startup.
+/// Returns the maximum number of rows per WAL segment, given the disk reserve in bytes. The limit ensures that a node
+/// with a full disk can replay its WAL in the space that it frees by deleting the ballast file, which exists only to
+/// reserve that space.
 pub(super) fn wal_segment_rows_max(reserve: u64) -> usize {
     (ballast_file_bytes(reserve) / WAL_REPLAY_BYTES_PER_ROW).max(WAL_SEGMENT_ROWS_MIN) as usize
 }
@@ -49,7 +50,8 @@ pub(super) fn remove_if_disk_full(disk: &dyn Disk, dir: &Path, reserve: u64) -> 
     disk.sync_dir(dir)
 }
 
-/// Creates the ballast file if it is missing or too short, and the disk has room for it in addition to `reserve`.
+/// Creates the ballast file, which reserves disk space for the node's next start, if it is missing or too short. Does
+/// nothing if that would leave less than `reserve` bytes free.
 pub(crate) fn ensure_exists(disk: &dyn Disk, dir: &Path, reserve: u64) -> io::Result<()> {
     let path = dir.join(FILE_NAME);
     let length = ballast_file_bytes(reserve);

@@ -47,7 +47,7 @@ const ENGINE_FILE_EXTENSIONS: [&str; 6] = ["redb", "journal", "values", "new", "
 pub(crate) struct SavedPeerAddresses {
     pub cluster: ClusterId,
     pub store: StoreId,
-    /// The `addr-client` of every store that has not been removed or given up.
+    /// The `addr-client` of every store that is not lost or removed.
     pub addresses: Vec<String>,
 }
 
@@ -86,7 +86,8 @@ impl CorruptionFiles {
         Ok(self.env.disk().list(&self.data_dir).map_err(NodeError::from_disk_error)?.iter().any(|name| is_match(name)))
     }
 
-    /// Returns the data directory's status as far as the file names show it. The remaining fields are `false`.
+    /// Returns the data directory's status, with only the fields set that depend on which files exist. All other fields
+    /// are `false`.
     pub fn status(&self) -> Result<DataDirStatus, NodeError> {
         let names = self.env.disk().list(&self.data_dir).map_err(NodeError::from_disk_error)?;
         Ok(DataDirStatus {
@@ -232,8 +233,8 @@ impl CorruptionFiles {
         let quarantined = format!("{QUARANTINE_PREFIX}{number}.");
         let displaced = format!("{DISPLACED_FILE_PREFIX}{}.", next_file_set_number(&names, DISPLACED_FILE_PREFIX));
         let pattern = format!("{displaced}*");
-        // Move `store.redb` first. If a power failure left it without its WAL and value log, a retry could not open it,
-        // and so could not tell which store it belongs to.
+        // Move `store.redb` before its WAL and value log. Otherwise a power failure could leave it without them, and a
+        // retry could not open it to tell which store it belongs to.
         names.sort_by_key(|name| name != "store.redb");
         self.modify_and_sync_dir(move |files| {
             let rename =
@@ -253,7 +254,7 @@ impl CorruptionFiles {
         Ok(pattern)
     }
 
-    /// Deletes every quarantined file set that belongs to the cluster in `permit`.
+    /// Deletes all quarantined files that were written as part of the cluster `permit.cluster`.
     pub async fn remove_quarantined_files(
         &self,
         permit: FileChangePermit<RemoveQuarantinedFilesPermit>,

@@ -44,14 +44,14 @@ const PROPHET_CACHE_BYTES: usize = 4 << 20;
 /// The maximum size in bytes of a segment of Prophet's WAL.
 const PROPHET_WAL_SEGMENT_BYTES: usize = 1 << 20;
 
-/// The node's persistent identity and version history, stored as one metadata row.
+/// The node's persistent identity and the version history of its data directory, stored as one metadata row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct NodeRecord {
     pub node: NodeToken,
     pub incarnation: Incarnation,
-    /// The data directory's version (start count and number of durable write batches) at each recent start, with the
-    /// current one last. Comparing these with the version that a peer remembers reveals whether this directory is a
-    /// stale copy.
+    /// The version (start count and number of durable write batches) that the data directory had at each recent start,
+    /// oldest first. Comparing these with the version that a peer remembers reveals whether this directory is a stale
+    /// copy.
     pub versions: Vec<DataDirVersion>,
     pub cluster: ClusterId,
     pub store: StoreId,
@@ -59,8 +59,8 @@ pub(crate) struct NodeRecord {
     pub name: Option<String>,
     pub membership: ProphetMembership,
     /// The number of durable batches in Prophet's file when this record was last saved, such as at a start or on
-    /// leaving Prophet. The data directory's version counts the batches of both files, and this keeps it from going
-    /// back if a former member's file is deleted.
+    /// leaving Prophet. The data directory's version sums the batches of the store's file and Prophet's file. This
+    /// field keeps the sum from decreasing if a former member deletes Prophet's file.
     pub prophet_batches: u64,
     /// The data directory's cluster version. A build that does not support it refuses to open the directory.
     pub version: ClusterVersion,
@@ -103,7 +103,8 @@ pub(crate) struct DataDir {
     pub node_record: NodeRecord,
     pub address_book: AddressBook,
     pub policy: Option<ClusterPolicy>,
-    /// Whether the node must reject writes because it has not yet seen its new cluster fully replicated.
+    /// Whether the cluster is new and this node has not yet seen it fully replicated. The node rejects writes until it
+    /// has.
     pub is_cluster_forming: bool,
     /// The restores from volume snapshots that this data directory has been through, as of this start.
     pub restore_history: RestoreRecord,
@@ -149,8 +150,8 @@ impl DataDir {
             }
         }
         let waits = !config.peers.is_empty() || config.waits_for_replicas;
-        // A node in a new cluster waits for that cluster to be replicated. Persist a flag for this wait before saving
-        // the node's own metadata record. In the opposite order, a crash between the two writes would leave a data
+        // A node in a new cluster rejects writes until the cluster's data is replicated. Persist the flag for this wait
+        // before saving the node record. In the opposite order, a crash between the two writes would leave a data
         // directory that appears to have finished waiting.
         if waits && record.as_ref().is_none_or(|record| record.store.is_none()) {
             put_meta(env, &engine, CLUSTER_FORMING_KEY, vec![1]).await?;
@@ -183,8 +184,8 @@ impl DataDir {
         Ok(dir)
     }
 
-    /// Raises a data directory from an old release to the oldest cluster version that this build supports. A data
-    /// directory without a store gets its version when it registers.
+    /// Raises the cluster version recorded in a data directory from an old release to the oldest one that this build
+    /// supports. Skips a directory without a store, which gets its version when it registers with Prophet.
     fn raise_to_oldest_supported_version(&mut self) {
         if self.node_record.store.is_none() {
             return;
@@ -331,8 +332,8 @@ async fn open_current_format_engine(
     let limits = &config.limits;
     let space = env.disk().space(&config.dir_data).map_err(|error| EngineError::Disk(error.to_string()))?;
     // If the disk is nearly full, write the WAL's batches to the data file (a checkpoint) while opening the engine.
-    // Deleting the ballast file, which reserves disk space for a start, has freed the space for that, but the space may
-    // be used up again before the next regular flush.
+    // There is room for that now, because startup has deleted the ballast file, which exists to reserve this space. By
+    // the next regular flush, the disk may be full again.
     let is_disk_short = space.available_bytes <= 2 * limits.disk_reserve;
     let options = match name {
         STORE_FILE => EngineOptions {
@@ -504,9 +505,8 @@ pub(crate) fn prepare_node_record(
         // authoritative.
         record.membership = ProphetMembership::Member(ReplicaId::NONE);
     }
-    // Refuse to start if the data directory holds a Prophet member, but the configuration disables Prophet. The
-    // exception is a configuration with `peers`: the node then still has the addresses that a member needs, and
-    // continues as one.
+    // Refuse to start if the data directory holds a Prophet member, but `prophet-node` is false. If `peers` is set, the
+    // node continues as a member instead, because that setting provides the addresses that a member needs.
     if matches!(record.membership, ProphetMembership::Member(_))
         && !config.prophet.prophet_node
         && config.peers.is_empty()
@@ -522,8 +522,8 @@ pub(crate) fn prepare_node_record(
     Ok(record)
 }
 
-/// Returns the error with which a node exits if its data directory holds a second cluster, although the node is a
-/// member of the cluster `first`.
+/// Returns the error with which a node exits if it is a member of the running cluster `first`, but has since started
+/// with an empty data directory and founded or joined another cluster.
 pub(crate) fn conflicting_cluster_error(config: &Config, first: ClusterId, incarnation: Incarnation) -> NodeError {
     NodeError::DataDirRejected(format!(
         "dir-data = {:?} holds a second cluster: this node founded or joined it with an empty folder, although it is a \

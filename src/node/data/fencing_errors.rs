@@ -12,8 +12,8 @@ use matrixkv_core::{
 
 use crate::{NodeError, router::AddressBook};
 
-/// The advice for a node whose data directory is barred from the cluster. It says to keep that directory, which may
-/// hold the last copy of a write unless the other nodes serve all shards.
+/// The advice for a node whose data directory is barred from the cluster. That directory may hold the last copy of a
+/// write, so the advice is to check first that all shards are served, and to keep the directory.
 const REJOIN_AS_NEW_STORE_ADVICE: &str = "If `matrixkv ctl status` on another node shows that all shards are served, move this folder away, \
                       keep it, and start again: the node returns as a new store and gets its data from the others";
 
@@ -22,9 +22,9 @@ const RESTORE_ADVICE: &str = "If the nodes were restored from snapshots, empty n
                        and start each with restored = NAME (MATRIXKV_RESTORED) and a name that was never used, see \
                        docs/snapshots.md";
 
-/// Returns whether `incarnation` (a start count) is at or below the setting `disown-incarnation`. With that setting, an
-/// administrator declares this data directory valid, even if other nodes remember writes from that start which the
-/// directory lacks.
+/// Returns whether the setting `disown-incarnation` covers `incarnation` (a count of the node's starts). By setting it
+/// to N, an administrator declares this data directory valid, even if other nodes remember writes from starts up to N
+/// that the directory lacks.
 pub(crate) fn is_incarnation_disowned(config: &Config, incarnation: Incarnation) -> bool {
     u64::from(incarnation.number()) <= config.disown_incarnation
 }

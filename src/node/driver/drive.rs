@@ -42,9 +42,9 @@ const INPUT_BYTES_PER_CYCLE_MIN: usize = 128 << 10;
 /// a clock jump or a paused process would make all peers look unresponsive.
 const CLOCK_JUMP_TICKS_MAX: u32 = 10;
 
-/// The number of ticks for which the driver keeps running while a sync is queued behind the engine's own flush. Such a
-/// disk is busy rather than stalled, and an election would only fail the writes in flight. Meanwhile the shards commit
-/// with a quorum of followers.
+/// The maximum number of ticks for which the driver keeps running while a sync is queued behind the engine's own flush.
+/// After that, the disk counts as stalled. Until then it is merely busy: pausing the driver would cause an election,
+/// which would only fail the writes in flight. Meanwhile the shards commit with a quorum of followers.
 const FLUSH_BLOCKED_SYNC_TICKS_MAX: u32 = 30;
 
 /// A state machine that [`drive`] can run: Store or Prophet.
@@ -66,8 +66,8 @@ pub(crate) trait DrivenMachine: Send + 'static {
     /// Reduces the timeout of a queued input, such as a client request, by the time that it has waited in the driver's
     /// inbox. `_clock` is the current time.
     fn deduct_queue_time(_: &mut Self::Input, _clock: Instant) {}
-    /// Reports that the wall clock reads `_unix_time` at `_now`. `_stall` is the length of a pause of the process that
-    /// was just excluded from the state machine's time.
+    /// Reports that the wall clock reads `_unix_time` at `_now`. If the process has just been stalled, `_stall` says
+    /// for how long. The state machine's time did not advance during that stall.
     fn set_clocks(&mut self, _now: Instant, _unix_time: Duration, _stall: Duration) {}
     fn step(&mut self, now: Instant, input: Self::Input);
     fn has_work(&self) -> bool;
@@ -415,8 +415,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
     }
 
     fn release_synced_output(&mut self) {
-        // Collect the messages of all write batches that have become durable, and deliver them in one call, so that
-        // messages to the same node can be sent together.
+        // Collect the messages that were waiting for write batches that are now durable. Deliver them in one call, so
+        // that messages to the same node can be sent together.
         let mut all = Vec::new();
         while let Some(OutputAwaitingSync { awaited_batch_number: batch, outgoing_messages, trace_events }) =
             self.disk_sync_queue.pop_durable_output()

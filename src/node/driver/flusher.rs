@@ -37,7 +37,7 @@ pub(crate) struct Flusher {
 
 struct FlusherState {
     is_running: bool,
-    /// Whether the background task is in a write-heavy step: flushing or shrinking.
+    /// Whether the background task is in a write-heavy step: flushing a WAL segment, or shrinking the data files.
     is_flushing_or_shrinking: bool,
     reclaimer: Reclaimer,
     /// `Some` if a check for reclaimable disk space has been requested and has not run yet. The inner value is the

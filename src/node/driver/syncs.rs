@@ -1,7 +1,7 @@
 //! Syncs a driver's staged batches in the background, and holds back the messages that depend on them.
 //!
-//! Invariant: a message that must follow a commit is sent only after all earlier batches that need a sync have been
-//! synced (asserted in `driver/drive.rs`, simulator check `Durable`).
+//! Invariant: a message that must wait for its write batch is sent only after all earlier batches that need a sync have
+//! been synced (asserted in `driver/drive.rs`, simulator check `Durable`).
 
 use std::{collections::VecDeque, future::pending, path::Path};
 
@@ -63,8 +63,8 @@ impl<S> SyncQueue<S> {
         self.last_durable_batch = self.last_durable_batch.max(self.last_batch_needing_sync);
     }
 
-    /// Starts a sync if one is needed and none is in flight. With `writes_all`, staged batches that need no sync are
-    /// written out as well.
+    /// Starts a sync if one is needed and none is in flight. If `writes_all` is set, also starts writing out the staged
+    /// batches when none of them needs a sync.
     pub fn start_if_needed(&mut self, env: &Platform, engine: &Engine, dir: &Path, writes_all: bool) {
         let must_sync = self.last_batch_needing_sync > self.last_durable_batch;
         if self.in_flight.is_some()
@@ -89,7 +89,8 @@ impl<S> SyncQueue<S> {
         self.in_flight.as_ref().map(|sync| sync.started_at)
     }
 
-    /// Resolves when a sync has completed, and never resolves if there is no sync. Cancel-safe.
+    /// Waits for the sync in flight to complete. Resolves immediately if a completed sync has not been taken yet, and
+    /// never if there is neither. Cancel-safe.
     pub async fn wait_for_sync_completion(&mut self) {
         match &mut self.in_flight {
             Some(InFlightSync { sync_future, started_at, last_covered_batch }) => {
@@ -112,8 +113,8 @@ impl<S> SyncQueue<S> {
         Some(completed)
     }
 
-    /// Holds the messages and trace events of the last ready cycle until every batch that needs a sync so far is
-    /// durable.
+    /// Holds the messages and trace events of the last ready cycle until all batches up to `last_batch_needing_sync`
+    /// are durable.
     pub fn hold_until_synced(&mut self, outgoing_messages: Vec<S>, trace_events: Vec<TraceEvent>) {
         if !outgoing_messages.is_empty() || !trace_events.is_empty() {
             self.outputs_awaiting_sync.push_back(OutputAwaitingSync {

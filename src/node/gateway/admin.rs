@@ -52,8 +52,8 @@ impl AdminGateway {
     /// Submits an administrative command to Prophet. Success means that Prophet has accepted the command, not that it
     /// has finished.
     pub async fn submit_command(&self, request: AdminRequest) -> Result<(), Error> {
-        // A new cluster accepts writes only once all its members have joined. Removing a member before then would make
-        // it wait forever.
+        // A new cluster accepts writes only once all its members have joined. If a member were removed before then, the
+        // cluster would never become writable.
         let needs_writable_cluster = matches!(request, AdminRequest::RemoveMember(_));
         planted!(RemoveMemberEarly, let needs_writable_cluster = false);
         if needs_writable_cluster {

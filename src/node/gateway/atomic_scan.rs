@@ -104,7 +104,8 @@ impl<'a> ScanOptions<'a> {
         Ok(count)
     }
 
-    /// Returns an alternative that needs no consistent snapshot, to suggest in an error message.
+    /// Returns the name of a non-atomic scan, which an error message can suggest because it needs no consistent
+    /// snapshot.
     fn non_atomic_scan_hint(&self) -> &'static str {
         if self.filter.is_some() { "SCAN" } else { "a scan with consistent=false" }
     }
@@ -132,8 +133,8 @@ struct AtomicScanState {
 }
 
 impl AtomicScanState {
-    /// Removes and returns an unchanged page from an earlier round, if one begins where `request` does and fits its
-    /// limits. Otherwise narrows `request` so that it ends where the next such page begins.
+    /// Removes and returns a page that an earlier read-and-check round of the scan found unchanged, if one begins where
+    /// `request` does and fits its limits. Otherwise narrows `request` so that it ends where the next such page begins.
     fn take_unchanged_page(&mut self, request: &mut ScanPageRequest) -> Option<ShardScanPage> {
         let order = request.order;
         while let Some(first) = match order {
@@ -240,8 +241,8 @@ impl Gateway {
         Ok(None)
     }
 
-    /// Runs one round of an atomic scan, and builds a full response from one page per shard. The unchanged pages from
-    /// earlier rounds in `state` are reused, and the others are read. Returns `None` if the scan hits too many locks.
+    /// Runs one round of an atomic scan: builds a full response from one page per shard. Reuses the pages in `state`
+    /// that an earlier round found unchanged, and reads the others. Returns `None` if the scan hits too many locks.
     async fn collect_shard_pages(
         &self,
         ranges: &[KeyRange],

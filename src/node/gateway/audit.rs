@@ -13,7 +13,7 @@ use super::Gateway;
 use crate::error::Error;
 
 impl Gateway {
-    /// Audits a command that consists of a single request.
+    /// Records an admin command in the log and in the console's timeline. For commands that the client sends only once.
     pub(super) fn audit(&self, command: &dyn Debug) {
         let text = format!("{command:?}");
         // Most commands are strings. Parsing their `Debug` output as JSON removes its quotes and escapes.
@@ -26,8 +26,8 @@ impl Gateway {
         self.log_command(command);
     }
 
-    /// Audits a request that `matrixkv ctl` sends many times for one command, even after a success. The console's
-    /// timeline gets a single event, with the text `description`.
+    /// Audits a request that `matrixkv ctl` sends many times for one command, even if an earlier one succeeded. Each
+    /// request is logged, but the console's timeline gets a single event, with the text `description`.
     pub(super) fn audit_repeated(&self, command: &dyn Debug, description: &str) {
         self.metrics.telemetry.record_admin_command_start(self.env.now(), &self.timeline_message(description));
         self.log_command(command);

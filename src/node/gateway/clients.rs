@@ -42,7 +42,7 @@ impl ClientCounters {
 pub(super) struct ClientTable(Mutex<BTreeMap<String, Arc<ClientCounters>>>);
 
 impl ClientTable {
-    /// Returns the sum of one counter over all addresses.
+    /// Returns the sum of one counter over all client addresses.
     pub fn sum_over_clients(&self, counter: fn(&ClientCounters) -> &AtomicUsize) -> usize {
         let clients = self.0.lock().expect("lock poisoned");
         clients.values().map(|client| counter(client).load(Relaxed)).fold(0, usize::saturating_add)

@@ -17,8 +17,8 @@ use crate::{
     router::{RequestOrigin, ScanPage, ScanPageRequest, collect_pages},
 };
 
-/// Placeholder for the [`PinnedViewId`] (a store's point-in-time view of one shard) in the position of an export's next
-/// page. An export from a consistent snapshot needs no such view, because the snapshot already fixes its rows.
+/// Placeholder for the [`PinnedViewId`] (a store's point-in-time view of one shard) in an export's `next_page_cursor`.
+/// An export from a consistent snapshot needs no such view, because the snapshot already fixes its rows.
 const PLACEHOLDER_VIEW_ID: PinnedViewId = PinnedViewId { store: StoreId::NONE, incarnation: Incarnation(0), number: 0 };
 
 impl Gateway {
@@ -54,9 +54,8 @@ impl Gateway {
         self.caller.require_role(Role::Client)?;
         let name = self.caller.name();
         if !snapshot.is_owned_by(name) && self.caller.require_role(Role::Admin).is_err() {
-            // The caller does not own this consistent snapshot, and so may not release it. If the snapshot appears to
-            // have expired, report success without releasing anything: an unreachable store may still hold the snapshot
-            // for its owner.
+            // The caller may not release another user's snapshot. If the snapshot appears to have expired, report
+            // success anyway, but send no release: an unreachable store may still hold the snapshot for its owner.
             if self.consistent_snapshots.is_expired(snapshot).await {
                 return Ok(());
             }

@@ -36,8 +36,8 @@ impl Deref for Exporter {
     }
 }
 
-/// The cluster-wide metadata in a backup: the users, the settings, and the highest generation (the high bits) of the
-/// key versions.
+/// The cluster-wide metadata in a backup: the users, the settings, and the highest key version generation. A generation
+/// is the high bits of a key version, and increases with each recovery from quorum loss.
 pub struct ClusterMetadata {
     pub users: Vec<User>,
     pub settings: ClusterSettings,
@@ -147,9 +147,9 @@ impl Exporter {
         }
         self.audit(&format!("skip the versions of generation {generation}, for a restore"));
         self.router.raise_key_version_generation(generation + RESTORE_VERSION_GENERATION_GAP).await?;
-        // Refresh this node's copy of the users and cluster settings, because the settings include the key version
-        // generation that was just raised. If Prophet loses its quorum, the generation can then be recovered from this
-        // node's copy.
+        // Refresh this node's copy of the users and cluster settings. The settings include the generation (the high
+        // bits of new key versions) that was just raised, so it can then be recovered from this copy if Prophet loses
+        // its quorum.
         self.access.user_refresh_needed.notify_one();
         Ok(())
     }
@@ -160,8 +160,8 @@ impl Exporter {
         self.audit(&"note a complete backup");
         let unix_secs = self.env.unix_time().as_secs();
         self.router.send_prophet_command(ProphetRequest::RecordBackup(unix_secs)).await?;
-        // Update the metric right away. Prophet's leader exports the new time only after its next periodic health
-        // check.
+        // Update this node's metric for the last backup time right away. Prophet's leader updates its own only after
+        // its next periodic health check.
         self.metrics.set_last_backup_time(unix_secs);
         Ok(())
     }

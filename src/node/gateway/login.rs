@@ -1,4 +1,5 @@
-//! Logins on the etcd port. The user determines the keyspace there, so a login applies even with `token-auth = false`.
+//! Logins on the etcd port. The logged-in user selects the etcd keyspace, so logins take effect even with `token-auth =
+//! false`.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ const USERS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub enum UserSyncResult {
     /// The cluster has no users, or this node has received the list of users.
     UpToDate,
-    /// The cluster has users, but they did not reach this node in time.
+    /// The cluster has users, but this node did not receive the user list in time.
     TimedOut,
     /// Prophet did not respond, so it is unknown whether the cluster has users.
     ProphetUnavailable,

@@ -193,7 +193,8 @@ impl Gateway {
         Gateway { shared, client_counters: Arc::default(), caller, token: None, has_etcd_access: false }
     }
 
-    /// Returns a gateway for a connection from `address`, which shares that address's limits.
+    /// Returns a gateway for a connection from `address`. All connections from one address count against the same
+    /// per-client limits.
     pub fn for_client(&self, address: &str) -> Gateway {
         // Limit the table of client addresses to `4 * connections_max` entries. The HTTP, Redis and etcd ports each
         // allow `connections_max` connections, so connected clients fill only about three quarters of the table.
@@ -303,12 +304,12 @@ impl Gateway {
         self.send(op).await
     }
 
-    /// Scopes a write `id` to the caller, so that different users can use the same `Idempotency-Key`. `key_bytes` is
-    /// the length of the request's longest key.
+    /// Scopes a write `id` to the caller, so that different users can use the same `Idempotency-Key`. `key_bytes`, the
+    /// length of the request's longest key, determines whether the id may be stored in an overflow bucket.
     pub(super) fn scope_write_id(&self, id: WriteId, key_bytes: usize) -> WriteId {
-        // A write id is normally recorded in its key's row, and may spill into an extra row (a bucket) whose key is
-        // longer. Allow that only if the longer key is within the key length limit, because a scan page may end at a
-        // bucket, and the client then sends that key back.
+        // A write id is recorded in its key's row. If that row is full, the id may spill into an extra row (a bucket)
+        // with a longer key. Allow spilling only if the bucket's key is within the key length limit, because a scan
+        // page may end at a bucket, and the client then sends that key back to get the next page.
         let fits = key_bytes + WriteId::OVERFLOW_KEY_SUFFIX_BYTES <= self.limits.key_bytes_max;
         let mut id = id.with_overflow_bucket_allowed(fits);
         if id.has_idempotency_key_hash() && !self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {

@@ -60,8 +60,8 @@ impl Gateway {
             return self.router.send(matrixkv_base::wire::Op::set(key, value)).await.map(drop)
         );
         let locked = self.lock_etcd_row(key.clone()).await?;
-        // Start the scan for existing keys after the row that was just locked. Otherwise the scan would wait for this
-        // transaction's own lock.
+        // Check that the reserved range is empty, but start the scan after its first key, `key`. This transaction has
+        // just locked that key, so the scan would wait for its own lock.
         if locked.observed_key_states()[&key].found_value.is_none()
             && self.has_no_keys_at_or_after(KeyRange::of_key(RESERVED_RANGE_START).end).await?
         {

@@ -51,12 +51,13 @@ impl Gateway {
         Ok(if self.has_etcd_access { parts } else { self.router.exclude_reserved_range(parts) })
     }
 
-    /// Returns whether the ascending `parts` overlap the etcd layer's range and this caller has no access to it.
+    /// Returns whether the key ranges `parts`, which must be in ascending order, overlap the etcd layer's range while
+    /// this caller has no access to it.
     pub(super) fn may_overlap_hidden_etcd_range(&self, parts: &[KeyRange]) -> bool {
         !self.has_etcd_access && overlaps_reserved(parts)
     }
 
-    /// Returns whether `key` belongs to the etcd layer and must therefore be left out of request statistics.
+    /// Returns whether `key` is one of the etcd layer's internal keys, which request statistics must not show.
     pub(super) fn is_hidden_from_stats(&self, key: &[u8]) -> bool {
         is_reserved_key(key) && (self.has_etcd_access || self.router.is_etcd_range_known_reserved())
     }
@@ -72,8 +73,9 @@ impl Gateway {
         }
     }
 
-    /// Runs a `request` that uses a key in the etcd layer's range. For an ordinary client, it fails if the range is
-    /// reserved. The future is boxed, so that the futures of all other requests stay small.
+    /// Runs a `request` that uses a key in the etcd layer's range. If that range is reserved for the layer, the request
+    /// fails unless the caller has access to it. The future is boxed, so that the futures of all other requests stay
+    /// small.
     pub(super) fn guard_etcd_range<T, F: Future<Output = Result<T, Error>>>(
         &self,
         may_write: bool,
@@ -87,9 +89,9 @@ impl Gateway {
                     let description = "write rows of the etcd layer";
                     self.audit_repeated(&description, description);
                 } else {
-                    // Read from storage whether the etcd layer's key range is reserved, bypassing the cache. If a
-                    // recovery from quorum loss has lost the row that marks the reservation, this read writes it again.
-                    // Every administrative command starts with a read, so the row is back before the command writes
+                    // Check the reservation of the etcd layer's key range in storage, bypassing the cache. As a side
+                    // effect, this restores the row that marks the reservation if a recovery from quorum loss has lost
+                    // it. Every administrative command starts with a read, so the row is back before the command writes
                     // anything.
                     if self.router.read_is_etcd_range_reserved().await? {
                         self.wait_for_post_restore_repair().await?;
@@ -99,9 +101,10 @@ impl Gateway {
             }
             self.router.require_unreserved().await?;
             let result = request().await;
-            // Check again: the range may have been reserved and filled during the request, and even an error can reveal
-            // a value of the etcd layer. This check also ensures that a client's write is not acknowledged if a
-            // concurrent reservation has hidden it; see `super::reservation`.
+            // Check again that the etcd layer has not reserved its key range. It may have reserved and written to the
+            // range during the request, and even an error in `result` could reveal one of its values. This check also
+            // keeps a client's write from being acknowledged if a concurrent reservation has hidden the written key;
+            // see `super::reservation`.
             match self.router.require_unreserved().await {
                 Ok(()) => result,
                 Err(error) if may_write => Err(error.with_unknown_outcome()),
@@ -110,7 +113,8 @@ impl Gateway {
         })
     }
 
-    /// Removes the etcd layer's range from an export `page` if it is reserved, as if the key space ended before it.
+    /// If the etcd layer's range is reserved, trims the export `page` as if the key space ended where that range
+    /// starts.
     pub(super) async fn hide_etcd_range_in_export(&self, mut page: ExportedPage) -> Result<ExportedPage, Error> {
         let kept = page.rows.partition_point(|(key, _)| !is_reserved_key(key));
         let continues_inside = page.next_page_cursor.as_ref().is_some_and(|(key, _)| is_reserved_key(key));

@@ -1,5 +1,5 @@
-//! Scans that are not tied to a client's consistent snapshot. Each response is either atomic or only linearizable per
-//! key.
+//! Scans that do not read from a consistent snapshot opened by the client. Depending on the consistency level, the rows
+//! of one response are either read atomically, or are each linearizable on their own.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -105,9 +105,9 @@ impl Gateway {
         let Some(first) = order.next(&mut ranges) else {
             return Ok(ScanPage::default());
         };
-        // Remember the start key of this range. If a descending scan reaches it, this key is returned to the client as
-        // the position of the next page. The end key of the next range to scan would work too, but is often not valid
-        // text. A start key usually is, because each range is one of the key prefixes that the user may read.
+        // If a descending scan finishes this range and another range follows, return `start` as the position of the
+        // next page. The next range's end key would work too, but is often not valid text. `start` usually is, because
+        // each range is a key prefix that the user may read.
         let start = Bytes::from(first.start.clone());
         let key_and_size = RequestKeyAndSize(start.clone(), 0);
         let origin = self.fair_queueing_origin();

@@ -20,8 +20,8 @@ use crate::{
     txn::{FastPathSizeLimit, HeldLocks},
 };
 
-/// Maximum size in bytes up to which an administrator's transaction on the etcd layer's rows may use the space that is
-/// kept in reserve on a full disk.
+/// The maximum size in bytes of an admin tool's transaction on the etcd layer's rows that may still write to a full
+/// disk, by using the disk's reserved space.
 const DISK_RESERVE_TXN_BYTES_MAX: usize = 1 << 10;
 
 /// Keys that a transaction has locked. Dropping this value releases the locks.
@@ -46,8 +46,9 @@ impl Gateway {
         self.transact_with_key_limit(program, None, self.large_transaction_keys_max())
     }
 
-    /// Returns the maximum number of keys in a Redis transaction. The limit is higher than usual because a Redis client
-    /// cannot split a command without losing atomicity.
+    /// Returns the maximum number of keys in a Redis transaction. From `ClusterVersion::SAFE_DEFAULTS` on, it exceeds
+    /// the `PROGRAM_KEYS_MAX` of other transactions, because a Redis client cannot split a command without losing
+    /// atomicity.
     pub fn large_transaction_keys_max(&self) -> usize {
         if self.router.is_below_version(ClusterVersion::SAFE_DEFAULTS) { PROGRAM_KEYS_MAX } else { REDIS_TXN_KEYS_MAX }
     }

@@ -26,7 +26,7 @@ impl AdminGateway {
         Ok(self.router.fetch_users().await?.unwrap_or_default())
     }
 
-    /// Creates or replaces the user `name`, or removes it if `user` is `None`. Returns each node with whether it has
+    /// Creates or replaces the user `name`, or removes it if `user` is `None`. Returns, for each node, whether it has
     /// received the change.
     pub async fn change_user(&self, name: String, user: Option<User>) -> Result<Vec<NodeKnowledge>, Error> {
         let deadline = self.env.now() + self.limits.request_deadline;
@@ -39,7 +39,8 @@ impl AdminGateway {
         Ok(self.propagate_users(deadline).await)
     }
 
-    /// Applies `edit` to the user `name`. Returns each node with whether it has received the change.
+    /// Applies `edit` to the user `name`, and waits until the request deadline for all nodes to fetch the change.
+    /// Returns, for each node, whether it has done so.
     pub async fn edit_user(&self, name: String, edit: UserEdit) -> Result<Vec<NodeKnowledge>, Error> {
         let deadline = self.env.now() + self.limits.request_deadline;
         self.router.require_registered()?;
@@ -53,8 +54,8 @@ impl AdminGateway {
         Ok(self.propagate_users(deadline).await)
     }
 
-    /// Makes all nodes fetch the current users, and waits for them until `deadline`. Returns each node with whether it
-    /// has them.
+    /// Makes all nodes fetch the current user list, and waits until they have it or `deadline` passes. Returns, for
+    /// each node, whether it has confirmed that it has the list.
     async fn propagate_users(&self, deadline: Instant) -> Vec<NodeKnowledge> {
         let remaining = || deadline.since(self.env.now());
         self.access.user_refresh_needed.notify_one();
@@ -110,7 +111,8 @@ impl AdminGateway {
         }
     }
 
-    /// Rejects a change that would implicitly add `user` to a shared etcd keyspace, or remove it from one.
+    /// Rejects a change to `user` that names no etcd keyspace, if it would make the user leave a shared keyspace, or
+    /// join one that another user already uses.
     async fn check_keyspace(&self, user: &User) -> Result<(), Error> {
         if user.grants_restrict_etcd_keys {
             // An older build ignores `grants_restrict_etcd_keys`, and would grant the user the whole keyspace instead

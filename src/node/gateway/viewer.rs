@@ -46,7 +46,8 @@ impl ViewerGateway {
         // Recompute the shard and leader counts of dead stores from the routes. The counts in their last heartbeats
         // would never change.
         for store in &mut status.stores {
-            // Ping a draining store directly, because a drain can finish before Prophet notices the missing heartbeats.
+            // For a draining store, also consult this node's own pings, because a drain can finish before Prophet
+            // notices the missing heartbeats.
             let is_drained_dead = store.state == StoreState::Draining && self.0.router.is_silent(store.id);
             if store.is_silent() || store.state.is_lost_or_removed() || is_drained_dead {
                 let held = status.routes.iter().filter(|route| route.shard.peer_on(store.id).is_some());

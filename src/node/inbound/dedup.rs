@@ -3,8 +3,8 @@
 //! Invariants:
 //! - each sequence number of a sender's incarnation is accepted at most once (simulator check `Linearizable`);
 //! - an envelope from an earlier incarnation of its sender is never accepted (asserted);
-//! - memory is bounded: all sequence numbers up to a floor count as seen. That can lose a response, but never repeats a
-//!   write (asserted).
+//! - memory is bounded: all sequence numbers up to a floor count as seen. A very late request may thus be mistaken for
+//!   a duplicate and get no response, but a write is never repeated (asserted).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -40,7 +40,8 @@ use crate::{
 const PEERS_REJECTED_MESSAGE: &str = "this single node has users and no TLS, and takes no requests of other nodes without --secret or \
                       security.trusted-networks";
 
-/// Returns whether a node that belongs to no cluster yet may send `body`. It may only respond, join and register.
+/// Returns whether to accept `body` from a sender that belongs to no cluster yet. Such a node may send only responses,
+/// and requests to join or register.
 fn is_allowed_without_cluster(body: &Body) -> bool {
     let Body::Request { request, .. } = body else { return matches!(body, Body::Response { .. }) };
     matches!(request, Request::Join(_) | Request::Prophet(ProphetRequest::Register(_)))
@@ -84,8 +85,8 @@ impl Dispatcher {
                     None => return,
                 },
             }
-            // Let other tasks queue more work before waiting. Otherwise this task would be woken for every single
-            // request.
+            // Both queues are empty, so yield to let other tasks fill them before waiting in `recv`. Otherwise this
+            // task would be woken for every single request.
             if events.is_empty() && local.is_empty() {
                 self.context.env.yield_now().await;
             }
@@ -118,10 +119,11 @@ impl Dispatcher {
             NetworkEvent::ConnectionRejected { peer, address, channels, reason } => {
                 let name = peer.and_then(|peer| self.name_of(peer.node));
                 log::warn!(name, ?peer, address, reason, "a connection was refused");
-                // A refused connection from another cluster may mean that this node has bootstrapped a second cluster
-                // by mistake. Inspect that cluster's next connection, and exit if it confirms the mistake. Skip the
-                // check if the `peers` setting lists other hosts. In that case the node does not exit but reports that
-                // it is not ready, and keeps running so that its keys can be backed up.
+                // A refused connection from another cluster may mean that this node should have joined that cluster,
+                // but bootstrapped its own by mistake. Inspect that cluster's next connection: if it treats this node
+                // as a Prophet member, the node may exit. Skip the inspection if the `peers` setting lists other hosts.
+                // Such a node reports that it is not ready instead, and keeps running so that its keys can be backed
+                // up.
                 let may_exit = channels == [Channel::Member] && !has_other_peers(&self.context.config);
                 if let Some(peer) = peer.filter(|_| may_exit && self.may_be_second_cluster()) {
                     self.context.network.inspect_next_foreign_connection(peer.cluster);
@@ -156,7 +158,8 @@ impl Dispatcher {
     }
 
     /// Returns whether this cluster is small enough that it could have been bootstrapped by mistake next to another
-    /// one. Prophet makes the actual decision; this check only spares larger clusters from listening to foreign nodes.
+    /// one. Only then does the node inspect a connection from another cluster for evidence of that mistake. Prophet
+    /// makes the actual decision.
     fn may_be_second_cluster(&self) -> bool {
         self.context.address_book().stores.len() < prophet::ESTABLISHED_CLUSTER_STORES_MIN
     }
@@ -176,9 +179,8 @@ impl Dispatcher {
         {
             return self.refuse(&via, body, PEERS_REJECTED_MESSAGE);
         }
-        // These kinds of request must be deduplicated. They are rejected if the sending node has not registered a store
-        // yet, because deduplication tracks only a limited number of senders, and unregistered nodes could otherwise
-        // crowd out the real stores.
+        // Reject requests that need deduplication if the sending node has not registered a store yet. Deduplication
+        // tracks a limited number of senders, and unregistered nodes could otherwise crowd out the real stores.
         let needs_dedup = || {
             matches!(
                 body,
@@ -461,8 +463,8 @@ impl Dispatcher {
                 }
             }
             (Channel::Client, Request::AcquireSharedSnapshot(needed)) => {
-                // Ignore a duplicate of this request. It would register a second reader of the shared snapshot, and
-                // nobody would ever release that reader.
+                // Ignore a duplicate of this request. It would register a second reader of the consistent snapshot that
+                // scans share, and nobody would ever release that reader.
                 if self.is_new_envelope(&sender) {
                     let context = self.context.clone();
                     let snapshots = self.consistent_snapshots.clone();
@@ -474,8 +476,8 @@ impl Dispatcher {
                 }
             }
             (Channel::Client, Request::ReleaseSharedSnapshot(snapshot)) => {
-                // Ignore a duplicate of this request. It would decrement the reader count twice, and so release the
-                // shared snapshot while another reader still uses it.
+                // Ignore a duplicate of the release request. It would decrement the shared snapshot's reader count
+                // twice, and so release the snapshot while another reader still uses it.
                 if self.is_new_envelope(&sender) {
                     self.consistent_snapshots.release_shared_snapshot(snapshot);
                     self.context.network.reply(

@@ -40,8 +40,9 @@ pub(super) struct InboundMessage {
 /// or exit the node. Fencing keeps removed stores and stale copies of data directories out of the cluster.
 pub(crate) struct FencingGate {
     context: Arc<Context>,
-    /// The node incarnations (process runs) whose watch resume tokens this node accepts. Every verified sender is
-    /// added, because clients keep its tokens after it has exited.
+    /// The node incarnations (process runs) whose watch resume tokens this node accepts. Every sender that passes
+    /// fencing is added, because a client may resume a watch here with a token from that sender, even after the sender
+    /// has exited.
     resume_token_issuers: TokenIssuerRegistry,
     held_messages: HeldMessages,
 }
@@ -74,8 +75,8 @@ impl FencingGate {
         ) {
             return vec![message];
         }
-        // While a restore is pending, drop all other messages, even fencing handshakes. No node must exit as a stale
-        // copy, or be accepted as up to date, before the restore is decided.
+        // While a restore from volume snapshots is pending, drop all other messages, even fencing handshakes. Until the
+        // nodes agree on a restore plan, none of them may exit as a stale copy or be accepted as up to date.
         if self.context.status().restore_state().wait_for_plan.is_some() {
             return Vec::new();
         }
@@ -92,8 +93,8 @@ impl FencingGate {
         let mut deliverable = Vec::new();
         if decision.is_admitted {
             deliverable = self.held_messages.release(now, &from);
-            // Run each released message through the fencing check again, because each one advances the version that
-            // this node records for the sender's data directory.
+            // These messages were held during the handshake, so the sender's data directory version that each one
+            // carries is not recorded yet. Run them through the fencing check again to record it.
             deliverable.retain(|held| self.step(now, held).disposition == MessageDisposition::Deliver);
             if !from.store.is_none() {
                 self.resume_token_issuers.record_peer(TokenIssuer::new(from.node, from.incarnation));
@@ -104,7 +105,7 @@ impl FencingGate {
             MessageDisposition::BufferUntilHandshake => self.held_messages.push(now, message),
             MessageDisposition::Drop => {}
             MessageDisposition::Exit(fence_reason) => {
-                // A full queue means that the node is already exiting.
+                // Ignore a failed send: if the channel of fatal errors is full, the node is already exiting.
                 let _ = self.context.fatal_error_sender.try_send(fencing_errors::fenced_error(
                     &self.context.config,
                     fence_reason,
@@ -144,8 +145,8 @@ fn is_sender_removed_or_lost(address_book: &AddressBook, from: &Identity) -> boo
     planted!(AcceptRemovedStore, return false);
     match address_book.stores.get(&from.store) {
         Some(store) => store.node == from.node && store.state.is_lost_or_removed(),
-        // Look the sender up by its node token, because a data directory that was copied before it registered has no
-        // store id.
+        // Look the sender up by its node token. It has no store id if it runs on a copy of a data directory that was
+        // made before the original node registered with Prophet.
         None => address_book.is_gone(from.node),
     }
 }
@@ -169,8 +170,8 @@ impl HeldMessages {
         let bytes = encoded_bytes(&message.body);
         self.bytes += bytes;
         self.queue.push_back(HeldMessage { message, bytes, arrived_at: now });
-        // Evict the oldest messages silently. A rejection would tell the sender that its request had no effect, but a
-        // duplicate of that request may still be delivered.
+        // Drop the oldest held messages without replying to their senders. A rejection would tell a sender that its
+        // request had no effect, but a duplicate of that request may still be delivered.
         while self.queue.len() > HELD_MESSAGES_MAX || self.bytes > HELD_MESSAGE_BYTES_MAX {
             self.bytes -= self.queue.pop_front().expect("a queue over its limit is not empty").bytes;
         }
@@ -244,7 +245,7 @@ mod tests {
         assert!(!is_known(&address_book, Identity { cluster: ClusterId::NONE, ..identity(2) }));
 
         // A peer announces the same store id with a different data directory, as a node from a copy of the cluster
-        // would. That must not make the data directory known.
+        // would. `is_known` must still be false for that directory, since Prophet has not listed it.
         address_book.update_from_peer(vec![StoreInfo { node: NodeToken(3), incarnation: Incarnation(9), ..store }]);
         assert!(!is_known(&address_book, Identity { node: NodeToken(3), ..identity(2) }));
     }

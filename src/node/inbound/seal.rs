@@ -29,8 +29,8 @@ pub(crate) struct PeerAdmission {
 }
 
 impl PeerAdmission {
-    /// Returns whether the node is currently sealed: it has users, does not trust its peers, and is the only node in
-    /// its cluster.
+    /// Returns whether the node is *sealed*, and so accepts only join and register requests on its inter-node ports. It
+    /// is sealed while it has users, does not trust its peers, and is the only node in its cluster.
     pub fn is_closed_to_other_nodes(&self) -> bool {
         if self.trusts_peers || !self.access.has_users() {
             return false;

@@ -52,21 +52,24 @@ const DATA_DIR_FINGERPRINT_ROW: &[u8] = b"fingerprint";
 const PEER_ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for a request to a member's client URL.
 const MEMBER_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// A node whose addresses have changed may dial only the addresses on an allow-list. This is how long the restriction
-/// stays in force after the list has come to include all known nodes. The delay gives Prophet's members time to persist
-/// the new addresses.
+/// How long a node keeps its allow-list after the list has come to include all known nodes, so that Prophet's members
+/// have time to persist the new addresses. A node that starts at new addresses may be a copy, and dials only addresses
+/// on that list to avoid contacting the original cluster.
 const COMPLETE_ALLOW_LIST_RETENTION: Duration = Duration::from_secs(60);
-/// The time after which a node that has moved logs the stores that it may not dial yet. The warning repeats every
-/// [`UNDIALABLE_STORES_WARNING_INTERVAL`].
+/// How long a node with new addresses waits before it warns about the stores that are not on its allow-list yet, and
+/// that it therefore may not dial. The warning repeats every [`UNDIALABLE_STORES_WARNING_INTERVAL`].
 const UNDIALABLE_STORES_WARNING_DELAY: Duration = Duration::from_secs(30);
 const UNDIALABLE_STORES_WARNING_INTERVAL: Duration = Duration::from_secs(600);
-/// The placeholder for the addresses of a member that has not been seen since this node moved to new addresses.
+/// Replaces a Prophet member's addresses in the member list that this node serves, if they are not on this node's
+/// allow-list. This keeps new nodes from dialling addresses from before the move.
 const NO_ADDRESS: &str = "0.0.0.0:0";
 
-/// The persisted form of the allow-list, which holds the only addresses that a node may dial after it has moved.
+/// The persisted form of the allow-list, which holds the only addresses that a node may dial after its own addresses
+/// have changed.
 #[derive(Serialize, Deserialize)]
 struct SavedAllowList {
-    /// The node's own raft and client addresses at the time that this allow-list was persisted.
+    /// The node's own raft and client addresses when this allow-list was persisted. The next start compares them with
+    /// its addresses to detect another move.
     own: [String; 2],
     allowed: BTreeSet<String>,
 }
@@ -151,8 +154,8 @@ async fn has_member_moved(context: &Context, data_dir: &SharedDataDir) -> Result
     }))
 }
 
-/// Sets the allow-list, or lifts the restriction for `None`. The addresses in the node's configuration are always
-/// allowed.
+/// Sets the list of addresses that this node may dial, or allows all addresses if `list` is `None`. The addresses in
+/// the node's configuration are always allowed.
 fn set_allow_list(context: &Context, list: Option<BTreeSet<String>>) {
     let config = &context.config;
     let allowed = context.network.allow_list();
@@ -167,8 +170,8 @@ fn own_advertised_addresses(config: &Config) -> [String; 2] {
     [config.addr_advertise_raft.clone(), config.addr_advertise_client.clone()]
 }
 
-/// Returns the addresses of Prophet's members from this node's configuration. If this node is itself configured as a
-/// member, these are their peer addresses. Otherwise they are the addresses of their client URLs.
+/// Returns the addresses of Prophet's members that this node's configuration lists: their peer addresses if this node
+/// is configured as a member too, and otherwise the `host:port` of each member's client URL.
 fn configured_peers(config: &Config) -> Vec<String> {
     if config.prophet.prophet_node { config.join_addresses() } else { config.external_addresses() }
 }
@@ -234,9 +237,9 @@ async fn known_members(context: &Context, data_dir: &SharedDataDir) -> Result<Ve
     Ok(data_dir.address_book.members.clone())
 }
 
-/// Returns the token of the node of this cluster that runs at the member's old client URL, if any. The query uses HTTP
-/// rather than a connection between nodes, because this process may run on a copied data directory, and such a
-/// connection would make the other node remember this incarnation.
+/// Returns the token of the node of this cluster that runs at the member's old client URL, if any. The query uses HTTP,
+/// because this process may run on a copied data directory. Over a connection between nodes, the other node would
+/// record this process as the directory's latest incarnation (run of the node).
 async fn node_at_member_url(context: &Context, member: &MemberInfo) -> Option<NodeToken> {
     let status = fetch_bootstrap_status(&context.env, &member.client_url, MEMBER_REQUEST_TIMEOUT).await.ok()?;
     let own = context.identity.get();
@@ -256,16 +259,16 @@ fn original_node_running_error(config: &Config, original: &MemberInfo) -> NodeEr
     ))
 }
 
-/// Adds the node addresses in a message to the allow-list (the addresses that this node may dial after it has moved),
-/// if the message shows that they have been in use since the move. The message cannot come from the cluster that this
-/// node was copied from, because that cluster never learns a copy's new addresses.
+/// Adds the node addresses in a message to the allow-list, if the message shows that they are current. A node that
+/// starts at new addresses may be a copy, and dials only addresses on that list to avoid contacting the original
+/// cluster. The message cannot come from the original cluster, which never learns a copy's new addresses.
 pub(crate) fn allow_addresses_in_message(allowed: &AllowList, sender: &Identity, via: &ReplyPath, body: &Body) {
     match body {
         Body::MemberRaft { from: Some(from), .. } | Body::MemberAnnouncement { from, .. } if allowed.is_set() => {
             allowed.add(member_addresses(from));
         }
-        // Add the addresses of a joining Prophet member to the allow-list right away. The leader must be able to dial
-        // that member first, because a member without data sends no other message that carries its addresses.
+        // Allow a joining Prophet member's addresses right away. It has no data yet, so it sends no other message that
+        // carries them until the leader has dialed it.
         Body::Request { request: Request::Join(join), .. } => allowed.add(member_addresses(&join.member)),
         // Accept the addresses only if they belong to the sender's current run. A restarted store keeps sending those
         // of its previous run until Prophet has responded to its heartbeat.
@@ -281,23 +284,24 @@ pub(crate) fn allow_addresses_in_message(allowed: &AllowList, sender: &Identity,
                 }
                 _ => return,
             };
-            // Add a store to the addresses that this node may dial only if Prophet reports the age of its last
-            // heartbeat. Prophet never persists heartbeat times, so a known age proves that the store has sent a
-            // heartbeat since this node moved to its new addresses.
+            // Allow dialling a store only if Prophet reports the age of its last heartbeat. Otherwise its addresses may
+            // be old ones, which lead to the cluster that this one was copied from. Prophet never persists heartbeat
+            // times, so a known age proves that the store has sent a heartbeat since this node's addresses changed.
             allowed.add(stores.iter().filter(|store| store.heartbeat_age_ms.is_some()).flat_map(store_addresses));
         }
         _ => {}
     }
 }
 
-/// Removes disallowed addresses from the member list that this node serves at its client URL. A new node has no
-/// allow-list yet, and dials every address that it finds there.
+/// Removes the addresses that are not on this node's allow-list (the addresses that it may dial after a move) from the
+/// member list that it serves at its client URL. A new node has no allow-list yet, and dials every address in that
+/// member list.
 pub(crate) fn without_old_addresses(context: &Context, mut discovery: DiscoveredMembers) -> DiscoveredMembers {
     let config = &context.config;
     let allowed = context.network.allow_list();
     for member in discovery.members.iter_mut().filter(|member| !is_member_allowed(allowed, member)) {
-        // Substitute this member's own new addresses. Without a quorum they never reach the metadata, but a recovery
-        // must be able to contact the member.
+        // Use the configured addresses for this node's own member, and placeholders for the others. Without a quorum,
+        // this node's new addresses never reach Prophet's metadata, but a recovery must still be able to contact it.
         [member.peer_address, member.client_url, member.rpc_address] = if member.node == context.identity.get().node {
             let url = config.prophet.embed_etcd.advertise_client_urls.clone();
             [config.peer_address(), url, config.prophet.rpc_advertise_addr.clone()]
@@ -367,8 +371,8 @@ pub(crate) async fn maintain_allow_list(
             discover_members(&context, &address_book).await;
             complete_since = env.now();
         }
-        // Find the stores whose addresses this node may not dial yet. Include removed stores, because a node that has
-        // lost its cached routes queries those too.
+        // Find the stores with an address that this node is not yet allowed to dial. Include removed stores, because a
+        // node that has lost its cached routes queries those too.
         let is_missing = |store: &&StoreInfo| !store_addresses(store).iter().all(|address| allowed.allows(address));
         let missing: Vec<_> = address_book.stores.values().filter(is_missing).collect();
         if address_book.stores.is_empty() || !missing.is_empty() {
@@ -412,8 +416,8 @@ async fn discover_members(context: &Context, address_book: &AddressBook) {
 
 /// Deletes the persisted allow-list, so that the node may dial any address again.
 async fn remove_allow_list(context: &Context) -> Result<(), EngineError> {
-    // Persist the address book before deleting the allow-list. Once the list is gone, a restarted node relies on the
-    // saved address book to find its peers.
+    // Persist the address book before deleting the allow-list of addresses that this node may dial. Once the list is
+    // gone, a restarted node relies on the saved address book to find its peers.
     context.save_address_book().await?;
     let _guard = context.saved_address_book.write_lock.lock().await;
     let mut batch = Batch::new(context.engine.view());

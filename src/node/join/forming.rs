@@ -23,13 +23,14 @@ use crate::{
 /// The delay between two checks of the cluster's replication.
 const REPLICATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The reason that a node gives for rejecting writes while it has not joined its cluster yet.
+/// The reason that a node gives for rejecting writes before it has joined its cluster. In this text, "it" is the
+/// cluster.
 pub(crate) const NOT_JOINED_REASON: &str = "this node has not joined it yet";
 
 /// Waits until the cluster is replicated or a peer reports that it once was, and then starts accepting writes.
 pub(crate) async fn wait_until_cluster_formed(context: Arc<Context>) -> Result<(), NodeError> {
-    // Run both checks concurrently. An unreachable peer makes polling the peers slow, and that must not delay the check
-    // of the cluster's replication.
+    // Check the cluster's replication and poll the peers concurrently. An unreachable peer makes the polling slow, and
+    // that must not delay the replication check.
     tokio::select! {
         biased;
         () = wait_until_cluster_replicated(&context) => {}

@@ -118,9 +118,9 @@ impl ProphetTask {
         } else if config.prophet.embed_etcd.initial_cluster_state == "existing" {
             Some("it waits for its old cluster, since initial-cluster-state = \"existing\" forbids to found one".into())
         } else if let Some(store) = contact {
-            // A store of an existing cluster has contacted this node. If `peers` lists other hosts, one of them may
-            // still return as a member of that cluster, so keep waiting. Otherwise fail, because the configuration must
-            // name a member to join.
+            // A store of an existing cluster has contacted this node, so it must not bootstrap a new one. If `peers`
+            // lists other hosts, keep waiting, since one of them may return as a member of that cluster. Otherwise this
+            // node has no member to join, so fail once the wait is over.
             if !peer_list::has_other_peers(config) && waited >= wait + wait.max(PROPHET_MEMBER_CONTACT_TIMEOUT) {
                 return Err(bootstrap_refused_error(&store));
             }
@@ -136,7 +136,8 @@ impl ProphetTask {
         })
     }
 
-    /// Reports to clients why this node is not a member yet, and logs the reason if it has changed.
+    /// Logs why this node is not a member yet and reports it to clients, unless `reason` equals `logged`, the last
+    /// reason reported.
     fn report_why_not_joined(&self, reason: String, logged: &mut String) {
         if reason != *logged {
             log::info!(reason, "not a member of Prophet yet");
@@ -220,7 +221,8 @@ impl ProphetTask {
         }
     }
 
-    /// Sends a join request to each of `members` once, and adds any leader that they refer to.
+    /// Sends one join request to each address in `members`. If a reply names Prophet's leader, adds its address to
+    /// `members`.
     async fn try_to_join(&self, engine: &Engine, members: &mut Vec<String>) -> Result<JoinOutcome, NodeError> {
         let request = JoinRequest {
             member: own_member_info(&self.context),

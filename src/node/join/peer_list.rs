@@ -58,7 +58,7 @@ pub(crate) fn own_bootstrap_status(context: &Context, had_cluster: bool) -> Boot
 }
 
 /// Returns a hint to append to the message of a node that finds no Prophet member, if the node's host is not in
-/// `peers`. With misspelled hosts, every node could take itself for a plain store.
+/// `peers`. Such a node runs only a store, so with misspelled hosts no node might run Prophet.
 pub(crate) fn not_a_member_hint(config: &Config) -> Option<String> {
     let host = config.host.as_ref().filter(|_| !config.peers.is_empty() && !config.prophet.prophet_node)?;
     Some(format!(

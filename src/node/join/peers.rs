@@ -19,7 +19,8 @@ use matrixkv_env::{Channel, PeerIdentityMatch, Platform, Transport};
 
 use crate::router::AddressBook;
 
-/// The interval at which connections are checked. A connection to the wrong node stays open for at least this long.
+/// The interval between checks that each outgoing connection leads to the intended node. A connection to the wrong node
+/// stays open for at least this long.
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time for which a connection stays open if its address is not in the address book. It is long enough for a join.
 const UNKNOWN_PEER_DISCONNECT_DELAY: Duration = Duration::from_secs(5);

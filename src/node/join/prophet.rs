@@ -73,7 +73,7 @@ pub(crate) struct ProphetTask {
     pub data_dir: SharedDataDir,
     /// Raised once the startup checks have found no sign that the data directory is a stale copy.
     pub startup_checks_passed: Signal,
-    /// The last node of a running cluster that connected while this node had no cluster.
+    /// The identity of the cluster node that most recently connected to this node before it had a cluster of its own.
     pub last_contacting_peer: watch::Receiver<Option<Identity>>,
     pub discovery: watch::Sender<DiscoveredMembers>,
     pub watchdog: Watchdog,
@@ -174,7 +174,7 @@ impl ProphetTask {
         }
     }
 
-    /// After this node's member was removed from Prophet's group, passes the remaining members that it last knew to the
+    /// Called after this node was removed from Prophet's raft group. Publishes the other members, as last known, to the
     /// node's member discovery. The store on this node may have no other way to find Prophet.
     fn publish_other_members(&self, prophet: &Prophet) {
         let ProphetStatus { cluster, mut members, .. } = prophet.status();

@@ -1,5 +1,5 @@
-//! Startup with `restored = NAME`: the node polls the other nodes until the [restore](matrixkv_core::restore) is
-//! decided.
+//! Starts a node whose configuration sets `restored = NAME`: it polls the other nodes until they agree on a plan for
+//! the [restore](matrixkv_core::restore) from volume snapshots.
 
 use std::time::Duration;
 
@@ -35,12 +35,12 @@ const PEER_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The timeout for a restore response, which contains the descriptors of all replicas of a store.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Makes the node wait for a restore from volume snapshots if its configuration specifies a new one. Must run before
-/// any message from another node is handled, since peers may take this node for a stale copy. `store` describes the
-/// node's own store.
+/// Makes the node wait for a restore from volume snapshots, if the `restored` setting names one that this data
+/// directory has not been through. Must run before any message from another node is handled, since peers may take a
+/// restored data directory for a stale copy. `store` describes the node's own store.
 ///
-/// Returns the member list to serve at the client URL during the wait, so that stores at new addresses can find this
-/// node.
+/// Returns the list of Prophet's members to serve at the client URL during the wait, so that stores at new addresses
+/// can find this node.
 pub(crate) fn begin_pending_restore(
     context: &Context,
     data_dir: &DataDir,

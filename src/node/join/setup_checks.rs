@@ -1,6 +1,7 @@
-//! Detects setup mistakes that show only when comparing with the `peers`: some have bootstrapped other clusters, one
-//! has lost its data directory before the first write, or a member is missing from the list. Each mistake is reported
-//! in the log, `/ready` and the status. None is fixed automatically, because the remedies move data away.
+//! Detects setup mistakes by comparing this node with the hosts in its `peers` setting: some belong to other clusters,
+//! one has lost its data directory before the cluster's first write, or a Prophet member is missing from `peers`. Each
+//! mistake is reported in the log, `/ready` and the status. None is fixed automatically, because the remedies involve
+//! moving data directories aside.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -38,8 +39,8 @@ pub(crate) async fn poll_peers_for_misconfiguration(
     loop {
         let unlisted = unlisted_member_warning(&context.config).filter(|_| prophet.is_open());
         set_warning(&context, "member", unlisted.as_deref());
-        // Do not query the peers while this node has an allow-list of addresses that it may dial. It may then be
-        // running on a copied data directory, and a copied node may contact only the nodes that were copied with it.
+        // Do not query the peers while an allow-list restricts the addresses that this node may dial. The node may then
+        // be running on a copy of a data directory, and must not contact the original cluster.
         let responses = if context.network.allow_list().is_set() { Vec::new() } else { poller.poll(&context).await };
         let is_complete = responses.iter().all(Result::is_ok);
         let own = peer_list::own_bootstrap_status(&context, false);
@@ -75,8 +76,8 @@ async fn registered_data_dirs(context: &Context) -> Vec<(String, NodeToken)> {
     data_dirs
 }
 
-/// Returns whether the cluster has registered a different data directory for the host of `peer` than the one that
-/// responded.
+/// Returns whether `data_dirs`, the cluster's registered data directories, lists one on the host of `peer` other than
+/// the one that `peer` is using.
 fn has_other_data_dir(peer: &BootstrapStatus, data_dirs: &[(String, NodeToken)]) -> bool {
     let is_at_peer = |address: &str| {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
@@ -98,9 +99,10 @@ pub(crate) fn set_warning(context: &Context, topic: &'static str, warning: Optio
 /// peer that belongs to another cluster.
 #[derive(Default)]
 struct PeerObservations {
-    /// The last response of each peer, by host. A peer of another cluster still counts as such while it is unreachable.
+    /// The last response of each peer, by host. It is kept while the peer is unreachable, so a peer that belongs to
+    /// another cluster is still reported.
     bootstrap_status_by_host: BTreeMap<String, BootstrapStatus>,
-    /// Whether any node reported a cluster in the previous poll.
+    /// Whether this node or any peer belonged to a cluster in the previous poll.
     saw_cluster: bool,
     /// The host of a peer that lost its data directory before any peer accepted writes.
     host_that_lost_data_dir: Option<String>,
@@ -120,8 +122,8 @@ impl PeerObservations {
         let all: Vec<_> = responses.iter().chain([own]).collect();
         let has_all = own.peers.iter().all(|host| all.iter().any(|peer| peer.host == *host && peer.peers == own.peers));
         // Check whether the first host in `peers`, which bootstraps the cluster, reports that it has no cluster. That
-        // is normal just before it bootstraps. Conclude that the host has lost its data directory only if an earlier
-        // poll has already seen a cluster.
+        // is normal just before it bootstraps. It means that the host has lost its data directory only if some node
+        // already reported a cluster in the previous poll.
         let is_empty = responses.iter().any(|peer| peer.host == own.peers[0] && peer.cluster_id == 0)
             || own.host == own.peers[0] && own.cluster_id == 0;
         if all.iter().any(|peer| peer.takes_writes || peer.had_cluster) {
@@ -140,8 +142,8 @@ impl PeerObservations {
     }
 
     fn other_clusters(&self, own: &BootstrapStatus) -> Option<PeersInOtherClusters> {
-        // Report nothing if this node belongs to no cluster yet. In that case its Prophet client already explains why
-        // it has not joined one.
+        // Ignore all peers while this node belongs to no cluster (`cluster_id` is zero). Its Prophet client already
+        // reports why it has not joined one.
         let is_other = |peer: &&BootstrapStatus| own.cluster_id != 0 && ![0, own.cluster_id].contains(&peer.cluster_id);
         let hosts: Vec<_> =
             self.bootstrap_status_by_host.values().filter(is_other).map(|peer| peer.host.as_str()).collect();

@@ -34,8 +34,9 @@ const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 /// The timeout for persisting the fencing state when the node exits.
 const FENCING_STATE_SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Raises this start's incarnation (start count) above the setting `disown-incarnation` if needed, because Prophet
-/// rejects a lower incarnation than it has already seen for this node.
+/// Raises this start's incarnation (start count) above `disown-incarnation`, if it is not already. An administrator
+/// sets that to accept a data directory that lacks the writes of starts up to that number. Prophet may have seen those
+/// starts, and would reject a lower incarnation from this node.
 pub(crate) async fn raise_incarnation_if_configured(
     env: &Platform,
     config: &Config,
@@ -121,8 +122,9 @@ fn unqueried_stores(context: &Context, queried: &mut BTreeSet<String>) -> Vec<St
     stores.map(|store| &store.client_address).filter(|address| queried.insert((*address).clone())).cloned().collect()
 }
 
-/// Queries the node at `address` until it has checked and recorded this data directory's version (its incarnation and
-/// count of durable batches), or has moved. `first_try` is notified after the first response or failure.
+/// Asks the node at `address` to check and record this data directory's version (its incarnation and count of durable
+/// batches). Retries until that succeeds, or `address` is no longer in the address book. `first_try` is notified after
+/// the first response or failure.
 async fn verify_data_dir_with_peer(
     context: Arc<Context>,
     peers: DialledPeers,
@@ -145,9 +147,9 @@ async fn verify_data_dir_with_peer(
             let _ = first_try.send(()).await;
         }
         if let Ok(Response::DataDirVersion(_)) = response {
-            // Wait until the startup checks have passed before asking the peer to record this data directory's version.
-            // Another store may still report that this directory is a stale copy. A peer that had recorded the copy's
-            // version would then reject the original directory.
+            // Wait until the startup checks have passed before asking the peer to record this data directory's version,
+            // because another store may still report that this directory is a stale copy. If the peer had recorded the
+            // copy's version by then, it would later reject the original directory for not having reached that version.
             startup_checks_passed.raised().await;
             let is_recorded = rpc.call(Channel::Client, &address, Request::RecordDataDirVersion, timeout).await.is_ok();
             // Retry if a different node answered at this address. The node that was meant may be the only one that has
@@ -157,9 +159,9 @@ async fn verify_data_dir_with_peer(
             }
         }
         env.sleep(env.rng().jitter(backoff.next_delay())).await;
-        // Stop retrying once the peer's address has left the address book. If this node belongs to a copy of a cluster,
-        // that address belongs to a store of the original cluster. This node must not contact it, and the allow-list
-        // that prevents that is about to be lifted.
+        // Stop retrying once the peer's address has left the address book. If this node is part of a copied cluster,
+        // the address may belong to the original cluster, which this node must never contact. So far the allow-list has
+        // blocked it, but that list is dropped once it covers the whole address book.
         if context.address_book().nodes_at(Channel::Client, &address).next().is_none() {
             return;
         }

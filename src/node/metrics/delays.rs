@@ -63,8 +63,8 @@ impl WeightedMean {
 pub(crate) struct DriverDelays {
     /// Mean commit duration, weighted by duration, since a longer commit delays proportionally more requests.
     pub commit_duration: WeightedMean,
-    /// Mean time by which a ready cycle exceeded the expected time for its work. Only the excess counts, so that a busy
-    /// node is not mistaken for a slow one.
+    /// Mean time by which a ready cycle exceeded the CPU time budgeted for the work that it did. Only the excess
+    /// counts, so that a busy node is not mistaken for a slow one.
     pub ready_cycle_overrun: WeightedMean,
 }
 

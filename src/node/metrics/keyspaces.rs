@@ -1,4 +1,5 @@
-//! Metrics for the keyspaces of the etcd API. Label values need no escaping, because a keyspace name is a user name.
+//! Metrics for the keyspaces of the etcd API. Label values need no escaping, because a keyspace name, like a user name,
+//! has only ASCII letters, digits and `-_.@`.
 
 use matrixkv_client::api::keyspaces::Keyspace;
 use prometheus_client::{

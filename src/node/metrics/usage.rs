@@ -33,7 +33,8 @@ const SAMPLING_STRIDE_MAX: u64 = 128;
 const LARGE_REQUEST_BYTES: u64 = 64 << 10;
 /// When a [`UsageByClientOrKey`] reaches this many names (users, addresses or keys), it is pruned to its busiest ones.
 const USAGE_TABLE_ENTRIES_MAX: usize = 1024;
-/// A pruned [`UsageByClientOrKey`] keeps this many of the busiest names by request count, and as many by bytes.
+/// Pruning a [`UsageByClientOrKey`] keeps this many users, addresses or keys with the most requests, and this many with
+/// the most bytes.
 const BUSIEST_ENTRIES_KEPT: usize = 128;
 /// A `ctl top` report lists this many of the busiest users, addresses and keys by request count, as many by bytes, and
 /// as many slow requests.

@@ -10,9 +10,11 @@ use crate::router::Router;
 
 /// The interval between two checks for signs of an outage, and between the test reads that confirm one.
 const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// The timeout of a test read. It is as long as that of a client command, so that a slow node keeps its clients.
+/// The timeout of a read that tests whether the node is isolated. It is as long as that of a client command, so that a
+/// node that is slow but still serves its clients does not count as isolated.
 const TEST_READ_TIMEOUT: Duration = Duration::from_millis(2500);
-/// The node counts as isolated after this many election timeouts. An election takes up to two, and may be repeated.
+/// The node counts as isolated once it has failed to serve any request for this many election timeouts. An election
+/// takes up to two of them, and may be repeated.
 const ISOLATION_ELECTION_TIMEOUTS: u32 = 5;
 /// The minimum time for which a node must fail to serve any request before it counts as isolated. It is long enough for
 /// a slow read to succeed.

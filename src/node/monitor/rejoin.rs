@@ -12,9 +12,9 @@ use matrixkv_env::Channel;
 
 use crate::{context::Context, coordinator::health::HealthChecker, status::RejoinStatus};
 
-/// The minimum interval between two rejoin checks.
+/// The minimum interval between two checks of whether this node has rejoined its cluster.
 const REJOIN_CHECK_INTERVAL: Duration = Duration::from_millis(300);
-/// The timeout for a peer's ping to this node.
+/// The timeout for the ping that this node asks each peer to send it, to check that the peer can reach it.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs until this node has fully rejoined its cluster after starting. Checks that on demand, whenever a client sends a

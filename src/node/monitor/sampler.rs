@@ -18,9 +18,9 @@ use crate::{
 /// The number of stores from which a node fetches telemetry. They are the stores whose ids come next after that of its
 /// own store. Each also passes on the telemetry that it has fetched from others.
 const STORES_POLLED_FOR_TELEMETRY: usize = 3;
-/// The delays between a starting node's attempts to fetch telemetry from other stores, before it takes its own first
-/// load sample. There are several attempts, because those stores may stop soon in a rolling restart, and the first
-/// attempt may come before this node's store is open.
+/// The delays between a starting node's attempts to copy the telemetry of other stores, which keeps it available if
+/// they stop. The attempts precede the node's first load sample, because those stores may stop soon in a rolling
+/// restart. There are several, because the first may come before this node's store is open.
 const INITIAL_TELEMETRY_FETCH_DELAYS: [Duration; 3] =
     [Duration::from_millis(200), Duration::from_millis(500), Duration::from_secs(1)];
 

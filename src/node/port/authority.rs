@@ -9,8 +9,8 @@
 const HPACK_AUTHORITY_INDEX: u64 = 1;
 /// The header name `:authority`, as plain text and Huffman-encoded.
 const AUTHORITY_HEADER_ENCODINGS: [&[u8]; 2] = [b":authority", &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f]];
-/// The byte with which each byte of an `:authority` value is overwritten: the letter X as plain text, and the Huffman
-/// code of X, which is exactly eight bits long.
+/// The filler that overwrites each byte of an `:authority` value, for a plain and for a Huffman-encoded value. Both are
+/// the letter X, whose Huffman code is exactly eight bits long.
 const AUTHORITY_FILLER_BYTES: [u8; 2] = [b'X', 0xfc];
 
 /// What an HPACK integer encodes.
@@ -25,7 +25,7 @@ enum HpackIntegerKind {
     Length(StringLiteral),
 }
 
-/// Properties of the HPACK string literal that is being parsed.
+/// What the parser knows about the current HPACK string literal, which is a header's name or value.
 #[derive(Clone, Copy)]
 struct StringLiteral {
     is_header_name: bool,
@@ -41,12 +41,14 @@ struct StringLiteral {
 enum HpackState {
     #[default]
     ExpectingHeaderField,
-    /// Expecting the length of a string literal.
+    /// Expecting the length prefix of an HPACK string literal, which is a header name if `is_name` is set, and
+    /// otherwise a header value.
     String { is_name: bool, is_authority: bool },
     /// Reading the continuation bytes of a variable-length HPACK integer. `value` is the part decoded so far, and
     /// `shift` is the bit position for the next byte.
     Integer { kind: HpackIntegerKind, value: u64, shift: u32 },
-    /// Reading a string literal, with the number of bytes that remain.
+    /// Reading the name or value of a header (an HPACK string literal). The `u64` is the number of its bytes that
+    /// remain.
     StringLiteral(StringLiteral, u64),
 }
 

@@ -53,13 +53,15 @@ impl CrossSiteRequestGuard {
         if port_type == PortType::Monitor {
             return None;
         }
-        // etcd's JSON gateway rejects all requests from web pages itself, in its own error format.
+        // Skip the cross-site check on the etcd port. Its JSON gateway rejects all requests from web pages itself, in
+        // etcd's error format.
         if port_type != PortType::Etcd && is_cross_site(request) {
             return Some(forbidden("a page of another site may neither read nor change anything here"));
         }
         let host = host_name(request.headers.get(header::HOST)?);
-        // Skip the `Host` check where DNS rebinding cannot work. With TLS, a rebound name fails the handshake. Clients
-        // in containers run no browser, and Docker gives them many aliases for this node.
+        // Skip the `Host` check where DNS rebinding cannot work. With TLS, a rebound name fails the handshake. If a
+        // token is required, the web page has none. Clients in containers run no browser, and Docker gives them many
+        // aliases for this node.
         if self.is_safe_host(&host)
             || env.network().has_tls()
             || self.requires_token()
@@ -67,8 +69,8 @@ impl CrossSiteRequestGuard {
         {
             return None;
         }
-        // A joining node may reach Prophet's URL through any DNS alias, so exempt it from the `Host` check. It differs
-        // from a browser in sending no header but `Host`.
+        // Exempt other nodes from the `Host` check on Prophet's client URL, since a joining node may reach it through
+        // any DNS alias. Unlike a browser, a node sends no header but `Host`.
         let is_node = port_type == PortType::Tool && request.headers.len() == 1;
         if is_node || matches!(request.uri.path(), "/health" | "/ready") {
             return None;

@@ -47,8 +47,9 @@ impl FrameTracker {
         self.header_received > 0 || self.remaining_payload_bytes > 0 || self.expects_continuation
     }
 
-    /// Parses the next `bytes` of the HTTP/2 connection, and overwrites any `:authority` header value in them. Returns
-    /// whether they completed a frame that is not followed by a CONTINUATION frame.
+    /// Parses the next `bytes` of the HTTP/2 connection, and overwrites any `:authority` header value in them, since
+    /// `h2` rejects the values that some gRPC clients send. Returns whether the bytes completed a frame that is not
+    /// followed by a CONTINUATION frame.
     pub fn consume(&mut self, mut bytes: &mut [u8]) -> bool {
         let mut has_ended = false;
         while !bytes.is_empty() {

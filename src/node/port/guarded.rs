@@ -1,7 +1,7 @@
 //! A client's byte stream whose reads time out if the client stalls in the middle of a request.
 //!
-//! The default is strict: any received byte starts the timeout, which runs until the protocol reports that the request
-//! is complete.
+//! By default, any received byte counts as part of a request and starts the timeout, which runs until the protocol
+//! reports that the request is complete.
 
 use std::{
     io::{self, IoSlice},
@@ -34,14 +34,14 @@ pub struct RequestProgress {
     /// Whether the protocol is handling a request. The protocol reads any body under its own deadline, so the stall
     /// timeout is off.
     is_in_request: AtomicBool,
-    /// Whether a request has ended since the connection last started the timer that detects a client which stops
-    /// sending in the middle of a request.
+    /// Set when a request ends, and cleared when the connection resets its stall timer, so that each request gets a
+    /// full timeout. That timer detects a client that stops sending in the middle of a request.
     has_ended: AtomicBool,
     /// Whether the latest response is a stream of unknown length.
     is_streaming: AtomicBool,
     /// Whether the current request must be cancelled if the client half-closes the connection.
     cancels_on_half_close: AtomicBool,
-    /// Wakes the connection's task when another task has read the end of a request.
+    /// Wakes the connection's task when another task has finished reading a request's body.
     connection_waker: AtomicWaker,
 }
 

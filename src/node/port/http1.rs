@@ -157,7 +157,8 @@ impl Http1Server {
                 .max_buf_size(limits.header_bytes_max.max(READ_BUFFER_BYTES_MIN))
                 // A client may half-close the connection after its last request, and still wait for the response.
                 .half_close(true)
-                // Omit the `Date` response header, because hyper would read the system's wall clock to produce it.
+                // Omit the `Date` response header, because hyper would read the system's wall clock for it, bypassing
+                // `env`.
                 .auto_date_header(false)
                 .serve_connection(TokioIo::new(&mut metered), service);
             let mut served = pin!(served);
@@ -241,8 +242,8 @@ impl<H: Handler> Http1Connection<'_, H> {
             }
         };
         self.progress.set_streaming(response.body().size_hint().exact().is_none());
-        // Also announce the close during a shutdown. Otherwise a client's pool would reuse the connection until it
-        // breaks in the middle of a write.
+        // Send `Connection: close` during a shutdown too. Otherwise a client's pool would reuse the connection until it
+        // breaks in the middle of a write request.
         if !can_keep_alive || self.is_over_limit || self.server.status.is_stopping() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
@@ -250,7 +251,8 @@ impl<H: Handler> Http1Connection<'_, H> {
             && !response.headers().contains_key(header::CONNECTION)
             && let Some(keep_alive) = &self.server.keep_alive
         {
-            // Do not add `Connection: keep-alive`: during a shutdown hyper would add a second, contradictory header.
+            // Send only the `Keep-Alive` header, without `Connection: keep-alive`. During a shutdown hyper would add a
+            // second, contradictory `Connection` header.
             response.headers_mut().insert("keep-alive", keep_alive.clone());
         }
         if response.status() == StatusCode::SERVICE_UNAVAILABLE {
@@ -278,7 +280,7 @@ fn keep_alive_header(limits: &Limits) -> HeaderValue {
     format!("timeout={seconds}").try_into().expect("Keep-Alive value is valid ASCII")
 }
 
-/// Polls `connection` until it finishes, or until its handler has set `cell`.
+/// Polls `connection` until it finishes, or until a request handler sets `cell` to take over the connection.
 fn poll_until_cell_is_set<T>(
     cell: &OnceLock<T>,
     mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,

@@ -60,9 +60,8 @@ pub(super) async fn serve(
         is_broken: is_broken.clone(),
     }));
     let service = service_fn(|request: Request<Incoming>| {
-        // Add the headers that forbid embedding in a web page only to responses to `GET`. Browsers can reach this code,
-        // because they use HTTP/2 on a TLS port, but a page can embed only the response to a `GET`. gRPC never uses
-        // that method.
+        // Browsers use HTTP/2 on a TLS port, so responses need the headers that forbid embedding them in a web page.
+        // Add those only for `GET`: a page cannot embed any other response, and gRPC never uses that method.
         let is_page = request.method() == http::Method::GET;
         handler.clone().handle(request.map(Body::new)).map(move |mut response| {
             if is_page {
@@ -78,7 +77,8 @@ pub(super) async fn serve(
     builder
         .auto_date_header(false)
         .max_concurrent_streams(calls_max)
-        // A client whose deadlines expire together may cancel all its calls at the same time.
+        // Allow as many reset streams as calls: a client cancels all its calls at once if their deadlines expire
+        // together.
         .max_pending_accept_reset_streams(calls_max as usize)
         .max_header_list_size(limits.header_bytes_max as u32)
         .initial_connection_window_size((window * CONNECTION_TO_STREAM_WINDOW_RATIO) as u32)

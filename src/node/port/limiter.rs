@@ -12,13 +12,15 @@ use matrixkv_env::{Signal, SignalSender};
 /// Counts of a port's open connections.
 #[derive(Default)]
 struct ConnectionCounts {
-    /// Number of connections within the limits. Excludes spare connections.
+    /// Number of connections within the limits. Excludes spare connections, which are accepted beyond the limits for
+    /// health probes.
     total_connections: usize,
     /// The number of open connections from each client address. Excludes spare connections.
     per_client: BTreeMap<String, usize>,
     /// Number of connections that were accepted beyond the limits, for health probes.
     spare_connections: usize,
-    /// The handles that close the newest spare connections. Dropping a handle signals its connection to close.
+    /// One handle for each spare connection that has not been evicted, oldest first. Dropping a handle signals its
+    /// connection to close.
     spare_close_signals: VecDeque<SignalSender>,
 }
 
@@ -78,8 +80,8 @@ impl ConnectionLimiter {
             all = counts.total_connections,
             "too many connections; serving only health probes on this one"
         );
-        // Evict the oldest spare connection. Otherwise client pools that connect before they have a request would hold
-        // all the slots that are meant for health probes.
+        // Evict the oldest spare connection (one accepted beyond the limits, for health probes). Otherwise idle
+        // connections from client pools would fill all the spare slots.
         if counts.spare_close_signals.len() >= spare_max / 2 {
             counts.spare_close_signals.pop_front();
         }

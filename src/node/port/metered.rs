@@ -53,10 +53,11 @@ pub(super) struct MemoryAccountedStream<'a, S> {
     reserved_header_bytes: usize,
     /// Whether a request was rejected because there was no memory for its headers.
     pub is_out_of_memory: bool,
-    /// Whether the client of the latest request should see a closed connection instead of a 503 if memory runs out.
+    /// Whether to close the connection instead of responding with 503, if there is no memory for the current request's
+    /// headers.
     pub closes_on_out_of_memory: bool,
-    /// A callback that decides, from the first bytes of a request, whether to close the connection instead of
-    /// responding with 503 if memory runs out.
+    /// Decides, from the first bytes of a request, whether to close the connection instead of responding with 503 if
+    /// memory runs out. A browser's `EventSource` needs this, because it does not reconnect after a 503.
     should_close_on_out_of_memory: fn(&[u8]) -> bool,
 }
 

@@ -32,8 +32,8 @@ impl Port {
         within(&env, FINAL_WATCH_EVENTS_TIMEOUT, streams.recv()).await;
     }
 
-    /// Serves HTTP/1 with the same `routes` for all connections. The routes must be cheap, because they are also served
-    /// beyond the connection limits.
+    /// Serves HTTP/1 with the same `routes` for all connections. The routes must be cheap, because they are served even
+    /// on connections that exceed the port's connection limits.
     pub async fn serve_routes(self, context: &PortContext, routes: Arc<dyn DynHandler>) {
         self.serve_http(context, |_| ErasedHandler(routes.clone())).await;
     }

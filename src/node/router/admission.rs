@@ -25,8 +25,8 @@ use tokio::sync::oneshot;
 use super::Router;
 use crate::error::{Cause, Error};
 
-/// Maximum bytes of costly requests (scan pages and large writes) that a node has in flight to one nearby store. Reads
-/// and writes each have this budget.
+/// Maximum bytes of costly requests (scan pages and large writes) that a node has in flight to one store. Reads and
+/// writes each have this budget. A store with a long round-trip time gets a multiple of it.
 const IN_FLIGHT_BYTES_MAX: Threshold<u64> = threshold!("admitted-bytes", 2 << 20);
 /// A request is costly, and must pass the admission queue, if its bytes exceed [`IN_FLIGHT_BYTES_MAX`] divided by this.
 const COSTLY_REQUEST_THRESHOLD_DIVISOR: u64 = 64;
@@ -58,8 +58,8 @@ struct FairQueue {
     /// The virtual clock of the start-time fair queueing algorithm, measured in bytes. It equals the virtual start time
     /// of the most recently admitted request.
     virtual_time: u64,
-    /// For each sender, the virtual time at which its last request finishes: that request's virtual start time plus its
-    /// cost in bytes.
+    /// For each sender, the value of `virtual_time` at which its last request counts as finished: that request's
+    /// virtual start time plus its cost in bytes.
     finish_tags: BTreeMap<RequestOrigin, u64>,
     arrival_counter: u64,
     /// The waiting requests with their costs, ordered by virtual start time and then by arrival.

@@ -106,8 +106,8 @@ impl Router {
             if let Ok(Response::Routes { routes, stores }) = response {
                 lock(&self.state).has_cluster_contact = true;
                 lock(&self.address_book).update_from_peer(stores);
-                // Continue with the next peer unless this one had a new shard descriptor or term. A peer that is as
-                // stale as this node would only return the same old leader, which has just failed.
+                // Stop only if this peer knows a newer shard descriptor or term. Otherwise it is as stale as this node,
+                // and names the same leader that has just failed, so ask the next peer.
                 let is_known = |route: &ShardRoute| lock(&self.state).route_cache.has_same_shard_and_term(route);
                 let (known, others): (Vec<_>, Vec<_>) = routes.into_iter().partition(is_known);
                 self.update_routes(&known);
@@ -212,8 +212,9 @@ impl Router {
         }
     }
 
-    /// Marks stores as confirmed members of this cluster if they share a shard with this node. Until then, a store that
-    /// only a peer has reported is not trusted; see `AddressBook::unconfirmed`.
+    /// Marks stores as confirmed members of this cluster if they share a shard with this node. A store that only a peer
+    /// has reported may belong to a copy of the cluster, so until it is confirmed it is not persisted and cannot make
+    /// this node exit; see `AddressBook::unconfirmed`.
     pub(crate) fn confirm_stores_sharing_a_shard(&self) {
         let unconfirmed = lock(&self.address_book).unconfirmed.clone();
         for store in unconfirmed {

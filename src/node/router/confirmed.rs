@@ -136,8 +136,8 @@ impl Router {
                 order: Order::Ascending,
                 is_verifiable: false,
             };
-            // Ignore a failure of this background read. Without a recent linearizable read, the local replica soon
-            // counts as too stale, and later reads use a read index again.
+            // This linearizable read runs in the background only to confirm that the local replica is up to date.
+            // Ignore its failure: the replica then soon counts as too stale, and later reads use a read index again.
             self.env.spawn("confirm a replica", async move { drop(router.send(read).await) });
         }
         let address = lock(&self.address_book).stores.get(&peer.store)?.client_address.clone();

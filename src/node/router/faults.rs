@@ -17,8 +17,8 @@ use crate::error::Error;
 pub(super) const REFUSED_MESSAGE: &str = "the simulator has refused the request";
 pub(super) const DROPPED_RESPONSE_MESSAGE: &str = "the simulator has dropped the answer";
 
-/// The timeout for a request that fault injection has reported as failed to its caller, and then sends after a delay.
-/// The request must leave the node within this time.
+/// The timeout for sending a postponed request. Fault injection postpones a request by reporting a failure to its
+/// caller, and then sending it anyway after a delay.
 const POSTPONED_CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Router {
@@ -40,7 +40,7 @@ impl Router {
         Ok(())
     }
 
-    /// Injects the loss of the response to `op`.
+    /// A fault injection site that may return an unknown-outcome error, as if the response to `op` had been lost.
     #[inline(always)]
     pub(super) fn buggify_response(op: &Op) -> Result<(), Error> {
         buggify!(Writes, "write-answer-lost", !op.is_read(), return Err(unknown_outcome_error()));

@@ -1,6 +1,6 @@
-//! Handles an attempt whose response is late, and hedges slow reads. The attempt keeps waiting, because the store may
-//! only be distant or busy. It is abandoned as soon as another replica has served the request, or is the only one that
-//! can.
+//! Handles a request attempt whose response is late, and hedges slow reads. The router keeps waiting for the response,
+//! because the store may only be distant or busy. It abandons the attempt as soon as another replica has served the
+//! request, or only another replica can serve it.
 
 use std::{pin::pin, time::Duration};
 
@@ -21,8 +21,8 @@ use super::{
     unavailable,
 };
 
-/// Maximum number of overdue attempts of one read that stay in flight. Beyond that, a late attempt times out instead of
-/// being hedged.
+/// Maximum number of late attempts of one read that stay in flight while the read is hedged (also sent to another
+/// replica). Further late attempts time out instead.
 const HEDGED_ATTEMPTS_MAX: u8 = 3;
 
 /// How long the reads of all shards avoid a store after another replica served a read that was still pending there, as
@@ -96,8 +96,8 @@ impl Router {
             let LateAttempt { op, route, store, address, retry_state, hedge_at, deadline } = late;
             let timeout_or_hedge = async {
                 self.env.sleep(hedge_at.since(self.env.now())).await;
-                // Release the admission permit. This attempt may be blocked on a lock or a dead store, which must not
-                // hold up the queue.
+                // Release the admission permit, so that requests waiting for one are not held up by this attempt, which
+                // may be blocked on a lock or a dead store.
                 drop(permit);
                 if !retry_state.may_hedge(op) || self.env.now() >= deadline {
                     self.env.sleep(deadline.since(self.env.now())).await;
@@ -130,8 +130,8 @@ impl Router {
                 Some(AttemptOutcome::HedgeFinishedFirst(outcome))
             };
             let new_leader = async {
-                // Unless a new leader could report the outcome, keep waiting as long as the old leader is responsive,
-                // because it will still respond. For a write without an id, no other store knows the outcome.
+                // If only the old leader can know the outcome, as for a write without an id, keep waiting for its
+                // response as long as it is responsive.
                 while !successor::new_leader_knows_outcome(op) && !self.is_unresponsive(store) {
                     self.env.sleep(LEADER_POLL_INTERVAL).await;
                 }

@@ -46,8 +46,9 @@ impl LastResponseAge {
         match self {
             LastResponseAge::JustNow | LastResponseAge::Recently => false,
             LastResponseAge::LongAgo => !op.is_read(),
-            // Ping an unresponsive store first, except for a later page of an export. Only the store that served the
-            // first page can serve later ones, so there is no other store to try if the ping fails.
+            // Ping an unresponsive store before sending it a request, unless the request is for a later page of an
+            // export. Only the store that served the first page can serve later ones, so there is no other store to try
+            // if the ping fails.
             LastResponseAge::Unresponsive => op.pinned_view_store().is_none(),
         }
     }
@@ -123,8 +124,8 @@ impl Router {
         timeout: Duration,
     ) -> Result<Response, CallError> {
         let until_unresponsive = async {
-            // Wait before checking the pings. The store may have just recovered, and pings from before that would still
-            // show it as unresponsive.
+            // Give new pings time to complete. If the store has only just become responsive again, the earlier pings
+            // still show it as unresponsive.
             self.env.sleep(self.rpc.add_round_trip_margin(LEADER_SEARCH_DELAY)).await;
             while !self.is_address_unresponsive(address) {
                 self.env.sleep(LEADER_POLL_INTERVAL).await;

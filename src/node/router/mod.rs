@@ -126,8 +126,8 @@ struct RouterState {
     cluster: ClusterId,
     /// The member that leads Prophet, as last reported.
     prophet_leader: ReplicaId,
-    /// Whether another node, or this node's own Prophet member, has responded since startup. A node that was started on
-    /// a stale copy of its data directory never gets a response, and so never becomes ready.
+    /// Whether another node, or this node's own Prophet member, has responded since startup. Peers do not respond to a
+    /// node that was started on a stale copy of its data directory, so such a node never becomes ready.
     has_cluster_contact: bool,
     /// When Prophet last responded to this node.
     last_prophet_contact: Option<Instant>,
@@ -174,7 +174,8 @@ pub struct Router {
     election_timeout: Duration,
     request_timeout: Duration,
     slow_request_threshold: Duration,
-    /// The configured interval between this node's store heartbeats. The down-time settings may require a shorter one.
+    /// The interval between this node's store heartbeats according to its configuration. The actual interval is shorter
+    /// if the cluster's settings need that to detect a down store in time.
     store_heartbeat_interval: Duration,
 }
 
@@ -188,7 +189,8 @@ enum AttemptOutcome {
     RetryAfterBackoff(Error),
     /// The hedged attempts that ran in parallel with this one finished first, with this result.
     HedgeFinishedFirst(Result<OpResult, Error>),
-    /// The leader's disk is full, and another replica may take over soon.
+    /// The leader's disk is full, but another voter has free space and may become the leader. Retry after a backoff,
+    /// until `FULL_DISK_RETRY_TIMEOUT`.
     DiskFull(Error),
     /// The attempt may have taken effect, but the request is idempotent. Retry after a backoff.
     RetryAfterUnknownOutcome(Error),
@@ -674,8 +676,8 @@ impl Router {
         }
     }
 
-    /// Returns whether Prophet can move leadership away from the full disk of `leader`: another voter's store reported
-    /// free space in its last heartbeat.
+    /// Returns whether Prophet can move the leadership of `op`'s shard away from `leader`, whose disk is full. It can
+    /// if the store of another voter reported free space in its last heartbeat.
     fn has_voter_with_free_space(&self, op: &Op, leader: Peer) -> bool {
         let Some(route) = lock(&self.state).route_cache.find_route_arc_before(op.key()).cloned() else {
             return false;

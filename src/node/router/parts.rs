@@ -45,7 +45,7 @@ pub(crate) struct ShardScanPage {
     /// The shard's revision when the page was read. [`Router::is_span_unchanged`] uses it to check whether the page's
     /// keys have changed since. A page without a revision cannot be checked, and must be read again.
     pub revision: Option<u64>,
-    /// Whether the rows were read atomically. False if the read may have continued past a lock.
+    /// Whether the rows were read atomically. False if the read may have waited for a locked key.
     pub is_atomic: bool,
     /// Whether the page is known to end at a locked key.
     pub ends_at_locked_key: bool,
@@ -118,9 +118,9 @@ impl Router {
     pub(crate) async fn is_span_unchanged(&self, span: RevisionSpan) -> Result<bool, Error> {
         if !self.supports_version(ClusterVersion::SAFE_DEFAULTS) {
             // Before cluster version 18, a shard cannot check a key range for changes. Compare the revision of the
-            // whole shard instead, which every write and every lock raises. A list request for zero rows returns that
-            // revision, and the requested range cut off at the end of the shard. Comparing both therefore also detects
-            // a split.
+            // whole shard instead, which every write and every lock raises. Listing zero rows returns that revision,
+            // along with the part of the range that lies within the shard. A split within the range shortens that part,
+            // so the comparison detects it too.
             return Ok(self.list_first_page(&span.range, 0).await?.range_and_revision == span);
         }
         match self.send(RangeOp::CheckUnchanged(span).into()).await? {

@@ -8,8 +8,8 @@ use std::{
 use matrixkv_env::{Platform, within};
 use tokio::sync::Notify;
 
-/// Wakes a background writer when the node's next request starts, so that both share one disk sync. Only one task may
-/// wait at a time.
+/// Wakes the task that writes the secondary keys of committed transactions when the node's next request starts, so that
+/// its writes share a disk sync with that request. Only one task may wait at a time.
 #[derive(Default)]
 pub(crate) struct RequestStartNotifier {
     has_waiter: AtomicBool,
@@ -26,8 +26,8 @@ impl RequestStartNotifier {
         self.has_waiter.store(false, Ordering::Relaxed);
     }
 
-    /// Signals that a request is starting, and returns whether background writes were waiting for that signal. If so,
-    /// the caller should let those writes run first, because the request may need the same keys.
+    /// Signals that a request is starting, and returns whether background writes were waiting to share its disk sync.
+    /// If so, the caller should let those writes run first, because the request may need the same keys.
     pub(super) fn on_request_start(&self) -> bool {
         let is_awaited = self.has_waiter.load(Ordering::Relaxed) && self.has_waiter.swap(false, Ordering::AcqRel);
         if is_awaited {

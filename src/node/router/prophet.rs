@@ -162,7 +162,8 @@ impl ProphetClient {
                 }
             }
             self.set_leader(None);
-            // Members may have moved since the address book was written.
+            // Discover Prophet's members again, since their addresses may have changed since the address book was
+            // written.
             let _ = self.discover().await;
             Err(prophet_unavailable(
                 self.quorum_loss_message().map_or(reason.clone(), |cause| format!("{cause}: {reason}")),
@@ -248,8 +249,9 @@ let names = names.join(", ");
     fn save_members(&self, DiscoveredMembers { leader, members, .. }: DiscoveredMembers) -> Vec<String> {
         let (first, others): (Vec<_>, Vec<_>) = members.iter().cloned().partition(|member| member.id == leader);
         let known = &mut self.address_book.lock().expect("lock poisoned").members;
-        // A removed member reports an outdated list. Accept a list without a leader only if it is not older than the
-        // known one; newer members have higher ids.
+        // A removed member of Prophet reports an outdated member list. So if the response names no leader, accept its
+        // list only if it is not older than the known one. Compare the highest member ids, since newer members have
+        // higher ids.
         let newest = |members: &[MemberInfo]| members.iter().map(|member| member.id).max();
         if !leader.is_none() || newest(&members) >= newest(known) {
             *known = members;

@@ -20,8 +20,8 @@ pub struct OperatorReport {
 impl Router {
     /// Sends a request to Prophet's leader.
     pub(crate) async fn send_to_prophet(&self, request: ProphetRequest) -> Result<ProphetReply, Error> {
-        // Refuse only changes to users while a new cluster does not accept writes yet. Changes to settings and
-        // operators must go through, because the cluster may need them to become replicated.
+        // Until a new cluster is replicated and accepts writes, refuse changes to users. Allow changes to settings and
+        // operators, because the cluster may need them to become replicated.
         if request.changes_users() {
             self.require_writable()?;
         }
@@ -44,7 +44,8 @@ impl Router {
         expect_accepted(self.send_to_prophet(request).await?)
     }
 
-    /// Fetches the cluster's users from Prophet.
+    /// Fetches the cluster's users from Prophet. The request names no known list, so Prophet does not respond with
+    /// `None` (unchanged).
     pub(crate) async fn fetch_users(&self) -> Result<Option<Vec<User>>, Error> {
         let extract = |reply| if let ProphetReply::Users(users) = reply { Some(users) } else { None };
         self.call_prophet(ProphetRequest::Users { known: None }, extract).await

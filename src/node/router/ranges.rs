@@ -87,16 +87,17 @@ impl Router {
     /// high part of a key's version, which a recovery or a restore raises so that no version is reused. Idempotent.
     pub(crate) async fn raise_key_version_generation(&self, generation: u64) -> Result<(), Error> {
         self.require_version(ClusterVersion::SAFE_DEFAULTS)?;
-        // Update Prophet before the shards, because Prophet chooses the generation of a shard that is recovered from
-        // quorum loss. With its old value, it could move an already raised shard's versions backwards.
+        // Update Prophet before the shards, because Prophet chooses the key version generation of a shard that is
+        // recovered from quorum loss. If Prophet still had the old generation, recovering an already raised shard could
+        // move its key versions backwards.
         self.send_prophet_command(ProphetRequest::RaiseKeyVersionGeneration(generation)).await?;
         let shard_ranges = lock(&self.state).route_cache.split_at_boundaries(&KeyRange::all());
         let results = stream::iter(shard_ranges).map(|range| self.raise_key_version_generation_in(range, generation));
         results.buffer_unordered(CONCURRENT_SHARD_REQUESTS_MAX.get()).try_collect().await
     }
 
-    /// Raises the key version generation of each shard in `range`. Splits and merges preserve the generation, so each
-    /// key needs to be covered only once.
+    /// Raises the key version generation of each shard in `range`. One pass over the range is enough even if shards
+    /// split or merge meanwhile, because splits and merges preserve the generation.
     async fn raise_key_version_generation_in(&self, range: KeyRange, generation: u64) -> Result<(), Error> {
         let mut key = Bytes::from(range.start.clone());
         while range.contains(&key) {
@@ -127,8 +128,8 @@ impl Router {
         }
     }
 
-    /// Requests Prophet's permission to merge at `key`. A refusal is reported as transient if reading the shard shows
-    /// that Prophet's information is stale.
+    /// Requests Prophet's permission to merge at `key`. If Prophet refuses, but a read shows that it missed a recent
+    /// split or deletion of keys, returns a transient error so that the caller retries.
     async fn check_merge_allowed(&self, key: &[u8]) -> Result<(), Error> {
         let (sees_no_boundary, reason) = match self.prophet.call(ProphetRequest::CheckMergeAllowed(key.to_vec())).await
         {
@@ -138,12 +139,12 @@ impl Router {
         };
         let range = KeyRange { start: key.to_vec(), end: Vec::new() };
         let page = self.page(RequestOrigin::default(), range, 1, 1, ScanDetail::Values).await?;
-        // The scan above was served by the shard that currently owns `key`, so the route cache now has that shard's
-        // route.
+        // Check whether `key` lies inside a shard rather than at its start. The route cache is current, because the
+        // shard that owns `key` has just served the scan above.
         let is_inside = lock(&self.state).route_cache.find(key).is_some_and(|route| route.shard.range.start != key);
-        // Check whether Prophet refused the merge on the basis of stale information. There are two such cases. Either
-        // Prophet knew no shard boundary at `key` although there is one, or it found the shards too large although the
-        // shard that starts at `key` is empty.
+        // Return a retryable error if Prophet refused the merge because its information is stale. That is the case if a
+        // shard does start at `key`, but Prophet either knew no boundary there, or found the shards too large although
+        // that shard is empty.
         if !is_inside && (sees_no_boundary || page.rows.is_empty()) {
             return Err(Error::new(
                 Cause::ProphetUnavailable,

@@ -37,7 +37,7 @@ const RELAY_PING_TIMEOUT: Duration = Duration::from_secs(1);
 const PING_ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of candidate relays that each round of a search pings through, in addition to the relay in use.
 const RELAY_PINGS_PER_ROUND: usize = 3;
-/// How long a search for a relay continues without finding one, after the last failed call to its address.
+/// How long a search for a relay continues without finding one, after the last failed call to the unreachable address.
 const RELAY_SEARCH_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of rounds of pings that must find another store to relay through, before the node logs that it is
 /// relaying its requests. Brief relaying is normal while reconnecting to a restarted node.
@@ -58,9 +58,10 @@ struct RelayClientInner {
 
 #[derive(Default)]
 struct RelaySearch {
-    /// The client address of the current relay, if one was found.
+    /// The client address of the third node that currently forwards calls to the unreachable address, if one was found.
     relay_address: Option<String>,
-    /// The number of rounds of pings in which some relay could reach the destination node.
+    /// The number of ping rounds in which some relay reached the target address. Relaying is logged only once this
+    /// reaches `RELAY_PING_ROUNDS_BEFORE_LOGGING`.
     successful_ping_rounds: u32,
     last_failure_at: Instant,
 }
@@ -127,7 +128,8 @@ impl RelayClient {
             matches!(request, ForwardedRequest::Prophet(_)),
             "a request to Prophet goes through a third node"
         );
-        // The relay times out first, which leaves it time to report that the request was never sent.
+        // Give the relay a shorter timeout than this node's own, so that it still has time to report that it never sent
+        // the request.
         let forward = ForwardEnvelope { address: address.to_owned(), timeout: timeout - timeout / 8, request };
         match self.0.rpc.call_until(Channel::Client, via, Request::Forward(Box::new(forward)), cancel).await? {
             Response::NotForwarded => Err(CallError::NotSent),
@@ -136,8 +138,9 @@ impl RelayClient {
         }
     }
 
-    /// Returns whether all known nodes at `address` are removed or lost. This node would drop a direct response from
-    /// such a store, but a relay with stale information would pass it on.
+    /// Returns whether all known nodes at `address` are removed or lost. A call to such an address must not be relayed:
+    /// this node ignores direct responses from those nodes, but a relay that does not know their state yet would pass
+    /// their responses on.
     fn has_only_removed_or_lost_stores(&self, address: &str) -> bool {
         let address_book = self.address_book();
         let mut nodes = address_book.nodes_at(self.0.channel, address).peekable();
@@ -146,8 +149,8 @@ impl RelayClient {
 
     /// Starts or extends the search for a relay to `address`, after a call to it failed or was slow.
     pub fn begin_relay_search(&self, address: &str) {
-        // Peers relay requests only for registered nodes, so an unregistered node need not search. A node does not know
-        // the cluster version before it has registered, so a known version shows that this node is registered.
+        // Do not search for a relay until this node has registered, because peers relay requests only for registered
+        // nodes. A node learns the cluster version when it registers, so a known version shows that it has.
         let may_forward = self.address_book().version >= ClusterVersion::OLDEST_SUPPORTED;
         if !may_forward || self.0.rpc.is_own_address(address) {
             return;
@@ -174,7 +177,8 @@ impl RelayClient {
         }
     }
 
-    /// Pings `address` once, both directly and through candidate relays. Returns whether to keep searching for a relay.
+    /// Pings `address` once, both directly and through candidate relays, which are taken from position `offset` in the
+    /// list of stores. Returns whether to keep searching for a relay.
     async fn ping_directly_and_via_relays(&self, address: &str, offset: usize) -> bool {
         let RelayClientInner { env, rpc, channel, .. } = &*self.0;
         let direct = async {
@@ -206,7 +210,8 @@ impl RelayClient {
         }
     }
 
-    /// Returns the first candidate relay through which `address` responds to a ping.
+    /// Pings `address` through a few other stores concurrently, and returns the address of the first store that relays
+    /// a response. `offset` is the position in the list of stores from which the candidates are taken.
     async fn find_relay(&self, address: &str, offset: usize) -> Option<String> {
         let stores = self.relays_to_ping(address, offset);
         let timeout = self.0.rpc.add_round_trip_margin(RELAY_PING_TIMEOUT);

@@ -34,7 +34,7 @@ pub(crate) fn overlaps_reserved(parts: &[KeyRange]) -> bool {
 }
 
 impl Router {
-    /// Registers the etcd layer, which owns the reserved range.
+    /// Registers the etcd layer, which owns the key range that is reserved for the etcd API.
     pub fn set_keyspaces(&self, keyspaces: Box<dyn Keyspaces>) {
         assert!(self.keyspaces.set(keyspaces).is_ok(), "a node has one etcd layer");
     }
@@ -85,8 +85,8 @@ impl Router {
                 self.keyspaces().is_some_and(|keyspaces| keyspaces.is_keyspace_row(key, value))
             });
             if is_reserved || self.is_etcd_range_known_reserved() {
-                // Restore the row that marks the range as reserved. Ignore a failure, because the next reader repeats
-                // this repair.
+                // The range is reserved, but a recovery has lost the row that marks it, so write that row again. Ignore
+                // a failure, because the next reader repeats this repair.
                 let _ = self
                     .send(Op::set(Bytes::from_static(RESERVED_RANGE_START), Bytes::from_static(RESERVATION_VALUE)))
                     .await;
@@ -96,9 +96,9 @@ impl Router {
         Ok(is_reserved)
     }
 
-    /// Deletes ordinary clients' keys from `rest`, which lies in the key range that the etcd layer may reserve. Stops
-    /// once that range is reserved. Each delete is conditional on a version that was read before the reservation, so it
-    /// cannot remove a row of the etcd layer even if it is applied late.
+    /// Deletes ordinary clients' keys from `rest`, a part of the key range that the etcd layer may reserve for its own
+    /// rows. Stops once the etcd layer has reserved it. Each delete is conditional on a version that was read before
+    /// then, so it cannot remove a row of the etcd layer even if it is applied late.
     pub(crate) async fn delete_unless_reserved(&self, mut rest: KeyRange) -> Result<(), Error> {
         while !self.is_etcd_range_known_reserved() {
             let page = self.list_first_page(&rest, DELETE_PAGE_ROWS).await?;

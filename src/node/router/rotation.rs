@@ -1,5 +1,6 @@
-//! Chooses a replica to try while a shard's leader is unknown. A write to a slow store waits until its deadline and has
-//! an unknown outcome, whereas a healthy replica redirects to the leader immediately.
+//! Chooses a replica to try while a shard's leader is unknown, avoiding stores that recently failed to respond. A write
+//! to such a store may wait until its deadline and have an unknown outcome, whereas a healthy replica redirects to the
+//! leader immediately.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -29,8 +29,8 @@ impl RouteCache {
         self.find_before(key).filter(|route| route.shard.range.contains(key))
     }
 
-    /// Returns the last cached route that starts at or before `key`. If that shard does not contain the key, it may
-    /// have done so before a split.
+    /// Returns the cached route with the highest start key at or before `key`. Its shard need not contain `key`, for
+    /// example if a split has since moved the key to a new shard.
     pub fn find_before(&self, key: &[u8]) -> Option<&ShardRoute> {
         self.find_route_arc_before(key).map(Arc::as_ref)
     }
@@ -69,8 +69,8 @@ impl RouteCache {
         range.split_at_keys(&boundaries.cloned().collect::<Vec<_>>())
     }
 
-    /// Returns all routes in key order. A leader that was only inferred from serving a request is omitted, because it
-    /// may not belong to the route's term.
+    /// Returns all routes in key order. A route's leader is omitted if it was only inferred from the fact that it
+    /// served a request, because it may be the leader of a later term than the one in the route.
     pub fn all(&self) -> Vec<ShardRoute> {
         let without_inferred_leader = |route: &Arc<ShardRoute>| {
             let leader = route.leader.filter(|_| !self.shards_with_inferred_leader.contains(&route.shard.id));

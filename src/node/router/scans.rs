@@ -192,8 +192,8 @@ impl Router {
     }
 }
 
-/// Concatenates per-shard pages into one scan result of at most `rows_max` rows and about `bytes_max` bytes. The ranges
-/// are given in ascending order, and are read in the order of the scan.
+/// Concatenates per-shard pages into one scan result of at most `rows_max` rows and about `bytes_max` bytes. `ranges`
+/// holds the key ranges to scan in ascending order, and a descending scan reads them from last to first.
 pub struct PageCollector {
     ranges: std::vec::IntoIter<KeyRange>,
     /// The unread part of the current range.
@@ -231,8 +231,8 @@ impl PageCollector {
     pub fn push(&mut self, rows: Vec<(Bytes, Bytes)>, next: Option<&[u8]>) {
         self.bytes += total_row_bytes(&rows);
         self.rows.extend(rows);
-        // There may be nothing left to read even though `next` is set. A store returns the end of the range as `next`
-        // to signal that the page continued past a locked key, and is therefore not atomic.
+        // `next` may be set although the range has no keys left. A store always sets it if the page holds a locked
+        // key's value from before the lock, because a page without `next` counts as an atomic read of the whole range.
         let rest = self.unread_range.take().zip(next).and_then(|(range, next)| self.order.remaining_range(range, next));
         self.unread_range = rest.or_else(|| self.order.next(&mut self.ranges));
     }
@@ -246,7 +246,8 @@ impl PageCollector {
     pub fn finish(self) -> ScanPage {
         let next = self.unread_range.map(|rest| match (self.order, self.rows.last()) {
             // In a descending scan, `next` is the exclusive end key of the next page. Use the last returned key for it,
-            // rather than the position that the store reported, because a real key is easier for a user to type.
+            // rather than the position that the store reported, because a user may have to type it to continue the
+            // scan, which is easier with a real key.
             (Order::Descending, Some((last, _))) => last.clone(),
             _ => Bytes::copy_from_slice(self.order.start_position(&rest)),
         });

@@ -63,8 +63,8 @@ impl RetryState {
         }
     }
 
-    /// Returns the retry state for hedged attempts, which run in parallel with the current one. `error` records why the
-    /// current attempt is considered late.
+    /// Returns the retry state for a hedged attempt, which duplicates the current attempt because that one is slow, and
+    /// runs in parallel with it. `error` is recorded as the reason for the retry.
     pub fn for_hedged_attempt(&self, error: Error) -> RetryState {
         RetryState {
             retry_count: self.retry_count + 1,

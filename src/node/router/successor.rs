@@ -44,8 +44,8 @@ impl RouterState {
     }
 }
 
-/// Returns whether, after a leader change, the new leader can tell if the write `op` was applied. If it cannot, the
-/// outcome stays unknown unless the old leader still responds.
+/// Returns whether a new leader can tell if the write `op` was applied under the old leader. If not, only a response
+/// from the old leader can reveal the outcome.
 pub(super) fn new_leader_knows_outcome(op: &Op) -> bool {
     match op {
         Op::Txn(step) => op.is_idempotent() || step.is_commit_without_locks(),

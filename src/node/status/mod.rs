@@ -78,8 +78,9 @@ pub struct NodeStatus {
     is_starting: AtomicBool,
     why_writes_refused: Mutex<Option<String>>,
     /// The node's start time, set only if the node rejects reads as well as writes during startup; see
-    /// [`Self::extend_write_refusal_to_reads`]. A node does so if its data directory is new, and its configuration
-    /// states explicitly whether it is a Prophet member instead of listing `peers`.
+    /// [`Self::extend_write_refusal_to_reads`]. A node does so if its data directory is new, other machines can reach
+    /// it, and it has an explicit Prophet role instead of a `peers` list. It may then have bootstrapped a second
+    /// cluster, and would report every key as missing.
     refuses_reads_since: OnceLock<Instant>,
     is_isolated: AtomicBool,
     /// Wakes the ports when `is_isolated` changes.
@@ -159,7 +160,8 @@ impl NodeStatus {
         self.is_stopping.load(Relaxed)
     }
 
-    /// Starts rejecting writes because the new cluster is not replicated yet. `shortfall` describes what is missing.
+    /// Makes this node reject writes, because the cluster is still forming and does not have enough replicas yet.
+    /// `shortfall` describes what is missing, for the error message.
     pub fn refuse_writes(&self, shortfall: &str) {
         *lock(&self.why_writes_refused) =
             Some(format!("the cluster takes writes once it is replicated, and {shortfall}"));
@@ -230,7 +232,8 @@ impl NodeStatus {
     /// Records that a shard has responded to a request.
     #[inline]
     pub fn record_shard_response(&self) {
-        // Load first: every request gets here, and unconditional stores would bounce the cache line between cores.
+        // Write the flag only if it is unset: every request gets here, and writing it each time would bounce the cache
+        // line between cores.
         if !self.has_recent_shard_response.load(Relaxed) {
             self.has_recent_shard_response.store(true, Relaxed);
         }
@@ -268,8 +271,8 @@ impl NodeStatus {
         lock(&self.peers_in_other_clusters).clone()
     }
 
-    /// Returns the `/ready` check that reports peers from other clusters, if there are any. Clients of one service
-    /// would get inconsistent responses from them.
+    /// Returns a failing `/ready` check if some hosts in the `peers` setting belong to other clusters. Clients that
+    /// reach all these hosts through one service address would get inconsistent responses.
     pub fn check_peers(&self) -> Option<ReadinessCheck> {
         let PeersInOtherClusters { description, contain_most_configured_peers: are_majority } =
             self.peers_in_other_clusters()?;

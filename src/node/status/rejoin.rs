@@ -1,7 +1,7 @@
-//! Strict readiness: whether this node has been a full member of its cluster at least once since it started. An
-//! orchestrator stops the next node as soon as this one is ready, so the condition is what `--can-stop` would require
-//! of this node. Once met it stays met, because a later fault affects all nodes alike and must not take them out of
-//! service.
+//! Strict readiness: whether this node has been a full member of its cluster at least once since it started. In a
+//! rolling restart, an orchestrator stops the next node as soon as this one is ready, so this node must first be as
+//! healthy as `ctl status --can-stop` requires of the nodes that stay up. Once met, the condition stays met, because a
+//! later fault would fail it on all nodes and take them all out of service.
 //!
 //! `/ready` needs no token, and evaluating the condition queries all nodes. Requests therefore only wake a single task,
 //! which evaluates it at its own pace.
@@ -69,9 +69,9 @@ impl RejoinTracker {
         Some(ReadinessCheck { name: "rejoined", is_required, problem })
     }
 
-    /// Returns whether this node failed the basic readiness checks during the last strict readiness request, which is
-    /// one that also requires the node to have rejoined its cluster. Another node may then have to report ready in this
-    /// node's place.
+    /// Returns whether this node failed the basic readiness checks during the last strict readiness request (one that
+    /// also requires the node to have rejoined its cluster). If so, another node may report ready before it has
+    /// rejoined, so that at least one node serves clients.
     pub fn has_failed_basic_readiness(&self) -> bool {
         self.fails_basic_readiness.load(Relaxed)
     }

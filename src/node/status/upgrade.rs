@@ -1,6 +1,6 @@
 //! Keeps an upgrade reversible, by holding back the cluster version. Prophet raises the cluster version once all stores
-//! report a build that supports it, and Prophet's leader may still run the old build. A node with `hold-upgrade`
-//! therefore keeps reporting the current version as its build.
+//! report that their build supports a higher one. Prophet's leader may still run the old build, so the nodes implement
+//! the hold: a node with `hold-upgrade` reports that its build supports only the current cluster version.
 //!
 //! The old cluster version has no message to release the hold. Instead, the node that receives the administrator's
 //! command sets a flag in its heartbeats, and each holding node sees that flag in the store list that Prophet returns.
@@ -9,8 +9,8 @@ use std::sync::Mutex;
 
 use matrixkv_base::{log, mutex::lock, planted, probe::probe, types::ClusterVersion, wire::StoreInfo};
 
-/// Whether this node keeps the cluster version from rising (`hold-upgrade`), or is asking all nodes to let it rise. Not
-/// persisted: a restart reads the configuration again.
+/// Tracks whether this node keeps the cluster version from rising (`hold-upgrade`), or is asking all nodes to release
+/// that hold on an administrator's command. Not persisted: a restart reads the configuration again.
 #[derive(Default)]
 pub struct UpgradeHold(Mutex<UpgradeHoldState>);
 
@@ -30,7 +30,8 @@ enum UpgradeHoldPhase {
     /// raising the cluster version.
     HoldingBackVersion,
     /// An administrator has asked this node to finish the upgrade. It reports the newest cluster version that its build
-    /// supports, and asks the nodes that hold back the version with `hold-upgrade` to do the same.
+    /// supports, and asks the nodes that have `hold-upgrade` set to report theirs too, so that Prophet can raise the
+    /// cluster version.
     Finishing,
 }
 
@@ -50,8 +51,8 @@ impl UpgradeHold {
         lock(&self.0).build_version
     }
 
-    /// Finishes the upgrade at an administrator's request. The node's heartbeats then ask all others to stop holding
-    /// back the cluster version.
+    /// Finishes the upgrade at an administrator's request. This node's heartbeats then ask all other nodes to stop
+    /// holding back the cluster version.
     pub fn finish_upgrade(&self) {
         lock(&self.0).phase = UpgradeHoldPhase::Finishing;
     }
@@ -61,12 +62,14 @@ impl UpgradeHold {
         lock(&self.0).phase == UpgradeHoldPhase::Finishing
     }
 
-    /// Adjusts this node's heartbeat `info` so that it holds back the cluster version, or asks the other nodes to let
-    /// it rise. `version` is the current cluster version.
+    /// Adjusts this node's heartbeat `info` during an upgrade. While the node holds back the upgrade, it reports an
+    /// older supported version, so that the cluster version cannot rise. While it finishes the upgrade, it sets
+    /// `upgrade_target`, which tells the other nodes to stop holding back. `version` is the current cluster version.
     pub fn adjust_reported_version(&self, info: &mut StoreInfo, version: ClusterVersion) {
         let UpgradeHoldState { build_version, phase } = *lock(&self.0);
-        // While holding back an upgrade, the node reports an older version than its build supports. Never report less
-        // than the version of the data directory, because an upgraded data directory cannot be downgraded.
+        // To hold back an upgrade, the node reports the current cluster version instead of the newest that its build
+        // supports. Never report less than the data directory's version, because an upgraded data directory cannot be
+        // downgraded.
         let kept = version.max(info.data_dir_version);
         match phase {
             UpgradeHoldPhase::HoldingBackVersion if kept < build_version => {
@@ -78,8 +81,8 @@ impl UpgradeHold {
         }
     }
 
-    /// Stops holding back the cluster version if one of `stores`, from Prophet's heartbeat response, is finishing the
-    /// upgrade.
+    /// Releases this node's `hold-upgrade`, which keeps the cluster version from rising, if one of `stores` reports
+    /// that an administrator is finishing the upgrade. `stores` comes from Prophet's heartbeat response.
     pub fn on_heartbeat_response(&self, stores: &[StoreInfo]) {
         let mut state = lock(&self.0);
         let finishes = |store: &StoreInfo| store.upgrade_target == Some(state.build_version);

@@ -2,7 +2,7 @@
 //! heartbeat responses, but Prophet may fail before it sends the next one.
 //!
 //! Of any two stores, the one that registered later has persisted the other's addresses. If they share a shard, the
-//! newer store sends `Alive` messages to the older one, which then asks it for its addresses.
+//! newer store sends `Alive` messages to the older one, which then requests the sender's addresses.
 
 use matrixkv_base::{
     planted,
@@ -54,8 +54,8 @@ pub(super) async fn save_new_replica_addresses(
     Ok(commands)
 }
 
-/// Requests the addresses of a store that has sent `Alive`, if that store is unknown or has restarted, possibly at new
-/// addresses. If the request is lost, the next `Alive` triggers it again.
+/// Asks the sender of an `Alive` message for its store's addresses, if that store is unknown or has restarted, possibly
+/// at new addresses. If the request is lost, the next `Alive` triggers it again.
 pub(crate) fn request_addresses_if_unknown(context: &Context, sender: Identity, via: &ReplyPath) {
     let address_book = context.address_book();
     let is_known = address_book.stores.get(&sender.store).is_some_and(|known| {

@@ -79,8 +79,9 @@ impl HeartbeatClient {
             }
             match response {
                 Ok(ProphetReply::Registered { cluster, store, version }) => {
-                    // This node learns the cluster version only from the response to its registration. If that version
-                    // is too old, the store is already registered, so the error message explains how to remove it.
+                    // This node learns the cluster version only from this response. If the version is too old for this
+                    // build, the node exits with its store already registered, so the error message explains how to
+                    // remove the store.
                     version.ensure_supported().map_err(|old| {
                         let id = store.0;
                         NodeError::StartupFailed(format!(
@@ -96,7 +97,7 @@ impl HeartbeatClient {
                     // it must already know the version.
                     self.save_version(version).await?;
                     // If fetching the users or the addresses fails, register again. Prophet may have lost its quorum
-                    // meanwhile, and the member from which it is recovered may not have this registration.
+                    // meanwhile, and be rebuilt from a surviving member that never received this registration.
                     if self.policy_sync.refresh().await?
                         && addresses::fetch_and_save_store_addresses(&self.context).await?
                     {
@@ -130,8 +131,9 @@ impl HeartbeatClient {
         store: StoreId,
         version: ClusterVersion,
     ) -> Result<(), NodeError> {
-        // First persist the allow-list (the addresses that this node may dial), which it may have inherited while
-        // registering. A store does not register again after a restart, so it could not inherit the list a second time.
+        // First persist the allow-list (the addresses that this node may dial), which it may have inherited from the
+        // Prophet member that admitted it. A store does not register again after a restart, so it could not inherit the
+        // list a second time.
         address_change::save_allow_list(&self.context).await?;
         self.context.update_old_build_lockout();
         let mut data_dir = self.data_dir.lock().await;
@@ -162,7 +164,8 @@ impl HeartbeatClient {
             supported_cluster_version: self.context.newest_supported_version,
             data_dir_version,
             labels: self.context.config.labels.clone(),
-            // Report a disk capacity of zero until the disk has been measured, even if a capacity is configured.
+            // Report a capacity of zero until the disk has been measured, even if a capacity is configured. A nonzero
+            // capacity with no available bytes would look like a full disk.
             disk_capacity_bytes: if stats.disk_capacity_bytes == 0 {
                 0
             } else {
@@ -291,8 +294,9 @@ impl HeartbeatClient {
         }
     }
 
-    /// Reports the number of pending outgoing and incoming calls to the simulator. Shard heartbeats trigger a report
-    /// too, because other calls may be in flight at every store heartbeat, and would then look like a leak.
+    /// Reports the number of pending outgoing and incoming calls to the simulator, which treats a count that never
+    /// drops to zero as a leak. Called on shard heartbeats as well as store heartbeats, because some call may happen to
+    /// be in flight at every store heartbeat.
     fn report_pending_calls(&self) {
         if !self.context.env.is_simulated() {
             return;

@@ -50,7 +50,7 @@ pub(super) struct Outbox {
 
 impl Outbox {
     pub fn deliver(&mut self, sends: Vec<Send>) {
-        // Start a repair if the store has read a corrupt value while it produced these messages.
+        // Start a repair if the store has read a corrupt value while producing `sends`.
         if self.context.engine.take_has_new_corruption() {
             self.disk_state.begin_repair();
         }

@@ -18,8 +18,8 @@ use crate::{
     driver::mailbox::{ReplyTo, StoreMailbox},
 };
 
-/// Spawns a task that sends the shard `right`, which is frozen for a merge, to its left neighbour, which owns the keys
-/// just before `start`. The response is passed back to the store.
+/// Spawns a task that asks the left neighbour of the frozen shard `right` to absorb it, and passes the response back to
+/// the store. The left neighbour is the shard that owns the keys just before `start`.
 pub(super) fn spawn_merge(
     context: &Arc<Context>,
     store: &StoreMailbox,

@@ -136,8 +136,8 @@ impl ScanRunner {
             return;
         };
         store_mailbox.respond(ticket.0, Response::Data(DataReply::Done(page)));
-        // The scan's result counts against no memory limit until the requesting task receives it. Yield, so that this
-        // can happen before the next scan starts.
+        // The page counts against no memory limit until the requesting task receives it. Yield, so that the task can
+        // receive it before the next scan starts.
         context.env.yield_now().await;
         drop(running);
     }

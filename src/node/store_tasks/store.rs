@@ -80,8 +80,8 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     if let Some(marker) = corruption_marker.filter(CorruptionMarker::must_stop_applying_entries) {
         store.stop_applying_corrupt_shards(marker.shards(), marker.adjacent_replicas_to_suspend());
     } else {
-        // Use reader threads only if no replica has stopped applying entries to avoid a corrupt page. A reader thread
-        // also prefetches the rows of neighbouring shards, so it could hit the corrupt page.
+        // Enable reader threads only if no replica is suspended because of a corrupt page. A reader thread also
+        // prefetches the rows of neighbouring shards, so it could hit that page.
         store.enable_readers();
     }
     if !context.env.is_simulated() {
@@ -170,7 +170,8 @@ impl DrivenMachine for Store {
         self.log_divergence().is_some()
     }
 
-    /// Reports the free disk space after every commit, because a single commit may use up most of it.
+    /// Returns the input that tells the store its free disk space. The store needs this after every commit, because a
+    /// single commit may use up most of that space.
     fn disk_space_input(
         DiskSpaceStats { capacity_bytes: capacity, available_bytes: available }: DiskSpaceStats,
     ) -> Option<Input> {

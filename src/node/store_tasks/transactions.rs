@@ -27,8 +27,9 @@ pub(super) fn resolve_overdue_txn(
     });
 }
 
-/// Passes a step of a consistent snapshot to the store. If the step pauses writes, also starts a timer that notifies
-/// the store halfway through the pause and at its end.
+/// Passes a step of a consistent snapshot to the store. If the step pauses writes, also starts a timer, since raft
+/// ticks are too coarse to time the pause. The timer fires halfway, when the store must pin its read view at the
+/// latest, and at the end, when it must resume writes.
 pub(crate) fn submit_consistent_snapshot_step(
     context: &Context,
     store: &StoreMailbox,

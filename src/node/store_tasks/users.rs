@@ -92,8 +92,8 @@ impl ClusterPolicySyncer {
         }
     }
 
-    /// Sets a warning for `ctl status` if Prophet would reject new nodes because the network is untrusted. An upgrade
-    /// or a restore can leave a cluster in that state.
+    /// Sets a warning for `ctl status` if Prophet would reject new nodes because the cluster has users, but neither TLS
+    /// nor `security.trusted-networks`. An upgrade or a restore can leave a cluster in that state.
     fn report_untrusted_network(&self) {
         let stores =
             self.context.address_book().stores.values().filter(|store| !store.state.is_lost_or_removed()).count();
@@ -114,8 +114,8 @@ impl ClusterPolicySyncer {
         Ok(())
     }
 
-    /// Fetches the policy from Prophet, and puts its users into effect. Returns `false` if Prophet does not respond or
-    /// sends an outdated policy.
+    /// Fetches the policy (the users and the cluster settings) from Prophet, and puts its users into effect. Returns
+    /// `false` if Prophet does not respond, or sends an older policy than this node has.
     pub async fn refresh(&self) -> Result<bool, NodeError> {
         let _guard = self.fetch_lock.lock().await;
         let known = self.access.users().map(|users| User::hash_all(&users));
@@ -155,8 +155,8 @@ impl ClusterPolicySyncer {
             self.policy().is_none_or(|known| known.version <= policy.version),
             "users and settings reverted to an older version"
         );
-        // Store the policy in memory before the write. This node is about to enforce it, so a recovery of Prophet that
-        // queries the node during the write must receive it.
+        // Update the in-memory policy before writing it to disk. This node is about to enforce it, so if Prophet
+        // recovers its state from the nodes during the write, it must get this version.
         *self.policy.lock().expect("lock poisoned") = Some(policy.clone());
         save_policy(&self.context.env, &self.context.engine, &policy).await?;
         self.context.env.observe(&TraceEvent::PolicyPersisted { stamp: policy.version });

@@ -17,7 +17,7 @@ use matrixkv_base::{
 pub(super) struct ActiveAttempts {
     pub incarnation: Incarnation,
     last_attempt_number: u64,
-    /// The numbers of the attempts in progress.
+    /// The `TxnId::number` of each transaction attempt in progress.
     attempt_numbers: BTreeSet<u64>,
 }
 
@@ -36,8 +36,9 @@ impl ActiveAttempts {
         owner
     }
 
-    /// Issues a transaction id and a key for its primary lock. That key sorts directly after `keys[index]`, and differs
-    /// from all of `keys`.
+    /// Issues a transaction id and a key for its primary lock, which differs from all of `keys`. The key is
+    /// `keys[index]` plus a suffix, so it normally sorts directly after that key. If it would exceed
+    /// `primary_bytes_max`, only a prefix of `keys[index]` is used.
     pub fn issue_lock_owner<T>(
         &mut self,
         store: StoreId,
@@ -54,8 +55,8 @@ impl ActiveAttempts {
                 "the number of attempt {id} is not above all earlier ones"
             );
             // The key of the primary lock is one of the transaction's keys followed by this suffix. The zero byte makes
-            // it sort right after that key, and so keeps it in the same shard. Without it, a shard boundary at `count
-            // 2` would separate the key `count` from its primary locks.
+            // the lock sort right after that key, and so keeps both in the same shard. Without the zero byte, a shard
+            // boundary at `count 2` would separate the key `count` from its primary locks.
             let name = format!("\0!txn.{id}");
             let kept = preceding_key.len().min(primary_bytes_max.saturating_sub(name.len()));
             let primary = Bytes::from([&preceding_key[..kept], name.as_bytes()].concat());
@@ -65,8 +66,8 @@ impl ActiveAttempts {
         }
     }
 
-    /// Ensures that later transaction attempts get numbers above `fence`. A shard has reported that it rejects this
-    /// node's primary locks with numbers up to `fence`.
+    /// Ensures that this node numbers its later transaction attempts above `fence`. Called when a shard reports that it
+    /// rejects the primary lock of any attempt from this node with a number up to `fence`.
     pub fn skip_attempt_numbers_through(&mut self, fence: u64) {
         self.last_attempt_number = self.last_attempt_number.max(fence);
     }

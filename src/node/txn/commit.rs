@@ -101,8 +101,8 @@ impl Transactions {
         lock(&self.active_attempts).skip_attempt_numbers_through(fence);
     }
 
-    /// Commits a transaction attempt that has locked all its keys. `settlements` must list each of those keys except
-    /// the primary key, with its write if it has one.
+    /// Commits a transaction attempt that has locked all its keys. `settlements` must list each locked key, with its
+    /// write if it has one, but not the key of the primary lock.
     pub(super) async fn send_decision(
         &self,
         mut attempt: TxnAttempt,
@@ -190,8 +190,8 @@ impl Transactions {
                 Ok(CommitOutcome::Aborted)
             }
             Ok(_) => Err(unexpected_reply()),
-            // The outcome is unknown, so ask the shard. The key was read at `revision`, and a commit raises the shard's
-            // revision, so this write can only have committed at `revision + 1` or later.
+            // Ask the shard whether the write committed. The key was read at `revision`, and a commit raises the
+            // shard's revision, so this write can only have committed at `revision + 1` or later.
             Err(error) if error.is_outcome_unknown() => {
                 Ok(Box::pin(self.query_outcome(&owner, revision + 1, deadline)).await)
             }
@@ -199,9 +199,9 @@ impl Transactions {
         }
     }
 
-    /// Sends a program to the primary lock's shard, which evaluates and commits it. `locked` has the state of the keys
-    /// that the attempt has already locked in other shards. Returns `None` if the command had no effect and another
-    /// attempt is needed.
+    /// Sends the transaction `program` to the shard of its primary lock, which evaluates and commits it. `locked` has
+    /// the state of the keys that the attempt has already locked in other shards. Returns `None` if the commit had no
+    /// effect and another attempt is needed.
     pub(super) async fn send_commit(
         &self,
         mut attempt: TxnAttempt,

@@ -38,10 +38,9 @@ const UNCHARGED_READ_BYTES_MAX: usize = 16 << 10;
 pub(super) struct LockPlan<'a> {
     /// The keys in sorted order, each with its kind of access.
     pub key_uses: &'a [(Bytes, KeyUse)],
-    /// The transaction's write id (its idempotency key), preceded by the index of the key in whose row that id is
-    /// recorded.
+    /// The index of the key whose row records the transaction's write id (its idempotency key), and that id.
     pub key_index_and_write_id: Option<(usize, WriteId)>,
-    /// Whether the transaction may use more disk space. See [`LockRequest::may_use_more_disk`].
+    /// Whether the transaction may write a value, and so needs disk space. See [`LockRequest::may_use_more_disk`].
     pub may_use_more_disk: bool,
     /// Whether to lock the keys in order, waiting for each. Set after a conflict with another transaction.
     pub waits_for_locks: bool,
@@ -95,7 +94,7 @@ struct KeyFetchState<'a, T> {
     keys: &'a [(Bytes, T)],
     /// The index ranges of the keys that have not been requested yet. Each range lies within one shard.
     unrequested_index_ranges: VecDeque<Range<usize>>,
-    /// The maximum number of concurrent requests.
+    /// The maximum number of read or lock requests to shards that may be in flight at once.
     concurrency: usize,
     /// Whether to stop the whole operation as soon as the request to one shard stalls, instead of waiting for that
     /// shard.
@@ -183,10 +182,9 @@ impl Transactions {
                         observed,
                     ));
                 }
-                // A shard has already seen this sequence number of the client's session, so the request is a retry.
-                // Every shard that the transaction wrote has recorded the number, but only the first one in key order
-                // has stored the results. Take the locks again in key order, so that this shard responds first and
-                // returns the results.
+                // The request is a retry: a shard has already seen its session sequence number. All shards that the
+                // transaction wrote have recorded the number, but only the first in key order has stored the results.
+                // Retake the locks in key order, so that the shard with the results responds first.
                 Err(KeyFetchStopReason::OtherReply(TxnReply::AlreadyExecuted(_)))
                     if !waits_for_locks && id.is_some_and(|(_, id)| !id.is_stored_in_key_row()) =>
                 {
@@ -231,9 +229,10 @@ impl Transactions {
         }
     }
 
-    /// Locks and reads the keys in `others` for a fast-path commit, in which the one remaining shard evaluates and
-    /// commits the transaction in a single command. Does not create the primary lock, whose key sorts directly after
-    /// `plan.key_uses[index]`. Returns `None` if the keys could not be locked, as after a conflict.
+    /// Locks and reads the keys in `others`, which lie outside the shard that will evaluate and commit the transaction
+    /// in a single command (the fast path). `plan.key_uses[index]` is the first key in that shard. The locks name a
+    /// primary lock directly after that key, but this call does not create it. Returns `None` if the keys could not be
+    /// locked, as after a conflict.
     pub(super) async fn lock_secondary_keys(
         &self,
         plan: LockPlan<'_>,
@@ -296,8 +295,8 @@ impl Transactions {
         locking.aborts_if_shard_stalls = aborts_if_shard_stalls;
         planted!(LockOutOfOrder if waits_for_locks && owner.id.number % 2 == 1, locking.unrequested_index_ranges.make_contiguous().reverse());
         let op = |keys: Vec<(Bytes, KeyUse)>| {
-            // If the write id is a sequence number of a client session, have every shard that may be written check it,
-            // since any of them may have recorded a higher number.
+            // If the write id is a client session's sequence number, send it to every shard that may be written. Any of
+            // them may have recorded a later write of that session, which makes this one stale.
             let write_id = id.and_then(|(index, id)| match id.is_stored_in_key_row() {
                 true => Some((key_uses[index].0.clone(), id)),
                 false => Program::write_id_key_index(&keys).map(|first| (keys[first].0.clone(), id)),
@@ -336,8 +335,8 @@ impl Transactions {
                 unrequested_index_ranges.push_back(start..shard.end.min(start + PROGRAM_KEYS_MAX + 1));
             }
         }
-        // Let the values that are read take only half of the memory pool for responses. The other half is left for the
-        // response that the caller builds from them.
+        // Limit the fetched values to half of `response_pool`. The other half is left for the response that the caller
+        // builds from them.
         let bytes_max = (self.response_pool.size() / 2).max(self.limits.value_bytes_max);
         KeyFetchState {
             keys,
@@ -351,10 +350,9 @@ impl Transactions {
         }
     }
 
-    /// Sends each shard the request that `op` builds from that shard's keys, and collects the responses. `mark_locked`
-    /// is called with a range of key indices, and with whether a request may have locked those keys. After an error or
-    /// a response that contains no keys, this function still waits for the requests in flight, so that a later unlock
-    /// cannot overtake them.
+    /// Sends each shard the request that `op` builds from that shard's keys, and collects the responses. Calls
+    /// `mark_locked` with a range of key indices and whether those keys may now be locked. If one request fails or
+    /// returns no keys, still waits for the others in flight, so that a later unlock cannot overtake them.
     async fn scatter_gather<T: Clone>(
         &self,
         gathering: &mut KeyFetchState<'_, T>,

@@ -15,12 +15,12 @@ use matrixkv_base::threshold::{Threshold, threshold};
 const ACCESS_COUNTER_COUNT: usize = 4096;
 /// The number of accesses after which all counters are halved.
 const ACCESSES_PER_COUNTER_HALVING: usize = 1024;
-/// By default, a transaction's first shard commits it. A later shard does so instead if one of its keys has this many
-/// times more recent accesses. Without this margin, nodes with slightly different counts would commit identical
-/// transactions in different shards, and those would all conflict.
+/// By default, the shard with a transaction's lowest key commits it. A later shard takes over if its hottest key has
+/// more than this many times the recent accesses of the chosen shard's hottest key. Without this margin, nodes with
+/// slightly different counts would commit identical transactions in different shards, and those would all conflict.
 const HOT_KEY_ACCESS_RATIO: Threshold<u32> = threshold!("hot-key-factor", 2);
-/// Added to the access count of the shard that is currently chosen to commit a transaction, before it is compared with
-/// a later shard. This keeps random variation at low access counts from changing the choice.
+/// When choosing the shard that commits a transaction, this is added to the access count of the best shard so far
+/// before a later shard is compared with it. This keeps random variation at low access counts from changing the choice.
 const CHOSEN_SHARD_BONUS: u32 = 2;
 
 /// Approximate counts of recent key accesses by this node's multi-shard transactions.
@@ -36,8 +36,8 @@ impl Default for HotKeys {
 }
 
 impl HotKeys {
-    /// Counts an access to each of `keys`, and returns the shard that should commit the transaction. Each of `shards`
-    /// is an index range in `keys`.
+    /// Counts an access to each of `keys`, and returns the shard that should commit the transaction: the first one,
+    /// unless another has a much hotter key. Each of `shards` is an index range in `keys`.
     pub fn choose_commit_shard<K: AsRef<[u8]>, T>(&mut self, keys: &[(K, T)], shards: &[Range<usize>]) -> Range<usize> {
         let mut heat = |shard: &Range<usize>| {
             keys[shard.clone()].iter().map(|(key, _)| self.record_access(key.as_ref())).max().unwrap_or_default()

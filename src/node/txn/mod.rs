@@ -66,10 +66,10 @@ pub(crate) struct PreparedTxn {
     op: Arc<TxnOp>,
     id: Option<WriteId>,
     strategy: CommitStrategy,
-    /// The maximum size in bytes up to which a transaction on several shards may be committed by a single raft command
-    /// in one of those shards. See [`FastPathSizeLimit`].
+    /// The size limit in bytes for the multi-shard fast path, in which one of the transaction's shards evaluates and
+    /// commits it in a single raft command. See [`FastPathSizeLimit`].
     commit_command_bytes_max: u64,
-    /// Whether the program is accepted on a disk that has only its reserved space left, as deletes are.
+    /// Whether the transaction may use the space that a full disk keeps in reserve, as deletes may.
     uses_disk_reserve: bool,
     /// When the program was prepared. Time elapsed since then is deducted from TTLs with an absolute expiry.
     prepared_at: Instant,
@@ -80,11 +80,12 @@ impl PreparedTxn {
         self.op.program().expect("a prepared transaction contains a program")
     }
 
-    /// Returns a copy that may use the reserved space of a full disk. The program must be small, or help to free space.
+    /// Returns a copy of this transaction that may use the disk reserve when a disk is full. Use it only for a program
+    /// that is small, or that helps to free space.
     fn with_disk_reserve_allowed(&self) -> PreparedTxn {
-        // Use two-phase commit, even within one shard. If the transaction were a single command, a shard with a full
-        // disk would inspect its steps, see that they need space, and reject it. With two-phase commit, the shard
-        // relies on a flag in the lock request, in which the coordinator states whether the transaction needs space.
+        // Use two-phase commit, even within one shard, because its lock request has a flag with which the coordinator
+        // can declare that the transaction needs no disk space. If the transaction were a single command, a shard with
+        // a full disk would inspect its steps instead, see that they need space, and reject it.
         PreparedTxn { op: self.op.clone(), strategy: CommitStrategy::LockAll, uses_disk_reserve: true, ..*self }
     }
 
@@ -156,8 +157,8 @@ impl Transactions {
         })
     }
 
-    /// Returns the number of attempts that this node is coordinating, cleaning up after, or resolving for another
-    /// coordinator.
+    /// Returns the number of transaction attempts that this node is coordinating, cleaning up after, or resolving for
+    /// another coordinator.
     pub fn unfinished_count(&self) -> usize {
         lock(&self.active_attempts).count()
             + self.cleanup_worker.queued_count()

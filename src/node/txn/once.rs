@@ -1,5 +1,5 @@
-//! Transactions without retries, for a caller that can split its work after a conflict, as a Redis pipeline does. An
-//! attempt that takes locks never waits for one, so contention costs it little time.
+//! Transactions without retries, for a caller that can split its work after a conflict, as a Redis pipeline does. A
+//! multi-shard transaction gives up at a locked key instead of waiting, so contention costs it little time.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,7 +24,8 @@ use crate::error::Error;
 const SINGLE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(750);
 
 impl Transactions {
-    /// Reads sorted keys once, without locks. Fails if the values exceed `bytes_max` in total.
+    /// Reads the sorted `keys` in a single attempt, without locks. Each flag specifies whether to return that key's
+    /// value. Fails if the values exceed `bytes_max` in total.
     pub fn read_keys_without_locks<'a>(
         &'a self,
         keys: &'a [(Bytes, bool)],

@@ -14,8 +14,8 @@ use matrixkv_base::{
 };
 use tokio::sync::Semaphore;
 
-/// The maximum number of transactions that a node resolves concurrently. Further reports are dropped, and the store
-/// repeats them later.
+/// The maximum number of transactions with overdue locks that a node resolves concurrently. Beyond that, it drops the
+/// store's reports of overdue locks, which the store repeats later.
 const CONCURRENT_RESOLUTIONS_MAX: usize = 8192;
 /// The maximum number of concurrent lock resolution requests to one transaction coordinator, or to one shard with
 /// primary locks.

@@ -28,8 +28,8 @@ use crate::error::{Cause, Error};
 /// everything except the writes and the key of the primary lock.
 const COMMIT_COMMAND_OVERHEAD_BYTES: usize = 128;
 
-/// The outcome of an attempt on the fast path, where one shard evaluates and commits the program. Only `Done` has any
-/// effect.
+/// The outcome of an attempt on the fast path, where one shard evaluates and commits the program. Unless it is `Done`,
+/// the attempt wrote nothing.
 pub(super) enum FastPathOutcome {
     Done(ProgramResult),
     /// Another transaction has locked a key, or the shard has rejected the primary lock.
@@ -267,8 +267,9 @@ impl Transactions {
         Ok((result, slots))
     }
 
-    /// Reads sorted keys atomically. Falls back to locking them if they change during the lock-free read. `wants_time`
-    /// requests [`ObservedKey::unix_time`].
+    /// Reads `keys` atomically. They must be sorted, and each has a flag that says whether its value is needed. Tries
+    /// without locks first, and locks the keys if they change during that read. If `wants_time` is set, the results
+    /// include [`ObservedKey::unix_time`].
     pub fn read_atomically<'a>(
         &'a self,
         keys: &'a [(Bytes, bool)],

@@ -53,11 +53,11 @@ pub(super) enum AttemptCleanup {
     /// The transaction has committed, so apply its writes to these keys and unlock them. The boolean says whether the
     /// transaction's primary lock still has to be removed too.
     SettleCommitted(KeysToUnlock, bool),
-    /// The transaction was committed by a single [`TxnOp::Commit`] (the fast path). These keys, which it had locked
-    /// beforehand, still have to be written and unlocked. That work may be batched with that of other transactions.
+    /// A single [`TxnOp::Commit`] (the fast path) has committed the transaction. Apply its writes to these keys, which
+    /// it locked before that command, and unlock them. This may be batched with the cleanup of other transactions.
     ApplyAndUnlockInBatch(KeysToUnlock),
-    /// The transaction has committed, and its primary lock still exists. Apply these writes while the client waits, and
-    /// then notify it by dropping the sender.
+    /// The transaction has committed, and its primary lock still exists. Write and unlock these keys while the client
+    /// waits, and then drop the sender to notify the client.
     ApplyAndUnlockThenNotify(KeysToUnlock, oneshot::Sender<()>),
 }
 
@@ -70,8 +70,8 @@ pub(super) struct TxnCleanupWorker {
     router: Router,
     active_attempts: Arc<Mutex<ActiveAttempts>>,
     cleanup_sender: Mutex<Option<mpsc::WeakUnboundedSender<(LockOwner, AttemptCleanup)>>>,
-    /// The committed transactions whose secondary keys wait to be written and unlocked in a batch, each with its first
-    /// such key.
+    /// The committed transactions whose secondary keys wait to be written and unlocked in a batch. Each entry starts
+    /// with the transaction's first secondary key, by which the entries are grouped into shards.
     pending_settlements: Mutex<Vec<(Bytes, (LockOwner, KeysToUnlock))>>,
     /// The primary locks that are queued for removal, each as its key and transaction id. These transactions have
     /// already written and unlocked all their other keys.
@@ -237,9 +237,9 @@ impl TxnCleanupWorker {
         self.remove_primary_locks_after(self.apply_and_unlock(owner.id, settlements), primaries).await
     }
 
-    /// Awaits `writes` and, if they succeed, queues the primary locks in `primaries` for removal. The queue is shared
-    /// by concurrent callers: the one that finds it empty removes all locks that have been queued by then, in one
-    /// batch.
+    /// Awaits `writes` and, if they succeed, queues the primary locks in `primaries` for removal. Concurrent callers
+    /// share the queue. The caller that finds it empty waits for `PRIMARY_REMOVAL_DELAY` and then removes all queued
+    /// locks in one batch, while the others return immediately.
     async fn remove_primary_locks_after(
         &self,
         writes: impl Future<Output = Result<(), Error>>,

@@ -25,7 +25,7 @@ const STUCK_LOCK_TIMEOUT: Duration = Duration::from_millis(1200);
 /// How long a shard stays marked as down after a transaction last needed it. The mark must expire, since the shard may
 /// have been merged away.
 const SHARD_DOWN_MARK_TTL: Duration = Duration::from_secs(60);
-/// The maximum number of shards marked as down.
+/// The maximum number of shards that `LockStallDetector` remembers as down.
 const SHARDS_MARKED_DOWN_MAX: usize = 4096;
 
 /// Detects stalled lock requests, and tracks the shards that this node's transactions have found to be down.

@@ -11,8 +11,8 @@ use matrixkv_base::{
 /// fast path), counting the transaction itself and the values read from other shards.
 const FAST_PATH_BYTES_MAX: Threshold<u64> = threshold!("optimistic-commit-bytes", 64 << 10);
 
-/// The maximum size in bytes of the single command that commits a multi-shard transaction, if that transaction is
-/// attempted only once.
+/// Replaces `FAST_PATH_BYTES_MAX` as the size limit of the commit command for a multi-shard transaction that is not
+/// retried after a conflict. It can be higher because the command is sent only once.
 const SINGLE_ATTEMPT_COMMIT_BYTES_MAX: u64 = 1 << 20;
 
 /// The overhead in bytes assumed for each key in a transaction's commit command, excluding the key and its values.
@@ -37,13 +37,15 @@ pub(super) enum CommitStrategy {
 /// ([`CommitStrategy::MultiShardFastPath`]).
 #[derive(Clone, Copy)]
 pub(crate) enum FastPathSizeLimit {
-    /// The usual limit. It is low because the whole transaction is sent again after each conflict.
+    /// The usual size limit of the fast path. It is low because the whole transaction is sent again after each
+    /// conflict.
     Lowest,
-    /// A higher size limit than [`Self::Lowest`]. It is for a transaction that is [attempted only once](super::once),
-    /// and so is not sent again after a conflict.
+    /// The limit for a transaction that is [attempted only once](super::once). It is higher than [`Self::Lowest`],
+    /// because such a transaction is not sent again after a conflict.
     SingleAttempt,
-    /// The highest size limit, nearly a whole raft entry. It is for a writer whose keys nobody else locks, such as the
-    /// etcd layer. Such a transaction is always committed by its first shard, even if another shard has hot keys.
+    /// The highest size limit, three quarters of the maximum size of a raft entry. It is for a writer whose keys nobody
+    /// else locks, such as the etcd layer. Such a transaction is always committed by its first shard, even if another
+    /// shard has hot keys.
     WholeRaftEntry,
 }
 
@@ -60,7 +62,7 @@ impl FastPathSizeLimit {
 /// The inputs to the choice of a strategy, other than the program itself.
 pub(super) struct CommitStrategyInputs<F> {
     pub has_write_id: bool,
-    /// Whether the first and the last key are in the same shard.
+    /// Whether the transaction's lowest and highest keys, and hence all its keys, are in the same shard.
     pub is_one_shard: bool,
     /// Returns the index range of the keys in the shard that should evaluate and commit the transaction in a single
     /// command, if there is one. Evaluated lazily, since it looks up the route of each key.

@@ -32,7 +32,8 @@ const HASHED_GROUP_REVISION: u64 = UNKNOWN_POSITION_REVISION - 2;
 
 /// The revision that a watcher has reached for each key range, or `None` for keys that still have to be listed.
 type RevisionsByRange = RangeMap<Option<u64>>;
-/// A short hash of a key at which two key ranges of a watch's resume token meet.
+/// A short hash of the boundary key between two adjacent key ranges. A compressed resume token stores it in place of
+/// the key.
 type BoundaryKeyHash = [u8; 4];
 
 /// A predicate that returns whether a shard begins at a key.
@@ -51,21 +52,22 @@ pub struct CompressedResumeToken {
     end_suffix: Vec<u8>,
     /// A hash of the key ranges that the watch skips because its user was not allowed to read them.
     unwatched_digest: u64,
-    /// Short hashes of the boundary keys between the groups.
+    /// A short hash of each key at which one group of adjacent key ranges ends and the next begins.
     boundaries: Vec<BoundaryKeyHash>,
-    /// The boundary keys that are not the start key of a shard, such as the end of a page of listed keys. They are
-    /// stored in full. All other boundaries are stored only as hashes, and are recovered by comparing those with the
-    /// hashes of the shards' start keys.
+    /// The keys at which the token's key ranges meet but no shard starts, such as the end of a page of listed keys.
+    /// They are stored in full. The other boundary keys are stored only as hashes, and are recovered by hashing the
+    /// shards' start keys.
     keys: Vec<Vec<u8>>,
-    /// The revision that the watch has reached in each group, stored as the difference from the previous group's
-    /// revision.
+    /// The revision that the watch has reached in each group of adjacent key ranges, stored as the difference from the
+    /// previous group's revision.
     revisions: Vec<i64>,
-    /// For each group with several spans, a hash of their key ranges and revisions.
+    /// To shorten the token, adjacent spans (key ranges, each with the revision that the watch has reached) are
+    /// combined into groups. This holds one hash of those ranges and revisions for each group with more than one span.
     digests: Vec<[u8; 8]>,
 }
 
-/// Encodes a watch's resume `token`, in compressed form if it would be longer than [`EVENT_ID_BYTES_MAX`]. Returns the
-/// full token if its start and end keys alone exceed the limit.
+/// Encodes a watch's resume `token`, in compressed form if it would be longer than [`EVENT_ID_BYTES_MAX`]. If the start
+/// and end keys of the watched range alone exceed that limit, returns the uncompressed token anyway.
 pub(super) fn encode_length_limited_token(token: &Token, is_shard_boundary: &ShardBoundaryFn) -> String {
     let whole = token.encode();
     if whole.len() <= EVENT_ID_BYTES_MAX {
@@ -159,9 +161,10 @@ impl CompressedResumeToken {
         ))
     }
 
-    /// Expands this compressed resume token into the revision up to which each key range of the watch has been
-    /// delivered. `token` gives the watched range. `current` holds the current revision of each shard, for the keys
-    /// that the user may read.
+    /// Decompresses this resume token: returns, for each key range of the watch, the revision up to which its events
+    /// have been delivered. `token` gives the watched range. `current` holds the current revision of each shard, for
+    /// the keys that the user may read. It supplies the revisions of which this token stores only a hash, if that hash
+    /// matches.
     pub(super) fn reconstruct_range_revisions(&self, token: &Token, current: &[RevisionSpan]) -> RevisionsByRange {
         let mut current_spans = RevisionsByRange::default();
         current_spans.set(&token.start, &token.end, Some(UNWATCHED_REVISION));
@@ -186,9 +189,9 @@ impl CompressedResumeToken {
             }
         }
         // A watch skips the key ranges that its user may not read. Mark those ranges as unwatched again, but only if
-        // they are the same as when the resume token was issued. If the user's permissions have changed since, some of
-        // those keys may have been watched, so they keep their revision from the token and must pass the permission
-        // check.
+        // the hash in the resume token shows that the same ranges were skipped when it was issued. Otherwise the user's
+        // permissions have changed, and the watch may have covered keys that the user can no longer read. Those keys
+        // keep their revision from the token, so that the resumed watch still checks the user's permission for them.
         if self.unwatched_digest == hash_revision_spans(unwatched_ranges(&current_spans, &token.start, &token.end)) {
             unwatched_ranges(&current_spans, &token.start, &token.end)
                 .for_each(|(start, end, position)| spans.set(start, end, position));
@@ -196,9 +199,9 @@ impl CompressedResumeToken {
         spans
     }
 
-    /// Finds the keys whose hashes this compressed token stores as the boundaries between its groups of key ranges.
-    /// Returns the start key of each group, followed by the end key of the last group. A boundary is `None` if its key
-    /// is no longer known, as after a shard merge.
+    /// Resolves the hashed boundaries in this compressed token back to keys. The boundaries divide the watched range
+    /// into groups of adjacent key ranges. Returns the start key of each group, followed by the end key of the last
+    /// group. A boundary is `None` if its key is no longer known, as after a shard merge.
     fn find_boundaries<'a>(&'a self, token: &'a Token, current: &'a [RevisionSpan]) -> Vec<Option<&'a [u8]>> {
         let known = current.iter().flat_map(|span| [&span.range.start, &span.range.end]).chain(&self.keys);
         let is_inside = |key: &&Vec<u8>| **key > token.start && (token.end.is_empty() || **key < token.end);
@@ -208,8 +211,9 @@ impl CompressedResumeToken {
         }
         let mut found = vec![Some(&token.start[..])];
         found.extend(self.boundaries.iter().map(|boundary| by_hash.get(boundary).copied().flatten()));
-        // The boundary keys were looked up by their short hashes, and must be in ascending order. If they are not, a
-        // hash has matched the wrong key: its boundary no longer exists, and another key has the same hash.
+        // The token stores only a short hash of each boundary key, in ascending key order. If the keys found for those
+        // hashes are out of order, a hash has matched the wrong key: its boundary no longer exists, and another key has
+        // the same hash.
         if !found.iter().flatten().is_sorted_by(|before, next| before < next) {
             return Vec::new();
         }
@@ -281,8 +285,9 @@ mod tests {
         }
     }
 
-    /// Resumes from the compressed form of `token`, and returns the shards whose position is lost, so that a watcher
-    /// must read them again. Asserts that all other shards keep their exact positions.
+    /// Compresses `token` and reconstructs it against the `current` spans. Returns those of the first `count` shards
+    /// whose position was lost, and which a watcher would have to read again. Asserts that all other shards keep their
+    /// exact positions.
     fn shards_with_lost_position(token: &Token, current: &[RevisionSpan], count: u64) -> Vec<u64> {
         let spans = round_trip_token(token, current).delivered_revisions_by_range;
         let differs = |shard: &u64| spans.get(&key(*shard)) != token.delivered_revisions_by_range.get(&key(*shard));

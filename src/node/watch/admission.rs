@@ -18,7 +18,7 @@ use crate::{
 /// Estimated memory in bytes of one span (a key range with its revision) of a resume token, excluding its boundary
 /// keys.
 const TOKEN_SPAN_OVERHEAD_BYTES: usize = 80;
-/// Number of copies of its resume token's spans (key ranges with a revision) that a watcher holds in memory.
+/// How many copies of each span (a key range with its revision) of its resume token a watcher holds in memory.
 const SPAN_COPIES_PER_WATCHER: usize = 3;
 /// Bytes of memory that each watcher may use for its resume token without being charged. `limits.watchers-max` already
 /// bounds this memory.

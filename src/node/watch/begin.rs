@@ -59,9 +59,9 @@ impl Watches {
         )?;
         buggify!(Watches, "watch-start-late");
         // A resume token records the node incarnation that issued it. If no node knows that incarnation, the cluster
-        // was restored from earlier copies, and the token's revisions are invalid. Check that before `set_token_issuer`
-        // below: once the first event names this node as the issuer, a client that resumes from it would be trusted
-        // without a check.
+        // was restored from earlier copies, and the token's revisions are invalid. Discard them before
+        // `set_token_issuer` below makes this node the issuer. Otherwise the watch would send tokens with invalid
+        // revisions that pass this check.
         if let Some(issuer) = issuer
             && !self.is_issuer_known_in_cluster(issuer).await
         {
@@ -79,9 +79,9 @@ impl Watches {
         cursor.send_with_full_token(&Event::Position, true);
         if is_resumed {
             if cursor.token.has_initial_list {
-                // Send a `read-again` event for the ranges whose position in the resume token is lost. This watch began
-                // by listing its keys, and will list these ranges again. It therefore needs no revision to resume from
-                // for each shard, and a single event can cover many shards.
+                // Send a `read-again` event for the ranges whose position in the resume token is lost. A watch that
+                // began by listing its keys lists such ranges again, instead of resuming from each shard's revision.
+                // The revision 0 is therefore unused, and a single event can cover many shards.
                 cursor.send_resync_event(&whole, 0, |position| position == UNKNOWN_POSITION_REVISION);
             }
             // Tell the watcher to read a range again if its position there is ahead of the shard's current revision.

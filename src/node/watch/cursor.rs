@@ -36,14 +36,15 @@ pub(super) struct WatchCursor {
     /// The revision for each key range at which the watcher's queue of live changes begins. The watcher must fetch all
     /// earlier changes from the stores before it reads that queue. The next range to catch up is last.
     catch_up_targets: Vec<RevisionSpan>,
-    /// Ranges in which the token has changed since the last event. `None` if the next event must carry the full token.
+    /// The key ranges whose revision in the resume token has changed since the last event. `None` if the next event
+    /// must carry the full token.
     ranges_advanced_since_event: Option<Vec<KeyRange>>,
-    /// A callback that tells whether a key is a shard boundary, which allows a long resume token to be compressed. It
-    /// is set only for clients that may see nothing but an event's `id` field. Such a client may have to send that id
-    /// back in a URL or a header, where space is limited.
+    /// Tells whether a key is a shard boundary. A compressed resume token stores only the hash of such a key. Set only
+    /// if long tokens must be compressed (`TokenFormat::LengthLimited`): the client may see no token other than an
+    /// event's `id` field, and may have to send it back in a URL or a header, where space is limited.
     pub is_shard_boundary: Option<Box<ShardBoundaryFn>>,
-    /// Whether the resume token was, at the previous event, short enough to be sent in full with every event instead of
-    /// as deltas.
+    /// Whether the resume token was short enough to be sent in full, rather than as a delta, with the previous event.
+    /// Used to detect the event at which the token becomes long.
     last_token_was_short: bool,
     pub encoded_events: EventBuffer,
 }
@@ -160,9 +161,9 @@ impl WatchCursor {
         })
     }
 
-    /// Returns the revision intervals in `range` whose changes the watcher will never receive, given that the stores
-    /// have already discarded the changes after revision `from`. Each interval runs from `from` to the revision at
-    /// which the watcher's queue of live changes begins.
+    /// Returns the revisions that the watcher misses in `range` when no replica has the changes after revision `from`
+    /// any more. There is one interval for each part of `range` that has to catch up, from `from` to the revision at
+    /// which the watcher's queue of live changes begins for that part.
     pub fn missed_revision_intervals(&self, range: &KeyRange, from: u64) -> impl Iterator<Item = MissedRevisions> {
         let targets = self.catch_up_targets.iter().rev().filter(move |target| target.revision > from);
         targets.filter_map(move |RevisionSpan { range: keys, revision }| {
@@ -247,9 +248,9 @@ impl WatchCursor {
         }
     }
 
-    /// Returns the end key to report in an event. A range that ends where the etcd layer's reserved keys begin is
-    /// reported as reaching the end of the watch, because a client that compares keys as text could not use that
-    /// boundary.
+    /// Returns the end key to report in an event: `end`, or the end of the watch if `end` is the start of the etcd
+    /// layer's reserved key range. That key is not valid UTF-8, so a client that compares keys as text could not use
+    /// it.
     fn reported_end_key(&self, end: &[u8]) -> Bytes {
         Bytes::copy_from_slice(if end == RESERVED_RANGE_START { &self.token.end } else { end })
     }
@@ -273,14 +274,16 @@ impl WatchCursor {
         }
         self.advance(range, *from);
         self.send_resync_event(range, *to, |position| position == *from && position < *to);
-        // The change feed has skipped the revisions between `from` and `to`. For some keys, this watcher may have
-        // reached a revision strictly between the two. For those keys, try to fetch the missed changes, which a replica
-        // may still have, instead of sending a `read-again` event that makes the client read the keys anew.
+        // The change feed has skipped the revisions between `from` and `to`. Keys that this watcher had delivered
+        // exactly up to `from` were handled above. For keys that it has delivered past `from` but not up to `to`, a
+        // replica may still have the remaining changes. Try to fetch those, instead of sending a `read-again` event
+        // that makes the client read the keys anew.
         self.catch_up_targets.push(RevisionSpan { range: range.clone(), revision: *to });
     }
 
-    /// Sends a `read-again` event for the keys in `range` whose revision in the resume token satisfies `is_lost`. Those
-    /// keys then skip to `revision`, or are listed again if the watch began by listing its keys.
+    /// Sends a `read-again` event for the keys in `range` whose changes can no longer be delivered: those for which
+    /// `is_lost` returns true, given their revision in the resume token. The watch then continues from `revision` for
+    /// those keys, or lists them again if it began with a listing.
     pub fn send_resync_event(&mut self, range: &KeyRange, revision: u64, is_lost: impl Fn(u64) -> bool) {
         for lost in merge_adjacent(self.watched_ranges_where(range, |position| position.is_some_and(&is_lost))) {
             planted!(WatchSkipsCompactedChanges, {
@@ -311,6 +314,7 @@ impl WatchCursor {
     }
 
     /// Returns the parts of `range` that lie within the watch and whose revision in the resume token satisfies `fits`.
+    /// The revision is `None` for keys that the initial listing has not reached yet.
     fn watched_ranges_where(&self, range: &KeyRange, fits: impl Fn(Option<u64>) -> bool) -> Vec<KeyRange> {
         let watched = KeyRange { start: self.token.start.clone(), end: self.token.end.clone() };
         watched
@@ -328,8 +332,8 @@ impl WatchCursor {
     }
 
     /// Sends `event` with the full resume token in its `id` field, for clients that read only that field. A long token
-    /// is omitted if it has not changed since the last event, unless `has_moved` forces it to be sent. The caller must
-    /// set `has_moved` for the last event of a stream.
+    /// is omitted if its revisions have not advanced since the last event and `has_moved` is false. The caller must set
+    /// `has_moved` if the token has changed in another way, and for the last event of a stream.
     pub fn send_with_full_token(&mut self, event: &Event, has_moved: bool) {
         self.ranges_advanced_since_event.take_if(|changed| has_moved || !changed.is_empty());
         self.send_event(event);
@@ -346,9 +350,9 @@ impl WatchCursor {
         let is_short = self.token.fits_in_event_id();
         let was_short = mem::replace(&mut self.last_token_was_short, is_short);
         // Decide whether this event carries the full resume token in its `id` field, or only a delta. A short token is
-        // always sent in full. If the token becomes long while the watch is still listing its existing keys, send it in
-        // full one last time. The events that list the remaining keys will not update that `id`, so `write_event_id`
-        // marks those keys as lost in it.
+        // always sent in full. A token that has just become long is sent in full once more if the watch is still
+        // listing its existing keys. The rest of the listing carries no `id`, so `write_event_id` marks the unlisted
+        // ranges as lost in this one. A client that resumes from it then discards its rows for those ranges.
         let needs_id = is_short || was_short && self.token.is_listing && self.is_shard_boundary.is_some();
         match self.ranges_advanced_since_event.replace(Vec::new()).filter(|_| !needs_id) {
             None => self.write_event_id(is_short),
@@ -371,11 +375,10 @@ impl WatchCursor {
         };
         let mut token = self.token.clone();
         if is_long_list {
-            // The watch is still listing its existing keys, and the events for the remaining keys will carry no `id`. A
-            // client may therefore resume from the `id` written here although it has already received some of those
-            // keys. Mark the ranges that are not listed yet as lost in this `id`, so that such a client discards the
-            // rows that it has for them. Merely listing them again would not tell it which keys were deleted in the
-            // meantime.
+            // The watch is still listing its existing keys, and the remaining keys are sent without an event `id`. A
+            // client that reconnects meanwhile resumes from this `id`, although it may already have some of those keys.
+            // So mark the unlisted ranges as lost in this `id`, which makes the client discard its rows in them.
+            // Listing them again is not enough, since that would not reveal which keys have been deleted.
             for unlisted in self.watched_ranges_where(&KeyRange::all(), |position| position.is_none()) {
                 token.delivered_revisions_by_range.set(&unlisted.start, &unlisted.end, Some(UNKNOWN_POSITION_REVISION));
             }

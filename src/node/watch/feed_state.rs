@@ -21,7 +21,7 @@ use super::queue::{EncodedEvent, MissedRevisions, QueueEntry, QueuedEventMemory,
 /// that poll requests stay small.
 const WATCHED_RANGES_PER_SHARD_MAX: Threshold<usize> = threshold!("shard-spans", 8);
 
-/// The task of the node's change feed that is currently responsible for fetching the changes to a key range.
+/// Identifies which task of the node's change feed, if any, is fetching the changes to a key range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum RangeFetchTask {
     #[default]

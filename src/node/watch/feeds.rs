@@ -34,8 +34,9 @@ use crate::{error::Error, router::Router};
 /// How long a store holds a watch's long poll open if there are no changes. An unresponsive store is detected after
 /// about twice this time.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(1);
-/// The limit on in-flight polls for changes that carry fewer key ranges than one poll can hold. Once it is reached, the
-/// key ranges that need a new poll are collected for one [`POLL_BATCH_INTERVAL`], and then polled together.
+/// The number of underfilled polls in flight at which batching starts. A poll for changes is underfilled if it has room
+/// for more key ranges. While batching, the key ranges that need a new poll are collected for one
+/// [`POLL_BATCH_INTERVAL`], and then polled together.
 const POLL_BATCHING_THRESHOLD: Threshold<usize> = threshold!("short-polls", 64);
 /// While many polls for changes are in flight, the watched key ranges that need a new poll are collected for this long,
 /// and then polled together.
@@ -46,8 +47,8 @@ const CONCURRENT_REPLICA_SEARCHES_MAX: Threshold<usize> = threshold!("leader-sea
 /// The minimum time that the change feed spends on one attempt to find a shard's leader when none is known. It acts as
 /// the backoff between attempts.
 const NO_LEADER_BACKOFF: Duration = Duration::from_millis(10);
-/// The minimum time that the search for a shard's leader takes if the last store that was polled did not respond. This
-/// paces the retries.
+/// The backoff for finding a shard's leader after a polled store did not respond. The search is padded to take at least
+/// this long, which paces the retries.
 const NO_RESPONSE_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A node's change feed: polls the stores on behalf of all its watchers.
@@ -296,8 +297,8 @@ impl FeedWorker {
         self.in_flight.push(poll.boxed());
     }
 
-    /// Handles the result of a poll for changes, or of a search for a leader or for compacted changes. Returns the
-    /// ranges that must be polled again immediately.
+    /// Handles the result of a finished task: a poll for changes, or a search for a shard's leader or for a replica
+    /// that still has changes which the leader has discarded. Returns the ranges that must be polled again immediately.
     fn handle_task_result(&mut self, state: &mut FeedState, done: FeedTaskResult) -> Vec<KeyRange> {
         let (poll_id, store, spans, response) = match done {
             FeedTaskResult::PollFinished { id, store, spans, response } => (id, store, spans, response),

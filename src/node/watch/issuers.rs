@@ -52,8 +52,9 @@ impl TokenIssuer {
         )
     }
 
-    /// Extracts the issuer from the `cluster` field of a resume token. Returns `None` if the field holds only the
-    /// cluster id. Fails if the token belongs to a cluster other than `own`.
+    /// Extracts the id of the node incarnation that issued a resume token from the token's `cluster` field, which it
+    /// shares with the cluster id. Returns `None` if the field holds only the cluster id. Fails if the token belongs to
+    /// a cluster other than `own`.
     pub fn from_cluster_field(cluster: u64, own: ClusterId) -> Result<Option<TokenIssuer>, Error> {
         if cluster == own.0 {
             Ok(None)
@@ -74,9 +75,9 @@ pub(crate) struct TokenIssuerRegistry(Arc<Mutex<KnownTokenIssuers>>);
 
 #[derive(Default)]
 struct KnownTokenIssuers {
-    /// This node's incarnations, as recorded in its data directory. The current one is last.
+    /// This node's incarnations (one for each start), as recorded in its data directory. The current one is last.
     own_incarnations: Vec<TokenIssuer>,
-    /// The known incarnations of other nodes, oldest first.
+    /// The incarnations of other nodes that this node accepts as issuers of resume tokens, oldest first.
     peer_issuers: VecDeque<TokenIssuer>,
 }
 
@@ -100,7 +101,8 @@ impl TokenIssuerRegistry {
 
 impl Watches {
     /// Returns the value of the `cluster` field in the resume tokens that this node issues. It combines the cluster id
-    /// with a hash that identifies the node's current incarnation.
+    /// with a hash of the node's current incarnation, so that a token from a history that a restore has discarded can
+    /// be detected.
     pub(super) fn cluster_id_with_issuer_hash(&self) -> u64 {
         let issuer = *lock(&self.resume_token_issuers.0)
             .own_incarnations

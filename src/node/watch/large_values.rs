@@ -27,8 +27,8 @@ pub(crate) struct LargeValueCache {
     total_bytes: Arc<AtomicUsize>,
 }
 
-/// The encoded `put` event for a large value, which all watchers share. It ends before the fields that differ between
-/// watchers.
+/// The encoded `put` event for a large value, which all watchers share. It omits the event's last fields, which differ
+/// between watchers.
 pub(crate) struct LargeValue {
     encoded_event: OnceLock<Box<[u8]>>,
     /// The memory that a watcher has reserved for `encoded_event`. It is released when the last watcher drops this

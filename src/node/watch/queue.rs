@@ -75,11 +75,11 @@ pub(crate) struct EncodedEvent {
     /// have already been delivered.
     pub polled_key_range: Arc<KeyRange>,
     pub revision: u64,
-    /// Whether this is the last event with its revision in the store's response, which covered the keys in
+    /// Whether no later event in the same poll response from the store has this `revision`. That response covers only
     /// `polled_key_range`.
     pub is_last_of_revision: bool,
-    /// For an event with a large value: the first part of the encoded event, which is shared instead of copied and is
-    /// sent before `lines`. `None` for other events.
+    /// If the event has a large value: the encoded event up to where `lines` continues it. Watchers share this part
+    /// instead of copying it.
     pub large_value: Option<Arc<LargeValue>>,
     /// The event as it is sent to clients (see [`Event::lines`]). If `large_value` is set, that field holds the first
     /// part of the encoding, and this one only the rest.
@@ -172,7 +172,7 @@ pub(super) fn affected_keys(change: &ChangeEvent) -> KeyRange {
 /// A span of revisions that the feed skipped, because no replica has their changes any more.
 pub(crate) struct MissedRevisions {
     pub range: KeyRange,
-    /// The last revision that was delivered to the watch before the revisions whose changes are missing.
+    /// The revision at which the gap begins: the last one that was delivered to the watch.
     pub last_delivered_revision: u64,
     /// The revision at which the gap ends: delivery resumes with the changes after it. It is lower than
     /// `last_delivered_revision` if a recovery from quorum loss has rolled back writes.

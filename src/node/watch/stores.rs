@@ -101,9 +101,9 @@ impl WatchStoreClient {
         }
     }
 
-    /// Polls all replicas of a shard for the changes after `span`, because one replica has already discarded them from
-    /// its history. Returns the first response that advances the revision of any part of `span`. If there is none,
-    /// returns the parts that a replica reported as discarded, whose changes are lost.
+    /// Polls all replicas of a shard for the changes to the keys of `span` after its revision, because one replica has
+    /// already discarded them from its history. Returns the first response that advances the revision of any part of
+    /// `span`. If there is none, returns the parts that a replica reported as discarded, whose changes are lost.
     pub async fn poll_all_replicas(&self, span: &RevisionSpan) -> Vec<SpanUpdate> {
         let route = self.router.routes().find_before(&span.range.start).cloned();
         let peers = route.map(|route| route.shard.peers).unwrap_or_default();

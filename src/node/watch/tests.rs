@@ -1,4 +1,4 @@
-//! Tests of a cursor against a client's [`Position`], without a node.
+//! Tests that a watcher's cursor on the server agrees with the client's [`Position`], without running a node.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ fn new_event_memory() -> Arc<QueuedEventMemory> {
     Arc::new(QueuedEventMemory::new(&Config::default().limits))
 }
 
-/// Returns a token in which the n-th key is at the n-th of `revisions`.
+/// Returns a resume token in which the changes to key `[n]` have been delivered up to the n-th of `revisions`.
 fn token(revisions: impl IntoIterator<Item = Option<u64>>, has_initial_list: bool) -> Token {
     let mut spans = RangeMap::default();
     (0..KEYS).zip(revisions).for_each(|(key, revision)| spans.set(&[key], &[key + 1], revision));

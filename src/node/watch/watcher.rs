@@ -58,8 +58,8 @@ pub struct Watcher {
     /// The memory permit for the page of events in `fetched_entries`, which the watcher has fetched directly from the
     /// stores.
     fetched_page_permit: Option<Reservation>,
-    /// The number of bytes that the large values in the last fetched page needed, if that much memory could not be
-    /// reserved, and zero otherwise. Such a page is dropped, and fetched again once this much memory is available.
+    /// The bytes of memory to wait for before fetching the last page of events again, or zero if there is no such page.
+    /// A page is dropped if the memory for its large values cannot be reserved.
     bytes_needed_to_refetch_page: usize,
     /// Number of queued changes to send before the next page of existing keys is listed, so that neither the changes
     /// nor the listing starve the other.
@@ -69,7 +69,8 @@ pub struct Watcher {
     /// Whether the resume token has changed since the last `position` event.
     has_resume_token_changed: bool,
     has_ended: bool,
-    /// Whether the watch overlaps the etcd layer's key range, which must be hidden if it becomes reserved.
+    /// Whether the watch overlaps the key range that the cluster can reserve for the etcd layer. Once reserved, those
+    /// keys must be hidden from the watch.
     overlaps_etcd_range: bool,
 }
 
@@ -253,7 +254,8 @@ impl Watcher {
         true
     }
 
-    /// Stops watching the etcd layer's key range if that range has become reserved. Returns whether it is reserved.
+    /// Stops watching the etcd layer's key range if the layer has reserved it, which bars other clients from those
+    /// keys. Returns whether the range is reserved.
     async fn unwatch_etcd_range_if_reserved(&mut self) -> Result<bool, Error> {
         let is_reserved = self.watches.router.is_etcd_range_reserved().await?;
         if is_reserved {

@@ -27,7 +27,7 @@ pub(super) async fn call_with_limits<F: Future<Output = Response>>(
         "/scan" | "/export" => serve_scan_page(gateway, call(request)).await,
         "/ui/events" => return serve_console_events(&gateway.budget.console_stream_permits, call(request)).await,
         "/watch" | "/delete-range" => return call(request).await,
-        // These routes need no token, and their responses are short or constant.
+        // Serve these routes without limits. They need no token, and their responses are short or constant.
         "/" | "/health" | "/ready" | "/version" | "/openapi.json" => Ok(call(request).await),
         path if path.starts_with("/ui") || !is_read_only_method(request.method()) => Ok(call(request).await),
         _ => serve_cluster_status(&gateway.budget.status_response_bytes, call(request)).await,

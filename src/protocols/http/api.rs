@@ -39,8 +39,8 @@ enum Route {
     /// A path with one endpoint per HTTP method. The request's method is checked first. The caller's role is checked
     /// afterwards, when the handler's arguments are extracted from the request.
     MethodCheckedFirst(&'static [Endpoint<Gateway>]),
-    /// A path with one endpoint per HTTP method, like `MethodCheckedFirst`. The caller's role is checked before the
-    /// method, so an unauthorized caller gets 401 or 403 rather than 405.
+    /// A path with one endpoint per HTTP method. Unlike in `MethodCheckedFirst`, the caller's role is checked before
+    /// the method, so an unauthorized caller gets 401 or 403 rather than 405.
     RoleCheckedFirst(&'static [Endpoint<Gateway>]),
 }
 

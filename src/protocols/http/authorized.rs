@@ -73,7 +73,8 @@ enum RequiredPermission {
 /// checked later.
 fn required_permission(method: &Method, path: &str) -> Option<RequiredPermission> {
     let role = match path {
-        // Load balancers have no token, and any client must be able to check that it supports the cluster version.
+        // These routes need no token: load balancers have none, and any client must be able to check that it supports
+        // the cluster version.
         "/health" | "/ready" | "/version" => return None,
         "/set" | "/get" | "/delete" | "/scan" | "/import" | "/txn" | "/cuts" => Role::Client,
         "/watch" | "/delete-range" | "/batch" | "/time" => Role::Client,

@@ -59,7 +59,7 @@ const BATCH_RESPONSE_HEADERS: [(HeaderName, &str); 2] =
 /// One or more lines of a batch response, and whether they are the last lines of that response.
 type ResponseChunk = (Bytes, bool);
 
-/// Handles `POST /batch`. The response is streamed unless all parts complete within the first chunk.
+/// Handles `POST /batch`. The response is streamed, unless its first chunk already holds the results of all operations.
 pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let body = read_body(&gateway, body).await?;
     let read_detail = ReadDetail::VersionAndTtl;

@@ -159,7 +159,8 @@ async fn traffic_events(gateway: &ViewerGateway, sent: &mut SentEventHashes, cur
     let (nodes, mut timeline) =
         join(gateway.health_checker().request_counts_by_store(), timeline::collect_timeline(gateway)).await;
     let mut text = format_sse_event("traffic", &nodes.into_iter().map(NodeTraffic::new).collect::<Vec<_>>());
-    // The call to `collect_timeline` has also fetched the other nodes' latest load samples into the local telemetry.
+    // `collect_timeline` above also copied the other nodes' latest load samples into this node's telemetry, so this
+    // event covers them too.
     text += &format_sse_event(
         "samples",
         &SamplesEvent::collect_after(&gateway.metrics.telemetry, gateway.env.now(), cursor),

@@ -81,8 +81,8 @@ impl ApiError {
             Cause::Internal => (UNAVAILABLE, ErrorCode::Internal),
         };
         let (status, next_sequence_number) = match (error.outcome(), error.cause()) {
-            // If the outcome is unknown, omit the session's next sequence number. Given that number, the client would
-            // resend the write as a new one, and might apply it twice.
+            // If the outcome is unknown, leave the session's next sequence number out of the response. The client would
+            // resend the write under that number, and so might apply it twice.
             (Outcome::Unknown, _) => (StatusCode::GATEWAY_TIMEOUT, None),
             (Outcome::NotDone, Cause::StaleSequenceNumber { next }) => (status, Some(next)),
             (Outcome::NotDone, _) => (status, None),

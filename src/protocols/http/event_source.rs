@@ -41,8 +41,8 @@ pub(super) struct EventSource {
 }
 
 impl EventSource {
-    /// Detects an `EventSource` from its request. Returns `None` for other clients, which get the real error status and
-    /// can use it to fail over.
+    /// Detects an `EventSource` from its request. Returns `None` for other clients, which get a transient error as an
+    /// HTTP status rather than as an `error` event, and can use that status to fail over.
     pub fn from_request(request: &Request) -> Option<EventSource> {
         if request.method() != Method::GET || !EVENT_STREAM_PATHS.contains(&request.uri().path()) {
             return None;

@@ -50,8 +50,8 @@ pub(super) async fn export(gateway: Exporter, uri: Uri) -> Response {
     export_page(&gateway, parse_export_params(&uri, Bytes::new(), &gateway)).await
 }
 
-/// Handles `POST /export`, which exports one page of rows, and takes the query parameters `view`, `cut` and `bytes`.
-/// The body holds the key at which the page starts, since that key may be too long for a URL.
+/// Handles `POST /export?view=&cut=&bytes=`. Works like `GET /export`, except that the page's start key is in the body
+/// instead of the `from` parameter, since it may be too long for a URL.
 pub(super) async fn export_from_body(gateway: Exporter, uri: Uri, body: Body) -> Response {
     match read_body(&gateway, body).await {
         Ok(from) => export_page(&gateway, parse_export_params(&uri, from.bytes.clone(), &gateway)).await,

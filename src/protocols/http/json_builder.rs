@@ -46,7 +46,8 @@ pub(super) struct JsonBuilder<'a> {
     /// How many more bytes of this response may be charged to the memory pool. Bytes beyond the cap are not charged, so
     /// that a response larger than the whole pool can still succeed when the pool is otherwise unused.
     chargeable_bytes_left: usize,
-    /// Upper bound on the escaped bytes that a connection buffers at any time.
+    /// The most bytes of a string's escaped form that a connection buffers at once. Long strings are escaped while they
+    /// are sent, so this limits the memory that is reserved for escaping each one.
     buffered_bytes_max: usize,
     reservations: Vec<Reservation>,
     /// The segments of the response that precede `trailing_json`. Each has the encoding to apply when it is sent, or
@@ -113,8 +114,8 @@ impl JsonBuilder<'_> {
         }
     }
 
-    /// Appends `bytes` in the given encoding to a JSON string whose opening quote is already written. Large values are
-    /// only measured here, and are escaped again as they are sent.
+    /// Appends `bytes` in the given encoding to a JSON string whose opening quote is already written. A large value is
+    /// kept unescaped: it is escaped here only to measure its length, and again when it is sent.
     pub fn push_escaped(&mut self, encoding: StringEncoding, bytes: &Bytes) -> Result<(), PoolExhausted> {
         if bytes.len() <= ESCAPE_CHUNK_BYTES.get() {
             let segment_bytes = self.expected_len.saturating_sub(self.length).min(3 * ESCAPE_CHUNK_BYTES.get());

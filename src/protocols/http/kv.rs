@@ -33,8 +33,8 @@ use super::{
 /// Placeholder bodies that HTTP libraries send for a request without a body.
 const EMPTY_BODIES: [&[u8]; 4] = [b"", b"{}", b"null", b"\"\""];
 
-/// The methods allowed on `/kv/KEY`. `POST` is treated as `PUT` because OpenTofu uses it to save its state, and by then
-/// has already created the resources.
+/// The methods allowed on `/kv/KEY`. `POST` is treated as `PUT` because OpenTofu saves its state with `POST`. It does
+/// so after creating the resources, so a rejection would leave them unrecorded.
 static METHODS: [Method; 5] = [Method::GET, Method::HEAD, Method::PUT, Method::POST, Method::DELETE];
 
 /// Handles any request for `/kv/KEY`.

@@ -248,7 +248,7 @@ fn check_key(key: &str, limits: &Limits) -> Result<(), ApiError> {
 
 /// Rejects a key that is empty or above the length limit. `name` is the key as text, for the error response.
 pub(super) fn check_key_bytes(name: &str, key: &[u8], limits: &Limits) -> Result<(), ApiError> {
-    // Do not echo an oversized key in the response.
+    // The check fails only for an empty or an oversized key. Do not echo an oversized one in the response.
     let echo = if key.is_empty() { name } else { "" };
     check_key_size(key, limits.key_bytes_max).map_err(|error| ApiError::bad_request(echo, error.to_string()))
 }

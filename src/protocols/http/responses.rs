@@ -26,7 +26,8 @@ pub(super) fn base64_if_binary(bytes: &[u8]) -> Option<String> {
     str::from_utf8(bytes).is_err().then(|| BASE64_STANDARD.encode(bytes))
 }
 
-/// Builds the response to a write or a failed read. With `is_read`, an error also has the fields `value` and `found`.
+/// Builds the response to a write of `key`, or to a read of it that failed. For a read (`is_read`), the error body also
+/// has the fields `value` and `found`.
 pub(super) fn key_response<T>(key: &str, result: Result<T, Error>, is_read: bool) -> Response {
     match result {
         Ok(_) => json(StatusCode::OK, &Written { key, error: "", code: None, next_number: None }),
@@ -96,7 +97,8 @@ pub(super) fn ok_response() -> Response {
     json(StatusCode::OK, &Outcome::default())
 }
 
-/// Builds the error response for a key read. Unlike other errors, it also has the fields `value` and `found`.
+/// Builds the error response for a failed read of a key. Unlike other error responses, it has an empty `value` field
+/// and `found: false`.
 pub(super) fn key_read_error(error: &ApiError) -> Response {
     read_error_response(error, false)
 }

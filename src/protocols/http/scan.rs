@@ -182,10 +182,10 @@ fn parse_scan_params(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError>
             "start" => range.start = value.into_bytes(),
             "start-base64" => {
                 let start = decode_base64_param(&name, &value)?;
-                // A client may send both `start` and `start-base64`, copied from `next` and `next-base64` of the
-                // previous page. The two differ if the next key is not UTF-8: `next` is then the successor of that
-                // page's last key, which ends in a zero byte (see `next_key_as_text`). Accept that difference.
-                // `range.start` already holds `start`, because parameters are visited in alphabetical order.
+                // A client may copy both `next` and `next-base64` of the previous page into `start` and `start-base64`.
+                // Allow them to differ in one case: if the next key is not UTF-8, `next` is the last key of that page
+                // plus a zero byte (see `next_key_as_text`). `range.start` already holds the parameter `start`, because
+                // parameters are visited in alphabetical order.
                 let is_next = range.start.ends_with(&[0]) && range.start < start;
                 if !(range.start.is_empty() || start.is_empty() || range.start == start || is_next) {
                     return Err(ApiError::bad_request("", "start and start-base64 name different keys"));

@@ -108,8 +108,8 @@ impl WriteOptions {
         let plain = wire::Write::unconditional(key.clone(), edit.clone());
         let write = wire::Write { when, ttl: self.ttl, reply_detail: WriteReplyDetail::Version, ..plain };
         match &self.idempotency_key {
-            // Append one zero byte per attempt. Header values cannot contain zero bytes, so the result cannot collide
-            // with another request's idempotency key.
+            // Give each attempt its own idempotency key, by appending `attempt` zero bytes to the client's. Header
+            // values cannot contain zero bytes, so the result cannot collide with another request's idempotency key.
             Some(idempotency_key) => {
                 write.with_idempotency_key(&[idempotency_key.as_bytes(), &vec![0; attempt.into()]].concat())
             }

@@ -45,8 +45,8 @@ pub(super) struct CommandBatch {
     pub parallel_lane_count: usize,
     /// The connection's adaptive pipeline limits, which are carried over to its next batch.
     pub pipeline_limits: PipelineLimits,
-    /// When an earlier write in the pipeline failed with `UNKNOWN` or `NOTDONE`. Later writes are rejected, since they
-    /// may depend on it.
+    /// The time at which an earlier write in the pipeline failed with `UNKNOWN` or `NOTDONE`, if one did. Later writes
+    /// are rejected, since they may depend on it.
     pub write_failed_at: Option<Instant>,
     /// Whether the node could not reserve memory for this batch's requests. They are small enough to run anyway, but
     /// `MULTI` and `WATCH` must not keep them in memory afterwards.
@@ -130,7 +130,7 @@ impl CommandBatch {
         }
     }
 
-    /// Returns how much of their timeout the current commands have used.
+    /// Returns how much of `COMMAND_TIMEOUT` has elapsed since the deadline was last set.
     pub fn elapsed(&self) -> Duration {
         COMMAND_TIMEOUT.saturating_sub(self.deadline - self.gateway.env.now())
     }
@@ -157,7 +157,8 @@ impl CommandBatch {
         Ok(())
     }
 
-    /// Returns whether the client has waited so long that the buffered replies should be flushed.
+    /// Returns whether the buffered replies should be flushed, because `REPLY_FLUSH_DELAY_MAX` has passed since the
+    /// last flush.
     pub fn is_flush_due(&self) -> bool {
         self.gateway.env.now().since(self.replies_flushed_at) >= REPLY_FLUSH_DELAY_MAX
     }
@@ -165,7 +166,8 @@ impl CommandBatch {
     /// Records that the buffered replies have been flushed.
     pub fn record_reply_flush(&mut self) {
         self.replies_flushed_at = self.gateway.env.now();
-        // Authenticate again: the client controls how long a flush takes, and its user may have been removed meanwhile.
+        // Authenticate again. A client that reads its replies slowly can prolong the flush, and its user may have been
+        // removed meanwhile.
         self.gateway = self.gateway.reauthenticate();
     }
 
@@ -254,8 +256,9 @@ impl CommandBatch {
         self.gateway.admit(if is_read { "get" } else { "set" }).map_err(Error::from)
     }
 
-    /// Returns whether a reply of `bytes` bytes needs a memory reservation, because it exceeds its share of the
-    /// [`UNCHARGED_BUFFER_BYTES_MAX`] that a connection may hold without one.
+    /// Returns whether a reply of `bytes` bytes needs a memory reservation. A connection may hold
+    /// [`UNCHARGED_BUFFER_BYTES_MAX`] without one, divided equally among the lanes of its pipeline that run
+    /// concurrently.
     pub fn needs_memory_reservation(&self, bytes: usize) -> bool {
         bytes * self.parallel_lane_count > UNCHARGED_BUFFER_BYTES_MAX
     }

@@ -208,9 +208,10 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
                 0 => socket.read().await?,
                 _ => within(&gateway.env, IDLE_TIMEOUT, socket.read()).await.ok_or(DisconnectReason::IdleTimeout)??,
             };
-            // After a script with an unknown outcome, keep the connection open briefly. If its increment script fails,
-            // the django-redis client repeats the increment with plain commands, which could count twice.
-            // `Session::reject_script_fallback` can reject these commands only if they arrive on this connection.
+            // After a script with an unknown outcome, keep the connection open briefly. The django-redis client
+            // increments with a Lua script, and on an error repeats the increment with plain commands, which could
+            // count twice. `Session::reject_script_fallback` can reject these commands only if they arrive on this
+            // connection.
             let expects_more = is_pipeline || session.is_script_outcome_unknown();
             if !(is_open || expects_more && socket.read_with_short_timeout().await) {
                 return Ok(());
@@ -220,8 +221,8 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
         socket.begin_request();
         let is_last = !socket.has_input() && !pending.parser.has_partial_request();
         let mut batch = CommandBatch::new(gateway, requests.len() == 1 && is_last && !is_pipeline, pipeline_limits);
-        // Reject writes after a failed one only for a limited time. A client shared by many callers may pipeline
-        // without ever pausing, and would be rejected forever.
+        // After a write fails, the later writes of its pipeline are rejected, but only for `COMMAND_TIMEOUT`. A client
+        // shared by many callers may pipeline without ever pausing, and would otherwise be rejected forever.
         batch.write_failed_at =
             write_failed_at.filter(|at| is_pipeline && batch.gateway.env.now().since(*at) < COMMAND_TIMEOUT);
         batch.lacks_memory_reservation = !pending.reserve_memory(&batch.gateway);

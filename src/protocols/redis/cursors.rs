@@ -13,7 +13,8 @@ use bytes::Bytes;
 use matrixkv_base::{mutex::lock, types::StoreId};
 use matrixkv_node::gateway::Gateway;
 
-/// The maximum number of cursors in the table. A new cursor evicts a stale one if possible, and otherwise the oldest.
+/// The maximum number of cursors in the table. When it is full, a new cursor evicts a stale one (whose connection has
+/// since received several newer cursors) if possible, and otherwise the oldest.
 const CURSORS_MAX: usize = 16_384;
 /// A `SCAN` cursor counts as stale once this many newer cursors have been issued to the same connection. Stale cursors
 /// are evicted first, so a long scan evicts its own old cursors rather than those of other connections.

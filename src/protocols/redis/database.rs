@@ -24,8 +24,9 @@ impl DatabaseSelection {
         self.record_select_request(index, gateway);
     }
 
-    /// Records a `SELECT` as soon as it is received, since it may be rejected without being executed, for example while
-    /// the node is starting.
+    /// Marks the connection as having selected another database, unless `index` is 0. Called as soon as a `SELECT` is
+    /// received, so that later commands do not access database 0 even if the `SELECT` is rejected without being
+    /// executed, for example while the node is starting.
     pub fn record_select_request(&mut self, index: &Bytes, gateway: &Gateway) {
         if parse_integer(index) == Some(0) {
             return;

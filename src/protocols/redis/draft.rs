@@ -140,8 +140,8 @@ pub(super) struct TxnWorkingSet {
 }
 
 impl TxnWorkingSet {
-    /// Creates a working copy from the `observed` state of the keys. It must contain every key that the commands use,
-    /// except for keys of an invalid length.
+    /// Creates a working copy from the `observed` state of the keys. `observed` must contain every key that the
+    /// commands use, except for keys of an invalid length.
     pub fn new(observed: &BTreeMap<Bytes, ObservedKey>, clock: WallClockReading, limits: &Limits) -> TxnWorkingSet {
         let working_keys = observed.iter().map(|(key, observed)| (key.clone(), WorkingKey::new(observed))).collect();
         TxnWorkingSet { working_keys, clock, limits: limits.clone(), value_growth_bytes: 0, written_bytes: 0 }

@@ -74,8 +74,9 @@ impl CommandBatch {
         let found = plain_read(&self.gateway, &write.key).await?.found_value;
         let (version, old) = found.map(|found| (found.version, found.value)).unzip();
         let reply = Reply::text_or_nil(old);
-        // Reserve memory only if no other lane of the pipeline is running. Replies are sent in order, so this one would
-        // keep its memory until the earlier commands have replied, and they may need that memory to do so.
+        // Reserve memory only if no other commands of the pipeline are running concurrently. Replies are sent in order,
+        // so this one would keep its memory until the earlier commands have replied, and they may need that memory to
+        // do so.
         let may_reserve = self.parallel_lane_count == 1;
         if !may_reserve && self.needs_memory_reservation(reply.bytes()) {
             return Err(CommandError::NeedsMemory(reply.bytes()));
@@ -85,8 +86,8 @@ impl CommandBatch {
             return Ok(Some(reply));
         }
         // Another client changed the key between the read and the conditional write, and that could happen again on
-        // every retry. Instead of retrying, reserve enough memory for an old value of the maximum size. The caller then
-        // need not know the old value's size, and can write without a version check.
+        // every retry. Instead of retrying, wait until memory for a value of the maximum size is reserved. Any old
+        // value then fits, so the function that called this one can send the write without a version check.
         drop(reply);
         *memory = Reservation::default();
         if !may_reserve {

@@ -20,18 +20,19 @@ const COMMAND_GROUP_RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 /// If a group of pipelined commands on several shards takes this long, the next one gets half as many keys, so that it
 /// does not time out.
 const SLOW_COMMAND_GROUP_THRESHOLD: Duration = Duration::from_millis(1250);
-/// After each round of attempts, the key limit of single-shard command groups grows by itself divided by this number.
-/// Growth is fast, since a failed single-shard group wastes only one request.
+/// After each round of attempts, the key limit of single-shard command groups grows by `limit /
+/// SINGLE_SHARD_GROWTH_DIVISOR`. Growth is fast, since a failed single-shard group wastes only one request.
 const SINGLE_SHARD_GROWTH_DIVISOR: usize = 4;
-/// After each round of attempts, the key limit of multi-shard command groups grows by itself divided by this number.
-/// Growth is slow, since a failed multi-shard group has also taken locks in vain. At this rate, about one attempt in
-/// twelve conflicts under contention.
+/// After each round of attempts, the key limit of multi-shard command groups grows by `limit /
+/// MULTI_SHARD_GROWTH_DIVISOR`. Growth is slow, since a failed multi-shard group has also taken locks in vain. At this
+/// rate, about one attempt in twelve conflicts under contention.
 const MULTI_SHARD_GROWTH_DIVISOR: usize = 16;
 /// The fixed-point scale of the limit on keys per group of pipelined commands. Counting fractions of a key lets a low
 /// limit grow slowly.
 const KEY_LIMIT_FIXED_POINT_SCALE: usize = 64;
 
-/// The setting `redis.pipeline-order`, which specifies which commands of a connection keep their order.
+/// The setting `redis.pipeline-order`: whether a connection's commands take effect in the order they were sent across
+/// all shards, or only within each shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PipelineOrder {
     /// All commands of a connection take effect in order.
@@ -57,8 +58,8 @@ pub(super) struct CommandGroup {
     pub has_repeated_key_writes: bool,
 }
 
-/// A connection's `redis.pipeline-order`, and its adaptive limits on the number of keys in a group of pipelined
-/// commands that runs atomically.
+/// The limits on grouping a connection's pipelined commands: which commands must keep their order
+/// (`redis.pipeline-order`), and adaptive limits on the number of keys in a group that runs atomically.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PipelineLimits {
     pub order: PipelineOrder,
@@ -87,7 +88,8 @@ impl PipelineLimits {
         PipelineLimits { order, single_shard_key_limit: longest, multi_shard_key_limit: longest }
     }
 
-    /// Returns the maximum number of keys in the next group of pipelined commands.
+    /// Returns the maximum number of keys in the next group of pipelined commands. Groups whose keys are all in one
+    /// shard (`is_one_shard`) have a separate limit from groups that span shards.
     pub fn keys_max(&self, is_one_shard: bool) -> usize {
         let limit = if is_one_shard { self.single_shard_key_limit } else { self.multi_shard_key_limit };
         limit.0 / KEY_LIMIT_FIXED_POINT_SCALE

@@ -1,5 +1,5 @@
-//! The names of all supported commands. Requests are dispatched by name, and each name is also a probe in the
-//! simulator.
+//! The names of all supported commands. Requests are dispatched by name, and the simulator counts how often each
+//! command is served.
 
 use std::ops::RangeInclusive;
 

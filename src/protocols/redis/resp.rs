@@ -20,7 +20,8 @@ const ARG_BYTES_MAX: i64 = 512 << 20;
 /// The maximum length in bytes of a line, such as a length header or an inline command.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// The estimated memory overhead of an argument in bytes, for its entry in the command and for its result.
+/// The estimated memory in bytes that an argument needs besides its contents: its slot in the command's argument list,
+/// and the result that it may produce.
 pub(super) const ARG_OVERHEAD_BYTES: usize = 192;
 
 /// The estimated overhead in bytes of each list item in a reply.
@@ -69,7 +70,7 @@ pub(super) enum SkipReason {
 }
 
 impl Request {
-    /// Discards the arguments, keeping only the command name.
+    /// Discards the request's arguments, keeping only the command name and the `reason` why the request will not run.
     pub fn skip(self, reason: SkipReason) -> Request {
         let Request::Args(args) = &self else { return self };
         Request::ArgsDiscarded(args.first().map_or(CommandName::Unknown, |word| CommandName::from_bytes(word)), reason)

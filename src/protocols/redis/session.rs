@@ -201,8 +201,8 @@ impl Session {
         if std::mem::take(&mut self.is_script_outcome_unknown)
             && matches!(command, Command::OnKeys(CommandName::Exists, _))
         {
-            // Use the error code `NOTDONE` rather than `LOADING`, because redis-py may retry a command automatically
-            // after `LOADING`.
+            // Use the error code `NOTDONE` rather than `LOADING`. After `LOADING`, redis-py may automatically resend
+            // the `EXISTS`, which would then succeed and let django-redis increment again.
             let reason = "the outcome of the script before it is unknown";
             return Err(Reply::Error(format!("NOTDONE the command did not happen, and may be tried again: {reason}")));
         }
@@ -333,8 +333,8 @@ impl Session {
     fn queue_in_multi(&mut self, command: Command, batch: &CommandBatch) -> Reply {
         let error = match &command {
             Command::Other(CommandName::Unknown, request) => Reply::Error(unknown_command_error(request)),
-            // Reject commands on all keys, and `AUTH` and `HELLO`, inside `MULTI`. A transaction cannot lock the whole
-            // keyspace, and must run with the permissions of a single user.
+            // Inside `MULTI`, reject `AUTH`, `HELLO` and the commands that cover the whole keyspace, such as `KEYS`. A
+            // transaction must run with the permissions of a single user, and cannot lock the whole keyspace.
             Command::Other(name, _)
                 if name.covers_all_keys() || matches!(name, CommandName::Auth | CommandName::Hello) =>
             {
@@ -360,8 +360,9 @@ impl Session {
             return Ok(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()).into());
         };
         let Some(watched) = watched else {
-            // An earlier `WATCH` has failed, so `EXEC` aborts. Report a missing permission as an error rather than with
-            // the usual nil reply, which would make the client retry commands that the user is not allowed to run.
+            // An earlier `WATCH` has failed, so `EXEC` aborts with a nil reply, which makes the client retry. Check the
+            // permissions for the queued commands first, so that a user who may not run them gets an error instead of
+            // retrying.
             for command in &commands {
                 if let Command::OnKeys(_, command) = command {
                     command.key_uses().try_for_each(|(key, key_use)| {

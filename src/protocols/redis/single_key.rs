@@ -27,9 +27,9 @@ pub(super) enum ExpireCondition {
     HasNoTtl,
     /// The key has a TTL.
     HasTtl,
-    /// The new TTL is longer.
+    /// The new TTL is longer than the key's current one (`GT`).
     NewTtlIsLonger,
-    /// The new TTL is shorter.
+    /// The new TTL is shorter than the key's current one, or the key has no TTL.
     NewTtlIsShorter,
     /// The key has a TTL, and the new one is shorter.
     ShortensExistingTtl,
@@ -95,8 +95,8 @@ fn error(reason: impl Display) -> Reply {
 }
 
 impl ExpireCondition {
-    /// Returns whether the condition allows replacing the TTL `old` by `new`. `new` is `None` if it has already
-    /// expired.
+    /// Returns whether the condition allows replacing the TTL `old` by `new`. `new` is `None` if the requested expiry
+    /// time has already passed.
     fn holds(self, old: Ttl, new: Option<Ttl>, clock: WallClockReading) -> bool {
         // Compare the new expiry with the old one. The result is `None` if the key has no TTL.
         let order = match (new, old) {
@@ -179,8 +179,8 @@ impl SingleKeyCommand {
             }
             SingleKeyCommand::Remove => write(When::Present, Edit::Remove, Expiry::Forever, Version),
             SingleKeyCommand::GetAndRemove => write(When::Present, Edit::Remove, Expiry::Forever, OldValue),
-            // `GETEX PERSIST` must not write a key that has no TTL, since `WATCH` would notice the write. That requires
-            // reading the key first.
+            // `GETEX PERSIST` cannot be a single operation. It must read the key first and write only if there is a
+            // TTL, since `WATCH` would notice a needless write.
             SingleKeyCommand::GetAndExpire(Expiry::Forever) => None,
             SingleKeyCommand::GetAndExpire(expiry) => write(When::Present, Edit::Keep, expiry, OldValue),
             _ => None,
@@ -211,7 +211,8 @@ impl SingleKeyCommand {
         }
     }
 
-    /// Returns the transaction step that implements the command, if there is one and the command's reply is small.
+    /// Returns the transaction step that implements the command. Returns `None` if no single step does, or if the reply
+    /// would contain the key's value, which may be large.
     pub fn to_txn_step(&self, key: &Bytes, clock: WallClockReading) -> Option<Step> {
         let (edit, ttl) = match self.clone() {
             SingleKeyCommand::Set { value, when: When::Always, expiry, reply: SetReplyKind::Ok } => {

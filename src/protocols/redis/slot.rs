@@ -38,9 +38,9 @@ impl Expiry {
         }
     }
 
-    /// Returns the edit and TTL with which the store applies `edit` with this expiry. An expiry in the past becomes a
-    /// delete. If `edit` also writes a value in that case, returns `None`: `WATCH` must notice that the key was created
-    /// and deleted, and a single edit cannot express that.
+    /// Returns the edit and TTL with which the store applies `edit` with this expiry. If the expiry is in the past,
+    /// `Edit::Keep` becomes a delete, and any other edit yields `None`: `WATCH` must notice that the key was written
+    /// and then deleted, which a single edit cannot express.
     pub fn with_edit(self, edit: Edit, clock: WallClockReading) -> Option<(Edit, Ttl)> {
         match self.ttl(clock) {
             Some(ttl) => Some((edit, ttl)),
@@ -49,8 +49,8 @@ impl Expiry {
     }
 }
 
-/// The working copy of a key, which may be missing. Writing the same value again counts as a change, since `WATCH` must
-/// notice it.
+/// An in-memory copy of a key's value and TTL, which commands modify. `value` is `None` if the key does not exist.
+/// Writing the same value again counts as a change, since `WATCH` must notice it.
 #[derive(Clone, Debug)]
 pub(super) struct WorkingKey {
     value: Option<Bytes>,
@@ -96,7 +96,7 @@ impl WorkingKey {
         self.ttl
     }
 
-    /// Sets the value and the TTL. A `ttl` of `None` means that it has already expired, which deletes the key.
+    /// Sets the value and the TTL. A `ttl` of `None` stands for an expiry time in the past, and deletes the key.
     pub fn put(&mut self, value: Bytes, ttl: Option<Ttl>) {
         (self.value, self.has_new_value) = (Some(value), true);
         self.expire(ttl);
@@ -119,8 +119,8 @@ impl WorkingKey {
         Some(old)
     }
 
-    /// Writes `part` into the value at offset `at`, padding with zeros. Works in place unless a reply shares the value,
-    /// since a transaction may have thousands of such commands.
+    /// Writes `part` into the value at offset `at`, padding with zeros. Copies the value only if a reply still refers
+    /// to its buffer, because a transaction may have thousands of such writes.
     pub fn write_at(&mut self, at: usize, part: &[u8]) {
         let mut new = BytesMut::from(self.value.take().unwrap_or_default());
         new.resize(new.len().max(at + part.len()), 0);

@@ -186,9 +186,9 @@ impl CommandBatch {
                     continue;
                 }
                 let write = to_write(key, change);
-                // If the transaction runs a script, write with `compare_and_swap`, because that can still determine
-                // whether the write took effect after a lost response. Some clients react to a script's unknown outcome
-                // by repeating its write, see `Session::reject_script_fallback`.
+                // If the transaction runs a script, write with `compare_and_swap`, which can determine whether the
+                // write took effect even after a lost response. An unknown outcome must be avoided here, because some
+                // clients react to it by repeating the script's write, see `Session::reject_script_fallback`.
                 let is_done = if transaction.script_calls().next().is_some() {
                     self.with_deadline(false, Box::pin(self.gateway.compare_and_swap(version, revision, write))).await?
                 } else {
@@ -274,8 +274,8 @@ impl CommandBatch {
         // serve it.
         if keys.len() == 1 && transaction.can_use_plain_read() {
             let observed = self.with_deadline(true, plain_read(&self.gateway, key)).await?;
-            // If the TTL is very long, fall through to a read that also returns the absolute expiry time. The store
-            // caps the remaining TTL that it reports, so the real expiry may be later.
+            // The plain read returns only the remaining TTL, which the store caps. If that TTL is very long, the real
+            // expiry may be later, so use `read_atomic` below, which also returns the absolute expiry time.
             let is_far = observed.found_value.as_ref().and_then(|found| found.millis_left) > Some(Ttl::MILLIS_MAX / 2);
             if !is_far {
                 return Ok(ObservedKeys::from([(key.clone(), observed)]));

@@ -60,7 +60,8 @@ fn keyspace_stats(KeyspaceReport { name, head_row: head, sizes, watchers, sequen
         history_bytes: sizes.map(|sizes| sizes.history_bytes),
         leases: sizes.map(|sizes| sizes.leases),
         watchers,
-        // Do not count the revisions that a restore skipped as lag, because they have no events.
+        // A restore skips at least `RESTORE_REVISION_BUMP` revisions, and sets `compacted` to the new revision. The
+        // skipped revisions have no events, so after such a jump, measure the lag from `compacted`.
         lag: head.revision
             - if head.revision - head.applied >= RESTORE_REVISION_BUMP { head.compacted } else { head.applied },
         sequencer,

@@ -28,7 +28,7 @@ use matrixkv_node::{
 
 use self::{error::to_etcd_error, host::NodeHost, keyspaces::EtcdKeyspacesHandle, peer::Client};
 
-/// The delay before retrying to resume the leases at startup.
+/// The delay between attempts to start the tasks that expire etcd leases, when the node starts.
 const LEASE_RESUME_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The v3 API of etcd, which a node serves at `etcd.addr`.
@@ -99,8 +99,9 @@ fn client_url(config: &Config) -> Option<String> {
     Some(format!("{scheme}://{host}:{port}"))
 }
 
-/// Keeps the lease timers running until the node stops. Starts once any node of the cluster serves etcd clients,
-/// because this node may then become the leader of a keyspace's shard.
+/// Keeps the lease timers running until the node stops. Starts once any node of the cluster serves etcd clients, even
+/// if this one does not: the timers run on the nodes that lead the etcd layer's shards, and any node may become such a
+/// leader.
 async fn supervise_lease_timers(gateway: &Gateway, layer: &EtcdLayer) {
     let supervise = async {
         gateway.status.until_etcd_api_discovered().await;
@@ -143,7 +144,7 @@ impl DynHandler for Handler {
 }
 
 /// Resumes the expiry of etcd leases as soon as the cluster is available. This does not reserve the etcd layer's key
-/// range, so merely opening the etcd port does not either.
+/// range, so that merely opening the etcd port leaves the range unreserved.
 async fn resume_lease_expiry(gateway: Gateway, layer: Arc<EtcdLayer>) {
     while layer.start_lease_expiry_tasks().await.is_err() {
         gateway.env.sleep(LEASE_RESUME_RETRY_DELAY).await;

@@ -30,8 +30,8 @@ pub(super) struct Client {
 /// The authenticated sender of an etcd request.
 struct EtcdCaller {
     gateway: Gateway,
-    /// The user, if it is restricted to key prefixes. It is refreshed when grants change, because a client can add
-    /// watches to an open stream.
+    /// The user, if it is restricted to key prefixes. It is refreshed when its grants change, so that a watch that the
+    /// client adds to an open stream is checked against the current grants.
     restricted_user: Option<Mutex<Arc<User>>>,
 }
 
@@ -63,9 +63,9 @@ impl Client {
         Client { gateway, certified_name, has_checked_users_exist: AtomicBool::new(false) }
     }
 
-    /// Asks Prophet whether the cluster has users, and waits until this node has received them. A node can take seconds
-    /// to learn of the cluster's first users. Until then it would not recognise their logins, and would serve them the
-    /// keyspace `default`.
+    /// Asks Prophet whether the cluster has users, and if so waits until this node has the user list. The first users
+    /// can take seconds to reach a node. Until then it would not recognise their logins, and would serve them the
+    /// keyspace `default` instead of their own.
     async fn wait_for_initial_user_list(&self, has_password: bool) -> Result<(), Status> {
         if !has_password && self.has_checked_users_exist.load(Relaxed) {
             return Ok(());
@@ -78,9 +78,10 @@ impl Client {
             UserSyncResult::ProphetUnavailable if has_password => {
                 return Err(Status::unavailable("cannot check whether the cluster has users: Prophet is unavailable"));
             }
-            // Prophet is unavailable, so this node cannot check whether the cluster has users. Serve the client anyway,
-            // since it sent no password. It may have presented a certificate, but clients do that even in a cluster
-            // without users, and such a cluster must keep serving while Prophet is down.
+            // Prophet is unavailable, so this node cannot check whether the cluster has users. Serve the client anyway:
+            // a cluster without users must keep serving while Prophet is down, and this client sent no password, which
+            // would suggest that users exist. A certificate is no such sign, since clients present one even in a
+            // cluster without users.
             UserSyncResult::ProphetUnavailable => self.has_checked_users_exist.store(true, Relaxed),
         }
         Ok(())
@@ -158,8 +159,8 @@ impl matrixkv_etcd::Caller for EtcdCaller {
             let mut failed = None;
             let call = call.map(|outcome| outcome.map_err(|status| to_node_error_for_metrics(failed.insert(status))));
             let outcome = self.gateway.measure_encoded_request(kind, key, bytes, call).await;
-            // `failed` holds the error of the etcd call. If it is not set, the error comes from the gateway, which
-            // rejected the call because the node is not serving keys.
+            // Return the etcd call's original status, which was saved in `failed`. If there is none, the gateway
+            // rejected the call because the node is not serving keys, so convert the gateway's error.
             outcome.map_err(|error| failed.unwrap_or_else(|| super::error::to_etcd_error(error).into()))
         }
         .boxed()

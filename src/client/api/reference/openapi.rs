@@ -124,7 +124,7 @@ fn integers_as_int64(schema: &mut Schema) {
     if schema.get("format").and_then(Value::as_str).is_some_and(|format| format.starts_with("uint")) {
         schema.insert("format".into(), "int64".into());
     }
-    // `double` is redundant, since every generator reads a plain number as one.
+    // Drop the format `double`, since every code generator already treats a number without a format as a double.
     if schema.get("format").is_some_and(|format| format == "double") {
         schema.remove("format");
     }
@@ -231,8 +231,8 @@ impl Route<'_> {
             "application/json" => json!({ media_type: { "schema": { "type": "object" } } }),
             "application/octet-stream" => json!({ media_type: { "schema": { "type": "string", "format": "binary" } } }),
             _ if media_type.starts_with("text/") => json!({ media_type: string }),
-            // Add `text/plain`, because a generator that knows none of a response's media types treats its status as an
-            // error.
+            // Also declare `text/plain`. If an OpenAPI client generator knows none of a response's media types, the
+            // generated client treats that status code as an error.
             _ => json!({ media_type: string, "text/plain": string }),
         };
         self.response(status, json!({ "description": text, "content": content }))

@@ -18,7 +18,7 @@ const EVENT_BYTES_MAX: usize = 1 << 30;
 pub enum Event {
     /// A key was written or its TTL changed, or the key already existed and is part of the watch's initial listing.
     Put {
-        /// The key.
+        /// The key that was written or listed.
         key: Bytes,
         /// The key's value.
         value: Bytes,
@@ -92,7 +92,7 @@ pub struct Data<'a> {
     /// The key of `put`, `delete` and `expire`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<Cow<'a, str>>,
-    /// The value of `put`. It is left out if it is not UTF-8.
+    /// The new value in a `put` event. It is left out if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<Cow<'a, str>>,
     /// The version of the key in a `put`, as a decimal string that `/txn` accepts.
@@ -104,7 +104,7 @@ pub struct Data<'a> {
     /// True if the event is part of the initial listing of existing keys, rather than a change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub listed: Option<bool>,
-    /// The first key of `delete-range` and `read-again`.
+    /// The first key of the range that a `delete-range` or `read-again` event covers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start: Option<Cow<'a, str>>,
     /// The exclusive end of `delete-range` and `read-again`; empty if the range has no upper bound.
@@ -116,10 +116,10 @@ pub struct Data<'a> {
     /// The value in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value_base64: Option<String>,
-    /// The start in base64, if it is not UTF-8.
+    /// The value of `start` in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_base64: Option<String>,
-    /// The end in base64, if it is not UTF-8.
+    /// The range's `end` in base64, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub end_base64: Option<String>,
     /// The message of an `error` event.
@@ -222,11 +222,13 @@ fn decode_text_or_base64(text: Option<Cow<'_, str>>, base64: Option<String>) -> 
 /// An event, together with its position in the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventWithResumeToken {
-    /// The event.
+    /// The parsed watch event.
     pub event: Event,
-    /// The token that resumes the watch after this event: the `token` line if there is one, and otherwise `id`.
+    /// The token that resumes the watch after this event. It comes from the server-sent event's `token` field, or from
+    /// its `id` field if there is no `token`.
     pub id: Option<String>,
-    /// The change to the previous resume token. It is sent instead of the new token if that would be too long.
+    /// The difference between the previous resume token and the new one. It is sent instead of the new token if the
+    /// full token would be too long.
     pub token_delta: Option<String>,
 }
 

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{EventWithResumeToken, RangeMap};
 
-/// The format version, which is the first byte of every encoded resume token and token difference.
+/// The format version. It is the first byte of every encoded resume token, and of every `step` (the difference between
+/// two consecutive tokens).
 const TOKEN_FORMAT_VERSION: u8 = 1;
 
 /// The maximum number of spans (key ranges with their own revision) in a resume token that is sent in full with each
@@ -17,7 +18,8 @@ const TOKEN_FORMAT_VERSION: u8 = 1;
 const SHORT_TOKEN_SPANS_MAX: Threshold<usize> = threshold!("short-token-spans", 16);
 
 /// The maximum total size in bytes of the keys that divide a resume token into spans (key ranges with their own
-/// revision), if the token is to be sent in full with each event.
+/// revision). Up to this size, a token may be sent in full with each event instead of as a difference from the previous
+/// one.
 const SHORT_TOKEN_BYTES_MAX: Threshold<usize> = threshold!("short-token-bytes", 1024);
 
 /// The reason why a watch token cannot be decoded.

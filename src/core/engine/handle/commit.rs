@@ -35,8 +35,8 @@ impl Drop for Inner {
 }
 
 impl Engine {
-    /// Commits `batch`, and makes it durable unless it skips its sync. After a failed commit, all later commits fail.
-    /// This method blocks, so call it through `Platform::offload`.
+    /// Commits `batch`, and makes it durable unless `Batch::skip_sync` was called on it. After a failed commit, all
+    /// later commits fail. This method blocks, so call it through `Platform::offload`.
     pub fn commit(&self, batch: Batch) -> Result<(), EngineError> {
         self.with_wal_file(|wal| {
             if self.write_or_checkpoint(wal, batch)? {
@@ -167,7 +167,8 @@ impl Engine {
         Ok(must_sync)
     }
 
-    /// Durably writes the whole memtable and the `later` layers to the data files in one step, and resets the WAL.
+    /// Durably writes the whole memtable to the data files in one step, together with `later`, which are newer layers
+    /// of changes that are not in the memtable. Then resets the WAL.
     pub(super) fn checkpoint<'a>(
         &self,
         wal: &mut WalFile,

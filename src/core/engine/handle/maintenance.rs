@@ -23,13 +23,14 @@ use crate::{
 
 /// A flush is paced to finish by the time this fraction of the active WAL segment is full.
 const FLUSH_TARGET_WAL_FILL: f64 = 0.7;
-/// The fill levels of the active WAL segment above which a flush is late, at the start and at the end of the flush.
-/// Local leaders then delay new writes. The remaining space is for raft entries that are already in flight, and for
-/// those from leaders on other nodes.
+/// A running flush is late if the fill level of the active WAL segment exceeds a threshold, which rises linearly from
+/// the first value to the second as the flush progresses. Local leaders then delay new writes. The remaining space is
+/// for raft entries that are already in flight, and for those from leaders on other nodes.
 const LATE_FLUSH_WAL_FILL_LEVELS: (f64, f64) = (0.35, 0.85);
-/// The fill levels of the active WAL segment above which a running flush counts as overdue. The first applies at the
-/// start of the flush, and the second at its end. The lower [`LATE_FLUSH_WAL_FILL_LEVELS`] are not enough on their own:
-/// exceeding them slows down only the shard leaders on this node, while leaders on other nodes keep sending entries.
+/// The fill levels of the active WAL segment above which a running flush is overdue, at the start and at the end of the
+/// flush. Followers on this node then delay appends from their leaders. The lower [`LATE_FLUSH_WAL_FILL_LEVELS`] are
+/// not enough on their own: exceeding them slows down only the shard leaders on this node, while leaders on other nodes
+/// keep sending entries.
 const OVERDUE_FLUSH_WAL_FILL_LEVELS: (f64, f64) = (0.55, 0.85);
 
 /// Methods that flush rows from memory to the data files, and that upgrade the format of those files.
@@ -165,8 +166,10 @@ impl Engine {
 /// Space reclamation.
 impl Engine {
     /// Returns the slack (reclaimable bytes) of this engine's file, located at `path`, and the shrink job that is due,
-    /// if any. `live` is the size of the live data. If it is `None`, redb's used pages are counted instead, which reads
-    /// them all and so suits only a small file. Call this about once a second.
+    /// if any. Call this about once a second.
+    ///
+    /// `live` is the size of the file's live data. If `live` is `None`, that size is found by reading all of redb's
+    /// used pages, which suits only a small file.
     pub fn check_reclaimable_space(
         &self,
         reclaimer: &mut Reclaimer,
@@ -345,8 +348,9 @@ impl Engine {
         self.repair_view().find_intact_value(key, hash)
     }
 
-    /// Durably rewrites the value log record of a corrupt value, and returns whether the repair succeeded. Without a
-    /// `copy`, it succeeds only if the corruption is confined to the record's header and key.
+    /// Durably rewrites the value log record of a corrupt value, and returns whether the repair succeeded. `copy` is an
+    /// intact copy of the value. Without one, the repair succeeds only if the corruption is confined to the record's
+    /// header and key.
     pub fn repair(&self, corrupt: &CorruptValue, copy: Option<Bytes>) -> Result<bool, EngineError> {
         let tree = self.lock_tree();
         self.check_disk_health()?;

@@ -92,8 +92,9 @@ pub fn estimated_keys_per_page(has_value_log: bool) -> usize {
 }
 
 /// Estimates the number of B-tree pages that flushing `layer` writes, as a weighted count of its rows. Several raft
-/// state rows or log entries share a page, so each counts as a fraction of one. `keys_per_page` user keys together
-/// count as one page, because a flush that is short of disk space can leave some of them in a sorted run.
+/// state rows or log entries share a page, so each counts as a fraction of one. A user key counts as `1 /
+/// keys_per_page` of a page, because a flush that is short of disk space can leave some keys in a sorted run instead of
+/// writing a page for each.
 pub fn estimated_flush_pages(layer: &Layer, keys_per_page: usize) -> usize {
     let per_page = |table: &Table| match table {
         Table::Hard | Table::Group => 4,

@@ -25,13 +25,13 @@ pub struct Memtable {
     flushed_tables: Arc<FlushedTables>,
     /// The unflushed changes, oldest layer first.
     layers: Vec<Arc<Layer>>,
-    /// Describes the oldest entries of `layers` if they are frozen, that is, waiting for a flush or being flushed.
-    /// Otherwise `None`.
+    /// Describes the frozen layers, which are the oldest of `layers` and are waiting for a flush or being flushed.
+    /// `None` if no layer is frozen.
     frozen: Option<FrozenLayers>,
     /// The size in bytes of the changes in the layers that are not frozen.
     bytes: usize,
-    /// The factor by which the limit on user keys per WAL segment is raised for a large data file, see
-    /// [`growth`](crate::engine::reclaim::growth).
+    /// The multiplier for the maximum number of user keys per WAL segment, and so per flush. It rises with the size of
+    /// the data file, see [`growth`](crate::engine::reclaim::growth).
     keys_per_flush_multiplier: usize,
     deleted_key_gaps: DeletedKeyGaps,
 }
@@ -133,7 +133,7 @@ impl Memtable {
         )
     }
 
-    /// Returns the number of rows in the memtable layers that are frozen for a flush, with each row weighted as in
+    /// Estimates how many B-tree pages it takes to flush the rows of the frozen memtable layers, in the same way as
     /// [`Self::estimated_flush_pages`].
     pub fn frozen_rows(&self) -> usize {
         self.layers[..self.frozen.map_or(0, |frozen| frozen.layer_count)]

@@ -115,9 +115,9 @@ impl Format6File {
 /// Reads a WAL in storage format 6. `flushed` is the position of the last write batch that the redb file contains.
 /// Returns the changes of all later batches, and the position of the last batch in the WAL.
 ///
-/// Each record's checksum is seeded with that of the previous record. In format 6, the first record of the WAL segment
-/// is seeded with the checksum in `flushed`, even if the segment also contains earlier batches. Those earlier batches
-/// are skipped.
+/// The checksums form a chain: each record's checksum is seeded with that of the previous record. In format 6, the
+/// chain starts from `flushed.checksum` at the segment's first record, even if the segment also holds batches that the
+/// redb file already contains. Those batches are skipped.
 fn read_wal(disk: &dyn Disk, path: &Path, flushed: WalPosition) -> Result<(Layer, WalPosition), EngineError> {
     let error = |reason: &str| EngineError::Disk(format!("{}: {reason}", path.display()));
     let mut bytes = vec![0; WAL_BYTES as usize];

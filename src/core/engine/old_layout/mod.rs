@@ -110,7 +110,8 @@ fn discard_partial_copy(disk: &dyn Disk, old: &Format6File) {
     let _ = old.shrink_wal(disk);
 }
 
-/// Writes the converted copy of a file and extends its WAL, so that only the rename remains.
+/// Grows the WAL of `old` for the new segment size, and writes the converted rows to a temporary file. The caller only
+/// has to rename that file over the old one.
 fn write_converted_copy(disk: &dyn Disk, old: &Format6File, spec: &FileToMigrate) -> Result<(), EngineError> {
     old.grow_wal(disk, spec.wal_segment_bytes).map_err(EngineError::from_redb)?;
     create_temp(disk, &old.path, |database| {

@@ -3,8 +3,8 @@
 //! be quadratic in its size.
 //!
 //! The limit on rows per flush exists to keep the space that a flush needs within the disk reserve, so it is raised
-//! only while the disk has ample free space. If another program takes that space, the flush writes its keys as a sorted
-//! run instead of merging them into the B-tree, as a checkpoint at startup does.
+//! only while the disk has ample free space. If another program then takes that space, the flush writes its keys as a
+//! sorted run, which needs less space than merging them into the B-tree. The checkpoint at startup does the same.
 
 use crate::{
     engine::{EngineOptions, tree::backend::BLOCK_BYTES},
@@ -14,12 +14,12 @@ use crate::{
 /// The limit on the keys per flush is multiplied by a factor that grows with the data file. The factor increases by one
 /// each time the file grows by this many bytes.
 const FLUSH_LIMIT_STEP_FILE_BYTES: Threshold<u64> = threshold!("flush-growth-bytes", 2 << 30);
-/// The minimum number of bytes that a WAL segment must have for each key that it may hold. This caps the number of keys
-/// in a flush, so that their memory overhead does not greatly exceed the size of a segment.
+/// The key limit of a WAL segment is never raised above the segment's size in bytes divided by this value. This keeps
+/// the memory overhead of the keys in a flush from greatly exceeding the size of a segment.
 const SEGMENT_BYTES_PER_KEY_MIN: usize = 64;
-/// The free disk pages required for each row that a WAL segment may hold, before its row limit is raised. A row in that
-/// limit stands for two user keys, each key may split a B-tree page, and two segments may be waiting for a flush. The
-/// remaining pages are a safety margin, since free space is checked only periodically.
+/// The free disk pages required per row of a WAL segment's row limit, before that limit is raised. A flush may need
+/// four: a user key counts as half a row, each key may split a B-tree page, and two segments may be waiting for a
+/// flush. The rest is a safety margin, since free space is checked only periodically.
 const FREE_PAGES_PER_ROW_MIN: u64 = 16;
 
 /// Returns the factor by which to multiply the limit on the number of user keys in a WAL segment, and thus in one

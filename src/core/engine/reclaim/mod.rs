@@ -31,8 +31,8 @@ use crate::{
 
 /// A shrink job garbage-collects the value log extents whose live fraction is at most this.
 const SHRINK_GC_LIVE_RATIO_MAX: f64 = 0.75;
-/// After the data files have been shrunk, they are shrunk again only once their reclaimable space has grown by at least
-/// their occupied space divided by this number.
+/// Limits how often the data files are shrunk. Since the last shrink, their reclaimable space must have grown by more
+/// than `occupied space / this number`.
 const REPEAT_SHRINK_FILE_SIZE_DIVISOR: u64 = 16;
 /// A bulk deletion is assumed to be in progress if the live bytes fall by more than one part in this many between two
 /// calls of [`Reclaimer::check_reclaimable_space`].
@@ -70,7 +70,7 @@ pub struct Reclaimer {
     /// without a new one.
     flush_idle_tracker: (u64, u32),
     /// The number of rows that had not reached the B-tree at the last call of [`Self::check_reclaimable_space`], and
-    /// how many calls have passed since that number changed.
+    /// for how many calls that number has stayed the same.
     backlog_idle_tracker: (u64, u32),
     /// The size of the live data when the last shrink job started. The next call of [`Self::check_reclaimable_space`]
     /// uses it to compute how much reclaimable space that job left behind.
@@ -167,8 +167,9 @@ impl Reclaimer {
             // a file leaves none either.
             calibrate_file_to_row_ratio(tree, *backlog, live, file_bytes)?;
         }
-        // Compute how much reclaimable space the last shrink job left, using the live size from when that job started.
-        // Rows deleted during the job then count as newly reclaimable, and can trigger another job.
+        // Record the reclaimable space that the last shrink job left, as the baseline for starting the next job. Use
+        // the live size from the job's start, so that rows deleted during the job count as growth and can trigger
+        // another job.
         if let Some(earlier) = self.live_size_at_last_shrink.take() {
             self.lowest_reclaimable_bytes =
                 DiskUsage::estimate(tree, disk, path, earlier, file_bytes)?.reclaimable_bytes;
@@ -183,18 +184,17 @@ impl Reclaimer {
             Some(ShrinkJob::new(live, self.reclaimable_bytes_max, self.disk_reserve_bytes, gc_live_ratio_max))
         };
         let growth = slack - self.lowest_reclaimable_bytes;
-        // When the disk is low on space, run a shrink job whenever it can help. The exception is when less than half of
-        // the disk reserve is free. The store then accepts no log entries, so rows are rarely deleted and a job has
-        // little to gain. In that state, run one only if the reclaimable space has grown, and the disk has room for the
-        // job's own flush.
+        // When the disk is low on space, always run a shrink job, unless less than half of the disk reserve is free.
+        // The store then accepts no log entries, so rows are rarely deleted and a job has little to gain. In that case,
+        // run one only if the reclaimable space has grown, and the disk has room for the job's own flush.
         if is_low_on_space {
             let has_gain = available_bytes >= self.disk_reserve_bytes / 2
                 || available_bytes >= space_needed_for_flush(*backlog, self.disk_reserve_bytes) && growth > 0;
             return Ok((slack, shrink_job(LOW_SPACE_GC_LIVE_RATIO).filter(|_| has_gain)));
         }
-        // Start a postponed rewrite as soon as it can no longer wait. The check below might never start it: that check
-        // considers only the reclaimable space gained since the last shrink job, and the space that this rewrite would
-        // free was already there (`lowest_reclaimable_bytes`).
+        // Start a postponed file rewrite as soon as it can no longer wait. The `growth` check below might never start
+        // it, because `growth` counts only the space that became reclaimable since the last shrink job. The space that
+        // this rewrite would free is older, and is part of the baseline (`lowest_reclaimable_bytes`).
         if self.is_file_rewrite_postponed
             && !may_postpone_file_rewrite(tree, file_bytes, available_bytes, self.disk_reserve_bytes)
         {

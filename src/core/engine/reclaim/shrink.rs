@@ -27,7 +27,8 @@ use crate::{
     probe::probe,
 };
 
-/// A file is rewritten only if its wasted space exceeds the estimated size of the copy divided by this number.
+/// A file is rewritten to save space only if that frees more than the estimated size of the new file divided by this
+/// number.
 const REWRITE_WASTE_THRESHOLD_DIVISOR: u64 = 3;
 
 /// Returns whether the rewrite of a file that occupies `file_bytes` bytes can be postponed. Files that earlier rewrites
@@ -157,11 +158,11 @@ impl ShrinkJob {
         Ok(())
     }
 
-    /// Marks the scrub's repair request as done, if the scrub requested a flush to repair the file and this job has
-    /// completed that flush.
+    /// Marks the scrub's pending repair as done, if that repair is a flush of the WAL and this job has finished.
     pub(in crate::engine) fn mark_scrub_repair_done(&self, scrub_repairs: &PendingScrubRepair) {
-        // Mark only a requested flush as done here. If the scrub requested a rewrite of the file, this job may have
-        // finished without it for lack of disk space, so that request is marked as done only when the file is replaced.
+        // If the scrub requested a rewrite of the file instead of a flush, do not mark its request as done here: this
+        // job may have skipped the rewrite for lack of disk space. That request is marked as done when the file is
+        // replaced.
         if self.is_done() && self.scrub_repair == ScrubRepairAction::FlushWal {
             scrub_repairs.mark_repair_done(ScrubRepairAction::FlushWal);
         }
@@ -179,8 +180,8 @@ impl ShrinkJob {
         awaited: FlushNumber,
     ) -> Result<ShrinkStep, EngineError> {
         // Collecting garbage copies live values to new extents, and may free no space in return: an old view may still
-        // pin the collected extents, and a file system that cannot punch holes never releases them. So collect only if
-        // enough space is free to flush later deletions.
+        // pin the collected extents, and a file system that cannot punch holes never releases them. So skip it if space
+        // is short. The remaining space is needed to flush the deletes with which clients can free more.
         let needed =
             self.disk_reserve_bytes / 4 + (tree.engine_options().segment_bytes as u64).min(self.disk_reserve_bytes / 4);
         let has_space = disk.space(parent_dir(path)).map_err(EngineError::from_redb)?.available_bytes >= needed;

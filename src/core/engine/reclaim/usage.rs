@@ -1,7 +1,7 @@
 //! Estimates the disk space that an engine's live data needs. The rest of its files is slack.
 //!
-//! redb can count its free pages only by reading all the others. So the space for the live rows is estimated from their
-//! size, using the ratio of file bytes to row bytes that the file had when it was fullest.
+//! redb can count its free pages only by reading every page that is in use. So the space for the live rows is estimated
+//! from their size, using the ratio of file bytes to row bytes that the file had when it was fullest.
 
 use std::path::Path;
 
@@ -52,7 +52,8 @@ impl DiskUsage {
         } else {
             0
         };
-        // Garbage collection skips extents that are almost fully live, so their garbage does not count as reclaimable.
+        // Garbage collection skips extents whose live fraction exceeds `LOW_SPACE_GC_LIVE_RATIO`. Count the garbage
+        // that may remain in them as needed, since it cannot be reclaimed.
         let needed_value_log_bytes = tree
             .value_log_extents()
             .total_and_live_bytes()

@@ -33,14 +33,14 @@ pub struct CorruptValue {
     /// The key that the value belongs to.
     pub key: Bytes,
     pointer: ValuePointer,
-    /// The summary (prefix, length and hash) of the row with its header update from [`Table::Headers`] applied, if it
-    /// has such an update.
+    /// The prefix, length and hash that the intact row has once its newer header from [`Table::Headers`] is applied.
+    /// `None` if that table has no header for the row.
     summary_with_updated_header: Option<ValueSummary>,
 }
 
 impl CorruptValue {
-    /// Returns the hash of the correct value, to pass to
-    /// [`Engine::find_value_by_hash`](super::Engine::find_value_by_hash) on another store.
+    /// Returns the hash that this value had before it was corrupted. Pass it to
+    /// [`Engine::find_value_by_hash`](super::Engine::find_value_by_hash) on another store to find an intact copy.
     pub fn hash(&self) -> u64 {
         self.summary().hash
     }

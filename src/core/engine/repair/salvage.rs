@@ -41,8 +41,8 @@ pub struct SalvagedRows {
 
 impl SalvagedRows {
     /// Salvages the engine at `path`. redb refuses all reads after an error, so the file is opened several times, each
-    /// time on a disk from `new_disk`. redb also writes its header on every open, so that disk should keep writes away
-    /// from the real one.
+    /// time on a disk from `new_disk`. redb writes its header on every open, so those disks should not pass writes on
+    /// to the real file.
     pub fn open<D: Disk>(new_disk: impl Fn() -> D, path: &Path) -> Result<SalvagedRows, EngineError> {
         let open = |health| {
             open_database(new_disk().open(path).map_err(EngineError::from_redb)?, DEFAULT_PAGE_CACHE_BYTES, health)

@@ -62,7 +62,8 @@ pub enum ScrubRepairAction {
     RewriteFile,
 }
 
-/// The pending repair work of an engine. A scrub requests it, and a shrink job performs it.
+/// The WAL flush or redb file rewrite that a scrub has requested to repair an engine's files, and that a shrink job has
+/// yet to perform.
 #[derive(Default)]
 pub struct PendingScrubRepair {
     pending_repair: AtomicU8,
@@ -106,7 +107,8 @@ impl PendingScrubRepair {
         self.pending_repair.fetch_max(repair as u8, Ordering::AcqRel);
     }
 
-    /// Clears the pending repair if it equals `done`. A stronger repair stays pending.
+    /// Clears the pending repair if it equals `done`. If a more thorough one was requested meanwhile, such as a file
+    /// rewrite after a WAL flush, it stays pending.
     pub fn mark_repair_done(&self, done: ScrubRepairAction) {
         if self
             .pending_repair

@@ -27,8 +27,8 @@ pub struct RowKeyAndHash {
     pub key: Bytes,
     /// The hash of the key and the row, see [`row_hash`].
     pub hash: u64,
-    /// The row's header, or empty if it is unknown. The file may hold the same value under [a different
-    /// header](crate::engine::headers).
+    /// The row's current header, or empty if it is unknown. The value log may hold the same value under [a different
+    /// header](crate::engine::headers), so this one replaces the stored header before a candidate is hashed.
     pub header: Bytes,
 }
 
@@ -55,8 +55,8 @@ impl ValueSearch {
     }
 
     /// Searches the value log `file` for the wanted values, among the records that start within the byte range `range`.
-    /// Returns the id of each value found, with the byte range of the file that holds it. The range excludes the stored
-    /// header if the id has a header of its own.
+    /// Returns the id of each value found, with its byte range in the file. If that id has a `header`, the returned
+    /// range excludes the row header that is stored in the file.
     pub fn find(&self, file: &dyn File, range: Range<u64>) -> io::Result<Vec<(RowKeyAndHash, Range<u64>)>> {
         let length = file.len()?;
         let longest_key = self.wanted_key_lengths.last().copied().unwrap_or(0);

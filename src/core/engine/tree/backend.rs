@@ -269,8 +269,8 @@ impl ChecksummedFileBackend {
         (read.start, (read.end - read.start) as usize)
     }
 
-    /// Handles a cache miss. `needed` lists the offsets and lengths that the read needs, of which the first is
-    /// uncached. Returns only if the read may block; otherwise unwinds out of redb.
+    /// Handles a cache miss. `needed` lists the offset and length of each file range that the read needs; the first is
+    /// uncached. Returns only if the current `CacheMissPolicy` is to wait for the disk; otherwise unwinds out of redb.
     #[cold]
     fn on_cache_miss(&self, needed: &[(u64, usize)]) {
         self.health.record_cache_miss();

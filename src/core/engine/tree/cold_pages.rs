@@ -33,15 +33,14 @@ const CONCURRENT_PAGE_READS: usize = 128;
 /// The maximum number of rounds of disk reads that a prefetch makes for each [`CONCURRENT_PAGE_READS`] keys. It needs
 /// one round per level of the B-tree, plus a margin for reads that complete out of order.
 const PREFETCH_ROUNDS_MAX: usize = 8;
-/// Read-ahead has a budget in B-tree leaves, and this many lookups that hit a cached leaf count as one leaf. Such a
-/// lookup costs less because it advances by only one row, whereas a lookup that misses the cache advances by a whole
-/// leaf.
+/// How many lookups that hit a cached B-tree leaf count as one leaf towards the number of leaves that a scan reads
+/// ahead. A hit advances the read-ahead by only one row, whereas a cache miss advances it by a whole leaf.
 const CACHED_LOOKUPS_PER_LEAF_READ: usize = 32;
 /// Once a scan reads ahead by at least this many B-tree leaves, each of its disk reads fetches a large block of
 /// adjacent pages instead of a single page. A shorter scan would not use most of those pages.
 const WIDE_READ_LEAVES_MIN: usize = 8;
-/// When a scan reads ahead in large blocks of adjacent pages, it stops once this many consecutive B-tree leaves turn
-/// out to be cached already.
+/// Read-ahead in large blocks of adjacent pages stops after about this many consecutive B-tree leaves that are already
+/// cached, because stepping through them costs one lookup per row.
 const CACHED_LEAVES_MAX: usize = 2;
 
 thread_local! {
@@ -101,8 +100,8 @@ pub fn unwind_out_of_redb() -> ! {
     resume_unwind(Box::new(CacheMissPanicPayload))
 }
 
-/// A key type that redb treats as `&[u8]`, but whose comparisons record the nearest stored key in
-/// [`NEAREST_COMPARED_KEY`].
+/// A key type that redb treats as `&[u8]`. During a lookup, its comparisons record in [`NEAREST_COMPARED_KEY`] the
+/// stored key that is nearest to the searched one.
 #[derive(Debug)]
 struct InstrumentedRedbKey;
 
@@ -136,9 +135,8 @@ impl redb::Value for InstrumentedRedbKey {
 impl redb::Key for InstrumentedRedbKey {
     fn compare(wanted: &[u8], stored: &[u8]) -> Ordering {
         let order = wanted.cmp(stored);
-        // Record the key `stored` if a scan that starts at the key `wanted` would move towards it. Each comparison
-        // narrows redb's B-tree search, so the last key recorded is the one nearest to `wanted` in the scan's
-        // direction.
+        // Record `stored` if it lies ahead of `wanted` in the scan's direction. Each comparison narrows redb's B-tree
+        // search, so the last key recorded is the nearest such key.
         if order.is_le() == (NEAREST_KEY_DIRECTION.get() == Order::Ascending) {
             NEAREST_COMPARED_KEY.with_borrow_mut(|bound| stored.clone_into(bound.get_or_insert_default()));
         }
@@ -205,8 +203,8 @@ impl PageLoader {
             probe!(Engine, is_cache_miss && key != order.start_position(range), "a scan has several leaves under way");
             lookups_left = lookups_left.saturating_sub(if is_cache_miss { CACHED_LOOKUPS_PER_LEAF_READ } else { 1 });
             cached = if is_cache_miss { 0 } else { cached + 1 };
-            // Stop if an earlier multi-page read has already loaded the next leaves, because stepping through cached
-            // leaves costs one lookup per row.
+            // Stop after many consecutive cache hits, which show that an earlier multi-page read has already loaded the
+            // next leaves. Stepping through cached leaves would cost one lookup per row.
             if on_miss == CacheMissPolicy::ReadWithNeighbours
                 && cached > CACHED_LEAVES_MAX * CACHED_LOOKUPS_PER_LEAF_READ
             {

@@ -160,8 +160,8 @@ pub struct DeferredRows {
     encoded_bytes: usize,
     /// The flush that wrote the oldest row that is not yet merged into the B-tree, or `None` if all are merged.
     pub oldest_flush: Option<FlushNumber>,
-    /// The flush that started the current sweep over the key space. A sweep merges all rows that were in the sorted
-    /// runs when it began into the B-tree.
+    /// The flush that started the current sweep. A sweep is one pass over the key space, in which successive flushes
+    /// merge into the B-tree all rows that were in the sorted runs when it began.
     pub sweep_first_flush: FlushNumber,
 }
 
@@ -173,8 +173,9 @@ pub struct RowsToMerge {
 
 impl DeferredRows {
     /// Rebuilds the deferred rows from the sorted `runs`, which must be ordered oldest first. Keeps the newest row of
-    /// each key, unless that row was already merged. `slices` lists the key ranges that were merged, each with the
-    /// number of the flush that merged it.
+    /// each key, unless that row was already merged into the B-tree. `slices` lists the merged key ranges, each with
+    /// the flush that merged it. `sweep_first_flush` is the flush that began the current pass of merges over the key
+    /// space.
     pub fn from_runs(
         runs: Vec<SortedRun>,
         slices: &[(FlushNumber, InclusiveKeyRange)],
@@ -238,8 +239,9 @@ impl DeferredRows {
         self.encoded_bytes
     }
 
-    /// Returns the total size in bytes of the sorted runs that are kept in memory and in redb. It includes rows that
-    /// were already merged into the B-tree or overwritten, and so is about twice [`Self::encoded_bytes`].
+    /// Returns the total size in bytes of the sorted runs, each of which is kept both in memory and in redb. Unlike
+    /// [`Self::encoded_bytes`], this includes rows that were already merged into the B-tree or overwritten, so it is
+    /// about twice as large.
     pub fn retained_run_bytes(&self) -> usize {
         self.runs.iter().map(|run| run.encoded_rows.len()).sum()
     }
@@ -382,8 +384,9 @@ mod tests {
     use super::*;
     use crate::types::Rng;
 
-    /// Simulates a series of flushes with keys from `draw`. Returns the mean number of rows that a flush merges into
-    /// each page of 64 keys that it touches, and the maximum number of flushes for which a row stays unmerged.
+    /// Simulates a series of flushes, in which `draw(n)` is the key of the n-th write. Returns the mean number of rows
+    /// that a flush merges into each page of 64 keys that it touches, and the maximum number of flushes for which a row
+    /// stays unmerged.
     fn simulate_flushes(mut draw: impl FnMut(u64) -> u64) -> (usize, u64) {
         let mut deferred = DeferredRows::default();
         let mut rows = 0;

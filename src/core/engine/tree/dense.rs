@@ -1,8 +1,8 @@
-//! Finds the *dense* rows of a flush, which go directly into the B-tree instead of being [deferred](super::deferred).
-//! The rows of a bulk load, a raft snapshot or a range deletion are already adjacent, so a run would only write them
-//! one more time.
+//! Finds the *dense* rows of a flush, those that are adjacent in the B-tree. They go directly into the B-tree instead
+//! of being [deferred](super::deferred) in a sorted run. The rows of a bulk load, a raft snapshot or a range deletion
+//! are already adjacent, so a run would only write them one more time.
 //!
-//! Invariant: no run contains an older change to a dense row. Nothing would mark that change as superseded, so a
+//! Invariant: no sorted run contains an older change to a dense row. Nothing would mark that change as superseded, so a
 //! restart would bring it back (test `a_commit_is_atomic_and_durable`).
 
 use crate::{
@@ -22,9 +22,9 @@ const ROWS_PER_DENSITY_CHECK: Threshold<usize> = threshold!("dense-rows", 256);
 /// there. This many rows at the start of each group are checked to decide that. Checking all of them would make a bulk
 /// deletion read every row one more time.
 const DENSITY_CHECK_SAMPLE_ROWS: usize = 16;
-/// A flush writes a group of changed rows directly into the B-tree if they are adjacent there. This is the maximum
-/// number of unchanged B-tree rows that may lie between them. The limit rises by one for each row of the group that
-/// already exists in the B-tree.
+/// The number of unchanged B-tree rows that may lie between the changed rows of a group that still counts as dense, and
+/// that a flush therefore writes directly into the B-tree. Each changed row that already exists in the B-tree allows
+/// one more unchanged row after it.
 const DENSE_GROUP_UNCHANGED_ROWS_MAX: usize = 4;
 
 /// Returns, for each of these sorted rows of [`Table::Data`], whether it is dense: adjacent to other changed rows, so
@@ -32,14 +32,15 @@ const DENSE_GROUP_UNCHANGED_ROWS_MAX: usize = 4;
 pub fn classify_rows_by_density(rows: &[Row], before: &FlushedTables) -> Result<Vec<bool>, EngineError> {
     let length = ROWS_PER_DENSITY_CHECK.get();
     let mut are_dense = vec![false; rows.len()];
-    // For each group of consecutive rows, prefetch only the B-tree leaf of its first row. Reading that one leaf is
-    // enough to recognize a group whose rows are scattered over the B-tree.
+    // Prefetch only the B-tree leaf of each group's first row. If the group is not dense, that leaf usually has enough
+    // unchanged rows to show it, and the check below reads no further.
     before.btree_table(Table::Data).prefetch(rows.chunks_exact(length).map(|group| &group[0].1[..]).collect())?;
     let mut follows_dense = false;
     for (group, are_dense) in rows.chunks(length).zip(are_dense.chunks_mut(length)) {
-        // A group of rows that are adjacent in the B-tree (dense) is written to it directly instead of to a sorted run.
-        // The final group may be shorter than the others, and qualifies only if the previous group did. Keeping the
-        // last few rows of a bulk load in a sorted run would split a full leaf later.
+        // A group is dense if it rewrites most of the B-tree rows in its key range. It then goes directly into the
+        // B-tree instead of a sorted run. A short final group can be dense too, but only if the previous group was.
+        // This covers the last few rows of a bulk load, which would split a full leaf later if they went into a sorted
+        // run.
         follows_dense = (group.len() == length || follows_dense)
             && rewrites_most_of_range(&group[..group.len().min(DENSITY_CHECK_SAMPLE_ROWS)], before)?;
         if !follows_dense {

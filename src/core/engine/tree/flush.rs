@@ -48,22 +48,23 @@ const TREE_STEP_BYTES_MAX: usize = 256 << 10;
 /// The approximate limit in bytes on a single read or write of the value log. A buffer this small stays in the CPU
 /// cache.
 const VALUE_LOG_IO_BYTES_MAX: usize = 120 << 10;
-/// Values longer than this many bytes go to the value log. For small segments the threshold is lower: the segment size
-/// divided by [`SEGMENT_TO_INLINE_VALUE_RATIO`].
+/// Values longer than this many bytes go to the value log. For small WAL segments the threshold is lower: the segment
+/// size divided by [`SEGMENT_TO_INLINE_VALUE_RATIO`].
 const INLINE_VALUE_BYTES_MAX: usize = 256;
 const SEGMENT_TO_INLINE_VALUE_RATIO: usize = 1024;
 /// A flush garbage-collects the value log extents whose live fraction is at most this. A higher value saves space, but
 /// costs more writes.
 const GC_LIVE_RATIO_MAX: f64 = 0.375;
-/// The target number of keys in the B-tree for each [deferred](super::deferred) key, which waits in a sorted run. At
-/// this ratio, a flush merges more than ten rows into each page that it touches. Deferring more rows would save writes,
-/// but would delay recognising the values that they replace as garbage.
+/// The target ratio of keys in the B-tree to [deferred](super::deferred) keys, which wait in sorted runs. At this
+/// ratio, enough rows accumulate for a flush to merge more than ten into each page that it touches. Deferring more rows
+/// would save writes, but the values that they replace would be recognised as garbage later.
 const TREE_KEYS_PER_DEFERRED_KEY: f64 = 6.0;
-/// The minimum capacity of the sorted runs, in which flushed rows wait to be merged into the B-tree, as a multiple of
-/// the rows in one flush. It applies however small the B-tree is.
+/// Flushed rows wait in sorted runs until they are merged into the B-tree. However small the B-tree is, the runs may
+/// hold at least this many flushes' worth of rows.
 const SORTED_RUN_CAPACITY_FLUSHES_MIN: f64 = 3.0;
-/// Rows in the sorted runs keep space in the value log from being freed. That space is limited to the size of this many
-/// WAL segments, plus half of the live bytes. Above the limit, each flush merges more of those rows into the B-tree.
+/// Value log extents cannot be freed while rows in the sorted runs may point into them. Once such extents exceed the
+/// size of this many WAL segments plus half of the value log's live bytes, each flush merges more of those rows into
+/// the B-tree.
 const PINNED_VALUE_LOG_SEGMENTS_MAX: u64 = 8;
 /// The approximate ratio of the file size to the size of redb's allocator state, which every durable commit writes.
 const FILE_TO_ALLOCATOR_STATE_RATIO: u64 = 8192;
@@ -91,7 +92,7 @@ pub struct Flush {
     /// The maximum number of rows that this flush writes to redb's B-tree, which limits its disk usage because each row
     /// may need a new page. To stay within the limit, the flush leaves more rows in the sorted runs.
     pub(super) btree_row_writes_max: usize,
-    /// A rough upper bound on the bytes of the pages that this flush has replaced so far.
+    /// A rough upper bound on the bytes of redb's B-tree pages that this flush has replaced with new copies so far.
     replaced_page_bytes: usize,
     /// The number of steps that this flush has completed, and the estimated number of all its steps.
     steps_done_and_total: (usize, usize),
@@ -99,7 +100,7 @@ pub struct Flush {
 }
 
 enum FlushPhase {
-    /// Garbage-collecting extents. Holds the number of extents processed so far.
+    /// Garbage-collecting extents of the value log. Holds the number of extents processed so far.
     CollectGarbage(usize),
     /// Writing long values to a new extent of the value log. Holds the file offset at which the extent starts, and the
     /// offset up to which it has been written.
@@ -130,8 +131,8 @@ impl Flush {
         };
         tree.last_flush = tree.last_flush.next();
         let segment_bytes = tree.options.segment_bytes;
-        // Merge more rows from the sorted runs into the B-tree if they keep too much of the value log from being freed.
-        // A flush with few keys would otherwise merge only a few rows, however long its values are.
+        // Force a large merge from the sorted runs into the B-tree if the runs keep too much of the value log from
+        // being freed. A flush with few keys would otherwise merge only a few rows, however long its values are.
         let pinned_bytes_max =
             PINNED_VALUE_LOG_SEGMENTS_MAX * segment_bytes as u64 + tree.value_log_extents.total_and_live_bytes().1 / 2;
         let pins_too_much = tree.bytes_pinned_by_deferred_rows() > pinned_bytes_max;
@@ -199,8 +200,8 @@ impl Flush {
     /// whether any were selected.
     pub fn select_sparse_extents(&mut self, tree: &Tree, live_ratio_max: f64, before: FlushNumber) -> bool {
         let before = self.base_tables.deferred_rows.oldest_flush.unwrap_or(self.number).min(before);
-        // Limit the total size of the selected extents, so that the live values which must be moved out of them take no
-        // more space than one WAL segment.
+        // Limit the total size of the selected extents, so that the live values which must be moved out of them fill at
+        // most half a WAL segment.
         self.extents_to_collect = tree.value_log_extents.gc_candidates(
             before,
             live_ratio_max,
@@ -340,8 +341,8 @@ impl Flush {
     fn move_user_keys_to_sorted_run(&mut self, bytes_max: usize) -> Result<(), EngineError> {
         let keys =
             self.rows.partition_point(|row| row.0 < Table::Data)..self.rows.partition_point(|row| row.0 <= Table::Data);
-        // A flush that is short of disk space puts even adjacent rows into the sorted run, because writing them to the
-        // B-tree would need a copy of every page that they change.
+        // Densely packed rows normally go straight to the B-tree. If disk space is short, put them into the sorted run
+        // too, because the B-tree would copy every page that they change.
         let are_dense = match self.btree_row_writes_max {
             usize::MAX => dense::classify_rows_by_density(&self.rows[keys.clone()], &self.base_tables)?,
             _ => vec![false; keys.len()],
@@ -354,9 +355,9 @@ impl Flush {
         // B-tree. Its average row is merged halfway through that sweep, so the runs take twice the memory of their
         // unmerged rows. Hence the factor of two.
         let mut by_bytes = 2.0 * run.encoded().len() as f64 / bytes_max as f64;
-        // The sorted runs have exceeded their memory limit, so merge twice as many of their rows into the B-tree to
-        // catch up. This happens if most writes overwrite rows that are still in the sorted runs, since merging the
-        // whole key space once then takes longer than estimated.
+        // The sorted runs have exceeded their memory limit, so merge their rows into the B-tree at twice the rate
+        // computed above, to catch up. This happens if most writes overwrite rows that are still in the sorted runs,
+        // since merging the whole key space once then takes longer than estimated.
         if self.base_tables.deferred_rows.retained_run_bytes() > bytes_max {
             by_bytes *= 2.0;
         }

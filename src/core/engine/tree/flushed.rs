@@ -1,5 +1,5 @@
-//! The flushed rows as of one flush: redb's tables, the deferred rows on top of them, and the value log that both point
-//! into.
+//! The flushed rows as of one flush: redb's tables, the deferred rows (flushed, but not yet merged into the B-tree) on
+//! top of them, and the value log that both point into.
 
 use std::sync::Arc;
 
@@ -32,13 +32,13 @@ pub struct FlushedTables {
     pub header_count: Option<u64>,
     /// The index of rows with locks and TTLs, or `None` if the file does not have one.
     pub index: Option<RowMetadataIndex>,
-    /// Whether the file has the current format, [`FORMAT_VERSION`]. Only in that format does a batch store a row's new
-    /// header in a separate table, instead of rewriting its value.
+    /// Whether the file has the current format, [`FORMAT_VERSION`]. Only in that format can a batch update a row's
+    /// header (the metadata before its value) without rewriting the value, by storing the header in a separate table.
     pub has_current_format: bool,
 }
 
-/// A type in which a read of the flushed tables can return a stored value. Some types need the full value and so read
-/// the value log, while others can be built from the value's summary alone.
+/// A result type for reads of values from the flushed tables. Some types need the full value and so read the value log.
+/// Others need only the value's summary: its first bytes, length and hash.
 pub trait FromStoredValue: From<Bytes> {
     fn read(tables: &FlushedTables, table: Table, key: &[u8], row: StoredValue) -> Result<Self, EngineError>;
 

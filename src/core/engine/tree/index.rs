@@ -128,8 +128,8 @@ pub struct RowMetadataSearchPage {
     /// The number of rows that the search has examined.
     pub examined_row_count: usize,
     search_end_key: Vec<u8>,
-    /// The maximum number of rows that the search examines in each place where rows are kept, such as one memtable
-    /// layer or the on-disk index of rows with locks and TTLs.
+    /// The maximum number of rows that this page of the search for locks, TTLs and write ids examines in each source,
+    /// such as one memtable layer or the on-disk index.
     examined_rows_max: usize,
 }
 
@@ -150,8 +150,8 @@ impl RowMetadataSearchPage {
         self.search_resume_key.as_deref().unwrap_or(&self.search_end_key)
     }
 
-    /// Adds the keys of the rows that have a lock, a TTL or a write id, from one source such as a memtable layer.
-    /// `rows` yields each key with a flag that tells whether it is such a row, and at most `examined_rows_max` of them
+    /// Adds to the search's result the keys of the rows that have a lock, a TTL or a write id. `rows` yields the keys
+    /// of one source, such as a memtable layer, each with `true` if its row qualifies. At most `examined_rows_max` rows
     /// are examined. The keys must be sorted and lie before [`Self::search_end_key`].
     pub(in crate::engine) fn add<'a>(&mut self, rows: impl Iterator<Item = (&'a [u8], bool)>) {
         for (nth, (key, is_flagged)) in rows.enumerate() {
@@ -161,8 +161,8 @@ impl RowMetadataSearchPage {
         }
     }
 
-    /// Reads rows from a B-tree cursor, and adds the keys of those for which `is_flagged` is true. Examines at most as
-    /// many rows as [`Self::add`].
+    /// Reads rows from a B-tree cursor, and adds the keys of those for which `is_flagged` is true to the search
+    /// results, `self.keys`. Like [`Self::add`], examines at most `examined_rows_max` rows.
     pub(in crate::engine) fn add_keys_from_cursor(
         &mut self,
         mut rows: Cursor,
@@ -176,9 +176,9 @@ impl RowMetadataSearchPage {
         Ok(())
     }
 
-    /// Examines the `nth` row that the search reads from one source, such as a memtable layer or the index. Returns
-    /// false if the search has reached its limit of rows per source, in which case this page of results ends before
-    /// `key`.
+    /// Adds `key` to the result if `is_flagged`, which means that its row has a lock, a TTL or a write id. The row is
+    /// the `nth` from one source, such as a memtable layer or the index. If that exceeds the limit of rows per source,
+    /// ends this page of results before `key` instead, and returns false.
     fn examine_row(&mut self, nth: usize, key: &[u8], is_flagged: bool) -> bool {
         if nth == self.examined_rows_max {
             self.keys.split_off(key);

@@ -60,7 +60,7 @@ pub const FILE_TO_ROW_RATIO: u64 = 2;
 
 /// When the redb file is rewritten, each step copies as many bytes as the size of a WAL segment divided by this number.
 const FILE_REWRITE_STEPS_PER_SEGMENT: usize = 16;
-/// The index of rows with locks and TTLs is first built in steps. Each step reads as many bytes as the WAL segment size
+/// Building the index of rows with locks and TTLs is split into steps. Each step reads up to the WAL segment size
 /// divided by this number.
 const INDEX_BUILD_STEPS_PER_SEGMENT: usize = 4;
 
@@ -98,9 +98,9 @@ pub enum CheckpointReason {
     /// A checkpoint at startup. It writes at most `tree_rows_max` rows to the B-tree in order to limit the disk space
     /// that it needs, since each row may split a full page.
     Startup { tree_rows_max: usize },
-    /// A write batch does not fit in the WAL, because it exceeds the limits of a segment or because both segments are
-    /// full. Such a checkpoint also garbage-collects the value log, because many can occur in a row without a regular
-    /// flush in between.
+    /// A checkpoint for a write batch that does not fit in the WAL, because it exceeds the limits of a segment or
+    /// because both segments are full. It also garbage-collects the value log, because many such checkpoints can occur
+    /// in a row without a regular flush in between.
     OversizedBatch,
 }
 
@@ -158,9 +158,9 @@ impl Tree {
         self.last_flush = self.last_flush.max(last_run).max(extents.last_flush());
         self.value_log_extents = extents;
         self.storage_pending_release.add_unused_extents(gaps);
-        // Sorted runs are normally loaded into memory only up to a limit, and are merged into the B-tree if they exceed
-        // it. Ignore that limit if the disk is low on space, which `checkpoint_on_open` indicates. The merge could then
-        // fail for lack of space at every start, and memory is easier to add than disk space.
+        // Sorted runs that exceed the memory limit are normally merged into the B-tree instead of being loaded. If the
+        // disk is low on space, which `checkpoint_on_open` indicates, load them all anyway: the merge could fail for
+        // lack of space at every start, and memory is easier to add than disk space.
         let bytes_max = if self.options.checkpoint_on_open {
             usize::MAX
         } else {
@@ -215,8 +215,8 @@ impl Tree {
         &self.flushed_tables
     }
 
-    /// Makes `tables` the current version of the flushed rows. `extents` are the parts of the value log that this
-    /// version no longer refers to, which are freed once no older version needs them.
+    /// Makes `tables` the current version of the flushed rows. `extents` identifies the parts of the value log that
+    /// this version no longer refers to. They are freed once no older version needs them.
     fn install_flushed_tables(&mut self, tables: Arc<FlushedTables>, extents: Vec<(u64, TreeVersion)>) {
         self.storage_pending_release.retire_tree_version(&std::mem::replace(&mut self.flushed_tables, tables), extents);
     }
@@ -233,8 +233,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Increments the startup counter with [`wal_position::increment_start_count`], and reopens the flushed tables so
-    /// that they pin no pages of earlier commits.
+    /// Increments the startup counter with [`wal_position::increment_start_count`]. Then reopens the flushed tables,
+    /// because the old handles would keep redb from freeing the pages of earlier commits.
     pub fn increment_start_count(&mut self) -> Result<u64, EngineError> {
         let start_count = wal_position::increment_start_count(&self.database).map_err(EngineError::from_redb)?;
         self.reopen_tables().map(|()| start_count)
@@ -290,7 +290,8 @@ impl Tree {
         self.reopen_tables()
     }
 
-    /// Adds the next portion of rows to the [`index`] of rows with locks and TTLs, if it is incomplete.
+    /// Continues building the [`index`] of rows with locks and TTLs, by one portion of rows. Does nothing if the index
+    /// is complete.
     pub fn continue_row_metadata_index_build(&mut self) -> Result<(), EngineError> {
         let Some(index) = self.flushed_tables.index.as_ref().filter(|index| !index.is_fully_built()) else {
             return Ok(());
@@ -308,7 +309,7 @@ impl Tree {
     }
 }
 
-/// Flushes.
+/// Methods for flushing the memtable's layers to the redb file.
 impl Tree {
     pub fn last_flush(&self) -> FlushNumber {
         self.last_flush
@@ -333,7 +334,8 @@ impl Tree {
         self.flush = Some(flush);
     }
 
-    /// Starts a flush that writes no WAL segment, and only merges rows from the sorted runs into the B-tree.
+    /// Starts a flush that takes no new rows from a WAL segment, and only merges rows from the sorted runs into the
+    /// B-tree.
     pub fn begin_merging_deferred_rows(&mut self) {
         self.flush = Some(self.new_empty_flush());
     }

@@ -23,8 +23,9 @@ use crate::{
 /// Maximum size of the look-ahead window in rows. The window doubles up to this size, so that a short scan wastes few
 /// reads.
 const READ_AHEAD_ROWS_MAX: usize = 32;
-/// Maximum number of rows that a scan looks ahead while its values are not in the page cache. This limit is higher than
-/// the normal one, because only a few of those rows may have a value in the value log.
+/// Maximum number of rows that a scan looks ahead while its values are not in the page cache. It is higher than
+/// `READ_AHEAD_ROWS_MAX` because many rows may store their value inline, so it can take this many to find enough values
+/// to fetch from the value log.
 const UNCACHED_READ_AHEAD_ROWS_MAX: usize = 1024;
 /// A scan reads rows ahead of its caller, so that it can fetch their values from the value log together. It stops
 /// reading ahead once the values of those rows total this many bytes.

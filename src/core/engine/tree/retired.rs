@@ -1,5 +1,5 @@
-//! Tracks the old versions of the tree that views may still hold, and the extents and files that only those versions
-//! need.
+//! Tracks the old versions of the B-tree that read views may still hold, and the value log extents and redb files that
+//! only those versions need.
 
 use std::{
     collections::BTreeMap,
@@ -76,8 +76,8 @@ impl StoragePendingRelease {
         self.replaced_files.iter().map(|file| file.file_bytes).sum()
     }
 
-    /// Returns the memory in bytes that only old views keep alive for sorted runs and their indexes. `current` is the
-    /// latest state, whose runs are not counted.
+    /// Returns the bytes of memory used by the sorted runs and run indexes that only old read views still refer to.
+    /// Runs that are also in `current`, the latest state, are not counted.
     pub fn retained_sorted_run_bytes(&self, current: &DeferredRows) -> usize {
         let mut runs = BTreeMap::new();
         let mut index_bytes = 0;

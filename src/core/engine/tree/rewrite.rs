@@ -100,8 +100,8 @@ impl FileRewrite {
 /// Copies the engine's internal tables: the WAL position, the startup count, the value log extents, and the sorted runs
 /// with their merge progress.
 fn copy_internal_tables(from: &ReadTransaction, to: &WriteTransaction) -> Result<(), EngineError> {
-    // Copying the data rows has already filled the table of row headers and the index of rows with metadata. But if no
-    // row had an entry in one of these tables, it does not exist in the new file yet, so create both here.
+    // Copying the data rows has already filled the table of row headers and the index of rows with metadata, but has
+    // not created one that stayed empty. Ensure that each exists in the new file if it exists in the old one.
     let names =
         Vec::from_iter(from.list_tables().map_err(EngineError::from_redb)?.map(|table| table.name().to_owned()));
     if names.iter().any(|name| name == Table::Headers.definition().name()) {

@@ -110,9 +110,9 @@ fn write_table(tree_table: &mut WritableTable, rows: &[Row], on_written: OnRowWr
     Ok(lookups)
 }
 
-/// Bulk-inserts the first of `rows` that all fall into one gap between existing keys of the B-tree, if there are enough
-/// of them. Returns how many were inserted. This uses a redb cursor, which fills each leaf page completely, whereas
-/// redb's `insert` splits leaves in the middle.
+/// Bulk-inserts the longest prefix of `rows` that falls into one gap between existing keys of the B-tree, if that
+/// prefix has enough rows. Returns how many were inserted. This uses a redb cursor, which fills each leaf page
+/// completely, whereas redb's `insert` splits leaves in the middle.
 fn bulk_insert_adjacent_rows(
     tree_table: &mut WritableTable,
     rows: &[Row],

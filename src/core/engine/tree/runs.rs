@@ -44,8 +44,8 @@ type KeySpanBounds = (&'static [u8], &'static [u8]);
 /// The size in bytes of a stored chunk of a run. It is slightly below a power of two, because redb rounds a page up to
 /// one.
 const RUN_CHUNK_BYTES: Threshold<usize> = threshold!("run-piece-bytes", (64 << 10) - 64);
-/// The chunk number of the empty chunk that ends a stored sorted run if, and only if, its flush has also saved a row in
-/// [`RUN_MERGE_PROGRESS_TABLE`].
+/// The chunk number of an empty chunk that is appended to a stored sorted run. Its presence records that the run's
+/// flush also saved a row in [`RUN_MERGE_PROGRESS_TABLE`].
 pub const END_MARKER_CHUNK: u32 = u32::MAX;
 /// The number of chunks that are read ahead when a run is loaded.
 const READ_AHEAD_CHUNKS: u32 = 32;
@@ -93,8 +93,8 @@ fn truncated_run_error() -> redb::Error {
 }
 
 /// Returns the rows of the sorted `runs` that still have to be merged into the B-tree. A row is left out if a later run
-/// overwrites it, or if one of `flushes_with_slice` has already merged it. [`RUN_MERGE_PROGRESS_TABLE`] records the key
-/// ranges that each of those flushes merged.
+/// overwrites it, or if it has already been merged. `flushes_with_slice` lists the flushes that merged some rows, and
+/// [`RUN_MERGE_PROGRESS_TABLE`] records the key ranges of those rows.
 pub fn load_unmerged_rows(
     transaction: &ReadTransaction,
     runs: Vec<SortedRun>,
@@ -191,8 +191,8 @@ impl RunMerger {
 }
 
 /// Saves the sorted run that `flush` has produced. Also saves `slice`, the key ranges whose rows this flush merges from
-/// the sorted runs into the B-tree, and the flush that began the current sweep. Must be called in the transaction that
-/// finishes writing those rows.
+/// the sorted runs into the B-tree, and the number of the flush that began the current sweep (one pass of such slices
+/// over the key space). Must be called in the transaction that finishes writing those rows.
 pub fn save_sorted_run(
     FlushNumber(flush): FlushNumber,
     run: &SortedRun,
@@ -211,7 +211,8 @@ pub fn save_sorted_run(
     Ok(())
 }
 
-/// Removes the sorted runs of all flushes before `flush`, and the records of the key ranges that those flushes merged.
+/// Removes the sorted runs of all flushes before `flush`, and the records of which key ranges those flushes merged into
+/// the B-tree.
 pub fn remove_sorted_runs_before(
     FlushNumber(flush): FlushNumber,
     transaction: &WriteTransaction,

@@ -41,8 +41,8 @@ pub struct TreeTable {
     logical_table: Table,
     definition: RedbTableDefinition,
     transaction: Arc<ReadTransaction>,
-    /// The handle for prefetching this table's pages, opened at the first cache miss. It is not cached here if the
-    /// table is reopened for each read, that is, if `rows` is `None`.
+    /// The handle for prefetching this table's pages, opened at the first cache miss. Stays unset if `rows` is `None`,
+    /// because the table is then reopened for each read.
     page_loader: OnceLock<PageLoader>,
 }
 

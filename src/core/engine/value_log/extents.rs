@@ -208,7 +208,7 @@ impl Extents {
         empty.into_iter().map(|(offset, extent)| (offset, extent.first_tree_version)).collect()
     }
 
-    /// Writes the extents that have changed since the last call to redb.
+    /// Saves to redb the extents that have changed since the last save.
     pub fn save(&mut self, transaction: &WriteTransaction) -> Result<(), redb::Error> {
         let mut table = transaction.open_table(EXTENTS_TABLE)?;
         for offset in std::mem::take(&mut self.dirty_offsets) {

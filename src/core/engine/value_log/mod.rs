@@ -36,7 +36,8 @@ use crate::{
     types::abbreviate_key,
 };
 
-/// The prefix that marks a redb row as a value pointer or an escaped inline value.
+/// The prefix that marks a redb row as a pointer into the value log. An inline value that starts with the same bytes is
+/// escaped.
 const POINTER_OR_ESCAPE_PREFIX: [u8; 2] = [0xff, 0];
 /// The byte after [`POINTER_OR_ESCAPE_PREFIX`] that marks the row as an escaped inline value rather than a
 /// pointer into the value log. A pointer starts with the value's offset, which is never zero, so it never starts with
@@ -222,9 +223,9 @@ impl ValueLog {
             read => read.map(drop),
         };
         let is_readable = match read {
-            // Treat a read error that may be transient as a disk error, not as corruption, if the value belongs to an
-            // incoming raft snapshot (`Table::Stage`). Such a value cannot be repaired, so reporting it as corrupt
-            // would discard its whole replica.
+            // If the value belongs to an incoming raft snapshot (`Table::Stage`), treat a read error that may be
+            // transient as a fatal disk error, not as corruption. Such a value cannot be repaired, so reporting it as
+            // corrupt would discard its whole replica.
             Err(error) if table != Table::Data && ReadFault::from_error(&error) != Some(ReadFault::WrongBytes) => {
                 return Err(self.record_fatal_error(error));
             }
@@ -286,6 +287,7 @@ impl ValueLog {
     }
 
     /// Reads raw bytes like [`Self::read_at`], but returns `None` instead of blocking if they are not cached.
+    /// `Some(false)` means that they are corrupt or unreadable.
     pub fn read_cached_at(&self, offset: u64, out: &mut [u8]) -> Result<Option<bool>, EngineError> {
         match self.file.read_cached_at(offset, out) {
             Ok(false) => Ok(None),
@@ -389,7 +391,7 @@ impl ValueLog {
         Ok(())
     }
 
-    /// Records that a scan has skipped a deleted row.
+    /// Increments the engine's count of deleted rows that scans have skipped.
     pub fn record_skipped_deletion(&self) {
         self.health.deleted_rows_skipped_by_scans.fetch_add(1, Ordering::Relaxed);
     }

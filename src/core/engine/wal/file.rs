@@ -84,7 +84,7 @@ pub struct WalFile {
     offset: usize,
     /// The size in bytes of a segment in the file.
     segment_bytes: usize,
-    /// The usable size in bytes of a segment, at most `segment_bytes`.
+    /// How many bytes of a segment may be filled: the configured segment size, or `segment_bytes` if that is smaller.
     usable_segment_bytes: usize,
     last_position: WalPosition,
     is_synced: bool,
@@ -230,8 +230,8 @@ impl WalFile {
     }
 
     /// Resumes appending to the WAL at startup, after the records in `recovered`. The changes in `first` become the
-    /// first new record, and must differ from the first record of every earlier startup. The recovered records and the
-    /// new one are durable when this returns.
+    /// first new record. They must differ at every startup, so that the chained checksums cannot make stale records of
+    /// an earlier run valid again. The recovered records and the new one are durable when this returns.
     pub fn resume_appending(&mut self, recovered: &[RecoveredSegment], first: &BatchChanges) -> io::Result<()> {
         // Write the recovered records again if they are not known to have been synced. After a failed sync, Linux still
         // serves such records from the page cache, but never persists them unless they are written again.

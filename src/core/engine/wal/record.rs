@@ -33,8 +33,7 @@ const RAFT_ENTRY_REFERENCE_FLAG: u32 = 1 << 30;
 /// row's header.
 pub const INLINE_PREFIX_BYTES: usize = 32;
 
-/// Each startup writes a batch without effect to the WAL as a marker. This is the prefix of the key in that batch, see
-/// [`startup_marker_batch`].
+/// The key prefix in the [`startup_marker_batch`], a batch without effect that marks each startup in the WAL.
 const STARTUP_MARKER_PREFIX: &[u8] = b"start ";
 
 /// All changes of a batch, grouped by table.
@@ -59,8 +58,8 @@ impl EntryPosition {
         Some(&entry[end.checked_sub(bytes)?..end])
     }
 
-    /// Returns the raft entry that this position refers to. Looks in the batch's own `changes` first, and then calls
-    /// `earlier` to search the preceding batches of the segment.
+    /// Returns the raft entry stored under `entry_key`. Looks in the WAL batch's own `changes` first, and then calls
+    /// `earlier` to search the preceding batches of the WAL segment.
     pub fn find_raft_entry<'a>(
         &self,
         changes: &'a BatchChanges,
@@ -165,7 +164,7 @@ impl Record<'_> {
     }
 
     /// Decodes the changes, or returns `None` if they are malformed. `earlier` holds the segment's preceding changes,
-    /// which are needed to resolve references.
+    /// because a value may be stored as a reference to a raft entry among them.
     pub fn decode(&self, earlier: &BatchChanges) -> Option<BatchChanges> {
         let mut bytes = self.changes;
         let mut changes = BatchChanges::new();

@@ -4,7 +4,8 @@
 //! Invariants:
 //! - a reference points to an entry in the same segment, which recovery reads before the reference (test
 //!   `a_commit_is_atomic_and_durable`);
-//! - the referenced bytes were compared with the row, so a wrong hint only costs space (by construction).
+//! - the referenced bytes were compared with the row, so a wrong hint about the value's position in the entry only
+//!   costs space (by construction).
 
 use bytes::Bytes;
 
@@ -18,8 +19,8 @@ use crate::{
 
 /// Minimum size in bytes of a row that is worth storing as a reference.
 pub const REFERENCED_ROW_BYTES_MIN: usize = 4 * INLINE_PREFIX_BYTES;
-/// How many bytes of a command may follow its value in a raft entry. A hint gives only the end of the command, so the
-/// end of the value is searched for this far before it.
+/// The maximum number of bytes that may follow a value within its command in a raft entry. Only the position of the
+/// command's end is known, so the search for the value's end goes back this far from there.
 const TRAILER_BYTES_MAX: usize = 256;
 /// To locate a value within a raft entry, the entry is searched for the last bytes of the value. This is the number of
 /// those bytes.
@@ -30,8 +31,8 @@ const VALUE_SEARCH_SUFFIX_BYTES: usize = 8;
 pub type RaftEntryReferences = Vec<(usize, EntryPosition)>;
 
 /// Finds where the values of rows occur in raft entries, and returns these references sorted by row index. Each of
-/// `hints` points to the end of the command that wrote a row. It becomes an exact reference if the row's value is found
-/// there, and is dropped otherwise.
+/// `hints` points to the end of the command that wrote a row. If the row's value is found near that position, the hint
+/// is adjusted to the value's end. Otherwise it is dropped.
 pub fn locate_values_in_raft_entries<'a>(
     mut hints: RaftEntryReferences,
     changes: &'a BatchChanges,
@@ -56,8 +57,8 @@ pub fn locate_values_in_raft_entries<'a>(
     hints
 }
 
-/// Searches the raft `entry` for the bytes `tail`, which end a row's value, and returns the position at which they end.
-/// The search starts at the end of `command`, and goes back only a short distance.
+/// Returns the position in the raft `entry` at which `tail`, the last part of a row's value, ends. `command` is the end
+/// of the command that contains the value, and the search goes back from there by at most `TRAILER_BYTES_MAX` bytes.
 fn find_value_end_in_entry(tail: &[u8], entry: &[u8], command: EntryPosition) -> Option<EntryPosition> {
     let before = &entry[..entry.len().checked_sub(command.bytes_to_entry_end as usize)?];
     let end = tail.last_chunk::<VALUE_SEARCH_SUFFIX_BYTES>()?;

@@ -29,7 +29,7 @@ pub struct OperatorDraft {
     pub learner_to_promote: Option<ReplicaId>,
     /// The voter to transfer the leadership to.
     pub transfer_to: Option<ReplicaId>,
-    /// The replica to remove in the last step. A leader transfers its leadership first.
+    /// The replica to remove in the last step. If it is the leader, it transfers its leadership first.
     pub replica_to_remove: Option<ReplicaId>,
     /// Why the operator is needed, for logs and administrators.
     pub reason: String,

@@ -56,7 +56,7 @@ enum RemovalUrgency {
     MustReplace,
     /// The voter is unresponsive, but not for long enough to be replaced yet.
     Unresponsive,
-    /// The voter is unresponsive, and must now be replaced, typically because it has been unresponsive for too long.
+    /// The voter is unresponsive and due for replacement, typically because it has been down for too long.
     Lost,
 }
 

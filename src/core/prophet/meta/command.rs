@@ -58,8 +58,8 @@ pub enum Command {
     PutUser(User),
     /// Removes the user with the given name.
     RemoveUser(String),
-    /// Gives all members the same settings after a migration from data format 6. Ignored if the settings are already
-    /// shared.
+    /// Stores the cluster settings after a migration from data format 6. Until then, each member uses the settings in
+    /// its own configuration file. Ignored if the settings are already stored.
     InitializeSharedSettings(Box<ClusterSettings>),
     /// Drops shards that were merged away from the metadata. Each is given with its first key.
     DropShards(Vec<(ShardId, Vec<u8>)>),
@@ -73,8 +73,8 @@ pub enum Command {
     RecordBackup(u64),
     /// Records the latest restore point of a continuous backup, in Unix seconds.
     RecordRestorePoint(u64),
-    /// Raises [`ClusterSettings::first_generation`], and never lowers it. The generation forms the high bits of a key's
-    /// version, and a shard that is recovered after a quorum loss starts above this one. Requires
+    /// Raises [`ClusterSettings::first_generation`] to at least this value. A generation is the high bits of a key's
+    /// version, and a shard that is recovered after a quorum loss gets a generation above `first_generation`. Requires
     /// `ClusterVersion::SAFE_DEFAULTS`.
     RaiseGeneration(u64),
 }

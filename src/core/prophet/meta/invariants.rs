@@ -23,7 +23,8 @@ impl MetaBeforeCommand {
         }
     }
 
-    /// Checks the invariants by comparing the metadata before the command (`self`) with that after it (`new`).
+    /// Checks the invariants of Prophet's metadata by comparing its state before a command (`self`) with its state
+    /// after that command (`new`).
     pub fn check(&self, new: &MetaMachine) {
         let old = &self.machine;
         new.verify_checksum();

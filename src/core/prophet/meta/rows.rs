@@ -13,7 +13,7 @@ use crate::{
     wire::{MemberInfo, ShardRecoveryCommand, StoreInfo, decode, encode},
 };
 
-// The prefix of each kind of row is the first byte of a row's key, and is followed by an id.
+// A row's key is one of these prefix bytes, which identifies the kind of row, followed by an id.
 pub(super) const MEMBER_ROW_PREFIX: u8 = b'm';
 pub(super) const REMOVED_MEMBER_ROW_PREFIX: u8 = b'x';
 pub(super) const REPLACED_MEMBER_ROW_PREFIX: u8 = b'y';
@@ -63,8 +63,8 @@ impl MetaMachine {
         if !invariant::are_invariants_enabled() {
             return;
         }
-        // Hash the users row separately. If there are no users, that row either holds an empty list or was never
-        // written, and both checksums are valid.
+        // Hash the users row separately. If there are no users, the row either holds an empty list or was never
+        // written, so accept the checksum with or without that row's hash.
         let users = row_hash(&row_key(USERS_ROW_PREFIX, 0), &encode(&self.users));
         let rest = self.header.checksum.wrapping_sub(self.hash_all_but_users());
         invariant!(

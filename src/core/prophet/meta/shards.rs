@@ -124,8 +124,8 @@ impl MetaMachine {
         Ok(Reply::Done)
     }
 
-    /// Marks `shard` as recovered from its quorum loss, if the descriptor's epoch shows that. Deletes the record of the
-    /// pending recovery once all of its shards are recovered.
+    /// Marks `shard` as recovered if its epoch counts at least as many quorum losses as the epoch that its pending
+    /// recovery assigned to it. Deletes the record of that recovery once all of its shards are recovered.
     fn confirm_recovery(&mut self, shard: &Shard, batch: &mut Batch) -> Result<(), EngineError> {
         let is_confirmed =
             |target: &Shard| target.id == shard.id && target.epoch.quorum_losses() <= shard.epoch.quorum_losses();

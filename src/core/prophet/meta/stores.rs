@@ -34,8 +34,8 @@ impl MetaMachine {
         if let Some(known) = self.store_of(info.node) {
             return Ok(Reply::StoreRegistered(known.id));
         }
-        // Once any data directory has been raised to the next cluster version, the upgrade cannot be rolled back. So
-        // every node must support that version, including this new one.
+        // Reject the new node unless its build supports the highest cluster version to which any active store has
+        // raised its data directory. Once one store has done so, the upgrade cannot be rolled back.
         let in_use = self.stores.values().filter(|store| !store.state.is_lost_or_removed());
         let newest = in_use.map(|store| store.data_dir_version).max().unwrap_or_default().max(self.header.version);
         if let Some(reason) = build_too_old_error(info.supported_cluster_version, newest) {

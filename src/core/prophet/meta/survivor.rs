@@ -26,8 +26,8 @@ impl MetaMachine {
         }
     }
 
-    /// Advances the policy version, by which nodes tell which cached copy of the users, settings and drains is newer.
-    /// The id counter serves as that version, so this consumes an id.
+    /// Advances the policy version, which tells nodes whether their cached copy of the users, settings and drains is
+    /// out of date. The version is the value of Prophet's id counter, so advancing it consumes an id.
     pub(super) fn bump_policy_version(&mut self) {
         if migrate::policy_changes_allocate_ids(self.version()) {
             self.allocate_id();

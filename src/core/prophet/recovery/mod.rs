@@ -73,9 +73,9 @@ impl Prophet {
         self.report_stalled_recoveries(&last);
         let RecoveryPlan { recoveries, blocked_shards, shards_without_quorum, gaps, is_every_key_recovered } =
             self.plan_recoveries(&last);
-        // Keep asking the stores whether they have data of the shards that are about to be recreated. A store that is
-        // asked about a shard and lacks it ignores vote requests for that shard, so the old replicas cannot elect a
-        // leader before the recovery is executed.
+        // Keep querying the stores about the shards that are about to be recreated, because the query also acts as a
+        // fence: a queried store that has no data of a shard ignores vote requests for it. The old replicas then cannot
+        // elect a leader before the recovery is executed.
         let commands = recoveries.iter().chain(self.pending_recoveries());
         let pending_targets: Vec<_> = commands.flat_map(|recovery| &recovery.new_shards).cloned().collect();
         // Ask the stores about all shards without a quorum at once. The recoveries of two shards may wait for each
@@ -127,9 +127,9 @@ impl Prophet {
             && !self.leader_state.get().has_recovered_all_shards
     }
 
-    /// Marks the restore from volume snapshots as complete once all shards are fully replicated. Until then, new
-    /// replicas may [fill a disk](super::cluster::Cluster::fewest_voters_during_restore) as far as it was filled before
-    /// the restore.
+    /// Marks the restore from volume snapshots as complete once all shards are fully replicated. Until then, Prophet
+    /// may [place missing replicas](super::cluster::Cluster::fewest_voters_during_restore) even on stores above
+    /// `low-space-ratio`, because the disks had room for them before the restore.
     fn finish_restore(&mut self) {
         let Some(meta) = self.cluster_metadata() else { return };
         let stores = meta.stores().values().filter(|store| matches!(store.state, StoreState::Up | StoreState::Down));
@@ -173,8 +173,8 @@ impl Prophet {
         may_have_forgotten && !self.leader_state.view().shards.contains_key(&shard) && !self.is_being_recovered(shard)
     }
 
-    /// Whether at least half of the shard's voters are on stores that are gone or report having no replica of it. A
-    /// merge that no leader has reported leaves the absorbed shard in this state.
+    /// Whether at least half of the shard's voters are on stores that are lost or removed, or that report having no
+    /// replica of it. This also holds for a shard that was absorbed by a merge that no leader has reported to Prophet.
     fn lacks_replica_quorum(&self, shard: &Shard) -> bool {
         let lacks = |peer: &&Peer| {
             self.is_store_lost_or_removed(peer.store)

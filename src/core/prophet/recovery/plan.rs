@@ -32,11 +32,13 @@ pub(super) struct RecoveryPlan {
 /// The state of a shard's left neighbour, which may have absorbed the shard in a merge that was never reported.
 #[derive(Clone, Copy, PartialEq)]
 enum LeftNeighbourStatus {
-    /// A leader of the left neighbour has sent a heartbeat during this round, or there is no left neighbour.
+    /// The shard has no left neighbour, or a leader of that neighbour has sent a heartbeat during the current
+    /// `RecoveryRound`.
     HasLeader,
-    /// The left neighbour has a quorum, but Prophet has had no heartbeat from a leader of it during this round.
+    /// The left neighbour has a quorum, but no leader of it has sent Prophet a heartbeat during the current
+    /// `RecoveryRound`.
     NoLeader,
-    /// The left neighbour has lost its quorum, now or at an earlier time.
+    /// The left neighbour has no quorum now, or its epoch shows that it was once recovered from a quorum loss.
     QuorumLost,
 }
 
@@ -96,9 +98,9 @@ impl Prophet {
             if self.had_leader_since(shard.id, round.started_at) {
                 continue;
             }
-            // A shard that was merged into its left neighbour can reappear in the list of shards. That happens if the
-            // neighbour lost its quorum, and was recovered from a replica that had not applied the merge. The recovered
-            // neighbour does not cover the merged shard's keys, so that shard must be recovered too.
+            // Also recover a shard that may have been merged into its left neighbour. Such a shard can reappear in the
+            // list of shards if the neighbour lost its quorum, and was recovered from a replica that had not applied
+            // the merge. The recovered neighbour then does not cover the merged shard's keys.
             let is_absorbed = left_neighbour == LeftNeighbourStatus::QuorumLost
                 && self.lacks_replica_quorum(shard)
                 && !self.has_pending_recovery_from_restore(shard);
@@ -141,9 +143,9 @@ impl Prophet {
         }
         plan.is_every_key_recovered = without_quorum.is_empty() && plan.blocked_shards.is_empty() && gaps.is_empty();
         plan.shards_without_quorum = without_quorum.clone();
-        // Start no recovery until the stores have been asked about every blocked shard. Only their responses show
-        // whether such a shard has lost its quorum too, and a recovery releases key ranges whose rows that shard may
-        // need.
+        // Start no recovery until the stores have been asked about every shard that cannot be recovered yet
+        // (`blocked_shards`). Only their responses show whether such a shard has lost its quorum too. If it has, it may
+        // need rows in the key ranges that the recovery of another shard would release.
         if plan
             .blocked_shards
             .iter()
@@ -211,9 +213,9 @@ impl Prophet {
         }
         let has_undecided_rows =
             |replica: &&LeaderlessReplica| undecided.iter().any(|range| range.overlaps(&replica.shard.range));
-        // Start at most one recovery per source shard, which is the shard whose replica provides the data. One source
-        // shard may serve several recoveries, but Prophet stores only one pending recovery for it. The recovery of the
-        // source shard itself must come last, because it makes that shard's other replicas discard their logs.
+        // A recovery takes its data from a replica of a source shard. Several recoveries may need the same source
+        // shard, but Prophet stores only one pending recovery per source, so start at most one for each. Recover the
+        // source shard itself last, because that makes its other replicas discard their logs.
         let is_under_way = |recovery: &&ShardRecoveryCommand| {
             recovery.new_shards.iter().all(|target| !without_quorum.contains(&target.id))
         };
@@ -277,9 +279,9 @@ impl Prophet {
     /// Builds the descriptor of the recovered shard, with a new epoch and a single new replica on `store`.
     fn recovered_descriptor(&mut self, old: Shard, store: StoreId) -> Option<Shard> {
         let meta = self.cluster_metadata()?;
-        // Before the shard's replicas were lost, they may have merged with the right neighbour and inherited its epoch
-        // counters. The new epoch must be higher than those too, so derive it from the neighbour's epoch if that one
-        // counts more quorum losses.
+        // An epoch's high bits count how often its shard has permanently lost its quorum. Before this shard's replicas
+        // were lost, they may have merged with the right neighbour and inherited its epoch counters. The new epoch must
+        // be higher than those too, so derive it from the neighbour's epoch if that has the higher count.
         let next = meta.shard_of(&old.range.end).filter(|_| !old.range.end.is_empty());
         let next = next.filter(|next| next.epoch.quorum_losses() > old.epoch.quorum_losses());
         let epoch = next.map_or(old.epoch, |next| next.epoch);
@@ -295,8 +297,8 @@ impl Prophet {
     }
 }
 
-/// Returns a placeholder for the lost shards in `range`, whose descriptors no node has. The placeholder has no
-/// replicas, and gets a new id when it is recovered.
+/// Returns a placeholder for the lost shards in `range`, whose descriptors no node has. It takes the epoch of the shard
+/// in `others` with the most quorum losses. It has no replicas, and gets a new id when it is recovered.
 fn placeholder_shard(range: KeyRange, others: &[Shard]) -> Shard {
     let epoch =
         others.iter().map(|shard| shard.epoch).max_by_key(|epoch| epoch.quorum_losses()).unwrap_or(Epoch::FIRST);
@@ -346,9 +348,8 @@ fn add_shard_to_recovery(drafts: &mut Vec<RecoveryDraft>, store: StoreId, source
     }
 }
 
-/// Returns whether `store` may have data for `shard` that it has not reported yet. If `has_known_copy` is set, because
-/// a copy of that data has already been found, this is true only if the store hosts one of the shard's current
-/// replicas, and has not quarantined it.
+/// Returns whether `store` may have data for `shard` that it has not reported yet. Once a copy of that data has been
+/// found (`has_known_copy`), only stores with a current, unquarantined replica of the shard are considered.
 fn may_have_unreported_data(
     shard: &Shard,
     store: StoreId,

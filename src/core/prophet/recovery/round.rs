@@ -30,6 +30,7 @@ pub(in crate::prophet) struct RecoveryRound {
 /// shard's leader has since sent a heartbeat.
 pub(in crate::prophet) struct WithheldRecovery {
     pub command: ShardRecoveryCommand,
-    /// The shards that the recovery would recreate, each trimmed to end where a split-off shard begins.
+    /// The shards that the recovery would recreate, with their ranges shortened to exclude the live shards that have
+    /// since split off from them.
     pub trimmed_shards: Vec<Shard>,
 }

@@ -14,8 +14,9 @@ use crate::{
 };
 
 impl Prophet {
-    /// Returns the pending shard recoveries that must not be sent to their stores, because they cover the first key of
-    /// another shard that has reported a leader.
+    /// Returns the pending recoveries from quorum loss that must not be sent to their stores, because they would
+    /// recreate a shard on top of a live one: their range covers the first key of another shard whose leader has sent a
+    /// heartbeat.
     pub(super) fn withheld_recoveries(&self) -> Vec<WithheldRecovery> {
         let starts: BTreeSet<_> =
             self.leader_state.view().shards.values().map(|heartbeat| &heartbeat.route.shard.range.start).collect();
@@ -34,8 +35,9 @@ impl Prophet {
             .collect()
     }
 
-    /// Returns the shards whose recovery must be planned again, because the first plan included keys that had been
-    /// split off. Each shard is trimmed to exclude those keys.
+    /// Returns the shards whose recovery from quorum loss must be planned again, because the first plan covered keys
+    /// that a split had already moved to another shard, which has a leader. Each returned shard is trimmed to exclude
+    /// those keys.
     pub(super) fn shards_to_replan(&self, round: &RecoveryRound) -> Vec<Shard> {
         let unexecuted = round.withheld.iter().filter(|withheld| self.is_recovery_unexecuted(&withheld.command, round));
         unexecuted

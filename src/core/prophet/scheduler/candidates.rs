@@ -53,9 +53,9 @@ impl TargetCandidates {
         TargetCandidates { shortlists_by_label_depth }
     }
 
-    /// Returns the stores to which the shard's replica on `source` could move. A move must not reduce the replica's
-    /// isolation, by location labels, from the shard's other replicas. For example, if the replica is alone in its
-    /// zone, a target qualifies or not by its zone alone, so the result needs only one candidate per zone.
+    /// Returns a short list of stores to which the shard's replica on `source` could move. A move must not reduce the
+    /// replica's isolation, by location labels, from the shard's other replicas. For example, if the replica is alone
+    /// in its zone, only a target's zone decides whether it qualifies, so the least loaded stores of each zone suffice.
     pub fn for_shard(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat, source: StoreId) -> &[ReplicaTargetStore] {
         &self.shortlists_by_label_depth
             [cluster.location_labels().len() - cluster.isolation_level(source, other_replica_stores(heartbeat, source))]

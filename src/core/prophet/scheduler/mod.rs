@@ -3,7 +3,8 @@
 //!
 //! Invariants, so that no move is undone:
 //! - after a balancing move, the target has less load than the source had before;
-//! - no move brings a replica nearer to its peers, or fills a disk so much that it would have to shed a replica.
+//! - no move brings a replica nearer to its peers in terms of shared location labels, or fills a disk so much that it
+//!   would have to shed a replica.
 
 mod candidates;
 pub mod leaders;

@@ -24,9 +24,9 @@ impl StoreScanProgress {
         self.scanned_replicas = 0;
     }
 
-    /// Calls `find_move` on each store that earlier scheduling rounds have not ruled out, and returns the first result.
-    /// Each store comes with its replica count. If the store yields no move, that count is charged to this round's
-    /// limit on scanned replicas.
+    /// Calls `find_move` on each store until one yields a move, skipping stores on which earlier scheduling rounds
+    /// found nothing to move. `stores` pairs each store with its replica count. The replicas of a store that yields no
+    /// move count towards `SCANNED_REPLICAS_PER_ROUND_MAX`, at which the round's search stops.
     pub fn find_first_move<T>(
         &mut self,
         stores: impl Iterator<Item = (StoreId, u64)>,

@@ -29,7 +29,7 @@ const COMPARED_TARGET_STORES_MAX: usize = 8;
 #[derive(Clone, Copy)]
 struct LoadThresholds {
     average_load: f64,
-    /// The tolerated difference in load between two stores.
+    /// The largest difference in `load_score` between two stores for which no replica is moved.
     tolerated_load_difference: f64,
 }
 
@@ -73,9 +73,9 @@ fn must_finish_started_moves(cluster: &Cluster, stores: &[(StoreId, f64)], avera
     let remaining_moves = cluster.view.operators.count(OperatorKind::BalanceShards) * (replicas as u64 - 1);
     let surplus: f64 =
         stores.iter().map(|(store, load)| (load - average_load).max(0.0) * cluster.view.capacity_share(*store)).sum();
-    // The running balancing moves are expected to be followed by moves of the same shards' other replicas. Wait for
-    // those only if there are at least `2 * replicas` stores. With fewer, a shard can never move all of its replicas to
-    // other stores.
+    // Each running balancing move is expected to be followed by moves of that shard's other replicas. Count on those
+    // moves to remove the `surplus` only if there are at least `2 * replicas` stores. With fewer, a shard can never
+    // move all of its replicas to other stores.
     stores.len() >= 2 * replicas && remaining_moves > 0 && remaining_moves as f64 >= surplus
 }
 
@@ -158,8 +158,8 @@ fn best_move(
 fn store_loads(cluster: &Cluster) -> (Vec<(StoreId, f64)>, LoadThresholds) {
     let mut stores: Vec<_> = cluster.usable_stores().map(|store| (store, cluster.load_score(store))).collect();
     stores.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
-    // Weight the average load by each store's capacity. The tolerated load difference between stores is a fraction of
-    // this average, so otherwise one replica on a tiny disk would increase it for all other stores.
+    // Weight the average load by each store's capacity. Otherwise one replica on a tiny disk would inflate the average,
+    // and with it the load difference that is tolerated between all other stores.
     let shares: f64 = stores.iter().map(|(store, _)| cluster.view.capacity_share(*store)).sum();
     let loads: f64 = stores.iter().map(|(store, score)| score * cluster.view.capacity_share(*store)).sum();
     let average_load = if stores.is_empty() { 0.0 } else { loads / shares };

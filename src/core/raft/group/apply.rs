@@ -125,8 +125,8 @@ impl<M: Machine> Group<M> {
                     range,
                 });
             }
-            // Emit no `RowChanged` trace events for commands that were logged in data format 6. All values that they
-            // write have the same version, so the simulator's model cannot track them.
+            // Emit no `RowChanged` trace events for commands that were logged in the old data format 6. Those commands
+            // give every value the same key version, so the simulator's model cannot tell their writes apart.
             let mut steps = BTreeMap::new();
             for change in machine.take_changes().filter(|_| self.is_observed_by_simulator && !is_format6) {
                 let step = *steps.entry(change.key.clone()).and_modify(|step| *step += 1).or_insert(0);
@@ -144,8 +144,8 @@ impl<M: Machine> Group<M> {
             out.outcomes.extend(tokens.next().map(|token| (token, ProposalOutcome::Applied(reply))));
         }
         self.proposals.finish_entry(entry.index, entry.term, &mut out.outcomes);
-        // Do not count the entry's own size against the ready cycle's budget for reading rows, so that a follower
-        // applies plain writes as fast as it receives them.
+        // Charge the ready cycle's budget for reading rows only with the bytes read in excess of the entry's own size.
+        // The budget then does not keep a follower from applying plain writes as fast as it receives them.
         let extra_bytes = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
         self.apply_queue.count_row_reads(extra_bytes);
         if machine.take_has_applied_timestamp() {
@@ -154,8 +154,8 @@ impl<M: Machine> Group<M> {
         }
         let events = machine.take_events();
         if !events.is_empty() && self.raft.state == StateRole::Leader {
-            // Broadcast the commit index, so that followers apply an event such as a split now instead of with the next
-            // write.
+            // Broadcast the commit index, so that followers apply this entry (a split, for example) now instead of with
+            // the next write.
             self.raft.broadcast_commit();
         }
         out.events.extend(events);

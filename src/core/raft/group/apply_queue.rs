@@ -12,8 +12,8 @@ use crate::{
     types::Shard,
 };
 
-/// The number of cache misses after which an entry blocks on the disk, because the caches may be too small for all its
-/// rows.
+/// After this many cache misses, an entry is applied with blocking disk reads instead of waiting for another prefetch,
+/// because the caches may be too small for all its rows.
 const CACHE_MISSES_MAX: u8 = 3;
 /// The maximum number of entries whose rows are prefetched together.
 const PREFETCH_WINDOW_MAX: usize = 1024;
@@ -21,17 +21,17 @@ const PREFETCH_WINDOW_MAX: usize = 1024;
 pub(super) struct ApplyQueue {
     /// The entries to apply: those deferred by the last ready cycle, followed by those committed since.
     entries: Vec<Entry>,
-    /// How many more bytes of existing rows may be read while applying entries in this ready cycle. The entries may
-    /// read this much in addition to their own size.
+    /// The remaining budget, in bytes, for reading existing rows while applying entries in this ready cycle. An entry
+    /// is charged only for the bytes that it reads in excess of its own size.
     row_read_bytes_left: u64,
     /// Whether the last ready cycle left so many committed entries unapplied that this replica, if it is a follower,
     /// must stop accepting new entries.
     has_backlog: bool,
-    /// The shard whose key range the next entry would take over, as when it merges a neighbour into this shard. The
-    /// entry is not applied until the store confirms that the range is free.
+    /// Set if the next entry would take over a key range, as a merge with a neighbour does. Holds the shard with that
+    /// range. The entry is not applied until the store confirms that the range is free.
     shard_to_take_over: Option<Box<Shard>>,
-    /// Whether the store has confirmed that the key range which the next entry takes over is free. Valid for the
-    /// group's next ready cycle only.
+    /// Whether the store has confirmed that the key range of `shard_to_take_over` is free, so that the next entry may
+    /// be applied. Valid for the group's next ready cycle only.
     is_range_takeover_allowed: bool,
     stall: Option<Box<CorruptValueStall>>,
     /// Whether entries that need uncached rows are deferred while the store prefetches them. Otherwise applying blocks
@@ -148,9 +148,9 @@ impl ApplyQueue {
         std::mem::take(&mut self.entries)
     }
 
-    /// Starts a ready cycle of the group. Returns whether the store has confirmed that the key range which the first
-    /// entry [takes over](crate::raft::Machine::shard_taken_over_by) in a merge is free. That confirmation is valid for
-    /// one ready cycle only.
+    /// Starts a ready cycle of the group. Returns whether the first queued entry may [take
+    /// over](crate::raft::Machine::shard_taken_over_by) another shard's key range in a merge, because the store has
+    /// confirmed that the range is free. That confirmation is valid for one ready cycle only.
     #[inline]
     pub fn begin_cycle(&mut self) -> bool {
         self.has_backlog = false;
@@ -229,7 +229,7 @@ impl ApplyQueue {
             .take(self.entries_per_prefetch)
     }
 
-    /// Returns the blocking mode for the reads that the next entry makes.
+    /// Returns whether the next entry's reads wait for the disk on a cache miss, or fail so that the entry is deferred.
     #[inline]
     pub fn blocking_mode(&self) -> BlockingMode {
         if self.defers_entries_on_cache_miss && self.cache_misses < CACHE_MISSES_MAX {

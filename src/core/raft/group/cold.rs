@@ -11,9 +11,8 @@ const PREFETCH_ENTRY_BYTES_MAX: usize = 256 << 10;
 /// The state of the prefetch of uncached log entries for a lagging follower.
 pub(super) enum LogPrefetch {
     Idle,
-    /// Log entries that raft-rs has requested for a lagging follower are being prefetched from disk. The first field is
-    /// that request. The second describes the uncached data, and becomes `None` once the store has taken it to start
-    /// the prefetch.
+    /// Log entries for a lagging follower are being prefetched from disk. Holds raft-rs's request for them, and the
+    /// cache miss to load, which becomes `None` once the store has started the prefetch.
     Reading(Box<FetchRequest>, Option<Box<CacheMiss>>),
     /// The prefetch of old log entries has finished. If they are still not cached, the next read blocks on the disk
     /// instead of prefetching again.
@@ -48,9 +47,9 @@ impl<M: Machine> Group<M> {
         self.apply_queue.retry_after_prefetch(outcome);
     }
 
-    /// Returns whether the next read of old raft log entries may block on the disk, or must fail on a cache miss. The
-    /// first read after a prefetch of those entries may always block, even if they are still not cached. This call uses
-    /// up that permission.
+    /// Returns whether the next read of old raft log entries blocks on the disk after a cache miss, or fails instead.
+    /// The first call after a prefetch always returns `Blocking`, so that the read succeeds even if the entries are
+    /// still not cached.
     pub(super) fn take_log_read_blocking_mode(&mut self) -> BlockingMode {
         if matches!(self.log_prefetch, LogPrefetch::Done) {
             self.log_prefetch = LogPrefetch::Idle;

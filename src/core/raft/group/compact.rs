@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// For the sake of lagging followers, a leader lets its raft log grow to this multiple of the number of entries at
-/// which it would otherwise be compacted.
+/// The factor by which a leader raises the usual limits on its raft log, in entries and in bytes, while lagging
+/// followers still need the entries.
 const LEADER_LOG_RETENTION_FACTOR: u64 = 4;
 /// The minimum number of applied entries to retain when the log is over its byte limit.
 const RETAINED_ENTRIES_MIN: u64 = 4;
@@ -25,10 +25,12 @@ impl<M: Machine> Group<M> {
         let applied = applied_in_view.min(self.apply_state.applied);
         let mut to = self.compaction_limit(applied, 1);
         if self.is_leader() {
-            // A leader keeps more of its log than a follower, so that lagging followers do not need a snapshot. It
-            // keeps the entries that a follower lacks if that follower has reached the index `window`, or is catching
-            // up. Any other follower gets a snapshot. A match index below the start of the log may simply be out of
-            // date, so treat such a follower as if it had all compacted entries.
+            // A leader keeps more of its log than a follower, so that lagging followers do not need a snapshot.
+            // `window` is the index at which this longer retention begins. The leader keeps the entries that a follower
+            // lacks if that follower has reached `window` or is catching up. Any other follower gets a snapshot.
+            //
+            // A match index below the start of the log may simply be out of date, so treat such a follower as if it had
+            // all compacted entries.
             let window = self.compaction_limit(applied, LEADER_LOG_RETENTION_FACTOR);
             let is_waited_for = |(id, progress): &(&u64, &raft::Progress)| {
                 progress.matched.max(log.truncated_index()) >= window || self.is_catching_up(**id, progress)

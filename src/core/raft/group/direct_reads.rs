@@ -13,7 +13,8 @@ use crate::{
     wire::{LeadershipCheckKind, LeadershipCheckMessage},
 };
 
-/// The number of ticks after which a request to confirm reads between stores, bypassing raft-rs, times out.
+/// The timeout in ticks for a direct read round, in which stores confirm the leader's term with each other instead of
+/// using ReadIndex in raft-rs.
 const DIRECT_READ_ROUND_TIMEOUT_TICKS: u64 = 2;
 
 impl<M: Machine> Group<M> {

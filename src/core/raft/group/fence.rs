@@ -12,9 +12,9 @@ use crate::probe::probe;
 /// entries that are proposed but not yet committed, such as the removal of expired keys.
 #[derive(Default)]
 pub(super) struct ReadIndexFence {
-    /// The minimum read index in this term.
+    /// The lowest read index that the leader may hand out in this term.
     pub read_index_min: u64,
-    /// Whether the next call of [`Group::ready`] must raise the minimum read index to the end of the log.
+    /// Whether the next call of [`Group::ready`] must raise `read_index_min` to the last log index.
     pub must_raise_read_index: bool,
     /// ReadIndex responses to followers, each held back until its index is committed. raft-rs treats a read index as a
     /// commit index, so sending one earlier would be unsafe.

@@ -41,8 +41,8 @@ pub(super) struct FollowerFlowControl {
 }
 
 impl<M: Machine> Group<M> {
-    /// Returns how many bytes may be sent after entry `sent` to a follower in the replicate state, or `None` if its
-    /// share of the window is full.
+    /// Returns how many bytes may be sent after entry `sent` to a follower in the replicate state. Returns `None` if
+    /// the follower has used up its share of the send window, which limits the unacknowledged bytes sent to its store.
     fn send_budget_bytes(&self, id: u64, progress: &Progress, sent: u64) -> Option<u64> {
         let share = self.peers.flow_control(id).map(|flow| flow.send_window_share_bytes).filter(|share| *share > 0);
         let log = self.raft.store();
@@ -62,8 +62,9 @@ impl<M: Machine> Group<M> {
             _ => Some(0),
         };
         let waiting = self.raft.prs().iter().filter(|(_, progress)| progress.next_idx == from);
-        // If no follower is waiting for the entry at `from` any longer, return a byte limit of zero rather than `None`.
-        // raft-rs will then make a new request for the log entries that the followers need now.
+        // If no follower needs the entry at `from` any longer, return `Some(0)`, since `None` would mean that flow
+        // control blocks the read. Completing the read lets raft-rs make a new request for the entries that the
+        // followers need now.
         waiting.map(budget).max().unwrap_or(Some(0))
     }
 
@@ -162,7 +163,7 @@ impl<M: Machine> Group<M> {
             waits && sent < self.raft.raft_log.last_index() && self.send_budget_bytes(**id, progress, sent).is_none()
         };
         let mut full: Vec<u64> = self.raft.prs().iter().filter(is_full).map(|(id, _)| *id).collect();
-        // Sort for determinism, because raft-rs keeps its followers in a hash map.
+        // Sort the follower ids for determinism, because raft-rs keeps its followers in a hash map.
         full.sort_unstable();
         for id in full {
             self.raft.send_empty_append(id);

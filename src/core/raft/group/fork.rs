@@ -24,11 +24,12 @@ pub struct LogDivergence {
 /// The state with which a replica detects that its committed log has diverged from its leader's.
 #[derive(Default)]
 pub(super) struct LogForkCheck {
-    /// The committed index at which the leader was found to have a different entry, if any.
+    /// The index of a committed local entry that conflicts with the leader's log, if one was found.
     diverged_at_index: Option<u64>,
-    /// A conflict between an append and a committed entry proves that the logs have diverged only if the leader's term
-    /// is at least this. A pre-vote can advance this replica's commit index without advancing its term. A leader of an
-    /// earlier term may then legitimately have a different entry at that index (Raft, figure 8).
+    /// The lowest leader term for which a conflict between an append and a committed entry proves that the logs have
+    /// diverged. A pre-vote request can advance this replica's commit index without advancing its term. A leader with a
+    /// lower term than that request's sender may then legitimately have a different entry at that index (Raft, figure
+    /// 8).
     conclusive_conflict_term_min: u64,
 }
 
@@ -47,7 +48,9 @@ impl<M: Machine> Group<M> {
         let committed = self.raft.raft_log.committed;
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote if message.commit > committed => {
-                // Subtract one to get the sender's current term, because a pre-vote request carries that term plus one.
+                // The pre-vote may advance this replica's commit index. From then on, a conflicting append proves
+                // divergence only if its term is at least the current term of the pre-vote's sender. That is
+                // `message.term - 1`, because a pre-vote request carries the next term.
                 self.log_fork_check.conclusive_conflict_term_min =
                     self.log_fork_check.conclusive_conflict_term_min.max(message.term - 1);
             }
@@ -79,9 +82,10 @@ impl<M: Machine> Group<M> {
         if index < compacted { term > own } else { term != own }
     }
 
-    /// Returns the highest read index that this replica may serve. A follower serves reads only after applying an entry
-    /// of its leader's term, which proves that it shares that leader's history. Every read index is at or after such an
-    /// entry, so this rule delays only a replica whose log has diverged.
+    /// Returns the highest read index that this replica may serve: its applied index, or zero on a follower that has
+    /// not applied an entry of the current term. Only such an entry proves that the follower shares its leader's
+    /// history. A leader's read index is never before its term's first entry, so this rule delays only a replica whose
+    /// log has diverged.
     #[inline]
     pub(super) fn servable_read_index_max(&self) -> u64 {
         planted!(IgnoreDivergedLog, return self.apply_state.applied);

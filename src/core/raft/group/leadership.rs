@@ -5,7 +5,7 @@ use super::{leader_change::PendingTransfer, *};
 use crate::probe::probe;
 
 impl<M: Machine> Group<M> {
-    /// Returns the leader, if one is known, and the current term.
+    /// Returns the leader's id, which is zero if no leader is known, and the current term.
     pub fn leadership(&self) -> (ReplicaId, u64) {
         (ReplicaId(self.raft.leader_id), self.raft.term)
     }

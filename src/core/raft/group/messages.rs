@@ -224,7 +224,7 @@ impl<M: Machine> Group<M> {
         let kind = message.get_msg_type();
         let is_snapshot = kind == MessageType::MsgSnapshot;
         // Include the shard's key range if the receiving store may not have a replica yet. That store creates the
-        // replica only if the range is not in use there.
+        // replica only if no other shard holds keys of that range there.
         let may_create = is_snapshot || self.has_acknowledged_nothing(ReplicaId(message.to)) || is_vote_request(kind);
         let uses_bulk_channel = bytes.len() > BULK_MESSAGE_THRESHOLD_BYTES.get() || is_snapshot;
         let machine = self.machine.as_ref();

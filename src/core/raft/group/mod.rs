@@ -1,5 +1,5 @@
-//! One replica of a raft group, as a plain value. `step` and `tick` take input, `ready` returns output, and `advance`
-//! reports that the output's batch is committed.
+//! One replica of a raft group, as a state machine that its caller drives. `step` and `tick` take input, `ready`
+//! returns output, and `advance` reports that the output's write batch is committed.
 
 mod apply;
 mod apply_queue;
@@ -99,13 +99,15 @@ pub struct OutgoingRaftMessage {
 pub struct GroupReady<R, E> {
     /// Messages that may be sent before the batch is committed.
     pub send_before_commit: Vec<OutgoingRaftMessage>,
-    /// Messages that must not be sent until the batch is committed.
+    /// Messages that must not be sent until the ready cycle's write batch is committed to the engine.
     pub send_after_commit: Vec<OutgoingRaftMessage>,
     /// The results of proposals. Applied entries are already durable on a quorum, so the results may be returned to
-    /// clients before the ready cycle's write batch is committed. But if the field `events` is not empty, the results
-    /// must wait for that commit.
+    /// clients before the ready cycle's write batch is committed. If `events` is not empty, they must wait for that
+    /// commit: an entry such as a split has changed the shard, and the client's next request may depend on the new
+    /// replicas.
     pub outcomes: Vec<(Token, ProposalOutcome<R>)>,
-    /// Reads that can now be served from the engine view (read snapshot) underlying the batch.
+    /// Reads that can now be served, from the engine view (read snapshot) on which this ready cycle's write batch is
+    /// based.
     pub ready_reads: Vec<Token>,
     /// Reads that were rejected.
     pub refused_reads: Vec<Token>,
@@ -121,7 +123,7 @@ pub struct GroupReady<R, E> {
 /// The position of an applied entry that carried a proposal timestamp. An installed snapshot counts as such an entry.
 #[derive(Clone, Copy, Debug)]
 pub struct TimestampedEntry {
-    /// The raft log index of the entry that carried the timestamp.
+    /// The raft log index of the entry.
     pub index: u64,
     /// The term of the entry.
     pub term: u64,
@@ -151,7 +153,7 @@ pub struct ReplicaStatus {
     pub is_leader: bool,
     /// The replica's current term.
     pub term: u64,
-    /// The leader, if one is known.
+    /// The leader, or `ReplicaId::NONE` if none is known.
     pub leader: ReplicaId,
     /// Last applied index.
     pub applied: u64,
@@ -324,7 +326,8 @@ impl<M: Machine> Group<M> {
             if apply_state.is_initialised() { Some(M::open(&apply_state.machine_metadata, view)?) } else { None };
         planted!(ApplyTwice if apply_state.applied > apply_state.truncated_index, let apply_state = ApplyState { applied: apply_state.applied - 1, ..apply_state });
         let log = Log::open(shard, &apply_state, view)?;
-        // A data directory that is opened for the first time cannot have been restored from a disk snapshot.
+        // After any restart, the data directory may be one that was restored from a volume snapshot. Only the node's
+        // first start rules that out.
         let may_be_restored = incarnation.number() > 1;
         let raft = Node::open(&config, &apply_state, log, may_be_restored)
             .map_err(|error| EngineError::CorruptRow(format!("{shard}: {error}")))?;

@@ -85,7 +85,7 @@ impl Peers {
     }
 }
 
-/// Liveness tracking.
+/// Methods that track whether each peer is responding.
 impl Peers {
     /// Records a message from member `id` at tick `now`.
     #[inline]
@@ -134,8 +134,8 @@ impl Peers {
         self.get(id).is_some_and(|peer| peer.was_absent_when_quiesced)
     }
 
-    /// Treats the peers as just heard from when the group wakes at tick `now`, because they had no reason to send
-    /// anything while it was quiesced. Peers whose stores had already stopped responding before are excluded.
+    /// Marks the peers as heard from at tick `now`, when the group wakes, because they had no reason to send anything
+    /// while it was quiesced. Skips peers whose stores were already unresponsive when the group quiesced.
     pub fn reset_last_message_ticks(&mut self, now: u64) {
         for peer in self.all().filter(|peer| !peer.was_absent_when_quiesced && peer.last_message_tick.is_some()) {
             peer.last_message_tick = Some(now);
@@ -157,7 +157,7 @@ impl Peers {
     }
 }
 
-/// Flow control and snapshot transfers.
+/// The methods that track flow control and snapshot transfers for each follower.
 impl Peers {
     #[inline]
     pub fn flow_control(&self, id: u64) -> Option<&FollowerFlowControl> {

@@ -37,8 +37,9 @@ impl<M: Machine> Group<M> {
         self.resume_ticking();
     }
 
-    /// Wakes the group for a client request. A quiesced follower also wakes its leader, which the request may never
-    /// reach. Otherwise two followers could tick without their leader and elect a new one.
+    /// Wakes the group for a client request. A quiesced follower also wakes its leader, since the request may never
+    /// reach the leader. Otherwise two woken followers would get no heartbeats from their quiesced leader, and could
+    /// elect a new one.
     pub(super) fn wake_for_request(&mut self) {
         if self.quiescence.is_quiesced && self.raft.has_leader() {
             self.raft.wake_leader();

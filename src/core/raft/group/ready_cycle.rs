@@ -113,8 +113,8 @@ impl<M: Machine> Group<M> {
     pub fn ready(&mut self, batch: &mut Batch) -> Result<GroupReady<M::Reply, M::Event>, EngineError> {
         assert!(self.pending_ready.is_none(), "{}: ready before advance", self.shard);
         let batch_must_sync = batch.must_sync();
-        // `batch` reads from an engine view that was taken at the last `advance`. Remember the applied index of that
-        // view before this ready cycle applies more entries.
+        // `batch` reads from an engine view that was taken at the last `advance`, so it lacks the entries that this
+        // ready cycle applies. Remember the view's applied index, which limits log compaction and cache eviction below.
         let applied_in_view = self.apply_state.applied;
         self.flush_proposals();
         self.advance_read_index_fence();
@@ -207,9 +207,9 @@ impl<M: Machine> Group<M> {
             self.raft.store().write_hard_state(batch);
         }
         // During a recovery from quorum loss, the replica treats its whole log as committed, but may have to stop
-        // applying just before a merge entry. Persist only the applied index as the commit index, because a restart
-        // cancels the recovery. With a higher commit index, the restarted replica would apply the merge, and a later
-        // attempt of the recovery would discard the rows that the merge brought in.
+        // applying just before a merge entry. Cap the persisted commit index at the applied index. Otherwise a restart,
+        // which cancels the recovery, would apply the merge, and the next recovery attempt would discard the merged
+        // rows.
         if self.has_left_group {
             self.raft.store().write_hard_state_up_to(self.apply_state.applied, batch);
         }
@@ -328,9 +328,9 @@ impl<M: Machine> Group<M> {
     /// Reports that this ready cycle's entries are written to the WAL but not synced yet. Call this before
     /// [`Self::advance`].
     ///
-    /// The entries may be applied once other replicas have committed them, because their rows follow them in the WAL. A
-    /// leader counts itself towards the quorum only after [`Self::on_batch_synced`], so it returns the term and index
-    /// of its last entry for that call.
+    /// The entries may be applied once other replicas have committed them: the rows that they change come later in the
+    /// same WAL, so a crash cannot keep the rows and lose the entries. A leader counts itself towards the quorum only
+    /// after [`Self::on_batch_synced`], so it returns the term and index of its last entry for that call.
     pub(crate) fn on_batch_written_unsynced(&mut self) -> Option<(u64, u64)> {
         let last = self.last_log_position();
         let leads = self.is_leader();

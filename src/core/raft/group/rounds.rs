@@ -120,8 +120,8 @@ impl<M: Machine> Group<M> {
         if self.pending_reads.len() >= self.config.pending_reads_max {
             return Err(RejectionReason::Overloaded);
         }
-        // Confirm the read with a read index of zero. Every replica has applied that index, so the next ready cycle
-        // returns the read, even if this replica is a candidate.
+        // A stale read needs no confirmation from the leader, so queue it as already confirmed, with a read index of
+        // zero. Every replica has applied that index, so the next ready cycle returns the read, even on a candidate.
         self.pending_reads.add_confirmed_read(token, 0, self.now());
         Ok(())
     }

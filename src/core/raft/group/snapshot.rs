@@ -1,5 +1,6 @@
-//! Raft snapshots. When raft-rs requests a snapshot, it gets an empty placeholder. The next ready cycle fills the
-//! message with the index, term, membership and state machine metadata from its view.
+//! Raft snapshots. When raft-rs requests a snapshot, it gets an empty placeholder. The next ready cycle reads the
+//! index, term, membership and state machine metadata from a view of the engine, and fills them into the snapshot
+//! message.
 //!
 //! The store streams the rows separately. It recognises the message by [`super::OutgoingRaftMessage::is_snapshot`],
 //! reads the rows from the same view, and reports when the transfer ends.

@@ -1,14 +1,14 @@
 //! Handles a replica that cannot make progress from its log. A replica *stalls* at an entry that needs a corrupt value,
-//! because it must never compute a different result than its peers. It still votes and appends, and retries when its
-//! store tells it to.
+//! because it must never compute a different result than its peers. It still votes and appends, and retries the entry
+//! when its store tells it to.
 //!
 //! If no peer has that value any longer, the replica requests a snapshot from its leader. So does a follower whose disk
-//! is too full to append entries. The old rows are kept until all new ones are staged, so this never destroys a last
-//! copy. A shard with a lost value cannot produce a snapshot. In that case the replica keeps appending, because the
-//! deletion of that key may need it for a quorum.
+//! is too full to append entries. The old rows are kept until all of the snapshot's rows are staged, so this never
+//! destroys a last copy. A shard with a value that is corrupt on every replica cannot produce a snapshot. In that case
+//! the replica keeps appending, because the command that deletes that key may need this replica for a quorum.
 //!
-//! Invariant: a snapshot that the log does not need is installed only if it covers the whole log, so the replica never
-//! loses an entry that it has acknowledged.
+//! Invariant: a snapshot whose last entry is already in the replica's log is installed only if it covers the whole log,
+//! so the replica never loses an entry that it has acknowledged.
 
 use super::{apply_queue::CorruptValueStall, *};
 use crate::probe::probe;
@@ -67,8 +67,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Removes the corrupt row that has stalled the application of a log entry, if [`Self::discard_lost_value`] has
-    /// requested that. Runs just before the entry is applied again.
+    /// Removes the corrupt row that blocks a log entry from being applied, if [`Self::discard_lost_value`] has
+    /// requested that. Runs just before the entry is retried.
     #[inline]
     pub(super) fn discard_corrupt_row(
         &mut self,

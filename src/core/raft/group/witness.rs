@@ -2,15 +2,17 @@
 //! corrupt page and make its node exit. This keeps the shard's quorum alive while other replicas are rebuilt. A witness
 //! neither serves reads nor installs snapshots.
 //!
-//! A witness learns the commit index like any follower. raft-rs therefore lets it campaign only while its membership is
-//! the committed one. With a stale membership it could win an election alongside the real leader.
+//! A witness that campaigned with a stale membership could win an election alongside the real leader. raft-rs prevents
+//! this: the witness learns the commit index like any follower, and may not campaign while a committed membership
+//! change is unapplied.
 
 use super::*;
 
-/// The log size in bytes above which a witness tries to apply after all, because unapplied entries stay in memory.
+/// The log size in bytes above which a witness applies its entries despite the risk of hitting a corrupt page, because
+/// unapplied entries stay in memory.
 const WITNESS_LOG_BYTES_MAX: u64 = 256 << 20;
-/// The factor by which a witness slows its election timer. Other replicas should win, because a leader has to apply
-/// entries.
+/// The factor by which a witness (a replica that votes and appends, but does not apply entries) slows its election
+/// timer. Other replicas should win, because a leader has to apply entries.
 const WITNESS_ELECTION_TIMEOUT_FACTOR: u64 = 4;
 
 impl<M: Machine> Group<M> {
@@ -33,8 +35,9 @@ impl<M: Machine> Group<M> {
         self.is_witness && !must_try() && self.raft.store().bytes() <= WITNESS_LOG_BYTES_MAX
     }
 
-    /// Returns whether this replica skips the tick because it is a witness, so that other replicas campaign first. Its
-    /// election timer runs normally for one election timeout, after which it may grant votes, and slowly from then on.
+    /// Returns whether this replica skips the tick because it is a witness, so that other replicas campaign first. A
+    /// witness skips no tick for the first election timeout, because it may grant votes only after that. From then on
+    /// it skips most ticks, which delays its own campaign.
     pub(super) fn witness_skips_tick(&self) -> bool {
         let is_due = || !self.is_leader() && self.raft.election_elapsed >= self.config.election_ticks;
         self.is_witness && is_due() && !self.ticks.is_multiple_of(WITNESS_ELECTION_TIMEOUT_FACTOR)

@@ -70,7 +70,7 @@ impl Node {
     }
 }
 
-/// Role changes.
+/// Changes of role and term that raft-rs would not make on its own.
 impl Node {
     /// Becomes a follower without a leader. The term and vote are preserved, so this is equivalent to a restart.
     pub fn step_down(&mut self) {
@@ -81,8 +81,8 @@ impl Node {
     }
 
     /// Jumps to a much later term for the first campaign of a replica that has not heard from a leader since its node
-    /// started. The voters may have been restored from old volume snapshots, and would otherwise reuse terms that a
-    /// newer snapshot contains. Called after each step.
+    /// started. The voters may have been restored from old volume snapshots, and would otherwise reuse terms that
+    /// another replica has in a newer volume snapshot. Called after each step.
     ///
     /// The jump is safe: the pre-vote is won, and neither the vote nor any vote request has been sent. The replica thus
     /// looks like a candidate that timed out many times and whose requests were all lost.
@@ -101,9 +101,9 @@ impl Node {
         }
     }
 
-    /// Makes the jump to a much later term that a restore requires, if this replica is the only voter and is about to
-    /// campaign. Other replicas make that jump as candidates, in [`Self::jump_to_later_term`]. A sole voter cannot,
-    /// because it goes from follower to leader in a single raft step.
+    /// Skips `TERMS_SKIPPED_AFTER_RESTORE` terms after a restore from disk snapshots, if this replica is the only voter
+    /// and is about to campaign. Other replicas skip them as candidates, in [`Self::jump_to_later_term`]. A sole voter
+    /// cannot, because it goes from follower to leader in a single raft step.
     pub(super) fn skip_terms_if_sole_voter(&mut self) {
         if self.must_skip_terms_after_restore && self.prs().is_singleton() && !self.is_leader() {
             self.must_skip_terms_after_restore = false;
@@ -216,11 +216,12 @@ impl Node {
         }
     }
 
-    /// Handles an append that starts below this follower's commit index. raft-rs would acknowledge all committed
-    /// entries without comparing them with the leader's, which could hide a diverged log.
+    /// Handles an append that starts below this follower's commit index. raft-rs would respond with the commit index,
+    /// and so acknowledge committed entries that it never compared with the leader's. That could hide a diverged log.
     ///
-    /// Until an entry of this leader's term is committed, we acknowledge only the entries in the append. The leader
-    /// then sends the rest, and `group::fork` can compare them. Acknowledging less is always safe.
+    /// Until this follower has committed an entry of the leader's term, it therefore acknowledges only up to the last
+    /// entry in `append`. The leader then sends the later entries too, and `group::fork` can compare them with the
+    /// local log. Acknowledging less is always safe.
     pub fn step_append_below_commit(&mut self, append: Message) {
         assert!(append.index < self.raft_log.committed);
         let last_in_append = append.index + append.entries.len() as u64;
@@ -252,14 +253,15 @@ impl Node {
     }
 }
 
-/// Snapshots.
+/// Deviations from raft-rs in how snapshots are handled.
 impl Node {
     /// Requests a snapshot from the leader with a single message. `request_snapshot` of raft-rs would enter a
     /// persistent state in which the follower ignores heartbeats, and so drops out of every read quorum.
     ///
-    /// Our request specifies the last index instead of the commit index, because a leader ignores a rejection below
-    /// `matched`. It needs no entry of the current term, because [`Self::force_install_snapshot`] checks the snapshot
-    /// on arrival. The request is a rejection, which promises nothing and only changes what the leader sends.
+    /// The message is a rejecting `MsgAppendResponse`, which promises nothing and only changes what the leader sends.
+    /// It carries the last index instead of the commit index, because a leader ignores a rejection below `matched`. The
+    /// log need not have an entry of the current term, because [`Self::force_install_snapshot`] checks the snapshot on
+    /// arrival.
     pub fn request_snapshot_once(&mut self) {
         assert!(self.has_leader());
         let response = self.message(MessageType::MsgAppendResponse, self.leader_id);
@@ -280,16 +282,16 @@ impl Node {
     }
 }
 
-/// Changes to the commit index. A mistake here loses data.
+/// Deviations from raft-rs in how entries are committed and applied. A mistake here loses data.
 impl Node {
-    /// Lets the replica apply entries that are written to the WAL but not synced yet. raft-rs applies nothing beyond
-    /// `persisted`.
-    ///
-    /// An entry is still applied only once it is committed, and its rows follow it in the same WAL, so a crash cannot
-    /// leave the rows without the entry. raft-rs counts the leader towards the quorum for entries of its term only when
-    /// it advances `persisted` itself, so the leader does not count until [`Self::record_log_persisted`]. A new leader
-    /// does count for its older entries, but those commit only together with an entry of its term. A follower's
-    /// acknowledgement waits for the sync in any case.
+    /// Lets the replica apply entries that are written to the WAL but not synced yet, by advancing `persisted`, beyond
+    /// which raft-rs applies nothing. This is safe:
+    /// - An entry is still applied only once it is committed. Its rows follow it in the same WAL, so a crash cannot
+    ///   leave the rows without the entry.
+    /// - The leader's own copy of an entry of its term counts towards the quorum only after
+    ///   [`Self::record_log_persisted`], because setting `persisted` directly does not advance its match index.
+    /// - A new leader's copies of older entries do count, but those commit only together with an entry of its term.
+    /// - A follower still acknowledges entries only after the sync.
     pub fn allow_applying_unsynced(&mut self) {
         let log = &mut self.raw.raft.raft_log;
         assert!(log.persisted < log.last_index());

@@ -28,9 +28,9 @@ const UNCOMMITTED_BYTES_LIMIT_FACTOR: u64 = 4;
 /// A wrapper around the raft-rs `RawNode` of one replica.
 pub(super) struct Node {
     raw: RawNode<Log>,
-    /// Whether this replica must [jump to a much later raft term](Self::jump_to_later_term) when it next campaigns. Its
-    /// data directory may have been restored from an old volume snapshot, in which case it could otherwise reuse terms
-    /// that the group has already used.
+    /// Whether this replica must [jump to a much later raft term](Self::jump_to_later_term) when it next campaigns. Set
+    /// if its data directory may have been restored from an old volume snapshot, so that it does not reuse terms that
+    /// the group has used since.
     must_skip_terms_after_restore: bool,
 }
 

@@ -39,8 +39,8 @@ const PRUNE_INTERVAL_MILLIS: u64 = 60_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SessionSummary {
     entry_count: u32,
-    /// The sum of the hashes of the shard's client session entries. Replicas compare this summary to detect divergence,
-    /// and the sum extends that comparison to the entries.
+    /// The sum of the hashes of the shard's client session entries. Replicas compare their `SessionSummary` to detect
+    /// divergence, so this sum lets them detect differing entries too.
     entry_hash_sum: u64,
     /// Sequence numbers up to this one are rejected for all users, because sessions that the shard no longer tracks may
     /// have used them.
@@ -49,8 +49,8 @@ pub(super) struct SessionSummary {
     highest_sequence_number: u64,
     /// The shard's service time (its clock minus outages) when idle sessions were last removed.
     last_pruned_at: u64,
-    /// Whether an authenticated user has written in a session. Until then, an anonymous write need not scan other
-    /// users' entries.
+    /// Whether an authenticated user has written in a session. Once one has, the check whether an anonymous write is a
+    /// retry must scan the session's entries of all users, instead of reading only the anonymous one.
     has_authenticated_sessions: bool,
 }
 
@@ -88,12 +88,12 @@ impl SessionSummary {
         Ok(Ok(None))
     }
 
-    /// Returns the entries that may cover an earlier attempt of this write: those of its session, and those that hold
-    /// the highest sequence number of a user's expired sessions.
+    /// Returns the entries of the shard's session table that show whether `sequence` was already used: those of its own
+    /// session, and those that hold the highest sequence number of a user's expired sessions.
     ///
-    /// Nodes learn of the cluster's first user at different times, so one attempt of a write may be anonymous and the
-    /// next authenticated, or the reverse. An anonymous caller has all permissions, so it may share every user's
-    /// sessions.
+    /// The entries may belong to another user. Nodes learn at different times that the cluster's first user was
+    /// created, so one attempt of a write may be anonymous and the next authenticated, or the reverse. An anonymous
+    /// caller has all permissions, so it may share every user's sessions.
     fn matching_session_entries(
         &self,
         shard: ShardId,
@@ -208,7 +208,7 @@ impl SessionSummary {
     }
 
     /// Writes the client sessions in `table`, which arrived with a raft snapshot or a split, as the replica's rows.
-    /// Fails if they do not match this summary.
+    /// Fails if they do not match the entry count and the checksum in `self`.
     pub fn install_session_table(
         &self,
         shard: ShardId,
@@ -258,7 +258,8 @@ impl SessionSummary {
         Ok(())
     }
 
-    /// Replaces the entry of `session_key`, from `old` to `new`, and updates this summary's count and checksum.
+    /// Changes the stored entry of `session_key` from `old` to `new`, where `None` means no entry, and updates
+    /// `entry_count` and `entry_hash_sum`.
     fn replace_entry(
         &mut self,
         shard: ShardId,

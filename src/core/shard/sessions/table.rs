@@ -44,7 +44,8 @@ impl SessionKey {
 /// single session, it also holds the result of the last write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SessionWatermark {
-    /// The highest used sequence number. Writes with numbers up to this one are no longer executed.
+    /// The highest sequence number used so far. A write that arrives with this number or a lower one is a retry or is
+    /// stale, and is not executed.
     pub last_sequence_number: u64,
     /// The shard's service time (its clock minus outages) when the entry last changed.
     pub last_change_millis: u64,
@@ -53,8 +54,8 @@ pub(super) struct SessionWatermark {
     pub write_hash_and_result: Option<([u8; 16], ConditionalWriteResult)>,
 }
 
-/// The last write of each client session in a shard, and for each user the highest sequence number of their expired
-/// sessions.
+/// The last write of each client session in a shard. For each user, it also keeps the highest sequence number of their
+/// evicted sessions, up to which writes are rejected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::shard) struct SessionTable(pub(super) BTreeMap<SessionKey, SessionWatermark>);
 

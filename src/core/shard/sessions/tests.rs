@@ -35,8 +35,8 @@ fn engine() -> Engine {
     Engine::open(&MemoryDisk::default(), "/store.redb".as_ref()).unwrap()
 }
 
-/// Simulates requests that the network delays and duplicates. Like a transaction, each request first locks its key, and
-/// records its sequence number in the client's session at some later time.
+/// Checks that no request is executed twice when the network delays and duplicates requests. Like a transaction, each
+/// simulated request first locks its key, and only later records its sequence number in the client's session.
 #[test]
 fn no_number_is_executed_twice_across_expiry_splits_and_merges() {
     let engine = engine();

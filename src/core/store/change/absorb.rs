@@ -1,10 +1,10 @@
-//! The left shard's side of a merge. Before applying an `Absorb` that takes effect, each replica pauses until its store
-//! has freed the right shard's keys. The leader confirms the merge once all members have applied it.
+//! The left shard's side of a merge. Before applying an `Absorb` that takes effect, each replica pauses until no other
+//! replica on its store owns the right shard's keys. The leader confirms the merge once all members have applied it.
 //!
 //! Invariants:
-//! - the store itself destroys the older owners of the keys, so that no merge waits for Prophet. A committed `Absorb`
-//!   proves that those shards no longer exist, whereas a newer owner may be alive (story
-//!   `a_late_merge_destroys_no_newer_shard`);
+//! - the store itself destroys the replicas that own those keys and whose epoch version is not above the right shard's,
+//!   so that no merge waits for Prophet. A committed `Absorb` proves that their shards no longer exist, whereas an
+//!   owner with a newer epoch may be alive (story `a_late_merge_destroys_no_newer_shard`);
 //! - a shard is not split before its merge is confirmed, because the new shard would block a lagging member from taking
 //!   over the keys forever (story `no_split_until_all_members_have_merged`).
 
@@ -86,9 +86,9 @@ impl Replica {
         }
     }
 
-    /// Returns whether all members of the shard have applied the merge that resulted in the descriptor `merged`.
-    /// `leader` is this store, whose replica has applied it. The epoch in a member's raft messages shows whether it
-    /// has. The first call starts tracking those epochs.
+    /// Returns whether all members of the shard have applied the merge that produced the descriptor `merged`. A member
+    /// has applied it once its raft messages carry that epoch version or a later one. The first call starts tracking
+    /// those versions. `leader` is the id of the local store, whose replica has applied the merge and is not checked.
     pub fn have_all_members_applied_merge(&mut self, merged: &Shard, leader: StoreId) -> bool {
         let Shard { epoch, peers, .. } = merged;
         let versions = self.member_epoch_versions.get_or_insert_default();
@@ -107,9 +107,9 @@ pub struct RangeTakeoverChecker<'a> {
 }
 
 impl RangeTakeoverChecker<'_> {
-    /// Returns the right-hand shard of a merge, whose keys the replica of `shard` needs before it can apply that merge.
-    /// Returns `None` during a recovery whose plan does not include those keys: such a recovery stops applying the log
-    /// before the merge.
+    /// If the replica of `shard` is waiting to apply a merge, returns the right-hand shard whose keys it must take over
+    /// first. Returns `None` during a recovery from quorum loss whose plan does not include those keys: such a recovery
+    /// stops applying the log before the merge.
     pub fn awaited_merge_source(&self, shard: ShardId) -> Option<&Shard> {
         let group = self.replicas.active(shard)?;
         let is_planned = |right: &&Shard| {
@@ -128,8 +128,9 @@ impl RangeTakeoverChecker<'_> {
             && self.awaited_merge_source(shard).is_none()
     }
 
-    /// Returns the shards whose local replicas must be destroyed to free the keys of the merged shard `right`: those
-    /// that overlap it, have no newer epoch version, and are not needed by a recovery.
+    /// Returns the shards whose local replicas must be destroyed to free the key range of `right`, the shard that a
+    /// merge absorbs. These replicas overlap `right`, have an epoch version no newer than that of `right`, and are not
+    /// needed by a recovery from quorum loss.
     pub fn replicas_to_destroy_for(&self, right: &Shard) -> Vec<ShardId> {
         let version = |owner: ShardId| match self.replicas.state(owner)? {
             ReplicaState::Serving(open) => Some(open.group.machine()?.shard().epoch.version),

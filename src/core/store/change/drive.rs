@@ -86,8 +86,8 @@ impl Store {
             !is_leader && self.cx.pending_requests.count_of(left.id) > 0,
             "a follower applies a split while reads wait"
         );
-        // Abort any raft snapshot that is still being received from before the split. It is stale, and it has reserved
-        // the key ranges of both halves on this store.
+        // Abort any incoming raft snapshot of the parent shard. It predates the split, so it is stale, and it has
+        // reserved the key ranges of both halves on this store.
         planted!(KeepSnapshotOverSplit, let left_id = shard.id);
         self.jobs.incoming_snapshots.abort(left_id, &mut self.cx.key_space);
         planted!(KeepSnapshotOverSplit, let left_id = left.id);
@@ -102,9 +102,9 @@ impl Store {
         let Some(replica) =
             local_replica.filter(|id| !self.was_destroyed(shard.id, *id) && !newer(*id) && !is_quarantined)
         else {
-            // The split creates a new shard, but this store's replica of that shard was already destroyed, superseded
-            // by a newer one, or quarantined. No local replica will own the rows of the right half, so discard them or
-            // keep them as an orphaned range.
+            // This store's replica of the new right shard was already destroyed, superseded by a newer one, or
+            // quarantined. No local replica will own the right half's rows, so discard them or keep them as an orphaned
+            // range (rows without a replica).
             self.replicas[left_id].change_histories.split(&kept, None);
             let rows = OrphanedRange::new(
                 self.replicas.group(left_id).expect("replica exists after applying a split"),
@@ -194,9 +194,9 @@ impl Store {
         let Some(frozen) = self.jobs.merges.on_absorb_response(shard, response, &self.replicas, &mut self.cx) else {
             return;
         };
-        // Notify the replicas of the merged-away shard of their removal, and include the epoch version at which the
-        // shard was frozen. A replica at another version has missed a split. It still holds keys that the left shard
-        // did not take over in the merge, and must keep their rows.
+        // Notify the replicas of the merged-away shard of their removal. Include the epoch version at which the shard
+        // was frozen for the merge, so that a replica at another version can tell that it has missed a split. Such a
+        // replica must keep the rows of the split-off keys, which were not part of the merge.
         let epoch = Epoch { version: frozen.epoch.version, ..Epoch::MERGED };
         for peer in frozen.peers {
             let removal = RemovalNotice { shard, replica: peer.replica, epoch };
@@ -237,8 +237,9 @@ impl Store {
             if !self.range_takeover_checker().is_merged_range_free(shard, &right) {
                 continue;
             }
-            // Forget the orphaned ranges within the merged range. The next statement deletes their rows directly. Do
-            // not register their key range as garbage, or the merge would also have to wait for the garbage collector.
+            // Forget the orphaned ranges (rows kept from former replicas) within the merged range; the next statement
+            // deletes their rows. Record the rows only as unowned. Reserving their key range as garbage would make the
+            // merge wait for the garbage collector.
             if !self.cx.key_space.orphaned_ranges.take_range(&right.range, None, batch).is_empty() {
                 self.cx.key_space.garbage.schedule_unowned_row_sweep(right.id, batch);
             }

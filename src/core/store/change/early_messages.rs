@@ -35,7 +35,8 @@ pub fn message_type(message: &RaftMessage) -> Option<MessageType> {
     Message::parse_from_bytes(&message.message).ok().map(|inner| inner.get_msg_type())
 }
 
-/// Returns whether `message` is small enough to be the first `MsgAppend` that a newly elected leader sends.
+/// Returns whether `message` is small enough to be a newly elected leader's first `MsgAppend`, which holds only an
+/// empty entry.
 pub fn could_be_first_append(message: &RaftMessage) -> bool {
     message.message.len() <= BUFFERED_APPEND_BYTES_MAX
 }

@@ -33,8 +33,8 @@ struct VoterRemovalScan {
 enum VoterRemovalScanProgress {
     /// The scan is in progress, and continues at this key.
     ResumeAt(Vec<u8>),
-    /// The scan has hit corruption at or after this key. It resumes when Prophet repeats its command to remove the
-    /// voter.
+    /// The leader's check of its own rows has found corruption at or after this key. It resumes when Prophet repeats
+    /// its command to remove the voter.
     PausedAtKey(Vec<u8>),
     Done,
 }

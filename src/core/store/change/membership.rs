@@ -93,8 +93,8 @@ impl Store {
         let RaftMessage { shard, to, epoch, .. } = *message;
         let is_range_free = message.range.as_ref().is_some_and(|range| self.cx.key_space.is_range_free(shard, range));
         let creation = PendingCreation::AwaitingSnapshot { shard, replica: to.replica, first_conf_ver: epoch.conf_ver };
-        // A new leader's first append may arrive before this store has applied the split, or while it is creating the
-        // replica.
+        // The leader of a shard that a split has just created may send its first append before this store has applied
+        // the split, or while it is creating the replica. Such an append is buffered.
         let is_too_early = early_messages::could_be_first_append(message)
             && (!is_range_free || self.replicas.is_in_state(shard, StateKind::Creating));
         let kind = early_messages::message_type(message);
@@ -144,8 +144,8 @@ impl Store {
         self.on_replica_removal_notice(removal, self.shard_range_at_epoch(removal.shard, removal.epoch));
     }
 
-    /// Marks the local replica as removed, if `removal` applies to it. `copied` is the part of its key range that is
-    /// known to have another copy.
+    /// Marks the local replica as removed, if `removal` applies to it. `copied` is the part of its key range of which
+    /// another replica is known to have a copy, so that the rows in it are safe to delete.
     pub(in crate::store) fn on_replica_removal_notice(&mut self, removal: RemovalNotice, copied: Option<KeyRange>) {
         let RemovalNotice { shard, replica, epoch } = removal;
         let was_destroyed = self.was_destroyed(shard, replica);
@@ -188,13 +188,13 @@ impl Store {
     pub(in crate::store) fn on_removal_applied(&mut self, shard: ShardId, removed: Peer) {
         let Some(group) = self.replicas.group(shard) else { return };
         if group.replica() == removed.replica {
-            // This replica has applied its own removal. A leader stays in the group nevertheless, until the next leader
-            // or Prophet reports the removal. It may have been elected with the removal already in its log, and the
-            // other replicas may not know yet that the removal is committed, so they may still need its vote.
+            // This replica has applied its own removal. A follower is marked as removed now, but a leader waits until
+            // the next leader or Prophet reports the removal. The other replicas may still need its vote: if it was
+            // elected with the removal already in its log, they may not know yet that the removal is committed.
             if !group.is_leader() && !self.predates_last_restore(removed.replica) {
-                // Assume that another copy of this replica's rows exists only if the group knows a leader. The removal
-                // alone does not prove it: after a restart, it may be replayed from the local log although the other
-                // replicas no longer exist.
+                // Assume that another copy of this replica's rows exists only if the group knows a leader. Applying the
+                // entry that removes this replica does not prove it: after a restart, that entry may be replayed from
+                // the local log although the other replicas no longer exist.
                 let has_leader = !group.leadership().0.is_none();
                 self.mark_replica_removed(shard, has_leader.then(KeyRange::all));
             }

@@ -48,7 +48,7 @@ enum MergeStage {
     CheckingSize,
     /// Waiting for the outcome of the `Freeze` proposal with this token.
     AwaitingFreezeProposal(u64),
-    /// The store's next ready cycle sends the frozen shard to its left neighbour.
+    /// Waiting for the store's next ready cycle to send the frozen shard to its left neighbour.
     SendingFrozenShard,
     /// Waiting for the left neighbour's response to [`Send::AbsorbRequest`].
     AwaitingResponse,
@@ -305,8 +305,8 @@ impl Merges {
         Some(frozen)
     }
 
-    /// Resumes the jobs whose retry delay has elapsed, and drops those that have timed out. Prophet removes any
-    /// replicas that a dropped job leaves behind.
+    /// Retries the merges whose retry delay has elapsed, and drops the merge jobs that have timed out. Prophet removes
+    /// any replicas that a dropped job leaves behind.
     pub fn tick(&mut self, replicas: &Replicas, cx: &mut Context) {
         let mut timed_out = Vec::new();
         for (shard, job) in &mut self.jobs {

@@ -13,7 +13,8 @@ use crate::{
 };
 
 impl Store {
-    /// Executes Prophet's orders. More are likely to follow, so the store polls for orders at every tick for a while.
+    /// Executes Prophet's operator commands. More are likely to follow, so the store then polls Prophet at every tick
+    /// for two shard heartbeat intervals.
     pub(in crate::store) fn execute_operator_commands(&mut self, orders: Vec<OperatorCommand>) {
         if !orders.is_empty() {
             self.status_reporting_state.timers.fast_operator_polling_until =
@@ -41,8 +42,8 @@ impl Store {
         if !group.is_leader() {
             return;
         }
-        // A voter that is removed without a replacement may hold the last intact copy of a value, so the leader
-        // verifies its own rows first. A surplus voter has already been replaced, and needs no such check.
+        // A voter that is removed without a replacement may hold the last intact copy of a value, so the leader first
+        // scans its own rows for corruption. A surplus voter has already been replaced, and needs no such check.
         let is_last = |peer: Peer| {
             let voters = group.voters();
             voters.contains(&peer.replica)
@@ -69,7 +70,7 @@ fn execute_step(group: &mut Group<KvMachine>, token: u64, conf_ver: u64, step: S
         ShardStep::PutPeer(peer) => {
             let _ = group.propose(token, &Command::ChangePeer { conf_ver, peer });
         }
-        // A leader cannot remove itself, so transfer leadership. The next leader will receive the order.
+        // A leader cannot remove itself, so transfer leadership. Prophet will resend the command to the next leader.
         ShardStep::Remove(peer) if peer.replica == group.replica() => group.transfer_to_best_voter(),
         ShardStep::Remove(peer) => {
             let _ = group.propose(token, &Command::RemovePeer { conf_ver, replica: peer.replica });

@@ -71,7 +71,7 @@ impl QuorumLossRecoveries {
         &self.shards_without_quorum
     }
 
-    /// Replaces the set of shards for which Prophet is looking for surviving data.
+    /// Replaces the list of shards that have lost their quorum, and for which Prophet is looking for surviving data.
     pub fn set_shards_without_quorum(&mut self, shards: Vec<ShardId>) {
         self.shards_without_quorum = shards;
     }
@@ -296,7 +296,8 @@ impl Store {
     }
 
     /// Creates a replica of `target` from the rows that the store kept when it destroyed `replica` (an orphaned range).
-    /// Does nothing if another replica or owner conflicts with it; Prophet will repeat the order.
+    /// Does nothing if `target`'s id or keys are in use on this store, or if its replica was already destroyed; Prophet
+    /// will repeat the order.
     fn recover_from_orphaned_range(
         &mut self,
         replica: ReplicaId,
@@ -353,7 +354,7 @@ impl Store {
             shard: shard.clone(),
             voters,
         });
-        // Replace any replica of the target shard that already exists here without data.
+        // If this store already has a replica of the recovered shard `id`, that replica has no data. Replace it.
         if self.replicas.active(id).is_some() {
             let erased = self.erase_raft_state(id, batch);
             self.write_tombstone(erased, batch);

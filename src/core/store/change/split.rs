@@ -303,7 +303,7 @@ impl PendingSplits {
         let Some(job) = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, SplitStage::AwaitingIds)) else {
             return;
         };
-        // Reject ids that are already in use: a new shard cannot have a replica on this store yet.
+        // Reject the ids if the new shard's id is already in use by a replica on this store.
         match ids.filter(|(new, _)| replicas.get(*new).is_none()) {
             Some(ids) => job.stage = SplitStage::IdsAllocated(ids),
             None => self.abort(
@@ -314,8 +314,8 @@ impl PendingSplits {
         }
     }
 
-    /// Records that the job's command was proposed under `token`. `None` means that the proposal was rejected, which
-    /// ends the job.
+    /// Records the proposal `token` of the split job's `PrepareSplit` or `Split` command. `None` means that the
+    /// proposal was rejected, which aborts the job.
     pub fn on_proposed(&mut self, shard: ShardId, token: Option<u64>, cx: &mut Context) {
         if token.is_none() {
             return self.abort(shard, Refusal::unavailable(format!("{shard} takes no proposals just now")), cx);
@@ -393,8 +393,8 @@ impl PendingSplits {
         }
     }
 
-    /// Advances the split job of `replica`, and returns the command to propose, if any: `PrepareSplit` once the job has
-    /// its ids, and `Split` once all rows left of the key are counted.
+    /// Advances the split job of `replica`, and returns the command to propose, if any: `PrepareSplit` once Prophet has
+    /// allocated the ids for the new shard, and `Split` once all rows before the split key are counted.
     pub fn advance(
         &mut self,
         replica: &mut Replica,

@@ -58,7 +58,8 @@ impl CorruptionSkippingReader<'_> {
         Ok(())
     }
 
-    /// Returns whether a scan that starts at `key` can read its first row. Reopens the view if it cannot.
+    /// Returns whether a scan that starts at `key` can read its first row. If it cannot, reopens the view, because a
+    /// view is unusable after it has hit a corrupt page.
     fn is_readable_at(&mut self, key: &[u8]) -> Result<bool, EngineError> {
         let first = self.view.scan(Table::Data, key, &[]).and_then(|mut rows| rows.next().transpose());
         let can_begin = matches!(first, Ok(_) | Err(EngineError::CorruptValue(_)));

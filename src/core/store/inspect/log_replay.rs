@@ -33,9 +33,9 @@ pub enum LogSearchResult {
 
 /// Replays the unapplied log of `shard` into a batch that is never committed, until the row of `key` matches `hash`.
 ///
-/// Commands that need a corrupt value are skipped. Skipping may produce wrong rows, but those fail the hash comparison.
-/// Skipping also changes the version in a row's header, so before hashing, the first bytes of each candidate are
-/// replaced with `row_prefix`, the first bytes of the wanted row.
+/// Commands that need a corrupt value are skipped. Rows that come out wrong as a result fail the hash comparison. After
+/// a skipped command, even a row with the right value may have the wrong version in its header. So before hashing, the
+/// first bytes of each candidate are replaced with `row_prefix`, the first bytes of the wanted row.
 pub fn find_row_in_log(
     view: &View,
     shard: ShardId,

@@ -50,7 +50,7 @@ pub struct InspectionReport {
     pub garbage_rows: u64,
     /// The number of rows in orphaned ranges, which are kept because no other copy is known.
     pub orphaned_range_rows: u64,
-    /// The number of rows that lie in no known range. Any such row is an inconsistency.
+    /// The number of rows that belong to no replica, garbage range or orphaned range. Any such row is an inconsistency.
     pub unowned_rows: u64,
     /// Descriptions of the first inconsistencies found.
     pub inconsistencies: Vec<String>,
@@ -91,7 +91,8 @@ pub fn inspect(view: &View) -> Result<InspectionReport, EngineError> {
     Ok(inspection)
 }
 
-/// Checks that each replica's stored client sessions match its count, and that no sessions are left without a replica.
+/// Checks that each replica's client session rows match the session summary in its state machine, and that no session
+/// rows are left without a replica.
 fn inspect_sessions(view: &View, inspection: &mut InspectionReport) -> Result<(), EngineError> {
     let mut unowned = shards_with_sessions(view)?;
     for row in view.scan(Table::Group, &[], &[])? {
@@ -182,9 +183,9 @@ pub(super) fn collect_range_owners(
         }
         owners.insert(range.start.clone(), (range.clone(), RangeOwner::Garbage));
     }
-    // Check the orphaned ranges for overlaps. Only an overlap with an active replica is an inconsistency. A replica
-    // that is installing a snapshot may overlap an orphaned range, because it is still listed with its old range. An
-    // unfinished snapshot may also overlap one, if the orphaned range has no rows.
+    // An orphaned range must not overlap an active replica. Other overlaps are allowed:
+    // - with a replica that is installing a snapshot, because it is still listed with its old range;
+    // - with an unfinished snapshot, if the orphaned range has no rows.
     let owned: Vec<_> = owners.values().map(|(range, _)| range.clone()).collect();
     for range in OrphanedRanges::open(view)?.ranges() {
         let replica =

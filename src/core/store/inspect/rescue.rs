@@ -34,8 +34,9 @@ pub enum RescuedItem {
     /// A row that may be stale: a snapshot was replacing it, or its replica was destroyed or is unreadable. The key may
     /// have been changed or deleted since.
     MaybeStale(Vec<u8>, Bytes),
-    /// A write that exists only in the raft log or in a primary lock. A `None` value deletes the key. The write may or
-    /// may not have been acknowledged, and may have been conditional.
+    /// A write that may not have been applied yet, found in the raft log or in the primary lock of a committed
+    /// transaction. A `None` value deletes the key. The write may or may not have been acknowledged, and may have been
+    /// conditional.
     UnappliedWrite(Bytes, Option<Bytes>),
     /// A key whose value is corrupt.
     Corrupt(Bytes),
@@ -137,8 +138,8 @@ pub fn rescue_past_corrupt_pages(
                             .for_each(|own| emit(RescuedItem::UnappliedWrite(key.clone(), Some(own.value))));
                     }
                 }
-                // The result of any other edit depends on the key's old value, so no value can be rescued from the log
-                // entry alone.
+                // Other commands yield no value that can be rescued from the log entry alone. The result of an edit
+                // other than a put or a removal depends on the key's old value.
                 _ => {}
             }
         }

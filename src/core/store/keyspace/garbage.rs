@@ -25,22 +25,23 @@ use crate::{
 /// Identifies a garbage range: the shard that owned the rows, and how they became garbage.
 type GarbageId = (ShardId, GarbageOrigin);
 
-/// The grace period before unowned rows are deleted, in election timeouts.
+/// The grace period before rows that belong to no replica are deleted, in election timeouts.
 const GRACE_PERIOD_ELECTION_TIMEOUTS: u64 = 4;
-/// Rows without an owner are kept this many times longer while a replica is waiting for a snapshot, because the sender
-/// may need those rows to repair a corrupt value first.
+/// The grace period before unowned rows are deleted is multiplied by this factor while a replica is waiting for a
+/// snapshot, because the snapshot's sender may need those rows to repair a corrupt value first.
 const SNAPSHOT_WAIT_GRACE_FACTOR: u64 = 16;
 
 /// The key ranges whose rows still have to be deleted.
 #[derive(Default)]
 pub struct GarbageRanges {
-    /// The garbage ranges. `None` stands for an unknown range, which is stored on disk as an empty value.
+    /// The key ranges to delete. `None` means that the range is unknown, so all rows without an owner are deleted
+    /// instead. It is stored on disk as an empty value.
     ranges: BTreeMap<GarbageId, Option<KeyRange>>,
     /// The garbage range and the key at which the incremental deletion of rows last stopped. Resuming there avoids
     /// scanning past the rows that were just deleted.
     sweep_cursor: Option<(GarbageId, Vec<u8>)>,
-    /// The ticks left before the store deletes the rows that belong to no replica, if a replica waits for a raft
-    /// snapshot throughout. While none waits, this counts down `SNAPSHOT_WAIT_GRACE_FACTOR` times faster.
+    /// The ticks left before the store deletes the rows that belong to no replica. Each tick subtracts one while a
+    /// replica is waiting for a raft snapshot, and `SNAPSHOT_WAIT_GRACE_FACTOR` otherwise.
     grace_period_ticks_left: u64,
 }
 
@@ -133,8 +134,8 @@ impl GarbageRanges {
         self.ranges.contains_key(&(shard, GarbageOrigin::Replica(replica)))
     }
 
-    /// Restarts the grace period, if the deletion of any unowned rows is being deferred. After this node restarts, the
-    /// other nodes may need that time to start too.
+    /// Restarts the grace period before unowned rows are deleted, if there are any. After this node restarts, other
+    /// nodes that need those rows may still be starting too.
     pub fn restart_grace_period(&mut self, election_ticks: u64) {
         if self.ranges.keys().any(|(_, origin)| *origin == GarbageOrigin::Unowned) {
             self.grace_period_ticks_left = GRACE_PERIOD_ELECTION_TIMEOUTS * SNAPSHOT_WAIT_GRACE_FACTOR * election_ticks;
@@ -171,19 +172,20 @@ impl GarbageRanges {
         self.ranges.is_empty()
     }
 
-    /// Returns the number of pending row deletions for which the key range to delete is unknown.
+    /// Returns the number of garbage ranges whose bounds are unknown, because the key range of the destroyed replica
+    /// was unreadable.
     pub fn unknown_bounds_range_count(&self) -> usize {
         self.ranges.values().filter(|range| range.is_none()).count()
     }
 
-    /// Returns whether a known garbage range overlaps `range`. Garbage whose key range is unknown can be ignored,
-    /// because a snapshot clears its range before using it.
+    /// Returns whether `range` overlaps rows that still have to be deleted. Pending deletions whose key range is
+    /// unknown can be ignored, because a raft snapshot clears its range before using it.
     pub fn overlaps(&self, range: &KeyRange) -> bool {
         self.ranges().any(|garbage| garbage.overlaps(range))
     }
 
-    /// Returns whether all remaining garbage has an unknown key range, in which case [`Self::sweep`] needs the list of
-    /// all unowned ranges.
+    /// Returns whether rows remain to be deleted, but none in a known key range. [`Self::sweep`] then needs the list of
+    /// all key ranges that have no owner on this store.
     pub fn has_only_unknown_bounds(&self) -> bool {
         self.unknown_bounds_range_count() > 0 && self.ranges().next().is_none()
     }

@@ -35,8 +35,8 @@ pub struct KeySpace {
     reserved_ranges: BTreeMap<ShardId, KeyRange>,
     pub garbage: GarbageRanges,
     pub orphaned_ranges: OrphanedRanges,
-    /// Keys for which the store keeps rows of a former replica, and that Prophet has reported as served by another
-    /// replica. The next ready cycle drops those rows.
+    /// The parts of `orphaned_ranges` (rows kept from former replicas) that other replicas now serve, according to
+    /// Prophet. The next ready cycle drops their rows.
     pub orphans_served_elsewhere: Vec<OrphanedKeysServedElsewhere>,
 }
 
@@ -76,9 +76,9 @@ impl KeySpace {
     pub fn mark_as_garbage(&mut self, shard: ShardId, replica: ReplicaId, range: KeyRange, batch: &mut Batch) {
         let holder = self.replica_ranges.overlapping(&range).next();
         assert!(holder.is_none(), "{shard} {range:?} is marked as garbage, but {holder:?} holds some of these keys");
-        // Do not delete the range as a whole if it overlaps an orphaned range, whose rows may be the last copy. That
-        // happens if a replica is quarantined while it installs a snapshot from after a split: the split-off rows are
-        // already orphaned, but the replica still holds their keys.
+        // If the range overlaps an orphaned range, whose rows may be the last copy, delete only the rows without an
+        // owner. Such an overlap arises if a replica is quarantined while it installs a snapshot taken after a split:
+        // the split-off rows are already orphaned, but the replica's range still includes them.
         if self.orphaned_ranges.overlapping(&range).next().is_some()
             || self.garbage.has_undeleted_replica_range(shard, replica)
         {
@@ -93,9 +93,9 @@ impl KeySpace {
     pub fn drop_orphaned_ranges(&mut self, range: &KeyRange, replica: Option<ReplicaId>, batch: &mut Batch) {
         for part in self.orphaned_ranges.take_range(range, replica, batch) {
             let LeaderlessReplica { replica, shard, .. } = part.former_replica;
-            // Registering the range as garbage gets its rows deleted immediately, and keeps new replicas out of the
-            // range until then. Do that only if nothing else uses the keys, and no unowned rows are being kept for a
-            // grace period. Otherwise, leave the rows to the later sweep of all keys without an owner.
+            // Registering the range as garbage starts the deletion of its rows immediately, and keeps new replicas out
+            // of the range until they are gone. Do that only if nothing else uses the keys, and no unowned rows are
+            // being kept for a grace period. Otherwise, leave the rows to the later sweep of all keys without an owner.
             if self.is_range_unused(&shard.range) && !self.garbage.is_in_grace_period() {
                 self.mark_as_garbage(shard.id, replica, shard.range, batch);
             } else {
@@ -104,7 +104,8 @@ impl KeySpace {
         }
     }
 
-    /// Returns whether `range` overlaps no replica, no incoming snapshot and no garbage.
+    /// Returns whether `range` overlaps no replica, no incoming snapshot and no garbage (rows of destroyed replicas
+    /// that await deletion).
     pub fn is_range_unused(&self, range: &KeyRange) -> bool {
         self.replica_ranges.overlapping(range).next().is_none()
             && !self.garbage.overlaps(range)
@@ -131,9 +132,9 @@ impl KeySpace {
         self.reserved_ranges.remove(&shard);
     }
 
-    /// Ends the key reservation for the incoming snapshot of `shard`, and makes the shard's replica the owner of the
-    /// reserved range, since rows of the snapshot may already be there. A replica whose own range is unknown, or covers
-    /// the reserved one, is left as it is.
+    /// Releases the key range reserved for the incoming snapshot of `shard`, and records it as the range of the shard's
+    /// replica instead, since an unfinished install may already have written rows there. The replica's range stays
+    /// unchanged if it is unknown or already covers the reserved one.
     pub fn convert_reservation_to_ownership(&mut self, shard: ShardId) {
         let Some(range) = self.reserved_ranges.remove(&shard) else { return };
         if self.replica_ranges.get(shard).is_some_and(|held| !held.covers(&range)) {
@@ -156,8 +157,8 @@ impl KeySpace {
 
 impl Store {
     /// Disposes of the rows of a replica that is being destroyed. The rows within `copied` also exist on another store,
-    /// so they are scheduled for deletion. All others may be the last copy, and are kept as orphaned ranges. This is
-    /// the only way in which readable rows may lose their replica.
+    /// so they are scheduled for deletion. All others may be the last copy, and are kept as orphaned ranges. Any code
+    /// that removes a replica with readable rows must dispose of them here.
     pub(super) fn discard_or_orphan_rows(
         &mut self,
         rows: &OrphanedRange,
@@ -171,8 +172,8 @@ impl Store {
         }
     }
 
-    /// Keeps those `rows` of a former replica that may be the last copy of their keys, and records them as orphaned
-    /// ranges. Rows in `copied`, the key range that is known to have a copy elsewhere, are left out.
+    /// Keeps the `rows` of a former replica that lie outside `copied`, the key range that is known to have a copy
+    /// elsewhere. They may be the last copy of their keys, and are recorded as orphaned ranges.
     pub(super) fn keep_as_orphaned(&mut self, rows: &OrphanedRange, copied: Option<&KeyRange>, batch: &mut Batch) {
         for range in rows.range().subtract(Vec::from_iter(copied.cloned())) {
             probe!(Membership, "a store keeps rows of which it knows no other copy");
@@ -193,12 +194,13 @@ impl Store {
         }
     }
 
-    /// Returns whether there is garbage that can be deleted now.
+    /// Returns whether there is garbage (rows of destroyed replicas) that can be deleted now.
     ///
-    /// If the range of a destroyed replica is unknown, all rows without an owner are deleted. That sweep must wait
-    /// while the range of a quarantined replica is unknown, because its rows appear to have no owner. It must also wait
-    /// while a snapshot has keys reserved: the sweep would skip those keys, and old rows would remain if the snapshot
-    /// were aborted.
+    /// If the range of a destroyed replica is unknown, a sweep deletes all rows that no replica owns. That sweep must
+    /// wait:
+    /// - while the range of a quarantined replica is unknown too, because its rows appear to have no owner;
+    /// - while an incoming snapshot has keys reserved. The sweep would skip those keys, and their old rows would remain
+    ///   if the snapshot were aborted.
     pub(super) fn can_sweep_garbage(&self) -> bool {
         let is_due = || {
             self.cx.key_space.shards_with_reserved_ranges().len() == 0
@@ -208,8 +210,8 @@ impl Store {
     }
 
     /// Returns whether the store may still hold rows that belong to no replica and whose key range is unknown. Such
-    /// rows are deleted by a sweep over all keys that no replica owns. Returns false while the range of a quarantined
-    /// replica is unknown too.
+    /// rows are deleted by a sweep over all keys that no replica owns. Returns false while any quarantined replica's
+    /// range is unknown, because the sweep could not tell which keys that replica owns.
     pub(super) fn has_unowned_rows(&self) -> bool {
         let are_known =
             || self.replicas.all_quarantined().all(|(shard, _)| self.cx.key_space.range_of(shard).is_some());

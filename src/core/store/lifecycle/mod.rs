@@ -130,8 +130,9 @@ impl Store {
         Ok(())
     }
 
-    /// Registers a replica of `shard` that the current batch creates over existing rows. This replaces the state of any
-    /// replica of the shard that is awaiting a snapshot; that replica's persisted vote is kept.
+    /// Registers a replica of `shard` that the current batch creates from rows already on this store, rather than from
+    /// a snapshot. If the store has a replica of the shard that is awaiting a snapshot, the new one replaces it, but
+    /// keeps its persisted vote.
     pub(super) fn create_replica_over_existing_rows(
         &mut self,
         shard: Shard,
@@ -249,8 +250,8 @@ impl Store {
         self.jobs.watch_polls.mark_dirty(shard);
     }
 
-    /// Moves the replica of `shard` back to `Serving` once all rows of its snapshot are in place, so that the raft
-    /// group can receive the snapshot message.
+    /// Moves the replica of `shard` from `Installing` back to `Serving` once all rows of its snapshot are written. Only
+    /// then can the snapshot's raft message be passed to the raft group.
     pub(super) fn finish_snapshot_install(&mut self, shard: ShardId) -> SnapshotInstallRecord {
         let ReplicaState::Installing(open, installing) = self.replicas.take_state(shard) else {
             panic!("{shard}: no snapshot is being installed");
@@ -354,7 +355,8 @@ impl Store {
     }
 
     /// Deletes the raft state of a replica that is marked as removed. Unlike [`Self::erase_raft_state`], this also
-    /// gives up the replica's key range, and either discards its rows or keeps them as an orphaned range.
+    /// gives up the replica's key range. Its rows are discarded, or kept as an orphaned range if no other copy of them
+    /// is known.
     fn erase_removed_replica(&mut self, shard: ShardId, batch: &mut Batch) -> Replica {
         let replica = self.replicas.remove(shard);
         let ReplicaState::Removing(open, copied) = replica.state() else {

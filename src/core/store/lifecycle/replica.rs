@@ -25,7 +25,8 @@ use crate::{
 
 /// The state of a shard as its leader last reported it to Prophet.
 pub struct LastHeartbeat {
-    /// The term, the epoch, and the replicas that have caught up. Any change triggers a heartbeat at the next tick.
+    /// The reported term, epoch and caught-up replicas. If the shard's current state differs, the next tick sends a
+    /// heartbeat.
     pub reported_raft_state: (u64, Epoch, Vec<ReplicaId>),
     /// Whether the shard's raft group was quiesced when its leader sent this heartbeat to Prophet. If so, the heartbeat
     /// stays valid until the group wakes.
@@ -34,7 +35,8 @@ pub struct LastHeartbeat {
 
 /// A store's replica of one shard, with all in-memory state that belongs to that shard alone.
 ///
-/// The fields beside `state` survive a change of state, and are dropped when the replica is destroyed or quarantined.
+/// When `state` changes, the other fields keep their values. They are dropped when the replica is destroyed or
+/// quarantined.
 pub struct Replica {
     pub shard: ShardId,
     state: ReplicaState,
@@ -45,8 +47,8 @@ pub struct Replica {
     /// The shard's stats at the time when a split failed because the shard has only one key. No further split by size
     /// is tried until the stats change.
     pub stats_when_unsplittable: Option<ShardStats>,
-    /// The period for which the shard has had no changes, which decides when it may be merged. `None` if it is too
-    /// large to merge, or has not been measured yet.
+    /// How long the shard has been unchanged, which decides when it may be merged. `None` if the shard is too large to
+    /// merge, or its size has not been checked yet.
     pub idle_period: Option<ShardIdlePeriod>,
     /// The highest epoch version seen in each member's messages, which shows whether that member has applied the
     /// shard's last merge. Only a leader tracks this, and only until it has confirmed that all members have applied the

@@ -1,5 +1,6 @@
-//! Connects [`ReadJobScheduler`](super::ReadJobScheduler) to the store: starts the read jobs for requests, entries and
-//! pages, and handles the results of all jobs.
+//! Connects [`ReadJobScheduler`](super::ReadJobScheduler) to the store. Starts the background jobs that prefetch what a
+//! read request or a raft entry needs, or that read a page of rows from a pinned view, and handles the results of all
+//! jobs.
 
 use super::{
     job::{ReadOutput, ReadQueue, ReadResult},
@@ -62,8 +63,9 @@ impl Store {
             return;
         }
         self.jobs.background_reads.entry_prefetch_age_ticks.insert(shard, 0);
-        // Limit the pages to prefetch to `response_bytes_max`, divided among all shards that are prefetching. A larger
-        // prefetch could evict pages from the cache before they are used, and they would be read repeatedly.
+        // Prefetch at most `response_bytes_max` bytes, counting one page per key and dividing the limit among all
+        // shards that are prefetching. A larger prefetch could evict pages from the cache before they are used, and
+        // they would be read repeatedly.
         let keys_max = self.cx.config.response_bytes_max as usize
             / PAGE_BYTES
             / self.jobs.background_reads.entry_prefetch_age_ticks.len();
@@ -83,7 +85,8 @@ impl Store {
         });
     }
 
-    /// Reads a page of `shard` from a pinned view, on a reader thread if they are enabled, and sends the page.
+    /// Reads a page of `shard` from a pinned view, and sends the page. The read runs on a reader thread if reader
+    /// threads are enabled.
     pub(in crate::store) fn read_page(
         &mut self,
         shard: ShardId,

@@ -45,7 +45,8 @@ pub enum BackgroundWork {
 pub enum ReadOutput {
     /// The rows for the client read with this token were prefetched.
     RequestPrefetched(ShardId, u64),
-    /// The client read with this token timed out in the queue, so nothing was read.
+    /// The job to prefetch rows for a client read timed out in the queue, so nothing was read. The `u64` is the token
+    /// that identifies the client read.
     ExpiredRequest(ShardId, u64),
     /// The rows for the shard's next committed entries were prefetched.
     EntryRowsPrefetched(ShardId),

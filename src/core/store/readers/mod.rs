@@ -34,7 +34,8 @@ use crate::{
 /// The maximum number of export or consistent snapshot pages that are read concurrently. The limit is lower if they
 /// would not fit into [`StoreConfig::response_bytes_max`].
 const CONCURRENT_PAGE_READS_MAX: usize = 4;
-/// After this many consecutive cache misses, a background task blocks on the disk instead of prefetching again.
+/// Background work that needs an uncached row stops, and is retried once a reader thread has prefetched the row. After
+/// this many consecutive cache misses, it blocks on the disk instead.
 const CONSECUTIVE_CACHE_MISSES_MAX: u8 = 3;
 
 /// The read jobs that a store has queued or running on reader threads.
@@ -121,9 +122,9 @@ impl ReadJobScheduler {
     /// `None` if the work has to wait for a prefetch. `work` must therefore be safe to retry after it fails with
     /// [`EngineError::NotCached`].
     ///
-    /// `work` must return that error even if it has already processed some rows. If a prefetch evicts its own rows,
-    /// each attempt processes only a row or two. The errors are counted, so that such work eventually blocks on the
-    /// disk instead.
+    /// `work` must return that error even if it has already processed some rows, because after
+    /// `CONSECUTIVE_CACHE_MISSES_MAX` such errors in a row it is run with blocking reads. Without that fallback, each
+    /// attempt would process only a row or two whenever a prefetch evicts its own rows from the cache.
     pub fn try_work_without_blocking<T>(
         &mut self,
         kind: BackgroundWork,

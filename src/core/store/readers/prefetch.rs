@@ -55,8 +55,9 @@ pub fn prefetch_for_read(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Resul
     })
 }
 
-/// Prefetches more rows for a read that still hit an uncached row after [`prefetch_for_read`]. That happens when a scan
-/// skips deleted rows and locks, which count towards its byte limit but not its row limit.
+/// Prefetches more rows for a read that still hit an uncached row after [`prefetch_for_read`]. A scan can read past the
+/// prefetched rows, because the deleted rows and locks that it skips count towards its byte limit but not its row
+/// limit.
 pub fn prefetch_after_cache_miss(
     rows: &Prefetcher,
     op: &Op,
@@ -161,7 +162,8 @@ pub fn prefetch_for_background_work(
             }
             BackgroundWork::LastCopyChecks => rows.prefetch_range(miss.table, range, limits, PrefetchDepth::WholeRow),
             // Installing a raft snapshot first deletes the replica's old rows, and then moves the snapshot's rows out
-            // of the staging table. Only the second step needs values, so prefetch them only for that table.
+            // of the staging table. Only the second step needs values, so prefetch whole rows only for the staging
+            // table.
             BackgroundWork::SnapshotInstallations if miss.table == Table::Stage => {
                 rows.prefetch_range(miss.table, range, limits, PrefetchDepth::WholeRow)
             }
@@ -172,9 +174,9 @@ pub fn prefetch_for_background_work(
                 rows.prefetch_range(miss.table, range, limits, PrefetchDepth::Header)
             }
         }?;
-        // If the cache miss was in the value log, also prefetch the value of the row that missed. The prefetch above
-        // loads only row headers, and judges from a header's first byte whether it needs the value log. It may
-        // therefore have skipped a header that is longer than that byte suggests.
+        // If the cache miss was in the value log, also prefetch the whole row that missed. A prefetch of headers may
+        // have skipped it, because it guesses from a header's first byte whether the header extends into the value log,
+        // and can guess wrong.
         if miss.is_in_value_log {
             rows.prefetch_keys(miss.table, &[(&miss.key, PrefetchDepth::WholeRow)])
         } else {

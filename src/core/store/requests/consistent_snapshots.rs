@@ -89,7 +89,7 @@ pub struct SnapshotShardView {
     /// An upper bound for the Unix time in milliseconds at which the shard's TTL clock read `ttl_clock_millis`, if
     /// known. See [`ShardViewTime`].
     unix_millis: Option<u64>,
-    /// The shard's revision in the view. See [`ShardViewRevision`].
+    /// The shard's revision when the read view was pinned. See [`ShardViewRevision`].
     revision: u64,
     /// The locked keys that the shard's leader knew of when the read view was pinned. The list may be truncated; see
     /// `more_locks_from`.
@@ -124,8 +124,8 @@ struct PinnedSnapshot {
     purpose: SnapshotPurpose,
     /// When this store pinned the view.
     pinned_at: Instant,
-    /// The shards that become part of the snapshot if their raft logs do not change while writes are paused. `None`
-    /// once the coordinator has sent `ResumeWrites`, after which the store confirms that it still leads them.
+    /// The shards that become part of the snapshot if their raft logs do not change while writes are paused, and this
+    /// store is then confirmed as their leader. `None` once the coordinator has ended the pause with `ResumeWrites`.
     candidate_shards: Option<Vec<SnapshotShardView>>,
     /// The shards whose leadership is being confirmed, keyed by the token of the confirming read.
     awaiting_leader_confirmation: BTreeMap<u64, SnapshotShardView>,
@@ -161,8 +161,8 @@ pub struct ConsistentSnapshots {
     write_pause: Option<WritePause>,
     /// The earliest time at which the next write pause may start.
     next_pause_allowed_at: Instant,
-    /// Reserves the next write pause for an administrator: the id of that snapshot attempt, and the time until which
-    /// other users' snapshots are rejected. Cleared when the attempt reaches its `ResumeWrites` step.
+    /// Reserves the next write pause for an administrator's snapshot. Holds that snapshot's id, and the time until
+    /// which other users' snapshots are rejected. Cleared when the snapshot reaches its `ResumeWrites` step.
     admin_pause_reservation: Option<(ConsistentSnapshotId, Instant)>,
     /// Until this time, all write pauses are reserved for the consistent snapshots that scans share
     /// ([`SnapshotPurpose::SharedByScans`]).
@@ -386,8 +386,8 @@ impl ConsistentSnapshots {
         paused_writes
     }
 
-    /// Releases this store's read view for the consistent snapshot `id`. If the coordinator is still waiting for the
-    /// response to its `ResumeWrites` request, responds that the snapshot was not found.
+    /// Releases this store's read view for the consistent snapshot `id`. If the snapshot's coordinator has asked this
+    /// store to end the write pause (`ResumeWrites`) and is still waiting, responds with `NotFound`.
     pub fn release(&mut self, id: ConsistentSnapshotId, out: &mut StoreReady) {
         if let Some(ticket) = self.pinned.remove(&id).and_then(|snapshot| snapshot.resume_request_ticket) {
             out.send_before_commit
@@ -395,9 +395,8 @@ impl ConsistentSnapshots {
         }
     }
 
-    /// Removes and returns this store's views of the shards that may become part of the consistent snapshot `id`. They
-    /// are handed out only once, for the first request of the snapshot's coordinator to resume writes. Later calls
-    /// return `None`.
+    /// Removes and returns this store's views of the shards that may become part of the consistent snapshot `id`.
+    /// Called when the snapshot's coordinator sends `ResumeWrites` to end the write pause. Later calls return `None`.
     pub fn take_candidate_shards(&mut self, id: ConsistentSnapshotId) -> Option<Vec<SnapshotShardView>> {
         self.admin_pause_reservation.take_if(|(reserved_for, _)| *reserved_for == id);
         self.pinned.get_mut(&id)?.candidate_shards.take()
@@ -470,8 +469,8 @@ impl ConsistentSnapshots {
             let range = &machine.shard().range;
             let mut known = replica.locked_keys(range).cloned();
             let locked_keys = known.by_ref().take(LISTED_LOCKS_MAX.get()).collect();
-            // A new leader finds the locks taken under earlier leaders by scanning its rows, so keys that the scan has
-            // not reached may have further locks.
+            // A new leader finds the locks taken under earlier leaders during its TTL scan of the shard's rows. Keys
+            // that this scan has not reached may therefore have locks that are missing from `locked_keys`.
             let first_unscanned = ttls.first_key_awaiting_ttl_scan(replica).map(|key| key.max(&range.start));
             let more_locks_from = known.next().into_iter().chain(first_unscanned.map(Bytes::copy_from_slice)).min();
             let more_locks_from = more_locks_from.filter(|key| range.contains(key));
@@ -577,8 +576,8 @@ impl ConsistentSnapshots {
         let unix_millis = shard_view.and_then(|shard_view| shard_view.unix_millis);
         let mut corruption = None;
         let reply = match reply {
-            // Discard the result, because the snapshot no longer holds a view of this shard. Either the snapshot was
-            // released during the read, or the replica was quarantined.
+            // Discard the page or corruption error that was read, because the snapshot no longer holds a view of this
+            // shard. During the read, either the snapshot was released or the replica was quarantined.
             Ok(Ok(_) | Err(EngineError::CorruptRow(_))) | Err(_) if !is_trusted => ConsistentSnapshotReply::NotFound,
             Ok(Err(EngineError::CorruptRow(reason))) | Err(ReplicaFault(reason)) => {
                 self.release(snapshot_id, out);

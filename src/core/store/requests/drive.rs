@@ -42,8 +42,9 @@ impl Store {
                 let ticket = write.ticket;
                 let before = self.cx.pending_requests.count_of(shard);
                 self.restart_request(write);
-                // Block the key's wait queue only if the lock request was proposed to raft, rather than refused or
-                // queued for another key. Only a proposal increases the shard's count of pending requests.
+                // If the lock request was proposed to raft, pause the key's wait queue until it has a result, since it
+                // will lock the key. A request that was refused or queued for another key does not increase the shard's
+                // count of pending requests.
                 if is_lock && self.cx.pending_requests.count_of(shard) > before {
                     self.replicas[shard].block_queue_on(&key, ticket);
                 }
@@ -147,8 +148,8 @@ impl Store {
         for write in self.jobs.consistent_snapshots.end_write_pause(id, self.cx.now, &mut self.cx.pending_output) {
             self.restart_request(write);
         }
-        // Run the operator commands that Prophet sent during the pause only after restarting the paused writes. A
-        // command may start a leadership transfer, during which the leader would reject those writes.
+        // Restart the paused writes first, and only then run the operator commands that Prophet sent while writes were
+        // paused. A command may start a leadership transfer, during which the leader would reject those writes.
         for order in orders.into_values() {
             self.execute_operator_command(order);
         }

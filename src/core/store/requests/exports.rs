@@ -68,8 +68,8 @@ impl Exports {
         PinnedViewId { store, incarnation, number: self.started_count + 1 }
     }
 
-    /// Returns whether this store has pinned the view `view_id`. View numbers are only unique within one store, and
-    /// only until it restarts.
+    /// Returns whether the view `view_id` is still pinned for an export on this store. The id's store and incarnation
+    /// must match too, because its number is unique only within one run of one store.
     pub fn has_view(&self, view_id: PinnedViewId, cx: &Context) -> bool {
         (view_id.store, view_id.incarnation) == (cx.store_id, cx.incarnation)
             && self.in_progress.contains_key(&view_id.number)

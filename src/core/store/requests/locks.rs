@@ -39,7 +39,8 @@ use crate::{
 
 /// The age at which a lock is reported to the node, which then checks whether its transaction is still running.
 const OVERDUE_LOCK_AGE: Duration = Duration::from_millis(200);
-/// The interval at which a long-held lock is reported again.
+/// The interval at which a long-held lock is reported to the node again, which then rechecks whether its transaction is
+/// still running.
 const LOCK_REPORT_INTERVAL: Duration = Duration::from_millis(400);
 
 /// The methods of a replica that manage the key locks of its shard, and the requests that wait for them.
@@ -190,10 +191,10 @@ impl Replica {
         refuse_lock_requests_of(queue, id, cx);
     }
 
-    /// Rejects the queued lock requests from the node that coordinates transaction `id`, if that transaction held `key`
-    /// for too long and is now rolled back. The node may be down, and then each of its queued requests would lock the
-    /// key for just as long. If the node is alive, it resends the requests, which regain their positions because the
-    /// queue is ordered by deadline.
+    /// If transaction `id` is being rolled back for holding `key` too long, rejects all queued lock requests from its
+    /// coordinator's node. That node may be down, so each of its requests would take the lock and hold it until it is
+    /// rolled back in turn. A live node resends the requests, which regain their positions because the queue is ordered
+    /// by deadline.
     fn refuse_coordinator_requests(&mut self, key: &[u8], id: TxnId, cx: &mut Context) {
         let is_overdue = |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.first_seen_at) >= OVERDUE_LOCK_AGE;
         let Some(queue) = self.queue_mut(key).filter(|queue| queue.lock.as_ref().is_some_and(is_overdue)) else {
@@ -355,8 +356,8 @@ impl LockScheduler {
         released.into_iter().for_each(|key| self.release(replica, key));
     }
 
-    /// Rejects queued requests shortly before their deadlines, while their senders are still waiting, and marks
-    /// long-held locks for reporting.
+    /// Rejects queued requests shortly before their deadlines, while their senders are still waiting. Also marks
+    /// long-held locks to be reported to the node, which tries to resolve their transactions.
     pub fn tick(&mut self, replicas: &mut Replicas, cx: &mut Context) {
         let cutoff = earliest_deadline_for_lock_wait(cx);
         let mut expiring = Vec::new();
@@ -443,8 +444,8 @@ impl LockScheduler {
         Ok(overdue.into_values().map(|overdue| Send::OverdueLocks(Box::new(overdue))).collect())
     }
 
-    /// Returns whether the next ready cycle has a wait queue to wake or a lock to report, provided that writes are not
-    /// paused.
+    /// Returns whether the next ready cycle must wake requests that wait for a key, or report an overdue lock to the
+    /// node. Assumes that writes are not paused.
     #[inline]
     pub fn has_work(&self) -> bool {
         !self.ready_queues.is_empty() || !self.overdue_locks_to_report.is_empty()

@@ -91,8 +91,8 @@ impl Store {
         }
         check_limits(&op, &self.cx.config)?;
         planted!(ResumeLostExport, let op = {
-            // If the pinned view of an export is no longer held, treat a request for a later page as the first page of
-            // a new export.
+            // If the store no longer holds the point-in-time view that an export reads from, treat a request for a
+            // later page as the first page of a new export.
             let mut op = op;
             if let Op::Export { view, .. } = &mut op {
                 *view = view.filter(|held| self.jobs.exports.has_view(*held, &self.cx));
@@ -148,8 +148,8 @@ impl Store {
         if let Some(key) = group.blocking_corrupt_key() {
             return Err(self.disk_state.corruption.corrupt_value_refusal(key));
         }
-        // Only a leader rejects for a full disk or a corrupt value. A follower redirects to its leader, which may have
-        // neither problem.
+        // Only a leader rejects a write because of a full disk or a corrupt value. A follower redirects to its leader,
+        // which may have neither problem.
         if group.is_leader() {
             self.check_disk_space(&op, descriptor)?;
             self.disk_state.corruption.check_write(&op)?;
@@ -428,8 +428,9 @@ impl Store {
         }
     }
 
-    /// Serves a read whose read index is confirmed, from `rows`. Returns `None` if there is nothing to send yet.
-    /// `is_view_current` means that the replica has applied nothing since the view was taken.
+    /// Serves the pending read `token`, whose read index is confirmed, from `rows`. Returns `None` if there is nothing
+    /// to send yet, such as when the read must wait for a prefetch, a lock or the removal of expired keys.
+    /// `is_view_current` means that the replica has applied nothing since `rows` was taken.
     pub(super) fn serve_read(
         &mut self,
         token: u64,

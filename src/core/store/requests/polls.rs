@@ -105,8 +105,8 @@ impl PendingWatchPolls {
                     continue;
                 };
                 if machine.is_frozen() && requested.revision >= machine.revision() {
-                    // The shard is frozen for a merge, so further changes happen in its left neighbour. Omit the route,
-                    // which would send the watcher's next request to this frozen shard again.
+                    // The shard is frozen for a merge, so further changes happen in its left neighbour. Do not include
+                    // this shard's route in the response, because the watcher would then poll the frozen shard again.
                     unknown.push(SpanUpdate { span_index, range, outcome: PollOutcome::NotServedHere(None) });
                     continue;
                 }

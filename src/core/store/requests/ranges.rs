@@ -27,7 +27,7 @@ const CONCURRENT_TOMBSTONE_SWEEPS_MAX: Threshold<usize> = threshold!("sweeps", 2
 /// locked.
 enum DeletablePrefix {
     /// The command may delete the keys in this range, as far as they lie within the shard. The range starts where the
-    /// requested one does, but may end earlier.
+    /// requested one does, and ends early at the first key that is or may be locked.
     UnlockedRange(KeyRange),
     /// No key can be deleted, since the first key of the range is locked.
     FirstKeyLocked,
@@ -143,9 +143,8 @@ impl Store {
     }
 }
 
-/// Builds the response to the range deletion `op`, after it has deleted the keys before `end`. If the requested range
-/// extends further, `is_at_boundary` tells whether the deletion stopped at the end of the shard, as opposed to a locked
-/// key.
+/// Builds the response to the range deletion `op`, which has deleted the keys before `end`. If keys remain, it stopped
+/// at the end of the shard if `is_at_boundary` is set, and at a locked key otherwise.
 pub(super) fn deletion_response(op: &Op, end: Bytes, is_at_boundary: bool) -> RangeReply {
     let is_all = matches!(op, Op::Range(op) if matches!(&**op, RangeOp::Delete(range) if *range.end == *end));
     match (is_all, is_at_boundary) {

@@ -20,8 +20,8 @@ use crate::{
 /// The maximum bytes of rows in one page of a scan or an export.
 pub(in crate::store) const SCAN_BYTES_MAX: Threshold<usize> = threshold!("store-page-bytes", 4 << 20);
 
-/// The times, in milliseconds on the shard's TTL clock, that a read needs to evaluate TTLs. The default is for a shard
-/// without TTLs.
+/// The timestamps with which a read decides which keys have expired, in milliseconds on the shard's TTL clock.
+/// `Default` gives the values for a shard without TTLs.
 #[derive(Clone, Copy, Default)]
 pub struct TtlReadTimestamps {
     /// The shard's TTL clock, as read on the leader at some moment while the read was in progress, in milliseconds.
@@ -153,8 +153,9 @@ fn read_key(
     let millis_left = match (expiry, times.ttl_clock_millis) {
         (None, _) => None,
         (Some(_), None) => return Ok(Err(ReadBlocker::LeaderClockUnknown)),
-        // Compute the remaining TTL from the later of the leader's time and this replica's shard time. A follower may
-        // have applied the write that set this TTL after the leader's time was sampled.
+        // Compute the remaining TTL from the later of two readings of the shard's TTL clock: the leader's, and the last
+        // one that this replica has applied. A follower may have applied the write that set this TTL after the leader's
+        // reading was taken.
         (Some(expiry), Some(now)) => Some(expiry.saturating_sub(now.max(shard.shard_time_millis()?)).max(1)),
     };
     let found = found.map(|VersionedValue { version, value, .. }| {

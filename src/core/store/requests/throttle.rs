@@ -38,8 +38,7 @@ const THROTTLED_APPEND_BYTES_DIVISOR: usize = 8;
 #[derive(Default)]
 pub(in crate::store) struct WriteThrottle {
     lag: FlushLag,
-    /// The write requests that the throttle is delaying, each with the shard's epoch version according to the route by
-    /// which the request was sent.
+    /// The write requests that the throttle is delaying, each with the shard epoch version that its sender expects.
     writes: Vec<(PendingDataRequest, u64)>,
     /// The delayed raft appends, oldest first.
     appends: VecDeque<RaftMessage>,

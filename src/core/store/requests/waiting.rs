@@ -37,8 +37,8 @@ pub enum RequestWaitState {
     /// A [scan that was read outside the store's event loop](super::scans), but could not be completed there and was
     /// returned to the store. It has not waited for any lock yet.
     RetryingOffloadedScan,
-    /// A read that is served from this replica's applied state without a read index, and so is not linearizable. It has
-    /// not waited for any lock. If it finds a locked key, it continues as an ordinary read.
+    /// A read that is served from this replica's applied state without a read index, and so is not linearizable. If it
+    /// finds a locked key, it continues as an ordinary read that has not waited for any lock yet.
     LocalRead,
 }
 

@@ -185,9 +185,8 @@ impl Store {
         let IncomingSnapshot { snapshot_message: header, snapshot_id: id, staging_id, bypasses_staging, .. } = incoming;
         let to_clear = if bypasses_staging {
             // The snapshot's rows were written directly to the data table, so there are no staged rows to move and no
-            // old rows to clear. Remove the record that marks the snapshot as unfinished, which would have its rows
-            // deleted after a crash. From now on the snapshot's installation record, written in this same batch,
-            // accounts for those rows.
+            // old rows to clear. Remove the record that marks the snapshot as unfinished, or those rows would be
+            // deleted after a crash. The `SnapshotInstallRecord` below takes its place in the same batch.
             GarbageRanges::mark_snapshot_finished(shard, batch);
             Vec::new()
         } else {
@@ -217,9 +216,9 @@ impl Store {
     /// Preserves the rows outside `range` that the replica of `shard` loses by installing a snapshot from after a
     /// split. The snapshot contains no copy of those rows.
     fn keep_split_off_rows(&mut self, shard: ShardId, range: &KeyRange, batch: &mut Batch) {
-        // The rows that the split moved to another shard are not deleted now. They are left to a later sweep, which
-        // deletes all rows that no replica owns. If such a sweep is already in progress for this shard, it restarts, so
-        // that it covers these rows too.
+        // Do not delete the split-off rows now, but schedule a later sweep of the rows that no replica owns. A sweep
+        // that is already in progress restarts, so that it covers these rows too. They are also recorded as orphaned
+        // below, which keeps them until their keys are served elsewhere.
         probe!(Snapshots, "a replica that skips a split spares the rows of the other half");
         self.cx.key_space.garbage.add_with_grace_period(shard, self.cx.config.group.election_ticks as u64, batch);
         planted!(DeleteRowsOfSkippedSplit, return);

@@ -97,7 +97,7 @@ pub fn replica_missed_split(header: &RaftMessage, replicas: &Replicas) -> bool {
 
 /// Returns the key ranges to clear before installing a raft snapshot: the snapshot's range, and the replica's old
 /// range. The old range is omitted if the shard has been split and the replica never applied that split. The rows that
-/// were split off are then deleted later.
+/// were split off are then left to a later sweep, which deletes the rows that no replica owns.
 pub fn ranges_to_clear(header: &RaftMessage, replicas: &Replicas, garbage: &GarbageRanges) -> Vec<KeyRange> {
     let old = replicas.descriptor(header.shard).filter(|_| !garbage.has_deferred_rows(header.shard));
     header.range.iter().chain(old.map(|old| &old.range)).cloned().collect()

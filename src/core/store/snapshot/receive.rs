@@ -105,7 +105,8 @@ pub fn respond(chunk: &SnapshotChunk, state: SnapshotState, out: &mut StoreReady
     out.send_before_commit.push(build_snapshot_ack(&chunk.raft_message, chunk.id, state));
 }
 
-/// The error for a rejected snapshot: another owner has its keys, or too many snapshots are being received.
+/// The error for a rejected snapshot: its key range is not free on this store, for example because another shard's
+/// replica still holds part of it, or too many snapshots are being received.
 pub struct SnapshotRejected;
 
 /// The incoming snapshots of a store, and the staged rows that still have to be deleted.
@@ -132,8 +133,8 @@ impl IncomingSnapshots {
         self.by_shard.contains_key(&shard)
     }
 
-    /// Returns the shards for which this store is receiving a snapshot that overlaps the key range of `right`, and
-    /// whose epoch version is not newer than that of `right`.
+    /// Returns the shards whose incoming snapshot overlaps the key range of `right`, the right-hand shard of a merge,
+    /// and has an epoch version no newer than that of `right`.
     pub fn older_overlapping_shards(&self, right: &Shard) -> Vec<ShardId> {
         let is_older = |header: &RaftMessage| {
             let is_within = header.range.as_ref().is_some_and(|range| range.overlaps(&right.range));

@@ -51,7 +51,8 @@ struct OutgoingSnapshot {
     end_key: Vec<u8>,
     /// The first key of each chunk by chunk number, from the first unacknowledged chunk to the next one to send.
     chunk_start_keys: BTreeMap<u32, Vec<u8>>,
-    /// The size limit and the actual size in bytes of each unacknowledged chunk, by chunk number.
+    /// For each unacknowledged chunk, by chunk number: the byte limit with which its rows were read, and its actual
+    /// size in bytes. A resent chunk is read with the same limit, so that it has the same rows.
     unacked_chunk_sizes: BTreeMap<u32, (u64, u64)>,
     /// The flow control window of the receiving store in bytes, as of the last tick.
     send_window_bytes: u64,
@@ -134,8 +135,8 @@ impl OutgoingSnapshot {
         self.chunk_start_keys.contains_key(&chunk_number) || self.chunk_count == Some(chunk_number)
     }
 
-    /// Records that the receiver has all chunks before `number`, and returns the newly acknowledged bytes. The position
-    /// of the last chunk is kept, since it may have to be resent.
+    /// Records that the receiver has all chunks before `number`, and returns the newly acknowledged bytes. The start
+    /// key of the snapshot's final chunk is kept even once it is acknowledged, since that chunk may have to be resent.
     fn acknowledge(&mut self, number: u32) -> u64 {
         assert!(number > self.acked_chunks, "acknowledged chunk number must increase");
         let last = self.chunk_count.map_or(number, |total| total - 1);
@@ -184,8 +185,8 @@ impl OutgoingSnapshot {
     }
 }
 
-/// How an outgoing raft snapshot has progressed after the receiver acknowledged a chunk. The store must report this to
-/// raft.
+/// The progress of an outgoing raft snapshot after an acknowledgement from the receiver. The store passes it on to the
+/// shard's raft group.
 pub enum AckOutcome {
     /// The receiver has acknowledged more chunks.
     ChunksAcked,

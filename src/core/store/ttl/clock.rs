@@ -82,8 +82,8 @@ impl TtlScheduler {
             Some(ShardTtlClock { last_set_at: arrival.unwrap_or(now), shard_time_millis, may_have_missed_downtime });
     }
 
-    /// Advances all shard clocks by a process stall of `length` that ended at `now`, and that the store's time does not
-    /// include.
+    /// Advances the TTL clocks of all shards by `length`, the duration of a process stall that ended at `now`. The
+    /// store's own time, such as `now`, does not count the stall.
     pub fn record_process_stall(&mut self, replicas: &mut Replicas, length: Duration, now: Instant) {
         planted!(TtlsIgnoreProcessPauses, return);
         self.last_stall = Some(ProcessStall { ended_at: now, length });
@@ -92,8 +92,8 @@ impl TtlScheduler {
                 clock.shard_time_millis += length.as_millis() as u64;
             }
             ttl.record_outage();
-            // Have the leader write a fresh timestamp to the raft log. Its followers may have stalled too, between the
-            // arrival of an entry and its commit, which would leave their TTL clocks behind.
+            // Have the leader write a fresh timestamp to the raft log. If its followers stalled too, between receiving
+            // an entry and learning of its commit, their TTL clocks are now behind.
             ttl.request_clock_time_proposal();
         }
     }

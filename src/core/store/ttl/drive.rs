@@ -17,8 +17,8 @@ use crate::{
 };
 
 impl Store {
-    /// Updates the store with the node's wall clock at `now`. `stall` is how long the process was stalled since the
-    /// last call, which `now` does not include, or zero.
+    /// Records that the node's wall clock read `unix_time` at `now`. `stall` is how long the process was stalled since
+    /// the last call, or zero; `now` did not advance during that time.
     pub fn set_clocks(&mut self, now: Instant, unix_time: Duration, stall: Duration) {
         self.jobs.ttls.wall_clocks.record(self.cx.store_id, unix_time.as_millis() as u64, now);
         if !stall.is_zero() {
@@ -156,8 +156,8 @@ impl Store {
     }
 
     /// Handles a read that found expired values, which happens if the leader has not discovered them yet or has a
-    /// backlog. A leader proposes to remove as many as fit into one entry, and retries the read. Returns false if the
-    /// read must be rejected.
+    /// backlog. `keys` holds their keys and expiry times. A leader proposes to remove as many as fit into one entry,
+    /// and retries the read. Returns false if the read must be rejected.
     pub(in crate::store) fn remove_expired_and_retry_read(
         &mut self,
         shard: ShardId,

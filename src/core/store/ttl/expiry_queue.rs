@@ -60,7 +60,8 @@ impl ExpiryQueue {
         self.complete_until_millis = u64::MAX;
     }
 
-    /// Returns whether the queue is full and all its keys have expired at `time`, so that none may be evicted.
+    /// Returns whether the queue is full and all its keys have expired at `time`. Adding a key could then evict one
+    /// that is already due for removal.
     pub fn is_full_of_expired(&self, time: u64, keys_max: usize) -> bool {
         self.total_key_weight >= keys_max && self.by_time.last().is_some_and(|(last, _)| *last < time)
     }

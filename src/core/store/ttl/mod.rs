@@ -48,14 +48,16 @@ use crate::{
 
 /// The maximum bytes of rows that the TTL scan examines in one ready cycle.
 const TTL_SCAN_BYTES_PER_CYCLE: Threshold<u64> = threshold!("expiry-slice-bytes", 256 << 10);
-/// The limit on the total size in bytes of the keys in one `RemoveExpired` entry. The last key may exceed it.
+/// The limit on the total size in bytes of the keys in one `RemoveExpired` entry. The last key added may take the total
+/// over the limit.
 const EXPIRY_PROPOSAL_BYTES_MAX: Threshold<usize> = threshold!("expiry-entry-bytes", 16 << 10);
 /// The minimum capacity of each shard's expiry queue, in keys, regardless of the number of shards.
 const EXPIRY_QUEUE_CAPACITY_MIN: usize = 1024;
 /// The maximum capacity of a shard's expiry queue, in keys. In production only the memory budget limits it.
 const EXPIRY_QUEUE_CAPACITY_MAX: Threshold<usize> = threshold!("known-expiries", usize::MAX);
-/// The interval in milliseconds after which the leader logs the time on the shard's TTL clock, if no other entry has.
-/// This bounds the time that a shard loses if all its replicas restart and the wall clocks cannot measure the downtime.
+/// The interval in milliseconds after which the leader writes the time of the shard's TTL clock to the raft log, if no
+/// other entry has carried it. This bounds how far that clock is set back if all replicas restart and the wall clocks
+/// cannot measure the downtime.
 const CLOCK_PROPOSAL_INTERVAL_MILLIS: Threshold<u64> = threshold!("shard-time-millis", 60_000);
 /// The number of keys with a removal in flight at which a shard stops proposing further batches, so that mass expiry
 /// does not crowd out client requests.
@@ -76,8 +78,8 @@ struct ExpiredKeyRemovalPlan {
     has_overdue_keys: bool,
 }
 
-/// Schedules the TTL work of a store's leaders, and holds the clocks that all its shards share. Each replica owns its
-/// [`state::ShardTtlState`].
+/// Schedules the scans for keys with a TTL, and the removal of expired keys, in the shards that this store leads. Also
+/// holds the wall clocks that all its shards share. Each replica owns its [`state::ShardTtlState`].
 #[derive(Default)]
 pub(super) struct TtlScheduler {
     /// The shards whose replica has an [`ExpiryState`], because it leads or did so recently.
@@ -224,8 +226,8 @@ impl TtlScheduler {
         self.paused_scans.insert(shard);
     }
 
-    /// Schedules a check for expired keys in each shard in `dirty` that this store leads. These shards have pending
-    /// raft work, and may be about to confirm reads, which must not return expired keys.
+    /// Schedules a check for expired keys in each shard in `dirty` that this store leads. Those shards have pending
+    /// raft work, which may include linearizable reads, and a read must not return an expired key.
     fn schedule_checks(&mut self, dirty: &BTreeSet<ShardId>) {
         if !self.led_shards.is_empty() {
             self.shards_to_check.extend(dirty.iter().filter(|shard| self.led_shards.contains(shard)));
@@ -248,8 +250,8 @@ impl TtlScheduler {
     }
 
     /// Decides which expired keys `replica` proposes to delete next, and takes them out of its expiry queue.
-    /// `has_new_follower` says whether a follower has joined or come back. It is `None` while the shard must not
-    /// propose anything.
+    /// `has_new_follower` says whether a follower has joined or come back. Pass `None` for it if the shard must not
+    /// propose anything now; nothing is planned then.
     fn plan_removal(
         &mut self,
         replica: &mut Replica,

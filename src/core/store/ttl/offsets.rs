@@ -1,9 +1,10 @@
 //! The leader's part in measuring downtime. The leader logs the offsets between the voters' wall clocks and the shard
-//! time (`shard::clock`), and a new leader whose clock has a gap uses them to catch up.
+//! time (`shard::clock`). A new leader whose shard time has a gap (an interval that it did not count, such as downtime)
+//! uses them to catch up.
 //!
 //! For example, the shard time is 50 s when the wall clocks show 12:00:00, and all nodes stop for an hour. The next
-//! leader finds 50 s in its log, gets 13:00:00 from its voters, and continues at 3,649 s. That is a second less than
-//! has passed, because the offsets are logged only when they drift by more than a second.
+//! leader finds 50 s in its log, gets 13:00:00 from its voters, and continues at 3,649 s. It deducts one second,
+//! because the offsets are logged again only when they drift by more than that.
 //!
 //! Invariants (workload `ttls`):
 //! - wall clocks advance the shard time only after a gap, so a wall-clock jump is harmless once it is logged;
@@ -21,9 +22,9 @@ use crate::{
     store::{context::Context, lifecycle::replica::Replica},
 };
 
-/// A shard's TTL clock may have missed downtime, which its leader then measures with the wall clocks of the voters.
-/// This is how long the leader waits for a majority of those clocks to agree. Voters send their clocks with their
-/// votes, so it rarely waits at all. After the timeout, it counts only the downtime that the available clocks prove.
+/// How long a new leader waits for a majority of the voters' wall clocks to agree on the current time. It needs that
+/// time to add the shard's downtime to the TTL clock. Voters send their clock readings with their votes, so it rarely
+/// waits at all. After the timeout, it adds only the downtime that the available readings prove.
 const WALL_CLOCK_AGREEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl TtlScheduler {
@@ -53,8 +54,11 @@ impl TtlScheduler {
     }
 
     /// Returns the `SetClock` command that `replica` must propose now, if any. The command logs the offsets between the
-    /// shard's TTL clock and the voters' wall clocks, and the end of an outage. An outage alone is logged only if
-    /// `precedes_timestamp` says that a timestamped command follows, so that an election by itself writes nothing.
+    /// shard's TTL clock and the voters' wall clocks, and whether the shard may have been unable to accept writes since
+    /// its last timestamp (an outage).
+    ///
+    /// Every term starts with a possible outage. So that an election alone writes nothing, an outage triggers the
+    /// command only if `precedes_timestamp` says that a timestamped command follows.
     pub(super) fn clock_update_to_propose(
         &mut self,
         replica: &mut Replica,

@@ -28,10 +28,9 @@ impl Replica {
             // A write that keeps the key's existing TTL also needs a timestamp, because its watch event reports how
             // much of that TTL is left.
             Op::Write(write) => write.needs_shard_time() || write.ttl == Ttl::Keep && self.ttl.has_ttl_clock(),
-            // A transaction needs a timestamp because it removes the expired keys that it touches. A lock request
-            // always gets one, even in a shard without TTLs, in order to start the shard's TTL clock. A new leader
-            // scans the rows, and thereby finds the locks taken under earlier leaders, only in a shard that has this
-            // clock.
+            // A transaction needs a timestamp because it removes the expired keys that it touches. A lock request gets
+            // one even in a shard without TTLs, because the first timestamp starts the shard's TTL clock. Without that
+            // clock, a new leader would not scan the rows, and would miss the locks taken under earlier leaders.
             Op::Txn(op) => {
                 !matches!(&**op, TxnOp::Run(program, None) | TxnOp::RunSteps(program) if !program.needs_shard_time())
                     || self.ttl.has_ttl_clock()
@@ -44,9 +43,9 @@ impl Replica {
 }
 
 impl TtlScheduler {
-    /// Returns an expiry time if the key of `write` has expired, or if the leader cannot rule that out. The key's
-    /// removal must then be proposed before the write, so that a write that depends on the old value does not see an
-    /// expired one.
+    /// Returns the expiry time of the key of `write` if the key has expired, or the current time on the shard's TTL
+    /// clock if the leader cannot rule that out. In both cases the key's removal must be proposed before the write, so
+    /// that a write that depends on the old value does not see an expired one.
     #[inline]
     pub fn expiry_blocking_write(
         &mut self,
@@ -75,9 +74,9 @@ impl TtlScheduler {
         Ok(expiry)
     }
 
-    /// Returns the time on the shard's TTL clock that `replica` must reach, by applying its log, before a point-in-time
-    /// view is pinned for a request that arrived at `arrived`. Such a view hides all keys that had expired when the
-    /// request arrived. Returns zero if the leader knows that no key had expired by then.
+    /// Returns the time on the shard's TTL clock up to which `replica` must apply its log, so that a point-in-time view
+    /// of it hides the keys that had expired when the request came in, at `arrived`. Returns zero if the leader knows
+    /// that no key had been expired for longer than the grace period by then.
     fn required_shard_time(&self, replica: &Replica, arrived: Instant) -> u64 {
         let time = replica.ttl.time_at(arrived);
         let overdue = time.saturating_sub(EXPIRY_GRACE_MILLIS);
@@ -114,7 +113,8 @@ impl TtlScheduler {
         let leads = replica.is_leader();
         if clock.may_have_missed_downtime && leader_time.is_none() {
             // The shard's TTL clock may have missed a period of downtime, during which any key with a TTL may have
-            // expired. A read that finds such a key must therefore be retried.
+            // expired. Set `expiry_cutoff` to the maximum, so that a read that finds such a key must be retried.
+            // Likewise, require a time that no replica has reached before an export may start.
             let export_ttl_clock_millis_min = if matches!(read.op, Op::Export { .. }) { u64::MAX } else { 0 };
             return TtlReadTimestamps { ttl_clock_millis: None, expiry_cutoff: u64::MAX, export_ttl_clock_millis_min };
         }

@@ -79,8 +79,8 @@ impl ShardTtlState {
 /// `last_set_at`.
 #[derive(Clone, Copy)]
 pub struct ShardTtlClock {
-    /// The instant at which the clock showed `shard_time_millis`. It is zero until the store handles its first input,
-    /// because only inputs tell the store the node's current time.
+    /// The instant at which this TTL clock showed `shard_time_millis`. Zero until the store handles its first input,
+    /// because the store learns the current time only from its inputs.
     pub last_set_at: Instant,
     pub shard_time_millis: u64,
     /// Whether this TTL clock may be far behind, because it did not count a long interval such as the downtime before a

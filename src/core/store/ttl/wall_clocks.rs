@@ -18,7 +18,7 @@ struct WallClockReading {
     unix_millis: u64,
     /// When this node read its own wall clock or, for a peer's clock, when the peer's reading arrived.
     at: Instant,
-    /// The age of the reading in ticks.
+    /// The number of ticks since this reading was recorded.
     age_ticks: usize,
 }
 
@@ -45,8 +45,8 @@ impl WallClocks {
         self.0.get(&store).map(|reading| reading.unix_millis + now.since(reading.at).as_millis() as u64)
     }
 
-    /// Returns bounds for the current Unix time from the voters of `shard`, or `None` unless a majority of their clocks
-    /// is known and set.
+    /// Returns bounds for the current Unix time, from the wall clocks of the voters of `shard`. Returns `None` unless
+    /// the clocks of a majority are known. A clock that shows a time before 2020 was never set, and does not count.
     pub fn voter_wall_clock_bounds(&self, shard: &Shard, now: Instant) -> Option<WallClockBounds> {
         let known = shard.voters().filter_map(|peer| self.store_time(peer.store, now));
         let mut clocks: SmallVec<u64, 8> = known.filter(|clock| *clock >= VALID_CLOCK_MIN_MILLIS).collect();

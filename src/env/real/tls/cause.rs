@@ -31,7 +31,8 @@ pub(super) fn describe_certificate_error(error: &CertificateError) -> String {
         CertificateError::NotValidYetContext { not_before, .. } => {
             format!("is not valid yet: it begins at {}, or this machine's clock is wrong", date(not_before))
         }
-        // All CAs created by `matrixkv cert ca` have the same name, so a foreign one shows up as a bad signature.
+        // A certificate from an unknown CA can also show up as a bad signature, because all CAs created by `matrixkv
+        // cert ca` have the same name.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => format!(
             "{UNKNOWN_AUTHORITY_MESSAGE}: the secret, security.ca-path or --ca has another one, or an intermediate certificate is missing"
         ),

@@ -144,7 +144,7 @@ impl Tls {
     /// `clients_need_certificate` is set, every port requires a client certificate. Otherwise only the ports between
     /// nodes do.
     pub fn read(files: TlsFiles, clients_need_certificate: bool) -> Result<Tls, String> {
-        // The error is a string because this signature is promised to programs, see docs/reference/rust-client.md.
+        // The error is a string because this signature is part of the stable API; see docs/reference/rust-client.md.
         Tls::load(files, clients_need_certificate).map_err(|error| error.to_string())
     }
 
@@ -253,7 +253,8 @@ impl Tls {
                 *current = new;
                 log::info!(ca = %self.source.files.ca.display(), "new connections use the new certificate");
             }
-            // The files may be partly written or not valid yet, so the next check tries again.
+            // Only warn, because the files may be partly written or the new certificate not valid yet. The next check
+            // retries the reload.
             Err(error) => log::warn!("the old certificate stays in use: {error}"),
         }
     }
@@ -285,8 +286,8 @@ impl Tls {
 
     /// Performs the client handshake on `tcp`. The server's certificate must be valid for the host of `address`.
     pub(super) async fn connect(&self, address: &str, tcp: TcpStream) -> io::Result<TlsStream<TcpStream>> {
-        // A client has no background task that reloads its files, so check here. This is cheap, since clients reuse
-        // their connections.
+        // Unlike a node, a client has no background task that reloads changed certificate files, so check them on each
+        // connect. This is cheap, since clients reuse their connections.
         if self.own_host_names.is_none() {
             self.reload_if_changed();
         }

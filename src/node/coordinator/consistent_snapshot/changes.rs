@@ -20,7 +20,8 @@ pub struct ConsistentSnapshotRevisions {
     /// For each shard in key order, its revision in the snapshot and all of its locked keys. Together, the shards cover
     /// the whole key space.
     pub shard_views: Vec<ShardViewRevision>,
-    /// The reading of each shard's TTL clock in the snapshot. Shards without such a clock are omitted.
+    /// The time on each shard's TTL clock (the clock by which its keys expire) as of the snapshot. Shards without such
+    /// a clock are omitted.
     pub shard_clock_times: Vec<ShardViewTime>,
 }
 
@@ -79,7 +80,7 @@ impl ConsistentSnapshotCoordinator {
         Ok(revisions)
     }
 
-    /// Returns the first keys in `range` that changed between the revision `after` and a consistent snapshot. `range`
+    /// Returns the first page of the keys in `range` that changed between the revision `after` and `snapshot`. `range`
     /// must lie within one shard of the snapshot.
     pub async fn changed_keys(
         &self,

@@ -59,7 +59,8 @@ pub(crate) struct ConsistentSnapshotCoordinator {
     /// write pause for the next one.
     write_pause_history: Arc<Mutex<WritePauseHistory>>,
     snapshot_sharing_state: Arc<Mutex<SnapshotSharingState>>,
-    /// How long the stores pause their writes for a snapshot in a fast cluster: this node's `limits.cut-pause-max`.
+    /// The initial limit on how long the stores pause their writes for a snapshot: this node's `limits.cut-pause-max`.
+    /// It may grow up to `write_pause_max` if the stores are slow to pause.
     base_write_pause: Duration,
     /// The upper limit to which the write pause may grow in a slow cluster.
     write_pause_max: Duration,
@@ -292,10 +293,10 @@ impl ConsistentSnapshotCoordinator {
                 return Err(Error::unexpected_reply("a snapshot request"));
             };
             if order == Order::Descending && *part.start < *page.end && part.extends_past(&page.end) {
-                // The range extends beyond the shard that was queried, into a later shard that this node did not know
-                // about. A descending scan must begin in the last shard, so retry from where the queried shard ends.
-                // The request above has cached the locations of all shards of the snapshot, except those whose stores
-                // did not respond.
+                // A descending scan must begin in the last shard of the range, but the range extends past the queried
+                // shard, into one that this node did not know about. Retry from where the queried shard ends. This node
+                // now knows more shards: the request above has cached the locations of all shards of the snapshot,
+                // except those whose stores did not respond.
                 part.start = page.end.into();
                 continue;
             }
@@ -324,7 +325,7 @@ impl ConsistentSnapshotCoordinator {
         self.read_page_with_detail(snapshot, ScanDetail::Values, range, order, rows_max, bytes_max)
     }
 
-    /// Reads a page like [`Self::read_page`]. Values may be empty unless `detail` requests them.
+    /// Reads a page like [`Self::read_page`]. If `detail` does not ask for values, the rows may have empty values.
     pub fn read_page_with_detail(
         &self,
         snapshot: ConsistentSnapshotId,

@@ -19,10 +19,12 @@ use super::{ConsistentSnapshotCoordinator, ShardViewLocations};
 /// successful snapshot the pause shrinks again, but not below this multiple of the slowest store's response time.
 const PAUSE_GROWTH_FACTOR: u32 = 4;
 
-/// What this node has learned about write pauses from its earlier consistent snapshots.
+/// How long this node's earlier consistent snapshots needed the stores to pause their writes, and which stores did not
+/// respond.
 #[derive(Default)]
 pub(super) struct WritePauseHistory {
-    /// How long recent consistent snapshots needed the stores to pause their writes.
+    /// The write pause to request for the next consistent snapshot. It grows after a pause that was too short, and
+    /// shrinks slowly after a successful snapshot.
     needed_write_pause: Duration,
     /// The addresses of the stores that did not acknowledge the last request to pause their writes in time.
     unresponsive_stores: Vec<String>,
@@ -67,8 +69,8 @@ impl SnapshotAttemptResult {
 }
 
 impl ConsistentSnapshotCoordinator {
-    /// Returns how long a consistent snapshot pauses writes in a cluster with fast disks. That allows time for the
-    /// request to reach a leader, and two round trips for the writes in flight to commit.
+    /// Returns the shortest write pause for a consistent snapshot, which suffices if the disks are fast. It allows time
+    /// for the pause request to reach a leader, and two round trips for the writes in flight to commit.
     pub(super) fn shortest_write_pause(&self) -> Duration {
         let leaders: Vec<_> =
             self.router.routes_and_stores().0.iter().filter_map(|route| Some(route.leader?.store)).collect();
@@ -82,8 +84,8 @@ impl ConsistentSnapshotCoordinator {
     }
 
     /// Returns the addresses of the stores to include in a snapshot, and those of the unresponsive stores to skip.
-    /// Waiting for an unresponsive store would keep the other stores' writes paused for longer, and the longer a pause,
-    /// the longer they refuse the next one.
+    /// Waiting for an unresponsive store would prolong the other stores' write pause. It would also delay the next
+    /// snapshot, because the longer a store has paused, the longer it refuses to pause again.
     pub(super) fn stores_to_pause_and_skip(&self) -> (Vec<String>, Vec<String>) {
         let unresponsive = lock(&self.write_pause_history).unresponsive_stores.clone();
         let is_responsive =
@@ -117,15 +119,15 @@ impl ConsistentSnapshotCoordinator {
                 Some(ConsistentSnapshotReply::MustUseSharedSnapshot) => Some(PauseRefusal::MustUseSharedSnapshot),
                 _ => None,
             };
-            // Abort without waiting for the other replies. A store that completes a write pause refuses the next one
-            // for a while, so our retry would fail at that store even after the store that refused here has become
-            // ready.
+            // Release the snapshot at once, without waiting for the other replies, so that the other stores do not
+            // complete their write pauses. A store that completes one refuses the next for a while, which would fail
+            // our retry even after the store that refused here has become ready.
             if let Some(refusal) = refusal {
                 self.send_in_background(responsive.clone(), snapshot, ConsistentSnapshotStep::Release);
                 return Err(refusal);
             }
-            // The slowest response determines the length of the next write pause. Ignore a store that failed to pause
-            // and is known to be unresponsive, because a longer pause would not help it.
+            // Track the slowest response, because the next write pause is sized to allow for it. Ignore a store that
+            // failed to pause and is known to be unresponsive, because a longer pause would not help it.
             if has_paused || !self.router.is_address_unresponsive(address) {
                 slowest_response = self.router.env().now().since(started_at);
             }

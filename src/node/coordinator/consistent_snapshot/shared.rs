@@ -172,8 +172,8 @@ impl ConsistentSnapshotCoordinator {
         }
     }
 
-    /// Creates a consistent snapshot owned by `user` without another write pause, by copying the next snapshot that is
-    /// taken for scans to share.
+    /// Creates a consistent snapshot owned by `user`, by copying the next snapshot that is taken for scans to share.
+    /// Taking a snapshot pauses writes, whereas copying one does not.
     pub(super) async fn copy_next_shared_snapshot(
         &self,
         needed_range: &KeyRange,
@@ -202,8 +202,8 @@ impl ConsistentSnapshotCoordinator {
         Err(unavailable(refusal.as_deref().unwrap_or("a store has lost its part of the snapshot, or does not answer")))
     }
 
-    /// Waits, on behalf of one reader, for the next snapshot that this node takes for scans to share. The reader must
-    /// call [`Self::release_shared_snapshot`] afterwards.
+    /// Waits for this node to take its next consistent snapshot, which all waiting scans share. Each caller must call
+    /// [`Self::release_shared_snapshot`] when it has finished reading.
     pub async fn await_next_local_shared_snapshot(&self, needed_range: KeyRange) -> Result<SharedSnapshot, Error> {
         let (reply, receiver) = oneshot::channel();
         let was_running = {
@@ -261,8 +261,8 @@ impl ConsistentSnapshotCoordinator {
     }
 
     /// Announces the consistent snapshot `id`, which several scans will share, to the stores, and returns the time
-    /// until all of them are ready to pause their writes for it. Without this step, one store might refuse to pause,
-    /// and all others would have paused for nothing.
+    /// until all of them are ready to pause writes for it. A store refuses to pause during the cooldown after its
+    /// previous pause, in which case all others would have paused for nothing.
     async fn announce_snapshot_to_stores(&self, id: ConsistentSnapshotId) -> Duration {
         let (stores, _) = self.stores_to_pause_and_skip();
         let replies = self

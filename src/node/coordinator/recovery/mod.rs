@@ -56,7 +56,7 @@ impl RecoveryCoordinator {
     }
 
     /// Recovers Prophet if it has no leader and most of its members are on the `lost` nodes. The surviving member with
-    /// the longest log continues alone, using the merged knowledge of all surviving nodes.
+    /// the longest log continues alone, using the cluster metadata collected from all surviving nodes.
     ///
     /// If `stores` is given, only those stores count as lost, and not newer stores on the same nodes. A lost node may
     /// have rejoined with an empty data directory after an earlier recovery attempt. That node must not trigger a
@@ -123,9 +123,8 @@ impl RecoveryCoordinator {
         lost_members.retain(|member| lost.contains(&member.name));
         let responses =
             join_all(lost_members.iter().map(|member| self.call_member(member, ProphetRequest::LastLogPosition))).await;
-        // Only a running Prophet member sends one of the two replies matched below. A node that has lost its data
-        // directory also responds, but with neither of them because it is no longer a member, so it still counts as
-        // lost.
+        // Only a running Prophet member replies with `LogEnd` or `RetryLater`. A node that has lost its data directory
+        // is no longer a member, so it sends a different reply and still counts as lost.
         let is_running =
             |(_, response): &(_, _)| matches!(response, Ok(ProphetReply::LogEnd(_) | ProphetReply::RetryLater(_)));
         match lost_members.iter().zip(responses).find(is_running) {

@@ -1,6 +1,6 @@
-//! Polls every surviving node for its replicas and its knowledge of the cluster. This node's own information may be
-//! stale, so it also polls the stores that only other nodes know, and those that have contacted a member in search of
-//! Prophet's leader.
+//! Polls every surviving node for its replicas and its knowledge of the cluster. This node's list of stores may be
+//! stale, so it also polls the stores that other nodes list, and any store that has contacted a Prophet member while
+//! looking for the leader.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -19,8 +19,8 @@ use crate::{
 
 /// Timeout for a node's response. All known nodes are polled concurrently.
 const POLL_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Timeout for asking the node at a missing store's address whether it has quarantined corrupt files. It is short
-/// because a node that is running there has just responded to the request for its list of replicas.
+/// Timeout for asking a node whether it has quarantined corrupt files, after its store has reported no list of
+/// replicas. It is short because the node has just been polled: if it is running at all, it has responded.
 const QUARANTINE_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Collects and merges the inventories of all reachable nodes, following each newly discovered address.
@@ -54,8 +54,8 @@ pub(super) fn collect_inventory(router: &Router) -> BoxFuture<'_, Result<Cluster
     })
 }
 
-/// Adds each store's own health report to `inventory`, because a node that has just started may not list its replicas
-/// in its inventory yet. Returns the shards that have a leader.
+/// Asks each store that has listed its replicas for its health report, and adds the reports to `inventory`. A node that
+/// has just started may have left replicas out of its list. Returns the shards that have a leader.
 pub(super) fn collect_health_reports<'a>(
     router: &'a Router,
     inventory: &'a mut ClusterInventory,

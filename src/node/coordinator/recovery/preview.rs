@@ -17,7 +17,8 @@ use super::inventory::ClusterInventory;
 pub struct RecoveryPreview {
     /// The surviving stores: those that responded and were not specified as lost.
     pub survivors: Vec<StoreInfo>,
-    /// The stores that did not respond but were not specified as lost. A recovery cannot start without them.
+    /// The stores that did not respond but were not specified as lost. A recovery cannot start until each of them
+    /// responds or is specified as lost.
     pub unresponsive_stores: Vec<StoreInfo>,
     /// The stores that the administrator specified as lost, but that responded. A recovery refuses to treat them as
     /// lost.
@@ -29,7 +30,8 @@ pub struct RecoveryPreview {
     /// The ranges whose predicted outcome may still improve, because a surviving replica that lacks their rows may yet
     /// catch up. In ascending order.
     pub ranges_with_provisional_outcome: Vec<KeyRange>,
-    /// The locked keys that may lose an acknowledged write although their shards keep a quorum.
+    /// The keys that may lose an acknowledged write although their shards keep a quorum. Each is locked by a
+    /// transaction whose primary lock is in a shard that has lost its quorum.
     pub at_risk_locked_keys: KeysAtRiskInRecovery,
     /// Whether a quorum of Prophet's members survives.
     pub prophet_keeps_quorum: bool,
@@ -41,7 +43,7 @@ pub struct RecoveryPreview {
 /// transaction whose primary lock, which records whether it has committed, is in a shard that has lost its quorum.
 #[derive(Debug, Default)]
 pub struct KeysAtRiskInRecovery {
-    /// The at-risk keys that the search has found.
+    /// The keys found so far that are locked by a transaction whose primary lock is in a shard without a quorum.
     pub keys: BTreeSet<Bytes>,
     /// False if the search was incomplete, so that more keys may be affected.
     pub is_search_complete: bool,
@@ -132,7 +134,7 @@ struct RangeRecoveryPrediction {
     range: KeyRange,
     shard_id: Option<ShardId>,
     predicted_outcome: Fate,
-    /// Whether the outcome is final, because no replica can improve it by catching up.
+    /// Whether `predicted_outcome` is final, because no surviving replica can improve it by catching up.
     is_outcome_final: bool,
 }
 
@@ -211,9 +213,9 @@ impl SurvivingReplicas<'_> {
         predictions
     }
 
-    /// Divides the range of `shard` into the leading keys, which some surviving replica of it holds, and the remaining
-    /// keys, which all its surviving replicas lack because they missed a merge. The remaining keys are split further at
-    /// the boundaries of other shards' replicas.
+    /// Divides the range of `shard` into the keys that some surviving replica of it holds, and the keys that all of
+    /// them lack because they missed a merge. A merge extends a shard at its end, so the missing keys come last. They
+    /// are split further at the boundaries of other shards' replicas.
     fn partition_by_surviving_data(&self, shard: &Shard) -> (KeyRange, Vec<KeyRange>) {
         let own = self.replicas.values().filter_map(|replicas| replicas.get(&shard.id));
         let own: Vec<_> = own.map(|replica| replica.range.clone()).collect();
@@ -240,8 +242,8 @@ impl SurvivingReplicas<'_> {
         is_current || replicas.contains_key(&shard.id) || replicas.values().any(catches_up)
     }
 
-    /// Predicts the outcomes for a `range` without a quorum. If `shard` has no surviving replica, each key's outcome
-    /// depends on whether other replicas or orphaned ranges still have its rows.
+    /// Predicts what a recovery would do to the keys of `range`, which has lost its quorum. If `shard` has no surviving
+    /// replica, a key keeps its data only if a replica of another shard, or an orphaned range, still has its row.
     fn predict_quorum_loss_outcomes(
         &self,
         range: &KeyRange,
@@ -268,9 +270,9 @@ impl SurvivingReplicas<'_> {
         let survives = |peer: &Peer| self.replicas.contains_key(&peer.store);
         let mut predictions = Vec::new();
         for range in range.subtract(empty.clone()) {
-            // The prediction for this range may still change if a majority of the shard's voters are on surviving
-            // stores. Such a store may have no data for its voter because the voter was removed long ago. But the voter
-            // may also be about to receive its data, which would restore the quorum.
+            // The prediction is not final if a majority of the shard's voters are on surviving stores. A voter there
+            // that has no data may have been removed long ago, but it may also be about to receive its data, which
+            // would restore the quorum.
             let may_improve = shard.is_some_and(|shard| has_majority(shard, survives));
             predictions.push(RangeRecoveryPrediction {
                 range,
@@ -309,8 +311,8 @@ mod tests {
         Shard { id: ShardId(id), range, epoch: Epoch { conf_ver: 1, version }, peers: stores.map(peer).into() }
     }
 
-    /// Returns the outcome for the last of the `known` shards and whether it is final. Stores 1 and 2 survive with the
-    /// given `replicas`, and Prophet is lost.
+    /// Returns the predicted outcome for the last of the `known` shards, and whether that prediction is final. Stores 1
+    /// and 2 survive with the given `replicas`, and Prophet is lost. `led` lists the shards that have a leader.
     fn predict_last_shard_fate(known: [&Shard; 2], replicas: [&[&Shard]; 2], led: &[ShardId]) -> (Fate, bool) {
         let replicas = replicas.map(|replicas| replicas.iter().map(|shard| (shard.id, *shard)).collect());
         let surviving = SurvivingReplicas {

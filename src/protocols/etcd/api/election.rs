@@ -220,7 +220,7 @@ impl Session {
     }
 
     async fn proclaim(&self, leader_key: &LeaderKey, value: Bytes) -> Result<TxnResponse, Status> {
-        // Compare with revision 1 at least, because a create revision of zero would match a missing key.
+        // Raise a `rev` of zero to 1, because comparing the create revision with zero would succeed for a missing key.
         let response = self
             .run_txn(only_if(
                 vec![create_revision_equals(&leader_key.key, leader_key.rev.max(1))],
@@ -276,9 +276,8 @@ impl Session {
                 let is_taken_over = read.first_kv_of(1).is_some_and(|kv| kv.mod_revision != candidate.written_revision);
                 return if is_taken_over { self.rewrite_leader_key(candidate).await } else { Ok(read.revision()) };
             };
-            // Another candidate is still ahead in the queue, so this candidate has not won the election yet. An earlier
-            // call with the same lease may still be waiting, but cannot have been told that it has won. A later win is
-            // therefore this candidate's first.
+            // Another candidate is still ahead in the queue, so no earlier `Lock` or `Campaign` call with the same
+            // lease can have won the election. Such a call may still be waiting, though.
             candidate.is_first_election_win = true;
             if predecessor_subscription.as_ref().is_some_and(|watched| watched.range == predecessor) {
                 probe!(Etcd, "a candidate for an etcd lock waits");

@@ -23,8 +23,8 @@ pub(crate) const REQUIRE_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The options that a client has set in the headers of a call.
 #[derive(Clone, Copy)]
 pub(crate) struct CallOptions {
-    /// Whether the call must fail on an isolated node, so that its client tries another one. Set by the `hasleader`
-    /// header.
+    /// Whether the call must fail on a node that cannot reach the cluster, so that its client tries another node. Set
+    /// by the `hasleader` header.
     pub needs_leader: bool,
     /// The time at which the client gives up.
     pub deadline: Option<Instant>,
@@ -56,9 +56,9 @@ pub(crate) async fn wait_for_stream_termination(session: &Session, options: Call
     }
 }
 
-/// Fails if this node has lost contact with the cluster. The same check ends streams and rejects new calls, so that a
-/// client whose stream was ended does not hang at the same node again. Contact is tested by reading the keyspace's head
-/// (metadata) row. A read that fails fast, such as under overload, counts only if the failures persist.
+/// Fails if this node has lost contact with the cluster, as judged by its reads of the keyspace's head (metadata) row.
+/// Reads that fail fast, such as under overload, count only if the failures persist. This check both ends open streams
+/// and rejects new calls, so that a client whose stream was ended does not reconnect to this node and hang.
 pub(crate) fn require_leader(cache: &KeyspaceCache) -> Result<(), Status> {
     let host = cache.host();
     let unreachable_for = cache.unreachable_for();
@@ -68,8 +68,8 @@ pub(crate) fn require_leader(cache: &KeyspaceCache) -> Result<(), Status> {
     }
     let timeout = host.scale_timeout(REQUIRE_LEADER_TIMEOUT);
     // Do not tell the client to try another node if the keyspace's head row is unreadable because a quorum's disks are
-    // stalled: no other node could read it either. Detecting a stall takes time, so start asking about one before the
-    // timeout has expired.
+    // stalled: no other node could read it either. Detecting a stall takes time, so call `is_quorum_stalled` even
+    // before the timeout has expired.
     let is_stall = host.is_quorum_stalled(&cache.row_keys.head_row_key(), timeout);
     if (is_isolated || unreachable_for >= timeout) && !is_stall { Err(Status::NO_LEADER) } else { Ok(()) }
 }

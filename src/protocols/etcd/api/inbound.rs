@@ -41,7 +41,8 @@ pub(crate) struct RequestReader {
     buffer_memory_permits: Vec<Permit<'static>>,
     /// Whether the call has a single request. Only a streaming call may be idle between messages.
     has_single_request: bool,
-    /// The deadline for the partly received message, and the buffer length at which that deadline is extended.
+    /// The deadline for the partly received message, and the length that `buffer` must reach for the timeout to
+    /// restart.
     receive_deadline: Option<(Instant, usize)>,
 }
 

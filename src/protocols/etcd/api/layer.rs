@@ -129,8 +129,8 @@ impl EtcdLayer {
             .map_or(0, |head| head.revision)
     }
 
-    /// Waits until the keyspaces are repaired after a restore from volume snapshots. The layer's key range must be
-    /// reserved.
+    /// Waits until the keyspaces are repaired after a restore from volume snapshots. Call this only once the cluster
+    /// has reserved the etcd layer's key range.
     pub async fn wait_for_repair_after_restore(&self) -> Result<(), Error> {
         restore::wait_for_repair(&self.shared_resources).await
     }

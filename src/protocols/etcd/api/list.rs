@@ -29,7 +29,7 @@ const KVS_FIELD: u32 = 2;
 /// The maximum size of the key-value pairs in a response: the largest message that gRPC clients accept, minus room for
 /// the other fields.
 const RESPONSE_BYTES_MAX: usize = i32::MAX as usize - 256;
-/// The delay before retrying after a failed read, or while there is no memory.
+/// The delay before retrying a failed read or a failed memory reservation.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A large range response whose key-value pairs have been measured but not sent yet.

@@ -60,7 +60,8 @@ impl KeyspaceSizeMeter {
         self.state.lock().expect("lock poisoned")
     }
 
-    /// Returns the cached result, and starts a new measurement in the background if one is due.
+    /// Returns the keyspace's sizes from the last measurement, if any. Starts a new measurement in the background if
+    /// one is due.
     pub fn last_measured_sizes(self: &Arc<Self>) -> Option<KeyspaceSizes> {
         let (now, mut state) = (self.shared_resources.host.now(), self.lock());
         if !state.is_measuring && now >= state.next_measurement_at {

@@ -11,15 +11,15 @@ use crate::format::Status;
 /// The bytes that fill up a range response to its announced length if it fails midway: the protobuf field `more =
 /// true`, repeated. Even a client that ignored the error status would then know that keys are missing.
 static RANGE_RESPONSE_PADDING: [[u8; 2]; 8 << 10] = [[0x18, 1]; 8 << 10];
-/// The protobuf field `more = true`, encoded in three bytes instead of the usual two. It is used if a failed range
-/// response must be padded with an odd number of bytes.
+/// The protobuf field `more = true`, encoded in three bytes instead of the usual two. A range response that fails
+/// midway is padded to its announced length with that field, and needs this form if an odd number of bytes is missing.
 const ODD_LENGTH_PADDING: &[u8] = &[0x18, 0x81, 0];
 
 /// An item of the response stream: a chunk of the message, an error, or `None` at the end of the call.
 type ResponseStreamItem = Option<Result<Bytes, Status>>;
 
-/// Counts the bytes sent of one message, and pads it to its announced length if the stream fails. Each chunk must end
-/// at a field boundary.
+/// Counts the bytes sent of one gRPC message, and pads it to its announced length if the stream fails, so that the
+/// client reports the real error instead of a truncated message. Each chunk must end at a protobuf field boundary.
 pub(super) struct MessagePadder {
     total_bytes: usize,
     unsent_bytes: usize,
@@ -43,8 +43,9 @@ impl MessagePadder {
                 Some(Ok(chunk)) => return Poll::Ready(self.emit_chunk(chunk)),
                 Some(Err(status)) => Some(status),
                 None if self.unsent_bytes == 0 => return Poll::Ready(None),
-                // The task that produces the response was dropped before it finished. Report an error, because a padded
-                // message must never pass as a valid response.
+                // The task that produces the response was dropped before it finished. Report an error, so that the
+                // client does not mistake the incomplete message, once padded to its announced length, for a valid
+                // response.
                 None => Some(Status::STOPPED),
             };
         }

@@ -32,7 +32,7 @@ pub trait Caller: Send + Sync + 'static {
     /// Counts a request as in flight until the permit is dropped. Fails if too many requests are in flight.
     fn admit(&self, kind: &'static str) -> Result<Permit<'_>, Status>;
     /// Runs `call` and records it for the metrics and for `ctl top`. `key` is the request's first key, and `bytes` is
-    /// its size.
+    /// the size of the request.
     fn run_with_metrics<'a>(
         &'a self,
         kind: &'static str,

@@ -24,7 +24,8 @@ pub(crate) async fn handle_probe(layer: &EtcdLayer, uri: &Uri) -> Result<(Status
         "/health" if !has("exclude=NOSPACE") && !host.nodes_with_full_disk().is_empty() => {
             Err(Status::new(Code::RESOURCE_EXHAUSTED, "ALARM NOSPACE"))
         }
-        // kubeadm uses this as its liveness probe, which must not kill a node because other nodes are down.
+        // Succeed without checking the cluster. kubeadm uses this URL as its liveness probe, which must not kill a node
+        // because other nodes are down.
         "/health" if has("serializable=true") => Ok(()),
         "/health" | "/readyz" => require_serving(&layer.shared_resources).await,
         _ => {

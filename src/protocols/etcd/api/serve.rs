@@ -277,8 +277,8 @@ impl Connection {
             if bytes <= MemoryBudget::UNCHARGED_BYTES {
                 return Ok(UnaryResponse::Ready(response));
             }
-            // If no memory can be reserved for this response, drop it, and execute the read again later. Keeping the
-            // response while waiting would use memory that no budget accounts for.
+            // If no memory can be reserved for this response, drop it, and execute the client's read request again
+            // later. Keeping the response while waiting would use memory that no budget accounts for.
             match share_permit.take().or_else(|| self.backlog.try_reserve(bytes)) {
                 Some(share_permit) => {
                     match self.reserve_response_memory(attach_permit(response, Box::new(share_permit)), memory_pool) {

@@ -35,10 +35,10 @@ impl Session {
         if self.caller.is_still_valid() { Ok(()) } else { Err(Status::INVALID_TOKEN) }
     }
 
-    /// Counts a request of the given `kind` in the metrics like [`Self::read_head_with_metrics`], but
-    /// skips the read of the keyspace's head (metadata) row. Use it when one such read has already served a batch of
-    /// requests. `key` is not read: it only gives the request's key and size for statistics such as `ctl top`. Fails if
-    /// the node is not serving keys, in which case the request must be rejected.
+    /// Counts a request of the given `kind` in the metrics like [`Self::read_head_with_metrics`], but skips the read of
+    /// the keyspace's head (metadata) row. Use it when one such read has already served a batch of requests. `key` is
+    /// used only for statistics such as `ctl top`. Fails if the node is not serving keys, in which case the request
+    /// must be rejected.
     pub async fn record_request(&self, kind: &'static str, key: &Bytes) -> Result<(), Status> {
         self.caller.run_with_metrics(kind, key.clone(), key.len(), Box::pin(async { Ok(Bytes::new()) })).await.map(drop)
     }

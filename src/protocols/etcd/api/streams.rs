@@ -36,7 +36,7 @@ pub(crate) enum StreamKind {
     Watch(RequestReader),
     KeepAlive(RequestReader),
     Observe(LockRequest),
-    /// A large range read, with its framed response that still lacks the key-value pairs.
+    /// A large range read: the framed response without its key-value pairs, and the read that streams those pairs.
     LargeRangeRead(Bytes, Box<StreamedRangeResponse>),
 }
 

@@ -52,8 +52,8 @@ pub(crate) enum Command {
     /// and the key are missing, it reports the missing lease, as etcd's `Put` does.
     #[prost(message, tag = 12)]
     Put(TxnRequest),
-    /// Tells the sequencer with the given id to stop and hand over its lease timers. Sent by the node that is taking
-    /// over.
+    /// Tells the sequencer (the task that orders a keyspace's writes) with this id to stop and hand over its lease
+    /// timers. Sent by the node that is taking over from it.
     #[prost(uint64, tag = 13)]
     Resign(u64),
     /// Requests a node's number of watchers per keyspace. Any node can respond.
@@ -133,7 +133,7 @@ pub(crate) struct Reply {
     pub revision: i64,
     #[prost(message, optional, tag = 4)]
     pub txn: Option<TxnResponse>,
-    /// The id of the granted lease, or the ids of all leases.
+    /// The new lease's id in response to a grant. In response to a listing or a handover, the ids of all leases.
     #[prost(int64, repeated, tag = 5)]
     pub leases: Vec<i64>,
     /// The remaining TTL of the lease, in seconds.

@@ -1,5 +1,5 @@
-//! The errors of the etcd layer. Code branches on an error's outcome and cause, which are converted to a [`Status`]
-//! only for the wire.
+//! The errors of the etcd layer. Each has a cause, and records whether the failed write may have been applied. An error
+//! is converted to a gRPC [`Status`] only when it is sent.
 
 use std::{
     borrow::Cow,
@@ -126,8 +126,8 @@ impl Error {
         )
     }
 
-    /// Converts the status in another node's reply back into an error. Released versions send only a status, so the
-    /// outcome is inferred from its message.
+    /// Converts the status in another node's reply back into an error. Released versions send only a status, so its
+    /// code and message must tell whether the request may have taken effect.
     pub(crate) fn from_status(status: Status) -> Error {
         if status == Status::TIMED_OUT {
             return Error::UNKNOWN;

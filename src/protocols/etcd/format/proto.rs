@@ -238,7 +238,7 @@ messages! {
         1 header: Option<ResponseHeader> [message, optional],
         2 members: Vec<Member> [message, repeated],
     }
-    // Also serves as the request of `Campaign` and, with only `name` set, of `Leader` and `Observe`.
+    // The request of `Lock` and `Campaign` and, with only `name` set, of `Leader` and `Observe`.
     LockRequest {
         1 name: Bytes [bytes = "bytes"],
         2 lease: i64 [int64],
@@ -261,7 +261,7 @@ messages! {
         1 header: Option<ResponseHeader> [message, optional],
         2 leader: Option<LeaderKey> [message, optional],
     }
-    // Also serves as the request of `Resign`, which leaves `value` unset.
+    // The request of the election service's `Proclaim`, and also of `Resign`, which leaves `value` unset.
     ProclaimRequest {
         1 leader: Option<LeaderKey> [message, optional],
         2 value: Bytes [bytes = "bytes"],

@@ -32,7 +32,8 @@ use super::{
 /// concurrently. Each such transaction is conditional on the fencing token in a fence row of its own.
 const FENCE_ROWS_PER_KEYSPACE: u8 = 32;
 
-/// The amount by which a restore raises the revision, so that no client mistakes its cache for up to date.
+/// The amount by which a restore raises a keyspace's revision, so that no client mistakes data that it cached before
+/// the restore for up to date.
 pub const RESTORE_REVISION_BUMP: i64 = 1_000_000_000;
 
 /// Returns the key of the row that records whether the keyspaces have been repaired after a restore from volume
@@ -70,8 +71,8 @@ pub struct Head {
     /// The compacted revision. Earlier revisions cannot be read.
     #[prost(int64, tag = 2)]
     pub compacted: i64,
-    /// The applied revision, up to which the log has been copied to the per-key rows. The rows with a key's contents
-    /// and lease attachment are up to date unless the key has an event after this revision.
+    /// The revision up to which the event log has been applied to the per-key rows, which hold each key's contents and
+    /// lease attachment. A key's rows are up to date unless it has an event after this revision.
     #[prost(int64, tag = 3)]
     pub applied: i64,
     /// The random id of the current sequencer (the task that orders a keyspace's writes), or zero if there is none.
@@ -83,8 +84,8 @@ pub struct Head {
     /// The revision up to which the next automatic compaction will compact.
     #[prost(int64, tag = 6)]
     pub next_compaction: i64,
-    /// How long ago `next_compaction` was the keyspace's latest revision, in milliseconds. The keyspace's sequencers
-    /// measure this time.
+    /// The time in milliseconds since `next_compaction` was set to the keyspace's latest revision. Each commit adds the
+    /// time elapsed, and the compaction is due when this reaches the retention period.
     #[prost(uint64, tag = 7)]
     pub next_compaction_age_ms: u64,
     /// Whether a restore, an import or a deletion of the keyspace is in progress. A closed keyspace serves no requests.
@@ -101,13 +102,14 @@ pub struct Head {
     /// seen it, so a restore must continue above it.
     #[prost(int64, tag = 11)]
     pub former_revision: i64,
-    /// The random id of the lease clock, which counts the time during which lease timers have run. Stored lease expiry
-    /// times (checkpoints) are valid only for the id under which they were written. Admin tools, the repair after a
-    /// restore, and nodes with checkpoints disabled all write zero here, which invalidates them.
+    /// The random id of the keyspace's lease clock, which advances only while lease timers are running. Stored lease
+    /// expiry times (checkpoints) are readings of that clock, so they are valid only while this id is unchanged. Admin
+    /// tools, the repair after a restore, and nodes with checkpoints disabled all write zero here, which invalidates
+    /// the checkpoints.
     #[prost(uint64, tag = 12)]
     pub lease_clock: u64,
-    /// The reading of the keyspace's lease clock, in milliseconds. That clock advances only while lease timers are
-    /// running, and started at zero when it got its id, [`Self::lease_clock`].
+    /// The reading of the keyspace's lease clock, in milliseconds. The clock advances only while lease timers are
+    /// running, and restarts at zero whenever [`Self::lease_clock`] gets a new id.
     #[prost(uint64, tag = 13)]
     pub lease_time: u64,
 }
@@ -168,7 +170,8 @@ pub struct LeaseRow {
     /// The lease id.
     #[prost(int64, tag = 2)]
     pub id: i64,
-    /// The stored expiry time, if any. A keep-alive must remove it before the keep-alive is acknowledged.
+    /// The stored expiry time, if any. A keep-alive extends the lease beyond it, and so must remove it before being
+    /// acknowledged.
     #[prost(message, optional, tag = 3)]
     pub checkpoint: Option<LeaseCheckpoint>,
 }
@@ -183,9 +186,9 @@ pub struct LeaseCheckpoint {
     /// The time at which the lease expires, in milliseconds on the keyspace's lease clock, [`Head::lease_time`].
     #[prost(uint64, tag = 2)]
     pub deadline: u64,
-    /// The number of restores and recoveries that had affected the shards of the lease and of its keyspace's metadata
-    /// when the checkpoint was written. The checkpoint is valid only while that number is unchanged, because such a
-    /// rollback may bring back a checkpoint that a keep-alive had removed.
+    /// The number of rollbacks (restores and recoveries) that the shards of the lease and of its keyspace's metadata
+    /// had undergone when this checkpoint (the lease's persisted expiry time) was written. The checkpoint is valid only
+    /// while that number is unchanged, because a rollback may bring back a checkpoint that a keep-alive had removed.
     #[prost(uint64, tag = 3)]
     pub rollbacks: u64,
 }
@@ -207,9 +210,9 @@ pub struct LogRow {
     /// element for each such row, with a key range that contains all keys of its events.
     #[prost(message, repeated, tag = 4)]
     pub parts: Vec<PartBounds>,
-    /// The value of [`Head::commits`] before this commit. If the commit is so large that its events are stored in
-    /// separate rows ([`Self::parts`]), the keys of those rows include this number, so that they cannot collide with
-    /// those of another commit attempt.
+    /// The value of [`Head::commits`] before this commit. If a large commit stores events in separate rows
+    /// ([`Self::parts`]), their keys include this number as well as `after`. `after` alone would not tell commits
+    /// apart, because a commit may add no revision.
     #[prost(uint64, tag = 5)]
     pub commits: u64,
 }
@@ -334,8 +337,9 @@ impl RowKeyBuilder {
         (0..FENCE_ROWS_PER_KEYSPACE).map(|lane| self.key(b'q', &[], &[lane]))
     }
 
-    /// Returns the key of the [staged part](LogRow::parts) `part_index` of a commit attempt. `revision` and `commits`
-    /// are those of the head (the keyspace's metadata row) on which the attempt is based.
+    /// Returns the key of row `part_index` among the [extra rows](LogRow::parts) that hold the events of a large
+    /// commit. `revision` and `commits` (the number of commits so far) identify the commit attempt. They come from the
+    /// keyspace's metadata row on which the attempt is based.
     pub fn commit_part_row_key(&self, revision: i64, commits: u64, part_index: usize) -> Bytes {
         self.key(b'p', &[revision as u64, commits, part_index as u64], &[])
     }

@@ -37,14 +37,14 @@ pub(crate) struct Limits {
     /// The maximum size in bytes of a write request. It is low enough that the resulting event, which also holds the
     /// key's previous value, fits into one row of the keyspace's event log.
     pub request_bytes_max: usize,
-    /// The size limit in bytes for the events that are stored in one row, and for one page of a scan.
+    /// The maximum bytes of events in one row of the event log. The same limit applies to one page of a scan.
     pub row_and_page_bytes_max: usize,
     /// The memory, in bytes, for caching the latest log rows of all keyspaces together.
     pub log_tail_cache_bytes: usize,
     /// The memory for the key caches of all keyspaces together.
     pub key_cache_bytes: usize,
-    /// The number of log bytes that deletions may still write to a full disk between two compactions, for all keyspaces
-    /// together.
+    /// The number of bytes that deletions may still add to the event logs of all keyspaces together while the disk is
+    /// full. An etcd compaction renews this allowance.
     pub disk_reserve_bytes: usize,
     /// The maximum size of a read response, and of the events that one revision delivers to one watcher.
     pub read_response_bytes_max: usize,
@@ -73,8 +73,8 @@ impl Limits {
             log_tail_cache_bytes: LOG_TAIL_CACHE_BYTES.get().min(memory / 16),
             key_cache_bytes: LOG_TAIL_CACHE_BYTES.get().min(memory / 32),
             // On a full disk, let deletions use a sixteenth of `limits.disk-reserve`. Even with their copies in the
-            // raft log and the WAL, they then use well below half of the disk reserve. Once half is used, even an etcd
-            // compaction would be rejected.
+            // raft log and the WAL, they then use well below half of the reserve. Once half is used, the store rejects
+            // all writes, even an etcd compaction.
             disk_reserve_bytes: usize::try_from(limits.disk_reserve / 16).unwrap_or(usize::MAX),
             read_response_bytes_max: limits.request_bodies_bytes_max(),
             write_response_bytes_max: limits.request_bodies_bytes_max().min(limits.send_queue_bytes_max() as usize / 2),

@@ -66,10 +66,10 @@ pub trait Host: Send + Sync + 'static {
     /// Returns whether the key range in which the etcd layer stores its rows has been reserved for it. Until then, keys
     /// in that range belong to the clients of other protocols.
     fn is_key_range_reserved(&self) -> ResultFuture<'_, bool>;
-    /// Reserves the layer's key range permanently. Fails if the cluster version is too old, or if the range contains
-    /// keys.
+    /// Permanently reserves the key range in which the etcd layer stores its rows. Fails if the cluster version is too
+    /// old, or if the range contains keys.
     fn reserve_etcd_key_range(&self) -> ResultFuture<'_, ()>;
-    /// Returns the ids of the nodes whose full disks block writes to a shard of the layer, based on their last
+    /// Returns the ids of the nodes whose full disks block writes to a shard that stores etcd data, based on their last
     /// heartbeats.
     fn nodes_with_full_disk(&self) -> Vec<u64>;
 
@@ -77,8 +77,8 @@ pub trait Host: Send + Sync + 'static {
     fn cluster_and_node_id(&self) -> (u64, u64);
     /// Returns the nodes of the cluster.
     fn nodes(&self) -> Vec<Node>;
-    /// Returns the id of the node believed to lead the shard of `key`. `failures` is the number of wrong guesses so
-    /// far. If it is not zero, the result may be another replica.
+    /// Returns the id of the node believed to lead the shard of `key`. `failures` is the number of earlier results that
+    /// proved wrong. If it is not zero, the result may be the node of another replica of that shard.
     fn leader_of(&self, key: &[u8], failures: usize) -> Option<u64>;
     /// Returns whether this node leads the shard of `key`, and its replica has served a linearizable read that began at
     /// or after `time`.
@@ -103,7 +103,8 @@ pub struct Node {
     /// The URL at which the node serves etcd clients. Empty if it has no etcd port, and `None` if it has not announced
     /// that yet.
     pub client_url: Option<String>,
-    /// The node's `auto-compaction-retention`, if it has an etcd port and has announced the setting.
+    /// The node's `auto-compaction-retention`. `None` if the node has no etcd port, or has not reported the setting in
+    /// a store heartbeat.
     pub auto_compaction_retention: Option<Duration>,
 }
 

@@ -23,7 +23,7 @@ pub struct Scan {
     pub detail: ScanDetail,
     /// The maximum number of rows to return.
     pub rows_max: usize,
-    /// The approximate maximum size of the returned rows.
+    /// The approximate maximum total size of the returned rows, in bytes.
     pub bytes_max: usize,
     /// The queue in which the scan waits if the store is busy with other scans.
     pub queue: ScanQueue,
@@ -86,7 +86,7 @@ pub trait Storage: Send + Sync + 'static {
 /// `limits.disk-reserve` holds back.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum DiskSpacePolicy {
-    /// The transaction may use only the free space beyond `limits.disk-reserve`.
+    /// The transaction must leave the space that `limits.disk-reserve` holds back free.
     MayNotUseReserve,
     /// The transaction may use the free disk space, including half of the space that `limits.disk-reserve` holds back.
     /// Used for writes that eventually free space: deletions, and everything that a compaction depends on.

@@ -1,9 +1,10 @@
-//! Records the recent applied revisions of a keyspace, each with the time at which this node first saw it.
+//! Records the recent applied revisions of a keyspace, each with the time at which this node first saw it. A revision
+//! is applied once its events have been copied from the keyspace's log to the per-key rows.
 //!
-//! A read needs per-key rows that are at least as new as some applied revision, and the log from that revision on. A
-//! replica has all rows up to an applied revision once it has served a linearizable read that began after the node saw
-//! that revision. Later reads can then use the replica without a round trip, as long as the node still caches the log
-//! after that revision.
+//! A read needs rows that are at least as new as some applied revision, and the log from that revision on. The local
+//! replica is known to have such rows once it has served a linearizable read that began after the node saw that
+//! revision. Later reads can then use the replica without a round trip, as long as the node still caches the log after
+//! that revision.
 //!
 //! Invariant: an applied revision is used only for a read that began strictly after the node saw it (test
 //! `a_replica_that_lags_is_corrected_from_its_own_mark`).
@@ -29,15 +30,16 @@ pub(super) struct StaleReadBounds {
     /// The limit on the staleness of the local replica, expressed as how recently it must have served a linearizable
     /// read.
     pub freshness: StalenessBound,
-    /// If the local replica satisfies `freshness`, its per-key rows are guaranteed to include all of the keyspace's
-    /// events up to this revision. [`StalenessBound::last_read_required_after`] is the time at which this node saw that
-    /// the revision had been applied.
+    /// A revision up to which the local replica's per-key rows include all of the keyspace's events, provided that the
+    /// replica satisfies `freshness`. This node saw that the revision had been applied at the time
+    /// [`StalenessBound::last_read_required_after`].
     pub oldest_applied_revision: i64,
 }
 
 impl AppliedRevisionHistory {
-    /// Records `applied`, the keyspace's latest applied revision, and drops entries that are too old or lie before
-    /// `log_start`. The node has cached only the log after `log_start`.
+    /// Records `applied`, the keyspace's latest applied revision. Forgets recorded revisions that are more than
+    /// `RETAINED_REVISION_SPAN_MAX` behind it, or below `log_start`, because the node has cached the keyspace's event
+    /// log only after `log_start`.
     pub fn record_applied_revision(&mut self, applied: i64, log_start: i64, now: Instant) {
         if self.0.back().is_none_or(|(_, newest)| *newest < applied) {
             self.0.push_back((now, applied));
@@ -60,7 +62,8 @@ impl AppliedRevisionHistory {
         })
     }
 
-    /// Returns the newest applied revision that the node saw before `time`, unless it has been dropped.
+    /// Returns the newest applied revision that the node saw before `time`, or `None` if this history does not reach
+    /// back that far.
     pub fn latest_before(&self, time: Instant) -> Option<i64> {
         let count = self.0.partition_point(|(seen_at, _)| *seen_at < time);
         Some(self.0[count.checked_sub(1)?].1)

@@ -30,14 +30,14 @@ pub(super) struct CachedState {
     pub applied_history: AppliedRevisionHistory,
     pub history: HistoryCache,
     pub revision_overlays: OverlayCache,
-    /// The time at which the head was last read or committed.
+    /// The time at which this node last read or committed the keyspace's head (metadata) row.
     head_confirmed_at: Instant,
     /// The time of the first attempt to read the head since the last successful one. `None` if no attempt has begun
     /// since.
     head_read_pending_since: Option<Instant>,
 }
 
-/// How a newly read head relates to the cached one.
+/// How a newly read head (the keyspace's metadata row) relates to the cached one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum CommitHistoryRelation {
     /// The newly read head belongs to the same commit history as the cached one, though it may be older.
@@ -45,7 +45,8 @@ pub(super) enum CommitHistoryRelation {
     /// The newly read head does not continue the cached commit history, because an admin tool or a recovery has
     /// replaced that history. Also used for the first head that the node reads.
     NewHistory,
-    /// The keyspace's contents were replaced while the head was being read, so that head must be ignored.
+    /// The keyspace's contents were replaced while its head (metadata) row was being read, so the row that was read
+    /// must be ignored.
     ReplacedDuringRead,
 }
 
@@ -72,7 +73,7 @@ impl CachedState {
         self.head_read_pending_since.get_or_insert(now);
     }
 
-    /// Returns how long this node has been trying to read the head without success.
+    /// Returns how long this node has been trying to read the head (the keyspace's metadata row) without success.
     pub fn unreachable_for(&self, now: Instant) -> Duration {
         self.head_read_pending_since.map_or(Duration::ZERO, |started_at| now.since(started_at))
     }

@@ -29,7 +29,7 @@ pub(crate) struct UncommittedKeyspace<'a> {
     /// The number of uncommitted revisions to which no more events will be added. A revision whose request is still
     /// being evaluated is not counted.
     completed_revision_count: i64,
-    /// Whether an event has already been added to the keyspace's next revision, so that this revision is being built.
+    /// Whether the request being evaluated has already added an event to the keyspace's next revision.
     is_revision_in_progress: bool,
     /// The contents of the keys that uncommitted requests have changed, or that were prefetched. For a key that is also
     /// within a range in `deleted_ranges`, the entry here takes precedence.
@@ -71,8 +71,8 @@ impl<'a> UncommittedKeyspace<'a> {
             + i64::from(self.is_revision_in_progress))
     }
 
-    /// Returns whether the request being evaluated has already made a change. If that request then fails, all
-    /// uncommitted changes must be discarded.
+    /// Returns whether the request being evaluated has already changed a key, which starts a new revision. If that
+    /// request then fails, all uncommitted changes must be discarded.
     pub fn is_revision_in_progress(&self) -> bool {
         self.is_revision_in_progress
     }

@@ -53,7 +53,8 @@ pub(crate) struct KeyspaceCache {
     /// Notified when this node learns of a later revision of the keyspace, or that its contents were replaced.
     revision_advanced: Notify,
     head_row_reads_started: AtomicU64,
-    /// The sequence number and the result of the last read of the head by [`Self::read_linearizable_head`].
+    /// The number and the result of the last read of the head row by [`Self::read_linearizable_head`]. Reads are
+    /// numbered by `head_row_reads_started`, so that a caller can reuse the result of one that began after its call.
     last_head_row_read: AsyncMutex<(u64, Result<Head, Error>)>,
     subscriptions: Subscriptions,
     key_count_cache: CountCache,
@@ -118,15 +119,14 @@ impl KeyspaceCache {
         Reply::decode_outcome(self.host().call(node, call.encode_to_vec().into(), timeout).await?)
     }
 
-    /// Returns whether this is a user's keyspace that is unused, or whose metadata this node has not read yet. The
-    /// default keyspace may take the place of such a keyspace: `ctl etcd give` can assign it to the user of an unused
-    /// keyspace, and may already have done so.
+    /// Returns whether this is a user's keyspace that is unused, or whose metadata this node has not read yet. `ctl
+    /// etcd give` can give a user the default keyspace in place of an unused one, and may already have done so.
     pub fn may_be_replaced_by_default(&self) -> bool {
         !self.keyspace_name.is_empty() && self.lock().head_row().is_none_or(Head::is_open_and_never_written)
     }
 
-    /// Returns whether this node knows that `ctl etcd give` has assigned the default keyspace to this keyspace's user,
-    /// so that this keyspace is no longer served.
+    /// Returns whether this keyspace is no longer served because, as far as this node knows, `ctl etcd give` has given
+    /// its user the default keyspace instead.
     pub fn is_replaced_by_default(&self) -> bool {
         self.shared_resources.default_keyspace_owner().is_some_and(|owner| *owner == self.keyspace_name)
             && self.may_be_replaced_by_default()
@@ -157,14 +157,15 @@ impl KeyspaceCache {
         self.lock().head_confirmed_at()
     }
 
-    /// Returns how long this node has been trying to read the head without success.
+    /// Returns how long this node has been trying without success to read the head (the keyspace's metadata row).
     pub fn unreachable_for(&self) -> Duration {
         let now = self.host().now();
         self.lock().unreachable_for(now)
     }
 
-    /// Updates the cache with a committed `head`, and with `batches`, the rows of the keyspace's event log that were
-    /// read before it. `before` is the head that was cached when those reads began.
+    /// Updates the cache with a committed `head` (the keyspace's metadata row) and with `batches`, rows of the
+    /// keyspace's event log that were read before `head` was. `before` is the head that was cached when those reads
+    /// began.
     pub fn update_from_head_and_log(&self, before: Option<&Head>, head: &Head, batches: Vec<Arc<LogBatch>>) {
         let limits = self.cache_limits();
         let now = self.host().now();
@@ -212,7 +213,7 @@ impl KeyspaceCache {
         last.1.clone()
     }
 
-    /// Reads the head, along with the log rows that are missing from the cached log tail.
+    /// Reads the head (the keyspace's metadata row), along with the log rows that are missing from the cached log tail.
     async fn read_head(&self) -> Result<Head, Error> {
         let head_key = self.row_keys.head_row_key();
         let mut pages = 0;
@@ -240,8 +241,8 @@ impl KeyspaceCache {
                 None => self.storage().get(head_key.clone()).await?,
             };
             // If the cluster was restored from volume snapshots, wait until the keyspaces are repaired, and then read
-            // again. Check this only now, because the read above may be how the node learns of the restore. Only a
-            // node's first read needs the check, because a restore restarts all processes.
+            // again. Check this after the read above, which may be how the node learns of the restore. A node that has
+            // already cached this keyspace's metadata can skip the check: any later restore would have restarted it.
             if before.is_none() && !is_repaired && self.host().restore_generation() != 0 {
                 Box::pin(restore::wait_for_repair(&self.shared_resources)).await?;
                 is_repaired = true;
@@ -278,23 +279,23 @@ impl KeyspaceCache {
     /// keyspace's metadata row.
     pub fn cache_key_value(&self, kv: &KeyValue, head: &Head) {
         let (limits, mut state) = (self.cache_limits(), self.lock());
-        // Cache the pair only if the cached head (the keyspace's metadata row) equals `head` in every field. Comparing
-        // only their generations is not enough: after a recovery, the same revision can be reused for other events.
+        // Cache `kv` only if the cached metadata row equals `head` in every field. An equal keyspace generation is not
+        // enough: after a recovery, the same revision can be reused for other events.
         if state.head_row() == Some(head) {
             state.log_tail.cache_key(kv, head.revision, limits);
         }
     }
 
-    /// Returns whether the cache of the keyspace's latest events has those that directly follow `revision`. Returns
-    /// false if the cache belongs to another generation of the keyspace than `head`.
+    /// Returns whether the events that directly follow `revision` are in the cache of the keyspace's latest events.
+    /// Returns false if the cache and `head` belong to different generations of the keyspace.
     pub fn has_cached_log_after(&self, revision: i64, head: &Head) -> bool {
         let state = self.lock();
         state.has_same_keyspace_generation(head) && !state.log_tail.contiguous_batches_after(revision, 1).is_empty()
     }
 
     /// Calls `work` with the cache of overlays. An overlay is the result of replaying the keyspace's event log for a
-    /// recent range read. The overlays are evicted together with the cached older rows of that log, so this also marks
-    /// those rows as recently used.
+    /// recent range read. Also marks `history`, the cache of older log rows, as recently used, because evicting it
+    /// evicts the overlays too.
     pub fn with_overlays<T>(&self, work: impl FnOnce(&mut OverlayCache) -> T) -> T {
         let (now, mut state) = (self.host().now(), self.lock());
         state.history.used_at = now;

@@ -80,8 +80,8 @@ impl LeasedKeys {
     ) -> Result<bool, Error> {
         let mut keys = LeasedKeys::for_lease(draft, lease).await?;
         loop {
-            // The candidates are the keys that may be attached to the lease, and each must be read to find out whether
-            // it still is. Skip those that begin with one of `prefixes`, since they cannot change the result.
+            // We are looking for an attached key that begins with none of `prefixes`. Each candidate key costs a read
+            // to check that it is still attached to the lease, so skip those that begin with a prefix.
             keys.candidate_keys.retain(|key| !prefixes.iter().any(|prefix| key.starts_with(prefix)));
             match keys.next(draft).await? {
                 Some(others) if others.is_empty() => {}
@@ -106,7 +106,8 @@ impl LeasedKeys {
         Ok(())
     }
 
-    /// Returns the next batch of keys, which may be empty, or `None` at the end.
+    /// Returns the next batch of the keys attached to the lease, or `None` at the end. A batch may be empty even if
+    /// more follow.
     pub async fn next(&mut self, draft: &mut UncommittedKeyspace<'_>) -> Result<Option<Vec<KeyValue>>, Error> {
         let unread = self.next_index_key.as_ref().map(|row| &row[self.prefix.len()..]);
         let are_next = self.candidate_keys.iter().take_while(|key| unread.is_none_or(|unread| &key[..] < unread));

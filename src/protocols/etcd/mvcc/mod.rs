@@ -1,6 +1,6 @@
 //! Reads a keyspace at a revision, and evaluates transactions against it. A [`KeyspaceCache`] caches the head (metadata
-//! row) and the latest log rows, a [`View`] corrects the per-key rows with the events in the log, and an
-//! [`UncommittedKeyspace`] adds uncommitted changes on top.
+//! row) and the latest log rows. A [`View`] combines the per-key rows with the events in the log to get each key's
+//! state at one revision. An [`UncommittedKeyspace`] adds uncommitted changes on top.
 
 mod applied_history;
 mod batch;

@@ -50,8 +50,8 @@ fn bytes_of(key: &Bytes, kv: &Option<KeyValue>) -> usize {
 }
 
 impl RevisionOverlay {
-    /// Creates an empty set of corrections that will bring the stored rows of `range` to their state at `revision`. It
-    /// is filled by replaying the events that follow the revision `replay_base_revision`.
+    /// Creates an empty overlay, which will hold the changes that bring the stored rows of `range` to their state at
+    /// `revision`. It is filled by replaying the events after `replay_base_revision`.
     pub fn new(
         head: &Head,
         revision: i64,
@@ -129,8 +129,9 @@ impl RevisionOverlay {
 pub(crate) struct OverlayCache(VecDeque<RevisionOverlay>);
 
 impl OverlayCache {
-    /// Removes and returns a cached overlay (the corrections that bring stored rows to their state at `revision`). The
-    /// overlay must contain the first key of `window`, and cover the log events after the revision `after`.
+    /// Removes and returns a cached overlay (the corrections that bring stored rows to their state at `revision`). Its
+    /// range must contain the first key of `window`, and its replay of the event log must have started from the
+    /// revision `after` or an earlier one.
     pub fn take_matching_overlay(
         &mut self,
         head: &Head,

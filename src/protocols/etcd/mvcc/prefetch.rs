@@ -1,6 +1,7 @@
-//! Prefetches the rows that a request will probably need. Every read of rows must be validated by a later read of the
-//! keyspace's metadata row, so fetching all rows up front lets a single such read validate them all. A wrong guess only
-//! costs an extra round trip.
+//! Prefetches the rows that a request will probably need. Rows may be older or newer than the requested revision, so
+//! each read of rows must be followed by a read of the keyspace's head (metadata) row, to find the log events that
+//! correct them. Fetching all rows up front lets one read of the head cover them all. A wrong guess only costs an extra
+//! round trip.
 
 use std::{borrow::Cow, collections::BTreeMap};
 

@@ -77,8 +77,9 @@ impl RangeRequest {
             && is_within(kv.create_revision, self.min_create_revision, self.max_create_revision)
     }
 
-    /// Returns whether the response consists of the first keys that pass the filters. If a request has neither a sort
-    /// order nor filters, etcd applies the limit first and sorts only those keys, whatever the sort target is.
+    /// Returns whether the limit can be applied in key order, before any sorting. It can if the response is sorted by
+    /// ascending key. It also can if the request has neither a sort order nor filters: etcd then applies the limit
+    /// first and sorts only those keys, whatever the sort target is.
     fn limits_before_sorting(&self) -> bool {
         self.is_ascending() || self.sort_order == SORT_NONE && !self.has_filters()
     }

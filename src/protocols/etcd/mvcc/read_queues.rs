@@ -38,7 +38,7 @@ impl ReadQueues {
         }
     }
 
-    /// Returns the scan queue for this keyspace's clients. Their scans wait in that queue until a store can serve them.
+    /// Returns the queue in which the scans of this keyspace's clients wait while a store is busy with other scans.
     pub fn client_scan_queue(&self) -> ScanQueue {
         ScanQueue::ClientScansOfKeyspace(self.keyspace_number)
     }

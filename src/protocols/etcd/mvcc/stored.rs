@@ -31,7 +31,7 @@ pub(super) struct StoredPage {
 
 impl StoredPage {
     /// Reads the first rows of `range`. `before` must be a head (the keyspace's metadata row) that was read before this
-    /// call.
+    /// call, so that the rows reflect at least the revision `before.applied`.
     pub async fn read(
         cache: &KeyspaceCache,
         range: &KeyRange,

@@ -40,16 +40,17 @@ pub(crate) trait SequencerProgressObserver: Sync {
 /// A consistent, read-only view of a keyspace at one revision.
 pub(crate) struct View<'a> {
     pub cache: &'a KeyspaceCache,
-    /// The keyspace's head (metadata) row, which fixes the revision that this view reads at. It is fetched lazily:
-    /// every read of key rows must be followed by a read of the head anyway, so the first such read also sets this
-    /// field.
+    /// The keyspace's head (metadata) row, which fixes the revision that this view reads at. It is set by the view's
+    /// first read of key rows, which must read the head afterwards anyway, to find the log events that may have changed
+    /// those rows.
     head_row: OnceLock<Head>,
-    /// Set if the view belongs to a write sequencer. Such a view never reads the head from the cluster, because the
-    /// sequencer's commit verifies that the head is unchanged.
+    /// The observer to notify after each storage access. Set only if the view belongs to a write sequencer (the task
+    /// that orders a keyspace's writes). Such a view never reads `head_row` from the cluster, because the sequencer's
+    /// commit verifies that the row is unchanged.
     sequencer_progress_observer: Option<&'a dyn SequencerProgressObserver>,
     page_memory_timeout: Duration,
-    /// Rows that were fetched for the request before the head row was read. Stored rows must be validated against a
-    /// later read of the head, so fetching them first lets one such read validate them all.
+    /// Rows that were fetched for the request before the head row was read. Every read of rows must be validated by a
+    /// later read of the head, so fetching all rows first needs only one read of the head.
     prefetched: Mutex<Vec<PrefetchedPage>>,
 }
 
@@ -75,8 +76,8 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Returns a view for the keyspace's write sequencer, as of `head`. What is read through it is valid only once the
-    /// sequencer has confirmed that the stored head still equals `head`.
+    /// Returns a view for the keyspace's write sequencer, as of `head` (the keyspace's metadata row). What is read
+    /// through it is valid only once the sequencer has confirmed that the stored row still equals `head`.
     pub fn for_sequencer(
         cache: &'a KeyspaceCache,
         head: Head,
@@ -304,8 +305,9 @@ impl<'a> View<'a> {
         Ok(overlay)
     }
 
-    /// Returns the overlay (the result of replaying the log) that an earlier page of the same range read has cached, or
-    /// a new one for all of `range`. Returns `None` if there is no memory for a new one.
+    /// Returns the overlay for a range read at `revision`: the corrections, replayed from the keyspace's event log,
+    /// that bring the stored rows to that revision. Reuses the one that an earlier page of the read has cached, or
+    /// creates one for all of `range`. Returns `None` if there is no memory for a new one.
     fn cached_or_new_overlay(
         &self,
         range: &KeyRange,

@@ -74,7 +74,7 @@ pub(crate) struct WatchStream<'a> {
 #[derive(Clone, Copy)]
 pub(crate) enum NextRoundTiming {
     Immediately,
-    /// After a delay, because a read has failed or there is no memory for events.
+    /// The next round runs after a delay, because a read has failed or there is no memory for events.
     AfterDelay,
     OnNotification,
 }
@@ -160,7 +160,7 @@ impl<'a> WatchStream<'a> {
     }
 
     /// Creates a watcher, or queues a response with the reason for rejecting it. A watcher without a start revision
-    /// starts after `head`.
+    /// starts after the revision in `head`, the keyspace's metadata row.
     pub fn create(&mut self, request: WatchCreateRequest, head: &Head) {
         self.cancel_if_keyspace_replaced(head);
         if let Err(error) = self.add(request, head) {
@@ -212,8 +212,8 @@ impl<'a> WatchStream<'a> {
         // Drop the keys, because they are slices that would keep the connection's buffer alive.
         (request.key, request.range_end) = Default::default();
         request.filters = [PUT, DELETE].into_iter().filter(|kind| request.filters.contains(kind)).collect();
-        // Subscribe to the key range. The watcher's first revision is raised to at least 2 below, because revision 1 is
-        // the empty keyspace and has no events.
+        // Subscribe to the key range. The watcher never starts before revision 2, because revision 1 is the empty
+        // keyspace and has no events.
         let subscription = self.listener.subscribe(range, id);
         self.watchers
             .insert(id, Watcher { id, request, subscription, next_revision: next.max(2), is_idle: true, _permit });

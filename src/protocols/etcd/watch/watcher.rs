@@ -50,7 +50,7 @@ pub(crate) struct ResponseBuilder {
     prev_kvs_in_commit_parts: BTreeMap<(i64, Bytes), Option<KeyValue>>,
 }
 
-/// A failure to deliver the events in one row of the keyspace's event log to a watcher.
+/// The error when a watcher cannot be sent the events from a row of the keyspace's event log.
 pub(crate) struct DeliveryError {
     /// The revision at which delivery can resume: the first one after the revisions whose events could not be
     /// delivered.

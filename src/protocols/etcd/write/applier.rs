@@ -43,7 +43,7 @@ pub(crate) struct Applier<'a> {
     /// Whether the writes that apply the current batch of the log may use the disk space that `limits.disk-reserve`
     /// holds back.
     space_policy: DiskSpacePolicy,
-    /// Whether the last attempt to apply the log failed because the disk is full.
+    /// Whether the last attempt to copy events from the log to the per-key rows failed because the disk is full.
     lacks_space: bool,
 }
 
@@ -61,7 +61,8 @@ impl<'a> Applier<'a> {
         }
     }
 
-    /// Applies the log until the sequencer (the task that orders a keyspace's writes) exits and drops this future.
+    /// Applies the keyspace's event log to the per-key rows, until the sequencer (the task that orders a keyspace's
+    /// writes) exits and drops this future.
     pub async fn run(mut self) -> Infallible {
         let host = self.cache.host();
         loop {
@@ -89,11 +90,10 @@ impl<'a> Applier<'a> {
         let head = self.progress.committed_head_row();
         let mut has_more = false;
         if self.progress.applied_revision() < head.revision {
-            // Decide whether applying the log may use the disk reserve (the space that a full disk keeps for
-            // deletions). Unrestricted, it could use up more than half of the reserve, after which even an etcd
-            // compaction is rejected. So allow it only if it frees space. That is the case if the log has been trimmed
-            // as far as it was applied, and further commits are already compacted and can be trimmed as soon as they
-            // are applied.
+            // Let applying the log use the disk reserve (the space that a full disk keeps for deletions) only if that
+            // frees space. Otherwise it could use up more than half of the reserve, after which even an etcd compaction
+            // is rejected. It frees space if all applied commits are trimmed from the log and the next ones are already
+            // compacted, so that they can be trimmed as soon as they are applied.
             let applied = self.progress.applied_revision();
             let frees_space = head.compacted > applied && self.progress.trimmed_revision() >= applied;
             self.space_policy =

@@ -129,9 +129,9 @@ impl<'a> Committer<'a> {
     }
 
     /// Discards changes that were evaluated but will not be committed. `has_parts` says whether some of their events
-    /// were already written to [part rows](crate::format::rows::LogRow::parts) of a large commit. If so, this method
-    /// makes an empty commit. That raises the keyspace's commit count, which is part of the keys of those rows, so the
-    /// next attempt does not reuse them.
+    /// were already written to [part rows](crate::format::rows::LogRow::parts) of a large commit. The keys of those
+    /// rows contain the keyspace's commit count, so this method then makes an empty commit to raise the count. The next
+    /// attempt thus writes its parts under new keys.
     pub async fn discard_uncommitted_changes(&mut self, has_parts: bool) -> Result<(), Error> {
         if !has_parts {
             return self.check_still_sequencer().await;
@@ -192,8 +192,9 @@ impl<'a> Committer<'a> {
         planted!(EtcdCommitWithoutConflictCheck, let unchanged = KeyCondition::ExistenceOrVersion(When::Always));
         let mut conditions = vec![(row_keys.head_row_key(), unchanged)];
         if row.is_some() && self.head.is_open_and_never_written() && !self.cache.keyspace_name.is_empty() {
-            // The first write to a user's keyspace must not race with `ctl etcd give`, which assigns the default
-            // keyspace to a user. If both succeeded, the user would have two keyspaces.
+            // Before the first write to a user's own keyspace, check that `ctl etcd give` has not assigned the default
+            // keyspace to that user, and make the commit conditional on that. If both succeeded, the user would have
+            // two keyspaces.
             match self.cache.shared_resources.read_default_keyspace_owner().await? {
                 None => conditions.push((default_keyspace_owner_key(), KeyCondition::ExistenceOrVersion(When::Absent))),
                 Some(owner) if *owner == self.cache.keyspace_name => {

@@ -1,8 +1,9 @@
 //! Writes per-key rows and lease attachments in such a way that a delayed transaction cannot overwrite a newer row.
 //!
-//! Each transaction is conditional on the applier's *token* in a fence row. A transaction commits in its first shard,
-//! while its keys in other shards stay locked for three round trips. Each shard therefore gets its own transactions,
-//! which lock only a fence row. There is one fence row per *lane*, so that many shards can be written concurrently.
+//! The *applier*, the task that applies a keyspace's log to those rows, stores a random *token* in several fence rows.
+//! Each of its transactions is conditional on the token in one of them. A transaction commits in its first shard, while
+//! its keys in other shards stay locked for three round trips. Each shard therefore gets its own transactions, which
+//! lock only a fence row. Concurrent transactions use different fence rows, so that many shards can be written at once.
 //!
 //! Invariants:
 //! - an applier writes a new token to all fence rows before its first transaction, and after each transaction whose
@@ -26,12 +27,13 @@ use crate::{
     mvcc::KeyspaceCache,
 };
 
-/// The maximum number of rows in one transaction that applies or trims the log. A transaction is limited to 1,024 keys.
+/// The maximum number of rows in one transaction that applies or trims a keyspace's event log. It stays below the limit
+/// of 1,024 keys per transaction.
 pub(super) const TXN_KEYS_MAX: Threshold<usize> = threshold!("etcd-apply-keys", 1000);
 /// The estimated bytes of memory that each row in a [`PendingWrites`] takes in addition to its key and value.
 const ROW_OVERHEAD_BYTES: usize = 128;
 
-/// The row changes collected in one pass over the log. Only the last change of each row is kept.
+/// The row changes collected in one pass over a keyspace's event log. Only the last change of each row is kept.
 #[derive(Default)]
 pub(super) struct PendingWrites {
     /// For each row key, the pending edit and the size in bytes of the row's old value. That size matters because a
@@ -62,8 +64,8 @@ pub(super) struct FencedWriter<'a> {
     cache: &'a KeyspaceCache,
     /// The id of the sequencer (the task that orders a keyspace's writes) on whose behalf these rows are written.
     sequencer_id: u64,
-    /// The fencing token on which this writer's transactions are conditional. `None` if it must be replaced first,
-    /// because an earlier transaction that uses it may still be in flight.
+    /// The fencing token on which this writer's transactions are conditional. `None` if a new token must be stored
+    /// before the next write, because a transaction with the old one may still be in flight.
     fencing_token: Option<u64>,
 }
 
@@ -93,8 +95,8 @@ impl<'a> FencedWriter<'a> {
             }
             Ok(())
         };
-        // Wait for all concurrent transactions, even after one has failed. If any of them has an unknown outcome, the
-        // fencing token on which they are conditional must be replaced.
+        // Wait for all concurrent transactions, even after one has failed. Any of them may have an unknown outcome. The
+        // fencing token must then be replaced, so that such a transaction cannot commit later.
         let failures = Vec::from_iter(
             join_all(fences.map(run_transactions)).await.into_iter().filter_map(Result::<(), Error>::err),
         );
@@ -105,8 +107,8 @@ impl<'a> FencedWriter<'a> {
     }
 
     /// Returns the current fencing token. If there is none, first generates a random one and stores it in all fence
-    /// rows. Each transaction of this writer checks its token against a fence row, so transactions with an older token
-    /// then fail.
+    /// rows (the rows that hold the valid token). Each transaction of this writer is conditional on one of those rows,
+    /// so transactions with an older token then fail.
     async fn ensure_fencing_token(&mut self) -> Result<u64, Error> {
         if let Some(token) = self.fencing_token {
             return Ok(token);
@@ -117,9 +119,10 @@ impl<'a> FencedWriter<'a> {
             .fencing_token_keys()
             .chain([row_keys.legacy_fencing_token_key()])
             .map(|fence| (fence, Edit::Put(encode_number_row_value(token))));
-        // Write the new fencing token. It is safe even if this write reports a failure but takes effect later. In that
-        // case no transaction has ever used the new token, so the late write authorizes none. It only invalidates the
-        // token that is in use at that time, and the log applier then sets another one.
+        // Write the new fencing token, on which the log applier's transactions are conditional. It is safe for this
+        // write to report a failure and still take effect later: the token is used only after a success, so the late
+        // write authorizes no transaction. It only invalidates the token that is in use by then, and the log applier
+        // sets another one.
         let result = self
             .cache
             .storage()
@@ -169,9 +172,9 @@ impl<'a> FencedWriter<'a> {
         space: DiskSpacePolicy,
     ) -> Result<(), Error> {
         let mut program = self.cache.fenced_write_txn(self.sequencer_id, rows);
-        // Replace the condition that `fenced_write_txn` has set. That condition fences off a deposed writer by checking
-        // a single row that the whole keyspace shares. Check for the fencing token in the row `fence` instead: each
-        // concurrent transaction has its own such row, so they do not contend for a lock.
+        // `fenced_write_txn` fences off a deposed writer with a condition on one row that the whole keyspace shares, so
+        // concurrent transactions would contend for that row's lock. Require instead that the row `fence` holds
+        // `token`: each concurrent transaction has its own fence row.
         program.conditions = vec![(fence.clone(), KeyCondition::Value(encode_number_row_value(token)))];
         probe!(Etcd, "an etcd applier sends a transaction");
         let result = self.cache.storage().transact(program, space).await?;

@@ -1,5 +1,6 @@
-//! The background task that keeps a node's cache of a keyspace fresh, and the keyspace's leases expiring. It runs on
-//! nodes whose clients have used the keyspace, and on nodes that have found leases in it.
+//! The background task that refreshes a node's cache of a keyspace, and makes sure that the keyspace's leases expire
+//! even if no client writes. It runs on nodes whose clients have used the keyspace, and on nodes that have found leases
+//! in it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,7 +12,7 @@ use super::{
 use crate::format::call::Command;
 
 /// The delay after a failed request, and between polls while the sequencer (the task that orders a keyspace's writes)
-/// is moving.
+/// is moving to another node.
 const RETRY_DELAY: Duration = Duration::from_millis(160);
 
 /// Keeps a write sequencer running on the leader of the shard with the keyspace's head (metadata) row, so that leases
@@ -24,9 +25,9 @@ pub(crate) async fn follow(writer: Arc<KeyspaceWriter>) {
     loop {
         cache.evict_unused_history();
         if cache.may_be_replaced_by_default() {
-            // Check whether `ctl etcd give` has assigned the default keyspace to this keyspace's user. The return value
-            // is not needed, because the call caches the owner, and the streams of this keyspace end once they see that
-            // it has been replaced. After an error, the next iteration retries.
+            // Check whether `ctl etcd give` has assigned the default keyspace to this keyspace's user, who then no
+            // longer uses this one. The return value is not needed: the call caches the owner, and this keyspace's
+            // streams end once they see the new owner. After an error, the next iteration retries.
             let _ = cache.shared_resources.read_default_keyspace_owner().await;
         }
         let before = cache.cached_head();
@@ -34,8 +35,9 @@ pub(crate) async fn follow(writer: Arc<KeyspaceWriter>) {
         let revision = before.as_ref().map_or(0, |head| head.revision);
         let target = locator.next_node_to_try(&writer);
         let usual_target = SequencerLocator::default().next_node_to_try(&writer);
-        // Poll faster while the sequencer (the task that orders the keyspace's writes) is moving to another node. If
-        // its old node is frozen, pending calls to it are abandoned only once this node learns of the new one.
+        // Poll faster while the sequencer (the task that orders the keyspace's writes) is moving, so that this node
+        // soon learns of its new node. Until then, this node does not abandon its pending calls to the old node, which
+        // may be frozen.
         let is_moving = before.as_ref().is_some_and(|head| head.node != 0 && Some(head.node) != usual_target);
         let pause = if is_moving {
             Some(RETRY_DELAY)
@@ -70,8 +72,8 @@ pub(crate) async fn follow(writer: Arc<KeyspaceWriter>) {
             }
             _ => false,
         };
-        // Force a read of the keyspace's head (metadata) row if such reads have been failing. This node rejects
-        // requests until one of them succeeds.
+        // Read the keyspace's head (metadata) row even if the cache is current, when recent reads of it have failed.
+        // This node rejects requests until such a read succeeds.
         let must_sync = !is_current || cache.unreachable_for() > REVISION_POLL_TIMEOUT;
         if must_sync && cache.read_linearizable_head().await.is_err() || has_failed {
             host.sleep(RETRY_DELAY).await;

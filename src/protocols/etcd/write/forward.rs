@@ -158,12 +158,13 @@ pub(crate) async fn execute_forwarded_writes(
             outcomes.push(outcome);
         }
     };
-    // Writes that have no result by the timeout may still be applied. Their callers get an unknown outcome.
+    // Stop collecting results at the timeout. The remaining writes may still be applied, so their callers get an
+    // unknown outcome.
     cache.host().with_timeout(timeout, gather).await;
     Ok(Reply { outcomes, ..Reply::default() })
 }
 
-/// Returns whether `reply` comes from a batched transaction that ran a read-only branch.
+/// Returns whether `reply`, the result of one transaction in a forwarded batch, shows that it ran a read-only branch.
 fn is_read_only_reply(reply: &Reply) -> bool {
     reply.txn.as_ref().and_then(|txn| txn.responses.first()).is_some_and(|first| first.response_range.is_some())
 }

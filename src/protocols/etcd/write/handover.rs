@@ -38,7 +38,7 @@ const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Asks the write sequencer named in `head` (the keyspace's metadata row) to resign, and returns the remaining time of
 /// each lease. The map is empty if that sequencer could not hand over its leases, as in a failover. `head` must have
-/// been read after the time `began`.
+/// been read after the time `began`, because that read confirms that this node has led the head's shard since then.
 pub(super) async fn ask_sequencer_to_resign(
     writer: &KeyspaceWriter,
     head: &Head,
@@ -114,7 +114,7 @@ fn next_sequencer_node(cache: &KeyspaceCache) -> Option<u64> {
 /// Asks `node` to start a write sequencer, which it does if it leads the shard of the head (the keyspace's metadata
 /// row).
 async fn request_takeover(cache: &KeyspaceCache, node: u64) {
-    // Ignore the result: the caller reads the head to see whether the write sequencer has moved.
+    // Ignore the result: the caller reads the keyspace's metadata row to see whether the write sequencer has moved.
     let _ = cache
         .send_command_to_node(
             node,

@@ -92,8 +92,8 @@ pub(crate) fn take_runnable_jobs(
         } else if admission_state == WriteAdmissionState::DiskFull && job.command.needs_disk_space() {
             job.respond(Err(Cause::NoSpace.into()));
         } else if admission_state == WriteAdmissionState::DiskFull && job.command.only_deletes() {
-            // On a full disk, run a deletion in a batch of its own. It may be rejected for lack of space, which must
-            // not also fail a compaction in the same batch.
+            // On a full disk, run a deletion in a batch of its own. The deletion may be rejected for lack of space, and
+            // would then also fail any etcd compaction request that shared its batch.
             if batch.is_empty() {
                 batch.push_back(job)
             } else {

@@ -68,8 +68,8 @@ pub(super) struct LeaseClock {
     /// The random id of this lease clock. A stored lease expiry time is valid only for the id under which it was
     /// written, see [`crate::format::rows::Head::lease_clock`].
     pub id: u64,
-    /// The reading of the clock by which leases expire, in milliseconds, at `reading_taken_at`. The clock does not
-    /// advance during an outage, so each outage moves `reading_taken_at` forward by its duration.
+    /// The time on this clock at the instant `reading_taken_at`, in milliseconds. The clock does not advance during an
+    /// outage, so each outage moves `reading_taken_at` forward by its duration.
     pub clock_time_millis: u64,
     pub reading_taken_at: Instant,
 }
@@ -82,8 +82,8 @@ pub(super) enum LeaseTimerRestartResult {
     /// The keep-alive must wait, because the write sequencer's pending commit may grant, revoke or checkpoint the
     /// lease.
     CommitPending,
-    /// The keep-alive must wait until the lease's checkpoint (its persisted expiry time) has been removed from the
-    /// given lease row.
+    /// The keep-alive must wait until the lease's checkpoint (its persisted expiry time) has been cleared. Holds the
+    /// lease's row.
     AwaitsCheckpointRemoval(LeaseRow),
 }
 
@@ -110,7 +110,8 @@ pub(crate) fn ttl_to_duration(ttl: i64) -> Duration {
     Duration::from_secs(ttl.max(0) as u64)
 }
 
-/// Returns the minimum time that a long lease has left after a failover or an outage, so that its holder can reconnect.
+/// Returns the minimum time that a lease with a TTL above `LONG_LEASE_TTL_SECONDS` has left after a failover or an
+/// outage, so that its holder can reconnect.
 fn failover_grace_period() -> Duration {
     ttl_to_duration(LONG_LEASE_TTL_SECONDS.get()) / 2
 }
@@ -153,9 +154,9 @@ impl Leases {
         );
     }
 
-    /// Starts the timer of a lease that a new sequencer (the task that orders a keyspace's writes) has loaded. Any
-    /// checkpoint in `row` must be valid. `remaining` is the time left that the previous sequencer handed over, or
-    /// `None` after a failover.
+    /// Starts the timer of a lease that a new sequencer (the task that orders a keyspace's writes) has loaded. The
+    /// caller must have removed the checkpoint (the persisted expiry time) from `row` if it is no longer valid.
+    /// `remaining` is the lease's remaining TTL as handed over by the previous sequencer, or `None` after a failover.
     pub fn start_timer(&mut self, row: LeaseRow, remaining: Option<Duration>, now: Instant) {
         let by_checkpoint = row
             .checkpoint
@@ -234,8 +235,9 @@ impl Leases {
     }
 
     /// Records that the cluster could acknowledge a keep-alive at `now`. If that ends an outage, extends the leases.
-    /// The first outage since a lease's last keep-alive gives a short lease its full TTL back. Further outages add only
-    /// their own duration, because otherwise no lease would ever expire in a permanently slow cluster.
+    /// The first outage since a lease's last keep-alive gives the lease its full TTL back, unless it is long enough to
+    /// need a checkpoint (a persisted expiry time). Further outages add only their own duration, because otherwise no
+    /// lease would ever expire in a permanently slow cluster.
     pub fn record_cluster_available(&mut self, now: Instant) {
         let lost = now.since(self.cluster_last_available_at).saturating_sub(KEEP_ALIVE_OUTAGE_THRESHOLD);
         self.cluster_last_available_at = now;
@@ -257,8 +259,8 @@ impl Leases {
             };
             lease.deadline = lease.deadline + lost;
             if let Some(remaining_min) = remaining_min {
-                // A lease that was renewed during the outage could now have more than its TTL left, so cap the
-                // remaining time at the TTL.
+                // The deadline was just extended by the duration of the cluster's outage. A lease that was renewed
+                // during the outage could now have more than its TTL left, so cap the remaining time at the TTL.
                 lease.deadline = lease
                     .deadline
                     .clamp(now + remaining_min.min(ttl_to_duration(lease.ttl)), now + ttl_to_duration(lease.ttl));
@@ -291,8 +293,9 @@ impl Leases {
     }
 
     /// Creates up to `count_max` of the checkpoints (persisted expiry times of leases) that are due, and returns the
-    /// lease rows to write. Marks those leases as [awaiting a commit](Self::ids_awaiting_commit). Given a lease id,
-    /// `rollbacks` returns the value for [`LeaseCheckpoint::rollbacks`].
+    /// lease rows to write. Marks those leases as [awaiting a commit](Self::ids_awaiting_commit). `rollbacks` maps a
+    /// lease id to the number of restores and recoveries that have affected the lease, for
+    /// [`LeaseCheckpoint::rollbacks`].
     pub fn take_checkpoints(
         &mut self,
         now: Instant,

@@ -32,8 +32,8 @@ use crate::{
 /// The interval at which the write sequencer reads the head (the keyspace's metadata row) in order to detect outages.
 const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Returns the id and the initial reading of the lease clock for a new sequencer (the task that orders a keyspace's
-/// writes). It continues the clock stored in the keyspace's metadata `head`, or starts a new clock if there is none.
+/// Returns the lease clock for a new sequencer (the task that orders a keyspace's writes), as the clock's id and its
+/// initial reading. Continues the clock stored in the keyspace's metadata `head`, or starts a new one if there is none.
 /// Both values are zero if lease checkpoints (persisted expiry times) are disabled.
 pub(super) fn initial_lease_clock(cache: &KeyspaceCache, head: &Head) -> (u64, u64) {
     if !cache.limits().lease_checkpoints {
@@ -86,10 +86,10 @@ pub(super) async fn load_leases(
         let id = row.id;
         row.checkpoint.take_if(|stored| stored.clock != head.lease_clock);
         if row.checkpoint.is_some() {
-            // A checkpoint (a lease's persisted expiry time) is valid only if its shard has not been rolled back since
-            // it was written. If the shard's number of rollbacks is unknown, fail rather than ignore the checkpoint. A
-            // keep-alive would not remove an ignored checkpoint from the lease's row, so after the next failover it
-            // could count as valid and expire the lease early.
+            // A checkpoint (a lease's persisted expiry time) is valid only if its shard has not been rolled back by a
+            // restore or a recovery since it was written. If the shard's rollback count is unknown, fail rather than
+            // ignore a checkpoint that may be valid. Keep-alives would then extend the lease but leave that checkpoint
+            // in its row, and the next failover could use it to expire the lease early.
             let rollbacks = restore_and_recovery_count(cache, id)
                 .ok_or_else(|| Error::unavailable("the route to a lease's shard is not known yet"))?;
             row.checkpoint.take_if(|stored| stored.rollbacks != rollbacks);
@@ -146,9 +146,9 @@ async fn clear_checkpoint(writer: &KeyspaceWriter, row: LeaseRow) -> Result<(), 
     let now = writer.host().now();
     let mut state = writer.state();
     state.leases.forget_checkpoint(row, now);
-    // Renew the lease while `state` is still locked. Otherwise an identical checkpoint could be written before the
-    // renewal. A concurrent keep-alive that has just removed the old checkpoint would then wrongly mark the new one as
-    // removed.
+    // Renew the lease before unlocking `state`. Otherwise a new checkpoint could be written in between, with the same
+    // expiry time as the removed one. A concurrent keep-alive that is clearing the old checkpoint could not tell the
+    // two apart, and would forget the new one although it is still stored.
     state.renew(row.id, now);
     Ok(())
 }

@@ -141,8 +141,8 @@ impl SequencerState {
         self.transition(SequencerPhase::Idle, SequencerPhase::ProcessingJobs);
     }
 
-    /// Ends a batch of jobs, once the outcome of its commit is known. Returns whether keep-alives may be waiting for
-    /// that outcome.
+    /// Ends a batch of jobs, once the outcome of its commit is known. Returns whether that commit involved leases,
+    /// whose keep-alives may be waiting for the outcome.
     pub fn end_job_batch(&mut self) -> bool {
         self.transition(SequencerPhase::ProcessingJobs, SequencerPhase::Idle);
         self.leases.clear_leases_awaiting_commit()

@@ -19,7 +19,8 @@ pub(super) struct ForwardBatch {
     pub replies: Vec<oneshot::Sender<Result<Reply, Error>>>,
 }
 
-/// The batches that have not been sent yet. The limit on in-flight requests bounds their number.
+/// The batches of writes that wait to be forwarded to the write sequencer's node. The limit on in-flight requests
+/// bounds their number.
 #[derive(Default)]
 pub(super) struct Outbox(Mutex<Vec<ForwardBatch>>);
 

@@ -39,7 +39,7 @@ struct ProgressState {
     /// The last revision and the size in bytes of each commit that is not applied yet.
     unapplied_commits: VecDeque<(i64, usize)>,
     apply_backlog_bytes: usize,
-    /// The revision before which the log has been removed.
+    /// The revision before which the keyspace's event log has been trimmed.
     log_trimmed_to_revision: i64,
     /// The failed commit attempts that have left rows behind. A large commit writes some of its events to [part
     /// rows](crate::format::rows::LogRow::parts) beforehand. If it fails, the event log can never refer to those rows,
@@ -61,9 +61,9 @@ impl ProgressState {
     }
 }
 
-/// Identifies the failed commit attempts of a keyspace. Each attempt is based on one version of the keyspace's metadata
-/// row. An attempt has failed if that version has the revision `base_revision`, and a commit count below
-/// `commit_count_upper_bound`.
+/// Identifies failed commit attempts whose leftover rows must be deleted. Each attempt is identified by the revision
+/// and the commit count in the keyspace's metadata row when it began. This covers the attempts with the revision
+/// `base_revision` and a count below `commit_count_upper_bound`.
 #[derive(Clone, Copy)]
 pub(super) struct FailedCommitAttempts {
     pub base_revision: i64,
@@ -109,9 +109,9 @@ impl ApplyProgress {
         progress
     }
 
-    /// Returns how many bytes `batch` adds to the backlog of unapplied log rows. The separate part rows of a large
-    /// commit take no room in the log cache, so they count for at most half of the backlog limit. One commit of any
-    /// size therefore does not block writes, but two large ones do.
+    /// Returns how many bytes `batch` adds to the backlog of unapplied log rows. A large commit stores its events in
+    /// additional rows (`parts`). Those take no room in the log cache, so they count for at most half of the backlog
+    /// limit. One commit of any size therefore does not block writes, but two large ones do.
     fn backlog_bytes_of(&self, batch: &LogBatch) -> usize {
         batch.bytes + (batch.row.parts.len() * self.log_part_bytes_max).min(self.apply_backlog_bytes_max / 2)
     }
@@ -162,9 +162,10 @@ impl ApplyProgress {
         self.commit_notifier.notify_one();
     }
 
-    /// Schedules the removal of the [rows](crate::format::rows::LogRow::parts) to which large commits wrote some of
-    /// their events in advance, before they failed. `head` is the keyspace's metadata row, as committed after those
-    /// attempts. It still has the revision on which they were based, which proves that none of them succeeded.
+    /// Schedules the removal of the [part rows](crate::format::rows::LogRow::parts) that failed commits have left
+    /// behind. A large commit stores events in such rows before it commits. `head` is the keyspace's metadata row, as
+    /// committed after the failures. It still has the revision on which those commits were based, which proves that
+    /// none of them succeeded.
     pub fn schedule_failed_commit_cleanup(&self, head: &Head) {
         self.lock()
             .failed_commits_to_clean
@@ -172,8 +173,8 @@ impl ApplyProgress {
         self.has_rows_to_trim.notify_one();
     }
 
-    /// Returns the oldest failed commit attempts that still need cleaning up. A large commit first stores its events in
-    /// [part rows](crate::format::rows::LogRow::parts), which a failed attempt leaves behind.
+    /// Returns the oldest failed commit attempts whose leftover [part rows](crate::format::rows::LogRow::parts) still
+    /// have to be deleted. A large commit writes its events to such rows before it commits.
     pub fn oldest_failed_commit_attempts(&self) -> Option<FailedCommitAttempts> {
         self.lock().failed_commits_to_clean.first().copied()
     }

@@ -33,7 +33,7 @@ const RETRY_CUTOFF_TIMEOUT_DIVISOR: u32 = 10;
 #[derive(Default)]
 pub(super) struct SequencerLocator {
     failed_attempts: usize,
-    /// The id of the write sequencer for which the last attempt failed, if any.
+    /// The id of the write sequencer that the caller last failed to reach, if any.
     failed_sequencer: Option<u64>,
     /// Whether the next attempt skips the leader of the shard that holds the keyspace's head (metadata) row, and goes
     /// to the last known write sequencer instead. Set after that leader has failed to take over, or after the sequencer
@@ -66,7 +66,8 @@ impl SequencerLocator {
         self.failed_sequencer.is_some()
     }
 
-    /// Sends `command` to `target` once, and records the result for the next choice of [`Self::next_node_to_try`].
+    /// Sends `command` once to the node `target`, or fails with `NoLeader` if that is `None`. Records the result for
+    /// the next choice of [`Self::next_node_to_try`].
     pub async fn send(
         &mut self,
         writer: &Arc<KeyspaceWriter>,
@@ -127,8 +128,8 @@ pub(crate) async fn send_to_sequencer(writer: &Arc<KeyspaceWriter>, command: Com
         };
         host.sleep(pause.min(deadline.since(host.now()))).await;
         pause = BACKOFF_MAX.min(pause * 2);
-        // Find out which node runs the keyspace's write sequencer before retrying. Another node may have just taken
-        // over, and a retry that went elsewhere could cause a second takeover.
+        // Before retrying, reread the keyspace's head row, which identifies its current write sequencer. Another node
+        // may have just taken over, and a retry sent to a different node could cause a second takeover.
         host.with_timeout(deadline.since(host.now()), cache.read_linearizable_head()).await;
         // Do not retry with almost no time left, because a write would then time out with an unknown outcome.
         if deadline.since(host.now()) <= timeout / RETRY_CUTOFF_TIMEOUT_DIVISOR {
@@ -149,8 +150,9 @@ pub(crate) async fn execute(writer: &Arc<KeyspaceWriter>, command: Command, time
         } else {
             None
         };
-        // If the sequencer did not reply successfully, try to resign on its behalf. That works even if the task has
-        // exited in the meantime, because its lease timers outlive it and can still be handed over.
+        // If the sequencer has not confirmed that it stopped, hand over its lease timers on its behalf, unless it is
+        // still making progress. That works even if its task has exited in the meantime, because the timers outlive the
+        // task.
         return reply.filter(Result::is_ok).unwrap_or_else(|| handover::resign_if_stalled(writer, sequencer_id));
     }
     if !writer.has_sequencer()

@@ -237,8 +237,9 @@ impl<'a> Sequencer<'a> {
         };
         jobs.is_batch_commit_sent = false;
         if is_full && adds_rows && is_no_space(&outcome) {
-            // Reject the whole batch for lack of space. No unrelated job fails as a result: while the disk is full, a
-            // batch that adds rows always consists of a single job, which is a deletion.
+            // Reject the whole batch for lack of space. No unrelated job fails as a result. While the disk is full, the
+            // only job that may add rows is a deletion, which adds its events to the log, and it runs in a batch of its
+            // own.
             jobs.current_batch.drain(..).for_each(|job| job.respond(Err(Cause::NoSpace.into())));
             return self.committer.discard_uncommitted_changes(has_parts).await;
         }
@@ -258,9 +259,9 @@ impl<'a> Sequencer<'a> {
     async fn store_checkpoints(&mut self, now: Instant) -> Result<(), Error> {
         let cache = &self.writer.cache;
         self.writer.state().begin_job_batch();
-        // A lease checkpoint records how often its shards were rolled back by a recovery or a restore, and is valid
-        // only while that count is unchanged. If the count is unknown, store an impossible value. The checkpoint is
-        // then ignored after a failover, and the lease gets its full TTL.
+        // A lease checkpoint stores how many recoveries and restores have rolled back the shards of its lease and of
+        // the keyspace's metadata, and is valid only while that count is unchanged. If the count is unknown, store an
+        // impossible value. The checkpoint is then ignored after a failover, and the lease gets its full TTL.
         let rollbacks = |id| lessor::restore_and_recovery_count(cache, id).unwrap_or(u64::MAX);
         let rows = self.writer.state().leases.take_checkpoints(now, LEASE_CHECKPOINTS_PER_COMMIT_MAX, rollbacks);
         let writes = rows.iter().map(|row| (cache.row_keys.lease_key(row.id), Edit::Put(row.encode_to_vec().into())));

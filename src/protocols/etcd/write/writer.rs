@@ -125,8 +125,8 @@ impl KeyspaceWriter {
         self.sequencer_or_leases_changed.notify_waiters();
     }
 
-    /// Resolves at the next change to the write sequencer or its leases, which a waiting lease keep-alive may need in
-    /// order to proceed. Call this before checking [`Self::state`], so that no change is missed.
+    /// Resolves at the next change to the state of the write sequencer or its leases. Call this before checking
+    /// [`Self::state`], so that no change is missed.
     pub(super) fn state_changed(&self) -> impl Future<Output = ()> {
         self.sequencer_or_leases_changed.notified()
     }

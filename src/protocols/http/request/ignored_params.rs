@@ -53,7 +53,7 @@ fn is_param_safe_to_ignore(path: &str, pair: &str) -> bool {
         return !resembles_can_stop_param(name);
     }
     // Ignore the cache-busting parameter `_` only if its value is numeric. Any other value may be the tail of an
-    // unescaped key, or hide a wrongly joined parameter, as in `?_=1?ttl=3s`.
+    // unescaped key, or contain a parameter that was appended with `?` instead of `&`, as in `?_=1?ttl=3s`.
     name == "_" && !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
 }
 

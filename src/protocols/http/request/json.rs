@@ -91,9 +91,9 @@ enum TypeMismatch {
 impl TypeMismatch {
     /// Returns the mismatch that caused `error`, if any. `rest` is the body from the last byte that serde has read.
     ///
-    /// serde_json puts wrong types, wrong values and unknown fields into one category, and keeps only a message for
-    /// them. So that message is the only source for whether the type was wrong, and for which type was expected. It
-    /// selects nothing but a hint, and a test below fails if its wording changes.
+    /// serde_json puts wrong types, wrong values and unknown fields into one category, so only its error message tells
+    /// whether the type was wrong, and which type was expected. Matching on that message is acceptable because the
+    /// result only chooses a hint for the client, and a test below fails if the wording changes.
     fn detect(error: &serde_json::Error, rest: &[u8]) -> Option<TypeMismatch> {
         let message = error.to_string();
         if !error.is_data() || !message.starts_with("invalid type") {
@@ -115,8 +115,8 @@ fn last_field_name(before: &[u8]) -> Option<&str> {
     str::from_utf8(name).ok().filter(|name| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'))
 }
 
-/// A JSON visitor that keeps only a string, or an object with the listed fields and the name of the first unknown one.
-/// All other values become null.
+/// A JSON visitor that discards what the caller does not need. A string is kept. An object keeps the listed fields, and
+/// its first unknown field with a null value. Any other value becomes null.
 struct KnownFieldsVisitor<'a>(&'a [&'a str]);
 
 impl<'de> DeserializeSeed<'de> for KnownFieldsVisitor<'_> {

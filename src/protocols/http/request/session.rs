@@ -51,8 +51,9 @@ impl ClientSession {
         }
     }
 
-    /// Returns the [`SessionSequence`] that identifies this write, made of the names of `caller` and of the session,
-    /// and the sequence number. Fails if the sequence number is too far above the current Unix time in microseconds.
+    /// Returns the [`SessionSequence`] that identifies this write by the name of `caller`, the session name and the
+    /// sequence number. Fails if the sequence number, read as a Unix time in microseconds, is too far ahead of
+    /// `unix_time`.
     pub fn to_write_sequence(&self, caller: &Caller, unix_time: Duration) -> Result<SessionSequence, ApiError> {
         let max = unix_time.as_micros() as u64 + SEQUENCE_NUMBER_CLOCK_LEAD_MAX;
         if self.sequence_number > max {

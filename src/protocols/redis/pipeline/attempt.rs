@@ -28,8 +28,8 @@ pub(super) struct CommandGroupOutcome {
 }
 
 impl CommandGroupOutcome {
-    /// Returns whether the group was a single command that could not reserve memory for its reply, because other lanes
-    /// of the pipeline were running.
+    /// Returns whether the attempt ran a single command, and that command must be retried because it needs memory for
+    /// its reply. A command may not reserve that memory while other commands of the pipeline run concurrently.
     pub fn lacks_memory(&self) -> bool {
         self.group.command_count == 1 && self.results.is_empty()
     }
@@ -97,8 +97,8 @@ impl CommandBatch {
         if is_disk_full && needs_space { vec![Err(failure.clone())] } else { Vec::new() }
     }
 
-    /// Runs a prefix of `commands` atomically, and returns their replies. Returns `None` if the first command has to
-    /// run alone, for example to wait for a lock.
+    /// Runs the first one or more of `commands` atomically, and returns their replies. Returns `None` if the first
+    /// command has to run alone, for example to wait for a lock.
     async fn run_atomically(
         &self,
         commands: &[&PipelinedCommand<'_>],
@@ -163,8 +163,8 @@ impl CommandBatch {
         }
         let unchanged = plan.count_leading_unchanged_commands(&self.read_unlocked_keys(&keys).await?.key_states);
         probe!(Transactions, unchanged < plan.command_count(), "a key of a pipeline changes between its two reads");
-        // A read of a single key is atomic without the second read. So if the first command reads only one key, accept
-        // its result even if that key has changed.
+        // Reading the keys a second time only serves to make a read of several keys atomic. So if the first command
+        // reads just one key, accept its result even if that key has changed since.
         Ok(if commands[0].command.0.len() == 1 { unchanged.max(1) } else { unchanged })
     }
 

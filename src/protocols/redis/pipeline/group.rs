@@ -135,8 +135,9 @@ impl CommandGroup {
             has_multi_key_write |= parts.len() > 1 && !is_read(command.command);
             are_all_plain &= command.is_plain_write;
             let can_run = if longer.is_one_shard {
-                // A group that writes a key twice must not contain a multi-key write. A shard runs such a group step by
-                // step and may stop after any step, which could leave an `MSET` partly applied.
+                // A group of commands that writes a key twice must not also contain a multi-key write. A shard runs
+                // such a group one write at a time and may stop after any of them, which could leave an `MSET` partly
+                // applied.
                 let is_supported = supported == RepeatedKeyWriteSupport::InAllTransactions || are_all_plain;
                 !longer.has_repeated_key_writes || is_supported && !has_multi_key_write
             } else {

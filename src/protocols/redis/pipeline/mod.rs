@@ -30,7 +30,7 @@ use super::{
     socket::Socket,
 };
 
-/// Consecutive commands on keys that have arrived together.
+/// Consecutive key commands that arrived together on one connection.
 #[derive(Default)]
 pub(super) struct Pipeline {
     commands: Vec<(CommandName, PerKeyCommand)>,
@@ -71,8 +71,8 @@ impl Pipeline {
             let outcomes = try_next_group_per_lane(&lanes[..batch.parallel_lane_count], batch).await;
             batch.parallel_lane_count = 1;
 
-            // If memory ran out, run only one lane in the next round, because a command may wait for memory only while
-            // no other lane is running.
+            // If memory ran out, run only one lane (an ordered sequence of the pipeline's commands) in the next round,
+            // because a command may wait for memory only while no other lane is running.
             let lacks_memory = outcomes.iter().any(|(_, outcome)| outcome.lacks_memory());
             lanes_max = if lacks_memory { 1 } else { PARALLEL_LANES_MAX.get().min(2 * lanes_max) };
             let waited = batch.elapsed();

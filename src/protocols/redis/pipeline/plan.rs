@@ -174,9 +174,9 @@ impl CommandGroupPlan {
     /// Returns the number of commands that are complete once the first `steps` steps of the planned transaction have
     /// run.
     pub fn commands_completed_by(&self, steps: usize) -> usize {
-        // If no step of the transaction has run, its check that the keys still have the versions that were read may
-        // have failed. The values that were read may then be stale, so not even the read-only commands at the start of
-        // the group count as complete.
+        // The transaction is conditional on the prefetched keys being unchanged. If no step has run, that condition may
+        // have failed and the prefetched values may be stale. So no command counts as complete, not even the leading
+        // reads that need no step.
         if steps == 0 { 0 } else { self.cumulative_step_counts.partition_point(|until| *until <= steps) }
     }
 

@@ -60,8 +60,9 @@ struct ScriptCache {
 /// The eviction priority of a cached script. The lowest rank is evicted first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct EvictionRank {
-    /// Whether a client has loaded the script with `SCRIPT LOAD`, or referred to it by its hash. Such a client cannot
-    /// reload the script inside `MULTI` or a pipeline, whereas eviction is harmless to a client that uses `EVAL`.
+    /// Whether a client has loaded the script with `SCRIPT LOAD`, or referred to it by its hash. Such scripts are
+    /// evicted last, because their clients cannot reload them inside `MULTI` or a pipeline, whereas `EVAL` sends the
+    /// source every time.
     is_used_by_hash: bool,
     last_use: u64,
 }
@@ -214,7 +215,8 @@ impl ScriptCaches {
 }
 
 impl ScriptCache {
-    /// Returns the source of a cached script, and marks the script as recently used.
+    /// Returns the source of a cached script, and marks the script as recently used. Once `is_used_by_hash` has been
+    /// set, the script is evicted only after those that clients send in full with `EVAL`.
     fn touch(&mut self, sha: &str, is_used_by_hash: bool) -> Option<Bytes> {
         let (source, rank) = self.by_sha.get_mut(sha)?;
         let sha = self.by_rank.remove(rank).expect("each script has a rank");

@@ -14,8 +14,8 @@ pub(super) fn sha1_hex(bytes: &[u8]) -> String {
     hex::encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes))
 }
 
-/// Converts a command's reply into a Lua value. Each item is charged to the budget, since Lua compares a new string
-/// with all strings that have the same hash, which can make a long list slow.
+/// Converts a command's reply into a Lua value. Each item consumes one step of `budget`, because converting a long list
+/// can be slow: Lua compares each new string with all strings that have the same hash.
 pub(super) fn to_lua(lua: &Lua, budget: &ScriptBudget, reply: Reply) -> mlua::Result<Value> {
     budget.consume_steps(1)?;
     Ok(match reply {

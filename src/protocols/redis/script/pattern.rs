@@ -6,7 +6,7 @@ use std::ops::Range;
 /// The maximum recursion depth of a match. Each repetition and capture takes one stack frame.
 const MATCH_RECURSION_DEPTH_MAX: usize = 200;
 const CAPTURES_MAX: usize = 32;
-/// The number of steps that accumulate before they are charged to the script's budget.
+/// The matcher charges its steps to the script's budget in batches of this size.
 const UNCHARGED_STEPS_MAX: u64 = 4096;
 
 /// A part of the text that a pattern has captured.

@@ -189,9 +189,9 @@ fn script_line(lua: &Lua) -> Option<usize> {
     (1..5).find_map(|level| lua.inspect_stack(level, line).flatten())
 }
 
-/// Searches `text` for a Lua pattern, starting at the zero-based offset `from`. Returns `true` followed by the first
-/// and last position of the match and its captures, or by nil if there is no match. In the mode `each`, used by
-/// `gmatch`, `^` is not an anchor. In the mode `find`, a lone `)` is a literal.
+/// Searches `text` for a Lua pattern, starting at the zero-based offset `from`. Returns `true, first, last,
+/// captures...` for a match at the positions `first` to `last`, and `true, nil` if there is none. In the mode `each`,
+/// used by `gmatch`, `^` is not an anchor. In the mode `find`, a lone `)` is a literal.
 fn find_pattern(
     lua: &Lua,
     budget: &ScriptBudget,

@@ -1,9 +1,9 @@
-//! Decides which consistent snapshot may next pause a store's writes, and keep a view of the store's data.
+//! Decides which consistent snapshot may next pause a store's writes and pin a view of its data.
 //!
-//! Each write pause is followed by a cooldown, and scans may request a snapshot, which they all share, after every
-//! cooldown. A snapshot for any other purpose would starve if it competed with the scans, and would delay them by a
-//! whole cooldown if it went first. So it gets no pause of its own, and becomes a copy of the next shared snapshot
-//! instead.
+//! Each write pause is followed by a cooldown. Scans share one snapshot, and may request a new one after every
+//! cooldown. Any other snapshot would starve if it competed with them for the pause, and would delay them by a whole
+//! cooldown if it went first. So while the next pause is reserved for scans, other snapshots are copied from the scans'
+//! snapshot.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use crate::{
     wire::{ConsistentSnapshotId, ConsistentSnapshotReply},
 };
 
-/// How long the next write pause stays reserved for an administrator after an attempt. A coordinator retries within a
-/// second.
+/// How long the next write pause stays reserved for an administrator after their attempt to take a consistent snapshot.
+/// This covers the coordinator's retry, which comes within a second.
 const ADMIN_PAUSE_RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long after the cooldown of a write pause the next pause stays reserved for a coordinator that has announced a
-/// snapshot to be shared by scans.
+/// How long the next write pause stays reserved after a coordinator has announced a consistent snapshot that scans will
+/// share. The time counts from when the store may pause writes again.
 const SHARED_SNAPSHOT_RESERVATION_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The age at which a consistent snapshot that scans share may be released to make room for the next one. The scan that
-/// reads it may have been abandoned.
+/// The age at which a consistent snapshot that scans share may be released, if the store has no room for a new shared
+/// snapshot. A scan that still holds the old one may have been abandoned.
 const SHARED_SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// The delay before a coordinator retries when the store is at its limit of consistent snapshots. It is short because
@@ -38,8 +38,8 @@ pub enum SnapshotPurpose {
     /// A consistent snapshot that an administrator has requested. A store's limit on open snapshots is one higher for
     /// an administrator than for ordinary users.
     Admin,
-    /// The consistent snapshot is shared by scans that could not get a consistent result without one. A store may hold
-    /// one such snapshot in addition to its normal limit of consistent snapshots.
+    /// One snapshot shared by the scans that need a snapshot to return a consistent result. A store may hold one of
+    /// these in addition to its normal limit of open snapshots.
     SharedByScans,
 }
 
@@ -55,9 +55,9 @@ impl ConsistentSnapshots {
             return self.check_view_limit(purpose, cx).or(Some(ConsistentSnapshotReply::MustUseSharedSnapshot));
         }
         match purpose {
-            // Reserve this store's next write pause for the administrator, even if the current request is granted.
-            // Another store may reject the snapshot, and the retry succeeds only if no store has paused for someone
-            // else in the meantime and is still in the cooldown that follows a pause.
+            // Reserve this store's next write pause for the administrator, even if this store grants the current
+            // request. If another store rejects it, the administrator retries on all stores. That retry would fail if
+            // this store had meanwhile paused for someone else and were still in the cooldown after that pause.
             SnapshotPurpose::Admin => {
                 self.admin_pause_reservation = Some((id, cx.now + ADMIN_PAUSE_RESERVATION_TIMEOUT))
             }
@@ -78,8 +78,9 @@ impl ConsistentSnapshots {
         self.check_view_limit(purpose, cx)
     }
 
-    /// Handles [`crate::wire::ConsistentSnapshotStep::AnnounceSharedSnapshot`]: reserves the next write pause for a
-    /// shared snapshot, and returns how long the coordinator should wait for it.
+    /// Handles [`crate::wire::ConsistentSnapshotStep::AnnounceSharedSnapshot`]: reserves this store's next write pause
+    /// for a consistent snapshot that the scans of all nodes will share. Returns how long the coordinator should wait
+    /// before it requests the pause.
     pub fn reserve_next_write_pause(&mut self, cx: &mut Context) -> ConsistentSnapshotReply {
         self.reserved_for_scans_until = self.next_pause_allowed_at.max(cx.now) + SHARED_SNAPSHOT_RESERVATION_TIMEOUT;
         if cx.now < self.next_pause_allowed_at {

@@ -34,14 +34,14 @@ use crate::{
 
 /// The interval at which a waiting node checks whether the repair after a restore from snapshots is complete.
 const REPAIR_STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The timeout for asking another node to start the repair.
+/// The timeout for asking another node to start repairing the keyspaces after a restore from volume snapshots.
 const REPAIR_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay before a failed repair may be retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Waits until the keyspaces are repaired, if the cluster was restored from volume snapshots. A node may not learn of
-/// the restore until it has reached a shard, so the caller must already have read one, by checking that the layer's key
-/// range is reserved.
+/// Waits until the keyspaces are repaired, if the cluster was restored from volume snapshots. The caller must already
+/// have read from a shard, because a node may not learn of the restore until then. Checking that the etcd layer's key
+/// range is reserved is such a read.
 pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(), Error> {
     let host = &*shared.host;
     let restore = host.restore_generation();
@@ -67,9 +67,9 @@ pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(),
     Ok(())
 }
 
-/// Starts repairing the keyspaces, if this node leads the shard of the [row with the repair's
-/// status](rows::repair_status_key). Only that leader may start a repair, because starting one overwrites the row and
-/// so aborts any repair in progress. Several nodes would keep aborting each other.
+/// Starts repairing the keyspaces after a restore from volume snapshots, if this node leads the shard of the [row with
+/// the repair's status](rows::repair_status_key). Only that leader may start a repair, because starting one overwrites
+/// the row and so aborts any repair in progress. Otherwise several nodes would keep aborting each other's repairs.
 pub(crate) fn start_repair(shared: &Arc<SharedResources>) {
     let host = &shared.host;
     let leads = host.leader_of(&rows::repair_status_key(), 0) == Some(host.cluster_and_node_id().1);

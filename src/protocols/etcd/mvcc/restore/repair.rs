@@ -67,15 +67,14 @@ impl<'a> KeyspaceRepair<'a> {
         if head.is_closed || head.generation == restore {
             return Ok(());
         }
-        // Replay all of the log that is left, not only the part after the applied revision. The snapshot of the shard
-        // with a key's row may be older than the snapshot that recorded the applied revision.
+        // Replay the whole remaining event log, not only the part after the applied revision. Shards are restored to
+        // different points in time, so a key's row may be older than the head row that records the applied revision.
         let trimmed = self.last_trimmed_revision(&head).await?;
         self.replay_after(trimmed).await?;
         self.reattach_keys_to_leases().await?;
         let head = Head { revision: head.revision.max(self.highest_seen_revision), ..head };
-        // Do not raise the revision of a keyspace that was never written, because it would then count as used. If `ctl
-        // etcd give` has assigned the default keyspace to this keyspace's user, that user would lose access to the
-        // default keyspace.
+        // Do not raise the revision of a keyspace that was never written, because it would then count as used. A user
+        // to whom `ctl etcd give` has assigned the default keyspace gets that keyspace only while their own is unused.
         if head.is_open_and_never_written() {
             return Ok(());
         }
@@ -95,10 +94,12 @@ impl<'a> KeyspaceRepair<'a> {
         Ok(())
     }
 
-    /// Returns the revision after which the log must be replayed: the end of the last gap that the removal of compacted
-    /// rows has left in it. A shard with an older snapshot may still have events from before that gap, and replaying
-    /// them would resurrect keys that were deleted within the gap. Other gaps do not count. They contain only writes
-    /// made after the oldest snapshot, so the events before them are still needed.
+    /// Returns the revision after which the event log must be replayed: the end of the last gap that compaction left in
+    /// it. A shard restored from an older volume snapshot may still have events from before that gap. Replaying them
+    /// would resurrect keys that were deleted within the gap.
+    ///
+    /// Gaps that the restore caused do not count. They lack only writes made after the oldest volume snapshot, so the
+    /// events before them are still needed.
     async fn last_trimmed_revision(&self, head: &Head) -> Result<i64, Error> {
         let storage = &self.shared_resources.storage;
         let mut rest = Some(self.log_key_range_after(0));
@@ -107,10 +108,10 @@ impl<'a> KeyspaceRepair<'a> {
         while let Some(page) = self.next_page(&mut rest).await? {
             for row in page.into_iter().filter_map(|(_, row)| LogRow::decode(row).ok()) {
                 if row.after > end {
-                    // The event log has a gap before this row. Decide whether a compaction caused it, rather than the
-                    // restore. That is the case if the missing revision is at or below the compacted revision. It is
-                    // also the case if the missing row belongs to the same shard as this row: that shard received the
-                    // missing row before this one, so only a compaction can have removed it.
+                    // The event log has a gap before this row, caused either by a compaction or by the restore. It was
+                    // a compaction if the missing revision is at or below the compacted revision, or if the missing row
+                    // belongs to the same shard as this row. That shard received the missing row first, so its snapshot
+                    // cannot have missed it.
                     let neighbours =
                         [row.after, row.last].map(|revision| (self.row_keys.log_row_key(revision), Edit::Remove));
                     if row.after <= head.compacted || storage.group_by_shard(&neighbours).len() == 1 {
