@@ -85,3 +85,23 @@ fn a_new_generation_drops_the_cache_and_cancels_the_watchers() {
         assert!(stream.next::<WatchResponse>().await.unwrap().canceled);
     });
 }
+
+/// An older build may have written to a user's keyspace after `ctl etcd give`, and the user then keeps that keyspace.
+#[test]
+fn a_user_keeps_a_written_keyspace_while_another_request_caches_its_head() {
+    run(async |cluster| {
+        cluster.user(0, "app").put("k", "own", 0).await.unwrap();
+        let owner_key = rows::default_keyspace_owner_key();
+        cluster.tamper(|stored| stored.write([(owner_key.clone(), Some("app".into()))]));
+        cluster.kill(1);
+        cluster.start(1);
+        cluster.once(Fate::HoldAnswer(secs(1)), move |access| access.node == 1 && access.is(Kind::Read, &owner_key));
+        let client = cluster.user(1, "app");
+        let overtaking = async {
+            sleep(millis(200)).await;
+            client.get("k").await
+        };
+        let (delayed, overtaking) = join(client.get("k"), overtaking).await;
+        assert_eq!([delayed.unwrap(), overtaking.unwrap()], [Some("own".into()), Some("own".into())]);
+    });
+}

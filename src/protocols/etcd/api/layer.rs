@@ -193,9 +193,12 @@ impl EtcdLayer {
     async fn own_or_default_keyspace(&self, own: Arc<Keyspace>) -> Result<Arc<Keyspace>, Status> {
         match self.shared_resources.read_default_keyspace_owner().await? {
             Some(owner) if *owner == own.cache().keyspace_name => {
-                let is_unused = own.cache().cached_head().is_some()
-                    || own.cache().read_linearizable_head().await?.is_open_and_never_written();
-                Ok(if is_unused { self.keyspace("") } else { own })
+                // Another request may have cached the head of a written keyspace while this one has read the owner.
+                let head = match own.cache().cached_head() {
+                    Some(head) => head,
+                    None => own.cache().read_linearizable_head().await?,
+                };
+                Ok(if head.is_open_and_never_written() { self.keyspace("") } else { own })
             }
             Some(_) => Ok(own),
             None if !own.cache().read_linearizable_head().await?.is_open_and_never_written()
