@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser};
 use matrixkv::cli::{
     Cli, Command, ConfigCommand, cert, config, demo, inspect,
-    log::{Format, Log},
+    log::{Log, LogFormat},
     serve, take_back,
 };
 use matrixkv_ctl as ctl;
@@ -59,8 +59,8 @@ fn main() -> ExitCode {
     let lines = log.clone();
     let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(move || lines.clone());
     match cli.node.log_format {
-        Format::Text => subscriber.with_ansi(ansi).init(),
-        Format::Json => subscriber.json().flatten_event(true).with_current_span(false).with_span_list(false).init(),
+        LogFormat::Text => subscriber.with_ansi(ansi).init(),
+        LogFormat::Json => subscriber.json().flatten_event(true).with_current_span(false).with_span_list(false).init(),
     }
     let status = match cli.command {
         None => serve::serve(cli.node, &log),
@@ -77,7 +77,9 @@ fn main() -> ExitCode {
             clap_complete::generate(shell, &mut Cli::command(), "matrixkv", &mut std::io::stdout());
             ExitCode::SUCCESS
         }
-        Some(Command::Config { command: ConfigCommand::Check { file, keys, all } }) => config::check(file, &keys, all),
+        Some(Command::Config { command: ConfigCommand::Check { file, keys, all } }) => {
+            config::check_config(file, &keys, all)
+        }
         Some(Command::Config { command: ConfigCommand::Default }) => config::print_default(),
     };
     log.flush();

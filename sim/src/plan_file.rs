@@ -120,7 +120,8 @@ impl PlanFile {
     /// As [`Self::parse`], for a user's program. The knobs that the plan leaves out are those of `knobs`.
     pub fn parse_for_program(text: &str, knobs: &Knobs) -> Result<Self, String> {
         let mut written = read_written(text)?;
-        let mut all: Table = toml::from_str(text).map_err(|error| matrixkv::config::toml_error(text, &error))?;
+        let mut all: Table =
+            toml::from_str(text).map_err(|error| matrixkv::config::describe_toml_error(text, &error))?;
         let for_own_clients = ["client", "serving", "liveness", "change", "bug"];
         if let Some(key) = for_own_clients.into_iter().find(|key| all.contains_key(*key)) {
             return Err(format!("{key}: a plan for your own program has only faults, knobs and heal-at"));
@@ -202,7 +203,7 @@ fn read_written(text: &str) -> Result<Written<Spanned<Table>>, String> {
     if text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#')) {
         return Err("the plan is empty; it needs a [[fault]] or another key".into());
     }
-    toml::from_str(text).map_err(|error| matrixkv::config::toml_error(text, &error))
+    toml::from_str(text).map_err(|error| matrixkv::config::describe_toml_error(text, &error))
 }
 
 /// The longest value that a client writes. That is twice what a node takes by default.

@@ -19,7 +19,7 @@ use matrixkv_client::{
 };
 use matrixkv_etcd::{
     Message,
-    rows::{self, Head, RESERVATION_VALUE, RESERVED_RANGE_START, RowKeyBuilder},
+    rows::{self, Head, RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START, RowKeyBuilder},
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -110,7 +110,7 @@ impl<'a> Keyspaces<'a> {
     /// All keyspaces that have a row, ascending by name.
     pub async fn list(&self) -> Result<Vec<Keyspace>, Failure> {
         let mut found = Vec::new();
-        if self.get(RESERVED_RANGE_START).await?.is_none_or(|value| value != RESERVATION_VALUE) {
+        if self.get(RESERVED_RANGE_START).await?.is_none_or(|value| value != RESERVED_RANGE_MARKER_VALUE) {
             return Ok(found);
         }
         let mut start = Some(Bytes::from(rows::keyspaces_range().start));

@@ -88,7 +88,7 @@ impl Administrator {
         let answer = self.tool.send_read_with_retries(request).await.map_err(|failure| failed(failure.to_string()))?;
         let Err(why) = parse_json_response::<Outcome>(&answer) else { return Ok(()) };
         let version = self.tool.cluster_version().await.map_err(|failure| failed(failure.to_string()))?;
-        if version >= ClusterVersion::SAFE_DEFAULTS {
+        if version >= ClusterVersion::RELEASE_0_2_0 {
             return Err(failed(why.to_string()));
         }
         self.notes.push(

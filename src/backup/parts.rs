@@ -21,7 +21,7 @@ use matrixkv_client::{
     row_format::{FILE_HEADER_LINE, escape},
 };
 use matrixkv_env::Lock;
-use matrixkv_etcd::rows::{RESERVATION_VALUE, RESERVED_RANGE_START};
+use matrixkv_etcd::rows::{RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -475,7 +475,7 @@ impl Writer {
 
     /// Counts the rows of the etcd layer among the `lines` of an exported page.
     pub fn count_etcd_rows(&mut self, lines: &str) {
-        let first = format!("{}\t{}", escape(RESERVED_RANGE_START), escape(RESERVATION_VALUE));
+        let first = format!("{}\t{}", escape(RESERVED_RANGE_START), escape(RESERVED_RANGE_MARKER_VALUE));
         for line in lines.split_terminator('\n') {
             self.is_in_etcd_rows |= line == first;
             self.etcd_rows += usize::from(self.is_in_etcd_rows);

@@ -14,7 +14,7 @@ use matrixkv_client::{
     tool::parse_json_response,
 };
 use matrixkv_env::Platform;
-use matrixkv_etcd::rows::{Head, RESERVATION_VALUE, RESERVED_RANGE_START, RowKeyBuilder};
+use matrixkv_etcd::rows::{Head, RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START, RowKeyBuilder};
 use serde::de::DeserializeOwned;
 
 use super::{
@@ -180,7 +180,7 @@ impl<'a> Reader<'a> {
     /// The head lies behind the log, so it is read out of turn.
     async fn dead_rows(&self, rows: &RowKeyBuilder) -> Result<DeadRows, Trouble> {
         // Without the reservation these are the keys of a client.
-        if self.value(RESERVED_RANGE_START).await?.is_none_or(|value| value != RESERVATION_VALUE) {
+        if self.value(RESERVED_RANGE_START).await?.is_none_or(|value| value != RESERVED_RANGE_MARKER_VALUE) {
             return Ok(DeadRows::none(rows));
         }
         let head = Head::decode_row(self.value(&rows.head_row_key()).await?.map(Into::into).as_ref());
@@ -202,7 +202,7 @@ impl<'a> Reader<'a> {
         let header = (!cut.is_empty()).then_some(ETCD_ROWS_HEADER);
         let path = export::page_request_path(from, view, bytes_max) + cut;
         if path.len() > PATH_BYTES_MAX {
-            let path = export::post_export_path(view, bytes_max) + cut;
+            let path = export::path_for_post_request(view, bytes_max) + cut;
             return self.client.request("POST", &path, header, &unescape(from).unwrap_or_default()).await;
         }
         self.client.request("GET", &path, header, &[]).await

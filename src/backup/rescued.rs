@@ -9,7 +9,7 @@ use matrixkv_env::Platform;
 use matrixkv_etcd::{
     Message,
     proto::KeyValue,
-    rows::{self, Head, LogRow, RESERVATION_VALUE, RESERVED_RANGE_START, RowKeyBuilder},
+    rows::{self, Head, LogRow, RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START, RowKeyBuilder},
 };
 
 use super::{
@@ -32,8 +32,9 @@ impl Rescued {
     /// would reserve the range halfway through the load, or be shown to clients.
     pub fn take(pairs: &mut Pairs) -> Rescued {
         let first = pairs.range(rows::keyspaces_range().start..).next();
-        let is_reserved = pairs.get(RESERVED_RANGE_START).is_some_and(|entry| entry.value == RESERVATION_VALUE)
-            || first.is_some_and(|(key, entry)| rows::is_keyspace_row(key, &entry.value));
+        let is_reserved =
+            pairs.get(RESERVED_RANGE_START).is_some_and(|entry| entry.value == RESERVED_RANGE_MARKER_VALUE)
+                || first.is_some_and(|(key, entry)| rows::is_keyspace_row(key, &entry.value));
         if !is_reserved {
             return Rescued::default();
         }

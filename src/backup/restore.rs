@@ -20,7 +20,7 @@ use matrixkv_client::{
     tool::{Request, ToolClient, parse_json_response},
 };
 use matrixkv_env::Platform;
-use matrixkv_etcd::rows::{RESERVATION_VALUE, RESERVED_RANGE_START};
+use matrixkv_etcd::rows::{RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START};
 
 use super::{
     keyspaces::{Keyspace, Keyspaces},
@@ -185,7 +185,7 @@ async fn has_keys(tool: &ToolClient) -> Result<bool, Failure> {
     let is_empty =
         parse_json_response::<Scanned>(&answer).map_err(|error| Failure::Invalid(error.to_string()))?.rows.is_empty();
     let first = parse_page(&answer.body).and_then(|page| page.rows.into_iter().next());
-    if first.is_some_and(|(key, value)| key == RESERVED_RANGE_START && value == RESERVATION_VALUE) {
+    if first.is_some_and(|(key, value)| key == RESERVED_RANGE_START && value == RESERVED_RANGE_MARKER_VALUE) {
         return Ok(!Keyspaces::of(tool).list().await?.iter().all(Keyspace::is_free));
     }
     Ok(!is_empty)

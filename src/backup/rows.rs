@@ -3,7 +3,7 @@
 
 use matrixkv_base::types::KeyRange;
 use matrixkv_client::row_format::unescape;
-use matrixkv_etcd::rows::{RESERVATION_VALUE, RESERVED_RANGE_START};
+use matrixkv_etcd::rows::{RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START};
 
 use super::{
     pairs::{Entry, Pairs},
@@ -159,7 +159,7 @@ impl Backup {
         let mut etcd_rows = 0;
         self.for_each_row(|key, entry| {
             count += 1;
-            if etcd_rows > 0 || key == RESERVED_RANGE_START && entry.value == RESERVATION_VALUE {
+            if etcd_rows > 0 || key == RESERVED_RANGE_START && entry.value == RESERVED_RANGE_MARKER_VALUE {
                 etcd_rows += 1;
             }
         })?;

@@ -10,7 +10,7 @@ pub struct Gauge {
     /// The name of the counted resource, in the plural.
     pub name: &'static str,
     /// Returns the current count, or zero once the gauge's owner has been dropped.
-    pub read_count: Box<dyn Fn() -> usize>,
+    pub current_count_fn: Box<dyn Fn() -> usize>,
 }
 
 thread_local! {
@@ -27,6 +27,6 @@ pub fn set_listener(listener: fn(Gauge)) {
 pub fn gauge<T: 'static>(name: &'static str, owner: &Arc<T>, count: impl Fn(&T) -> usize + 'static) {
     if let Some(listener) = NEW_GAUGE_LISTENER.get() {
         let owner = Arc::downgrade(owner);
-        listener(Gauge { name, read_count: Box::new(move || owner.upgrade().map_or(0, |owner| count(&owner))) });
+        listener(Gauge { name, current_count_fn: Box::new(move || owner.upgrade().map_or(0, |owner| count(&owner))) });
     }
 }

@@ -7,7 +7,7 @@
 #[doc(hidden)]
 pub use tracing;
 
-const PUBLIC_CRATE: &[u8] = b"matrixkv::";
+const LOG_TARGET_PREFIX: &[u8] = b"matrixkv::";
 
 /// Logs an event at the given level, with the public path of the calling module as its target.
 #[doc(hidden)]
@@ -57,14 +57,14 @@ const fn strip_crate_name(path: &[u8]) -> &[u8] {
 
 #[doc(hidden)]
 pub const fn log_target_len(module: &str) -> usize {
-    PUBLIC_CRATE.len() + strip_crate_name(module.as_bytes()).len()
+    LOG_TARGET_PREFIX.len() + strip_crate_name(module.as_bytes()).len()
 }
 
 #[doc(hidden)]
 pub const fn log_target_bytes<const LEN: usize>(module: &str) -> [u8; LEN] {
     let mut target = [0; LEN];
-    let (head, tail) = target.split_at_mut(PUBLIC_CRATE.len());
-    head.copy_from_slice(PUBLIC_CRATE);
+    let (head, tail) = target.split_at_mut(LOG_TARGET_PREFIX.len());
+    head.copy_from_slice(LOG_TARGET_PREFIX);
     tail.copy_from_slice(strip_crate_name(module.as_bytes()));
     target
 }

@@ -55,7 +55,7 @@ macro_rules! declare_probes {
             line: line!(),
         });
         if $crate::probe::is_listening() && $condition {
-            $crate::probe::record_hit($crate::probe::probe_name_in_group($title, &$member));
+            $crate::probe::record_hit($crate::probe::intern_probe_name($title, &$member));
         }
     }};
 }
@@ -157,7 +157,7 @@ impl ProbeGroup {
     fn probes(&self) -> impl Iterator<Item = Probe> {
         let ProbeGroup { source_file: file, line, title, member_names } = *self;
         member_names().into_iter().map(move |member| Probe {
-            description: probe_name_in_group(title, &member),
+            description: intern_probe_name(title, &member),
             subsystem: Subsystem::Protocols,
             file,
             line,
@@ -168,7 +168,7 @@ impl ProbeGroup {
 /// Returns the probe name for one member of a probe group. Names are interned, and never freed.
 #[cold]
 #[doc(hidden)]
-pub fn probe_name_in_group(title: &str, member: &dyn Display) -> &'static str {
+pub fn intern_probe_name(title: &str, member: &dyn Display) -> &'static str {
     static INTERNED_NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let name = format!("{title} {member}");
     let mut names = INTERNED_NAMES.lock().expect("lock poisoned");

@@ -23,7 +23,7 @@ pub struct ShardHistoryPosition {
 
 /// The state of a key as a read observed it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KeyState {
+pub struct ObservedKeyState {
     /// The version of the key's value, or `None` if the key has no value.
     pub version: Option<u64>,
     /// Whether a transaction holds a lock on the key.
@@ -33,11 +33,11 @@ pub struct KeyState {
 /// A report of the rows that a store saw while it served a read or scanned a shard. The simulator compares the report
 /// with its own model of the stored data.
 #[derive(Clone, Debug)]
-pub enum ReadTrace {
+pub enum ReadTraceEvent {
     /// A read of the given key range, at the given position in the shard's log, found exactly these rows.
-    Read(ShardHistoryPosition, KeyRange, Vec<(Bytes, KeyState)>),
+    Read(ShardHistoryPosition, KeyRange, Vec<(Bytes, ObservedKeyState)>),
     /// While scanning its shard after an election, a leader found a TTL or a lock at this key. A
-    /// [`ReadTrace::TtlScanStep`] follows.
+    /// [`ReadTraceEvent::TtlScanStep`] follows.
     TtlOrLockFound(Bytes),
     /// A shard's leader finished one step of the scan with which it finds the keys that have a TTL or a lock. The step
     /// covered the beginning of the key range `remaining`, or all of it.
@@ -58,23 +58,23 @@ pub enum ReadTrace {
 }
 
 thread_local! {
-    static READ_TRACE_LISTENER: Cell<Option<fn(ReadTrace)>> = const { Cell::new(None) };
+    static READ_TRACE_LISTENER: Cell<Option<fn(ReadTraceEvent)>> = const { Cell::new(None) };
 }
 
 /// Sets the `listener` that receives all subsequent read traces of this thread.
-pub fn set_trace_listener(listener: fn(ReadTrace)) {
+pub fn set_trace_listener(listener: fn(ReadTraceEvent)) {
     READ_TRACE_LISTENER.set(Some(listener));
 }
 
 /// Returns whether this thread has a listener for read traces.
 #[inline]
-pub fn has_listener() -> bool {
+pub fn has_trace_listener() -> bool {
     READ_TRACE_LISTENER.get().is_some()
 }
 
 /// Reports a read trace. `make` runs only if there is a listener, and must not read from disk.
 #[inline]
-pub fn report_read_trace(make: impl FnOnce() -> ReadTrace) {
+pub fn report_read_trace(make: impl FnOnce() -> ReadTraceEvent) {
     if let Some(listener) = READ_TRACE_LISTENER.get() {
         listener(make());
     }

@@ -19,25 +19,28 @@ use std::{
 #[macro_export]
 macro_rules! declare_threshold {
     ($name:literal, $default:expr) => {{
-        $crate::probe::submit!($crate::threshold::ThresholdInfo { name: $name, default: $default as u64 });
-        $crate::threshold::Threshold::new($crate::threshold::ThresholdInfo { name: $name, default: $default as u64 })
+        $crate::probe::submit!($crate::threshold::ThresholdDefinition { name: $name, default: $default as u64 });
+        $crate::threshold::Threshold::new($crate::threshold::ThresholdDefinition {
+            name: $name,
+            default: $default as u64,
+        })
     }};
 }
 pub use declare_threshold as threshold;
 
 /// The name and the default value of a threshold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ThresholdInfo {
+pub struct ThresholdDefinition {
     /// The name by which simulator plans override the threshold.
     pub name: &'static str,
     /// The default value, which a production server always uses.
     pub default: u64,
 }
 
-inventory::collect!(ThresholdInfo);
+inventory::collect!(ThresholdDefinition);
 
 /// A size or count of type `T` that is constant in production, but that the simulator can override.
-pub struct Threshold<T>(ThresholdInfo, PhantomData<T>);
+pub struct Threshold<T>(ThresholdDefinition, PhantomData<T>);
 
 thread_local! {
     static HAS_OVERRIDES: Cell<bool> = const { Cell::new(false) };
@@ -46,7 +49,7 @@ thread_local! {
 
 impl<T: TryFrom<u64>> Threshold<T> {
     #[doc(hidden)]
-    pub const fn new(declared: ThresholdInfo) -> Self {
+    pub const fn new(declared: ThresholdDefinition) -> Self {
         Threshold(declared, PhantomData)
     }
 
@@ -64,8 +67,8 @@ fn override_or_default(name: &str, default: u64) -> u64 {
 }
 
 /// Returns all thresholds in this build, sorted by name.
-pub fn all_thresholds() -> Vec<ThresholdInfo> {
-    let mut all: Vec<_> = inventory::iter::<ThresholdInfo>.into_iter().copied().collect();
+pub fn all_thresholds() -> Vec<ThresholdDefinition> {
+    let mut all: Vec<_> = inventory::iter::<ThresholdDefinition>.into_iter().copied().collect();
     all.sort();
     all
 }
@@ -85,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_threshold_has_its_default_unless_overridden() {
-        assert!(all_thresholds().contains(&ThresholdInfo { name: "rows-of-a-test", default: 1000 }));
+        assert!(all_thresholds().contains(&ThresholdDefinition { name: "rows-of-a-test", default: 1000 }));
         set_overrides([("rows-of-a-test".into(), 2)].into());
         assert_eq!(ROWS.get(), 2);
         set_overrides([("another".into(), 2)].into());

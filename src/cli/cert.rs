@@ -21,7 +21,7 @@ use super::security::{
 };
 
 /// How far a new certificate is backdated, to tolerate clock skew.
-const CLOCK_MARGIN: Duration = Duration::HOUR;
+const CLOCK_SKEW_MARGIN: Duration = Duration::HOUR;
 
 /// Make certificates.
 #[derive(Debug, Args)]
@@ -111,7 +111,7 @@ fn issue_certificate(dir: &Path, days: u32, subject: &CertificateSubject, secret
         bail!("{name:?} cannot be used as the name of a certificate file");
     }
     let now = OffsetDateTime::now_utc();
-    let validity = now - CLOCK_MARGIN..now + Duration::days(days.into());
+    let validity = now - CLOCK_SKEW_MARGIN..now + Duration::days(days.into());
     let ca = dir.join("ca.crt");
     let Some(secret) = secret else {
         return write_cert_and_key(dir, name, &authority::issue(&ca, &read_authority_key(dir)?, subject, validity)?);

@@ -12,7 +12,7 @@ use super::{ConfigFlags, preflight::preflight, run_as};
 /// Runs `config check`, which prints the errors that would prevent a node from starting, and all warnings. A warning
 /// fails the check only if it points to a likely mistake. The source of each value is listed if the values do not all
 /// come from one file, or if `lists_all` is set.
-pub fn check(file: Option<PathBuf>, flags: &ConfigFlags, lists_all: bool) -> ExitCode {
+pub fn check_config(file: Option<PathBuf>, flags: &ConfigFlags, lists_all: bool) -> ExitCode {
     let LoadedConfig { config, warnings, file, values } = match flags.load(file) {
         Ok(loaded) => loaded,
         Err(error) => {

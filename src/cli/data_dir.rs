@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
-use matrixkv_base::config::{IMAGE_DATA_DIR, has_data};
+use matrixkv_base::config::{CONTAINER_DATA_DIR, has_data};
 
 use super::volatile::{Mounts, VolatileStorageKind};
 
@@ -13,7 +13,7 @@ const LEGACY_DEFAULT_DATA_DIR: &str = "/tmp/matrixkv";
 
 /// Returns the data directory to use. `given` is the configured `dir-data`, or empty if that is unset.
 pub fn resolve_data_dir(given: &Path, is_in_image: bool) -> Result<PathBuf> {
-    let volume = Path::new(IMAGE_DATA_DIR);
+    let volume = Path::new(CONTAINER_DATA_DIR);
     let directory = if given.as_os_str().is_empty() {
         ensure!(
             !holds_data(LEGACY_DEFAULT_DATA_DIR.as_ref()),
@@ -37,8 +37,8 @@ pub fn resolve_data_dir(given: &Path, is_in_image: bool) -> Result<PathBuf> {
             (true, false) => directory,
             (true, true) => {
                 bail!(
-                    "dir-data = {directory:?} is on no volume, and both it and the volume {IMAGE_DATA_DIR} hold a node's \
-                     data. Set dir-data to {IMAGE_DATA_DIR}, or remove the data that are outdated"
+                    "dir-data = {directory:?} is on no volume, and both it and the volume {CONTAINER_DATA_DIR} hold a node's \
+                     data. Set dir-data to {CONTAINER_DATA_DIR}, or remove the data that are outdated"
                 );
             }
         }
@@ -51,7 +51,7 @@ pub fn resolve_data_dir(given: &Path, is_in_image: bool) -> Result<PathBuf> {
         && let Some(hidden) = point.parent().filter(|above| !is_on_root(above))
     {
         bail!(
-            "the mount at {} would stay empty, since an anonymous volume at {} hides it. Mount it at {IMAGE_DATA_DIR} instead",
+            "the mount at {} would stay empty, since an anonymous volume at {} hides it. Mount it at {CONTAINER_DATA_DIR} instead",
             hidden.display(),
             point.display()
         );

@@ -56,7 +56,7 @@ pub fn inspect(args: &InspectArgs) -> ExitCode {
         shard_tombstone_count: tombstones,
         replica_row_count: rows,
         key_value_bytes: bytes,
-        garbage_ranges,
+        garbage_range_count: garbage_ranges,
         garbage_rows,
         unowned_rows,
         ..

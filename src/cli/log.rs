@@ -21,11 +21,11 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long repeats of a line are suppressed before their count is written.
 const REPEAT_SUPPRESSION_PERIOD: Duration = Duration::from_secs(10);
 /// The maximum number of distinct lines that are tracked for repeats at the same time.
-const DEDUPLICATED_LINES_MAX: usize = 64;
+const LINES_TRACKED_FOR_REPEATS_MAX: usize = 64;
 
 /// The format of the lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum Format {
+pub enum LogFormat {
     /// For people.
     #[default]
     Text,
@@ -49,7 +49,7 @@ pub struct Log {
 
 impl Log {
     /// Creates a log, and spawns the thread that writes its lines to `out`.
-    pub fn new(out: impl Write + Send + 'static, format: Format) -> Log {
+    pub fn new(out: impl Write + Send + 'static, format: LogFormat) -> Log {
         let (queue, lines) = mpsc::channel();
         let log = Log { queue, queued_bytes: Arc::default(), lost_lines: Arc::default(), node_name: Arc::default() };
         let Log { queued_bytes, lost_lines, node_name, .. } = log.clone();
@@ -96,7 +96,7 @@ struct RecentLogLine {
 
 struct LogLineWriter<W> {
     out: W,
-    format: Format,
+    format: LogFormat,
     queued_bytes: Arc<AtomicUsize>,
     lost_lines: Arc<AtomicU64>,
     node_name: Arc<OnceLock<String>>,
@@ -130,13 +130,13 @@ impl<W: Write> LogLineWriter<W> {
     /// Records `line`, and returns whether it should be suppressed because it repeats a recent line apart from its
     /// timestamp.
     fn suppress_repeat(&mut self, line: &[u8]) -> bool {
-        let after_time = if self.format == Format::Json { b',' } else { b' ' };
+        let after_time = if self.format == LogFormat::Json { b',' } else { b' ' };
         let text = line.iter().position(|byte| *byte == after_time).map_or(line, |end| &line[end..]);
         if let Some(recent) = self.recent_lines.iter_mut().find(|recent| recent.text == text) {
             recent.repeats += 1;
             return true;
         }
-        if self.recent_lines.len() < DEDUPLICATED_LINES_MAX {
+        if self.recent_lines.len() < LINES_TRACKED_FOR_REPEATS_MAX {
             self.recent_lines.push(RecentLogLine {
                 text: text.to_vec(),
                 suppress_repeats_until: Instant::now() + REPEAT_SUPPRESSION_PERIOD,
@@ -153,9 +153,9 @@ impl<W: Write> LogLineWriter<W> {
         let over: Vec<_> = self.recent_lines.extract_if(.., is_over).filter(|recent| recent.repeats > 0).collect();
         for RecentLogLine { text, repeats, .. } in over {
             let start = match (self.format, repeats) {
-                (Format::Json, _) => format!("{{\"repeated\":{repeats}"),
-                (Format::Text, 1) => format!("once more within {REPEAT_SUPPRESSION_PERIOD:?}:"),
-                (Format::Text, _) => format!("{repeats} times more within {REPEAT_SUPPRESSION_PERIOD:?}:"),
+                (LogFormat::Json, _) => format!("{{\"repeated\":{repeats}"),
+                (LogFormat::Text, 1) => format!("once more within {REPEAT_SUPPRESSION_PERIOD:?}:"),
+                (LogFormat::Text, _) => format!("{repeats} times more within {REPEAT_SUPPRESSION_PERIOD:?}:"),
             };
             self.write(&[start.as_bytes(), &text].concat());
         }
@@ -167,10 +167,10 @@ impl<W: Write> LogLineWriter<W> {
         let lost = self.lost_lines.swap(0, Ordering::Relaxed);
         let reported = match self.format {
             _ if lost == 0 => Ok(()),
-            Format::Text => writeln!(self.out, "{lost} lines of this log were lost"),
-            Format::Json => writeln!(self.out, "{{\"lost\":{lost}}}"),
+            LogFormat::Text => writeln!(self.out, "{lost} lines of this log were lost"),
+            LogFormat::Json => writeln!(self.out, "{{\"lost\":{lost}}}"),
         };
-        let named = match self.node_name.get().filter(|_| self.format == Format::Json) {
+        let named = match self.node_name.get().filter(|_| self.format == LogFormat::Json) {
             Some(node) => &[format!("{{\"node\":{node},").as_bytes(), &line[1..]].concat(),
             None => line,
         };
@@ -218,7 +218,7 @@ mod tests {
     #[test]
     fn lines_that_cannot_be_written_are_counted() {
         let output = MockOutput::default();
-        let mut log = Log::new(output.clone(), Format::Text);
+        let mut log = Log::new(output.clone(), LogFormat::Text);
         *output.is_full.lock().unwrap() = true;
         log.write_all(b"1 a\n").unwrap();
         log.write_all(b"2 b\n").unwrap();
@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn a_task_that_logs_does_not_wait_for_an_output_that_hangs() {
         let output = MockOutput::default();
-        let mut log = Log::new(output.clone(), Format::Text);
+        let mut log = Log::new(output.clone(), LogFormat::Text);
         let hangs = output.is_full.lock().unwrap();
         let line = [b'x'; 1000];
         for _ in 0..2 * QUEUED_BYTES_MAX / line.len() {
@@ -246,7 +246,7 @@ mod tests {
     #[test]
     fn repeated_lines_are_suppressed_and_counted() {
         let output = MockOutput::default();
-        let mut log = Log::new(output.clone(), Format::Text);
+        let mut log = Log::new(output.clone(), LogFormat::Text);
         for time in 0..4 {
             log.write_all(format!("{time} refused\n").as_bytes()).unwrap();
         }
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn json_format_writes_one_object_per_line() {
         let output = MockOutput::default();
-        let mut log = Log::new(output.clone(), Format::Json);
+        let mut log = Log::new(output.clone(), LogFormat::Json);
         log.set_node_name("a \"name\"");
         for time in 0..3 {
             log.write_all(format!("{{\"timestamp\":{time},\"message\":\"refused\"}}\n").as_bytes()).unwrap();

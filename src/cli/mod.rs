@@ -71,7 +71,7 @@ pub struct NodeArgs {
     pub shard_capacity: Option<u64>,
     /// Log text, or one JSON object a line
     #[arg(long, env = "MATRIXKV_LOG_FORMAT", value_enum, default_value_t)]
-    pub log_format: log::Format,
+    pub log_format: log::LogFormat,
     /// Shut down when the parent process exits, even if it was killed
     #[arg(long, hide = true)]
     pub die_with_parent: bool,
@@ -117,7 +117,7 @@ pub enum Command {
     /// Show and check the contents of a stopped node's data folder
     Inspect(inspect::InspectArgs),
     /// Put back the files that a stopped node has set aside as damaged, if they are intact after all
-    TakeBack(take_back::TakeBackArgs),
+    TakeBack(take_back::TakeBackFilesArgs),
     /// Write the one file that secures a cluster with TLS and a first administrator
     Secret {
         /// The path of the secret file to create

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use futures_util::future::{join, join_all};
-use matrixkv_base::config::{Config, host_port};
+use matrixkv_base::config::{Config, host_port_from_url};
 use tokio::{net::lookup_host, time::timeout};
 
 const DNS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -14,9 +14,9 @@ const DEBIAN_HOSTNAME_IP: [u8; 4] = [127, 0, 1, 1];
 const HOSTS_FILE_HINT: &str = "Give that name the machine's own address in /etc/hosts, or set bind to 0.0.0.0";
 
 /// Returns a warning that describes the likely mistake and its fix, or `None` if the addresses look right.
-pub async fn address_warning(config: &Config) -> Option<String> {
+pub async fn misconfigured_address_warning(config: &Config) -> Option<String> {
     let urls = config.prophet.external_etcd.iter().chain(&config.prophet.embed_etcd.join);
-    let peers: Vec<_> = urls.filter_map(|url| host_port(url).ok()).collect();
+    let peers: Vec<_> = urls.filter_map(|url| host_port_from_url(url).ok()).collect();
     let is_store = !config.peers.is_empty() && !config.prophet.prophet_node;
     if peers.is_empty() {
         return None;

@@ -38,7 +38,7 @@ pub async fn preflight(config: &Config) -> PreflightReport {
     let mut report = PreflightReport::default();
     report.check_security(config).await;
     report.check_addresses(config).await;
-    report.warnings.extend(own_address::address_warning(config).await);
+    report.warnings.extend(own_address::misconfigured_address_warning(config).await);
     report.check_data_dir(config);
     report.warnings.extend(
         Mounts::read().why_not_durable(&config.dir_data).map(|volatility| volatility.warning(&config.dir_data)),
@@ -71,8 +71,10 @@ impl PreflightReport {
     }
 
     async fn check_addresses(&mut self, config: &Config) {
-        let tries =
-            config.bound_addresses().into_iter().map(async |(key, address)| (key, address, bind(address).await));
+        let tries = config
+            .bound_addresses()
+            .into_iter()
+            .map(async |(key, address)| (key, address, test_bind_address(address).await));
         let mut bound: Vec<(&str, SocketAddr)> = Vec::new();
         for (key, address, outcome) in join_all(tries).await {
             match outcome {
@@ -115,7 +117,7 @@ impl PreflightReport {
 
 /// Binds `address`, and returns the first socket address that works. The socket never listens, so it does not prevent a
 /// node from starting at the same time.
-async fn bind(address: &str) -> io::Result<SocketAddr> {
+async fn test_bind_address(address: &str) -> io::Result<SocketAddr> {
     timeout(BIND_TIMEOUT, bind_socket(address)).await??.local_addr()
 }
 

@@ -19,7 +19,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use matrixkv_env::real::RealEnv;
-use matrixkv_node::is_own_file;
+use matrixkv_node::is_node_owned_file;
 
 const RUN_AS_ENV_VAR: &str = "MATRIXKV_RUN_AS";
 /// The sticky bit, which marks a directory that all users share, such as `/tmp`.
@@ -86,7 +86,7 @@ fn chown_data_dir(dir: &Path, user: u32, group: u32) -> std::io::Result<()> {
     super::runtime().block_on(async { RealEnv::new().into_platform().disk().create_dir(dir) })?;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        if entry.file_name().to_str().is_some_and(is_own_file) && entry.metadata()?.uid() != user {
+        if entry.file_name().to_str().is_some_and(is_node_owned_file) && entry.metadata()?.uid() != user {
             lchown(entry.path(), Some(user), Some(group))?;
         }
     }

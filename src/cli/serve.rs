@@ -57,7 +57,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
     log.set_node_name(&config.prophet.name);
     as_root.iter().for_each(|warning| tracing::warn!("{warning}"));
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-    if let Err(error) = matrixkv_base::config::host_port(&format!("http://{http_address}")) {
+    if let Err(error) = matrixkv_base::config::host_port_from_url(&format!("http://{http_address}")) {
         eprintln!("matrixkv: --addr = {http_address:?}: {error}");
         return ExitCode::from(2);
     }
@@ -87,7 +87,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
         }
     };
     port_security.warning.iter().for_each(|warning| tracing::warn!("{warning}"));
-    config.address_mistake_warning = runtime.block_on(own_address::address_warning(&config));
+    config.address_mistake_warning = runtime.block_on(own_address::misconfigured_address_warning(&config));
     let options = NodeOptions { config, http_address, newest_supported_version: ClusterVersion::NEWEST_SUPPORTED };
     let outcome = runtime.block_on(run(options, port_security));
     shut_down_runtime(runtime);
@@ -98,7 +98,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
             tracing::error!("this node ends, since it cannot start again: {}", restart_process(log));
             ExitCode::FAILURE
         }
-        Err(NodeFailure::Failed(error)) => {
+        Err(NodeFailure::Other(error)) => {
             // Log the error instead of using `eprintln`, which could block, and panics if standard error is not
             // writable.
             tracing::error!("this node ends: {error}");
@@ -109,7 +109,7 @@ pub fn serve(args: NodeArgs, log: &Log) -> ExitCode {
 
 /// The reason why a node exited without being asked to.
 enum NodeFailure {
-    Failed(String),
+    Other(String),
     /// A data file is corrupt, and the process should restart itself. See [`NodeError::Corrupt`].
     Corrupt(String),
 }
@@ -198,13 +198,13 @@ async fn run(options: NodeOptions, port_security: PortSecurity) -> Result<(), No
             Ok(Err(error @ NodeError::Corrupt { .. })) if !stopped.is_raised() => {
                 return Err(NodeFailure::Corrupt(error.to_string()));
             }
-            Ok(outcome) => return outcome.map_err(|error| NodeFailure::Failed(error.to_string())),
+            Ok(outcome) => return outcome.map_err(|error| NodeFailure::Other(error.to_string())),
             Err(_) => "node",
         },
         task = env.wait_for_task_panic() => task,
     };
     // Exit, because some requests would hang forever without the task that panicked.
-    Err(NodeFailure::Failed(format!("the task {panicked:?} has panicked; this is a bug, please report it")))
+    Err(NodeFailure::Other(format!("the task {panicked:?} has panicked; this is a bug, please report it")))
 }
 
 /// Logs and ignores SIGHUP, which administrators and logrotate send to make a daemon reload its files. By default the

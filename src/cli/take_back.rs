@@ -13,7 +13,7 @@ use super::{ConfigFlags, security};
 #[derive(Debug, Args)]
 #[command(after_help = "Exit codes: 0 the files are taken back, 1 they are not, 2 usage.\n\n\
     The node must be stopped. The files must be whole, and no other store may have taken their place.")]
-pub struct TakeBackArgs {
+pub struct TakeBackFilesArgs {
     /// The node's configuration file [default: ./cube.toml, if it is there]
     #[arg(long, value_name = "FILE")]
     pub cfg: Option<PathBuf>,
@@ -27,7 +27,7 @@ pub struct TakeBackArgs {
 }
 
 /// Runs `matrixkv take-back`, and prints the result or the reason why it was refused.
-pub fn take_back_quarantined_files(args: TakeBackArgs) -> ExitCode {
+pub fn take_back_quarantined_files(args: TakeBackFilesArgs) -> ExitCode {
     match run(args) {
         Ok(RestoredQuarantinedFiles { store, displaced_files_pattern: displaced }) => {
             println!("the files of {store} are in use again, and those that were in the way are kept as {displaced}");
@@ -41,7 +41,7 @@ pub fn take_back_quarantined_files(args: TakeBackArgs) -> ExitCode {
     }
 }
 
-fn run(args: TakeBackArgs) -> Result<RestoredQuarantinedFiles> {
+fn run(args: TakeBackFilesArgs) -> Result<RestoredQuarantinedFiles> {
     let config = args.config_flags.load(args.cfg)?.config;
     let runtime = super::runtime();
     let outcome = runtime.block_on(async {

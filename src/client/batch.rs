@@ -90,10 +90,10 @@ pub(super) enum BatchedRequestOutcome {
 
 /// A request that is queued for the next batch, with the channel to the caller that waits for it.
 struct QueuedRequest {
-    part: BatchedRequest,
+    request: BatchedRequest,
     /// How long the caller waits for the outcome of this request.
     timeout: Duration,
-    caller: oneshot::Sender<BatchedRequestOutcome>,
+    outcome_sender: oneshot::Sender<BatchedRequestOutcome>,
 }
 
 /// The requests that are waiting to be sent to one node in a batch.
@@ -103,8 +103,8 @@ pub(super) struct BatchQueue(Mutex<BatchQueueState>);
 #[derive(Default)]
 struct BatchQueueState {
     /// The queued requests, keyed by arrival order.
-    queued_parts: BTreeMap<u64, QueuedRequest>,
-    /// The number of requests queued so far, which is also the latest request's key in `queued_parts`.
+    queued_requests: BTreeMap<u64, QueuedRequest>,
+    /// The number of requests queued so far, which is also the latest request's key in `queued_requests`.
     enqueued_count: u64,
     /// Whether a task has been spawned that will send the queued requests.
     has_send_task: bool,
@@ -128,7 +128,7 @@ impl BatchQueue {
         let mut state = self.state();
         state.enqueued_count += 1;
         let number = state.enqueued_count;
-        state.queued_parts.insert(number, QueuedRequest { part, timeout, caller });
+        state.queued_requests.insert(number, QueuedRequest { request: part, timeout, outcome_sender: caller });
         (
             QueuedRequestHandle { queue: self, queue_sequence_number: Some(number), outcome },
             !std::mem::replace(&mut state.has_send_task, true),
@@ -141,22 +141,23 @@ impl BatchQueue {
         let mut batch = OutgoingBatch::default();
         let mut state = self.state();
         let queued_bytes: usize = state
-            .queued_parts
+            .queued_requests
             .values()
             .take(REQUESTS_PER_BATCH_MAX.get())
-            .map(|queued| queued.part.json_line.len())
+            .map(|queued| queued.request.json_line.len())
             .sum();
         batch.body.reserve(queued_bytes.min(2 * BATCH_BYTES_MAX));
         while batch.callers.len() < REQUESTS_PER_BATCH_MAX.get()
             && batch.body.len() < BATCH_BYTES_MAX
-            && let Some((_, QueuedRequest { part, timeout, caller })) = state.queued_parts.pop_first()
+            && let Some((_, QueuedRequest { request: part, timeout, outcome_sender: caller })) =
+                state.queued_requests.pop_first()
         {
             batch.body.extend_from_slice(&part.json_line);
             batch.callers.push(Some(caller));
             batch.wants_hints |= part.wants_route_hint;
             batch.timeout = batch.timeout.max(timeout);
         }
-        state.has_send_task = !state.queued_parts.is_empty();
+        state.has_send_task = !state.queued_requests.is_empty();
         (batch, state.has_send_task)
     }
 
@@ -164,7 +165,7 @@ impl BatchQueue {
     pub fn fail_all(&self, error: &RequestError) {
         let mut state = self.state();
         state.has_send_task = false;
-        for QueuedRequest { caller, .. } in std::mem::take(&mut state.queued_parts).into_values() {
+        for QueuedRequest { outcome_sender: caller, .. } in std::mem::take(&mut state.queued_requests).into_values() {
             let _ = caller.send(BatchedRequestOutcome::Failed(error.clone()));
         }
     }
@@ -188,7 +189,7 @@ impl QueuedRequestHandle<'_> {
     pub fn withdraw(&mut self) -> bool {
         self.queue_sequence_number
             .take()
-            .is_some_and(|number| self.queue.state().queued_parts.remove(&number).is_some())
+            .is_some_and(|number| self.queue.state().queued_requests.remove(&number).is_some())
     }
 }
 
@@ -216,7 +217,11 @@ impl OutgoingBatch {
 
     /// Reads the body of the batch response, and delivers each line to the caller that sent the corresponding request.
     /// `own_hint` is the route hint for keys whose shard the responding node leads itself.
-    pub async fn deliver(&mut self, mut body: Incoming, own_hint: Option<RouteHint>) -> Result<(), RequestError> {
+    pub async fn deliver_response(
+        &mut self,
+        mut body: Incoming,
+        own_hint: Option<RouteHint>,
+    ) -> Result<(), RequestError> {
         let mut partial_line = Vec::new();
         while let Some(frame) = body.frame().await {
             let Ok(chunk) = frame.map_err(|error| RequestError::Lost(error.to_string()))?.into_data() else { continue };

@@ -9,7 +9,7 @@ use super::{
     request::Request,
 };
 
-pub(super) fn injected_not_sent() -> RequestError {
+pub(super) fn injected_not_sent_error() -> RequestError {
     RequestError::NotSent("the simulator has refused the request".into())
 }
 

@@ -91,7 +91,7 @@ impl Connection {
     pub async fn open<E: Env>(env: &E, address: &str) -> Result<Connection, RequestError> {
         let env = env.platform();
         let Some((token, address)) = address.rsplit_once('@') else { return Connection::connect(env, address).await };
-        let connection = Connection::open_for_token(env, address, "/version").await?;
+        let connection = Connection::open_with_tls_probe(env, address, "/version").await?;
         Ok(Connection { authorization: Some(format!("Bearer {token}")), ..connection })
     }
 
@@ -99,7 +99,11 @@ impl Connection {
     /// check that the port does not expect TLS. Otherwise a user who forgot to configure the CA would leak the token in
     /// clear text.
     #[doc(hidden)]
-    pub async fn open_for_token<E: Env>(env: &E, address: &str, probe_path: &str) -> Result<Connection, RequestError> {
+    pub async fn open_with_tls_probe<E: Env>(
+        env: &E,
+        address: &str,
+        probe_path: &str,
+    ) -> Result<Connection, RequestError> {
         let env = env.platform();
         let mut connection = Connection::connect(env, address).await?;
         if env.network().has_tls() {

@@ -169,12 +169,12 @@ impl<E: Env> Client<E> {
         let body = keys.delete_range_body();
         let request = Request { method: "POST", path: "/delete-range", headers: &[], body: &body, key: None };
         let try_once = || async {
-            match write_result(self.nodes.send(request).await) {
+            match interpret_write_response(self.nodes.send(request).await) {
                 Err(refusal @ Failure::NotNow(_)) => Err(refusal),
                 last => Ok(last.map(drop)),
             }
         };
-        self.retrying(try_once).await?
+        self.call_with_retries(try_once).await?
     }
 
     /// Deletes all keys that start with `prefix`, with the same guarantees as [`Self::delete_range`]. An empty prefix
@@ -237,7 +237,7 @@ impl<E: Env> Client<E> {
     }
 
     async fn read(&self, request: Request<'_>) -> Result<Answer, Failure> {
-        self.retrying(|| self.read_without_backoff(request)).await
+        self.call_with_retries(|| self.read_without_backoff(request)).await
     }
 
     /// Sends a read without the client's usual retries. The one exception is a connection that breaks before the
@@ -264,7 +264,7 @@ impl<E: Env> Client<E> {
             When::Present | When::Version(_) => Some(("if-match", &*tag)),
         };
         let request = Request { method, path, headers: condition.as_slice(), body: value, key: Some(key) };
-        self.send_write(request, write_result).await
+        self.send_write(request, interpret_write_response).await
     }
 
     /// Sends a write, with retries if they are enabled. `classify` converts the response of each attempt into a result.
@@ -280,7 +280,7 @@ impl<E: Env> Client<E> {
     }
 
     /// Calls `try_once`, and retries it if retries are enabled. Uses no session, so the call must be safe to repeat.
-    pub(super) async fn retrying<T, F>(&self, try_once: impl Fn() -> F) -> Result<T, Failure>
+    pub(super) async fn call_with_retries<T, F>(&self, try_once: impl Fn() -> F) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, Failure>>,
     {
@@ -293,7 +293,7 @@ impl<E: Env> Client<E> {
 
 /// Interprets the HTTP response to a write request. Returns true if the write took effect, and false if its condition
 /// did not hold.
-fn write_result(response: Result<Answer, RequestError>) -> Result<bool, Failure> {
+fn interpret_write_response(response: Result<Answer, RequestError>) -> Result<bool, Failure> {
     match response {
         Ok(Answer { status: 200, .. }) => Ok(true),
         Ok(Answer { status: 412, .. }) => Ok(false),

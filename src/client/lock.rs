@@ -20,7 +20,7 @@ use matrixkv_base::{buggify::buggify, planted, probe::probe, types::Instant};
 use matrixkv_env::{Env, Signal, SignalSender, within};
 use tokio::sync::oneshot;
 
-use super::{Client, Event, Failure, Keys, Start, Step, Txn, When, retries::random_name};
+use super::{Client, Event, Failure, Keys, Start, Step, Txn, When, retries::random_hex_id};
 
 /// A lock is renewed after its TTL divided by this number.
 const RENEWALS_PER_TTL: u32 = 3;
@@ -64,7 +64,7 @@ pub struct Lock {
     /// Returns whether the lock is still valid according to the clock. The `lost` signal alone is not enough, because
     /// the renewal task that raises it may not have run for a long time.
     is_before_deadline: Box<dyn Fn() -> bool + Send + Sync>,
-    release: oneshot::Sender<ReleaseResultSender>,
+    release_request_sender: oneshot::Sender<ReleaseResultSender>,
 }
 
 /// The channel on which the renewal task reports the result of releasing a lock.
@@ -98,7 +98,7 @@ impl Lock {
         let (released, result) = oneshot::channel();
         // Ask the lock's renewal task to release the lock. Ignore a send error: it means that the task's runtime has
         // shut down, and awaiting `result` below reports that.
-        let _ = self.release.send(released);
+        let _ = self.release_request_sender.send(released);
         result.await.unwrap_or_else(|_| Err(runtime_shut_down_error()))
     }
 }
@@ -130,12 +130,12 @@ impl<E: Env> Client<E> {
     /// Tries to acquire the lock like [`Self::lock`], but returns `None` instead of waiting if another program holds
     /// it.
     pub async fn try_lock(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<Lock>, Failure> {
-        self.client_for_lock_ttl(ttl).attempt_lock(key.as_ref(), None, ttl).await
+        self.clone_with_lock_timeouts(ttl).attempt_lock(key.as_ref(), None, ttl).await
     }
 
     /// Waits until the lock is acquired. A `label` is stored in the key's value, after the holder's name and a space.
     pub(super) async fn wait_for_lock(&self, key: &[u8], label: Option<&[u8]>, ttl: Duration) -> Result<Lock, Failure> {
-        let client = self.client_for_lock_ttl(ttl);
+        let client = self.clone_with_lock_timeouts(ttl);
         let mut watch = None;
         loop {
             if let Some(lock) = client.attempt_lock(key, label, ttl).await? {
@@ -156,7 +156,7 @@ impl<E: Env> Client<E> {
     }
 
     /// Returns a clone of this client with the timeout and retries that suit a lock with this `ttl`.
-    fn client_for_lock_ttl(&self, ttl: Duration) -> Client<E> {
+    fn clone_with_lock_timeouts(&self, ttl: Duration) -> Client<E> {
         let client = self
             .clone()
             .with_timeout(self.nodes.timeout.min(REQUEST_TIMEOUT_MIN.max(ttl / REQUEST_TIMEOUT_TTL_DIVISOR)));
@@ -166,7 +166,7 @@ impl<E: Env> Client<E> {
     /// Makes one attempt to acquire the lock. The attempt runs in its own task, which releases the lock if this future
     /// has been dropped in the meantime.
     async fn attempt_lock(&self, key: &[u8], label: Option<&[u8]>, ttl: Duration) -> Result<Option<Lock>, Failure> {
-        let mut holder_value = random_name(&mut self.nodes.env.rng()).into_bytes();
+        let mut holder_value = random_hex_id(&mut self.nodes.env.rng()).into_bytes();
         if let Some(label) = label {
             holder_value.extend([b" ", label].concat());
         }
@@ -216,7 +216,14 @@ impl<E: Env> LockTask<E> {
         let key = self.key.clone();
         let holder = self.holder_value.clone();
         // If the caller has stopped waiting, the send fails and drops the `Lock`, which makes this task release it.
-        drop(grant.send(Ok(Some(Lock { key, holder, token, lost: lost.signal(), is_before_deadline, release }))));
+        drop(grant.send(Ok(Some(Lock {
+            key,
+            holder,
+            token,
+            lost: lost.signal(),
+            is_before_deadline,
+            release_request_sender: release,
+        }))));
         let released = match select(&mut is_released, pin!(self.keep_alive())).await {
             Either::Left((released, _)) => released,
             // The lock could not be kept alive. Signal that it is lost, but do not delete the key until the program

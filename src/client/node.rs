@@ -20,7 +20,7 @@ use matrixkv_env::{Platform, within};
 
 use super::{
     batch::{BatchQueue, BatchedRequest, BatchedRequestOutcome, OutgoingBatch},
-    faults::{injected_lost_response, injected_not_sent, send_request_late},
+    faults::{injected_lost_response, injected_not_sent_error, send_request_late},
     http::{Answer, Connection, RequestError, host_of, read_full_response},
     request::Request,
     route_hint::{NodeIdHash, ROUTE_HINT, RouteHint, WANT_ROUTE_HINT},
@@ -39,7 +39,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(1);
 
 /// How long the client sends only single requests to a node after a batch was rejected, for example by a proxy.
-const BATCH_RETRY_DELAY: Duration = Duration::from_secs(10);
+const BATCHING_PAUSE_AFTER_REJECTION: Duration = Duration::from_secs(10);
 
 /// One node as the client sees it: its address, connections and recent health.
 pub(super) struct NodeClient {
@@ -65,14 +65,14 @@ type HintedResponse = (Answer, Option<RouteHint>);
 #[derive(Default)]
 struct NodeClientState {
     /// Idle connections with the time of their last use, oldest first.
-    idle: VecDeque<(Instant, Connection)>,
+    idle_connections: VecDeque<(Instant, Connection)>,
     /// The time from which the node counts as unresponsive, so that requests prefer other nodes. Any response clears
     /// it.
     unresponsive_from: Option<Instant>,
     /// When the node last responded, if that response reported the node as unavailable. Otherwise `None`.
     unavailable_at: Option<Instant>,
     /// The earliest time for the next readiness check.
-    next_readiness_check: Instant,
+    next_readiness_check_at: Instant,
     /// Until this time, the client sends each request to this node on its own, instead of combining requests into
     /// batches.
     batching_disabled_until: Instant,
@@ -112,14 +112,14 @@ impl NodeClient {
     /// Returns whether it is time to check the node's readiness. If so, schedules the next check for `now + pause`.
     pub fn begin_readiness_check(&self, now: Instant, pause: Duration) -> bool {
         let mut state = self.state();
-        let is_due = now >= state.next_readiness_check;
+        let is_due = now >= state.next_readiness_check_at;
         if is_due {
-            state.next_readiness_check = now + pause;
+            state.next_readiness_check_at = now + pause;
         }
         is_due
     }
 
-    pub fn node_priority(&self, now: Instant) -> NodePriority {
+    pub fn selection_priority(&self, now: Instant) -> NodePriority {
         let state = self.state();
         match state.unresponsive_from {
             Some(from) if from <= now => NodePriority::Unresponsive(Reverse(from)),
@@ -137,7 +137,7 @@ impl NodeClient {
         let idle_connection = self.begin_request(env.now());
         let mut is_connected = false;
         let exchange = async {
-            buggify!(Client, "client-request-refused", return Err(injected_not_sent()));
+            buggify!(Client, "client-request-refused", return Err(injected_not_sent_error()));
             let mut connection = match idle_connection {
                 Some(connection) => connection,
                 None => Connection::open(env, &self.address).await?,
@@ -276,12 +276,12 @@ impl NodeClient {
         match response.status().as_u16() {
             200 => {
                 let own_hint = parse_route_hint(&response);
-                return batch.deliver(response.into_body(), own_hint).await;
+                return batch.deliver_response(response.into_body(), own_hint).await;
             }
             // A proxy may block `/batch`, or a body of this size. None of the batched requests was executed, so each
             // can be resent on its own.
             status @ 300..500 if !matches!(status, 401 | 408 | 429) => {
-                self.state().batching_disabled_until = env.now() + BATCH_RETRY_DELAY;
+                self.state().batching_disabled_until = env.now() + BATCHING_PAUSE_AFTER_REJECTION;
                 batch.complete_remaining(&BatchedRequestOutcome::SendUnbatched);
                 read_full_response(response).await?;
             }
@@ -321,7 +321,7 @@ impl NodeClient {
     pub fn record_failure(&self, now: Instant) {
         let mut state = self.state();
         state.unresponsive_from = Some(state.unresponsive_from.map_or(now, |from| from.min(now)));
-        state.idle.clear();
+        state.idle_connections.clear();
     }
 
     fn state(&self) -> MutexGuard<'_, NodeClientState> {
@@ -332,18 +332,18 @@ impl NodeClient {
 impl NodeClientState {
     /// Takes the most recently used idle connection that is still open, and drops expired ones.
     fn take_idle(&mut self, now: Instant) -> Option<Connection> {
-        while self.idle.pop_front_if(|(used, _)| now.since(*used) >= IDLE_TIMEOUT).is_some() {}
-        std::iter::from_fn(|| self.idle.pop_back())
+        while self.idle_connections.pop_front_if(|(used, _)| now.since(*used) >= IDLE_TIMEOUT).is_some() {}
+        std::iter::from_fn(|| self.idle_connections.pop_back())
             .map(|(_, connection)| connection)
             .find(|idle_connection| !idle_connection.is_closed())
     }
 
     /// Returns `connection` to the idle pool, and evicts the oldest one if the pool is full.
     fn put_idle(&mut self, now: Instant, connection: Connection) {
-        if self.idle.len() == IDLE_CONNECTIONS_MAX {
-            self.idle.pop_front();
+        if self.idle_connections.len() == IDLE_CONNECTIONS_MAX {
+            self.idle_connections.pop_front();
         }
-        self.idle.push_back((now, connection));
+        self.idle_connections.push_back((now, connection));
     }
 
     fn record_response(&mut self, now: Instant, status: u16, hint: Option<&RouteHint>) {

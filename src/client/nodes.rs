@@ -67,7 +67,7 @@ impl NodePool {
         let mut nodes = self.in_priority_order();
         if let (Some(counter), Some(_)) = (&self.round_robin_counter, request.key) {
             let now = self.env.now();
-            let serving = nodes.iter().take_while(|node| node.node_priority(now) == NodePriority::Serving).count();
+            let serving = nodes.iter().take_while(|node| node.selection_priority(now) == NodePriority::Serving).count();
             nodes[..serving].rotate_left(counter.fetch_add(1, Relaxed) % serving.max(1));
         }
         let key = request.key.filter(|_| self.follows_route_hints);
@@ -113,13 +113,14 @@ impl NodePool {
         // node could have served it.
         let is_fresh =
             |node: &NodeClient| last_response_as_leader(node).is_some_and(|at| now.since(at) < UNRESPONSIVE_AFTER);
-        let index = nodes.iter().position(|node| is_fresh(node) && node.node_priority(now) == NodePriority::Serving);
+        let index =
+            nodes.iter().position(|node| is_fresh(node) && node.selection_priority(now) == NodePriority::Serving);
         if index.is_none() {
             // Route hints identify the leader by an opaque name, which changes when a node gets a new data directory.
             // If no node has reported that name yet, any of them may be the leader, so check them all.
             let is_known = nodes.iter().any(|node| last_response_as_leader(node).is_some());
             for node in nodes.iter().skip(1).filter(|node| !is_known || last_response_as_leader(node).is_some()) {
-                self.check_readiness(node, now);
+                self.spawn_readiness_check(node, now);
             }
         }
         index
@@ -134,17 +135,17 @@ impl NodePool {
     /// recover.
     pub fn in_priority_order(&self) -> Vec<&Arc<NodeClient>> {
         let now = self.env.now();
-        let mut ranked: Vec<_> = self.all.iter().map(|node| (node.node_priority(now), node)).collect();
+        let mut ranked: Vec<_> = self.all.iter().map(|node| (node.selection_priority(now), node)).collect();
         ranked.sort_by_key(|(priority, _)| *priority);
         for (_, node) in ranked.iter().skip(1).filter(|(priority, _)| *priority != NodePriority::Serving) {
-            self.check_readiness(node, now);
+            self.spawn_readiness_check(node, now);
         }
         ranked.into_iter().map(|(_, node)| node).collect()
     }
 
     /// Sends a readiness check to `node` in the background, at most once per timeout period. No application request
     /// waits for it.
-    fn check_readiness(&self, node: &Arc<NodeClient>, now: Instant) {
+    fn spawn_readiness_check(&self, node: &Arc<NodeClient>, now: Instant) {
         if !node.begin_readiness_check(now, self.timeout) {
             return;
         }
@@ -153,7 +154,7 @@ impl NodePool {
         let node = node.clone();
         self.env.spawn("check a node", async move {
             let request = Request { headers: &[(WANT_ROUTE_HINT, "1")], ..Request::get("/ready") };
-            let was_serving = node.node_priority(env.now()) == NodePriority::Serving;
+            let was_serving = node.selection_priority(env.now()) == NodePriority::Serving;
             let is_ready = node.send(&env, timeout, request).await.is_ok_and(|(response, _)| response.status == 200);
             probe!(Client, is_ready && !was_serving, "the Rust client finds a node ready again");
         });

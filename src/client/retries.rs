@@ -5,7 +5,7 @@
 //! - once an attempt may have taken effect, a write either succeeds or fails with [`Failure::Unknown`] (test
 //!   `the_outcome_of_a_retried_write_covers_all_its_tries`);
 //! - a write gets a new sequence number only while none of its attempts may have taken effect (asserted);
-//! - no retry is sent later than [`RETRY_PERIOD_MAX`] after the first attempt, unless a [tool](super::tool) sets a
+//! - no retry is sent later than [`TOTAL_RETRY_TIME_MAX`] after the first attempt, unless a [tool](super::tool) sets a
 //!   longer period (test `the_retry_period_is_capped_well_below_the_deduplication_window`).
 
 use std::{
@@ -32,7 +32,7 @@ use super::{
 
 /// Maximum retry period: half of the ten minutes for which a shard remembers a write. The other half allows for the
 /// last attempt being delayed in transit.
-const RETRY_PERIOD_MAX: Duration = Duration::from_secs(5 * 60);
+const TOTAL_RETRY_TIME_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// Initial delay between attempts. The delay doubles after each attempt, up to [`BACKOFF_MAX`].
 pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -87,9 +87,9 @@ impl InFlightWrite<'_> {
 
 impl RetryPolicy {
     pub fn new(period: Duration, mut rng: Rng) -> RetryPolicy {
-        let sessions = SessionPool::new(random_name(&mut rng));
+        let sessions = SessionPool::new(random_hex_id(&mut rng));
         RetryPolicy {
-            retry_period: period.min(RETRY_PERIOD_MAX),
+            retry_period: period.min(TOTAL_RETRY_TIME_MAX),
             backoff_range: BACKOFF_MIN..=BACKOFF_MAX,
             rng: Mutex::new(rng),
             sessions,
@@ -110,7 +110,7 @@ impl RetryPolicy {
         request: Request<'_>,
         classify: impl Fn(Result<Answer, RequestError>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let idempotency_key = random_name(&mut self.rng());
+        let idempotency_key = random_hex_id(&mut self.rng());
         let in_flight = tokio::sync::Mutex::new(InFlightWrite::default());
         let try_once = || async {
             let mut in_flight = in_flight.lock().await;
@@ -189,7 +189,7 @@ impl RetryPolicy {
             // timeout, it could otherwise wait for a connection until the shard has forgotten the earlier attempt, and
             // could no longer detect the duplicate.
             result = match attempts.may_have_happened() {
-                true => within(env, RETRY_PERIOD_MAX.max(self.retry_period) - spent, try_once())
+                true => within(env, TOTAL_RETRY_TIME_MAX.max(self.retry_period) - spent, try_once())
                     .await
                     .unwrap_or(Err(failure)),
                 false => try_once().await,
@@ -207,7 +207,7 @@ impl RetryPolicy {
 }
 
 /// Returns a random name of 32 hex digits that is unique in practice, to identify a write, client or lock holder.
-pub(super) fn random_name(rng: &mut Rng) -> String {
+pub(super) fn random_hex_id(rng: &mut Rng) -> String {
     format!("{:016x}{:016x}", rng.nonzero_id(), rng.nonzero_id())
 }
 

@@ -26,7 +26,7 @@ const CONFLICT_BACKOFF_MIN: Duration = Duration::from_millis(2);
 const CONFLICT_BACKOFF_MAX: Duration = Duration::from_secs(4);
 
 /// How long after its first run a transaction's closure is still rerun on conflicts.
-const CONFLICT_RETRY_PERIOD: Duration = Duration::from_secs(60);
+const CONFLICT_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The handle through which the closure of [`Client::transact`] reads and writes keys during one run.
 pub struct Transaction<'a, E: Env = RealEnv> {
@@ -127,7 +127,7 @@ impl<E: Env> Client<E> {
         F: Future<Output = Result<T, X>>,
     {
         let env = &self.nodes.env;
-        let deadline = env.now() + CONFLICT_RETRY_PERIOD;
+        let deadline = env.now() + CONFLICT_RETRY_TIMEOUT;
         let mut rng = env.rng();
         let mut backoff = Backoff::new(CONFLICT_BACKOFF_MIN, CONFLICT_BACKOFF_MAX);
         loop {
@@ -144,7 +144,7 @@ impl<E: Env> Client<E> {
             }
             if env.now() >= deadline {
                 let reason =
-                    format!("every attempt conflicted with writes of other clients for {CONFLICT_RETRY_PERIOD:?}");
+                    format!("every attempt conflicted with writes of other clients for {CONFLICT_RETRY_TIMEOUT:?}");
                 return Err(Failure::NotNow(reason).into());
             }
             // Back off for longer than the commit took. Commits on the same keys queue behind each other, so after a

@@ -190,7 +190,7 @@ impl<E: Env> Client<E> {
                 result => result,
             }
         };
-        self.retrying(try_once).await
+        self.call_with_retries(try_once).await
     }
 }
 

@@ -145,7 +145,7 @@ impl<E: Env> Client<E> {
     }
 
     async fn begin_watch(&self, request: api::Watch) -> Result<Watch, Failure> {
-        let (source, position) = self.retrying(|| NodeEventStream::open(&self.nodes, &request)).await?;
+        let (source, position) = self.call_with_retries(|| NodeEventStream::open(&self.nodes, &request)).await?;
         let position = Arc::new(Mutex::new(position));
         let reader = WatchReader {
             rng: self.nodes.env.rng(),

@@ -30,9 +30,9 @@
 //!    and the next `ready` applies its command to the [`shard::KvMachine`]. The machine checks the epoch again, since a
 //!    split may precede the write in the log. It then raises the shard's revision, and writes the row of `k` into the
 //!    batch with that revision as its version.
-//! 6. **Reply.** In the same `ready`, `handle_outcome` turns the machine's [`shard::Reply`] into a `Send::Reply` for
-//!    the ticket. The reply does not wait for this batch, and the batch needs no sync: after a crash, the entry is
-//!    applied again from the log.
+//! 6. **Reply.** In the same `ready`, `handle_proposal_outcome` turns the machine's [`shard::Reply`] into a
+//!    `Send::Reply` for the ticket. The reply does not wait for this batch, and the batch needs no sync: after a crash,
+//!    the entry is applied again from the log.
 //!
 //! B and C apply the entry when they learn the new commit index. A later flush moves the row from the memtable to redb.
 //! The put never involves [`prophet`](mod@prophet), the scheduler that decides where replicas live and when shards

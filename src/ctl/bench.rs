@@ -41,11 +41,11 @@ const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BenchOptions {
     pub clients: usize,
-    pub keys: u64,
+    pub key_count: u64,
     pub value_bytes: usize,
     pub duration: Duration,
     /// The total requests per second of all clients, or `None` to send as fast as possible.
-    pub rate: Option<u64>,
+    pub requests_per_second: Option<u64>,
     /// The percentage of requests that are reads.
     pub read_percent: u64,
 }
@@ -53,7 +53,8 @@ pub(super) struct BenchOptions {
 impl BenchOptions {
     /// Returns the time between two requests of one client, or zero if the rate is unlimited.
     fn request_interval(&self) -> Duration {
-        self.rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(self.clients as f64 / rate as f64))
+        self.requests_per_second
+            .map_or(Duration::ZERO, |rate| Duration::from_secs_f64(self.clients as f64 / rate as f64))
     }
 }
 
@@ -152,13 +153,16 @@ impl BenchClient {
         let mut scheduled_at =
             self.env.now() + options.request_interval().mul_f64(self.index as f64 / options.clients as f64);
         while self.env.now() < deadline && !results.is_aborted.load(Ordering::Relaxed) {
-            scheduled_at =
-                if options.rate.is_some() { scheduled_at + options.request_interval() } else { self.env.now() };
+            scheduled_at = if options.requests_per_second.is_some() {
+                scheduled_at + options.request_interval()
+            } else {
+                self.env.now()
+            };
             // Avoid a zero-length sleep, which would still last until the timer's next millisecond tick.
             if scheduled_at > self.env.now() {
                 self.env.sleep(scheduled_at.since(self.env.now())).await;
             }
-            let key = format!("bench{:09}", self.rng.below(options.keys));
+            let key = format!("bench{:09}", self.rng.below(options.key_count));
             let is_read = self.rng.below(100) < options.read_percent;
             if let Err(failure) = self.put_or_get(&key, (!is_read).then_some(&value)).await {
                 results.is_aborted.store(true, Ordering::Relaxed);
@@ -221,12 +225,12 @@ fn print_bench_report(
     };
     let split = splits.iter().map(|(_, count)| count).sum::<usize>();
     let rate = (writes.len() + reads.len()) as f64 / elapsed.as_secs_f64().max(0.001);
-    let BenchOptions { clients, keys, value_bytes, .. } = options;
+    let BenchOptions { clients, key_count: keys, value_bytes, .. } = options;
     let message = format!(
         "{clients} clients, {keys} keys, values of {value_bytes} bytes: {rate:.0} requests a second for {elapsed:.0?}; \
          tried again {retries}; {before} shards, then {after}"
     );
-    if out::is_json() {
+    if out::is_json_output() {
         out::print(json!({
             "message": message, "kind": "summary", "clients": clients, "keys": keys, "value-bytes": value_bytes,
             "requests-per-second": rate, "seconds": elapsed.as_secs_f64(), "retries": retries,
@@ -263,5 +267,5 @@ fn print_latencies(kind: &str, label: &str, requests: &[LatencySample]) {
         });
         (text, object)
     };
-    if out::is_json() { out::print(object) } else { out::print(text) }
+    if out::is_json_output() { out::print(object) } else { out::print(text) }
 }

@@ -33,7 +33,7 @@ impl fmt::Display for StoreRef {
 }
 
 /// The cluster state that an administrative command is meant to bring about.
-pub(super) enum Goal {
+pub(super) enum DesiredClusterState {
     /// The replica on `store` is the leader of `shard`.
     IsLeader { shard: u64, store: StoreRef },
     /// `shard` has a voter on `store`.
@@ -54,34 +54,34 @@ pub(super) enum Goal {
     ProphetMemberRemoved { member: u64, name: String },
 }
 
-impl fmt::Display for Goal {
+impl fmt::Display for DesiredClusterState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Goal::IsLeader { shard, store } => write!(f, "{store} leads shard {shard}"),
-            Goal::HasVoter { shard, store } => write!(f, "{store} has a replica of shard {shard}"),
-            Goal::HasNoReplica { shard, store } => write!(f, "{store} has no replica of shard {shard}"),
-            Goal::StoreEmpty { store } => write!(f, "{store} is empty, and gets nothing new"),
-            Goal::SplitAt { key } => write!(f, "a shard begins at {key:?}"),
-            Goal::NoShardBoundaryAt { key } => write!(f, "the shards are merged at {key:?}"),
-            Goal::StoreInState { store, state } => write!(f, "{store} is {}", variant_name(state)),
-            Goal::AllShardsAvailable => write!(f, "every shard can be read and written"),
-            Goal::ProphetMemberRemoved { name, .. } => write!(f, "{name} is removed from Prophet"),
+            DesiredClusterState::IsLeader { shard, store } => write!(f, "{store} leads shard {shard}"),
+            DesiredClusterState::HasVoter { shard, store } => write!(f, "{store} has a replica of shard {shard}"),
+            DesiredClusterState::HasNoReplica { shard, store } => write!(f, "{store} has no replica of shard {shard}"),
+            DesiredClusterState::StoreEmpty { store } => write!(f, "{store} is empty, and gets nothing new"),
+            DesiredClusterState::SplitAt { key } => write!(f, "a shard begins at {key:?}"),
+            DesiredClusterState::NoShardBoundaryAt { key } => write!(f, "the shards are merged at {key:?}"),
+            DesiredClusterState::StoreInState { store, state } => write!(f, "{store} is {}", variant_name(state)),
+            DesiredClusterState::AllShardsAvailable => write!(f, "every shard can be read and written"),
+            DesiredClusterState::ProphetMemberRemoved { name, .. } => write!(f, "{name} is removed from Prophet"),
         }
     }
 }
 
-impl Goal {
+impl DesiredClusterState {
     /// Returns the id of the shard that the goal names, if any.
     pub fn shard(&self) -> Option<u64> {
         match *self {
-            Goal::IsLeader { shard, .. } | Goal::HasVoter { shard, .. } | Goal::HasNoReplica { shard, .. } => {
-                Some(shard)
-            }
-            Goal::SplitAt { .. }
-            | Goal::NoShardBoundaryAt { .. }
-            | Goal::StoreEmpty { .. }
-            | Goal::StoreInState { .. } => None,
-            Goal::AllShardsAvailable | Goal::ProphetMemberRemoved { .. } => None,
+            DesiredClusterState::IsLeader { shard, .. }
+            | DesiredClusterState::HasVoter { shard, .. }
+            | DesiredClusterState::HasNoReplica { shard, .. } => Some(shard),
+            DesiredClusterState::SplitAt { .. }
+            | DesiredClusterState::NoShardBoundaryAt { .. }
+            | DesiredClusterState::StoreEmpty { .. }
+            | DesiredClusterState::StoreInState { .. } => None,
+            DesiredClusterState::AllShardsAvailable | DesiredClusterState::ProphetMemberRemoved { .. } => None,
         }
     }
 }
@@ -113,9 +113,9 @@ impl AdminClient<'_> {
     }
 
     /// Returns `None` if the goal is reached, and otherwise a description of the current state.
-    pub async fn check_goal(&self, goal: &Goal) -> Result<Option<String>, FetchError> {
+    pub async fn why_goal_not_reached(&self, goal: &DesiredClusterState) -> Result<Option<String>, FetchError> {
         match goal {
-            Goal::SplitAt { key } => {
+            DesiredClusterState::SplitAt { key } => {
                 let known: Shards = self.get("/shards").await?;
                 let Some(shard) = known.all().iter().find(|shard| shard.range.begins_at(key)) else {
                     return Ok(Some(format!("no shard begins at {key:?}")));
@@ -124,35 +124,35 @@ impl AdminClient<'_> {
                 let explanation = self.get::<Explained>(&format!("/explain?shard={}", shard.shard_id)).await;
                 Ok(explanation.err().map(|error| format!("Prophet does not know the new shard yet: {error}")))
             }
-            Goal::NoShardBoundaryAt { key } => {
+            DesiredClusterState::NoShardBoundaryAt { key } => {
                 let known: Shards = self.get("/shards").await?;
                 let is_merged =
                     !has_key_space_gap(&known) && !known.all().iter().any(|shard| shard.range.begins_at(key));
                 Ok((!is_merged).then(|| format!("a shard still begins at {key:?}")))
             }
-            Goal::IsLeader { shard, store } => {
+            DesiredClusterState::IsLeader { shard, store } => {
                 let replica = self.replica(*shard, store).await?;
                 let leads = replica.is_some_and(|replica| replica.role == ReplicaRole::Leader);
                 Ok((!leads).then(|| format!("{store} does not lead shard {shard}")))
             }
-            Goal::HasVoter { shard, store } => {
+            DesiredClusterState::HasVoter { shard, store } => {
                 let replica = self.replica(*shard, store).await?;
                 let votes = replica.is_some_and(|replica| !replica.learner);
                 Ok((!votes).then(|| format!("shard {shard} has no voter on {store}")))
             }
-            Goal::HasNoReplica { shard, store } => {
+            DesiredClusterState::HasNoReplica { shard, store } => {
                 let replica = self.replica(*shard, store).await?;
                 Ok(replica.map(|_| format!("shard {shard} still has a replica on {store}")))
             }
-            Goal::StoreEmpty { store } => self.check_drained(store).await,
-            Goal::ProphetMemberRemoved { member, name } => {
+            DesiredClusterState::StoreEmpty { store } => self.check_drained(store).await,
+            DesiredClusterState::ProphetMemberRemoved { member, name } => {
                 let Prophet { members, .. } = self.get("/prophet").await?;
                 Ok(members
                     .iter()
                     .any(|known| known.id == *member)
                     .then(|| format!("{name} is still a member of Prophet")))
             }
-            Goal::AllShardsAvailable => {
+            DesiredClusterState::AllShardsAvailable => {
                 if has_key_space_gap(&self.get("/shards").await?) {
                     return Ok(Some("some keys are in no shard yet".into()));
                 }
@@ -161,7 +161,7 @@ impl AdminClient<'_> {
                 let is_served = (unavailable, leaderless) == (0, 0);
                 Ok((!is_served).then(|| format!("{unavailable} shards lack a majority, {leaderless} others a leader")))
             }
-            Goal::StoreInState { store, state } => {
+            DesiredClusterState::StoreInState { store, state } => {
                 let actual = self.store_info(store).await?.map(|info| info.state);
                 Ok((actual != Some(*state))
                     .then(|| format!("{store} is {}, not {}", json(actual), variant_name(state))))

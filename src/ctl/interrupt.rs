@@ -11,7 +11,7 @@ use super::CommandStatus;
 /// How long cleanup may take after a signal. The process then exits even if it is blocked on backup storage.
 const SIGNAL_CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time that a command may keep working after SIGINT or SIGTERM. Docker sends SIGKILL after ten seconds.
-pub(super) const WORK_AFTER_SIGNAL_TIMEOUT: Duration = Duration::from_secs(9);
+pub(super) const GRACEFUL_STOP_TIMEOUT: Duration = Duration::from_secs(9);
 
 static CAUGHT_SIGNAL: OnceLock<Signal> = OnceLock::new();
 

@@ -20,10 +20,10 @@ use matrixkv_env::Platform;
 use serde_json::json;
 
 use super::{
-    CommandStatus, decode, get_request_path, load,
+    CommandStatus, decode, load,
     lock::{self, LockArgs},
     operate::report_error,
-    print_if_successful,
+    path_for_get_request, print_if_successful,
     ranges::{self, KeysToDelete},
     require_ok, retry_options,
     rows::RowsFile,
@@ -162,7 +162,7 @@ pub(super) async fn run(env: &Platform, nodes: &[String], command: KeyCommand) -
             Err(exit_status) => exit_status,
         },
         KeyCommand::Get { key, print_version } => {
-            match require_ok(client.request("GET", &get_request_path(&key), None, &[]).await) {
+            match require_ok(client.request("GET", &path_for_get_request(&key), None, &[]).await) {
                 Ok(response) => print_value(&key, &response, print_version),
                 Err(exit_status) => exit_status,
             }
@@ -271,9 +271,11 @@ fn print_value(key: &str, response: &Answer, prints_version: bool) -> CommandSta
     match (prints_version, response.version()) {
         (true, None) => return report_error("the response has no version; a proxy may have removed its ETag"),
         // Print the version as a string, since many JSON parsers round large integers.
-        (true, Some(version)) if out::is_json() => out::print(json!({ "key": key, "version": version.to_string() })),
+        (true, Some(version)) if out::is_json_output() => {
+            out::print(json!({ "key": key, "version": version.to_string() }))
+        }
         (true, Some(version)) => out::print(version),
-        _ if out::is_json() => out::print(String::from_utf8_lossy(&response.body)),
+        _ if out::is_json_output() => out::print(String::from_utf8_lossy(&response.body)),
         _ if stdout().is_terminal() => {
             out::print(out::as_plain_text(value).map_or_else(|| out::escape(value), String::from))
         }

@@ -14,7 +14,8 @@
 //!    no `--node`. It fails if the cluster's version is too old, and otherwise calls `run`, which dispatches on the
 //!    [`CtlCommand`].
 //! 3. **Resolve.** `AdminClient::run_store_command` looks up the name `node3` in `/stores`. With the store's id it
-//!    builds the request, `Admin::Drain`, and a `Goal`: the cluster state that shows that the request has taken effect.
+//!    builds the request, `Admin::Drain`, and a `DesiredClusterState`: the cluster state that shows that the request
+//!    has taken effect.
 //! 4. **Send.** `run_command` posts the request, and retries while Prophet has no leader. If the response is lost, the
 //!    request is not sent again, because a delayed copy could undo a later command.
 //! 5. **Wait.** `poll_goal` checks the goal until the store is empty, and reports progress on standard error. If
@@ -123,14 +124,14 @@ pub use self::{
 };
 use self::{
     backup::At,
-    goal::{AdminClient, Goal, StoreRef},
+    goal::{AdminClient, DesiredClusterState, StoreRef},
     security::{authority::CertificateSubject, secret::Secret},
     show::{NodeNames, RenderedOutput},
     values::DEFAULT_HTTP_PORT,
 };
 
 /// How long `ctl` waits for any node to report its cluster version. The full timeout elapses only if all nodes hang.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
+const CLUSTER_VERSION_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of a `ctl` command, which determines the process's exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -262,7 +263,7 @@ fn tls_files(args: &CtlArgs) -> Result<Option<TlsFiles>> {
 /// has been rotated.
 fn load_auth_token(args: &CtlArgs) -> Result<Option<String>> {
     if let Some(given) = &args.token {
-        return values::parse_token(given).map(Some);
+        return values::parse_inline_or_file_token(given).map(Some);
     }
     let is_health_check = matches!(args.command, CtlCommand::Health { .. });
     match &args.secret {
@@ -292,7 +293,7 @@ async fn check_version(env: &Platform, nodes: &[String]) -> Result<()> {
         }
         Ok(())
     };
-    within(env, VERSION_TIMEOUT, first_version).await.unwrap_or(Ok(()))
+    within(env, CLUSTER_VERSION_FETCH_TIMEOUT, first_version).await.unwrap_or(Ok(()))
 }
 
 /// Finds the address of the node on this machine. In a container the node may listen only on the container's host name,
@@ -342,23 +343,26 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
         CtlCommand::Split { key, wait } => wait.admin_client(env, nodes).split(&key).await,
         CtlCommand::Merge { key, wait } => wait.admin_client(env, nodes).merge(&key).await,
         CtlCommand::TransferLeader { shard, store, wait } => {
-            let build_command =
-                |store: StoreRef| (Admin::TransferLeader { shard, store: store.id }, Goal::IsLeader { shard, store });
+            let build_command = |store: StoreRef| {
+                (Admin::TransferLeader { shard, store: store.id }, DesiredClusterState::IsLeader { shard, store })
+            };
             wait.admin_client(env, nodes).run_replica_command(shard, &store, build_command).await
         }
         CtlCommand::AddReplica { shard, store, wait } => {
-            let build_command =
-                |store: StoreRef| (Admin::AddReplica { shard, store: store.id }, Goal::HasVoter { shard, store });
+            let build_command = |store: StoreRef| {
+                (Admin::AddReplica { shard, store: store.id }, DesiredClusterState::HasVoter { shard, store })
+            };
             wait.admin_client(env, nodes).run_replica_command(shard, &store, build_command).await
         }
         CtlCommand::RemoveReplica { shard, store, wait } => {
             let build_command = |store: StoreRef| {
-                (Admin::RemoveReplica { shard, store: store.id }, Goal::HasNoReplica { shard, store })
+                (Admin::RemoveReplica { shard, store: store.id }, DesiredClusterState::HasNoReplica { shard, store })
             };
             wait.admin_client(env, nodes).run_replica_command(shard, &store, build_command).await
         }
         CtlCommand::Drain { store, wait } => {
-            let build_command = |store: StoreRef| (Admin::Drain { store: store.id }, Goal::StoreEmpty { store });
+            let build_command =
+                |store: StoreRef| (Admin::Drain { store: store.id }, DesiredClusterState::StoreEmpty { store });
             let exit_status = wait.admin_client(env, nodes).run_store_command(&store, build_command).await;
             if let (CommandStatus::Done, Ok(status)) = (&exit_status, waiting::fetch_json(env, nodes, "/status").await)
             {
@@ -368,14 +372,16 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
         }
         CtlCommand::Undrain { store, wait } => {
             let state = StoreState::Up;
-            let build_command =
-                |store: StoreRef| (Admin::Undrain { store: store.id }, Goal::StoreInState { store, state });
+            let build_command = |store: StoreRef| {
+                (Admin::Undrain { store: store.id }, DesiredClusterState::StoreInState { store, state })
+            };
             wait.admin_client(env, nodes).run_store_command(&store, build_command).await
         }
         CtlCommand::RemoveStore { store, wait } => {
             let state = StoreState::Removed;
-            let build_command =
-                |store: StoreRef| (Admin::RemoveStore { store: store.id }, Goal::StoreInState { store, state });
+            let build_command = |store: StoreRef| {
+                (Admin::RemoveStore { store: store.id }, DesiredClusterState::StoreInState { store, state })
+            };
             wait.admin_client(env, nodes).run_store_command(&store, build_command).await
         }
         CtlCommand::Recover { stores, yes, wait } => wait.admin_client(env, nodes).recover(&stores, yes).await,
@@ -386,7 +392,14 @@ async fn run(env: &Platform, nodes: &[String], command: CtlCommand) -> CommandSt
             let clients = clients as usize;
             let value_bytes = value_bytes as usize;
             let duration = Duration::from_secs(seconds);
-            let load = bench::BenchOptions { clients, keys, value_bytes, duration, rate, read_percent };
+            let load = bench::BenchOptions {
+                clients,
+                key_count: keys,
+                value_bytes,
+                duration,
+                requests_per_second: rate,
+                read_percent,
+            };
             bench::bench(env, nodes, load).await
         }
         CtlCommand::Settled { replicas, stores, even: tolerance_percent, calm, wait } => {
@@ -476,15 +489,15 @@ fn print_response<T: DeserializeOwned>(
     let RenderedOutput { lines, status, selected_shard_index } = match decode(&body) {
         Ok(response) => show(response),
         Err(error) => {
-            if out::is_json() && decode::<Value>(&body).is_ok() {
+            if out::is_json_output() && decode::<Value>(&body).is_ok() {
                 out::print(String::from_utf8_lossy(&body));
             }
             return operate::report_error(&error);
         }
     };
-    if let Some(index) = selected_shard_index.filter(|_| out::is_json()) {
+    if let Some(index) = selected_shard_index.filter(|_| out::is_json_output()) {
         out::print(&decode::<Shards<Value>>(&body).expect("the shards were decoded before").all()[index]);
-    } else if out::is_json() && status != CommandStatus::NotFound {
+    } else if out::is_json_output() && status != CommandStatus::NotFound {
         out::print(String::from_utf8_lossy(&body));
     } else if status == CommandStatus::NotFound {
         lines.iter().for_each(|line| eprintln!("matrixkv: {line}"));
@@ -559,7 +572,7 @@ async fn send_request(
 }
 
 /// Returns the path `/get?key=...`, with `key` percent-encoded.
-pub fn get_request_path(key: &str) -> String {
+pub fn path_for_get_request(key: &str) -> String {
     format!("/get?key={}", utf8_percent_encode(key, NON_ALPHANUMERIC))
 }
 

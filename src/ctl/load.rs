@@ -43,7 +43,7 @@ pub(super) async fn load(
              load the result"
         );
     }
-    let keyspaces_status = report_keyspaces(outcomes);
+    let keyspaces_status = print_keyspace_load_outcomes(outcomes);
     if exit_status == CommandStatus::Done { keyspaces_status } else { exit_status }
 }
 
@@ -76,7 +76,7 @@ pub(super) fn print_load_summary(stats: &Sums, total: usize, elapsed: Duration) 
 }
 
 /// Prints the outcome of loading each etcd keyspace. The command fails if any outcome is an error.
-pub(super) fn report_keyspaces(outcomes: Vec<Result<String, String>>) -> CommandStatus {
+pub(super) fn print_keyspace_load_outcomes(outcomes: Vec<Result<String, String>>) -> CommandStatus {
     let mut exit_status = CommandStatus::Done;
     for outcome in outcomes {
         match outcome {

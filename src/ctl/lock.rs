@@ -28,7 +28,7 @@ const SIGTERM_GRACE_TTL_DIVISOR: u32 = 20;
 const CONNECT_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum timeout of the first lock attempt. It applies even under a shorter `--wait`, so that a failover does not
 /// fail the attempt.
-const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+const FIRST_ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// The upper bound for the timeout of the read that precedes each lock attempt.
 const READ_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 /// The delay between two lock attempts during an outage.
@@ -107,7 +107,7 @@ async fn acquire(
     let quick_client = client.clone().with_timeout(CONNECT_CHECK_TIMEOUT);
     match with_optional_timeout(
         env,
-        remaining(FIRST_ATTEMPT_TIMEOUT),
+        remaining(FIRST_ATTEMPT_TIMEOUT_MIN),
         quick_client.request("GET", "/health", None, &[]),
     )
     .await
@@ -122,7 +122,7 @@ async fn acquire(
         }
     }
     let first = retry_during_outage(env, client, name, || client.try_lock(name, *ttl));
-    let Some(first) = with_optional_timeout(env, remaining(FIRST_ATTEMPT_TIMEOUT), first).await else {
+    let Some(first) = with_optional_timeout(env, remaining(FIRST_ATTEMPT_TIMEOUT_MIN), first).await else {
         let reason = "the cluster has not answered in time, so the command did not run";
         print_to_stderr(format!("{reason}; a late request may still take the lock {} for one TTL", printable(name)));
         return Err(CommandStatus::Failed);

@@ -17,7 +17,7 @@ use matrixkv_client::{
 
 use super::{
     CommandStatus, format_error_response,
-    goal::{AdminClient, Goal, StoreRef},
+    goal::{AdminClient, DesiredClusterState, StoreRef},
     print_if_successful, send_request,
     show::json,
     waiting::{FetchError, ProgressReporter},
@@ -34,7 +34,7 @@ const OPERATOR_START_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether Prophet has received a command, judging by the response.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum CommandDelivery {
+enum CommandDeliveryStatus {
     Accepted,
     NotSent,
     /// The request may be stuck in a paused node, and may still arrive at any time. It must not be resent: `ctl` would
@@ -62,7 +62,7 @@ enum GoalWaitResult {
     Finished(CommandStatus),
     /// The shard changed before the command was carried out, or Prophet started no operator for the command. In both
     /// cases the command should be sent again.
-    MustResend,
+    MustResendCommand,
 }
 
 impl AdminClient<'_> {
@@ -72,7 +72,7 @@ impl AdminClient<'_> {
         &self,
         shard: u64,
         store: &str,
-        build_command: impl FnOnce(StoreRef) -> (Admin, Goal),
+        build_command: impl FnOnce(StoreRef) -> (Admin, DesiredClusterState),
     ) -> CommandStatus {
         let store = match self.find_store(store).await {
             Ok(store) => store,
@@ -90,7 +90,7 @@ impl AdminClient<'_> {
     pub async fn run_store_command(
         &self,
         store: &str,
-        build_command: impl FnOnce(StoreRef) -> (Admin, Goal),
+        build_command: impl FnOnce(StoreRef) -> (Admin, DesiredClusterState),
     ) -> CommandStatus {
         match self.find_store(store).await.map(build_command) {
             Ok((command, goal)) => self.run_command(command, goal).await,
@@ -120,7 +120,7 @@ impl AdminClient<'_> {
     }
 
     /// Sends `command` to `POST /operators`, then waits until `goal` is reached.
-    async fn run_command(&self, command: Admin, goal: Goal) -> CommandStatus {
+    async fn run_command(&self, command: Admin, goal: DesiredClusterState) -> CommandStatus {
         let body = json(command);
         let deadline = self.env.now() + self.timeout;
         let mut progress = ProgressReporter::new(self.env.now());
@@ -129,7 +129,7 @@ impl AdminClient<'_> {
             let began = self.env.now();
             let response = send_request(self.env, self.nodes, "POST", "/operators", body.as_bytes()).await;
             let delivery = match response {
-                Ok(Answer { status: 200, .. }) => CommandDelivery::Accepted,
+                Ok(Answer { status: 200, .. }) => CommandDeliveryStatus::Accepted,
                 // Prophet has no leader, or its new leader has not received enough heartbeats yet.
                 Ok(Answer { status: 503, body, .. }) if began < deadline => {
                     progress.report(self.env.now(), &format_error_response(503, &body));
@@ -147,38 +147,40 @@ impl AdminClient<'_> {
                         "matrixkv: {}; checking whether the command took effect",
                         format_error_response(504, &body)
                     );
-                    CommandDelivery::MayStillArrive
+                    CommandDeliveryStatus::MayStillArrive
                 }
                 Ok(Answer { status, body, .. }) => return report_error(&format_error_response(status, &body)),
                 Err(error) => {
                     eprintln!("matrixkv: {error}; checking whether the command took effect");
                     if matches!(error, RequestError::NotSent(_)) {
-                        CommandDelivery::NotSent
+                        CommandDeliveryStatus::NotSent
                     } else {
-                        CommandDelivery::MayStillArrive
+                        CommandDeliveryStatus::MayStillArrive
                     }
                 }
             };
-            planted!(RestoreWithoutSession, let delivery = CommandDelivery::NotSent);
+            planted!(RestoreWithoutSession, let delivery = CommandDeliveryStatus::NotSent);
             match self.poll_goal(&goal, began, deadline, delivery).await {
                 GoalWaitResult::Finished(exit_status) => return exit_status,
                 // The command was based on a stale state of the shard, or Prophet has lost it, so send it again.
-                GoalWaitResult::MustResend if self.env.now() < deadline => self.env.sleep(CLUSTER_POLL_INTERVAL).await,
-                GoalWaitResult::MustResend => return report_error("not done: the shard keeps changing"),
+                GoalWaitResult::MustResendCommand if self.env.now() < deadline => {
+                    self.env.sleep(CLUSTER_POLL_INTERVAL).await
+                }
+                GoalWaitResult::MustResendCommand => return report_error("not done: the shard keeps changing"),
             }
         }
     }
 
-    async fn is_reached(&self, goal: &Goal) -> bool {
-        matches!(self.check_goal(goal).await, Ok(None))
+    async fn is_reached(&self, goal: &DesiredClusterState) -> bool {
+        matches!(self.why_goal_not_reached(goal).await, Ok(None))
     }
 
     /// Waits until `goal` is reached, without sending a command.
-    pub async fn wait_for(&self, goal: Goal) -> CommandStatus {
+    pub async fn wait_for(&self, goal: DesiredClusterState) -> CommandStatus {
         let began = self.env.now();
-        match self.poll_goal(&goal, began, began + self.timeout, CommandDelivery::Accepted).await {
+        match self.poll_goal(&goal, began, began + self.timeout, CommandDeliveryStatus::Accepted).await {
             GoalWaitResult::Finished(exit_status) => exit_status,
-            GoalWaitResult::MustResend => unreachable!("only a goal with a Prophet operator can be superseded"),
+            GoalWaitResult::MustResendCommand => unreachable!("only a goal with a Prophet operator can be superseded"),
         }
     }
 
@@ -209,7 +211,7 @@ impl AdminClient<'_> {
         let Some(found) = named.or_else(numbered) else {
             return report_not_found(&format!("Prophet has no member {member:?}"));
         };
-        let goal = Goal::ProphetMemberRemoved { member: found.id, name: found.name.clone() };
+        let goal = DesiredClusterState::ProphetMemberRemoved { member: found.id, name: found.name.clone() };
         self.run_command(Admin::RemoveMember { member: found.id }, goal).await
     }
 
@@ -221,7 +223,7 @@ impl AdminClient<'_> {
         if !matches!(response, Ok(Answer { status: 200, .. })) {
             return print_if_successful(response, Vec::new());
         }
-        self.wait_for(Goal::SplitAt { key: key.to_owned() }).await
+        self.wait_for(DesiredClusterState::SplitAt { key: key.to_owned() }).await
     }
 
     /// Merges two shards with `POST /merge`, retrying while either is not ready. Then waits until `/shards` shows the
@@ -229,7 +231,7 @@ impl AdminClient<'_> {
     pub async fn merge(&self, key: &str) -> CommandStatus {
         let body = json(Key { key });
         let deadline = self.env.now() + self.timeout;
-        let goal = Goal::NoShardBoundaryAt { key: key.to_owned() };
+        let goal = DesiredClusterState::NoShardBoundaryAt { key: key.to_owned() };
         let was_reached = self.is_reached(&goal).await;
         let mut last_reason = String::new();
         loop {
@@ -263,16 +265,16 @@ impl AdminClient<'_> {
     /// Polls until `goal` is reached, the command turns out to have failed or been superseded, or `deadline` passes.
     async fn poll_goal(
         &self,
-        goal: &Goal,
+        goal: &DesiredClusterState,
         began: Instant,
         deadline: Instant,
-        delivery: CommandDelivery,
+        delivery: CommandDeliveryStatus,
     ) -> GoalWaitResult {
         let mut failures = 0;
         let mut progress = ProgressReporter::new(began);
         let mut denials = AuthFailureTracker::default();
         loop {
-            let reached = self.check_goal(goal).await;
+            let reached = self.why_goal_not_reached(goal).await;
             let is_final =
                 denials.is_permanent(self.env, self.nodes, reached.as_ref().is_err_and(|error| error.is_denied)).await;
             let pending_reason = match reached {
@@ -284,7 +286,7 @@ impl AdminClient<'_> {
                     failures = 0;
                     match self.find_operator(goal, began).await {
                         OperatorLookupResult::Absent
-                            if delivery == CommandDelivery::MayStillArrive
+                            if delivery == CommandDeliveryStatus::MayStillArrive
                                 && self.env.now().since(began) > OPERATOR_START_TIMEOUT =>
                         {
                             eprintln!("matrixkv: {pending_reason}; the command may still take effect");
@@ -294,13 +296,13 @@ impl AdminClient<'_> {
                         // already, because its knowledge of the shard lags by a heartbeat, or a new Prophet leader has
                         // lost the operator.
                         OperatorLookupResult::Absent if self.env.now().since(began) > OPERATOR_START_TIMEOUT => {
-                            return GoalWaitResult::MustResend;
+                            return GoalWaitResult::MustResendCommand;
                         }
                         // A command on a whole store, such as a drain, creates no operator, so after a lost response
                         // nothing shows whether Prophet accepted it. Report an unknown outcome instead of resending the
                         // command, which could undo a later command from another administrator.
                         OperatorLookupResult::Pending
-                            if delivery != CommandDelivery::Accepted
+                            if delivery != CommandDeliveryStatus::Accepted
                                 && self.env.now().since(began) > OPERATOR_START_TIMEOUT
                                 && !self.is_in_progress(goal).await =>
                         {
@@ -313,7 +315,7 @@ impl AdminClient<'_> {
                                 print_line!("done; Prophet has changed the shard again since: {pending_reason}");
                                 return GoalWaitResult::Finished(CommandStatus::Done);
                             }
-                            OperatorOutcome::Overtaken => return GoalWaitResult::MustResend,
+                            OperatorOutcome::Overtaken => return GoalWaitResult::MustResendCommand,
                             _ => {
                                 return GoalWaitResult::Finished(report_error(&format!(
                                     "{pending_reason}: {description}"
@@ -353,7 +355,7 @@ impl AdminClient<'_> {
 
     /// Looks up Prophet's operator for this command. Checking the goal is not enough, because the effect may be
     /// short-lived: Prophet immediately corrects a shard with too many or too few replicas.
-    async fn find_operator(&self, goal: &Goal, began: Instant) -> OperatorLookupResult {
+    async fn find_operator(&self, goal: &DesiredClusterState, began: Instant) -> OperatorLookupResult {
         let Some(shard) = goal.shard() else { return OperatorLookupResult::Pending };
         let Ok(Operators { running, recent, .. }) = self.get("/operators").await else {
             return OperatorLookupResult::Pending;
@@ -374,29 +376,33 @@ impl AdminClient<'_> {
     }
 
     /// Returns whether the command appears to be in progress although its response was lost.
-    async fn is_in_progress(&self, goal: &Goal) -> bool {
+    async fn is_in_progress(&self, goal: &DesiredClusterState) -> bool {
         match goal {
-            Goal::StoreEmpty { store } => {
-                let goal = Goal::StoreInState { store: store.clone(), state: StoreState::Draining };
+            DesiredClusterState::StoreEmpty { store } => {
+                let goal = DesiredClusterState::StoreInState { store: store.clone(), state: StoreState::Draining };
                 self.is_reached(&goal).await
             }
             // Assume that these commands are in progress. Prophet runs an operator for each of them, and the caller
             // checks separately whether that operator is still running.
-            Goal::IsLeader { .. } | Goal::HasVoter { .. } | Goal::HasNoReplica { .. } => true,
-            Goal::SplitAt { .. }
-            | Goal::NoShardBoundaryAt { .. }
-            | Goal::StoreInState { .. }
-            | Goal::AllShardsAvailable
-            | Goal::ProphetMemberRemoved { .. } => false,
+            DesiredClusterState::IsLeader { .. }
+            | DesiredClusterState::HasVoter { .. }
+            | DesiredClusterState::HasNoReplica { .. } => true,
+            DesiredClusterState::SplitAt { .. }
+            | DesiredClusterState::NoShardBoundaryAt { .. }
+            | DesiredClusterState::StoreInState { .. }
+            | DesiredClusterState::AllShardsAvailable
+            | DesiredClusterState::ProphetMemberRemoved { .. } => false,
         }
     }
 
     /// Prints Prophet's explanation of why the cluster has not reached `goal`, the state that the command should bring
     /// about. For a store that is being drained, only the first shard that remains on it is explained.
-    async fn explain_unmet_goal(&self, goal: &Goal) {
+    async fn explain_unmet_goal(&self, goal: &DesiredClusterState) {
         let shard = match goal {
-            Goal::StoreEmpty { store } => self.shards_on(store).await.ok().and_then(|shards| shards.first().copied()),
-            Goal::AllShardsAvailable => self.first_leaderless_shard().await.ok().flatten(),
+            DesiredClusterState::StoreEmpty { store } => {
+                self.shards_on(store).await.ok().and_then(|shards| shards.first().copied())
+            }
+            DesiredClusterState::AllShardsAvailable => self.first_leaderless_shard().await.ok().flatten(),
             _ => goal.shard(),
         };
         let Some(shard) = shard else { return };

@@ -13,10 +13,10 @@ use super::{
 use crate::out::{self, print_line};
 
 /// The maximum number of keys that are counted before a range is deleted. Counting also stops after
-/// [`COUNTED_BYTES_MAX`]. Counting costs time per key, whereas the deletion does not.
+/// [`KEY_COUNT_SCAN_BYTES_MAX`]. Counting costs time per key, whereas the deletion does not.
 const COUNTED_KEYS_MAX: u64 = PAGE_ROWS_MAX;
 /// The maximum number of bytes that are scanned to count the keys of a range before it is deleted.
-const COUNTED_BYTES_MAX: usize = 16 << 20;
+const KEY_COUNT_SCAN_BYTES_MAX: usize = 16 << 20;
 
 /// The keys to delete.
 pub(super) enum KeysToDelete {
@@ -55,7 +55,7 @@ impl KeysToDelete {
         if !is_complete {
             object["at-least"] = true.into();
         }
-        if out::is_json() {
+        if out::is_json_output() {
             out::print(object);
         } else {
             print_line!("{}{keys} keys {words} are deleted", if is_complete { "" } else { "at least " });
@@ -97,8 +97,8 @@ pub(super) async fn delete(client: &Client<Platform>, range: KeysToDelete) -> Co
 async fn count_keys(client: &Client<Platform>, mut pager: ScanPager) -> Result<KeyCount, CommandStatus> {
     let mut keys = 0;
     let mut bytes = 0;
-    while !pager.is_done() && keys < COUNTED_KEYS_MAX && bytes < COUNTED_BYTES_MAX {
-        let (page, body) = pager.read(client, COUNTED_KEYS_MAX - keys).await?;
+    while !pager.is_done() && keys < COUNTED_KEYS_MAX && bytes < KEY_COUNT_SCAN_BYTES_MAX {
+        let (page, body) = pager.read_next_page(client, COUNTED_KEYS_MAX - keys).await?;
         keys += page.rows.len() as u64;
         bytes += body.len();
     }

@@ -19,7 +19,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::{
     CommandStatus, decode, format_error_response,
-    goal::{AdminClient, Goal, StoreRef},
+    goal::{AdminClient, DesiredClusterState, StoreRef},
     operate::{CLUSTER_POLL_INTERVAL, report_error},
     send_request,
     show::json,
@@ -150,7 +150,7 @@ impl AdminClient<'_> {
         if let Err(error) = self.declare_stores_lost(&lost, lost_nodes).await {
             return report_error(&error);
         }
-        let exit_status = self.wait_for(Goal::AllShardsAvailable).await;
+        let exit_status = self.wait_for(DesiredClusterState::AllShardsAvailable).await;
         // Print the locked keys again: the recovery releases the locks, so no later command can list them.
         print_locked_keys(&preview, "may have lost");
         exit_status

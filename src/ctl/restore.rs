@@ -141,7 +141,7 @@ pub(super) async fn restore(env: &Platform, nodes: &[String], mut args: RestoreA
             let tries = retry_options(args.in_flight, args.give_up);
             let outcomes =
                 backup::restore_keyspaces(env, nodes, &backup, &args.keyspace, args.overwrite, tries).await?;
-            return Ok(load::report_keyspaces(outcomes));
+            return Ok(load::print_keyspace_load_outcomes(outcomes));
         }
         let keys = selection.as_ref().map_or(Ok(backup.keys()), |selection| selection.count(&backup))?;
         if backup.has_keyspaces() && (selection.is_some() || args.dry_run) {
@@ -243,7 +243,7 @@ impl Restore<'_> {
             selection.unwrap_or_default().preview(env, nodes, backup, tries, progress::progress_callback(&bar)).await;
         bar.finish_and_clear();
         let Preview { missing, different, equal, ended } = preview?;
-        if out::is_json() {
+        if out::is_json_output() {
             out::print(
                 json!({ "keys": keys, "missing": missing, "different": different, "equal": equal, "ended": ended }),
             );

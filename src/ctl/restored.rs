@@ -12,7 +12,7 @@ use matrixkv_client::{
 
 use super::{
     CommandStatus, decode, format_error_response,
-    goal::{AdminClient, Goal},
+    goal::{AdminClient, DesiredClusterState},
     operate::{CLUSTER_POLL_INTERVAL, report_error},
     recover::{describe_range, to_key_range},
     send_request,
@@ -40,7 +40,7 @@ impl AdminClient<'_> {
                 print_losses(&restore);
                 print_line!("the restore {} is decided: each shard continues from its latest log", json(&restore.name));
                 print_line!("if a node is lost for good meanwhile, begin again with a new name, see docs/snapshots.md");
-                self.wait_for(Goal::AllShardsAvailable).await
+                self.wait_for(DesiredClusterState::AllShardsAvailable).await
             }
             Err(error) => report_error(&error),
         }

@@ -129,16 +129,21 @@ impl RowsFile {
         for (index, chunk) in text::lines(input).enumerate() {
             // Invalid UTF-8 may mean that the file was truncated in the middle of a character.
             let chunk =
-                chunk.map_err(|error| match rows.has_escaped_rows && error.kind() == ErrorKind::InvalidData {
+                chunk.map_err(|error| match rows.has_seen_escaped_block && error.kind() == ErrorKind::InvalidData {
                     true => anyhow!("{}. Or it was cut off in that line: to {TRUNCATION_HINT}", unreadable(error)),
                     false => anyhow!(unreadable(error)),
                 })?;
-            rows.parse_chunk(&chunk, index == 0).with_context(|| format!("{}:{}", self.name(), rows.row_line))?;
+            rows.parse_chunk(&chunk, index == 0).with_context(|| format!("{}:{}", self.name(), rows.row_start_line))?;
             bytes += chunk.len() as u64;
             let memory = bytes + ROW_OVERHEAD_BYTES * rows.reader.pairs.len() as u64;
-            ensure!(memory <= memory_max, "{}:{}: too many rows: {FILE_TOO_LARGE_HINT}", self.name(), rows.row_line);
+            ensure!(
+                memory <= memory_max,
+                "{}:{}: too many rows: {FILE_TOO_LARGE_HINT}",
+                self.name(),
+                rows.row_start_line
+            );
         }
-        ensure!(!rows.record.has_open_quote(), "{}:{}: a quote is never closed", self.name(), rows.row_line);
+        ensure!(!rows.record.has_open_quote(), "{}:{}: a quote is never closed", self.name(), rows.row_start_line);
         if let Some(line) = rows.escaped_block_start_line {
             rows.warnings.insert(MISSING_CLOSING_LINE_WARNING, line);
         }
@@ -149,9 +154,9 @@ impl RowsFile {
 /// Returns the limit, in bytes, for both the size of an input file and the memory of its parsed rows. It is a third of
 /// the usable memory, because all rows are held at once, and loading them into the cluster needs more memory still.
 fn input_file_bytes_max() -> u64 {
-    static MEMORY_MAX: LazyLock<u64> =
+    static INPUT_FILE_BYTES_MAX: LazyLock<u64> =
         LazyLock::new(|| memory::usable_memory_bytes().map_or(u64::MAX, |bytes| bytes / 3));
-    *MEMORY_MAX
+    *INPUT_FILE_BYTES_MAX
 }
 
 #[derive(Clone, Copy)]
@@ -162,23 +167,23 @@ enum DelimitedFormat {
 
 /// The state of parsing one file.
 struct RowParser<'a> {
-    options: &'a RowsFile,
+    file_options: &'a RowsFile,
     /// The file's layout, detected from the first non-blank line.
-    layout: Option<DelimitedFormat>,
+    detected_format: Option<DelimitedFormat>,
     reader: PairReader,
     record: CsvRecord,
     warnings: FirstLineByWarning,
     /// The number of lines parsed so far.
     line: usize,
     /// The number of the line on which the current row starts.
-    row_line: usize,
+    row_start_line: usize,
     has_rows: bool,
     /// The line number of the first row, if that row has no value and is the only row so far. Such a row may be a
     /// title.
-    possible_title_line: Option<usize>,
+    possible_title_line_number: Option<usize>,
     /// Whether the file has had a block of rows with backslash escapes, which shows that a MatrixKV tool wrote it. This
     /// stays set after the block ends, since `ctl scan` may print later pages of the same file without escapes.
-    has_escaped_rows: bool,
+    has_seen_escaped_block: bool,
     /// The line number of the header with which `ctl scan` opened a block of escaped rows, until the line that closes
     /// the block is seen.
     escaped_block_start_line: Option<usize>,
@@ -188,16 +193,16 @@ impl<'a> RowParser<'a> {
     fn new(options: &'a RowsFile) -> Self {
         let (reader, record, warnings) = Default::default();
         RowParser {
-            options,
-            layout: None,
+            file_options: options,
+            detected_format: None,
             reader,
             record,
             warnings,
             line: 0,
-            row_line: 0,
+            row_start_line: 0,
             has_rows: false,
-            possible_title_line: None,
-            has_escaped_rows: false,
+            possible_title_line_number: None,
+            has_seen_escaped_block: false,
             escaped_block_start_line: None,
         }
     }
@@ -208,14 +213,14 @@ impl<'a> RowParser<'a> {
         let has_cr_ends = is_first && !chunk.ends_with('\n');
         let mut rest = chunk;
         while !rest.is_empty() {
-            let first_line = &rest[..line_length(rest)];
-            if self.layout.is_none() && !first_line.trim().is_empty() {
-                self.layout = Some(self.detect_layout(first_line, rest)?);
+            let first_line = &rest[..first_line_length(rest)];
+            if self.detected_format.is_none() && !first_line.trim().is_empty() {
+                self.detected_format = Some(self.detect_layout(first_line, rest)?);
             }
             // If the file has only a single row, a carriage return in it may be part of the value rather than a line
             // ending.
             let is_one_row = rest.len() == chunk.len() && !rest[first_line.len()..].contains(['\t', '\r']);
-            let is_data = matches!(self.layout, Some(DelimitedFormat::Tsv)) && (!has_cr_ends || is_one_row);
+            let is_data = matches!(self.detected_format, Some(DelimitedFormat::Tsv)) && (!has_cr_ends || is_one_row);
             let (line, others) = rest.split_at(if is_data { rest.len() } else { first_line.len() });
             self.parse_line(line)?;
             rest = others;
@@ -225,8 +230,8 @@ impl<'a> RowParser<'a> {
 
     /// Detects the file's layout from `line`, which is the first line of `chunk`.
     fn detect_layout(&mut self, line: &str, chunk: &str) -> Result<DelimitedFormat> {
-        self.row_line = self.line + 1;
-        let RowsFile { format, separator, .. } = *self.options;
+        self.row_start_line = self.line + 1;
+        let RowsFile { format, separator, .. } = *self.file_options;
         let has_tab = if chunk.ends_with('\n') { chunk } else { line }.contains('\t');
         ensure!(
             line.trim_end() != INCREMENT,
@@ -251,10 +256,10 @@ impl<'a> RowParser<'a> {
         if self.record.has_open_quote() {
             return self.parse_csv_line(line);
         }
-        self.row_line = self.line;
+        self.row_start_line = self.line;
         // Strip byte order marks on any line, since `cat` keeps those of the files that it joins.
         let line = if self.reader.is_escaped { line } else { line.trim_start_matches(BYTE_ORDER_MARK) };
-        if matches!(self.layout, Some(DelimitedFormat::Csv(_))) {
+        if matches!(self.detected_format, Some(DelimitedFormat::Csv(_))) {
             self.parse_csv_line(line)
         } else {
             self.parse_tsv_line(line)
@@ -266,19 +271,19 @@ impl<'a> RowParser<'a> {
         let line = line.strip_suffix('\n').unwrap_or(line);
         let line = line.strip_suffix('\r').unwrap_or(line);
         let row = self.reader.row(line);
-        self.has_escaped_rows |= self.reader.is_escaped;
+        self.has_seen_escaped_block |= self.reader.is_escaped;
         // Track whether a block of rows still lacks its closing line, which would mean that the file is truncated. Only
         // `ctl scan` writes this exact header, and it always ends the block with a closing line. Other tools write a
         // longer header and no closing line.
         if line == FILE_HEADER_LINE {
-            self.escaped_block_start_line.get_or_insert(self.row_line);
+            self.escaped_block_start_line.get_or_insert(self.row_start_line);
         } else if !self.reader.is_escaped {
             self.escaped_block_start_line = None;
         }
         // If the file is truncated, report that instead of the last line's parse error, which the truncation may have
         // caused. The `END_OF_ESCAPES` line may lack its newline: a shell's `$(...)` strips the final newline, and all
         // rows before that line are complete.
-        if self.has_escaped_rows && !has_end && line != END_OF_ESCAPES {
+        if self.has_seen_escaped_block && !has_end && line != END_OF_ESCAPES {
             bail!(
                 "the last line has no line end, so the file seems to be cut off. To {TRUNCATION_HINT}. If that line is whole, \
                  add its line end"
@@ -288,7 +293,7 @@ impl<'a> RowParser<'a> {
         if self.should_skip_row(key, value, false)? {
             return Ok(());
         }
-        if self.options.format.is_none() && !self.reader.is_escaped {
+        if self.file_options.format.is_none() && !self.reader.is_escaped {
             reject_if_ambiguous(is_quoted(key) || is_quoted(value), QUOTED_FIELD_ERROR)?;
             reject_if_ambiguous(line.contains(['\r', '\0']), CONTROL_CHAR_ERROR)?;
             reject_if_ambiguous(value.contains('\t'), EXTRA_COLUMN_ERROR)?;
@@ -298,7 +303,7 @@ impl<'a> RowParser<'a> {
     }
 
     fn parse_csv_line(&mut self, line: &str) -> Result<()> {
-        let Some(DelimitedFormat::Csv(separator)) = self.layout else { unreachable!("only CSV has records") };
+        let Some(DelimitedFormat::Csv(separator)) = self.detected_format else { unreachable!("only CSV has records") };
         let is_announcement = !self.has_rows && parse_separator_directive(line).is_some();
         let Some(fields) = self.record.push(line, separator)? else { return Ok(()) };
         match &fields[..] {
@@ -310,7 +315,7 @@ impl<'a> RowParser<'a> {
                     return Ok(());
                 }
                 let has_spaces = key.ends_with(' ') || value.starts_with(' ');
-                reject_if_ambiguous(has_spaces && self.options.format.is_none(), PADDED_SEPARATOR_ERROR)?;
+                reject_if_ambiguous(has_spaces && self.file_options.format.is_none(), PADDED_SEPARATOR_ERROR)?;
                 self.reader.insert(key, value).map_err(Error::msg)
             }
             _ => bail!(
@@ -326,9 +331,9 @@ impl<'a> RowParser<'a> {
     /// it.
     fn should_skip_row(&mut self, key: &str, value: &str, is_csv: bool) -> Result<bool> {
         let is_first = !std::mem::replace(&mut self.has_rows, true);
-        let is_skipped = is_first && self.options.header;
-        let is_far_down = !is_first && self.row_line > HEADER_SEARCH_LINES_MAX;
-        if self.options.no_header || self.reader.is_escaped || is_far_down {
+        let is_skipped = is_first && self.file_options.header;
+        let is_far_down = !is_first && self.row_start_line > HEADER_SEARCH_LINES_MAX;
+        if self.file_options.no_header || self.reader.is_escaped || is_far_down {
             return Ok(is_skipped);
         }
         let names = [key, value].map(column_name);
@@ -339,21 +344,21 @@ impl<'a> RowParser<'a> {
         let is_header = is_header(key, value);
         // Detect a title row: a first row without a value, followed by a row with one. That is how a spreadsheet saves
         // a title. In a list of keys without values, by contrast, the next row has no value either.
-        let title = self.possible_title_line.take();
+        let title = self.possible_title_line_number.take();
         if is_first && value.trim_matches('\t').is_empty() {
-            self.possible_title_line = Some(self.row_line);
+            self.possible_title_line_number = Some(self.row_start_line);
         }
-        if self.options.header {
+        if self.file_options.header {
             reject_if_ambiguous(is_header && title.is_some(), HEADER_BELOW_TITLE_ERROR)?;
             return Ok(is_skipped);
         }
         if is_first && is_csv && names == ["key", "value"] {
-            self.warnings.insert(HEADER_SKIPPED_WARNING, self.row_line);
+            self.warnings.insert(HEADER_SKIPPED_WARNING, self.row_start_line);
             return Ok(true);
         }
         reject_if_ambiguous(is_header, if is_first { HEADER_ROW_ERROR } else { HEADER_BELOW_TITLE_ERROR })?;
         if let Some(line) = title.filter(|_| !value.is_empty()) {
-            self.row_line = line;
+            self.row_start_line = line;
             bail!(TITLE_ROW_ERROR);
         }
         Ok(false)
@@ -385,7 +390,7 @@ pub(super) fn is_ambiguous_row(key: &str, value: &str) -> bool {
 }
 
 /// Returns the length in bytes of the first line, including its terminator: LF, CR or CRLF.
-fn line_length(text: &str) -> usize {
+fn first_line_length(text: &str) -> usize {
     text.find(['\r', '\n']).map_or(text.len(), |end| end + if text[end..].starts_with("\r\n") { 2 } else { 1 })
 }
 

@@ -130,9 +130,13 @@ impl ScanPager {
         let next = self.next_page_key.clone().unwrap_or_default();
         let range = match &self.reverse_scan_lower_bound {
             Some(start) => {
-                format!("reverse=true&{}&{}", bound_parameter("start", start), bound_parameter("end", &next))
+                format!(
+                    "reverse=true&{}&{}",
+                    range_bound_parameter("start", start),
+                    range_bound_parameter("end", &next)
+                )
             }
-            None => format!("{}&{}", bound_parameter("start", &next), bound_parameter("end", &self.end)),
+            None => format!("{}&{}", range_bound_parameter("start", &next), range_bound_parameter("end", &self.end)),
         };
         let consistency = match (&self.snapshot_id, self.wants_consistent_scan) {
             (Some(snapshot_id), _) => format!("&{}", snapshot_parameter(snapshot_id)),
@@ -166,7 +170,11 @@ impl ScanPager {
 
     /// Reads the next page of up to `limit` rows. Returns the parsed page and the raw response body, and prints any
     /// error.
-    pub async fn read(&mut self, client: &Client<Platform>, limit: u64) -> Result<(Page, Bytes), CommandStatus> {
+    pub async fn read_next_page(
+        &mut self,
+        client: &Client<Platform>,
+        limit: u64,
+    ) -> Result<(Page, Bytes), CommandStatus> {
         let keys_only = if self.is_keys_only { "&keys-only=true" } else { "" };
         let body = self.request_page(client, &format!("limit={limit}{keys_only}")).await?;
         let page = parse_page_or_report(&body)?;
@@ -185,14 +193,14 @@ impl ScanPager {
         let limit = rows_max.min(PAGE_ROWS_MAX);
         if self.wants_consistent_scan.is_none() {
             let mut plain = self.clone();
-            let (page, body) = plain.read(client, limit).await?;
+            let (page, body) = plain.read_next_page(client, limit).await?;
             if plain.is_done() || page.rows.len() as u64 == rows_max {
                 *self = plain;
                 return Ok((page, body));
             }
             self.wants_consistent_scan = Some(true);
         }
-        self.read(client, limit).await
+        self.read_next_page(client, limit).await
     }
 
     /// Calls the closure `print`, which may block on a slow consumer of the output. While it blocks, keeps the scan's
@@ -229,7 +237,7 @@ impl ScanPager {
     }
 
     /// Releases the scan's consistent snapshot, if it has one. If the request fails, the snapshot expires by itself.
-    async fn release(&mut self, client: &Client<Platform>) {
+    async fn release_snapshot(&mut self, client: &Client<Platform>) {
         if let Some(snapshot_id) = &self.snapshot_id.take() {
             let _ = client.request("DELETE", &format!("/cuts?{}", snapshot_parameter(snapshot_id)), None, &[]).await;
         }
@@ -237,7 +245,7 @@ impl ScanPager {
 }
 
 /// Formats the query parameter for the start or end of a range, using base64 only if the key is not UTF-8.
-fn bound_parameter(name: &str, key: &[u8]) -> String {
+fn range_bound_parameter(name: &str, key: &[u8]) -> String {
     match str::from_utf8(key) {
         Ok(_) => format!("{name}={}", percent_encode(key, NON_ALPHANUMERIC)),
         Err(_) => format!("{name}-base64={}", percent_encode(BASE64_STANDARD.encode(key).as_bytes(), NON_ALPHANUMERIC)),
@@ -260,12 +268,12 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
     }
     pager.wants_consistent_scan = if count_only { consistent.or(Some(false)) } else { consistent };
     pager.is_keys_only = keys_only;
-    pager.wants_ttls = !out::is_json();
+    pager.wants_ttls = !out::is_json_output();
     if count_only {
         let counted = pager.count(client).await;
-        pager.release(client).await;
+        pager.release_snapshot(client).await;
         match counted {
-            Ok(count) if out::is_json() => out::print(serde_json::json!({ "count": count, "error": "" })),
+            Ok(count) if out::is_json_output() => out::print(serde_json::json!({ "count": count, "error": "" })),
             Ok(count) => out::print_line!("{count}"),
             Err(exit_status) => return exit_status,
         }
@@ -273,26 +281,26 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
     }
     // Do not limit output to a file or a pipe, where missing rows would go unnoticed. A JSON page is safe to limit,
     // since it includes the next key.
-    let is_limited = !all && (out::is_json() || stdout().is_terminal());
+    let is_limited = !all && (out::is_json_output() || stdout().is_terminal());
     let mut rows_left = limit.unwrap_or(if is_limited { DEFAULT_ROW_LIMIT } else { u64::MAX });
     // With JSON output, print only one page unless all rows were requested. The program that reads the output expects a
     // single JSON object, which tells it where the next page starts.
-    let is_one_page = out::is_json() && !all;
+    let is_one_page = out::is_json_output() && !all;
     while rows_left > 0 && !pager.is_done() {
         let read = if is_one_page {
-            pager.read(client, rows_left).await
+            pager.read_next_page(client, rows_left).await
         } else {
             pager.read_next_output_page(client, rows_left).await
         };
         let (page, body) = match read {
             Ok(read) => read,
             Err(exit_status) => {
-                pager.release(client).await;
+                pager.release_snapshot(client).await;
                 return exit_status;
             }
         };
         rows_left = rows_left.saturating_sub(page.rows.len() as u64);
-        let print = move || match out::is_json() {
+        let print = move || match out::is_json_output() {
             true => out::try_print(String::from_utf8_lossy(&body)),
             false if keys_only => out::try_print_bytes(keys_text(&page.rows).as_bytes()),
             false => {
@@ -303,16 +311,16 @@ pub(super) async fn scan(client: &Client<Platform>, scan: ScanArgs) -> CommandSt
         if let Err(error) = pager.print(client, print).await {
             // Release the snapshot before exiting. A store keeps only a few, so repeated runs of `ctl scan | head`
             // would make further scans fail.
-            pager.release(client).await;
-            out::exit(&error);
+            pager.release_snapshot(client).await;
+            out::exit_on_stdout_error(&error);
         }
         if is_one_page {
             break;
         }
     }
     // Keep the snapshot of an unfinished JSON scan, since the caller may use its ID to read more pages.
-    if pager.is_done() || !out::is_json() {
-        pager.release(client).await;
+    if pager.is_done() || !out::is_json_output() {
+        pager.release_snapshot(client).await;
     }
     if let Some(next) = pager.next_page_key {
         let next = String::from_utf8_lossy(&next);

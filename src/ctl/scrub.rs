@@ -22,16 +22,19 @@ const REPAIR_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 const LAGGING_REPLICA_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) async fn verify(env: &Platform, client: &Client<Platform>, delete_lost: bool) -> CommandStatus {
-    let verified = async { retry_skipped_comparisons(env, client, run(env, client, delete_lost).await?).await };
+    let verified =
+        async { retry_skipped_comparisons(env, client, run_verification(env, client, delete_lost).await?).await };
     match verified.await.map(|verified| print_verification_report(&verified)) {
-        Ok(CommandStatus::Done) => check_replication(client).await.unwrap_or_else(|exit_status| exit_status),
+        Ok(CommandStatus::Done) => {
+            check_shards_fully_replicated(client).await.unwrap_or_else(|exit_status| exit_status)
+        }
         Ok(exit_status) | Err(exit_status) => exit_status,
     }
 }
 
 /// Fails the verification if any shard lacks replicas. A node that is being rebuilt has no data to read, so its scrub
 /// would pass trivially.
-async fn check_replication(client: &Client<Platform>) -> Result<CommandStatus, CommandStatus> {
+async fn check_shards_fully_replicated(client: &Client<Platform>) -> Result<CommandStatus, CommandStatus> {
     let response = require_ok(client.request("GET", "/status", None, &[]).await)?;
     let status: Status = decode(&response.body).map_err(|error| report_error(&error))?;
     let lacking = status.shards_unavailable + if status.stores >= status.replicas { status.shards_short } else { 0 };
@@ -42,8 +45,12 @@ async fn check_replication(client: &Client<Platform>) -> Result<CommandStatus, C
     Ok(CommandStatus::Failed)
 }
 
-async fn run(env: &Platform, client: &Client<Platform>, delete_lost: bool) -> Result<Verified, CommandStatus> {
-    request_verify(client, Some(Verify::default())).await?;
+async fn run_verification(
+    env: &Platform,
+    client: &Client<Platform>,
+    delete_lost: bool,
+) -> Result<Verified, CommandStatus> {
+    start_or_poll_verification(client, Some(Verify::default())).await?;
     // Stop waiting for a store once all its remaining corruption is in keys that cannot be repaired. Its report lists
     // only a limited number of such keys, so if there are more, the wait ends by timeout.
     let is_settled = |store: &VerifiedStore| store.damaged == store.lost_keys.len() as u64;
@@ -51,10 +58,10 @@ async fn run(env: &Platform, client: &Client<Platform>, delete_lost: bool) -> Re
     if !delete_lost || verified.stores.iter().all(|store| store.lost_keys.is_empty()) {
         return Ok(verified);
     }
-    if !out::is_json() {
+    if !out::is_json_output() {
         lost_keys(&verified).into_iter().for_each(|key| print_line!("deleting {key}"));
     }
-    request_verify(client, Some(Verify { delete_lost })).await?;
+    start_or_poll_verification(client, Some(Verify { delete_lost })).await?;
     wait_for_verification(env, client, |store| store.damaged == 0).await
 }
 
@@ -71,7 +78,7 @@ async fn retry_skipped_comparisons(
             break;
         }
         env.sleep(VERIFICATION_POLL_INTERVAL).await;
-        let mut again = request_verify(client, None).await?;
+        let mut again = start_or_poll_verification(client, None).await?;
         let has_all = all_stores_done(&again);
         if let Some(later) = again.replicas.as_mut().filter(|_| has_all) {
             merge_comparisons(later, earlier);
@@ -98,7 +105,10 @@ fn merge_comparisons(later: &mut Compared, earlier: &Compared) {
 }
 
 /// Sends `request` to `POST /verify`, or fetches the progress if it is `None`.
-async fn request_verify(client: &Client<Platform>, request: Option<Verify>) -> Result<Verified, CommandStatus> {
+async fn start_or_poll_verification(
+    client: &Client<Platform>,
+    request: Option<Verify>,
+) -> Result<Verified, CommandStatus> {
     let body = request
         .as_ref()
         .map(|request| serde_json::to_vec(request).expect("API types serialize to JSON"))
@@ -117,7 +127,7 @@ async fn wait_for_verification(
     let bar = ProgressBar::new(0).with_style(style.expect("the progress bar template is valid"));
     let mut progress = (Vec::new(), env.now());
     loop {
-        let verified = request_verify(client, None).await.inspect_err(|_| bar.finish_and_clear())?;
+        let verified = start_or_poll_verification(client, None).await.inspect_err(|_| bar.finish_and_clear())?;
         bar.set_length(verified.stores.iter().map(|store| store.bytes_total).sum());
         bar.set_position(verified.stores.iter().map(|store| store.bytes_read.min(store.bytes_total)).sum());
         let counts: Vec<_> = verified.stores.iter().map(|store| (store.bytes_read, store.damaged)).collect();
@@ -143,7 +153,7 @@ fn print_verification_report(verified: &Verified) -> CommandStatus {
     let is_healthy =
         |store: &VerifiedStore| store.state == ScrubState::Done && store.damaged == 0 && store.miscounted.is_empty();
     let is_healthy = verified.stores.iter().all(is_healthy) && different.is_empty() && undecided.is_empty();
-    if out::is_json() {
+    if out::is_json_output() {
         out::print(serde_json::to_string(verified).expect("API types serialize to JSON"));
     } else {
         verified

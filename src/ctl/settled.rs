@@ -59,7 +59,7 @@ struct ClusterSample {
 }
 
 /// The start of the current period in which no replica has moved, with the operator and shard counts at that time.
-struct QuietPeriod {
+struct PeriodWithoutReplicaMoves {
     since: Instant,
     operators_started: u64,
     shard_count: usize,
@@ -82,7 +82,7 @@ pub(super) async fn wait_until_settled(
             Err(FetchError { message, .. }) if is_final => return report_error(&message),
             Ok(ClusterSample { unmet_condition: Some(message), .. }) | Err(FetchError { message, .. }) => Some(message),
             Ok(sample) => {
-                let quiet = quiet.get_or_insert(QuietPeriod {
+                let quiet = quiet.get_or_insert(PeriodWithoutReplicaMoves {
                     since: now,
                     operators_started: sample.operators_started,
                     shard_count: sample.shard_count,

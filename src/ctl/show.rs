@@ -53,7 +53,7 @@ impl NodeNames {
     }
 
     /// Returns `text` with the node name added to each store reference that lacks it, as in `node0 (store-7)`.
-    pub fn annotate(&self, text: &str) -> String {
+    pub fn annotate_store_ids(&self, text: &str) -> String {
         let mut parts = text.split("store-");
         let mut named = printable(parts.next().unwrap_or_default());
         for part in parts {
@@ -184,7 +184,7 @@ fn render_first_matching_shard(
 
 /// Renders `/explain`, with node names added to the stores.
 pub(super) fn render_explanation(Explained { explanation, .. }: Explained, names: &NodeNames) -> RenderedOutput {
-    explanation.iter().map(|line| names.annotate(line)).collect::<Vec<_>>().into()
+    explanation.iter().map(|line| names.annotate_store_ids(line)).collect::<Vec<_>>().into()
 }
 
 /// Renders `/operators`: a table of operators, followed by the recent decisions.
@@ -196,20 +196,20 @@ pub(super) fn render_operators(
     for operator in running.iter().chain(&recent) {
         let steps = (0..).zip(&operator.steps).map(|(step, what)| {
             let mark = if step < operator.done { "x" } else { " " };
-            format!("[{mark}] {}", names.annotate(what))
+            format!("[{mark}] {}", names.annotate_store_ids(what))
         });
         table.add_row(vec![
             operator.shard.to_string(),
             printable(&operator.kind),
             steps.collect::<Vec<_>>().join("\n"),
-            names.annotate(&operator.reason),
+            names.annotate_store_ids(&operator.reason),
             if operator.outcome.is_empty() { "under way".into() } else { printable(&operator.outcome) },
             format_millis_as_seconds(operator.age_ms),
         ]);
     }
     let decisions = decisions
         .iter()
-        .map(|one| format!("{} ago: {}", format_millis_as_seconds(one.age_ms), names.annotate(&one.what)));
+        .map(|one| format!("{} ago: {}", format_millis_as_seconds(one.age_ms), names.annotate_store_ids(&one.what)));
     [table.to_string()].into_iter().chain(decisions).collect::<Vec<_>>().into()
 }
 
@@ -339,7 +339,7 @@ mod tests {
     #[test]
     fn annotate_adds_each_node_name_only_once() {
         let names = NodeNames(BTreeMap::from([(7, "a".into())]));
-        let text = names.annotate("store-7, a (store-7), store-78 and store-\n");
+        let text = names.annotate_store_ids("store-7, a (store-7), store-78 and store-\n");
         assert_eq!(text, format!("a (store-7), a (store-7), store-78 and store-{}", printable("\n")));
     }
 }

@@ -16,7 +16,7 @@ pub(super) fn render_timeline(Timeline { events, missing_nodes, .. }: Timeline, 
         let time = UNIX_EPOCH + Duration::from_secs((event.at_ms / 1000).min(UNIX_SECONDS_MAX));
         let time = humantime::format_rfc3339_seconds(time);
         let kind = printable(&event.kind);
-        let mut line = format!("{time}  {kind:<8}  {}", names.annotate(&event.what));
+        let mut line = format!("{time}  {kind:<8}  {}", names.annotate_store_ids(&event.what));
         if !event.nodes.iter().any(|node| event.what.starts_with(&format!("{node} "))) {
             line += &format!(" [{}]", printable(&event.nodes.join(", ")));
         }

@@ -21,7 +21,7 @@ const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[2J";
 const SLOW_REQUESTS_SHOWN_MAX: usize = 5;
 
 pub(super) async fn top(env: &Platform, nodes: &[String], once: bool) -> CommandStatus {
-    let refreshes = !once && !out::is_json() && stdout().is_terminal();
+    let refreshes = !once && !out::is_json_output() && stdout().is_terminal();
     loop {
         let response = send_request(env, nodes, "GET", "/top", &[]).await;
         let exit_status = print_response(response, |top| {

@@ -55,7 +55,7 @@ pub(super) async fn txn(client: &Client<Platform>, TxnArgs { file, idempotency_k
         eprintln!("matrixkv: this build cannot read the answer, so the transaction may have happened");
         return CommandStatus::OutcomeUnknown;
     };
-    if out::is_json() {
+    if out::is_json_output() {
         out::print(String::from_utf8_lossy(&body));
     } else {
         render_result(&transaction, &result).iter().for_each(out::print);

@@ -300,7 +300,7 @@ async fn issue_token(
 ) -> CommandStatus {
     let Some(token) = new_token() else { return report_error("the system's random number generator failed") };
     let response = send_user_change(env, nodes, change(token_hash_hex(token.as_bytes()))).await;
-    if out::is_json() && matches!(response, Ok(Answer { status: 200, .. })) {
+    if out::is_json_output() && matches!(response, Ok(Answer { status: 200, .. })) {
         out::print(json!({ "name": name, "token": token }));
         return CommandStatus::Done;
     }

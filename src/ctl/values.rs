@@ -40,7 +40,7 @@ pub fn parse_shard_capacity(text: &str) -> Result<u64> {
 
 /// Parses a token, or reads it from a file if `text` is `file:PATH`. Strips a byte order mark and whitespace, such as
 /// the CR that `$(cat FILE)` leaves behind.
-pub fn parse_token(text: &str) -> Result<String> {
+pub fn parse_inline_or_file_token(text: &str) -> Result<String> {
     let read = |path: &str| text::read(Path::new(path)).with_context(|| format!("the token in {path}"));
     let text = text.strip_prefix("file:").map_or_else(|| Ok(text.to_owned()), read)?;
     let token = text.trim_start_matches(BYTE_ORDER_MARK).trim();

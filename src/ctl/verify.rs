@@ -14,7 +14,7 @@ use matrixkv_client::{
 };
 use matrixkv_env::Platform;
 
-use super::{CommandStatus, get_request_path, progress};
+use super::{CommandStatus, path_for_get_request, progress};
 use crate::out::print_line;
 
 /// The delay before a failed read is retried.
@@ -110,7 +110,7 @@ async fn read_back(
     let name = String::from_utf8_lossy(key);
     let text = str::from_utf8(key).ok().zip(str::from_utf8(value).ok());
     // Use `/kv` if the key or value is not UTF-8, since the JSON of `/get` only carries text.
-    let path = text.map_or_else(|| matrixkv_client::key_path(key), |(key, _)| get_request_path(key));
+    let path = text.map_or_else(|| matrixkv_client::key_path(key), |(key, _)| path_for_get_request(key));
     loop {
         let message = match send_to_node(env, connection, node, "GET", &path, None, &[]).await {
             Ok(Answer { status: 200, body, .. }) => {

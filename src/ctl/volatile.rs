@@ -20,7 +20,7 @@ pub enum VolatileStorageKind {
     /// A Kubernetes `emptyDir` volume, which is deleted with its pod.
     EmptyDir,
     /// A directory for temporary files, which the system may clean.
-    Tmp,
+    TempDir,
 }
 
 impl VolatileStorageKind {
@@ -33,7 +33,7 @@ impl VolatileStorageKind {
                 "is on a volume without a name, which will not outlive its container"
             }
             VolatileStorageKind::EmptyDir => "is on an emptyDir, which will not outlive its pod",
-            VolatileStorageKind::Tmp => "is under /tmp, and will not outlive a reboot on most systems",
+            VolatileStorageKind::TempDir => "is under /tmp, and will not outlive a reboot on most systems",
         }
     }
 
@@ -93,7 +93,7 @@ impl Mounts {
         } else if mount.root.contains("/kubernetes.io~empty-dir/") {
             Some(VolatileStorageKind::EmptyDir)
         } else if !is_container && directory.starts_with(tmp) && tmp.starts_with(&mount.point) {
-            Some(VolatileStorageKind::Tmp)
+            Some(VolatileStorageKind::TempDir)
         } else {
             None
         }

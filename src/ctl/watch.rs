@@ -57,7 +57,7 @@ impl WatchArgs {
 }
 
 pub(super) async fn watch(env: &Platform, client: &Client<Platform>, options: WatchArgs) -> CommandStatus {
-    let begin = match (options.resume.as_deref().map(values::parse_token), options.keys()) {
+    let begin = match (options.resume.as_deref().map(values::parse_inline_or_file_token), options.keys()) {
         (Some(Ok(token)), _) => Either::Left(async move { client.resume_watch(&token).await }),
         (Some(Err(reason)), _) => return usage_error(&reason),
         (None, Ok(keys)) => Either::Right(client.watch(keys, if options.list { Start::List } else { Start::Now })),
@@ -73,7 +73,7 @@ pub(super) async fn watch(env: &Platform, client: &Client<Platform>, options: Wa
         Err(failure) => return report_failure(&failure),
     };
     let exit_status = print_events(env, &mut watch, options.count).await;
-    if out::is_json() {
+    if out::is_json_output() {
         print_json(&Event::Position, &watch);
     } else {
         eprintln!("matrixkv: to go on from here: --resume {}", printable(&watch.token()));
@@ -83,11 +83,11 @@ pub(super) async fn watch(env: &Platform, client: &Client<Platform>, options: Wa
 
 /// Prints events until `count` changes have arrived, a signal is caught, or the watch fails permanently.
 async fn print_events(env: &Platform, watch: &mut Watch, mut count: Option<u64>) -> CommandStatus {
-    let signalled = pin!(on_signal(env));
+    let signalled = pin!(listen_for_stop_signal(env));
     let reader_gone = pin!(exit_on_closed_pipe());
     let mut stop_requested = select(signalled, reader_gone);
     // Announce that the watch is established. A script can start writing once it sees this line.
-    if out::is_json() {
+    if out::is_json_output() {
         print_json(&Event::Position, watch);
     } else {
         eprintln!("matrixkv: watching");
@@ -102,7 +102,7 @@ async fn print_events(env: &Platform, watch: &mut Watch, mut count: Option<u64>)
             Event::Interrupted(reason) => {
                 eprintln!("matrixkv: the watch is interrupted, and goes on when it can: {}", printable(reason))
             }
-            _ if out::is_json() => print_json(&event, watch),
+            _ if out::is_json_output() => print_json(&event, watch),
             Event::Position => {}
             _ => out::print(format_event_line(&event)),
         }
@@ -112,7 +112,7 @@ async fn print_events(env: &Platform, watch: &mut Watch, mut count: Option<u64>)
 }
 
 /// Installs handlers for SIGINT and SIGTERM immediately, and returns a future that resolves when one arrives.
-fn on_signal(env: &Platform) -> impl Future<Output = ()> {
+fn listen_for_stop_signal(env: &Platform) -> impl Future<Output = ()> {
     let signal = stop_signal();
     let (caught, received) = oneshot::channel();
     let sleeper = env.clone();

@@ -20,7 +20,7 @@ use matrixkv_base::{invariant::invariant, planted, probe::probe, types::Instant}
 use super::{Platform, Signal, SignalSender, within};
 
 /// How long a caller waits for a fresh lookup before it falls back to the cached result.
-const FRESH_LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
+const WAIT_BEFORE_CACHE_FALLBACK: Duration = Duration::from_millis(200);
 /// The age at which a cached result is evicted.
 const CACHE_TTL: Duration = Duration::from_secs(60);
 
@@ -52,7 +52,7 @@ impl<T: Clone + Send + 'static> DnsCache<T> {
         planted!(CancelSlowDnsLookup, return look_up.await);
         let done_signal = self.start_lookup(env, host, look_up);
         if self.cached_result(host).is_some() {
-            let is_late = within(env, FRESH_LOOKUP_TIMEOUT, done_signal.raised()).await.is_none();
+            let is_late = within(env, WAIT_BEFORE_CACHE_FALLBACK, done_signal.raised()).await.is_none();
             probe!(Routing, is_late, "the last answer for a name is used while a name server is slow");
         } else {
             done_signal.raised().await;

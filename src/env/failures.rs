@@ -62,7 +62,7 @@ impl FailureTable {
     }
 
     /// Records whether `node` is the expected peer at `address`. Returns true if the connection must be closed.
-    pub fn record_verdict(
+    pub fn record_identity_check(
         &mut self,
         now: Instant,
         channel: Channel,
@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn connecting_to_the_wrong_node_keeps_the_failure() {
         let mut failures = FailureTable::default();
-        assert!(failures.record_verdict(
+        assert!(failures.record_identity_check(
             at(1),
             Channel::Raft,
             "a:1",
@@ -192,7 +192,13 @@ mod tests {
         ));
         failures.record_connected(Channel::Raft, "a:1", NodeToken(2));
         assert_eq!(failures.list(at(2)).len(), 1);
-        assert!(!failures.record_verdict(at(2), Channel::Raft, "a:1", NodeToken(2), PeerIdentityMatch::Expected));
+        assert!(!failures.record_identity_check(
+            at(2),
+            Channel::Raft,
+            "a:1",
+            NodeToken(2),
+            PeerIdentityMatch::Expected
+        ));
         assert_eq!(failures.list(at(2)), []);
     }
 }

@@ -23,8 +23,8 @@
 //!    and that the envelope matches A's hello. B then receives a [`NetworkEvent::Message`] with a [`ReplyPath`].
 //! 7. **Respond.** B passes that path to [`Transport::reply`], so the response returns on the same connection.
 //!
-//! If A cannot connect, it receives [`NetworkEvent::Dropped`], and knows that the request had no effect. If the
-//! connection breaks after step 5, A receives [`NetworkEvent::PeerLost`], and the request may have arrived.
+//! If A cannot connect, it receives [`NetworkEvent::DroppedBeforeSending`], and knows that the request had no effect.
+//! If the connection breaks after step 5, A receives [`NetworkEvent::PeerLost`], and the request may have arrived.
 //!
 //! Invariants:
 //! - an envelope may be lost, delayed, duplicated or reordered; [`NetworkEvent`] reports the failures that are detected
@@ -54,13 +54,13 @@ pub use matrixkv_base::disk::{CORRUPTION_MESSAGE_SUFFIX, ReadFault};
 pub use matrixkv_base::disk::{Disk, DiskSpaceStats, File, Lock, SharedLock};
 pub use network::{
     Channel, EnvelopeSender, Identity, LinkFailure, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup,
-    PeerIdentityMatch, ReplyPath, SentWriteRequests, SharedIdentity,
+    PeerIdentityMatch, ReplyPath, SentWriteRequests, SharedNodeIdentity,
 };
 pub use platform::{Env, Network, Platform, PlatformParts};
 pub use signal::{Signal, SignalSender};
 pub use traits::{
-    BlockingPool, ByteStream, Clock, CpuWork, Executor, IoFuture, Listener, PortKind, ProcessUsageMetric, Simulator,
-    Task,
+    BlockingPool, ByteStream, Clock, CpuWorkAmount, Executor, IoFuture, Listener, PortKind, ProcessUsageMetric,
+    Simulator, Task,
 };
 pub use transport::Transport;
 pub use within::within;

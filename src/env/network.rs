@@ -60,7 +60,7 @@ pub struct Identity {
 /// This node's identity, shared between the node and its transport. It is mutable because a new node learns its cluster
 /// and store ids only after it has started.
 #[derive(Clone, Debug, Default)]
-pub struct SharedIdentity {
+pub struct SharedNodeIdentity {
     identity: Arc<Mutex<Identity>>,
     /// The number of the last durable write batch, for each engine file in the data directory.
     durable_batch_counters: Vec<Arc<AtomicU64>>,
@@ -73,7 +73,7 @@ pub struct SharedIdentity {
     locks_out_old_builds: Arc<AtomicBool>,
 }
 
-impl SharedIdentity {
+impl SharedNodeIdentity {
     /// Creates a shared identity for a process without a data directory. Its envelopes report zero durable write
     /// batches.
     pub fn new(identity: Identity) -> Self {
@@ -190,9 +190,9 @@ impl From<&Limits> for NetworkLimits {
 #[derive(Clone, Debug)]
 pub struct NetworkSetup {
     /// The identity of this node.
-    pub identity: SharedIdentity,
+    pub identity: SharedNodeIdentity,
     /// The addresses to listen at.
-    pub listen: Vec<ListenAddress>,
+    pub listen_addresses: Vec<ListenAddress>,
     /// The queue, frame and connection limits.
     pub limits: NetworkLimits,
 }
@@ -327,7 +327,7 @@ pub enum NetworkEvent {
     },
     /// An envelope was never sent, so it had no effect. Either the queue was full, or no connection could be
     /// established in time.
-    Dropped {
+    DroppedBeforeSending {
         /// The channel on which the envelope was to be sent.
         channel: Channel,
         /// The receiver's address.

@@ -6,7 +6,7 @@ use matrixkv_base::types::{Instant, Rng, TraceEvent};
 use tokio::sync::oneshot;
 
 use super::{
-    BlockingPool, ByteStream, Clock, CpuWork, Disk, Executor, IoFuture, Listener, PortKind, ProcessUsageMetric,
+    BlockingPool, ByteStream, Clock, CpuWorkAmount, Disk, Executor, IoFuture, Listener, PortKind, ProcessUsageMetric,
     Simulator, Task,
 };
 
@@ -42,12 +42,12 @@ pub trait Network: Send + Sync {
 
     /// Returns whether the IP address `caller` belongs to another container that shares a network with this node's
     /// container.
-    fn is_container(&self, _caller: &str) -> bool {
+    fn is_neighbour_container(&self, _caller: &str) -> bool {
         false
     }
 
     /// Describes the callers that the ports have recently rejected because of their addresses.
-    fn recent_refusals(&self) -> Option<String> {
+    fn describe_recently_refused_callers(&self) -> Option<String> {
         None
     }
 }
@@ -205,7 +205,7 @@ impl Platform {
     }
 
     /// Waits until a simulated CPU would have finished `work`. A real node has spent that time already.
-    pub async fn simulate_cpu_work(&self, work: CpuWork) {
+    pub async fn simulate_cpu_work(&self, work: CpuWorkAmount) {
         if let Some(simulator) = self.simulator() {
             simulator.simulate_cpu_work(work).await;
         }

@@ -14,7 +14,7 @@ use tokio::{
     sync::mpsc,
 };
 
-use super::{NetworkEvent, SharedIdentity};
+use super::{NetworkEvent, SharedNodeIdentity};
 
 /// A future without a result, such as a background task or a timer.
 pub type Task = BoxFuture<'static, ()>;
@@ -120,7 +120,7 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {
 
 /// The amount of work in one ready cycle of a state machine, for which the simulator charges virtual CPU time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CpuWork {
+pub struct CpuWorkAmount {
     /// The number of requests and messages processed.
     pub processed_message_count: u64,
     /// The size in bytes of the state machine's inputs, plus that of the write batch that it produced.
@@ -135,13 +135,16 @@ pub trait Simulator: Send + Sync {
     fn observe(&self, event: &TraceEvent);
 
     /// Returns a future that resolves when a CPU would have finished `work`.
-    fn simulate_cpu_work(&self, work: CpuWork) -> BoxFuture<'_, ()>;
+    fn simulate_cpu_work(&self, work: CpuWorkAmount) -> BoxFuture<'_, ()>;
 
     /// Notifies the simulator that the node is sending the message `body` to `address`. Called before the transport
     /// queues the message.
     fn on_send(&self, address: &str, body: &Body);
 
     /// Returns the events that a node receives in place of `events`, with some messages lost, delayed or duplicated.
-    fn intercept(&self, identity: SharedIdentity, events: mpsc::Receiver<NetworkEvent>)
-    -> mpsc::Receiver<NetworkEvent>;
+    fn intercept(
+        &self,
+        identity: SharedNodeIdentity,
+        events: mpsc::Receiver<NetworkEvent>,
+    ) -> mpsc::Receiver<NetworkEvent>;
 }

@@ -21,45 +21,48 @@ const OPEN_WEB_CONSOLES_MAX: usize = 64;
 /// A node's resource pools for client requests. Watches have separate pools.
 pub struct ClientResourcePools {
     /// Bytes of request bodies, held until the requests are in the raft log.
-    pub request_body_bytes: Pool,
+    pub request_body_bytes: PermitPool,
     /// A reserve of extra bytes for short request bodies, used when large ones have exhausted `request_body_bytes`.
-    pub short_request_reserve_bytes: Pool,
+    pub short_request_reserve_bytes: PermitPool,
     /// Bytes of responses, held until their clients have read them.
-    pub response_bytes: Pool,
+    pub response_bytes: PermitPool,
     /// Bytes that are queued until the client has read earlier responses: Redis pipelines and etcd watch events.
-    pub queued_response_bytes: Pool,
+    pub queued_response_bytes: PermitPool,
     /// Bytes of monitoring responses, such as `/status`. A separate pool, so that slow readers of values cannot starve
     /// monitoring.
-    pub status_response_bytes: Pool,
+    pub status_response_bytes: PermitPool,
     /// Limits how many scan or export pages are read at the same time. Each page takes one permit.
-    pub page_read_permits: Pool,
+    pub page_read_permits: PermitPool,
     /// One permit for each open event stream of the web console.
-    pub console_stream_permits: Pool,
+    pub console_stream_permits: PermitPool,
 }
 
 impl ClientResourcePools {
     pub(crate) fn new(limits: &Limits) -> ClientResourcePools {
         let bodies = limits.request_bodies_bytes_max();
         ClientResourcePools {
-            request_body_bytes: Pool::new("bytes of requests", bodies),
-            short_request_reserve_bytes: Pool::new("bytes of short requests", bodies / SHORT_REQUEST_POOL_DIVISOR),
-            response_bytes: Pool::new("bytes of answers", bodies),
-            queued_response_bytes: Pool::new("bytes of pipelines", limits.pipelines_bytes_max()),
-            status_response_bytes: Pool::new("bytes of views", bodies / 2),
-            page_read_permits: Pool::new("pages of scans", (bodies / PAGE_BYTES_MAX as usize).max(1)),
-            console_stream_permits: Pool::new("consoles", OPEN_WEB_CONSOLES_MAX),
+            request_body_bytes: PermitPool::new("bytes of requests", bodies),
+            short_request_reserve_bytes: PermitPool::new(
+                "bytes of short requests",
+                bodies / SHORT_REQUEST_POOL_DIVISOR,
+            ),
+            response_bytes: PermitPool::new("bytes of answers", bodies),
+            queued_response_bytes: PermitPool::new("bytes of pipelines", limits.redis_pipelines_bytes_max()),
+            status_response_bytes: PermitPool::new("bytes of views", bodies / 2),
+            page_read_permits: PermitPool::new("pages of scans", (bodies / PAGE_BYTES_MAX as usize).max(1)),
+            console_stream_permits: PermitPool::new("consoles", OPEN_WEB_CONSOLES_MAX),
         }
     }
 }
 
 /// A fixed number of bytes or permits. Clones share the same pool.
 #[derive(Clone)]
-pub struct Pool {
+pub struct PermitPool {
     free_permits: Arc<Semaphore>,
     capacity: usize,
 }
 
-/// Bytes or permits reserved from a [`Pool`]. Dropping the reservation releases them.
+/// Bytes or permits reserved from a [`PermitPool`]. Dropping the reservation releases them.
 #[derive(Default)]
 pub struct Reservation(Option<OwnedSemaphorePermit>);
 
@@ -70,7 +73,7 @@ pub struct PoolExhausted;
 
 impl From<PoolExhausted> for Error {
     fn from(exhausted: PoolExhausted) -> Error {
-        Error::new(Cause::NoMemory, exhausted.to_string())
+        Error::new(Cause::MemoryPoolExhausted, exhausted.to_string())
     }
 }
 
@@ -81,12 +84,12 @@ pub fn semaphore(name: &'static str, permits: usize) -> Arc<Semaphore> {
     semaphore
 }
 
-impl Pool {
+impl PermitPool {
     /// Creates a pool with `size` units. `name` describes the resource in leak reports.
-    pub fn new(name: &'static str, size: usize) -> Pool {
+    pub fn new(name: &'static str, size: usize) -> PermitPool {
         // Cap the size, because tokio can acquire at most `u32::MAX` permits in one call.
         let size = size.min(u32::MAX as usize);
-        Pool { free_permits: semaphore(name, size), capacity: size }
+        PermitPool { free_permits: semaphore(name, size), capacity: size }
     }
 
     /// Returns the pool's capacity, in bytes or permits, including the reserved part.
@@ -136,7 +139,7 @@ impl Pool {
     /// Grows or shrinks `reservation` to `count` units, capped at the pool's size. On error, `reservation` is
     /// unchanged.
     pub fn resize(&self, reservation: &mut Reservation, count: usize) -> Result<(), PoolExhausted> {
-        let before = reservation.size();
+        let before = reservation.reserved_units();
         let after = count.min(self.capacity);
         if after > before {
             match (&mut reservation.0, self.try_reserve(after - before)?.0) {
@@ -147,9 +150,9 @@ impl Pool {
             reservation.0 = reservation.0.take().and_then(|mut permit| permit.split(after));
         }
         invariant!(
-            reservation.size() == after,
+            reservation.reserved_units() == after,
             "reservation of {before} was resized to {}, expected {after}",
-            reservation.size()
+            reservation.reserved_units()
         );
         Ok(())
     }
@@ -157,7 +160,7 @@ impl Pool {
 
 impl Reservation {
     /// Returns the number of reserved units.
-    pub fn size(&self) -> usize {
+    pub fn reserved_units(&self) -> usize {
         self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
     }
 }

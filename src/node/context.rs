@@ -12,7 +12,7 @@ use matrixkv_core::{
     fencing::Fencing,
     migrate,
 };
-use matrixkv_env::{Platform, SharedIdentity, Transport};
+use matrixkv_env::{Platform, SharedNodeIdentity, Transport};
 use tokio::sync::mpsc;
 
 use super::{NodeError, data::address_book::SavedAddressBook, driver::watchdog::Watchdog};
@@ -29,7 +29,7 @@ pub(super) struct Context {
     pub protocols: &'static [&'static dyn crate::Protocol],
     /// The newest cluster version that this build supports.
     pub newest_supported_version: ClusterVersion,
-    pub identity: SharedIdentity,
+    pub identity: SharedNodeIdentity,
     /// The store's engine, which also holds the node's own metadata rows.
     pub engine: Engine,
     pub saved_address_book: SavedAddressBook,

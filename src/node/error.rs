@@ -12,7 +12,7 @@ use matrixkv_base::{
 
 /// Whether a failed request may have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum FailureOutcome {
     /// The request did not take effect, and never will.
     NotDone,
     /// The request may have taken effect, fully or in part, or may still do so.
@@ -51,7 +51,7 @@ pub enum Cause {
     /// Prophet has no reachable leader.
     ProphetUnavailable,
     /// Other requests have locked the key, or are modifying it.
-    Contended,
+    KeyContended,
     /// The key already records the maximum number of `Idempotency-Key`s.
     IdempotencyLimitReached {
         /// Seconds until the key that the request writes has room to record another `Idempotency-Key`.
@@ -60,7 +60,7 @@ pub enum Cause {
     /// A limit on requests, connections or watchers has been reached.
     Overloaded,
     /// The memory pool that this request needs, which is a share of `memory-max`, is exhausted.
-    NoMemory,
+    MemoryPoolExhausted,
     /// The disk of this store, or of too many followers, is full.
     DiskFull {
         /// The store of the shard's leader.
@@ -75,7 +75,7 @@ pub enum Cause {
 /// The error of a failed request: its outcome, its cause and a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
-    outcome: Outcome,
+    outcome: FailureOutcome,
     cause: Cause,
     text: Box<str>,
     /// Whether `text` already says that the request may have taken effect. If it does not and the outcome is unknown,
@@ -86,7 +86,7 @@ pub struct Error {
 impl Error {
     /// Creates an error for a request that did not take effect.
     pub fn new(cause: Cause, text: impl Into<Box<str>>) -> Error {
-        Error { outcome: Outcome::NotDone, cause, text: text.into(), is_outcome_in_message: false }
+        Error { outcome: FailureOutcome::NotDone, cause, text: text.into(), is_outcome_in_message: false }
     }
 
     /// Creates an error for an invalid request.
@@ -101,7 +101,7 @@ impl Error {
 
     /// Creates an error for a request that may have taken effect. `text` must say so, since no prefix is added.
     pub fn unknown_outcome(cause: Cause, text: impl Into<Box<str>>) -> Error {
-        Error { outcome: Outcome::Unknown, cause, text: text.into(), is_outcome_in_message: true }
+        Error { outcome: FailureOutcome::Unknown, cause, text: text.into(), is_outcome_in_message: true }
     }
 
     /// Creates an internal error for a reply of the wrong type. `request` names the request, which must have no side
@@ -128,7 +128,7 @@ impl Error {
             Refused::KeyIsBusy(Some(BusyKey { retry_after_seconds: seconds })) => {
                 Cause::IdempotencyLimitReached { seconds }
             }
-            Refused::KeyIsBusy(None) | Refused::Locked => Cause::Contended,
+            Refused::KeyIsBusy(None) | Refused::Locked => Cause::KeyContended,
             Refused::DiskFull => Cause::DiskFull { store },
             Refused::ValueLost => Cause::ValueLost,
             Refused::Panicked => Cause::Internal,
@@ -139,7 +139,7 @@ impl Error {
     /// Marks the outcome as unknown, and keeps the cause.
     #[must_use]
     pub fn with_unknown_outcome(self) -> Error {
-        Error { outcome: Outcome::Unknown, ..self }
+        Error { outcome: FailureOutcome::Unknown, ..self }
     }
 
     /// Accounts for the `earlier` attempts of a retried request: the outcome becomes unknown if any of them may have
@@ -164,13 +164,13 @@ impl Error {
             // The router retried the request, and the retry was rejected permanently. The first attempt may have been
             // applied, and may be the very cause of that rejection. Report a transient error, since the client's own
             // retry can still succeed.
-            (Outcome::Unknown, true) => Error::new(Cause::Unavailable, self.text),
-            _ => Error { outcome: Outcome::NotDone, ..self },
+            (FailureOutcome::Unknown, true) => Error::new(Cause::Unavailable, self.text),
+            _ => Error { outcome: FailureOutcome::NotDone, ..self },
         }
     }
 
     /// Returns whether the request may have taken effect.
-    pub fn outcome(&self) -> Outcome {
+    pub fn outcome(&self) -> FailureOutcome {
         self.outcome
     }
 
@@ -182,17 +182,17 @@ impl Error {
 
     /// Returns whether the outcome is unknown.
     pub fn is_outcome_unknown(&self) -> bool {
-        self.outcome == Outcome::Unknown
+        self.outcome == FailureOutcome::Unknown
     }
 
     /// Returns whether the request failed with `cause` and certainly did not take effect.
     pub fn is(&self, cause: Cause) -> bool {
-        self.outcome == Outcome::NotDone && self.cause == cause
+        self.outcome == FailureOutcome::NotDone && self.cause == cause
     }
 
     /// Returns whether the request did not take effect and may succeed if it is retried.
     pub fn is_transient(&self) -> bool {
-        self.outcome == Outcome::NotDone && !self.is_permanent()
+        self.outcome == FailureOutcome::NotDone && !self.is_permanent()
     }
 
     /// Returns whether the request or the caller's credentials must change before a retry can succeed.
@@ -209,10 +209,10 @@ impl Error {
             | Cause::NoMajority
             | Cause::Unavailable
             | Cause::ProphetUnavailable
-            | Cause::Contended
+            | Cause::KeyContended
             | Cause::IdempotencyLimitReached { .. }
             | Cause::Overloaded
-            | Cause::NoMemory
+            | Cause::MemoryPoolExhausted
             | Cause::DiskFull { .. }
             | Cause::ValueLost
             | Cause::Internal => false,
@@ -253,7 +253,7 @@ mod tests {
         attempts.record_attempt(true);
         attempts.record_attempt(false);
         let error = full.clone().with_earlier_attempts(attempts).with_earlier_attempts(attempts);
-        assert_eq!((error.outcome(), error.cause()), (Outcome::Unknown, Cause::DiskFull { store: StoreId(3) }));
+        assert_eq!((error.outcome(), error.cause()), (FailureOutcome::Unknown, Cause::DiskFull { store: StoreId(3) }));
         assert_eq!(error.to_string(), format!("the outcome is unknown: {full}"));
         assert!(!error.is(error.cause()) && !error.is_transient());
         assert_eq!(error.mark_not_done(), full);

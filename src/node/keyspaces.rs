@@ -11,10 +11,10 @@ use crate::error::Error;
 /// The node's interface to the etcd layer, which stores its keyspaces in a reserved key range.
 pub trait Keyspaces: Send + Sync {
     /// Returns the statistics of all keyspaces in the cluster.
-    fn report(&self) -> BoxFuture<'_, Result<Vec<Keyspace>, Error>>;
+    fn cluster_wide_report(&self) -> BoxFuture<'_, Result<Vec<Keyspace>, Error>>;
 
     /// Returns the statistics of the keyspaces as far as this node knows them, without querying other nodes.
-    fn local_report(&self) -> Vec<Keyspace>;
+    fn local_stats(&self) -> Vec<Keyspace>;
 
     /// Waits until the etcd keyspaces have been repaired after a restore of the cluster from volume snapshots. An admin
     /// tool must not write to a keyspace before then, or the repair would mistake the tool's rows for restored ones.

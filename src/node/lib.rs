@@ -74,7 +74,7 @@ pub mod watch;
 pub use corruption::take_back::{RestoredQuarantinedFiles, UnquarantineError, restore_quarantined_files};
 #[doc(hidden)]
 pub use data::data_dir::data_dir_warning;
-pub use data::data_dir::{check_data_dir, is_own_file};
+pub use data::data_dir::{check_data_dir, is_node_owned_file};
 pub use keyspaces::Keyspaces;
 use matrixkv_base::{
     config::Config,
@@ -163,7 +163,7 @@ impl From<EngineError> for NodeError {
             // unreadable: this error does not prove that the stored bytes are wrong.
             EngineError::CorruptValue(_) => NodeError::CorruptOrUnreadableFile(
                 ReadFault::Unreadable,
-                FailedRead { message: error.to_string(), is_zeroed: false, shard: None },
+                FailedRead { message: error.to_string(), is_block_zeroed: false, shard: None },
             ),
             EngineError::Disk(_) | EngineError::CorruptRow(_) | EngineError::NotCached(_) => {
                 NodeError::Disk(error.to_string())

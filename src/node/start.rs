@@ -14,7 +14,7 @@ use matrixkv_base::{
 };
 use matrixkv_core::{prophet, store};
 use matrixkv_env::{
-    Channel, ListenAddress, NetworkLimits, NetworkSetup, Platform, SharedIdentity, SignalSender, Transport, within,
+    Channel, ListenAddress, NetworkLimits, NetworkSetup, Platform, SharedNodeIdentity, SignalSender, Transport, within,
 };
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot, watch};
 
@@ -28,13 +28,16 @@ use super::{
     },
     data::{
         address_book::SavedAddressBook,
-        corruption_files::CorruptionFiles,
+        corruption_files::MarkerAndQuarantineFiles,
         data_dir::{DataDir, ProphetMembership, SharedDataDir},
         fencing_errors,
     },
     discovery::DiscoveryHandler,
     driver::mailbox::{Mailbox, ProphetMailbox, StoreMailbox},
-    inbound::{dedup::Dedup, dispatch::Dispatcher, fencing::FencingGate, forward::Forwarder, seal::PeerAdmission},
+    inbound::{
+        dedup::EnvelopeDeduplicator, dispatch::Dispatcher, fencing::FencingGate, forward::Forwarder,
+        seal::PeerAdmission,
+    },
     join::{
         address_change, forming, peer_list, peers::DialledPeers, prophet::ProphetTask, restore, setup_checks,
         stale_copy,
@@ -126,7 +129,7 @@ async fn run_until_exit(
             stale_copy::save_fence_reason(&context, &error).await;
             // Hand the error to the task that decides what to do about corrupt files. That decision takes a while, and
             // the node keeps forwarding requests to other nodes in the meantime.
-            let _ = report_failure.send(keeper::corruption_event(&context, &disk_state, error)?);
+            let _ = report_failure.send(keeper::corruption_event_from_error(&context, &disk_state, error)?);
             tokio::select! {
                 biased;
                 Some(error) = ended.recv() => Err(error),
@@ -221,7 +224,7 @@ impl Node {
         let fencing = Mutex::new(data_dir.new_fencing(&config));
         let saved_address_book = SavedAddressBook::new(data_dir.address_book.clone());
         let engine = data_dir.engine.clone();
-        let policy = data_dir.policy.clone();
+        let policy = data_dir.cluster_policy.clone();
         let data_dir = Arc::new(AsyncMutex::new(data_dir));
         let (store, prophet): (StoreMailbox, ProphetMailbox) =
             (Mailbox::new(network.clone()), Mailbox::new(network.clone()));
@@ -297,10 +300,10 @@ impl Node {
             transactions: transactions.clone(),
             watches,
             consistent_snapshots,
-            last_contacting_peer: contacting_peer_sender,
+            last_inbound_peer_identity: contacting_peer_sender,
             fencing_gate: FencingGate::new(context.clone(), issuers),
             peer_admission,
-            dedup: Dedup::default(),
+            dedup: EnvelopeDeduplicator::default(),
             forwarder: Forwarder::new(context.clone()),
             services: services.clone(),
             discovered_members: discovered.clone(),
@@ -325,7 +328,7 @@ impl Node {
                 prophet: prophet.clone(),
                 data_dir: data_dir.clone(),
                 startup_checks_passed: startup_checks_passed.clone(),
-                last_contacting_peer,
+                last_inbound_peer_identity: last_contacting_peer,
                 discovery,
                 watchdog: context.start_watchdog("Prophet's disk"),
             };
@@ -417,7 +420,7 @@ async fn run_startup_checks(
 ) -> Result<(), NodeError> {
     let prepared = async {
         if let Some(moved) = moved {
-            moved.decide_dialable_nodes(&context, &data_dir).await?;
+            moved.decide_allowed_peers(&context, &data_dir).await?;
         }
         if context.network.allow_list().is_set() {
             context.spawn("keep the allow-list", address_change::maintain_allow_list(context.clone(), discovered));
@@ -443,7 +446,7 @@ async fn serve_discovery(
     let discovered = discovered.clone();
     context.env.spawn("survey", health_report::export_cluster_health(context.clone(), discovered.clone()));
     let own = context.clone();
-    let had_cluster = CorruptionFiles::new(&context.env, &context.config).has_quarantined_files()?;
+    let had_cluster = MarkerAndQuarantineFiles::new(&context.env, &context.config).has_quarantined_files()?;
     let node = context.clone();
     let members = move || address_change::without_old_addresses(&node, discovered.borrow().clone());
     let bootstrap_status = move || peer_list::own_bootstrap_status(&own, had_cluster);
@@ -525,7 +528,7 @@ fn discovery_urls(config: &Config) -> Vec<String> {
     }
 }
 
-fn network_setup(config: &Config, identity: &SharedIdentity) -> NetworkSetup {
+fn network_setup(config: &Config, identity: &SharedNodeIdentity) -> NetworkSetup {
     let mut listen = vec![
         ListenAddress { address: config.addr_raft.clone(), channels: vec![Channel::Raft, Channel::Bulk] },
         ListenAddress { address: config.addr_client.clone(), channels: vec![Channel::Client] },
@@ -534,5 +537,5 @@ fn network_setup(config: &Config, identity: &SharedIdentity) -> NetworkSetup {
         listen.push(ListenAddress { address: config.prophet.rpc_addr.clone(), channels: vec![Channel::Prophet] });
         listen.push(ListenAddress { address: config.peer_bind_address(), channels: vec![Channel::Member] });
     }
-    NetworkSetup { identity: identity.clone(), listen, limits: NetworkLimits::from(&config.limits) }
+    NetworkSetup { identity: identity.clone(), listen_addresses: listen, limits: NetworkLimits::from(&config.limits) }
 }

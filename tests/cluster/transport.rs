@@ -11,7 +11,8 @@ use std::{
 
 use bytes::Bytes;
 use matrixkv::env::{
-    Channel, Identity, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup, ReplyPath, SharedIdentity, Transport,
+    Channel, Identity, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup, ReplyPath, SharedNodeIdentity,
+    Transport,
     link::{self, Hello},
     real::RealEnv,
 };
@@ -31,7 +32,7 @@ const FRAME_BYTES_MAX: u64 = 64 << 20;
 /// A node that is nothing but a network.
 struct Node {
     network: Wire,
-    identity: SharedIdentity,
+    identity: SharedNodeIdentity,
     events: mpsc::Receiver<NetworkEvent>,
     passed: VecDeque<NetworkEvent>,
     address: String,
@@ -67,10 +68,10 @@ impl Node {
     }
 
     async fn start_at(identity: Identity, address: String, limits: NetworkLimits) -> Node {
-        let identity = SharedIdentity::new(identity);
+        let identity = SharedNodeIdentity::new(identity);
         let channels = vec![Channel::Raft, Channel::Bulk, Channel::Client];
         let listen = vec![ListenAddress { address: address.clone(), channels }];
-        let setup = NetworkSetup { identity: identity.clone(), listen, limits };
+        let setup = NetworkSetup { identity: identity.clone(), listen_addresses: listen, limits };
         let (network, events) =
             Transport::start(RealEnv::new().into_platform(), setup).await.expect("the address is free");
         Node { network, identity, events, passed: VecDeque::new(), address }
@@ -117,7 +118,7 @@ impl Node {
 
     async fn dropped(&mut self) -> Body {
         self.find(|event| match event {
-            NetworkEvent::Dropped { body, .. } => Some(body.clone()),
+            NetworkEvent::DroppedBeforeSending { body, .. } => Some(body.clone()),
             _ => None,
         })
         .await
@@ -458,7 +459,7 @@ async fn a_request_is_delivered_or_dropped_at_most_once() {
                     assert!(arrived.insert(call(&body)), "twice: {body:?}");
                 },
                 Some(event) = a.events.recv() => match event {
-                    NetworkEvent::Dropped { body, .. } => assert!(dropped.insert(call(&body)), "twice: {body:?}"),
+                    NetworkEvent::DroppedBeforeSending { body, .. } => assert!(dropped.insert(call(&body)), "twice: {body:?}"),
                     NetworkEvent::PeerLost { .. } => lost += 1,
                     _ => {}
                 },
@@ -482,7 +483,11 @@ fn call(body: &Body) -> CallId {
 async fn an_address_that_cannot_be_bound_is_named() {
     let a = Node::start(identity(1, 9, 1)).await;
     let listen = vec![ListenAddress { address: a.address.clone(), channels: vec![Channel::Raft] }];
-    let setup = NetworkSetup { identity: SharedIdentity::new(identity(2, 9, 1)), listen, limits: limits() };
+    let setup = NetworkSetup {
+        identity: SharedNodeIdentity::new(identity(2, 9, 1)),
+        listen_addresses: listen,
+        limits: limits(),
+    };
     let error =
         Transport::start(RealEnv::new().into_platform(), setup).await.err().expect("the address is taken").to_string();
     assert!(error.contains(&format!("cannot listen on {}", a.address)), "{error}");

@@ -11,8 +11,8 @@ use std::{
 
 use matrixkv::{
     data_dir_lifecycle::{
-        AbandonFilesCause, Action, ClusterSurvey, CorruptionMarker, DataDirLifecycle, DataDirState, DataDirStatus,
-        FULL_SCAN_BACKOFF_MAX, FileFault, LifecycleEvent, PeerResponse, UnquarantineEvidence,
+        Action, ClusterSurvey, CorruptionMarker, DataDirLifecycle, DataDirState, DataDirStatus, FULL_SCAN_BACKOFF_MAX,
+        FileFault, LifecycleEvent, PeerResponse, ReasonToAbandonDataFiles, UnquarantineEvidence,
     },
     env::ReadFault,
     planted::{Bug, CAN_PLANT_BUGS, plant},
@@ -113,7 +113,7 @@ impl Node {
             Action::SurveyClusterHealth => Next::Survey,
             Action::VerifyAllStores => Next::Verify,
             Action::SaveMarker(mark) => Next::SaveMark(mark),
-            Action::ClearMarker(_) => Next::Unmark,
+            Action::ClearCorruptionMarker(_) => Next::Unmark,
             Action::AbandonFiles(_) => Next::GiveUp,
             Action::QuarantineFiles(_) => Next::SetAside,
             Action::RemoveQuarantinedFiles(_) => Next::Remove,
@@ -146,8 +146,8 @@ impl Node {
     /// time anyway.
     fn fingerprint(&self) -> u64 {
         let state = match self.life.state() {
-            DataDirState::Leaving(AbandonFilesCause::EngineFailed { .. }, phase) => {
-                DataDirState::Leaving(AbandonFilesCause::EngineFailed { attempts_left: 0 }, phase)
+            DataDirState::PreparingToAbandon(ReasonToAbandonDataFiles::EngineFailed { .. }, phase) => {
+                DataDirState::PreparingToAbandon(ReasonToAbandonDataFiles::EngineFailed { attempts_left: 0 }, phase)
             }
             state => state,
         };

@@ -119,7 +119,7 @@ fn the_newest_snapshot_finds_its_fork_and_answers_no_read() {
             cluster.elect(elections);
             cluster.away = None;
             cluster.heartbeat();
-            let _ = cluster.groups[2].read(1, true);
+            let _ = cluster.groups[2].queue_linearizable_read(1, true);
             cluster.settle();
             let forked: Vec<_> = cluster.groups.iter().map(|group| group.log_divergence().is_some()).collect();
             assert_eq!(forked, [false, false, true], "after {elections} elections, keeping {kept} entries");
@@ -139,7 +139,7 @@ fn late_appends_show_no_fork() {
             cluster.settle();
         }
         assert!(cluster.groups.iter().all(|group| group.log_divergence().is_none()));
-        cluster.groups[2].read(1, true).unwrap();
+        cluster.groups[2].queue_linearizable_read(1, true).unwrap();
         cluster.settle();
         assert_eq!(cluster.answered_reads, 1);
     }
@@ -148,7 +148,7 @@ fn late_appends_show_no_fork() {
 #[test]
 fn only_the_first_campaign_after_a_start_skips_terms() {
     let mut cluster = Cluster::open(Cluster::after(1, 1000).disks, 2, 1000);
-    let before = cluster.groups[0].leadership().1;
+    let before = cluster.groups[0].leader_and_term().1;
     cluster.elect(3);
-    assert_eq!(cluster.groups[0].leadership().1, before + 1024 + 2);
+    assert_eq!(cluster.groups[0].leader_and_term().1, before + 1024 + 2);
 }

@@ -35,7 +35,7 @@ fn answer(leaderless: Vec<Shard>) -> (StoreInfo, PollResponse) {
         node: info.node,
         runs_prophet: false,
         store: Some(own),
-        unreachable: vec![],
+        unreachable_addresses: vec![],
         certificate_expires_in: None,
         ..HealthReport::default()
     };

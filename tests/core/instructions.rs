@@ -134,7 +134,8 @@ fn operation(client: u8, rng: &mut Rng, rows: &mut BTreeMap<Bytes, Bytes>) -> (O
             (Op::delete(key), OpResult::Written(WriteResult::APPLIED))
         }
         12..=14 => {
-            let found = rows.get(&key).map(|value| FoundValue { value: value.clone(), version: 0, millis_left: None });
+            let found =
+                rows.get(&key).map(|value| FoundValue { value: value.clone(), version: 0, remaining_ttl_millis: None });
             (Op::get(key), OpResult::Found(found, ReadDetail::ValueOnly))
         }
         _ => {

@@ -5,7 +5,7 @@ use matrixkv::{
     restore::{NodeRestoreState, RestorePlanWaiter, RestoreWaitOutcome},
     types::{Epoch, Incarnation, KeyRange, NodeToken, Peer, PeerRole, ReplicaId, Role, Shard, ShardId, StoreId, User},
     wire::{
-        ClusterKnowledge, ClusterPolicy, MemberInfo, RestoreLoss, RestorePlan, RestoreQueryReply, RestoreReport,
+        ClusterPolicy, KnownClusterMetadata, MemberInfo, RestoreLoss, RestorePlan, RestoreQueryReply, RestoreReport,
         StoreInfo, StoreState,
     },
 };
@@ -39,9 +39,9 @@ fn node(id: u64, incarnation: u64, replicas: Vec<Shard>) -> NodeRestoreState {
     let [name, peer_address, client_url, rpc_address] = [(); 4].map(|()| own.name.clone());
     let member =
         MemberInfo { id: ReplicaId(id), node: own.node, name, peer_address, client_url, rpc_address, voter: true };
-    let knowledge = ClusterKnowledge {
+    let knowledge = KnownClusterMetadata {
         stores: (1..=3).map(|id| store(id, Incarnation(7))).collect(),
-        ..ClusterKnowledge::default()
+        ..KnownClusterMetadata::default()
     };
     let report = RestoreReport {
         store: own,
@@ -51,7 +51,7 @@ fn node(id: u64, incarnation: u64, replicas: Vec<Shard>) -> NodeRestoreState {
         ..RestoreReport::default()
     };
     NodeRestoreState {
-        wait_for_plan: Some(RestorePlanWaiter::new("monday".into(), report, vec![Incarnation(incarnation)])),
+        plan_waiter: Some(RestorePlanWaiter::new("monday".into(), report, vec![Incarnation(incarnation)])),
         ..NodeRestoreState::default()
     }
 }
@@ -61,17 +61,17 @@ fn nodes<const N: usize>(replicas: [Vec<Shard>; N]) -> Vec<NodeRestoreState> {
 }
 
 fn wait(node: &mut NodeRestoreState) -> &mut RestorePlanWaiter {
-    node.wait_for_plan.as_mut().expect("it waits")
+    node.plan_waiter.as_mut().expect("it waits")
 }
 
 /// The nodes ask each other for some rounds. Gives the plan that all of them have then, if they have one.
 fn agree(nodes: &mut [NodeRestoreState]) -> Option<RestorePlan> {
     for at in (0..nodes.len()).cycle().take(4 * nodes.len()) {
-        let Some(question) = nodes[at].wait_for_plan.as_ref().map(RestorePlanWaiter::restore_query) else { continue };
+        let Some(question) = nodes[at].plan_waiter.as_ref().map(RestorePlanWaiter::restore_query) else { continue };
         let answers = (1..).zip(&mut *nodes).map(|(id, node)| node.respond(StoreId(id), question.clone())).collect();
         if let Some(RestoreWaitOutcome::Participate(plan)) = wait(&mut nodes[at]).step(answers) {
             nodes[at].persisted_record.plan = Some(*plan);
-            nodes[at].wait_for_plan = None;
+            nodes[at].plan_waiter = None;
         }
     }
     assert!(nodes.iter().all(|node| node.persisted_record == nodes[0].persisted_record));
@@ -82,9 +82,9 @@ fn agree(nodes: &mut [NodeRestoreState]) -> Option<RestorePlan> {
 fn a_split_between_the_snapshots_is_no_loss() {
     let halves = vec![shard(1, range("", "m"), 2, &[1, 2, 3]), shard(2, range("m", ""), 2, &[1, 2, 3])];
     let plan = agree(&mut nodes([whole(), halves.clone(), whole()])).unwrap();
-    assert_eq!((plan.survivor.node, plan.cluster_knowledge.shards, plan.losses), (NodeToken(3), halves, vec![]));
+    assert_eq!((plan.survivor.node, plan.restored_cluster_state.shards, plan.losses), (NodeToken(3), halves, vec![]));
     let is_present = |store: &StoreInfo| store.incarnation == Incarnation(2);
-    assert!(plan.cluster_knowledge.stores.iter().all(is_present), "Prophet must forget the later incarnations");
+    assert!(plan.restored_cluster_state.stores.iter().all(is_present), "Prophet must forget the later incarnations");
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn only_a_missing_store_can_be_given_up() {
     let rival = agree(&mut self::nodes([whole(), whole(), whole()])).unwrap();
     assert_eq!(wait(&mut nodes[0]).step(vec![RestoreQueryReply::PlanDecided(StoreId(3), Box::new(rival))]), None);
     let plan = agree(&mut nodes).unwrap();
-    assert_eq!((plan.survivor.node, plan.cluster_knowledge.stores[2].state), (NodeToken(2), StoreState::Lost));
+    assert_eq!((plan.survivor.node, plan.restored_cluster_state.stores[2].state), (NodeToken(2), StoreState::Lost));
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn a_node_with_outdated_users_gives_no_store_up() {
     let users = vec![User::new("root".into(), [1; 32], Role::Admin, Vec::new())];
     let policy =
         Some(ClusterPolicy { version: 9, users, settings: Config::default().cluster, draining_stores: Vec::new() });
-    let knowledge = ClusterKnowledge { policy, ..ClusterKnowledge::default() };
+    let knowledge = KnownClusterMetadata { policy, ..KnownClusterMetadata::default() };
     let newer =
         RestoreReport { store: store(2, Incarnation(2)), cluster_knowledge: knowledge, ..RestoreReport::default() };
     let mut older = node(1, 2, whole());

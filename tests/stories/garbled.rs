@@ -7,7 +7,7 @@ use matrixkv::{
     store::Input,
     types::{CallId, Epoch, Incarnation, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, StoreId},
     wire::{
-        Body, DataRequest, Op, PinnedViewId, RaftMessage, RemovalNotice, Request, SnapshotChunk, SnapshotId,
+        Body, DataRequest, Op, PinnedViewId, RaftMessage, ReplicaRemovalNotice, Request, SnapshotChunk, SnapshotId,
         StoreHeartbeatResponse, encode,
     },
 };
@@ -133,8 +133,8 @@ proptest! {
 fn a_removal_of_an_impossible_replica_ends_no_store() {
     let mut cluster = cluster(&["stores 1", "shard 1", "damage 1 row", "restart 1"]);
     for replica in [ReplicaId::NONE, ReplicaId(u64::MAX)] {
-        let removal = RemovalNotice { shard: ShardId(7), replica, epoch: Epoch { conf_ver: 9, version: 9 } };
-        if Body::Removed(removal).is_valid() {
+        let removal = ReplicaRemovalNotice { shard: ShardId(7), replica, epoch: Epoch { conf_ver: 9, version: 9 } };
+        if Body::ReplicaRemoved(removal).is_valid() {
             cluster.input(1, Input::RemovedByPeer(removal));
         }
     }
@@ -187,10 +187,10 @@ fn a_snapshot_of_other_keys_than_it_names_is_refused() {
     inner.set_snapshot(snapshot);
     let (message, named) = (inner.write_to_bytes().unwrap().into(), Some(range("", "a")));
     let head = RaftMessage { shard: id, from: peer(2), to: peer(1), epoch, range: named, quiesce_index: None, message };
-    let snapshot = SnapshotId { incarnation: Incarnation(1), number: 1 };
+    let snapshot = SnapshotId { sender_incarnation: Incarnation(1), number: 1 };
     let chunk = Box::new(SnapshotChunk::new(snapshot, 0, true, head, &[]));
     // The first one creates the replica.
-    (0..2).for_each(|_| cluster.input(1, Input::Chunk(chunk.clone())));
+    (0..2).for_each(|_| cluster.input(1, Input::SnapshotChunk(chunk.clone())));
     let output = cluster.take_output();
     assert!(output.contains("snapshot Refused"), "{output}");
     assert_serves(&mut cluster);

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::env::CpuWork;
+use matrixkv::env::CpuWorkAmount;
 
 /// Nanoseconds for a turn, and for each of its inputs, bytes and scanned rows: about what a server's core takes.
 const TURN_NANOS: u64 = 10_000;
@@ -47,7 +47,7 @@ impl Cpu {
     pub(crate) fn enqueue(
         &self,
         now: u64,
-        CpuWork { processed_message_count: inputs, processed_bytes: bytes, rows_scanned }: CpuWork,
+        CpuWorkAmount { processed_message_count: inputs, processed_bytes: bytes, rows_scanned }: CpuWorkAmount,
     ) -> Duration {
         let mut state = self.state();
         let nanos = TURN_NANOS + inputs * INPUT_NANOS + bytes * BYTE_NANOS + rows_scanned * ROW_NANOS;
@@ -64,12 +64,14 @@ mod tests {
 
     #[test]
     fn work_takes_time_by_its_size_and_waits_for_earlier_work() {
-        let (cpu, scan) =
-            (Cpu::default(), CpuWork { processed_message_count: 10, processed_bytes: 10_000, rows_scanned: 1900 });
+        let (cpu, scan) = (
+            Cpu::default(),
+            CpuWorkAmount { processed_message_count: 10, processed_bytes: 10_000, rows_scanned: 1900 },
+        );
         assert_eq!(cpu.enqueue(0, scan), Duration::ZERO);
         cpu.set_slowdown(2);
         assert_eq!(cpu.enqueue(0, scan), Duration::from_millis(2));
-        assert_eq!(cpu.enqueue(1_000_000, CpuWork::default()), Duration::from_micros(1020));
-        assert_eq!(cpu.enqueue(9_000_000, CpuWork::default()), Duration::from_micros(20));
+        assert_eq!(cpu.enqueue(1_000_000, CpuWorkAmount::default()), Duration::from_micros(1020));
+        assert_eq!(cpu.enqueue(9_000_000, CpuWorkAmount::default()), Duration::from_micros(20));
     }
 }

@@ -15,10 +15,10 @@ use madsim::{
 use matrixkv::{
     buggify::buggify,
     env::{
-        self, BlockingPool, ByteStream, CpuWork, DnsCache, Executor, IoFuture, Listener, Network, NetworkEvent,
-        Platform, PlatformParts, PortKind, SharedIdentity, Simulator, Task,
+        self, BlockingPool, ByteStream, CpuWorkAmount, DnsCache, Executor, IoFuture, Listener, Network, NetworkEvent,
+        Platform, PlatformParts, PortKind, SharedNodeIdentity, Simulator, Task,
     },
-    read_trace::{self, ReadTrace},
+    read_trace::{self, ReadTraceEvent},
     types::{Instant, Rng, TraceEvent},
     wire::Body,
 };
@@ -31,7 +31,7 @@ pub trait Witness: Send + Sync {
     /// Called for each trace event of the server's state machines.
     fn fact(&self, event: &TraceEvent);
     /// Called when the server's store acts on rows that it has read.
-    fn claim(&self, read: &ReadTrace);
+    fn claim(&self, read: &ReadTraceEvent);
     /// Called when the server hands a message for `address` to its transport.
     fn message(&self, address: &str, body: &Body);
 }
@@ -200,7 +200,7 @@ impl Simulator for Host {
         }
     }
 
-    fn simulate_cpu_work(&self, work: CpuWork) -> BoxFuture<'_, ()> {
+    fn simulate_cpu_work(&self, work: CpuWorkAmount) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             // A read on this thread has held the work up as well.
             let takes = self.cpu.enqueue(time::now().unwrap_or(0), work) + self.disk.take_read_time();
@@ -218,7 +218,7 @@ impl Simulator for Host {
 
     fn intercept(
         &self,
-        identity: SharedIdentity,
+        identity: SharedNodeIdentity,
         events: mpsc::Receiver<NetworkEvent>,
     ) -> mpsc::Receiver<NetworkEvent> {
         let (events, faults) = self.net.intercept(self.node, identity, events);

@@ -17,7 +17,7 @@ use matrixkv::{
     engine::{Batch, Engine, EngineError, Table},
     env::{
         Channel, Disk, Identity, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup, Platform, ReplyPath,
-        SharedIdentity, Transport,
+        SharedNodeIdentity, Transport,
     },
     types::{CallId, ClusterId, DiskEvent, Incarnation, NodeToken, Rng, TraceEvent},
     wire::{Body, Request, Response},
@@ -137,7 +137,9 @@ async fn live(env: Platform, node: usize, nodes: usize, incarnation: u64) -> Res
     let (identity, limits) = (identity(node, incarnation), limits());
     let listen = vec![ListenAddress { address: "0.0.0.0:81".into(), channels: vec![Channel::Client] }];
     let (network, mut events) =
-        Transport::start(env.clone(), NetworkSetup { identity, listen, limits }).await.expect("it can bind");
+        Transport::start(env.clone(), NetworkSetup { identity, listen_addresses: listen, limits })
+            .await
+            .expect("it can bind");
     let (asker, mut rng) = (network.clone(), env.rng());
     let clock = env.clone();
     env.spawn("asks", async move {
@@ -167,9 +169,9 @@ fn answer(network: &Transport, via: &ReplyPath, body: Body) {
     }
 }
 
-fn identity(node: usize, incarnation: u64) -> SharedIdentity {
+fn identity(node: usize, incarnation: u64) -> SharedNodeIdentity {
     let (cluster, node) = (ClusterId(1), NodeToken(1 + node as u64));
-    SharedIdentity::new(Identity { cluster, node, incarnation: Incarnation(incarnation), ..Identity::default() })
+    SharedNodeIdentity::new(Identity { cluster, node, incarnation: Incarnation(incarnation), ..Identity::default() })
 }
 
 fn limits() -> NetworkLimits {
@@ -220,7 +222,7 @@ impl Witness for AtomicU64 {
     fn fact(&self, _: &TraceEvent) {
         self.fetch_add(1, Ordering::Relaxed);
     }
-    fn claim(&self, _: &matrixkv::read_trace::ReadTrace) {}
+    fn claim(&self, _: &matrixkv::read_trace::ReadTraceEvent) {}
     fn message(&self, _: &str, _: &Body) {}
 }
 

@@ -10,8 +10,8 @@ use matrixkv_base::{
     wire::{Edit, Program, ProgramResult, ScanDetail},
 };
 use matrixkv_etcd::{
-    Cause, DiskSpacePolicy, Error, Host, MemoryPoolKind, Permit, ResultFuture, RowPage, Scan, ScanQueue, StaleRead,
-    StalenessBound, Storage,
+    DiskSpacePolicy, Error, ErrorCause, Host, MemoryPoolKind, Permit, ResultFuture, RowPage, Scan, ScanQueueChoice,
+    StaleRead, StalenessBound, Storage,
 };
 
 use crate::world::{Access, Kind, World};
@@ -97,7 +97,7 @@ impl Host for Node {
 
     fn record_watch_metrics(&self, _: i64, _: u64) {}
 
-    fn require_registered(&self) -> Result<(), Error> {
+    fn require_node_registered(&self) -> Result<(), Error> {
         Ok(())
     }
 
@@ -109,7 +109,7 @@ impl Host for Node {
         Some(self.world.state().recoveries)
     }
 
-    fn is_key_range_reserved(&self) -> ResultFuture<'_, bool> {
+    fn is_etcd_key_range_reserved(&self) -> ResultFuture<'_, bool> {
         async { Ok(true) }.boxed()
     }
 
@@ -146,16 +146,16 @@ impl Host for Node {
         self.world.state().leader == self.place
     }
 
-    fn leadership_change_stamp(&self) -> u64 {
+    fn local_leadership_version(&self) -> u64 {
         let state = self.world.state();
         if state.nodes[self.place].leader == self.place { state.term } else { 0 }
     }
 
-    fn scale_timeout(&self, usual: Duration) -> Duration {
+    fn add_round_trip_margin(&self, usual: Duration) -> Duration {
         usual + self.world.setup.round_trip
     }
 
-    fn call(&self, node: u64, message: Bytes, timeout: Duration) -> ResultFuture<'_, Bytes> {
+    fn call_node(&self, node: u64, message: Bytes, timeout: Duration) -> ResultFuture<'_, Bytes> {
         let world = self.world.clone();
         let answer = async move {
             let (process, is_isolated) = {
@@ -221,7 +221,7 @@ impl Node {
                 as_of: None,
             });
         };
-        if as_of <= recency.last_read_preferred_after {
+        if as_of <= recency.background_refresh_cutoff_at {
             let node = self.clone();
             madsim::task::spawn(async move { node.page(range, ScanDetail::Keys, 1, 1).await });
         }
@@ -262,7 +262,7 @@ impl Node {
             detail: ScanDetail::Values,
             rows_max: usize::MAX,
             bytes_max: usize::MAX,
-            queue: ScanQueue::Background,
+            queue: ScanQueueChoice::Background,
         };
         let StaleRead { rows: (rows, _), as_of } = self.pages(scan, recency).await?;
         Ok(StaleRead { rows, as_of })
@@ -336,7 +336,7 @@ async fn execute(world: Arc<World>, program: Program, space: DiskSpacePolicy) ->
     let state = &mut *world.state();
     state.locks.retain(|key| !locked.contains(key));
     if state.is_disk_full && space == DiskSpacePolicy::MayNotUseReserve && !program.only_deletes_keys() {
-        return Err(Cause::NoSpace.into());
+        return Err(ErrorCause::NoSpace.into());
     }
     let (ran, changed) = state.rows.run(&program);
     state.oracle.see(&changed, &state.rows, world.now());

@@ -94,7 +94,7 @@ impl Rows {
     /// Runs a transaction, and also gives the keys that it has changed.
     pub fn run(&mut self, program: &Program) -> (ProgramResult, Vec<Bytes>) {
         let slot = |(key, _): (Bytes, _)| {
-            let found = self.get(&key).map(|value| FoundValue { value, version: 0, millis_left: None });
+            let found = self.get(&key).map(|value| FoundValue { value, version: 0, remaining_ttl_millis: None });
             KeyEvaluationState { key, current_value: found, next_version: 0, change: None }
         };
         let mut slots = Vec::from_iter(program.keys().into_iter().map(slot));

@@ -16,7 +16,7 @@ use matrixkv_base::{
     config::Config,
     types::{self, Rng},
 };
-use matrixkv_etcd::{Cause, Error, EtcdLayer};
+use matrixkv_etcd::{Error, ErrorCause, EtcdLayer};
 
 use crate::{oracle::Oracle, rows::Rows};
 
@@ -188,7 +188,7 @@ impl World {
         let (there, back) = match fate {
             Fate::Pass => (way, way),
             Fate::Refuse => return Err(Error::unavailable("the double has refused it")),
-            Fate::NoSpace => return Err(Cause::NoSpace.into()),
+            Fate::NoSpace => return Err(ErrorCause::NoSpace.into()),
             Fate::Hold(time) | Fate::Postpone(time) => (way + time, way),
             Fate::HoldAnswer(time) => (way, way + time),
             Fate::Lose => {

@@ -29,9 +29,9 @@ pub fn leak(nodes: &[usize]) -> Option<String> {
     let mut leaks = Vec::new();
     DECLARED.with_borrow_mut(|declared| {
         for (node, gauges) in declared.values_mut().filter(|(node, _)| nodes.contains(node)) {
-            gauges.retain(|gauge| (gauge.read_count)() > 0);
+            gauges.retain(|gauge| (gauge.current_count_fn)() > 0);
             let counts: Vec<_> =
-                gauges.iter().map(|gauge| format!("{}: {}", gauge.name, (gauge.read_count)())).collect();
+                gauges.iter().map(|gauge| format!("{}: {}", gauge.name, (gauge.current_count_fn)())).collect();
             if !counts.is_empty() {
                 leaks.push(format!("node{node} still has {}", counts.join(", ")));
             }

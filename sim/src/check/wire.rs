@@ -70,7 +70,7 @@ impl Wire {
         }
         let (shard, replica) = (sent.shard, sent.from.replica);
         let message = Message::parse_from_bytes(&sent.message).map_err(|why| format!("{shard}: {why}"))?;
-        let term = (shard, sent.epoch.quorum_losses(), message.term);
+        let term = (shard, sent.epoch.quorum_loss_count(), message.term);
         let kept = match message.msg_type {
             MsgHeartbeat => return self.lead(term, replica, node).map(|()| None),
             MsgTimeoutNow => {

@@ -229,8 +229,8 @@ impl Profile {
     }
 
     fn parse(name: &str, text: &str) -> Result<Self, String> {
-        let read: Profile =
-            toml::from_str(text).map_err(|error| format!("{name}: {}", matrixkv::config::toml_error(text, &error)))?;
+        let read: Profile = toml::from_str(text)
+            .map_err(|error| format!("{name}: {}", matrixkv::config::describe_toml_error(text, &error)))?;
         for (key, chance) in [
             ("liveness", read.liveness),
             ("sparse", read.sparse),

@@ -108,10 +108,10 @@ fn describe(envelope: &Envelope) -> Described {
         Body::MemberAnnouncement { .. } => ("prophet request", 0, text),
         Body::SnapshotChunk(chunk) => ("snapshot chunk", chunk.raft_message.shard.0, text),
         Body::ChunkAck(ack) => ("snapshot chunk", ack.shard.0, text),
-        Body::Removed(removal) => ("removal", removal.shard.0, text),
+        Body::ReplicaRemoved(removal) => ("removal", removal.shard.0, text),
         Body::StoreAlive { .. }
         | Body::AliveWithWallClock { .. }
-        | Body::Fullness(_)
+        | Body::DiskFullness(_)
         | Body::RequestAddresses
         | Body::StoreAddresses(_) => ("store alive", 0, text),
         Body::Request { request: Request::Data(_), .. } | Body::Response { response: Response::Data(_), .. } => {
@@ -159,7 +159,7 @@ pub fn facts(recording: &Recording, words: &mut Words) -> Vec<Happening> {
         matches!(
             fact,
             TraceEvent::Disk(DiskEvent::Committed { .. })
-                | TraceEvent::PendingWork { .. }
+                | TraceEvent::PendingWorkCounts { .. }
                 | TraceEvent::ClusterVersionRequired { .. }
         )
     };
@@ -200,7 +200,7 @@ fn kind(fact: &TraceEvent) -> (&'static str, u64) {
             ("decision", 0)
         }
         TraceEvent::ClusterVersionRequired { .. } => ("version", 0),
-        TraceEvent::PendingWork { .. } => ("under way", 0),
+        TraceEvent::PendingWorkCounts { .. } => ("under way", 0),
         TraceEvent::Disk(_) => ("disk", 0),
         TraceEvent::LogPersisted { shard, .. }
         | TraceEvent::Committed { shard, .. }

@@ -108,7 +108,7 @@ impl Victim {
             random: Rng::new(seed),
             value_bytes_max: VALUE_BYTES_MAX[seed as usize % VALUE_BYTES_MAX.len()],
             sizes: EngineOptions {
-                segment_bytes: SEGMENT_BYTES[seed as usize / 2 % SEGMENT_BYTES.len()],
+                wal_segment_bytes: SEGMENT_BYTES[seed as usize / 2 % SEGMENT_BYTES.len()],
                 ..EngineOptions::default()
             },
             states: vec![Rows::new()],
@@ -143,7 +143,7 @@ impl Victim {
         }
         // A start with less memory has to move the deferred rows into the tree.
         let segments = if self.random.chance(0.15) { 0 } else { self.random.between(2, 32) as usize };
-        self.sizes.sorted_run_bytes_max = (segments * self.sizes.segment_bytes).max(256);
+        self.sizes.sorted_run_bytes_max = (segments * self.sizes.wal_segment_bytes).max(256);
         self.sizes.cache_bytes = if self.random.chance(0.3) { 32 << 10 } else { EngineOptions::default().cache_bytes };
         // Often through a compaction, which is a good place to die in.
         let engine = if self.random.chance(0.4) {
@@ -190,7 +190,7 @@ impl Victim {
             // Now and then there is no time for a flush between two commits.
             let parts = if self.random.chance(0.3) { 0 } else { self.random.below(12) };
             let ends_segment = self.random.chance(0.1);
-            if ends_segment && engine.close_segment().is_err()
+            if ends_segment && engine.close_wal_segment().is_err()
                 || (0..parts).any(|_| flush_and_audit(engine).is_err())
                 || self.upkeep(engine, &mut shrinking).is_err()
             {
@@ -249,7 +249,7 @@ impl Victim {
             let found: Vec<_> = view.scan(Table::Data, &start, &end)?.collect::<Result<_, _>>()?;
             let mut is_equal = found.iter().map(|(key, row)| (key, row)).eq(rows.range(start.clone()..end.clone()));
             let backwards: Vec<_> =
-                view.scan_in(Order::Descending, Table::Data, &start, &end)?.collect::<Result<_, _>>()?;
+                view.scan_in_order(Order::Descending, Table::Data, &start, &end)?.collect::<Result<_, _>>()?;
             is_equal &= backwards.iter().eq(found.iter().rev());
             for key in keys.map(u64::to_be_bytes) {
                 is_equal &= view.get(Table::Data, &key)?.as_ref() == rows.get(&key[..]);
@@ -290,7 +290,7 @@ impl Victim {
             *shrinking = shrinking.map(|shrinking| engine.shrink(&disk, &path(), shrinking)).transpose()?;
             // A copy of the file has few parts, and flushes shall come between them.
             if disk.list(Path::new(FOLDER)).is_ok_and(|names| names.iter().any(|name| name.ends_with(".new"))) {
-                engine.close_segment()?;
+                engine.close_wal_segment()?;
                 break;
             }
         }

@@ -10,7 +10,7 @@ fn words_of(what: StaleMessageKind) -> &'static str {
         StaleMessageKind::Duplicate => "requests that came twice",
         StaleMessageKind::SenderTimedOut => "requests that waited too long",
         StaleMessageKind::OutdatedOperatorStep => "void orders",
-        StaleMessageKind::Removed => "messages of removed replicas",
+        StaleMessageKind::FromRemovedReplica => "messages of removed replicas",
         StaleMessageKind::ForDestroyedReplica => "messages for destroyed replicas",
         StaleMessageKind::ReplicaNotCreatedYet => "messages for missing replicas",
     }

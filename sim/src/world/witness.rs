@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use matrixkv::{
     env::Platform,
-    read_trace::ReadTrace,
+    read_trace::ReadTraceEvent,
     types::{ClusterVersion, Rng, ShardId, TraceEvent},
     wire::{Body, RaftMessage},
 };
@@ -63,7 +63,7 @@ impl Witness for Watched {
         }
     }
 
-    fn claim(&self, claim: &ReadTrace) {
+    fn claim(&self, claim: &ReadTraceEvent) {
         self.0.record().observer.claim(self.1, self.0.now(), claim);
     }
 

@@ -6,7 +6,7 @@ use std::{assert_matches, collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use matrixkv::{
     config::Config,
-    engine::{Batch, BlockingMode, Engine, EngineOptions, Table, rows_scanned},
+    engine::{Batch, Engine, EngineOptions, ReadBlockingMode, Table, rows_scanned},
     store::{Input, ScanResult, Send, Store, StoreConfig, Ticket},
     types::{
         ClusterVersion, Epoch, Incarnation, Instant, KeyRange, Order, Peer, PeerRole, ReplicaId, Rng, Shard, ShardId,
@@ -14,7 +14,7 @@ use matrixkv::{
     },
     wire::{
         DataReply, DataRequest, Edit, Op, OpResult, OrphanedKeysServedElsewhere, RangeOp, Refusal, RefusalCause,
-        RemovalNotice, ScanDetail, StoreHeartbeatResponse, Ttl, Write,
+        ReplicaRemovalNotice, ScanDetail, StoreHeartbeatResponse, Ttl, Write,
     },
 };
 use matrixkv_sim::{
@@ -30,7 +30,7 @@ const CACHED_PAGES: usize = 256;
 fn sizes() -> EngineOptions {
     EngineOptions {
         cache_bytes: 512 << 10,
-        segment_bytes: 256 << 10,
+        wal_segment_bytes: 256 << 10,
         sorted_run_bytes_max: 512 << 10,
         ..EngineOptions::default()
     }
@@ -149,7 +149,9 @@ impl Node {
                 match send {
                     Send::RunReadJob(job) => jobs.push(job),
                     Send::RunOffloadedScan(scan) => {
-                        let ScanResult::Page(page) = scan.read(BlockingMode::Blocking) else { panic!("no plain page") };
+                        let ScanResult::Page(page) = scan.read(ReadBlockingMode::Blocking) else {
+                            panic!("no plain page")
+                        };
                         answers.insert(scan.ticket, DataReply::Done(page));
                     }
                     Send::Reply { ticket, reply } => drop(answers.insert(ticket, reply)),
@@ -261,12 +263,12 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
     node.judge("a split", 5, |node| drop(node.ask([Op::Split { key: "b".into(), pins_boundary: false }])));
     assert_eq!(node.store.find_stats_mismatches(&node.engine.view()).unwrap(), []);
     node.judge("the removal of a replica", 5, |node| {
-        node.settle([Input::RemovedByProphet(RemovalNotice {
+        node.settle([Input::RemovedByProphet(ReplicaRemovalNotice {
             shard: SHARD,
             replica: ReplicaId(1),
             epoch: Epoch::MERGED,
         })]);
-        node.settle([Input::OrphanedKeysServed(vec![OrphanedKeysServedElsewhere {
+        node.settle([Input::OrphanedKeysServedElsewhere(vec![OrphanedKeysServedElsewhere {
             replica: ReplicaId(1),
             range: KeyRange::all(),
         }])]);
@@ -332,7 +334,7 @@ fn a_split_whose_slices_exceed_the_cache_does_not_prefetch_one_for_each_row() {
         let mut node = Node::start(powered(1, Trace::new()), 1);
         // The new index of a file that has a row already is incomplete, until it is built.
         node.ask([Op::set("0".into(), "short".into())]);
-        node.engine.close_segment().unwrap();
+        node.engine.close_wal_segment().unwrap();
         while node.engine.flush().unwrap() {}
         node.engine.upgrade_format(&node.disk.mount(), &path()).unwrap();
         let put = |number| {
@@ -361,7 +363,7 @@ fn a_candidate_refuses_a_local_read_of_a_cold_row_and_stays_in_service() {
     let mut refused = 0;
     for number in KEYS..KEYS + 10 * Config::default().raft.election_timeout_ticks as u64 {
         let request = DataRequest::new(SHARD, Epoch::FIRST, Duration::from_secs(5), Op::get(key(number)));
-        let request = DataRequest { is_local_read: true, ..request };
+        let request = DataRequest { is_stale_local_read: true, ..request };
         let replies = node.settle([Input::Request { ticket: Ticket(0), arrived: node.now, request }, Input::Tick]);
         match &replies[&Ticket(0)] {
             DataReply::Done(OpResult::Found(None, _)) => {}
@@ -414,15 +416,15 @@ fn a_cold_scan_and_a_cold_flush_wait_for_few_of_their_reads() {
     };
     let scan = || assert_eq!(engine.view().scan(Table::Data, &[], &[]).unwrap().flatten().count() as u64, 2 * KEYS);
     assert!(pages_per_wait(&scan) >= 12);
-    let rows_backwards = || engine.view().scan_in(Order::Descending, Table::Data, &[], &[]).unwrap().flatten();
+    let rows_backwards = || engine.view().scan_in_order(Order::Descending, Table::Data, &[], &[]).unwrap().flatten();
     assert!(pages_per_wait(&|| assert_eq!(rows_backwards().count() as u64, 2 * KEYS)) >= 12);
     assert!(pages_per_wait(&|| _ = overwrite(&engine, &disk, some_keys(KEYS / 2, &mut Rng::new(1)))) >= 8);
 }
 
 #[test]
 fn memory_saves_writes_and_a_start_with_less_memory_keeps_all_rows() {
-    let small = EngineOptions { segment_bytes: 64 << 10, sorted_run_bytes_max: 128 << 10, ..sizes() };
-    let large = EngineOptions { sorted_run_bytes_max: 32 * small.segment_bytes, ..small };
+    let small = EngineOptions { wal_segment_bytes: 64 << 10, sorted_run_bytes_max: 128 << 10, ..sizes() };
+    let large = EngineOptions { sorted_run_bytes_max: 32 * small.wal_segment_bytes, ..small };
     let [(_, with_little), (disk, with_much)] = [small, large].map(|sizes| {
         let ((disk, engine), mut rng) = (filled_engine(&sizes), Rng::new(1));
         overwrite(&engine, &disk, some_keys(KEYS / 2, &mut rng));
@@ -430,7 +432,7 @@ fn memory_saves_writes_and_a_start_with_less_memory_keeps_all_rows() {
         let mut batch = Batch::new(engine.view());
         (0..100).for_each(|number| batch.delete(Table::Data, key(number).into()));
         engine.commit(batch).unwrap();
-        engine.close_segment().unwrap();
+        engine.close_wal_segment().unwrap();
         while engine.flush().unwrap() {}
         (disk, written)
     });
@@ -447,7 +449,7 @@ fn memory_saves_writes_and_a_start_with_less_memory_keeps_all_rows() {
 /// The view keeps its runs, so the flushes beside it defer fewer rows.
 #[test]
 fn a_view_that_is_held_takes_its_part_of_the_memory_for_deferred_rows() {
-    let sizes = EngineOptions { segment_bytes: 64 << 10, sorted_run_bytes_max: 1 << 20, ..sizes() };
+    let sizes = EngineOptions { wal_segment_bytes: 64 << 10, sorted_run_bytes_max: 1 << 20, ..sizes() };
     let ((disk, engine), mut rng) = (filled_engine(&sizes), Rng::new(1));
     let mut written = || {
         overwrite(&engine, &disk, some_keys(KEYS / 3, &mut rng));

@@ -45,7 +45,7 @@ fn write(engine: &Engine, numbers: impl Iterator<Item = u64>, row: Option<&Bytes
         engine.commit(batch).unwrap();
         while engine.flush().unwrap() {}
     }
-    engine.close_segment().unwrap();
+    engine.close_wal_segment().unwrap();
     while engine.flush().unwrap() {}
 }
 

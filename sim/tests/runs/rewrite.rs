@@ -21,7 +21,7 @@ struct Files {
 impl Files {
     fn new() -> Files {
         let disk = powered(1, Trace::new()).mount();
-        let sizes = EngineOptions { segment_bytes: 256 << 10, ..EngineOptions::default() };
+        let sizes = EngineOptions { wal_segment_bytes: 256 << 10, ..EngineOptions::default() };
         let engine = Engine::open_with(&disk, &path(), &sizes).unwrap();
         Files { disk, engine, reclaimer: Reclaimer::new(256 << 10, RESERVE) }
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     keys::Config,
-    settings::{Origin, Settings},
+    settings::{SettingOrigin, Settings},
     units::{KB, is_loopback},
 };
 
@@ -17,7 +17,7 @@ pub(super) fn build_config(settings: &Settings) -> Config {
     config.http_address.clone_from(&settings.default_http_address);
     config.cluster_keys = config.cluster.setting_paths().filter(|path| settings.is_set(path)).collect();
 
-    let is_explicit = |key| matches!(settings.origin(key), Some(Origin::Explicit(_)));
+    let is_explicit = |key| matches!(settings.origin(key), Some(SettingOrigin::Explicit(_)));
     let has_role = is_explicit("prophet.prophet-node") || is_explicit("prophet.external-etcd");
     config.waits_for_replicas = has_role && config.peers.is_empty() && !is_loopback(&config.addr_advertise_raft);
 
@@ -33,7 +33,7 @@ pub(super) fn build_config(settings: &Settings) -> Config {
     if !settings.is_set("prophet.name") {
         prophet.name = format!("prophet-{}", super::host::machine_hostname());
     }
-    prophet.is_name_chosen = settings.origin("prophet.name") != Some(&Origin::Hostname);
+    prophet.is_name_chosen = settings.origin("prophet.name") != Some(&SettingOrigin::Hostname);
     prophet.initial_split_keys = settings.get_list("prophet.replication.initial-split-keys");
 
     if !settings.is_set("limits.cut-pause-max") {

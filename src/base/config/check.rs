@@ -3,7 +3,7 @@
 use super::{
     error::{ConfigError, Warning},
     keys::{ClusterSettings, Config},
-    units::{MB, bare_address, format_size, is_wildcard, split_address},
+    units::{MB, format_size, is_wildcard, split_address, strip_url_scheme},
 };
 use crate::text::lookalike_hint;
 
@@ -28,7 +28,7 @@ impl Config {
     pub fn validate(&self, file_name: &str) -> Result<(), ConfigError> {
         let checks = [
             check_hosts,
-            check_dir_data,
+            check_data_dir_name,
             check_raft,
             |config: &Config| config.cluster.check(),
             check_proposals_fit_frame,
@@ -124,13 +124,13 @@ impl Config {
 
     /// Returns the configuration key and the `host:port` of each address that this node is configured to bind.
     pub fn bound_addresses(&self) -> Vec<(&'static str, &str)> {
-        self.listen_ports().into_iter().map(|port| (port.bind_config_key, bare_address(port.bind))).collect()
+        self.listen_ports().into_iter().map(|port| (port.bind_config_key, strip_url_scheme(port.bind))).collect()
     }
 
     /// Returns the host of each address that this node binds or advertises.
     pub(super) fn bound_and_advertised_hosts(&self) -> impl Iterator<Item = &str> {
         let addresses = self.listen_ports().into_iter().flat_map(|port| [port.bind, port.advertise]);
-        addresses.filter_map(|address| Some(split_address(bare_address(address))?.0))
+        addresses.filter_map(|address| Some(split_address(strip_url_scheme(address))?.0))
     }
 
     fn prophet_ports(&self) -> [ListenPort<'_>; 3] {
@@ -283,8 +283,8 @@ fn check_prophet(config: &Config) -> Result<(), InvalidSetting> {
                      or set that to true, which makes this node a member. The keys host and peers do both for you";
         return Err(("prophet.external-etcd", "[]".to_owned(), valid.to_owned()));
     }
-    let own = bare_address(&prophet.embed_etcd.advertise_peer_urls);
-    match prophet.embed_etcd.join.iter().find(|url| bare_address(url) == own) {
+    let own = strip_url_scheme(&prophet.embed_etcd.advertise_peer_urls);
+    match prophet.embed_etcd.join.iter().find(|url| strip_url_scheme(url) == own) {
         Some(url) if prophet.prophet_node => {
             let valid = "peer URLs of other members, not this node's own; \"\" on the first Prophet node. For \
                          one list on all nodes, use the key peers instead";
@@ -306,7 +306,7 @@ fn check_listen_ports(config: &Config) -> Result<(), InvalidSetting> {
 }
 
 fn check_dialable(port: &ListenPort<'_>) -> Result<(), InvalidSetting> {
-    match split_address(bare_address(port.advertise)) {
+    match split_address(strip_url_scheme(port.advertise)) {
         Some((host, _)) if is_wildcard(host) => {
             let valid = format!("an address that others can dial; {host} can only be bound");
             Err((port.advertise_config_key, quoted(port.advertise), valid))
@@ -318,11 +318,11 @@ fn check_dialable(port: &ListenPort<'_>) -> Result<(), InvalidSetting> {
 /// Checks that two ports of this node share neither a bind address nor an advertised address.
 fn check_distinct_addresses(earlier: &ListenPort<'_>, later: &ListenPort<'_>) -> Result<(), InvalidSetting> {
     let used_by_message = |by: &str| format!("an address of its own; {by} has this one");
-    if addresses_conflict(bare_address(earlier.bind), bare_address(later.bind)) {
+    if addresses_conflict(strip_url_scheme(earlier.bind), strip_url_scheme(later.bind)) {
         return Err((later.bind_config_key, quoted(later.bind), used_by_message(earlier.bind_config_key)));
     }
     // A client port may have no advertised address, and two empty addresses do not conflict.
-    if !later.advertise.is_empty() && bare_address(earlier.advertise) == bare_address(later.advertise) {
+    if !later.advertise.is_empty() && strip_url_scheme(earlier.advertise) == strip_url_scheme(later.advertise) {
         return Err((
             later.advertise_config_key,
             quoted(later.advertise),
@@ -346,7 +346,7 @@ pub(super) fn quoted(text: &str) -> String {
 
 /// Rejects `{n}` in the name of the data directory. Releases before 0.2.0 replaced it with a number, so taking it
 /// literally would start the node in a new, empty directory instead of its existing one.
-fn check_dir_data(config: &Config) -> Result<(), InvalidSetting> {
+fn check_data_dir_name(config: &Config) -> Result<(), InvalidSetting> {
     if config.dir_data.file_name().is_some_and(|name| name.to_string_lossy().contains("{n}")) {
         let valid = "a path without {n}; give each node one of the numbered directories, see docs/upgrades.md";
         return Err(("dir-data", format!("{:?}", config.dir_data), valid.into()));

@@ -12,13 +12,13 @@ use super::{
     units::TB,
 };
 
-/// The shortest heartbeat interval. A short [down-time](ClusterSettings::down_time) reduces the interval, but below
-/// this bound a store would do little but send heartbeats.
+/// The shortest heartbeat interval. A short [down-time](ClusterSettings::down_time_before_replacement) reduces the
+/// interval, but below this bound a store would do little but send heartbeats.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 
-/// The minimum number of heartbeats that are sent within the [down-time](ClusterSettings::down_time), which is how long
-/// a replica may be unreachable before it is replaced. With several heartbeats, one lost message is not mistaken for a
-/// failure.
+/// The minimum number of heartbeats that are sent within the
+/// [down-time](ClusterSettings::down_time_before_replacement), which is how long a replica may be unreachable before it
+/// is replaced. With several heartbeats, one lost message is not mistaken for a failure.
 pub const HEARTBEATS_PER_DOWN_TIME_MIN: u32 = 5;
 
 /// The maximum length of a key or value in [`ClusterSettings::set`]. Every heartbeat response carries all settings, so
@@ -101,7 +101,7 @@ pub fn has_zone(labels: &[(String, String)]) -> bool {
 
 impl ClusterSettings {
     /// Returns the key path and the field of each setting, in display order.
-    fn fields(&mut self) -> [(&'static str, SettingFieldMut<'_>); 16] {
+    fn fields_mut(&mut self) -> [(&'static str, SettingFieldMut<'_>); 16] {
         [
             ("prophet.replication.max-replicas", SettingFieldMut::Count(&mut self.max_replicas)),
             ("prophet.replication.location-labels", SettingFieldMut::Names(&mut self.location_labels)),
@@ -125,7 +125,7 @@ impl ClusterSettings {
     /// Returns the key and the current value of each setting.
     pub(super) fn values(&self) -> Vec<(&'static KeyInfo, SettingValue)> {
         let mut copy = self.clone();
-        copy.fields().iter().map(|(path, field)| (key_info(path), field.get())).collect()
+        copy.fields_mut().iter().map(|(path, field)| (key_info(path), field.get())).collect()
     }
 
     /// Returns the key path of each setting.
@@ -154,7 +154,7 @@ impl ClusterSettings {
             )));
         }
         let mut changed = self.clone();
-        let found = changed.fields().into_iter().find(|(path, _)| *path == key || key_info(path).name() == key);
+        let found = changed.fields_mut().into_iter().find(|(path, _)| *path == key || key_info(path).name() == key);
         let Some((path, field)) = found else { return Err(InvalidValue(unknown_setting_error(key, self))) };
         let info = key_info(path);
         let setting = parse_setting(info.kind, text);
@@ -182,7 +182,7 @@ impl ClusterSettings {
     /// Returns a store's effective heartbeat interval. This is the `configured` one, shortened if necessary so that
     /// several heartbeats are sent before an unreachable replica is replaced.
     pub fn heartbeat_interval(&self, configured: Duration) -> Duration {
-        configured.min((self.down_time() / HEARTBEATS_PER_DOWN_TIME_MIN).max(HEARTBEAT_MIN))
+        configured.min((self.down_time_before_replacement() / HEARTBEATS_PER_DOWN_TIME_MIN).max(HEARTBEAT_MIN))
     }
 
     /// Returns whether a store with these labels matches `prefer-leaders`. If that setting is empty, every store does.
@@ -193,13 +193,14 @@ impl ClusterSettings {
     /// Returns the labels across which replicas are spread: `location-labels`, or else `zone` if all stores in use have
     /// it.
     pub fn placement_labels(&self, all_have_zone: bool) -> &[String] {
-        static ZONE_ONLY_LABELS: std::sync::LazyLock<[String; 1]> = std::sync::LazyLock::new(|| [ZONE_LABEL.into()]);
-        if self.location_labels.is_empty() && all_have_zone { &*ZONE_ONLY_LABELS } else { &self.location_labels }
+        static DEFAULT_LOCATION_LABELS: std::sync::LazyLock<[String; 1]> =
+            std::sync::LazyLock::new(|| [ZONE_LABEL.into()]);
+        if self.location_labels.is_empty() && all_have_zone { &*DEFAULT_LOCATION_LABELS } else { &self.location_labels }
     }
 
     /// Returns how long a replica may be unreachable before it is replaced: the shorter of the configured down-times
     /// for a replica and for a store.
-    pub fn down_time(&self) -> Duration {
+    pub fn down_time_before_replacement(&self) -> Duration {
         self.max_peer_down_time.min(self.max_store_down_time)
     }
 }

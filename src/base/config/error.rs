@@ -166,7 +166,7 @@ impl fmt::Display for Warning {
 
 /// Formats a parse `error` in the TOML `text`, adding a hint if the offending line contains a character that only
 /// [looks like ASCII](lookalike_hint).
-pub fn toml_error(text: &str, error: &toml::de::Error) -> String {
+pub fn describe_toml_error(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start));
     let line = before.and_then(|before| text[before.rfind('\n').map_or(0, |end| end + 1)..].lines().next());
     let cause = line.and_then(lookalike_hint).map_or_else(String::new, |cause| format!("\n{cause}"));
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn syntax_error_points_out_lookalike_characters() {
-        let error = |text: &str| toml_error(text, &text.parse::<toml::Table>().unwrap_err());
+        let error = |text: &str| describe_toml_error(text, &text.parse::<toml::Table>().unwrap_err());
         assert!(error("a = 1\nb =\u{a0} 2\n").contains("a no-break space (U+00A0)"));
         assert!(error("a = \u{201c}x\u{201d}").contains("a typographic quote"));
         assert!(error("dir\u{2011}data = 1").contains("a typographic dash"));

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use super::{
     declare::{SettingLookup, configuration, field_value_or_default},
     kind::SettingType,
-    units::{GB, KB, MB, TB, bare_address},
+    units::{GB, KB, MB, TB, strip_url_scheme},
 };
 
 const SECOND: u64 = 1000;
@@ -511,31 +511,31 @@ pub const SPLIT_LOAD_IF_MISSING: u64 = 3000;
 impl Config {
     /// Returns the `host:port` at which other Prophet members reach this one.
     pub fn peer_address(&self) -> String {
-        bare_address(&self.prophet.embed_etcd.advertise_peer_urls).to_owned()
+        strip_url_scheme(&self.prophet.embed_etcd.advertise_peer_urls).to_owned()
     }
 
     /// Returns the `host:port` on which this Prophet member listens for other members.
     pub fn peer_bind_address(&self) -> String {
-        bare_address(&self.prophet.embed_etcd.peer_urls).to_owned()
+        strip_url_scheme(&self.prophet.embed_etcd.peer_urls).to_owned()
     }
 
     /// Returns the `host:port` at which other nodes reach this Prophet member's client URL.
     pub fn client_url_address(&self) -> String {
-        bare_address(&self.prophet.embed_etcd.advertise_client_urls).to_owned()
+        strip_url_scheme(&self.prophet.embed_etcd.advertise_client_urls).to_owned()
     }
 
     /// Returns the `host:port` on which this Prophet member serves its client URL.
     pub fn client_url_bind_address(&self) -> String {
-        bare_address(&self.prophet.embed_etcd.client_urls).to_owned()
+        strip_url_scheme(&self.prophet.embed_etcd.client_urls).to_owned()
     }
 
     /// Returns the `host:port` of each Prophet member that this one joins. The list is empty on the first member.
     pub fn join_addresses(&self) -> Vec<String> {
-        self.prophet.embed_etcd.join.iter().map(|url| bare_address(url).to_owned()).collect()
+        self.prophet.embed_etcd.join.iter().map(|url| strip_url_scheme(url).to_owned()).collect()
     }
 
     /// Returns the `host:port` of each Prophet member's client URL, for a node that is not a member itself.
     pub fn external_addresses(&self) -> Vec<String> {
-        self.prophet.external_etcd.iter().map(|url| bare_address(url).to_owned()).collect()
+        self.prophet.external_etcd.iter().map(|url| strip_url_scheme(url).to_owned()).collect()
     }
 }

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use toml::Value;
 
 use super::units::{
-    AMBIGUOUS_M_UNIT_ERROR, format_duration, format_size, has_ambiguous_month_unit, host_port, parse_duration,
+    AMBIGUOUS_M_UNIT_ERROR, format_duration, format_size, has_ambiguous_month_unit, host_port_from_url, parse_duration,
     parse_size, split_address,
 };
 
@@ -84,7 +84,7 @@ impl SettingType {
             Self::Directory | Self::File => {
                 to_owned_string(value).filter(|it| !it.is_empty() && !it.contains('\0')).map(SettingValue::Text)
             }
-            Self::Name => to_owned_string(value).filter(|it| is_name(it)).map(SettingValue::Text),
+            Self::Name => to_owned_string(value).filter(|it| is_valid_name(it)).map(SettingValue::Text),
             Self::Names => to_string_list(value).filter(|it| are_distinct_names(it)).map(SettingValue::List),
             Self::Networks => to_string_list(value)?
                 .iter()
@@ -208,7 +208,7 @@ fn to_string_list(value: &Value) -> Option<Vec<String>> {
 
 /// Validates and normalizes a URL, dropping any trailing slash so that equal URLs compare equal.
 fn normalize_url(text: &str) -> Option<String> {
-    host_port(text).ok().map(|address| format!("http://{address}"))
+    host_port_from_url(text).ok().map(|address| format!("http://{address}"))
 }
 
 fn parse_comma_separated_urls(text: &str) -> Option<Vec<String>> {
@@ -223,13 +223,13 @@ fn parse_ip_network(text: &str) -> Option<IpNet> {
     text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok()
 }
 
-fn is_name(text: &str) -> bool {
+fn is_valid_name(text: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.chars().any(char::is_control)
 }
 
 fn are_distinct_names(texts: &[String]) -> bool {
     let different: BTreeSet<_> = texts.iter().collect();
-    different.len() == texts.len() && texts.iter().all(|it| is_name(it))
+    different.len() == texts.len() && texts.iter().all(|it| is_valid_name(it))
 }
 
 fn parse_labels(value: &Value) -> Option<Vec<(String, String)>> {
@@ -241,7 +241,7 @@ fn parse_labels(value: &Value) -> Option<Vec<(String, String)>> {
 fn parse_label(value: &Value) -> Option<(String, String)> {
     let pair: [String; 2] = to_string_list(value)?.try_into().ok()?;
     let [name, value] = pair;
-    is_name(&value).then_some((name, value))
+    is_valid_name(&value).then_some((name, value))
 }
 
 fn keys_are_ascending(keys: &[String]) -> bool {

@@ -7,7 +7,7 @@ use super::Limits;
 use crate::threshold::{Threshold, threshold};
 
 /// The memory limit in bytes if neither the configuration nor the system provides one, as in the simulator.
-const DEFAULT_MEMORY_BYTES: u64 = 256 << 20;
+const DEFAULT_MEMORY_LIMIT_BYTES: u64 = 256 << 20;
 /// The minimum size of the page cache in bytes, since redb needs some memory to work.
 const PAGE_CACHE_BYTES_MIN: u64 = 4 << 20;
 /// A cap on the page cache for simulations. In production only the memory limit applies.
@@ -23,7 +23,7 @@ const OUTGOING_SNAPSHOTS_MAX: usize = 64;
 
 impl Limits {
     fn memory_budget_bytes(&self) -> u64 {
-        self.memory_max.unwrap_or(DEFAULT_MEMORY_BYTES)
+        self.memory_max.unwrap_or(DEFAULT_MEMORY_LIMIT_BYTES)
     }
 
     /// Returns the budget in bytes for request bodies, which always fits the largest body. Responses get an equal
@@ -34,7 +34,7 @@ impl Limits {
 
     /// Returns the budget in bytes for pipelined Redis commands that arrive while their clients are not reading
     /// replies.
-    pub fn pipelines_bytes_max(&self) -> usize {
+    pub fn redis_pipelines_bytes_max(&self) -> usize {
         usize::try_from(self.memory_budget_bytes() / 4).unwrap_or(usize::MAX)
     }
 
@@ -102,7 +102,7 @@ impl Limits {
 
     /// Returns the longest time for which a consistent snapshot may pause writes. This is `cut-pause-max` if that
     /// setting is given. Otherwise it is one second, because a slow cluster may exceed the setting's default.
-    pub fn longest_write_pause(&self) -> Duration {
+    pub fn write_pause_max(&self) -> Duration {
         if self.is_write_pause_adaptive { Duration::from_secs(1) } else { self.cut_pause_max }
     }
 
@@ -113,7 +113,7 @@ impl Limits {
 
     /// Returns the maximum size in bytes of a raft snapshot chunk. Several copies of a chunk exist while it is read,
     /// sent and stored.
-    pub fn chunk_bytes_max(&self) -> u64 {
+    pub fn snapshot_chunk_bytes_max(&self) -> u64 {
         self.memory_budget_bytes() / 64
     }
 

@@ -38,15 +38,15 @@ pub use cluster::{
     HEARTBEATS_PER_DOWN_TIME_MIN, SHARD_CAPACITY_BYTES_MAX, SHARD_CAPACITY_BYTES_MIN, SettingInfo, ZONE_LABEL, has_zone,
 };
 pub use default_toml::default_toml;
-pub use error::{ConfigError, OverruledSetting, Warning, toml_error};
-pub use host::IMAGE_DATA_DIR;
+pub use error::{ConfigError, OverruledSetting, Warning, describe_toml_error};
+pub use host::CONTAINER_DATA_DIR;
 pub use keys::*;
 pub use kind::SettingType;
 pub use overrides::has_data;
-use settings::{Origin, Settings};
+use settings::{SettingOrigin, Settings};
 pub use sources::{ConfigSources, LoadedConfig, SourcedValue};
 pub use units::InvalidValue;
-pub use units::{NotAUrl, host_port, parse_duration, parse_size, parse_user_duration};
+pub use units::{NotAUrl, host_port_from_url, parse_duration, parse_size, parse_user_duration};
 pub use variables::{CONTAINER_IMAGE_VARIABLE, known_variable_names};
 
 use crate::text;
@@ -55,7 +55,7 @@ impl Config {
     /// Parses a configuration. `file_name` is used in errors and warnings.
     pub fn parse(text: &str, file_name: &str) -> Result<(Self, Vec<Warning>), ConfigError> {
         let (mut settings, warnings) = Settings::read(text, file_name)?;
-        host::derive_settings_from_hosts(&mut settings, host::NodeStartupFacts::default());
+        host::derive_settings_from_hosts(&mut settings, host::StartupEnvironment::default());
         Self::from_settings(&settings, warnings, file_name)
     }
 
@@ -76,7 +76,7 @@ impl Config {
         let config = build::build_config(settings);
         if let Err(mut error) = config.validate(file) {
             if let ConfigError::UnacceptableValue { file, key, .. } = &mut error
-                && let Some(Origin::Explicit(source)) = settings.origin(key)
+                && let Some(SettingOrigin::Explicit(source)) = settings.origin(key)
             {
                 file.clone_from(source);
             }

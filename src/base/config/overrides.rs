@@ -10,9 +10,9 @@ use std::{
 
 use super::{
     error::Warning,
-    host::{self, NodeStartupFacts},
+    host::{self, StartupEnvironment},
     keys::KeyInfo,
-    settings::{Origin, Settings},
+    settings::{SettingOrigin, Settings},
     variables,
 };
 use crate::text::expand_home;
@@ -44,15 +44,15 @@ pub(super) fn hidden_data_dir_warnings(
     file: &str,
     file_settings: &Settings,
     variables: &BTreeMap<String, String>,
-    facts: NodeStartupFacts,
+    facts: StartupEnvironment,
     settings: &Settings,
 ) -> Vec<Warning> {
     let Some(source) = overriding_source(file, settings, "dir-data") else { return Vec::new() };
     let mut dirs = BTreeSet::new();
     if file_settings.is_set("dir-data") {
         dirs.insert(file_settings.get_string("dir-data"));
-    } else if facts.is_in_image {
-        dirs.insert(host::IMAGE_DATA_DIR.into());
+    } else if facts.is_in_container_image {
+        dirs.insert(host::CONTAINER_DATA_DIR.into());
     }
     for (name, text) in variables {
         if variables::config_key_for_variable(name).is_some_and(|key| key.path == "dir-data") {
@@ -81,7 +81,7 @@ pub(super) fn hidden_data_dir_warnings(
 /// Returns a warning for each of the [`IDENTITY_KEYS`] whose value an environment variable or a flag changes from what
 /// the configuration file implies.
 pub(super) fn changed_identity_warnings(file: &str, mut file_settings: Settings, settings: &Settings) -> Vec<Warning> {
-    host::normalize(&mut file_settings);
+    host::normalize_hosts(&mut file_settings);
     // A config file that sets the node's Prophet role, but neither `host` nor `peers`, relies on the defaults for the
     // node's name, addresses and peers. So warn if an environment variable or a flag sets `host` or `peers`, because
     // that changes those defaults.
@@ -111,7 +111,7 @@ pub(super) fn changed_identity_warnings(file: &str, mut file_settings: Settings,
 /// Returns the name of the environment variable or flag that set `key`, if any.
 fn overriding_source<'a>(file: &str, settings: &'a Settings, key: &str) -> Option<&'a str> {
     match settings.origin(key)? {
-        Origin::Explicit(source) if source != file => Some(source),
+        SettingOrigin::Explicit(source) if source != file => Some(source),
         _ => None,
     }
 }

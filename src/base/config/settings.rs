@@ -7,7 +7,7 @@ use toml::{Table, Value};
 
 use super::{
     declare::FromSetting,
-    error::{ConfigError, Warning, toml_error},
+    error::{ConfigError, Warning, describe_toml_error},
     keys::{Fallback, KEYS, KeyInfo},
     kind::{SettingType, SettingValue},
 };
@@ -15,7 +15,7 @@ use crate::text::lookalike_hint;
 
 /// The source of a value that is not a default.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(super) enum SettingOrigin {
     /// The value was set explicitly by the named file, environment variable or flag.
     Explicit(String),
     /// The value was not set explicitly, but derived from another configuration key or from the environment in which
@@ -25,12 +25,12 @@ pub(super) enum Origin {
     Hostname,
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for SettingOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Origin::Explicit(name) => f.write_str(name),
-            Origin::Derived(cause) => write!(f, "follows from {cause}"),
-            Origin::Hostname => f.write_str("the name of this machine"),
+            SettingOrigin::Explicit(name) => f.write_str(name),
+            SettingOrigin::Derived(cause) => write!(f, "follows from {cause}"),
+            SettingOrigin::Hostname => f.write_str("the name of this machine"),
         }
     }
 }
@@ -40,7 +40,7 @@ impl fmt::Display for Origin {
 /// The getters panic if the caller uses an unknown key or the wrong type. No file can cause that.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Settings {
-    values_by_key: BTreeMap<&'static str, (SettingValue, Origin)>,
+    values_by_key: BTreeMap<&'static str, (SettingValue, SettingOrigin)>,
     /// The default HTTP address, derived from `host`. See [`super::Config::http_address`].
     pub(super) default_http_address: Option<String>,
 }
@@ -48,9 +48,10 @@ pub(super) struct Settings {
 impl Settings {
     /// Parses the TOML `text` of a configuration file. `file` is its name, for errors and warnings.
     pub(super) fn read(text: &str, file: &str) -> Result<(Self, Vec<Warning>), ConfigError> {
-        let table = text
-            .parse::<Table>()
-            .map_err(|error| ConfigError::Syntax { file: file.to_owned(), message: toml_error(text, &error) })?;
+        let table = text.parse::<Table>().map_err(|error| ConfigError::Syntax {
+            file: file.to_owned(),
+            message: describe_toml_error(text, &error),
+        })?;
         let mut walker = TomlWalker { file, settings: Self::default(), warnings: Vec::new(), unknown_keys: Vec::new() };
         walker.visit_table("", &table)?;
         if !walker.unknown_keys.is_empty() {
@@ -60,17 +61,17 @@ impl Settings {
     }
 
     /// Sets the configuration key at `path`, replacing any earlier value.
-    pub(super) fn set(&mut self, path: &'static str, setting: SettingValue, origin: Origin) {
+    pub(super) fn set(&mut self, path: &'static str, setting: SettingValue, origin: SettingOrigin) {
         self.values_by_key.insert(path, (setting, origin));
     }
 
     /// Sets a derived value for a key, unless the key already has a value.
-    pub(super) fn set_if_absent(&mut self, path: &'static str, setting: SettingValue, origin: Origin) {
+    pub(super) fn set_if_absent(&mut self, path: &'static str, setting: SettingValue, origin: SettingOrigin) {
         self.values_by_key.entry(path).or_insert((setting, origin));
     }
 
     /// Returns the source of a key's value, or `None` if the key has its default.
-    pub(super) fn origin(&self, path: &str) -> Option<&Origin> {
+    pub(super) fn origin(&self, path: &str) -> Option<&SettingOrigin> {
         self.values_by_key.get(path).map(|(_, origin)| origin)
     }
 
@@ -81,7 +82,7 @@ impl Settings {
         }
         let key = KeyInfo::find(path).unwrap_or_else(|| panic!("no such key: {path}"));
         match key.default {
-            Fallback::Value(toml) => Some(read_default(key, toml)),
+            Fallback::Value(toml) => Some(parse_default_value(key, toml)),
             Fallback::SameAs(other) => self.value(other),
             Fallback::AtStartup(_) => None,
         }
@@ -106,7 +107,7 @@ impl Settings {
     }
 }
 
-fn read_default(key: &KeyInfo, toml: &str) -> SettingValue {
+fn parse_default_value(key: &KeyInfo, toml: &str) -> SettingValue {
     let value = toml.parse::<Value>().unwrap_or_else(|error| panic!("default of {}: {error}", key.path));
     key.kind.parse_toml_value(&value).unwrap_or_else(|| panic!("default of {} is out of its own range", key.path))
 }
@@ -160,7 +161,7 @@ impl TomlWalker<'_> {
         {
             self.warnings.push(Warning::ambiguous(self.file, key.path, format!("{value} is used literally: {reason}")));
         }
-        self.settings.set(key.path, setting, Origin::Explicit(self.file.to_owned()));
+        self.settings.set(key.path, setting, SettingOrigin::Explicit(self.file.to_owned()));
         Ok(())
     }
 

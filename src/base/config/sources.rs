@@ -5,12 +5,12 @@ use std::{collections::BTreeMap, path::PathBuf};
 
 use super::{
     error::{ConfigError, Warning},
-    host::{self, NodeStartupFacts},
+    host::{self, StartupEnvironment},
     keys::{Config, Fallback, KEYS, KeyInfo},
     kind::{SettingType, SettingValue},
     overrides,
-    settings::{Origin, Settings},
-    variables::{self, CONTAINER_IMAGE_VARIABLE, SHORT_NAMES},
+    settings::{SettingOrigin, Settings},
+    variables::{self, CONTAINER_IMAGE_VARIABLE, VARIABLE_ALIASES},
 };
 
 /// The configuration file that is read if none is specified.
@@ -71,7 +71,11 @@ impl ConfigSources {
             return Err(ConfigError::Missing { file: DEFAULT_FILE.into() });
         }
         let has_warning_free_config_file = warnings.is_empty() && KEYS.iter().any(|key| file_settings.is_set(key.path));
-        let facts = NodeStartupFacts { has_no_config_file: file.is_none(), has_warning_free_config_file, is_in_image };
+        let facts = StartupEnvironment {
+            has_no_config_file: file.is_none(),
+            has_warning_free_config_file,
+            is_in_container_image: is_in_image,
+        };
         host::derive_settings_from_hosts(&mut settings, facts);
         let (mut config, mut warnings) = Config::from_settings(&settings, warnings, &name)?;
         warnings.extend(config.expand_paths(&name));
@@ -88,7 +92,7 @@ impl ConfigSources {
     }
 
     fn apply(&self, settings: &mut Settings, warnings: &mut Vec<Warning>) -> Result<(), ConfigError> {
-        for (short, key) in SHORT_NAMES {
+        for (short, key) in VARIABLE_ALIASES {
             let long = KeyInfo::find(key).expect("short variable name refers to an unknown key").variable();
             if let (Some(value), Some(other)) = (self.variables.get(short), self.variables.get(&long))
                 && value != other
@@ -149,12 +153,12 @@ fn parse_and_set(
             warnings.push(Warning::Ignored { file: source.into(), key: key.path.into(), why: reason });
         }
     }
-    settings.set(key.path, setting, Origin::Explicit(source.into()));
+    settings.set(key.path, setting, SettingOrigin::Explicit(source.into()));
     Ok(())
 }
 
 fn sourced_value(key: &'static KeyInfo, settings: &Settings) -> SourcedValue {
-    let source = settings.origin(key.path).map(Origin::to_string);
+    let source = settings.origin(key.path).map(SettingOrigin::to_string);
     let value = match (key.default, &source) {
         (Fallback::AtStartup(words), None) => format!("({words})"),
         _ => key.kind.format_setting(&settings.get(key.path)),

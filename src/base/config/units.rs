@@ -28,7 +28,7 @@ pub struct NotAUrl(pub String);
 
 /// Extracts `host:port` from `http://host:port`. The scheme `https` is treated identically, since the section
 /// `[security]` decides whether connections are encrypted.
-pub fn host_port(url: &str) -> Result<String, NotAUrl> {
+pub fn host_port_from_url(url: &str) -> Result<String, NotAUrl> {
     let not_a_url = || NotAUrl(url.to_owned());
     let rest = URL_SCHEMES.iter().find_map(|scheme| url.strip_prefix(scheme)).ok_or_else(not_a_url)?;
     let address = rest.trim_suffix('/');
@@ -36,7 +36,7 @@ pub fn host_port(url: &str) -> Result<String, NotAUrl> {
 }
 
 /// Returns the `host:port` of a URL. Any other text is returned unchanged.
-pub(super) fn bare_address(url: &str) -> &str {
+pub(super) fn strip_url_scheme(url: &str) -> &str {
     URL_SCHEMES.iter().find_map(|scheme| url.strip_prefix(scheme)).unwrap_or(url).trim_end_matches('/')
 }
 
@@ -219,11 +219,11 @@ mod tests {
 
     #[test]
     fn urls_name_a_host_and_a_port() {
-        assert_eq!(host_port("http://node0:8084").as_deref(), Ok("node0:8084"));
-        assert_eq!(host_port("http://node0:8084/").as_deref(), Ok("node0:8084"));
-        assert_eq!(host_port("https://node0:8084").as_deref(), Ok("node0:8084"));
+        assert_eq!(host_port_from_url("http://node0:8084").as_deref(), Ok("node0:8084"));
+        assert_eq!(host_port_from_url("http://node0:8084/").as_deref(), Ok("node0:8084"));
+        assert_eq!(host_port_from_url("https://node0:8084").as_deref(), Ok("node0:8084"));
         for bad in ["node0:8084", "ftp://node0:8084", "http://node0", "http://node0:8084/path"] {
-            assert_eq!(host_port(bad), Err(NotAUrl(bad.to_owned())));
+            assert_eq!(host_port_from_url(bad), Err(NotAUrl(bad.to_owned())));
         }
     }
 }

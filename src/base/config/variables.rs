@@ -13,7 +13,7 @@ const DATA_DIR_VARIABLE: &str = "MATRIXKV_DATA";
 /// A short alias for the environment variable that sets `security.secret-path`. `ctl` reads it too.
 const SECRET_PATH_VARIABLE: &str = "MATRIXKV_SECRET";
 /// The short variable names, each with the key that it sets.
-pub(super) const SHORT_NAMES: [(&str, &str); 2] =
+pub(super) const VARIABLE_ALIASES: [(&str, &str); 2] =
     [(DATA_DIR_VARIABLE, "dir-data"), (SECRET_PATH_VARIABLE, "security.secret-path")];
 
 /// The environment variable that the container image sets, so that a node without a configuration file uses the image's
@@ -58,7 +58,7 @@ pub fn known_variable_names() -> impl Iterator<Item = String> {
 
 /// Returns the key that the variable `name` sets, if any.
 pub(super) fn config_key_for_variable(name: &str) -> Option<&'static KeyInfo> {
-    match SHORT_NAMES.iter().find(|(short, _)| *short == name) {
+    match VARIABLE_ALIASES.iter().find(|(short, _)| *short == name) {
         Some((_, path)) => KeyInfo::find(path),
         None => KEYS.iter().find(|key| key.variable() == name),
     }

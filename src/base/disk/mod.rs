@@ -50,7 +50,7 @@ impl ReadFault {
     }
 
     /// Creates an I/O error that carries this fault and the given message.
-    pub fn error(self, message: String) -> io::Error {
+    pub fn into_io_error(self, message: String) -> io::Error {
         match self {
             ReadFault::WrongBytes => {
                 io::Error::new(io::ErrorKind::InvalidData, format!("{message}: {CORRUPTION_MESSAGE_SUFFIX}"))

@@ -26,7 +26,7 @@ pub use self::{bugs::Bug, switch::*};
 /// The error for an unknown bug name in the environment variable `MATRIXKV_PLANT`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("MATRIXKV_PLANT: there is no bug {0:?}")]
-pub struct PlantError(pub String);
+pub struct UnknownBugError(pub String);
 
 /// Whether this build can plant bugs.
 pub const CAN_PLANT_BUGS: bool = cfg!(feature = "planted");
@@ -66,7 +66,7 @@ mod switch {
     }
 
     /// Does nothing, since this build lacks the feature `planted`.
-    pub fn plant_from_environment() -> Result<(), super::PlantError> {
+    pub fn plant_from_environment() -> Result<(), super::UnknownBugError> {
         Ok(())
     }
 }

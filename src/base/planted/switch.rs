@@ -13,7 +13,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use super::{Bug, PlantError};
+use super::{Bug, UnknownBugError};
 
 thread_local!(static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) });
 
@@ -42,9 +42,9 @@ pub fn plant(bug: Option<Bug>) {
 
 /// Plants the bug that the environment variable `MATRIXKV_PLANT` specifies, on all threads. Used by real nodes.
 #[allow(clippy::disallowed_methods, reason = "the edge of the process, before a node runs")]
-pub fn plant_from_environment() -> Result<(), PlantError> {
+pub fn plant_from_environment() -> Result<(), UnknownBugError> {
     let Ok(name) = std::env::var("MATRIXKV_PLANT") else { return Ok(()) };
-    let bug = Bug::ALL.iter().find(|bug| bug.name() == name).ok_or(PlantError(name))?;
+    let bug = Bug::ALL.iter().find(|bug| bug.name() == name).ok_or(UnknownBugError(name))?;
     PROCESS_WIDE_PLANTED_BUG.get_or_init(|| *bug);
     IS_ANY_BUG_PLANTED.store(true, Ordering::Relaxed);
     Ok(())

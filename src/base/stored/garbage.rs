@@ -6,7 +6,7 @@ use crate::types::{ReplicaId, ShardId};
 /// The reserved replica id that encodes [`GarbageOrigin::Unowned`].
 const UNOWNED_ROWS_REPLICA_ID: ReplicaId = ReplicaId(u64::MAX);
 /// The reserved replica id that encodes [`GarbageOrigin::UnfinishedSnapshot`].
-const UNFINISHED_SNAPSHOT_ID: ReplicaId = ReplicaId(u64::MAX - 1);
+const UNFINISHED_SNAPSHOT_REPLICA_ID: ReplicaId = ReplicaId(u64::MAX - 1);
 
 /// The origin of a shard's garbage rows. The variants are declared in the order of their encoded keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,7 +25,7 @@ pub enum GarbageOrigin {
 pub fn encode_garbage_key(shard: ShardId, origin: GarbageOrigin) -> Vec<u8> {
     let replica = match origin {
         GarbageOrigin::Replica(replica) => replica,
-        GarbageOrigin::UnfinishedSnapshot => UNFINISHED_SNAPSHOT_ID,
+        GarbageOrigin::UnfinishedSnapshot => UNFINISHED_SNAPSHOT_REPLICA_ID,
         GarbageOrigin::Unowned => UNOWNED_ROWS_REPLICA_ID,
     };
     [shard.0.to_be_bytes(), replica.0.to_be_bytes()].concat()
@@ -36,7 +36,7 @@ pub fn encode_garbage_key(shard: ShardId, origin: GarbageOrigin) -> Vec<u8> {
 pub fn parse_garbage_key(key: &[u8]) -> Option<(ShardId, GarbageOrigin)> {
     let (&[shard, replica], []) = key.as_chunks() else { return None };
     let origin = match ReplicaId(u64::from_be_bytes(replica)) {
-        UNFINISHED_SNAPSHOT_ID => GarbageOrigin::UnfinishedSnapshot,
+        UNFINISHED_SNAPSHOT_REPLICA_ID => GarbageOrigin::UnfinishedSnapshot,
         UNOWNED_ROWS_REPLICA_ID => GarbageOrigin::Unowned,
         replica => GarbageOrigin::Replica(replica),
     };

@@ -13,7 +13,7 @@ use crate::{
 
 /// The string that encodes each `SelfReportedCondition`, as a fake entry in the report's list of unreachable addresses.
 /// Released builds treat an unknown string as an address that belongs to no node, and ignore it.
-const NOTE_WIRE_NAMES: [(SelfReportedCondition, &str); 12] = [
+const CONDITION_WIRE_NAMES: [(SelfReportedCondition, &str); 12] = [
     (SelfReportedCondition::ProtectedMode, "public addresses"),
     (SelfReportedCondition::DataDirNotPersistent, "a lasting folder"),
     (SelfReportedCondition::NotAcceptingWritesYet, "a replicated cluster"),
@@ -38,9 +38,9 @@ impl ReleasedEncoding for HealthReport {
     type EncodedForm = (String, NodeToken, bool, Option<StoreHealthReport>, Vec<(String, String)>, Option<Duration>);
 
     fn to_encoded_form(&self, fields_follow: bool) -> Self::EncodedForm {
-        let mut entries = self.unreachable.clone();
-        for (note, text) in &self.notes {
-            let (_, wire_name) = NOTE_WIRE_NAMES
+        let mut entries = self.unreachable_addresses.clone();
+        for (note, text) in &self.self_reported_conditions {
+            let (_, wire_name) = CONDITION_WIRE_NAMES
                 .iter()
                 .find(|(known, _)| known == note)
                 .expect("note has no released encoding; add it as a tagged field");
@@ -68,12 +68,12 @@ impl ReleasedEncoding for HealthReport {
             ..HealthReport::with_default_fields()
         };
         for (address, text) in entries {
-            match NOTE_WIRE_NAMES.iter().find(|(_, wire_name)| *wire_name == address) {
+            match CONDITION_WIRE_NAMES.iter().find(|(_, wire_name)| *wire_name == address) {
                 Some((SelfReportedCondition::ProtectedMode, _)) => {
-                    health_report.notes.push((SelfReportedCondition::ProtectedMode, String::new()))
+                    health_report.self_reported_conditions.push((SelfReportedCondition::ProtectedMode, String::new()))
                 }
-                Some((note, _)) => health_report.notes.push((*note, text)),
-                None => health_report.unreachable.push((address, text)),
+                Some((note, _)) => health_report.self_reported_conditions.push((*note, text)),
+                None => health_report.unreachable_addresses.push((address, text)),
             }
         }
         Some((health_report, fields_follow))

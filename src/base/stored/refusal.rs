@@ -22,7 +22,7 @@ pub(super) enum EncodedRefusal {
     Panicked(String),
     KeyIsBusy(String),
     Locked,
-    Lost(String),
+    ValueLost(String),
     /// A refusal that states its cause in a field, rather than implying it by its variant. Holds the cause, the
     /// message, and whether tagged fields follow this value in the encoding.
     WithExplicitCause(Cause, String, bool),
@@ -44,7 +44,7 @@ impl ReleasedEncoding for Refusal {
             Cause::Panicked => EncodedRefusal::Panicked(text),
             Cause::KeyIsBusy(None) => EncodedRefusal::KeyIsBusy(text),
             Cause::Locked => EncodedRefusal::Locked,
-            Cause::ValueLost => EncodedRefusal::Lost(text),
+            Cause::ValueLost => EncodedRefusal::ValueLost(text),
             cause => EncodedRefusal::WithExplicitCause(cause, text, false),
         }
     }
@@ -60,7 +60,7 @@ impl ReleasedEncoding for Refusal {
             EncodedRefusal::Panicked(text) => Refusal::new(Cause::Panicked, text),
             EncodedRefusal::KeyIsBusy(text) => Refusal::new(Cause::KeyIsBusy(None), text),
             EncodedRefusal::Locked => Cause::Locked.into(),
-            EncodedRefusal::Lost(text) => Refusal::new(Cause::ValueLost, text),
+            EncodedRefusal::ValueLost(text) => Refusal::new(Cause::ValueLost, text),
             EncodedRefusal::WithExplicitCause(cause, text, fields_follow) => {
                 return Some((Refusal::new(cause, text), fields_follow));
             }

@@ -10,7 +10,7 @@ use crate::types::{DataDirVersion, Incarnation, NodeToken};
 
 /// The encoded state is a map from each peer's node token to the version of its data directory.
 /// [`SavedFencingState::fence_reason`] is stored in that map under this token, which no node has.
-const FENCE_REASON_RESERVED_TOKEN: NodeToken = NodeToken::NONE;
+const TOKEN_RESERVED_FOR_FENCE_REASON: NodeToken = NodeToken::NONE;
 
 type EncodedSavedFencingState = BTreeMap<NodeToken, DataDirVersion>;
 
@@ -21,14 +21,14 @@ type EncodedSavedFencingState = BTreeMap<NodeToken, DataDirVersion>;
 pub struct SavedFencingState {
     /// For each peer's data directory, the latest version (run of the node and number of write batches) that this node
     /// has seen.
-    pub data_dirs: BTreeMap<NodeToken, DataDirVersion>,
+    pub peer_data_dir_versions: BTreeMap<NodeToken, DataDirVersion>,
     /// The reason why this node's own data directory is fenced (barred from the cluster), if it is.
-    pub fence_reason: Option<SavedFenceReason>,
+    pub fence_reason: Option<SavedDataDirFenceReason>,
 }
 
 /// The persisted reason why a data directory is fenced, and must not take part in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SavedFenceReason {
+pub enum SavedDataDirFenceReason {
     /// The directory is a stale copy: it lacks write batches that this incarnation (one run of the node) wrote to the
     /// original.
     StaleCopy(Incarnation),
@@ -39,27 +39,31 @@ pub enum SavedFenceReason {
 
 impl From<EncodedSavedFencingState> for SavedFencingState {
     fn from(mut data_dirs: EncodedSavedFencingState) -> SavedFencingState {
-        let fence_reason = data_dirs.remove(&FENCE_REASON_RESERVED_TOKEN).map(|version| match version {
-            DataDirVersion { incarnation: Incarnation::NONE, batch_count: 0 } => SavedFenceReason::StoreRemoved(None),
-            DataDirVersion { incarnation: Incarnation::NONE, batch_count } => {
-                SavedFenceReason::StoreRemoved(Some(Incarnation(batch_count)))
+        let fence_reason = data_dirs.remove(&TOKEN_RESERVED_FOR_FENCE_REASON).map(|version| match version {
+            DataDirVersion { incarnation: Incarnation::NONE, batch_count: 0 } => {
+                SavedDataDirFenceReason::StoreRemoved(None)
             }
-            DataDirVersion { incarnation, .. } => SavedFenceReason::StaleCopy(incarnation),
+            DataDirVersion { incarnation: Incarnation::NONE, batch_count } => {
+                SavedDataDirFenceReason::StoreRemoved(Some(Incarnation(batch_count)))
+            }
+            DataDirVersion { incarnation, .. } => SavedDataDirFenceReason::StaleCopy(incarnation),
         });
-        SavedFencingState { data_dirs, fence_reason }
+        SavedFencingState { peer_data_dir_versions: data_dirs, fence_reason }
     }
 }
 
 impl From<SavedFencingState> for EncodedSavedFencingState {
-    fn from(SavedFencingState { mut data_dirs, fence_reason }: SavedFencingState) -> EncodedSavedFencingState {
+    fn from(
+        SavedFencingState { peer_data_dir_versions: mut data_dirs, fence_reason }: SavedFencingState,
+    ) -> EncodedSavedFencingState {
         let (incarnation, batch_count) = match fence_reason {
             None => return data_dirs,
-            Some(SavedFenceReason::StaleCopy(incarnation)) => (incarnation, 0),
-            Some(SavedFenceReason::StoreRemoved(notified)) => {
+            Some(SavedDataDirFenceReason::StaleCopy(incarnation)) => (incarnation, 0),
+            Some(SavedDataDirFenceReason::StoreRemoved(notified)) => {
                 (Incarnation::NONE, notified.map_or(0, |notified| notified.0))
             }
         };
-        data_dirs.insert(FENCE_REASON_RESERVED_TOKEN, DataDirVersion { incarnation, batch_count });
+        data_dirs.insert(TOKEN_RESERVED_FOR_FENCE_REASON, DataDirVersion { incarnation, batch_count });
         data_dirs
     }
 }

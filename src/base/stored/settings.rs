@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// The values of `merge_after` and `split_load` if the encoding omits them.
-const MERGE_AND_SPLIT_DEFAULTS: (Duration, u64) = (MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING);
+const MERGE_AND_SPLIT_IF_MISSING: (Duration, u64) = (MERGE_AFTER_IF_MISSING, SPLIT_LOAD_IF_MISSING);
 
 /// The cluster settings in the encoding that earlier releases can decode. The flag is set if fields that were added
 /// later follow it, as tagged fields.
@@ -56,7 +56,7 @@ impl Serialize for EncodedSettings {
             (for_ranges, for_leaders, 0_usize, first).serialize(serializer)
         } else if !all.avoid_leaders.is_empty() || !all.prefer_leaders.is_empty() {
             (for_ranges, for_leaders, first).serialize(serializer)
-        } else if (all.merge_after, all.split_load) != MERGE_AND_SPLIT_DEFAULTS {
+        } else if (all.merge_after, all.split_load) != MERGE_AND_SPLIT_IF_MISSING {
             (for_ranges, first).serialize(serializer)
         } else {
             first.serialize(serializer)
@@ -82,7 +82,7 @@ impl<'de> Visitor<'de> for SettingsVisitor {
     fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<EncodedSettings, A::Error> {
         let ((merge_after, split_load), max_replicas) = match next_element(&mut parts)? {
             0 => next_element(&mut parts)?,
-            max_replicas => (MERGE_AND_SPLIT_DEFAULTS, max_replicas),
+            max_replicas => (MERGE_AND_SPLIT_IF_MISSING, max_replicas),
         };
         let ((avoid_leaders, prefer_leaders), max_replicas) = match max_replicas {
             0 => next_element(&mut parts)?,

@@ -9,7 +9,7 @@ use super::{ReleasedEncoding, TAGGED_FIELDS_SENTINEL};
 use crate::{
     tagged::HasTaggedFields,
     types::{ClusterVersion, Incarnation, NodeToken, StoreId},
-    wire::{EtcdPort, StoreInfo, StoreState},
+    wire::{EtcdPortStatus, StoreInfo, StoreState},
 };
 
 const UPGRADE_HOLD_LABEL: &str = "matrixkv-holds-upgrade";
@@ -55,12 +55,12 @@ impl ReleasedEncoding for StoreInfo {
 
     fn to_encoded_form(&self, fields_follow: bool) -> EncodedStoreInfo {
         let etcd_url = match &self.etcd_port {
-            EtcdPort::Unknown => None,
-            EtcdPort::Closed => Some(String::new()),
-            EtcdPort::ServedAt(url) => Some(url.clone()),
+            EtcdPortStatus::Unknown => None,
+            EtcdPortStatus::Closed => Some(String::new()),
+            EtcdPortStatus::ServedAt(url) => Some(url.clone()),
         };
         let reserved = [
-            (UPGRADE_HOLD_LABEL, self.held_back_cluster_version.map(|version| version.0.to_string())),
+            (UPGRADE_HOLD_LABEL, self.supported_version_without_hold.map(|version| version.0.to_string())),
             (UPGRADE_FINISH_LABEL, self.upgrade_target.map(|version| version.0.to_string())),
             (ETCD_URL_LABEL, etcd_url),
             (ETCD_RETENTION_LABEL, self.etcd_retention.map(|retention| retention.as_millis().to_string())),
@@ -83,7 +83,7 @@ impl ReleasedEncoding for StoreInfo {
             available_disk_bytes: self.available_disk_bytes,
             shard_count: self.shard_count,
             leader_count: self.leader_count,
-            heartbeat_ms: self.heartbeat_ms,
+            heartbeat_ms: self.heartbeat_interval_ms,
             state: self.state,
             heartbeat_age_ms: self.heartbeat_age_ms,
         }
@@ -95,9 +95,9 @@ impl ReleasedEncoding for StoreInfo {
         let first_id_after_restore = pop_trailing_label(&mut labels, RESTORED_LABEL);
         let etcd_retention = pop_trailing_label(&mut labels, ETCD_RETENTION_LABEL).map(Duration::from_millis);
         let etcd_port = match pop_trailing_label::<String>(&mut labels, ETCD_URL_LABEL) {
-            None => EtcdPort::Unknown,
-            Some(url) if url.is_empty() => EtcdPort::Closed,
-            Some(url) => EtcdPort::ServedAt(url),
+            None => EtcdPortStatus::Unknown,
+            Some(url) if url.is_empty() => EtcdPortStatus::Closed,
+            Some(url) => EtcdPortStatus::ServedAt(url),
         };
         let upgrade_target = pop_trailing_label(&mut labels, UPGRADE_FINISH_LABEL).map(ClusterVersion);
         let held_back_cluster_version = pop_trailing_label(&mut labels, UPGRADE_HOLD_LABEL).map(ClusterVersion);
@@ -115,10 +115,10 @@ impl ReleasedEncoding for StoreInfo {
             available_disk_bytes: form.available_disk_bytes,
             shard_count: form.shard_count,
             leader_count: form.leader_count,
-            heartbeat_ms: form.heartbeat_ms,
+            heartbeat_interval_ms: form.heartbeat_ms,
             state: form.state,
             heartbeat_age_ms: form.heartbeat_age_ms,
-            held_back_cluster_version,
+            supported_version_without_hold: held_back_cluster_version,
             upgrade_target,
             etcd_port,
             etcd_retention,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
 use super::ReleasedEncoding;
 use crate::{
     tagged::HasTaggedFields,
-    types::{Grant, OldToken, Rights, Role, User, UserEdit, UserEditError},
+    types::{Grant, Rights, Role, RotatedOutToken, User, UserEdit, UserEditError},
 };
 
 const PSEUDO_GRANT_KEY_PREFIX: &[u8] = b"\xff";
@@ -30,9 +30,12 @@ fn pseudo_grant(parts: &[&[u8]]) -> Grant {
     Grant { prefix: Bytes::from(parts.concat()), may_write: false }
 }
 
-fn decode_old_token(rest: &[u8]) -> Option<OldToken> {
+fn decode_old_token(rest: &[u8]) -> Option<RotatedOutToken> {
     let (hash, millis) = rest.split_first_chunk()?;
-    Some(OldToken { hash: *hash, expires_at: Duration::from_millis(u64::from_be_bytes(millis.try_into().ok()?)) })
+    Some(RotatedOutToken {
+        hash: *hash,
+        expires_at: Duration::from_millis(u64::from_be_bytes(millis.try_into().ok()?)),
+    })
 }
 
 impl User {
@@ -43,7 +46,7 @@ impl User {
         // do. New grants go at the end. Old tokens are encoded as grants too, and a token rotation moves all of them to
         // the end.
         let mut grants = self.grants_in_stored_format();
-        if matches!(edit, UserEdit::Rotate { .. }) {
+        if matches!(edit, UserEdit::RotateToken { .. }) {
             grants.retain(|grant| !grant.prefix.starts_with(OLD_TOKEN_GRANT_PREFIX));
         }
         let mut edited = User { pseudo_grant_positions: Vec::new(), ..self }.with_edit(edit)?;
@@ -57,10 +60,10 @@ impl User {
 
     /// Returns the user's backup permission, keyspace and old tokens as *pseudo-grants*: read-only grants with special
     /// key prefixes, which is how these fields are stored.
-    fn pseudo_grants(&self) -> impl Iterator<Item = Grant> {
+    fn attributes_encoded_as_grants(&self) -> impl Iterator<Item = Grant> {
         let backup = self.may_back_up.then(|| pseudo_grant(&[BACKUP_GRANT_PREFIX]));
         let keyspace = self.keyspace.as_ref().map(|name| pseudo_grant(&[KEYSPACE_GRANT_PREFIX, name.as_bytes()]));
-        let old_tokens = self.old_tokens.iter().map(|OldToken { hash, expires_at }| {
+        let old_tokens = self.old_tokens.iter().map(|RotatedOutToken { hash, expires_at }| {
             pseudo_grant(&[
                 OLD_TOKEN_GRANT_PREFIX,
                 hash,
@@ -70,11 +73,13 @@ impl User {
         backup.into_iter().chain(keyspace).chain(old_tokens)
     }
 
-    /// Returns the position of each of the user's [pseudo-grants](Self::pseudo_grants) within the encoded `grants`, or
-    /// an empty list if they come last and in their default order.
+    /// Returns the position of each of the user's [pseudo-grants](Self::attributes_encoded_as_grants) within the
+    /// encoded `grants`, or an empty list if they come last and in their default order.
     fn find_pseudo_grant_positions(&self, grants: &[Grant]) -> Vec<usize> {
-        let positions: Vec<_> =
-            self.pseudo_grants().filter_map(|pseudo| grants.iter().position(|grant| *grant == pseudo)).collect();
+        let positions: Vec<_> = self
+            .attributes_encoded_as_grants()
+            .filter_map(|pseudo| grants.iter().position(|grant| *grant == pseudo))
+            .collect();
         if positions.iter().copied().eq(self.grants.len()..grants.len()) { Vec::new() } else { positions }
     }
 
@@ -83,7 +88,7 @@ impl User {
     fn grants_in_stored_format(&self) -> Vec<Grant> {
         let position_of = |nth: usize| self.pseudo_grant_positions.get(nth).copied().unwrap_or(usize::MAX);
         let mut positioned: Vec<_> =
-            self.pseudo_grants().enumerate().map(|(nth, pseudo)| (position_of(nth), pseudo)).collect();
+            self.attributes_encoded_as_grants().enumerate().map(|(nth, pseudo)| (position_of(nth), pseudo)).collect();
         positioned.sort_by_key(|(position, _)| *position);
         let mut grants = self.grants.clone();
         for (position, pseudo) in positioned {

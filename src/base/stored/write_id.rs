@@ -27,10 +27,10 @@ const USER_SCOPED_SENTINEL: [u8; 16] = [0xfd; 16];
 /// A reserved value that is encoded in place of a write id's hash. It signals that the real id follows, and is an
 /// `Idempotency-Key` that [may be stored in an overflow row](WriteId::with_overflow_bucket_allowed) if the row of the
 /// key being written already holds too many ids.
-const OVERFLOW_ALLOWED_SENTINEL: [u8; 16] = [0xfc; 16];
+const OVERFLOW_BUCKET_ALLOWED_SENTINEL: [u8; 16] = [0xfc; 16];
 /// The sentinel hash that encodes [`RecentWrite::IdInOverflowBucket`], the marker that a key has more write ids in
 /// overflow rows.
-const OVERFLOWED_SENTINEL: [u8; 16] = [0xfb; 16];
+const HAS_OVERFLOW_BUCKETS_SENTINEL: [u8; 16] = [0xfb; 16];
 /// A reserved value that is encoded in place of a write id's hash. It signals that the encoded write id has tagged
 /// fields, which were added after the original encoding was released.
 const TAGGED_FIELDS_SENTINEL: [u8; 16] = [0xfa; 16];
@@ -43,8 +43,8 @@ impl WriteId {
             CLIENT_SESSION_SENTINEL,
             STORED_RESULTS_SENTINEL,
             USER_SCOPED_SENTINEL,
-            OVERFLOW_ALLOWED_SENTINEL,
-            OVERFLOWED_SENTINEL,
+            OVERFLOW_BUCKET_ALLOWED_SENTINEL,
+            HAS_OVERFLOW_BUCKETS_SENTINEL,
             TAGGED_FIELDS_SENTINEL,
         ]
         .contains(&hash);
@@ -82,7 +82,8 @@ impl Serialize for EncodedWriteId {
                     .serialize(serializer)
             }
             _ if may_use_overflow_bucket => {
-                (OVERFLOW_ALLOWED_SENTINEL, (request_hash, id.user_hash(), stores_txn_results)).serialize(serializer)
+                (OVERFLOW_BUCKET_ALLOWED_SENTINEL, (request_hash, id.user_hash(), stores_txn_results))
+                    .serialize(serializer)
             }
             DeduplicationScope::User(user) => {
                 (USER_SCOPED_SENTINEL, (request_hash, user, stores_txn_results)).serialize(serializer)
@@ -130,7 +131,7 @@ impl<'de> Visitor<'de> for WriteIdVisitor {
                 let (request_hash, user, stores_txn_results) = next_element(&mut parts)?;
                 (request_hash, DeduplicationScope::User(user), stores_txn_results, false)
             }
-            OVERFLOW_ALLOWED_SENTINEL => {
+            OVERFLOW_BUCKET_ALLOWED_SENTINEL => {
                 let (request_hash, user, stores_txn_results): (_, Option<u64>, _) = next_element(&mut parts)?;
                 (
                     request_hash,
@@ -160,7 +161,7 @@ impl Serialize for RecentWrite {
         let write = match *self {
             RecentWrite::IdAndResult(id, result) => (id, result),
             RecentWrite::IdInOverflowBucket => (
-                WriteId::with_scope(OVERFLOWED_SENTINEL, DeduplicationScope::AnyUser),
+                WriteId::with_scope(HAS_OVERFLOW_BUCKETS_SENTINEL, DeduplicationScope::AnyUser),
                 ConditionalWriteResult { is_applied: false, version: None },
             ),
         };
@@ -171,7 +172,7 @@ impl Serialize for RecentWrite {
 impl<'de> Deserialize<'de> for RecentWrite {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<RecentWrite, D::Error> {
         let (id, result): (WriteId, ConditionalWriteResult) = Deserialize::deserialize(deserializer)?;
-        Ok(if id.request_hash == OVERFLOWED_SENTINEL {
+        Ok(if id.request_hash == HAS_OVERFLOW_BUCKETS_SENTINEL {
             RecentWrite::IdInOverflowBucket
         } else {
             RecentWrite::IdAndResult(id, result)
@@ -190,8 +191,8 @@ mod tests {
             CLIENT_SESSION_SENTINEL,
             STORED_RESULTS_SENTINEL,
             USER_SCOPED_SENTINEL,
-            OVERFLOW_ALLOWED_SENTINEL,
-            OVERFLOWED_SENTINEL,
+            OVERFLOW_BUCKET_ALLOWED_SENTINEL,
+            HAS_OVERFLOW_BUCKETS_SENTINEL,
             TAGGED_FIELDS_SENTINEL,
         ] {
             let write = (

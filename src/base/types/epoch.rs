@@ -42,12 +42,12 @@ impl Epoch {
 
     /// Returns how often the shard has permanently lost its quorum. In a cluster that was restored from a backup, the
     /// count starts at [`crate::config::ClusterSettings::first_generation`].
-    pub fn quorum_losses(self) -> u64 {
+    pub fn quorum_loss_count(self) -> u64 {
         self.conf_ver >> QUORUM_LOSS_COUNT_SHIFT
     }
 
-    /// Returns the number of quorum losses like [`Self::quorum_losses`], but also accounts for shards that were merged
-    /// into this one.
+    /// Returns the number of quorum losses like [`Self::quorum_loss_count`], but also accounts for shards that were
+    /// merged into this one.
     pub fn quorum_losses_including_merged(self) -> u64 {
         self.version >> QUORUM_LOSS_COUNT_SHIFT
     }

@@ -10,7 +10,7 @@ pub struct StalenessBound {
     pub last_read_required_after: Instant,
     /// If the replica's last linearizable read began at or before this time, a new one is started in the background, so
     /// that the replica stays fresh enough for later reads that allow stale results.
-    pub last_read_preferred_after: Instant,
+    pub background_refresh_cutoff_at: Instant,
 }
 
 /// The result of a read that may be stale, along with a bound on its staleness.

@@ -36,7 +36,7 @@ pub use time::{Instant, SteadyClock};
 pub use trace_event::{
     DecisionKind, DiskEvent, NodeComponent, RowChange, RowChangeCause, StaleMessageKind, TraceEvent, TracedRowSummary,
 };
-pub use user::{Grant, OldToken, Role, User};
+pub use user::{Grant, Role, RotatedOutToken, User};
 #[doc(hidden)]
 pub use user_edit::{Rights, UserEdit, UserEditError};
 pub use version::{ClusterVersion, OFFLINE_UPGRADE_ADVICE, UnsupportedVersion};

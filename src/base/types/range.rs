@@ -138,15 +138,15 @@ impl fmt::Debug for KeyRange {
 }
 
 /// The number of bytes that are displayed from each end of a long key.
-const KEY_DISPLAY_BYTES: usize = 24;
+const DISPLAYED_BYTES_PER_KEY_END: usize = 24;
 
 /// Formats a key for logs and errors. A long key is abbreviated to its first and last bytes, and its length.
 pub fn abbreviate_key(key: &[u8]) -> String {
-    if key.len() <= 3 * KEY_DISPLAY_BYTES {
+    if key.len() <= 3 * DISPLAYED_BYTES_PER_KEY_END {
         return key.escape_ascii().to_string();
     }
-    let head = &key[..KEY_DISPLAY_BYTES];
-    let tail = &key[key.len() - KEY_DISPLAY_BYTES..];
+    let head = &key[..DISPLAYED_BYTES_PER_KEY_END];
+    let tail = &key[key.len() - DISPLAYED_BYTES_PER_KEY_END..];
     format!("{}…{} ({} bytes)", head.escape_ascii(), tail.escape_ascii(), key.len())
 }
 

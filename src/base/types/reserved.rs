@@ -12,7 +12,7 @@ pub const RESERVED_RANGE_START: &[u8] = &[0xff; 17];
 
 /// The value that is stored under the key [`RESERVED_RANGE_START`] to record that the etcd layer has reserved its key
 /// range.
-pub const RESERVATION_VALUE: &[u8] = b"reserved for the etcd layer, format 1";
+pub const RESERVED_RANGE_MARKER_VALUE: &[u8] = b"reserved for the etcd layer, format 1";
 
 /// Returns whether `key` lies in the reserved range, which starts at [`RESERVED_RANGE_START`].
 #[inline]

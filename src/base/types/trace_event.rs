@@ -182,7 +182,7 @@ pub enum TraceEvent {
     },
     /// The counts of pending work in one component of a node. An idle, healthy node has none, so a count that persists
     /// indicates a leak.
-    PendingWork {
+    PendingWorkCounts {
         /// The component whose pending work is counted.
         component: NodeComponent,
         /// The name and count of each kind of pending work. Zero counts are omitted.
@@ -392,7 +392,7 @@ pub struct RowChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DecisionKind {
     /// Prophet started an operator that repairs a shard.
-    Repair,
+    RepairOperatorStart,
     /// Prophet started an operator for a purpose other than repair, such as balancing. Also used when Prophet tries to
     /// replan an administrator's command and finds that it no longer applies.
     Move,
@@ -496,7 +496,7 @@ pub enum StaleMessageKind {
     /// An operator step from Prophet that was based on an older membership of the shard. It is ignored.
     OutdatedOperatorStep,
     /// A message from a removed replica. The sender is notified of its removal.
-    Removed,
+    FromRemovedReplica,
     /// A message for a replica that this store has destroyed, or for an earlier replica of the same shard. It is
     /// dropped.
     ForDestroyedReplica,

@@ -27,13 +27,13 @@ pub struct User {
     /// of its own.
     pub keyspace: Option<String>,
     /// The tokens that recent rotations have replaced. Some of them may have expired.
-    pub old_tokens: Vec<OldToken>,
+    pub old_tokens: Vec<RotatedOutToken>,
     /// The positions of the pseudo-grants in the user's stored list of grants. Pseudo-grants are the special entries in
     /// which released builds store `may_back_up`, `keyspace` and `old_tokens`. The positions are only used to encode
     /// the user in that format, and are empty for a new user.
     pub pseudo_grant_positions: Vec<usize>,
     /// Whether the key prefixes in `grants` also restrict the user's etcd keys in [`Self::keyspace`]. Only set from
-    /// cluster version [`super::ClusterVersion::SAFE_DEFAULTS`] on, since the prefixes of users created earlier are
+    /// cluster version [`super::ClusterVersion::RELEASE_0_2_0`] on, since the prefixes of users created earlier are
     /// unrelated to their etcd keys.
     pub grants_restrict_etcd_keys: bool,
 }
@@ -68,7 +68,7 @@ pub struct Grant {
 /// A token that was replaced by a rotation, but remains valid for a grace period.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OldToken {
+pub struct RotatedOutToken {
     /// The SHA-256 hash of the token.
     pub hash: [u8; 32],
     /// The Unix time at which the token expires, truncated to whole milliseconds.

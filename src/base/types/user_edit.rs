@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Grant, OldToken, Role, User};
+use super::{Grant, Role, RotatedOutToken, User};
 
 /// The maximum number of old tokens that one user may have at a time. Every node keeps them in memory.
 const OLD_TOKENS_MAX: usize = 8;
@@ -14,7 +14,7 @@ const OLD_TOKENS_MAX: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UserEdit {
     /// Gives the user a new access token. The earlier tokens expire after a grace period.
-    Rotate {
+    RotateToken {
         /// The SHA-256 hash of the new token.
         token_hash: [u8; 32],
         /// The Unix time at which a node received the command, by that node's clock.
@@ -67,18 +67,18 @@ impl User {
     /// orders the grants as older builds do, so that all Prophet members write the same row.
     pub(crate) fn with_edit(mut self, edit: UserEdit) -> Result<User, UserEditError> {
         match edit {
-            UserEdit::Rotate { token_hash, now, keep_old } => self.rotate(token_hash, now, keep_old)?,
+            UserEdit::RotateToken { token_hash, now, keep_old } => self.rotate_token(token_hash, now, keep_old)?,
             UserEdit::Grant(rights) => self.grant(rights),
             UserEdit::Revoke(rights) => self.revoke(&rights)?,
         }
         Ok(self)
     }
 
-    fn rotate(&mut self, token_hash: [u8; 32], now: Duration, keep_old: Duration) -> Result<(), UserEditError> {
+    fn rotate_token(&mut self, token_hash: [u8; 32], now: Duration, keep_old: Duration) -> Result<(), UserEditError> {
         let latest_expiry = now.saturating_add(keep_old);
-        let replaced = OldToken { hash: self.token_hash, expires_at: latest_expiry };
+        let replaced = RotatedOutToken { hash: self.token_hash, expires_at: latest_expiry };
         let mut kept = Vec::new();
-        for OldToken { hash, expires_at } in self.old_tokens.iter().copied().chain([replaced]) {
+        for RotatedOutToken { hash, expires_at } in self.old_tokens.iter().copied().chain([replaced]) {
             let expiry = expires_at.min(latest_expiry);
             // Never list the new token among the old ones. That could happen if the rotation is retried, because the
             // token being replaced is then already the new one.
@@ -86,7 +86,7 @@ impl User {
                 // Truncate to milliseconds as the stored row does, so that a Prophet member that has reloaded the row
                 // handles the next rotation identically.
                 let expires_at = Duration::from_millis(u64::try_from(expiry.as_millis()).unwrap_or(u64::MAX));
-                kept.push(OldToken { hash, expires_at });
+                kept.push(RotatedOutToken { hash, expires_at });
             }
         }
         if kept.len() > OLD_TOKENS_MAX {
@@ -144,7 +144,7 @@ mod tests {
 
     fn rotated(user: User, token: u8, now: u64, keep_old: u64) -> Result<User, UserEditError> {
         let [now, keep_old] = [now, keep_old].map(Duration::from_secs);
-        user.apply_edit(UserEdit::Rotate { token_hash: [token; 32], now, keep_old })
+        user.apply_edit(UserEdit::RotateToken { token_hash: [token; 32], now, keep_old })
     }
 
     fn old_token_expiries(user: &User) -> Vec<(u8, u64)> {

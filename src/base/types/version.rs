@@ -20,10 +20,10 @@ impl ClusterVersion {
     pub const OLDEST_SUPPORTED: ClusterVersion = ClusterVersion(17);
 
     /// The version that enables all rows and messages added by release 0.2.0.
-    pub const SAFE_DEFAULTS: ClusterVersion = ClusterVersion(18);
+    pub const RELEASE_0_2_0: ClusterVersion = ClusterVersion(18);
 
     /// The newest version that this build supports.
-    pub const NEWEST_SUPPORTED: ClusterVersion = ClusterVersion::SAFE_DEFAULTS;
+    pub const NEWEST_SUPPORTED: ClusterVersion = ClusterVersion::RELEASE_0_2_0;
 }
 
 /// The upgrade instructions shown in errors about a cluster below [`ClusterVersion::OLDEST_SUPPORTED`].

@@ -45,7 +45,7 @@ impl TxnOp {
             TxnOp::CommitPrimary(_, keys) | TxnOp::ApplyAndUnlock(_, keys) => {
                 keys.iter().any(|(_, committed)| has_absolute_ttl(committed))
             }
-            TxnOp::SettleMany(keys) => keys.iter().any(|(_, (_, committed))| has_absolute_ttl(committed)),
+            TxnOp::ApplyAndUnlockMany(keys) => keys.iter().any(|(_, (_, committed))| has_absolute_ttl(committed)),
             _ => self.program().is_some_and(|program| {
                 program.steps().any(|step| matches!(step, Step::Write(_, _, Ttl::ExpiresAt { .. })))
             }),
@@ -60,13 +60,13 @@ impl TxnOp {
             }
         };
         match self {
-            TxnOp::Run(program, _) | TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => {
+            TxnOp::Run(program, _) | TxnOp::RunStepsNonAtomically(program) | TxnOp::Commit(_, program, _) => {
                 program.deduct_elapsed_millis(elapsed_millis);
             }
             TxnOp::CommitPrimary(_, keys) | TxnOp::ApplyAndUnlock(_, keys) => {
                 keys.iter_mut().for_each(|(_, committed)| deduct_from(committed))
             }
-            TxnOp::SettleMany(keys) => keys.iter_mut().for_each(|(_, (_, committed))| deduct_from(committed)),
+            TxnOp::ApplyAndUnlockMany(keys) => keys.iter_mut().for_each(|(_, (_, committed))| deduct_from(committed)),
             TxnOp::Read(_)
             | TxnOp::ReadWithUnixTime(_)
             | TxnOp::Lock(_)

@@ -19,7 +19,7 @@ pub struct StoreActivityReport {
     /// A random sample of the requested keys, each with its shard.
     pub sampled_keys: Vec<(ShardId, Bytes)>,
     /// Small shards led by the store that have not changed for `merge-after`, each with the version of its range.
-    pub idle_shards: Vec<(ShardId, u64)>,
+    pub idle_shard_versions: Vec<(ShardId, u64)>,
 }
 
 impl StoreActivityReport {

@@ -27,7 +27,7 @@ pub struct ClusterPolicy {
 
 /// The cluster metadata that one or more nodes know.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct ClusterKnowledge {
+pub struct KnownClusterMetadata {
     /// The known stores.
     pub stores: Vec<StoreInfo>,
     /// The known shard descriptors. Stale descriptors may overlap newer ones.
@@ -40,14 +40,14 @@ pub struct ClusterKnowledge {
     pub policy: Option<ClusterPolicy>,
 }
 
-impl ClusterKnowledge {
+impl KnownClusterMetadata {
     /// Returns the policy's version, [`ClusterPolicy::version`], or zero if there is no policy.
     pub fn policy_version(&self) -> u64 {
         self.policy.as_ref().map_or(0, |policy| policy.version)
     }
 
     /// Merges `other` into `self`, keeping the newer version of each item.
-    pub fn merge(&mut self, other: ClusterKnowledge) {
+    pub fn merge(&mut self, other: KnownClusterMetadata) {
         if other.policy_version() > self.policy_version() {
             self.policy = other.policy;
         }
@@ -74,7 +74,8 @@ impl ClusterKnowledge {
     }
 }
 
-/// The response to [`Request::Inventory`](super::Request::Inventory): the replicas and metadata that a node holds.
+/// The response to [`Request::RecoveryInventory`](super::Request::RecoveryInventory): the replicas and metadata that a
+/// node holds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NodeInventory {
     /// The node's store, or zero if the store is not running yet.
@@ -82,5 +83,5 @@ pub struct NodeInventory {
     /// The shard descriptors of the store's replicas that have data.
     pub replicas: Vec<Shard>,
     /// The cluster metadata that the node has learned from Prophet and its peers.
-    pub cluster_knowledge: ClusterKnowledge,
+    pub cluster_knowledge: KnownClusterMetadata,
 }

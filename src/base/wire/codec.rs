@@ -42,7 +42,7 @@ impl From<DeserializerError<UnexpectedEnd, !>> for CodecError {
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     // Allocate the exact size. Computing it is cheaper than growing the vector, and a vector without spare capacity
     // converts to `Bytes` without another allocation.
-    let mut bytes = Vec::with_capacity(1 + encoded_bytes(value));
+    let mut bytes = Vec::with_capacity(1 + encoded_size_bytes(value));
     encode_into(value, &mut bytes);
     bytes
 }
@@ -54,7 +54,7 @@ pub fn encode_into<T: Serialize>(value: &T, out: &mut Vec<u8>) {
 }
 
 /// Returns the encoded size of `value` in bytes, excluding the version byte.
-pub fn encoded_bytes<T: Serialize>(value: &T) -> usize {
+pub fn encoded_size_bytes<T: Serialize>(value: &T) -> usize {
     postcard::serialized_size(value).expect("failed to encode a value")
 }
 

@@ -116,15 +116,15 @@ pub enum ConsistentSnapshotStep {
     /// Announces a snapshot that the scans of all nodes will share, and asks how long it is until the store would
     /// accept [`Self::PauseForSharedSnapshot`]. From then on, the store tells other requesters to reuse the shared
     /// snapshot with `CopySharedSnapshot`, instead of pausing writes again. Requires
-    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// [`crate::types::ClusterVersion::RELEASE_0_2_0`].
     AnnounceSharedSnapshot,
     /// Pauses writes for at most this long, to take a snapshot that the scans of all nodes share. A store holds a
     /// limited number of snapshots, and reserves one slot for a shared one. Requires
-    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// [`crate::types::ClusterVersion::RELEASE_0_2_0`].
     PauseForSharedSnapshot(Duration),
     /// Creates the requested snapshot from an existing shared snapshot (one that the scans of all nodes use). The new
     /// snapshot reuses the shared one's pinned read view, so writes need not be paused again. Requires
-    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// [`crate::types::ClusterVersion::RELEASE_0_2_0`].
     CopySharedSnapshot {
         /// The existing snapshot, shared by the scans of all nodes, whose pinned read view the new snapshot reuses.
         shared: ConsistentSnapshotId,
@@ -132,7 +132,7 @@ pub enum ConsistentSnapshotStep {
         is_admin: bool,
     },
     /// Reads a page of keys without their values, in either order. Requires
-    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// [`crate::types::ClusterVersion::RELEASE_0_2_0`].
     ReadKeysPage {
         /// The key range to read.
         range: KeyRange,
@@ -159,7 +159,7 @@ impl ConsistentSnapshotStep {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConsistentSnapshotReply {
     /// The store has paused its writes and pinned a read view of its data.
-    Paused,
+    WritesPaused,
     /// The key ranges of the shards that the store contributes to the snapshot.
     ShardViewRanges(Vec<KeyRange>),
     /// A page of rows from the snapshot.
@@ -172,7 +172,7 @@ pub enum ConsistentSnapshotReply {
     /// The store does not have this snapshot, or its part of the snapshot does not contain these keys.
     NotFound,
     /// The page contains a corrupt value that no replica can read.
-    Lost(String),
+    ValueLost(String),
     /// Response to [`ConsistentSnapshotStep::ListShardRevisions`].
     Revisions(StoreId, Incarnation, Vec<ShardViewRevision>),
     /// Response to [`ConsistentSnapshotStep::ListChangedKeys`].
@@ -186,12 +186,12 @@ pub enum ConsistentSnapshotReply {
     /// [`ConsistentSnapshotStep::AnnounceSharedSnapshot`].
     MustUseSharedSnapshot,
     /// A [`Self::Page`] together with its [`ConsistentSnapshotPage::ttl_base_unix_millis`], the Unix time from which
-    /// the page's TTLs count. Shards record that time only from [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on, so
+    /// the page's TTLs count. Shards record that time only from [`crate::types::ClusterVersion::RELEASE_0_2_0`] on, so
     /// an older build never receives this variant or [`Self::RevisionsWithTimes`].
     PageWithTimestamp(ConsistentSnapshotPage, u64),
     /// Like [`Self::Revisions`], but also carries the shards' TTL clock readings. Sent instead of it if any of the
     /// store's shards has a timestamp.
-    RevisionsWithTimes(StoreId, Incarnation, Vec<ShardViewRevision>, Vec<ShardViewTime>),
+    RevisionsWithTimes(StoreId, Incarnation, Vec<ShardViewRevision>, Vec<ShardTtlClockReading>),
 }
 
 /// A consistent snapshot that the scans of several nodes share. It was started after the receiving node requested it,
@@ -223,7 +223,7 @@ pub struct ShardViewRevision {
 /// The reading of one shard's TTL clock in a consistent snapshot. A continuous backup uses it to compute the remaining
 /// TTLs of keys that have not changed since an earlier snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShardViewTime {
+pub struct ShardTtlClockReading {
     /// The shard whose TTL clock was read.
     pub shard: ShardId,
     /// The time on the shard's replicated clock, which measures TTLs, at the moment of the snapshot, in milliseconds.

@@ -35,7 +35,7 @@ pub enum Op {
         order: Order,
         /// Whether to return the page as [`RangeReply::ScanPageWithRevision`], which includes its revision. A scan over
         /// several pages uses that to verify later that the page has not changed. Requires
-        /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+        /// [`crate::types::ClusterVersion::RELEASE_0_2_0`].
         is_verifiable: bool,
     },
     /// Reads all rows of a shard from a key onwards, page by page. All pages show the state as of the first page.
@@ -76,7 +76,7 @@ pub enum ScanDetail {
     /// locks.
     StoredBytes,
     /// Keys, each with an encoded [`ValueWithTtl`]. Served only by the leader. Requires
-    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// [`crate::types::ClusterVersion::RELEASE_0_2_0`].
     ValuesWithTtls,
 }
 
@@ -144,7 +144,7 @@ impl Op {
             Op::Scan { range, .. } => &range.start,
             Op::Export { from, .. } => from,
             Op::Txn(op) => op.key(),
-            Op::Range(op) => op.key(),
+            Op::Range(op) => op.routing_key(),
         }
     }
 
@@ -158,7 +158,7 @@ impl Op {
     pub fn name(&self) -> &'static str {
         match self {
             Op::Read(_) => "get",
-            Op::Write(write) => write.name(),
+            Op::Write(write) => write.operation_name(),
             Op::Scan { .. } => "scan",
             Op::Export { .. } => "export",
             Op::Split { .. } => "split",
@@ -171,7 +171,7 @@ impl Op {
     pub fn bytes(&self) -> usize {
         match self {
             Op::Scan { range, .. } => range.start.len() + range.end.len(),
-            Op::Txn(op) => op.bytes(),
+            Op::Txn(op) => op.key_and_value_bytes(),
             Op::Range(op) => op.bytes(),
             _ => self.key().len() + self.value_bytes(),
         }
@@ -179,16 +179,17 @@ impl Op {
 
     /// Returns the size in bytes of the value in a single-key write, or zero for any other operation.
     pub fn value_bytes(&self) -> usize {
-        if let Op::Write(write) = self { write.edit.bytes() } else { 0 }
+        if let Op::Write(write) = self { write.edit.value_bytes() } else { 0 }
     }
 
     /// Returns whether the operation is safe to retry: it changes nothing, or an id of the write or its transaction
     /// identifies duplicates.
     pub fn is_idempotent(&self) -> bool {
         match self {
-            Op::Txn(op) => !matches!(**op, TxnOp::Run(_, None) | TxnOp::RunSteps(_) | TxnOp::Commit(..)),
+            Op::Txn(op) => !matches!(**op, TxnOp::Run(_, None) | TxnOp::RunStepsNonAtomically(_) | TxnOp::Commit(..)),
             Op::Range(op) => {
-                op.is_read() || matches!(**op, RangeOp::AbsorbRightNeighbour { .. } | RangeOp::RaiseGeneration { .. })
+                op.is_read()
+                    || matches!(**op, RangeOp::AbsorbRightNeighbour { .. } | RangeOp::RaiseKeyVersionGeneration { .. })
             }
             _ => self.is_read() || matches!(self, Op::Write(Write { id: Some(_), .. })),
         }
@@ -216,7 +217,7 @@ impl Op {
             Op::Scan { detail: ScanDetail::ValuesWithTtls, .. } => None,
             Op::Read(_) | Op::Scan { .. } => Some(ClusterVersion::OLDEST_SUPPORTED),
             Op::Txn(op) if matches!(**op, TxnOp::Read(_)) => Some(ClusterVersion::OLDEST_SUPPORTED),
-            Op::Range(op) if matches!(**op, RangeOp::CheckUnchanged(_)) => Some(ClusterVersion::SAFE_DEFAULTS),
+            Op::Range(op) if matches!(**op, RangeOp::CheckUnchanged(_)) => Some(ClusterVersion::RELEASE_0_2_0),
             _ => None,
         }
     }
@@ -255,7 +256,7 @@ pub struct ExportedPage {
     /// read. `None` unless the export requested TTLs.
     pub ttl_millis_by_row_index: Option<Vec<(usize, u64)>>,
     /// The Unix time in milliseconds from which the TTLs in `ttl_millis_by_row_index` count. Shards have this timestamp
-    /// only from [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on.
+    /// only from [`crate::types::ClusterVersion::RELEASE_0_2_0`] on.
     pub ttl_base_unix_millis: Option<u64>,
 }
 
@@ -273,13 +274,13 @@ pub struct DataRequest {
     /// Whether a get or scan reads the replica's applied state without a read index, and so is not linearizable. Such
     /// reads only go to the node's own store, so the field is not serialized.
     #[serde(skip)]
-    pub is_local_read: bool,
+    pub is_stale_local_read: bool,
 }
 
 impl DataRequest {
-    /// Creates a request that is not a [local read](Self::is_local_read).
+    /// Creates a request that is not a [local read](Self::is_stale_local_read).
     pub fn new(shard: ShardId, epoch: Epoch, timeout: Duration, op: Op) -> DataRequest {
-        DataRequest { shard, epoch, timeout, op, is_local_read: false }
+        DataRequest { shard, epoch, timeout, op, is_stale_local_read: false }
     }
 }
 

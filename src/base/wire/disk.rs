@@ -32,7 +32,7 @@ pub enum DiskRequest {
     /// Lists the store's orphaned ranges, which are rows that it has kept from former replicas.
     ListOrphanedRanges,
     /// Requests a page of the write locks in the store's replicas. Requires
-    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// [`crate::types::ClusterVersion::RELEASE_0_2_0`].
     ListLocks {
         /// The first key of the page.
         from: Bytes,
@@ -72,7 +72,7 @@ pub struct LockPage {
     /// The locked keys in ascending order, each with the transaction that holds the lock.
     pub locks: Vec<(Bytes, LockOwner)>,
     /// The first key of the next page, or `None` on the last page.
-    pub next: Option<Bytes>,
+    pub next_key: Option<Bytes>,
 }
 
 /// Hashes of a replica's state. All replicas of a shard must have the same hash at the same log index.
@@ -81,7 +81,7 @@ pub struct ReplicaHashes {
     /// The shard that the replica belongs to.
     pub shard: ShardId,
     /// Recent log indexes, each with the state hash after applying that entry.
-    pub hashes: Vec<(u64, u64)>,
+    pub hashes_by_log_index: Vec<(u64, u64)>,
 }
 
 /// How full a store's disk is, ordered from least to most full.
@@ -118,7 +118,7 @@ pub struct DiskReport {
     /// Whether the disk is so full that the store drops the entries that leaders send.
     pub is_dropping_raft_entries: bool,
     /// The number of corrupt values that have not been repaired.
-    pub corrupt_values: u64,
+    pub corrupt_value_count: u64,
     /// The keys and repair states of the first few corrupt values, with lost values first.
     pub corrupt_keys: Vec<(Bytes, RepairState)>,
     /// The replicas that cannot apply their log because of a corrupt value: the shard and the key of each.

@@ -26,7 +26,7 @@ pub enum Edit {
 
 impl Edit {
     /// Returns the size of the value that the edit carries, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn value_bytes(&self) -> usize {
         match self {
             Edit::Put(value) | Edit::Append(value) => value.len(),
             Edit::Keep | Edit::Remove | Edit::Add(_) => 0,

@@ -62,7 +62,7 @@ pub enum EncodedWrite<'a> {
     /// A conditional put or delete.
     Conditional(ConditionalWrite<'a>),
     /// Any write that has no id for deduplicating retries.
-    General(EncodedGeneralWrite<'a>),
+    WithoutWriteId(EncodedGeneralWrite<'a>),
     /// A put or delete with an id that deduplicates retries.
     Idempotent(EncodedIdempotentWrite<'a>),
 }
@@ -71,13 +71,13 @@ impl EncodedWrite<'_> {
     /// Returns the shortest encoding that can express `write`.
     #[inline]
     pub fn of(write: &Write) -> EncodedWrite<'_> {
-        let Write { ref key, when, ref edit, ttl, id, reply_detail } = *write;
+        let Write { ref key, precondition: when, ref edit, ttl, id, reply_detail } = *write;
         let key = Borrowed(key);
         if let Some(id) = id {
             return EncodedWrite::Idempotent(EncodedIdempotentWrite(key, when, write.as_put_or_remove(), ttl, id));
         }
         let is_short = ttl == Ttl::Forever && reply_detail <= WriteReplyDetail::Version;
-        match (PutOrRemove::of(edit), when, reply_detail) {
+        match (PutOrRemove::from_edit(edit), when, reply_detail) {
             (Some(PutOrRemove::Put(value)), When::Always, WriteReplyDetail::AppliedOnly) if is_short => {
                 EncodedWrite::Set(Set(key, value))
             }
@@ -85,7 +85,7 @@ impl EncodedWrite<'_> {
                 EncodedWrite::Delete(Delete(key))
             }
             (Some(change), ..) if is_short => EncodedWrite::Conditional(ConditionalWrite(key, when, change)),
-            _ => EncodedWrite::General(EncodedGeneralWrite(
+            _ => EncodedWrite::WithoutWriteId(EncodedGeneralWrite(
                 key,
                 when,
                 Borrowed(edit),
@@ -103,14 +103,14 @@ impl EncodedWrite<'_> {
             EncodedWrite::Set(Set(key, value)) => plain(key, Edit::Put(value.into_owned())),
             EncodedWrite::Delete(Delete(key)) => plain(key, Edit::Remove),
             EncodedWrite::Conditional(ConditionalWrite(key, when, change)) => {
-                Write { when, reply_detail: WriteReplyDetail::Version, ..plain(key, change.into_edit()) }
+                Write { precondition: when, reply_detail: WriteReplyDetail::Version, ..plain(key, change.into_edit()) }
             }
-            EncodedWrite::General(EncodedGeneralWrite(key, when, edit, ttl, wants_old)) => {
+            EncodedWrite::WithoutWriteId(EncodedGeneralWrite(key, when, edit, ttl, wants_old)) => {
                 let reply_detail = if wants_old { WriteReplyDetail::OldValue } else { WriteReplyDetail::NumericResult };
-                Write { when, ttl, reply_detail, ..plain(key, edit.into_owned()) }
+                Write { precondition: when, ttl, reply_detail, ..plain(key, edit.into_owned()) }
             }
             EncodedWrite::Idempotent(EncodedIdempotentWrite(key, when, change, ttl, id)) => Write {
-                when,
+                precondition: when,
                 ttl,
                 id: Some(id),
                 reply_detail: WriteReplyDetail::NumericResult,
@@ -121,7 +121,7 @@ impl EncodedWrite<'_> {
 }
 
 impl PutOrRemove<'_> {
-    fn of(edit: &Edit) -> Option<PutOrRemove<'_>> {
+    fn from_edit(edit: &Edit) -> Option<PutOrRemove<'_>> {
         match edit {
             Edit::Put(value) => Some(PutOrRemove::Put(Borrowed(value))),
             Edit::Remove => Some(PutOrRemove::Remove),
@@ -146,7 +146,7 @@ impl Write {
     pub fn with_deduplication_id(self, name: &[u8]) -> Write {
         // The hash's inputs and their encoding must never change, because a retry may arrive through a node that runs a
         // different build.
-        let hash = xxh3_128(&encode(&(name, self.when, self.as_put_or_remove(), self.ttl)));
+        let hash = xxh3_128(&encode(&(name, self.precondition, self.as_put_or_remove(), self.ttl)));
         Write { id: Some(WriteId::from_hash(hash.to_be_bytes())), ..self }
     }
 
@@ -160,13 +160,16 @@ impl Write {
     /// Returns this write with an id derived from its position in a client session. Panics in the same cases as
     /// [`Self::with_deduplication_id`].
     pub fn in_session(self, sequence: SessionSequence) -> Write {
-        let id = WriteId::in_session(sequence, &(&self.key, self.when, self.as_put_or_remove(), self.ttl));
+        let id = WriteId::from_session_sequence(
+            sequence,
+            &(&self.key, self.precondition, self.as_put_or_remove(), self.ttl),
+        );
         Write { id: Some(id), ..self }
     }
 
     fn as_put_or_remove(&self) -> PutOrRemove<'_> {
         assert!(self.reply_detail < WriteReplyDetail::OldValue, "a write with an id cannot request the old value");
-        PutOrRemove::of(&self.edit).expect("a write with an id must be a put or a delete")
+        PutOrRemove::from_edit(&self.edit).expect("a write with an id must be a put or a delete")
     }
 }
 
@@ -207,18 +210,18 @@ impl Op {
     pub fn min_version(&self) -> ClusterVersion {
         match EncodedOp::from_op(self) {
             EncodedOp::IdempotentWrite(EncodedIdempotentWrite(.., id)) if id.has_idempotency_key_hash() => {
-                ClusterVersion::SAFE_DEFAULTS
+                ClusterVersion::RELEASE_0_2_0
             }
             EncodedOp::Txn(op) => op.min_version(),
             EncodedOp::Range(op)
-                if matches!(**op.as_ref(), RangeOp::RaiseGeneration { .. } | RangeOp::CheckUnchanged(_)) =>
+                if matches!(**op.as_ref(), RangeOp::RaiseKeyVersionGeneration { .. } | RangeOp::CheckUnchanged(_)) =>
             {
-                ClusterVersion::SAFE_DEFAULTS
+                ClusterVersion::RELEASE_0_2_0
             }
             EncodedOp::ScanWithTtls(..) | EncodedOp::ReverseScan(.., ScanDetail::ValuesWithTtls) => {
-                ClusterVersion::SAFE_DEFAULTS
+                ClusterVersion::RELEASE_0_2_0
             }
-            EncodedOp::VerifiableScan(..) => ClusterVersion::SAFE_DEFAULTS,
+            EncodedOp::VerifiableScan(..) => ClusterVersion::RELEASE_0_2_0,
             _ => ClusterVersion::OLDEST_SUPPORTED,
         }
     }
@@ -235,7 +238,7 @@ impl EncodedOp<'_> {
                 EncodedWrite::Set(form) => EncodedOp::Set(form),
                 EncodedWrite::Delete(form) => EncodedOp::Delete(form),
                 EncodedWrite::Conditional(form) => EncodedOp::Conditional(form),
-                EncodedWrite::General(form) => EncodedOp::GeneralWrite(form),
+                EncodedWrite::WithoutWriteId(form) => EncodedOp::GeneralWrite(form),
                 EncodedWrite::Idempotent(form) => EncodedOp::IdempotentWrite(form),
             },
             Op::Scan { range, rows_max, bytes_max, detail, order, is_verifiable: true } => {
@@ -288,7 +291,7 @@ impl EncodedOp<'_> {
             EncodedOp::Set(form) => Op::Write(EncodedWrite::Set(form).into_write()),
             EncodedOp::Delete(form) => Op::Write(EncodedWrite::Delete(form).into_write()),
             EncodedOp::Conditional(form) => Op::Write(EncodedWrite::Conditional(form).into_write()),
-            EncodedOp::GeneralWrite(form) => Op::Write(EncodedWrite::General(form).into_write()),
+            EncodedOp::GeneralWrite(form) => Op::Write(EncodedWrite::WithoutWriteId(form).into_write()),
             EncodedOp::IdempotentWrite(form) => Op::Write(EncodedWrite::Idempotent(form).into_write()),
             EncodedOp::Scan(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Values),
             EncodedOp::ScanKeys(range, rows_max, bytes_max) => scan(range, rows_max, bytes_max, ScanDetail::Keys),
@@ -407,7 +410,7 @@ impl EncodedReply<'_> {
 
     fn from_txn_reply(txn_reply: &TxnReply) -> EncodedReply<'_> {
         if let TxnReply::ObservedKeys(keys) = txn_reply
-            && let Some(unix_time) = keys.first().and_then(|key| key.unix_time)
+            && let Some(unix_time) = keys.first().and_then(|key| key.unix_time_millis)
         {
             return EncodedReply::TxnWithTime(Borrowed(txn_reply), unix_time);
         }
@@ -415,7 +418,7 @@ impl EncodedReply<'_> {
     }
 
     fn from_read_result(found: Option<&FoundValue>, detail: ReadDetail) -> EncodedReply<'_> {
-        let found = found.map(|found| (found.version, found.millis_left, Borrowed(&found.value)));
+        let found = found.map(|found| (found.version, found.remaining_ttl_millis, Borrowed(&found.value)));
         match detail {
             ReadDetail::ValueOnly => EncodedReply::Value(found.map(|(_, _, value)| value)),
             ReadDetail::Version => EncodedReply::Versioned(found.map(|(version, _, value)| (version, value))),
@@ -428,7 +431,7 @@ impl EncodedReply<'_> {
             let found = found.map(|(version, millis_left, value)| FoundValue {
                 value: value.into_owned(),
                 version,
-                millis_left,
+                remaining_ttl_millis: millis_left,
             });
             OpResult::Found(found, detail)
         };
@@ -516,7 +519,7 @@ mod tests {
     }
 
     fn write(when: When, edit: Edit, ttl: Ttl, reply_detail: WriteReplyDetail) -> Write {
-        Write { key: "k".into(), when, edit, ttl, id: None, reply_detail }
+        Write { key: "k".into(), precondition: when, edit, ttl, id: None, reply_detail }
     }
 
     fn put_edit() -> Edit {
@@ -570,7 +573,7 @@ mod tests {
         }
         let part = keys(Order::Descending, true);
         assert_bytes(&part, b"\x13\x01a\x01z\x08\x09\x01\x01");
-        assert_eq!(part.min_version(), ClusterVersion::SAFE_DEFAULTS);
+        assert_eq!(part.min_version(), ClusterVersion::RELEASE_0_2_0);
     }
 
     #[test]
@@ -578,7 +581,10 @@ mod tests {
         use DataReply::Done;
         use WriteReplyDetail::*;
         let found = |version, millis_left, detail| {
-            Done(OpResult::Found(Some(FoundValue { value: "v".into(), version, millis_left }), detail))
+            Done(OpResult::Found(
+                Some(FoundValue { value: "v".into(), version, remaining_ttl_millis: millis_left }),
+                detail,
+            ))
         };
         let written = |is_applied, version, numeric_result, old_value, detail_level| {
             Done(OpResult::Written(WriteResult {
@@ -637,7 +643,7 @@ mod tests {
                 for ttl in [Ttl::Keep, Ttl::Forever, Ttl::Millis(9)] {
                     let with = |detail| write(when, edit.clone(), ttl, detail);
                     writes.extend([AppliedOnly, Version, NumericResult, OldValue].map(with));
-                    writes.extend(PutOrRemove::of(&edit).map(|_| with(Version).with_deduplication_id(b"id")));
+                    writes.extend(PutOrRemove::from_edit(&edit).map(|_| with(Version).with_deduplication_id(b"id")));
                 }
             }
         }
@@ -650,7 +656,10 @@ mod tests {
                     && (got.reply_detail == OldValue) == (sent.reply_detail == OldValue),
                 "{sent:?}"
             );
-            assert!(got.reply_detail > AppliedOnly || got.when == When::Always, "the reply to {sent:?} has no verdict");
+            assert!(
+                got.reply_detail > AppliedOnly || got.precondition == When::Always,
+                "the reply to {sent:?} has no verdict"
+            );
             assert_eq!(encode(&Op::Write(got)), bytes);
         }
     }

@@ -10,7 +10,7 @@ use super::{DataRequest, EtcdMessage, ProphetRequest, WatchPoll};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ForwardEnvelope {
     /// The destination: the client address of a store, or the `rpc_address` of a Prophet member.
-    pub address: String,
+    pub destination_address: String,
     /// How long the relaying node waits for the response.
     pub timeout: Duration,
     /// The request to relay.
@@ -26,7 +26,7 @@ pub enum ForwardedRequest {
     Data(DataRequest),
     /// A relayed [`super::Request::Prophet`].
     Prophet(ProphetRequest),
-    /// A relayed [`super::Request::Poll`].
+    /// A relayed [`super::Request::PollWatchedKeys`].
     Poll(Box<WatchPoll>),
     /// A relayed [`super::Request::KnowsWatchTokenIssuer`].
     KnowsWatchTokenIssuer(u64),

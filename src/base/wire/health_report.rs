@@ -23,19 +23,19 @@ pub struct HealthReport {
     /// The state of the node's store, or `None` if the store is not running.
     pub store: Option<StoreHealthReport>,
     /// The addresses that the node cannot reach, each with the reason.
-    pub unreachable: Vec<(String, String)>,
+    pub unreachable_addresses: Vec<(String, String)>,
     /// The time until the node's TLS certificate expires: zero if it has expired, and `None` without TLS.
     pub certificate_expires_in: Option<Duration>,
     /// The conditions that the node reports about itself, each with an explanatory message.
-    pub notes: Vec<(SelfReportedCondition, String)>,
+    pub self_reported_conditions: Vec<(SelfReportedCondition, String)>,
     /// The addresses in `unreachable` at which a node is running, but with a new data directory whose store it has not
     /// registered yet.
-    pub new_data_dirs: Vec<String>,
+    pub addresses_with_new_data_dir: Vec<String>,
 }
 
 crate::tagged_fields!(HealthReport {
-    untagged: [name, node, runs_prophet, store, unreachable, certificate_expires_in, notes],
-    1 => new_data_dirs,
+    untagged: [name, node, runs_prophet, store, unreachable_addresses, certificate_expires_in, self_reported_conditions],
+    1 => addresses_with_new_data_dir,
 });
 
 impl Default for HealthReport {
@@ -46,8 +46,8 @@ impl Default for HealthReport {
 
 impl HealthReport {
     /// Returns the message of `note`, or `None` if the report does not contain that note.
-    pub fn note(&self, note: SelfReportedCondition) -> Option<&str> {
-        self.notes.iter().find(|(own, _)| *own == note).map(|(_, text)| text.as_str())
+    pub fn condition_message(&self, note: SelfReportedCondition) -> Option<&str> {
+        self.self_reported_conditions.iter().find(|(own, _)| *own == note).map(|(_, text)| text.as_str())
     }
 }
 
@@ -86,7 +86,7 @@ pub enum SelfReportedCondition {
 }
 
 impl SelfReportedCondition {
-    /// Pairs this condition with the message `text`, to form an entry for [`HealthReport::notes`].
+    /// Pairs this condition with the message `text`, to form an entry for [`HealthReport::self_reported_conditions`].
     pub fn with_message(self, text: &str) -> (SelfReportedCondition, String) {
         (self, text.into())
     }

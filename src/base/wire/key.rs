@@ -118,7 +118,7 @@ pub struct Write {
     /// The key to write.
     pub key: Bytes,
     /// The precondition of the write.
-    pub when: When,
+    pub precondition: When,
     /// The change to the value.
     pub edit: Edit,
     /// The key's TTL after the write.
@@ -147,7 +147,7 @@ impl Write {
     pub fn unconditional(key: Bytes, edit: Edit) -> Write {
         Write {
             key,
-            when: When::Always,
+            precondition: When::Always,
             edit,
             ttl: Ttl::Forever,
             id: None,
@@ -156,13 +156,13 @@ impl Write {
     }
 
     /// Returns the name of the operation, for metrics and logs.
-    pub fn name(&self) -> &'static str {
+    pub fn operation_name(&self) -> &'static str {
         if matches!(self.edit, Edit::Remove) { "delete" } else { "set" }
     }
 
     /// Returns whether this is a blind write, whose effect and result do not depend on the old value.
     pub fn is_blind(&self) -> bool {
-        let is_plain = self.when == When::Always && self.ttl != Ttl::Keep && self.id.is_none();
+        let is_plain = self.precondition == When::Always && self.ttl != Ttl::Keep && self.id.is_none();
         is_plain && self.reply_detail < WriteReplyDetail::OldValue && matches!(self.edit, Edit::Put(_) | Edit::Remove)
     }
 
@@ -181,7 +181,7 @@ pub struct FoundValue {
     /// The key's version, as in [`Versioned::version`].
     pub version: u64,
     /// The remaining TTL in milliseconds, if the key has one. Never zero.
-    pub millis_left: Option<u64>,
+    pub remaining_ttl_millis: Option<u64>,
 }
 
 /// The result of a [`Write`]. Fields beyond the requested [`WriteReplyDetail`] are zero or `None`.

@@ -42,14 +42,14 @@ mod write_id;
 
 pub use activity::{HotKey, SplitOrMergeCommand, StoreActivityReport};
 use bytes::Bytes;
-pub use cluster_knowledge::{ClusterKnowledge, ClusterPolicy, NodeInventory};
+pub use cluster_knowledge::{ClusterPolicy, KnownClusterMetadata, NodeInventory};
 pub(crate) use codec::strip_version;
-pub use codec::{CodecError, ENCODING_VERSION, decode, encode, encode_into, encoded_bytes};
-pub use condition::{NodeCondition, SlowCause, SlowStore};
+pub use codec::{CodecError, ENCODING_VERSION, decode, encode, encode_into, encoded_size_bytes};
+pub use condition::{NodeSlownessReport, SlowStore, SlownessCause};
 pub use confirm::{LeadershipCheckKind, LeadershipCheckMessage};
 pub use consistent_snapshot::{
     ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply, ConsistentSnapshotRow,
-    ConsistentSnapshotStep, InvalidSnapshotId, ShardViewRevision, ShardViewTime, SharedSnapshot,
+    ConsistentSnapshotStep, InvalidSnapshotId, ShardTtlClockReading, ShardViewRevision, SharedSnapshot,
 };
 pub use data::{DataReply, DataRequest, ExportedPage, Op, OpResult, PinnedViewId, ScanDetail, ValueWithTtl};
 pub use disk::{
@@ -65,7 +65,7 @@ pub use key::{
     ConditionalWriteResult, FoundValue, Read, ReadDetail, RecentWrite, Ttl, Value, Versioned, When, Write,
     WriteReplyDetail, WriteResult,
 };
-pub use nodes::{EtcdPort, MemberInfo, StoreInfo, StoreState};
+pub use nodes::{EtcdPortStatus, MemberInfo, StoreInfo, StoreState};
 pub use op_error::{OpError, check_key_size, check_value_size};
 pub use program::{
     Change, KeyCondition, KeyEvaluationState, KeyUse, PROGRAM_KEYS_MAX, Program, ProgramResult, REDIS_TXN_KEYS_MAX,
@@ -78,8 +78,8 @@ pub use prophet::{
 };
 pub use range::{FrozenShard, RangeOp, RangeReply};
 pub use refusal::{BusyKey, Refusal, RefusalCause, StaleSequenceNumber};
-pub use replay::{RetryRecord, StoredTxnResults};
-pub use restore::{RestoreLoss, RestorePlan, RestoreQuery, RestoreQueryReply, RestoreReport};
+pub use replay::{StoredTxnResults, TxnDedupRecord};
+pub use restore::{RestoreLoss, RestorePlan, RestoreQueryReply, RestoreReport, RestoreStateQuery};
 use serde::{Deserialize, Serialize};
 pub use shared::ZeroCopyGuard;
 pub use snapshot::{SnapshotAck, SnapshotChunk, SnapshotId, SnapshotRow, SnapshotState};
@@ -87,7 +87,7 @@ pub use telemetry::{
     EventKind, LoadSample, NodeRunInfo, ProcessRunId, RecordContent, TelemetryCursor, TelemetryPage, TelemetryRecord,
 };
 pub use top::{ShardLoad, SlowAttempts, SlowRequest, TopEntry, TopUsageReport};
-pub use traffic::Traffic;
+pub use traffic::ClientRequestCounters;
 pub use txn::{
     CommittedKeyChange, KeysToUnlock, LockOwner, LockRequest, LongHeldLock, ObservedKey, TxnId, TxnOp, TxnReply,
 };
@@ -148,7 +148,7 @@ pub enum Body {
     /// Acknowledges a chunk of a raft snapshot.
     ChunkAck(SnapshotAck),
     /// Notifies a replica that it was removed.
-    Removed(RemovalNotice),
+    ReplicaRemoved(ReplicaRemovalNotice),
     /// A store-level heartbeat, which replaces the raft heartbeats of all quiesced groups on the sending store.
     StoreAlive {
         /// The shards for which this heartbeat does not replace raft heartbeats. Both stores have a replica of each of
@@ -183,12 +183,12 @@ pub enum Body {
     StoreAddresses(Box<StoreInfo>),
     /// How full the sending store's disk is. Sent on each change, and with each [`Self::StoreAlive`] while the disk is
     /// full.
-    Fullness(Fullness),
+    DiskFullness(Fullness),
     /// Notifies a member of Prophet's raft group that it was removed from the group, and that its node should join
     /// again as a new member. After [`Self::MemberRemoved`], in contrast, the node does not rejoin.
     MemberReplaced(ReplicaId),
     /// A store-level heartbeat like [`Self::StoreAlive`] that also carries the sender's wall clock. Requires
-    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// [`crate::types::ClusterVersion::RELEASE_0_2_0`].
     AliveWithWallClock {
         /// The shards that both stores replicate, but whose replica on the sender is out of service. The receiver must
         /// not take this heartbeat as evidence that those replicas are alive.
@@ -200,7 +200,7 @@ pub enum Body {
 
 impl Body {
     /// Returns whether this message is the request with the id `call`.
-    pub fn is_request(&self, call: CallId) -> bool {
+    pub fn is_request_with_id(&self, call: CallId) -> bool {
         matches!(self, Body::Request { call: own, .. } if *own == call)
     }
 }
@@ -247,14 +247,14 @@ impl std::fmt::Debug for EtcdMessage {
 /// Notice that a replica was removed from its shard. Applies only to this replica id, and only if `epoch` is newer than
 /// the replica's own epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RemovalNotice {
+pub struct ReplicaRemovalNotice {
     /// The shard from which the replica was removed.
     pub shard: ShardId,
     /// The removed replica.
     pub replica: ReplicaId,
     /// An epoch of the shard in which the removed replica is no longer a member. A replica that sends this
-    /// `RemovalNotice` also vouches that another copy of the rows exists, for the key range that the shard had at
-    /// `epoch.version`.
+    /// `ReplicaRemovalNotice` also vouches that another copy of the rows exists, for the key range that the shard had
+    /// at `epoch.version`.
     pub epoch: Epoch,
 }
 
@@ -280,7 +280,7 @@ pub enum Request {
     HealthReport,
     /// Requests the replicas and the cluster metadata that a store's node holds, in preparation for a recovery from
     /// quorum loss.
-    Inventory,
+    RecoveryInventory,
     /// Checks whether a store or a Prophet member responds.
     Ping,
     /// Makes a store relay a request to a third node, and relay the response back.
@@ -293,7 +293,7 @@ pub enum Request {
         request: ProphetRequest,
     },
     /// Requests the counters of the client requests that a store's node has served.
-    RequestCounters,
+    ClientRequestCounters,
     /// Checks whether a store's node is still coordinating this transaction.
     IsTxnActive(TxnId),
     /// Requests the locks that have been held for too long in the shards that a store leads.
@@ -301,7 +301,7 @@ pub enum Request {
     /// Executes one step of a consistent snapshot on a store.
     ConsistentSnapshot(ConsistentSnapshotId, ConsistentSnapshotStep),
     /// Polls a store for changes to watched keys.
-    Poll(Box<WatchPoll>),
+    PollWatchedKeys(Box<WatchPoll>),
     /// Resolves a Redis `SCAN` cursor to its key, on the node that issued the cursor.
     ResolveScanCursor(u64),
     /// Checks whether a store's node recognizes the issuer of a watch resume token, which is one run of some node.
@@ -315,19 +315,19 @@ pub enum Request {
     /// Requests the load samples and events that the sender does not have yet.
     Telemetry(TelemetryCursor),
     /// Requests a node's state in a restore from volume snapshots.
-    GetRestoreState(Box<RestoreQuery>),
+    GetRestoreState(Box<RestoreStateQuery>),
     /// Checks whether a store's node enforces this version of the [`ClusterPolicy`] (users, settings and drains), or a
     /// later one. If not, that node immediately fetches the policy from Prophet.
     HasPolicyVersion(u64),
     /// Requests the number of recent client requests per shard on a store's node.
     RequestCountsByShard,
-    /// Requests the wall clock of a store's node. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Requests the wall clock of a store's node. Requires [`crate::types::ClusterVersion::RELEASE_0_2_0`].
     WallClock,
     /// Asks the node that takes the shared consistent snapshots for scans to include this range in its next one.
-    /// Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Requires [`crate::types::ClusterVersion::RELEASE_0_2_0`].
     AcquireSharedSnapshot(KeyRange),
     /// Releases a snapshot obtained with [`Self::AcquireSharedSnapshot`] once the reader has finished. Sent to the
-    /// store that served that request. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// store that served that request. Requires [`crate::types::ClusterVersion::RELEASE_0_2_0`].
     ReleaseSharedSnapshot(ConsistentSnapshotId),
 }
 
@@ -355,7 +355,7 @@ impl From<ForwardedRequest> for Request {
             ForwardedRequest::Ping => Request::Ping,
             ForwardedRequest::Data(request) => Request::Data(request),
             ForwardedRequest::Prophet(request) => Request::Prophet(request),
-            ForwardedRequest::Poll(poll) => Request::Poll(poll),
+            ForwardedRequest::Poll(poll) => Request::PollWatchedKeys(poll),
             ForwardedRequest::KnowsWatchTokenIssuer(issuer) => Request::KnowsWatchTokenIssuer(issuer),
             ForwardedRequest::Etcd(call) => Request::Etcd(call),
         }
@@ -392,20 +392,20 @@ pub enum Response {
     NotForwarded,
     /// Response to [`Request::Forward`]: the request was relayed but got no response, so it may have taken effect.
     NoResponse,
-    /// Response to [`Request::Inventory`].
+    /// Response to [`Request::RecoveryInventory`].
     Inventory(Box<NodeInventory>),
-    /// Response to [`Request::RequestCounters`].
-    Traffic(Box<Traffic>),
+    /// Response to [`Request::ClientRequestCounters`].
+    Traffic(Box<ClientRequestCounters>),
     /// Response to [`Request::IsTxnActive`]: whether the node is still coordinating the transaction.
     IsTxnActive(bool),
     /// Response to [`Request::LongHeldLocks`].
-    LongLocks(Vec<LongHeldLock>),
+    LongHeldLocks(Vec<LongHeldLock>),
     /// Response to [`Request::ConsistentSnapshot`] and [`Request::ReleaseSharedSnapshot`].
     ConsistentSnapshot(ConsistentSnapshotReply),
-    /// Response to [`Request::Poll`]. The error explains why the store cannot serve the watch at the moment.
+    /// Response to [`Request::PollWatchedKeys`]. The error explains why the store cannot serve the watch at the moment.
     WatchUpdates(Result<Vec<SpanUpdate>, String>),
     /// Response to [`Request::ResolveScanCursor`]: the cursor's key, or `None` if the node does not know the cursor.
-    ScanCursor(Option<Bytes>),
+    ResolvedScanCursor(Option<Bytes>),
     /// Response to [`Request::KnowsWatchTokenIssuer`].
     KnowsWatchTokenIssuer(bool),
     /// Response to [`Request::Disk`].

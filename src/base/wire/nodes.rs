@@ -28,7 +28,7 @@ pub struct StoreInfo {
     /// The `host:port` on which the store receives requests.
     pub client_address: String,
     /// The newest cluster version that the node's build supports. While `hold-upgrade` keeps a rollback possible, the
-    /// node reports an older version here, and the real one in [`Self::held_back_cluster_version`].
+    /// node reports an older version here, and the real one in [`Self::supported_version_without_hold`].
     pub supported_cluster_version: ClusterVersion,
     /// The cluster version of the store's data directory. A build that does not support this version refuses to open
     /// the directory.
@@ -44,19 +44,19 @@ pub struct StoreInfo {
     /// The number of shards that the store leads.
     pub leader_count: u64,
     /// Milliseconds until the store's next heartbeat.
-    pub heartbeat_ms: u64,
+    pub heartbeat_interval_ms: u64,
     /// The state that Prophet has assigned to the store. The store does not report this field.
     pub state: StoreState,
     /// Milliseconds since Prophet's leader last heard from the store, or `None` if it has not since its election.
     pub heartbeat_age_ms: Option<u64>,
     /// The newest cluster version that the node's build really supports, while the `hold-upgrade` setting makes the
     /// node report an older one in [`Self::supported_cluster_version`]. `None` otherwise.
-    pub held_back_cluster_version: Option<ClusterVersion>,
+    pub supported_version_without_hold: Option<ClusterVersion>,
     /// The cluster version up to which an administrator has allowed the cluster to upgrade. It overrides the
     /// `hold-upgrade` setting, which otherwise keeps the cluster at its old version.
     pub upgrade_target: Option<ClusterVersion>,
     /// The endpoint at which the node serves etcd clients.
-    pub etcd_port: EtcdPort,
+    pub etcd_port: EtcdPortStatus,
     /// The node's `etcd.auto-compaction-retention`, in whole milliseconds. Set only on a node that serves etcd clients.
     pub etcd_retention: Option<Duration>,
     /// The first id that Prophet allocated after the cluster's last restore from volume snapshots, if any. Each node
@@ -79,10 +79,10 @@ crate::tagged_fields!(StoreInfo {
         available_disk_bytes,
         shard_count,
         leader_count,
-        heartbeat_ms,
+        heartbeat_interval_ms,
         state,
         heartbeat_age_ms,
-        held_back_cluster_version,
+        supported_version_without_hold,
         upgrade_target,
         etcd_port,
         etcd_retention,
@@ -98,7 +98,7 @@ impl Default for StoreInfo {
 
 /// Whether a node serves etcd clients, and at which URL.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum EtcdPort {
+pub enum EtcdPortStatus {
     /// The node has not reported its endpoint.
     #[default]
     Unknown,
@@ -123,12 +123,12 @@ impl StoreInfo {
     /// Returns the newest cluster version that the node's build supports, even while `hold-upgrade` makes it report an
     /// older one.
     pub fn newest_supported_version(&self) -> ClusterVersion {
-        self.held_back_cluster_version.unwrap_or(self.supported_cluster_version)
+        self.supported_version_without_hold.unwrap_or(self.supported_cluster_version)
     }
 
     /// Returns the interval between the store's heartbeats.
     pub fn heartbeat_interval(&self) -> Duration {
-        Duration::from_millis(self.heartbeat_ms)
+        Duration::from_millis(self.heartbeat_interval_ms)
     }
 
     /// Returns the heartbeat timeout, after which the store gets no new replicas and is assumed to lead no shards.
@@ -137,7 +137,7 @@ impl StoreInfo {
     }
 
     /// Returns whether the store is down, or has sent Prophet's leader no heartbeat for [`Self::heartbeat_timeout`].
-    pub fn is_silent(&self) -> bool {
+    pub fn is_down_or_unresponsive(&self) -> bool {
         let silence = self.heartbeat_age_ms.map(Duration::from_millis);
         self.state == StoreState::Down || silence.is_some_and(|silence| silence > self.heartbeat_timeout())
     }

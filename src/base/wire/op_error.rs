@@ -27,7 +27,7 @@ pub enum OpError {
     Overflow,
     /// The steps of a program together copy more than this many bytes.
     #[error("the steps get, copy or extend more than {0} bytes of values")]
-    CopiedBytesLimitExceeded(u64),
+    StepsCopyTooManyBytes(u64),
     /// A step of a program failed.
     #[error("step {number}: {reason}")]
     StepFailed {

@@ -6,16 +6,16 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{Edit, FoundValue, OpError, Ttl, When, WriteId, encode, encoded_bytes, shared};
+use super::{Edit, FoundValue, OpError, Ttl, When, WriteId, encode, encoded_size_bytes, shared};
 
 /// Maximum number of keys in a transaction, and in one request that reads, locks or releases keys.
 pub const PROGRAM_KEYS_MAX: usize = 1024;
-/// Maximum number of keys in a Redis transaction, from [`crate::types::ClusterVersion::SAFE_DEFAULTS`] on. No Redis
+/// Maximum number of keys in a Redis transaction, from [`crate::types::ClusterVersion::RELEASE_0_2_0`] on. No Redis
 /// command can have more arguments than this.
 pub const REDIS_TXN_KEYS_MAX: usize = 65_536;
 /// Limits the total bytes that the steps of one program may copy. The limit is this factor times the maximum value
 /// size, or this factor times 1 MiB if that is larger.
-const COPY_LIMIT_FACTOR: u64 = 4;
+const COPIED_BYTES_LIMIT_FACTOR: u64 = 4;
 
 /// An if-then-else transaction, which takes effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub enum KeyCondition {
     /// A condition on the key's existence or version.
     ExistenceOrVersion(When),
     /// The key exists and has exactly this value.
-    Value(#[serde(deserialize_with = "shared::deserialize_shared_bytes")] Bytes),
+    ValueEquals(#[serde(deserialize_with = "shared::deserialize_shared_bytes")] Bytes),
 }
 
 /// One operation in a [`Program`]. A step sees the writes of the preceding steps.
@@ -207,7 +207,7 @@ impl Program {
 
     /// Returns the size in bytes of the value in each write step.
     pub fn value_lengths(&self) -> impl Iterator<Item = usize> {
-        self.steps().filter_map(|step| if let Step::Write(_, edit, _) = step { Some(edit.bytes()) } else { None })
+        self.steps().filter_map(|step| if let Step::Write(_, edit, _) = step { Some(edit.value_bytes()) } else { None })
     }
 
     /// Returns the total size of the program's keys and values, in bytes.
@@ -215,16 +215,16 @@ impl Program {
         let tested = self
             .conditions
             .iter()
-            .map(|(_, condition)| if let KeyCondition::Value(value) = condition { value.len() } else { 0 });
+            .map(|(_, condition)| if let KeyCondition::ValueEquals(value) = condition { value.len() } else { 0 });
         self.referenced_keys().map(Bytes::len).chain(tested).chain(self.value_lengths()).sum()
     }
 
     /// Returns, for each of the sorted `keys`, how many bytes of the encoded program follow the last write to that key.
     /// The WAL uses these offsets to refer to a value inside the raft entry instead of storing it twice. `is_then` is
     /// true if the `then` branch ran, and false for `otherwise`.
-    pub fn last_write_offsets_from_end(&self, is_then: bool, keys: &[(&Bytes, KeyUse)]) -> SmallVec<usize, 8> {
+    pub fn bytes_after_last_writes(&self, is_then: bool, keys: &[(&Bytes, KeyUse)]) -> SmallVec<usize, 8> {
         let (steps, mut later) =
-            if is_then { (&self.then, encoded_bytes(&self.otherwise)) } else { (&self.otherwise, 0) };
+            if is_then { (&self.then, encoded_size_bytes(&self.otherwise)) } else { (&self.otherwise, 0) };
         let mut after = SmallVec::<Option<usize>, 8>::from_iter(std::iter::repeat_n(None, keys.len()));
         for step in steps.iter().rev() {
             if let Step::Write(key, ..) = step
@@ -232,7 +232,7 @@ impl Program {
             {
                 after[index].get_or_insert(later);
             }
-            later += encoded_bytes(step);
+            later += encoded_size_bytes(step);
         }
         after.into_iter().map(Option::unwrap_or_default).collect()
     }
@@ -264,16 +264,16 @@ impl Program {
         let mut results = Vec::with_capacity(steps.len());
         // Limit the total bytes copied: a few short steps could otherwise copy a large value many times.
         let mut copied_bytes = 0;
-        let copied_bytes_max = value_bytes_max.max(1 << 20).saturating_mul(COPY_LIMIT_FACTOR);
+        let copied_bytes_max = value_bytes_max.max(1 << 20).saturating_mul(COPIED_BYTES_LIMIT_FACTOR);
         for (index, step) in steps.iter().enumerate() {
             let result = step.run(states, value_bytes_max);
             results.push(result.map_err(|reason| OpError::StepFailed { number: index + 1, reason: Box::new(reason) })?);
-            if let Some(key) = step.whole_value_key() {
+            if let Some(key) = step.key_needing_whole_value() {
                 copied_bytes +=
                     key_state_mut(states, key).current_value.as_ref().map_or(0, |found| found.value.len() as u64);
             }
             if copied_bytes > copied_bytes_max {
-                return Err(OpError::CopiedBytesLimitExceeded(copied_bytes_max));
+                return Err(OpError::StepsCopyTooManyBytes(copied_bytes_max));
             }
         }
         Ok(ProgramResult { conditions_held, results: Some(results) })
@@ -284,14 +284,14 @@ impl KeyCondition {
     fn holds(&self, found: Option<&FoundValue>) -> bool {
         match self {
             KeyCondition::ExistenceOrVersion(when) => when.holds(found.map(|found| found.version)),
-            KeyCondition::Value(value) => found.is_some_and(|found| found.value == *value),
+            KeyCondition::ValueEquals(value) => found.is_some_and(|found| found.value == *value),
         }
     }
 }
 
 impl Step {
     /// Returns the key whose entire value the step returns or rewrites, if any.
-    pub(super) fn whole_value_key(&self) -> Option<&Bytes> {
+    pub(super) fn key_needing_whole_value(&self) -> Option<&Bytes> {
         match self {
             Step::Get(key) | Step::Copy { from: key, .. } | Step::Write(key, Edit::Append(_), _) => Some(key),
             Step::Write(..) => None,
@@ -303,7 +303,8 @@ impl Step {
             Step::Get(key) => return Ok(StepResult::Found(key_state_mut(states, key).current_value.clone())),
             Step::Write(key, edit, ttl) => (key, edit.clone(), *ttl, false),
             Step::Copy { from, to } => {
-                let Some(FoundValue { value, millis_left, .. }) = key_state_mut(states, from).current_value.clone()
+                let Some(FoundValue { value, remaining_ttl_millis: millis_left, .. }) =
+                    key_state_mut(states, from).current_value.clone()
                 else {
                     let version = key_state_mut(states, to).current_value.as_ref().map(|found| found.version);
                     return Ok(StepResult::Written { existed: false, version, number: 0 });
@@ -325,9 +326,13 @@ impl Step {
             (Ttl::Keep, Some(Change::Remove)) => Ttl::Forever,
             _ => ttl,
         };
-        let before = state.current_value.take().and_then(|found| found.millis_left);
+        let before = state.current_value.take().and_then(|found| found.remaining_ttl_millis);
         let millis_left = if ttl == Ttl::Keep { before } else { ttl.millis() };
-        state.current_value = value.clone().map(|value| FoundValue { value, version: state.next_version, millis_left });
+        state.current_value = value.clone().map(|value| FoundValue {
+            value,
+            version: state.next_version,
+            remaining_ttl_millis: millis_left,
+        });
         state.change = Some(match value {
             None => Change::Remove,
             Some(_) if is_kept && !matches!(earlier, Some(Change::Put(..))) => Change::KeepValue(ttl),
@@ -348,7 +353,7 @@ mod tests {
         conditions: Vec<(Bytes, KeyCondition)>,
         then: Vec<Step>,
     ) -> Result<(ProgramResult, BTreeMap<Bytes, Change>), OpError> {
-        let a = Some(FoundValue { value: "1".into(), version: 3, millis_left: Some(5) });
+        let a = Some(FoundValue { value: "1".into(), version: 3, remaining_ttl_millis: Some(5) });
         let mut states = [("a", a), ("b", None)].map(|(key, current_value)| KeyEvaluationState {
             key: key.into(),
             current_value,
@@ -370,7 +375,7 @@ mod tests {
         let conditions = |value: &'static str| {
             vec![
                 ("b".into(), KeyCondition::ExistenceOrVersion(When::Absent)),
-                ("a".into(), KeyCondition::Value(value.into())),
+                ("a".into(), KeyCondition::ValueEquals(value.into())),
             ]
         };
         assert_eq!(evaluate(conditions("1"), then()).unwrap().1, [("a".into(), Change::Remove)].into());
@@ -413,6 +418,6 @@ mod tests {
         assert_eq!(error.to_string(), "step 2: value is not an integer or out of range");
         let gets = std::iter::repeat_n(Step::Get("b".into()), 9);
         let error = evaluate(Vec::new(), [put(vec![0; 1 << 20].into())].into_iter().chain(gets).collect()).unwrap_err();
-        assert_eq!(error, OpError::CopiedBytesLimitExceeded(8 << 20));
+        assert_eq!(error, OpError::StepsCopyTooManyBytes(8 << 20));
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClusterKnowledge, ClusterPolicy, Health, HotKey, MemberInfo, ProphetHealthView, RemovalNotice, SplitOrMergeCommand,
-    StoreActivityReport, StoreInfo,
+    ClusterPolicy, Health, HotKey, KnownClusterMetadata, MemberInfo, ProphetHealthView, ReplicaRemovalNotice,
+    SplitOrMergeCommand, StoreActivityReport, StoreInfo,
 };
 use crate::{
     config::ClusterSettings,
@@ -133,7 +133,7 @@ pub enum ProphetRequest {
     /// Lists the running and the recently finished operators.
     Operators,
     /// Requests an explanation of why Prophet is not changing this shard.
-    Explain(ShardId),
+    ExplainScheduling(ShardId),
     /// Unused. Kept because postcard numbers variants by position.
     Health,
     /// Requests the term and index of the last log entry from a member that knows no leader.
@@ -160,14 +160,14 @@ pub enum ProphetRequest {
     },
     /// Requests a Prophet member's copy of the cluster metadata, even if the member is not the leader. The response
     /// includes the stores that have contacted that member while searching for a leader.
-    ClusterKnowledge,
+    KnownClusterMetadata,
     /// Makes a leaderless Prophet member continue as the only member, because a majority of the members ran on the
     /// `lost` nodes. The member first catches up on the metadata in `knowledge`.
     CatchUpAndBecomeSoleMember {
         /// The names of the lost nodes.
         lost: Vec<String>,
         /// The cluster metadata that the surviving nodes know, merged into one copy.
-        knowledge: Box<ClusterKnowledge>,
+        knowledge: Box<KnownClusterMetadata>,
     },
     /// Reports the request load and the idle shards of a store.
     ReportStoreActivity(Box<StoreActivityReport>),
@@ -178,7 +178,7 @@ pub enum ProphetRequest {
     HotKeys,
     /// Lists the slow stores. A store also uses this request to report its own latency measurements; other callers send
     /// `None`.
-    SlowStores(Option<super::NodeCondition>),
+    ReportAndListSlowStores(Option<super::NodeSlownessReport>),
     /// Edits the named user, for example to rotate its token or grant it rights.
     EditUser(String, UserEdit),
     /// Records that a backup completed at this Unix time, in seconds.
@@ -193,7 +193,7 @@ pub enum ProphetRequest {
     /// Requests the time of the latest restore point of a continuous backup.
     LastRestorePoint,
     /// Raises [`ClusterSettings::first_generation`], so that a cluster restored from a backup does not reuse key
-    /// versions. Requires [`ClusterVersion::SAFE_DEFAULTS`].
+    /// versions. Requires [`ClusterVersion::RELEASE_0_2_0`].
     RaiseKeyVersionGeneration(u64),
 }
 
@@ -275,7 +275,7 @@ pub enum ProphetReply {
     },
     /// Response to [`ProphetRequest::CheckShardMembership`]: those of the queried replicas that are no longer members
     /// of their shards.
-    RemovedReplicas(Vec<RemovalNotice>),
+    RemovedReplicas(Vec<ReplicaRemovalNotice>),
     /// Response to an administrator's command: Prophet has accepted the change and starts to carry it out.
     Accepted,
     /// Response to [`ProphetRequest::Settings`].
@@ -291,12 +291,12 @@ pub enum ProphetReply {
         /// The number of operators that Prophet's current leader has started.
         total: u64,
     },
-    /// Response to [`ProphetRequest::Explain`]: the explanation, as a list of sentences.
+    /// Response to [`ProphetRequest::ExplainScheduling`]: the explanation, as a list of sentences.
     ShardExplanation(Vec<String>),
     /// Unused. Kept because postcard numbers variants by position.
     Health(Health),
     /// Response to [`ProphetRequest::LastLogPosition`]: the term and index of the last log entry.
-    LogEnd((u64, u64)),
+    LastLogPosition((u64, u64)),
     /// Prophet cannot serve the request at the moment, and the sender may retry.
     RetryLater(String),
     /// The request had no effect, because it conflicts with Prophet's state.
@@ -309,13 +309,13 @@ pub enum ProphetReply {
     HealthView(Box<ProphetHealthView>),
     /// Response to [`ProphetRequest::Policy`], with `None` if the sender's copy is current.
     Policy(Option<Box<ClusterPolicy>>),
-    /// Response to [`ProphetRequest::ClusterKnowledge`].
-    ClusterKnowledge(Box<ClusterKnowledge>),
+    /// Response to [`ProphetRequest::KnownClusterMetadata`].
+    ClusterKnowledge(Box<KnownClusterMetadata>),
     /// Response to [`ProphetRequest::ReportStoreActivity`]: the splits and merges that the store should execute.
     SplitsAndMerges(Vec<SplitOrMergeCommand>),
     /// Response to [`ProphetRequest::HotKeys`], hottest key first.
     HotKeys(Vec<HotKey>),
-    /// Response to [`ProphetRequest::SlowStores`].
+    /// Response to [`ProphetRequest::ReportAndListSlowStores`].
     SlowStores(Vec<super::SlowStore>),
     /// Response to [`ProphetRequest::LastBackup`] and [`ProphetRequest::LastRestorePoint`]: the time of the last backup
     /// or restore point in Unix seconds, or `None` if none was recorded.
@@ -335,7 +335,7 @@ impl ProphetReply {
     }
 
     /// Returns the rejection of a merge at a key that lies inside `shard`.
-    pub fn key_is_not_boundary(shard: ShardId) -> ProphetReply {
+    pub fn key_is_not_shard_boundary(shard: ShardId) -> ProphetReply {
         let text = format!("key: no border between two shards lies at this key, which is inside {shard}");
         ProphetReply::RefusedWithCause(ProphetRefusal::KeyIsNotShardBoundary, text)
     }
@@ -438,10 +438,10 @@ pub struct OperatorInfo {
     /// Milliseconds since the operator finished, or since it started if it is still running.
     pub age_ms: u64,
     /// How the operator finished, or `None` while it is running.
-    pub end: Option<OperatorOutcome>,
+    pub outcome_kind: Option<OperatorOutcome>,
 }
 
-crate::tagged_fields!(OperatorInfo { untagged: [shard, kind, steps, completed_steps, reason, outcome, age_ms], 1 => end });
+crate::tagged_fields!(OperatorInfo { untagged: [shard, kind, steps, completed_steps, reason, outcome, age_ms], 1 => outcome_kind });
 
 /// The ways in which an operator can finish. Client programs see the variant names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, strum::EnumString)]
@@ -504,12 +504,14 @@ pub enum JoinReply {
     /// The request is rejected permanently, because it conflicts with Prophet's state.
     Refused(String),
     /// The request is rejected permanently, because the member with this data directory was removed.
-    Removed(String),
+    MemberRemoved(String),
 }
 
 impl JoinReply {
     /// Returns the permanent rejection for a node that tries to join with the data directory of a removed member.
     pub fn removed() -> JoinReply {
-        JoinReply::Removed("this member was removed from Prophet; with an empty data folder it can join again".into())
+        JoinReply::MemberRemoved(
+            "this member was removed from Prophet; with an empty data folder it can join again".into(),
+        )
     }
 }

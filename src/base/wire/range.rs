@@ -22,7 +22,7 @@ pub enum RangeOp {
     /// Deletes the keys of a range with a single command, up to the end of this shard or the first locked key.
     Delete(KeyRange),
     /// Merges the shard that starts at this key into its left neighbour.
-    Merge(Bytes),
+    MergeIntoLeftNeighbour(Bytes),
     /// Makes the left shard of a merge take over the keys of its frozen right neighbour.
     AbsorbRightNeighbour {
         /// A key to the left of the frozen shard. It serves only to route the request to the left shard.
@@ -34,8 +34,8 @@ pub enum RangeOp {
         confirm_only: bool,
     },
     /// Makes all future key versions in a shard belong to this generation (the high bits of a version) or a later one.
-    /// The response contains the start of the next shard. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
-    RaiseGeneration {
+    /// The response contains the start of the next shard. Requires [`crate::types::ClusterVersion::RELEASE_0_2_0`].
+    RaiseKeyVersionGeneration {
         /// Any key in the shard, by which the request is routed.
         key: Bytes,
         /// The minimum generation of the shard's future key versions, as in
@@ -43,7 +43,7 @@ pub enum RangeOp {
         generation: u64,
     },
     /// Checks, as a linearizable read, whether the keys of a [scanned page](RangeReply::ScanPageWithRevision) are
-    /// unchanged since the page's revision. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// unchanged since the page's revision. Requires [`crate::types::ClusterVersion::RELEASE_0_2_0`].
     CheckUnchanged(RevisionSpan),
 }
 
@@ -74,14 +74,14 @@ impl RangeOp {
     pub const KEY_VERSION_GENERATION_MAX: u64 = 1 << 18;
 
     /// Returns the key by which the operation is routed.
-    pub fn key(&self) -> &[u8] {
+    pub fn routing_key(&self) -> &[u8] {
         match self {
             RangeOp::ListForWatch { range, .. }
             | RangeOp::Delete(range)
             | RangeOp::CheckUnchanged(RevisionSpan { range, .. }) => &range.start,
-            RangeOp::Merge(key)
+            RangeOp::MergeIntoLeftNeighbour(key)
             | RangeOp::AbsorbRightNeighbour { via: key, .. }
-            | RangeOp::RaiseGeneration { key, .. } => key,
+            | RangeOp::RaiseKeyVersionGeneration { key, .. } => key,
         }
     }
 
@@ -90,8 +90,8 @@ impl RangeOp {
         match self {
             RangeOp::ListForWatch { .. } => "list",
             RangeOp::Delete(_) => "delete_range",
-            RangeOp::Merge(_) | RangeOp::AbsorbRightNeighbour { .. } => "merge",
-            RangeOp::RaiseGeneration { .. } => "raise_generation",
+            RangeOp::MergeIntoLeftNeighbour(_) | RangeOp::AbsorbRightNeighbour { .. } => "merge",
+            RangeOp::RaiseKeyVersionGeneration { .. } => "raise_generation",
             RangeOp::CheckUnchanged(_) => "scan",
         }
     }
@@ -107,7 +107,7 @@ impl RangeOp {
             RangeOp::ListForWatch { range, .. }
             | RangeOp::Delete(range)
             | RangeOp::CheckUnchanged(RevisionSpan { range, .. }) => range.start.len() + range.end.len(),
-            RangeOp::Merge(key) | RangeOp::RaiseGeneration { key, .. } => key.len(),
+            RangeOp::MergeIntoLeftNeighbour(key) | RangeOp::RaiseKeyVersionGeneration { key, .. } => key.len(),
             RangeOp::AbsorbRightNeighbour { via, right, .. } => via.len() + right.bytes(),
         }
     }
@@ -141,7 +141,7 @@ pub enum RangeReply {
     /// have the right shard's rows yet.
     MergeUnconfirmed,
     /// A page of a scan, with its revision. A scan over several pages uses the revision to verify that the page has not
-    /// changed while the others were read. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// changed while the others were read. Requires [`crate::types::ClusterVersion::RELEASE_0_2_0`].
     ScanPageWithRevision {
         /// The keys and values, in scan order.
         rows: Vec<(Bytes, Bytes)>,
@@ -153,7 +153,7 @@ pub enum RangeReply {
         /// Whether the page ends just before a locked key, which the next page will wait for.
         ends_at_lock: bool,
     },
-    /// Response to [`RangeOp::CheckUnchanged`]. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// Response to [`RangeOp::CheckUnchanged`]. Requires [`crate::types::ClusterVersion::RELEASE_0_2_0`].
     ChangeCheckResult {
         /// Whether the keys of the scanned page are known to be unchanged since the page's revision. False if a
         /// transaction may be writing one of them, or if the replica cannot determine it.

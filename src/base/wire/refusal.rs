@@ -51,7 +51,7 @@ pub enum RefusalCause {
     /// The shard may already have executed this sequence number of the client session.
     OutdatedSequenceNumber(StaleSequenceNumber),
     /// The same `Idempotency-Key` was already used for a different request on this key. Requires
-    /// [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// [`crate::types::ClusterVersion::RELEASE_0_2_0`].
     IdempotencyKeyReused,
 }
 

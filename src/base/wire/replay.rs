@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Program, ProgramResult, StepResult, WriteId, decode, encode, encoded_bytes};
+use super::{Program, ProgramResult, StepResult, WriteId, decode, encode, encoded_size_bytes};
 
 /// The results of a transaction's steps and the keys that it accessed, in encoded form. A shard stores them so that it
 /// can return the same results to a retry.
@@ -18,7 +18,7 @@ impl StoredTxnResults {
     pub fn new(program: &Program, result: &ProgramResult) -> Option<StoredTxnResults> {
         let uses = program.sorted_key_accesses();
         let content = (Vec::from_iter(uses.iter().map(|(key, _)| key)), result.results.as_ref()?);
-        (encoded_bytes(&content) <= StoredTxnResults::BYTES_MAX).then(|| StoredTxnResults(encode(&content).into()))
+        (encoded_size_bytes(&content) <= StoredTxnResults::BYTES_MAX).then(|| StoredTxnResults(encode(&content).into()))
     }
 
     /// Returns the stored results if the retried `program` has the same keys as the original one. The shard finds
@@ -30,7 +30,7 @@ impl StoredTxnResults {
     }
 
     /// Returns the encoded size in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn encoded_len(&self) -> usize {
         self.0.len()
     }
 }
@@ -38,7 +38,7 @@ impl StoredTxnResults {
 /// What a shard must record about a transaction to recognise its retries. The first two variants encode like `None` and
 /// `Some`, because released builds store an `Option` in this position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RetryRecord {
+pub enum TxnDedupRecord {
     /// Record nothing about the transaction, so a retry of it is not recognised.
     NoRecord,
     /// Record the transaction's id, and whether its conditions held.
@@ -47,20 +47,20 @@ pub enum RetryRecord {
     OutcomeAndStepResults(WriteId, bool, StoredTxnResults),
 }
 
-impl RetryRecord {
+impl TxnDedupRecord {
     /// Returns the transaction's id and whether its conditions held, or `None` for `NoRecord`.
     pub fn id_and_branch_taken(&self) -> Option<(WriteId, bool)> {
         match *self {
-            RetryRecord::NoRecord => None,
-            RetryRecord::ConditionOutcome(id, conditions_held)
-            | RetryRecord::OutcomeAndStepResults(id, conditions_held, _) => Some((id, conditions_held)),
+            TxnDedupRecord::NoRecord => None,
+            TxnDedupRecord::ConditionOutcome(id, conditions_held)
+            | TxnDedupRecord::OutcomeAndStepResults(id, conditions_held, _) => Some((id, conditions_held)),
         }
     }
 
     /// Returns the transaction results that the shard must store so that a retry gets the same response, or `None` if
     /// this record has no results.
     pub fn stored_results(&self) -> Option<&StoredTxnResults> {
-        if let RetryRecord::OutcomeAndStepResults(.., stored) = self { Some(stored) } else { None }
+        if let TxnDedupRecord::OutcomeAndStepResults(.., stored) = self { Some(stored) } else { None }
     }
 }
 
@@ -72,8 +72,9 @@ mod tests {
     #[test]
     fn results_are_replayed_up_to_their_limit_and_only_for_the_same_keys() {
         let get = |key: &'static str| Program { then: vec![Step::Get(key.into())], ..Program::default() };
-        let found =
-            |bytes| Some(FoundValue { value: vec![0; bytes].into(), version: u64::MAX, millis_left: Some(u64::MAX) });
+        let found = |bytes| {
+            Some(FoundValue { value: vec![0; bytes].into(), version: u64::MAX, remaining_ttl_millis: Some(u64::MAX) })
+        };
         let ran = |bytes| ProgramResult { conditions_held: true, results: Some(vec![StepResult::Found(found(bytes))]) };
         let longest = ran(StoredTxnResults::BYTES_MAX - 33);
         let stored = StoredTxnResults::new(&get("a"), &longest).unwrap();
@@ -85,7 +86,7 @@ mod tests {
     fn retry_record_without_results_encodes_like_an_option() {
         let id = Program::default().deduplication_id(b"name");
         assert_eq!(
-            encode(&(RetryRecord::NoRecord, RetryRecord::ConditionOutcome(id, true))),
+            encode(&(TxnDedupRecord::NoRecord, TxnDedupRecord::ConditionOutcome(id, true))),
             encode(&(None::<()>, Some((id, true))))
         );
     }

@@ -4,23 +4,23 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterKnowledge, MemberInfo, StoreInfo};
+use super::{KnownClusterMetadata, MemberInfo, StoreInfo};
 use crate::types::{KeyRange, Shard, StoreId};
 
 /// A query from a node that is waiting for a restore, requesting another node's state in that restore.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct RestoreQuery {
+pub struct RestoreStateQuery {
     /// The name of the restore, from the `restored` setting.
     pub name: String,
     /// The querying store, with its current addresses.
     pub from: StoreInfo,
 }
 
-/// The response to a [`RestoreQuery`].
+/// The response to a [`RestoreStateQuery`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum RestoreQueryReply {
     /// The responding store is not taking part: its `restored` setting is absent or names a different restore.
-    NotWaiting(StoreId),
+    NotInThisRestore(StoreId),
     /// The responding node is waiting for the same restore.
     WaitingForSameRestore(Box<RestoreReport>),
     /// The responding store has already adopted a plan for this restore. Holds the store's id and that plan.
@@ -42,11 +42,11 @@ pub struct RestoreReport {
     /// The node's Prophet member, with the term and index of its last log entry, if that member has data.
     pub prophet_member: Option<(MemberInfo, (u64, u64))>,
     /// The stores, cluster version, users and settings recorded in the data directory.
-    pub cluster_knowledge: ClusterKnowledge,
+    pub cluster_knowledge: KnownClusterMetadata,
     /// A lower bound for Prophet's id counter: the data directory shows that the counter had reached this value.
     pub last_allocated_id: u64,
     /// The stores that have queried this node, with their current addresses.
-    pub querying_stores: Vec<StoreInfo>,
+    pub stores_that_queried_us: Vec<StoreInfo>,
     /// The stores that an administrator has declared lost.
     pub stores_declared_lost: BTreeSet<StoreId>,
     /// The data losses that an administrator has accepted.
@@ -73,7 +73,7 @@ pub struct RestorePlan {
     /// The cluster state with which the restore continues: all stores, the shards in their data directories, the
     /// cluster version, the users and the settings. Each store that is not marked as lost or removed has the
     /// incarnation (the run of its node) that was waiting for this plan.
-    pub cluster_knowledge: ClusterKnowledge,
+    pub restored_cluster_state: KnownClusterMetadata,
     /// The data losses that an administrator has accepted.
     pub losses: Vec<RestoreLoss>,
 }

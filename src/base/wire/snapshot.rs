@@ -12,7 +12,7 @@ use crate::types::{Incarnation, Peer, ShardId};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct SnapshotId {
     /// Identifies the current run of the sending store's node.
-    pub incarnation: Incarnation,
+    pub sender_incarnation: Incarnation,
     /// A counter that increases with each snapshot since the node started.
     pub number: u64,
 }
@@ -109,8 +109,13 @@ mod tests {
             message: Bytes::new(),
         };
         let rows = vec![(b"key\xff".to_vec(), Bytes::from_static(b"value")), (vec![0], Bytes::new())];
-        let sent =
-            SnapshotChunk::new(SnapshotId { incarnation: Incarnation(1), number: 1 }, 0, true, raft_message, &rows);
+        let sent = SnapshotChunk::new(
+            SnapshotId { sender_incarnation: Incarnation(1), number: 1 },
+            0,
+            true,
+            raft_message,
+            &rows,
+        );
         assert_eq!(sent.rows(), Ok(rows));
         for bit in 0..sent.rows.len() * 8 {
             let mut bytes = sent.rows.to_vec();

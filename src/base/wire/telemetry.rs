@@ -57,7 +57,7 @@ pub struct TelemetryRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecordContent {
     /// A periodic sample of the node's load.
-    Sample(LoadSample),
+    LoadSample(LoadSample),
     /// An event for the console's timeline, with a message for administrators.
     Event(EventKind, String),
 }

@@ -33,7 +33,7 @@ pub struct TopEntry {
     /// The user name, client address or key.
     pub name: Bytes,
     /// The approximate number of requests.
-    pub requests: u64,
+    pub request_count: u64,
     /// The size of the keys and values in those requests and their responses, in bytes.
     pub transferred_bytes: u64,
 }
@@ -68,7 +68,7 @@ pub struct SlowAttempts {
     /// The time spent queued behind other expensive requests on the same node.
     pub queue_time: Duration,
     /// The number of attempts before the last one, and their total duration including backoff.
-    pub earlier_count_and_duration: (u32, Duration),
+    pub earlier_attempts: (u32, Duration),
     /// The error that caused the last retry.
     pub retry_reason: String,
     /// The store that received the last attempt, and the time spent waiting for its response.

@@ -9,7 +9,7 @@ use crate::types::{Incarnation, StoreId};
 /// Cumulative counters of the client requests that a node has served since it started. Rates are computed from the
 /// difference between two readings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Traffic {
+pub struct ClientRequestCounters {
     /// The id of the store on the node that reports these counters.
     pub store: StoreId,
     /// Identifies the node's current run. Counters and clock readings are comparable only within one run.

@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Change, ConditionalWriteResult, FoundValue, KeyEvaluationState, KeyUse, PROGRAM_KEYS_MAX, Program, ProgramResult,
-    RetryRecord, Step, StoredTxnResults, WriteId, shared,
+    Step, StoredTxnResults, TxnDedupRecord, WriteId, shared,
 };
 use crate::types::{ClusterVersion, Incarnation, ShardId, StoreId};
 
 /// The maximum number of steps that copy a whole value in a transaction that still counts as cheap. With more,
 /// [`TxnOp::may_copy_many_values`] is true, since the transaction may produce far more bytes than its request contains.
-const VALUE_COPY_STEPS_MAX: usize = 4;
+const CHEAP_TXN_VALUE_COPIES_MAX: usize = 4;
 
 /// Identifies one attempt of a transaction, and the node that coordinates it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -61,15 +61,15 @@ pub struct ObservedKey {
     /// yet, or because the key's TTL has expired. Never set for the transaction that holds the lock.
     pub may_be_stale: bool,
     /// The current Unix time according to the shard, in milliseconds. Set in responses to [`TxnOp::ReadWithUnixTime`]
-    /// and [`TxnOp::Lock`], from the cluster version [`ClusterVersion::SAFE_DEFAULTS`] on. The field is not serialized
+    /// and [`TxnOp::Lock`], from the cluster version [`ClusterVersion::RELEASE_0_2_0`] on. The field is not serialized
     /// with each key: a response carries the time once for all its keys, and it is never written to the raft log.
     #[serde(skip)]
-    pub unix_time: Option<u64>,
+    pub unix_time_millis: Option<u64>,
 }
 
 impl ObservedKey {
     /// Returns the size of the observed value in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn value_bytes(&self) -> usize {
         self.found_value.as_ref().map_or(0, |found| found.value.len())
     }
 
@@ -102,20 +102,20 @@ pub struct CommittedKeyChange {
     /// The change to the key, if any.
     pub change: Option<Change>,
     /// What the shard must record to recognise retries of the transaction.
-    pub retry_record: RetryRecord,
+    pub retry_record: TxnDedupRecord,
 }
 
 impl CommittedKeyChange {
     /// Creates a committed write that applies `change` to a key at its `reserved_version`, and records nothing to
     /// recognise retries.
     pub fn from_change(reserved_version: u64, change: Change) -> CommittedKeyChange {
-        CommittedKeyChange { reserved_version, change: Some(change), retry_record: RetryRecord::NoRecord }
+        CommittedKeyChange { reserved_version, change: Some(change), retry_record: TxnDedupRecord::NoRecord }
     }
 
     /// Returns the total size of the written value and the recorded results, in bytes.
     pub fn bytes(&self) -> usize {
         self.change.as_ref().map_or(0, Change::written_value_bytes)
-            + self.retry_record.stored_results().map_or(0, StoredTxnResults::bytes)
+            + self.retry_record.stored_results().map_or(0, StoredTxnResults::encoded_len)
     }
 }
 
@@ -135,7 +135,7 @@ pub struct LockRequest {
     pub waits_on_conflict: bool,
     /// A key, and the transaction's idempotency id, which is to be recorded in that key's row. If the row already
     /// contains the id, this request is a retry of a transaction that has been executed.
-    pub write_id: Option<(Bytes, WriteId)>,
+    pub key_and_write_id: Option<(Bytes, WriteId)>,
     /// Whether the transaction may write a value, in which case a store with a nearly full disk rejects the request.
     pub may_use_more_disk: bool,
 }
@@ -168,7 +168,7 @@ pub enum TxnOp {
     ),
     /// Applies the writes of committed transactions and unlocks their keys, like [`TxnOp::ApplyAndUnlock`] but for
     /// several transactions in one command. The same key may occur for more than one of them.
-    SettleMany(
+    ApplyAndUnlockMany(
         #[serde(deserialize_with = "shared::deserialize_shared_key_pairs")]
         Vec<(Bytes, (TxnId, Option<CommittedKeyChange>))>,
     ),
@@ -181,10 +181,10 @@ pub enum TxnOp {
     /// If the program's conditions hold, runs its steps in order, each as a separate write. If the first step fails,
     /// its error is returned. If a later one fails, execution stops, and the response has the results of the steps
     /// before it. The program must have no `otherwise` branch, and may have conditions only from cluster version
-    /// [`ClusterVersion::SAFE_DEFAULTS`] on.
-    RunSteps(Program),
-    /// Reads keys like [`TxnOp::Read`], and also returns [`ObservedKey::unix_time`]. Each flag specifies whether to
-    /// return that key's value. Served only by the leader.
+    /// [`ClusterVersion::RELEASE_0_2_0`] on.
+    RunStepsNonAtomically(Program),
+    /// Reads keys like [`TxnOp::Read`], and also returns [`ObservedKey::unix_time_millis`]. Each flag specifies whether
+    /// to return that key's value. Served only by the leader.
     ReadWithUnixTime(Vec<(Bytes, bool)>),
 }
 
@@ -193,16 +193,16 @@ impl TxnOp {
     /// never below [`ClusterVersion::OLDEST_SUPPORTED`].
     pub fn min_version(&self) -> ClusterVersion {
         match self {
-            TxnOp::ReadWithUnixTime(_) => ClusterVersion::SAFE_DEFAULTS,
-            TxnOp::RunSteps(program) if !program.conditions.is_empty() => ClusterVersion::SAFE_DEFAULTS,
-            TxnOp::CommitPrimary(_, keys) if keys.len() > PROGRAM_KEYS_MAX + 1 => ClusterVersion::SAFE_DEFAULTS,
-            // A write id that includes the hash of its `Idempotency-Key` requires `SAFE_DEFAULTS`. `CommitPrimary` and
+            TxnOp::ReadWithUnixTime(_) => ClusterVersion::RELEASE_0_2_0,
+            TxnOp::RunStepsNonAtomically(program) if !program.conditions.is_empty() => ClusterVersion::RELEASE_0_2_0,
+            TxnOp::CommitPrimary(_, keys) if keys.len() > PROGRAM_KEYS_MAX + 1 => ClusterVersion::RELEASE_0_2_0,
+            // A write id that includes the hash of its `Idempotency-Key` requires `RELEASE_0_2_0`. `CommitPrimary` and
             // `ApplyAndUnlock` can carry such an id too, but are not listed, since the transaction's `Lock` has already
             // required that version for the same id.
-            TxnOp::Run(_, Some(id)) | TxnOp::Lock(LockRequest { write_id: Some((_, id)), .. })
+            TxnOp::Run(_, Some(id)) | TxnOp::Lock(LockRequest { key_and_write_id: Some((_, id)), .. })
                 if id.has_idempotency_key_hash() =>
             {
-                ClusterVersion::SAFE_DEFAULTS
+                ClusterVersion::RELEASE_0_2_0
             }
             _ => ClusterVersion::OLDEST_SUPPORTED,
         }
@@ -217,7 +217,9 @@ impl TxnOp {
     /// Returns the program that the shard evaluates for this operation, if any.
     pub fn program(&self) -> Option<&Program> {
         match self {
-            TxnOp::Run(program, _) | TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => Some(program),
+            TxnOp::Run(program, _) | TxnOp::RunStepsNonAtomically(program) | TxnOp::Commit(_, program, _) => {
+                Some(program)
+            }
             _ => None,
         }
     }
@@ -229,7 +231,7 @@ impl TxnOp {
             | TxnOp::Resolve(owner)
             | TxnOp::QueryOutcomeOrAbort(owner, _)
             | TxnOp::Commit(owner, ..) => Some(&owner.primary),
-            TxnOp::Run(program, _) | TxnOp::RunSteps(program) => program.referenced_keys().min(),
+            TxnOp::Run(program, _) | TxnOp::RunStepsNonAtomically(program) => program.referenced_keys().min(),
             _ => self.key_at_index(0),
         };
         first.map_or(&[], |key| key)
@@ -241,10 +243,10 @@ impl TxnOp {
             TxnOp::Read(keys) | TxnOp::ReadWithUnixTime(keys) => keys.get(index).map(|(key, _)| key),
             TxnOp::Lock(request) => request.keys.get(index).map(|(key, _)| key),
             TxnOp::CommitPrimary(_, keys) | TxnOp::ApplyAndUnlock(_, keys) => keys.get(index).map(|(key, _)| key),
-            TxnOp::SettleMany(keys) => keys.get(index).map(|(key, _)| key),
+            TxnOp::ApplyAndUnlockMany(keys) => keys.get(index).map(|(key, _)| key),
             TxnOp::RemovePrimaryLocks(primaries) => primaries.get(index).map(|(key, _)| key),
             TxnOp::Run(..)
-            | TxnOp::RunSteps(_)
+            | TxnOp::RunStepsNonAtomically(_)
             | TxnOp::Resolve(_)
             | TxnOp::QueryOutcomeOrAbort(..)
             | TxnOp::Commit(..) => None,
@@ -262,17 +264,17 @@ impl TxnOp {
     }
 
     /// Returns the total size of the operation's keys and values, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn key_and_value_bytes(&self) -> usize {
         let values = match self {
-            TxnOp::Run(program, _) | TxnOp::RunSteps(program) => return program.bytes(),
+            TxnOp::Run(program, _) | TxnOp::RunStepsNonAtomically(program) => return program.bytes(),
             TxnOp::Commit(_, program, locked) => {
                 return program.bytes()
-                    + locked.iter().map(|(key, observed)| key.len() + observed.bytes()).sum::<usize>();
+                    + locked.iter().map(|(key, observed)| key.len() + observed.value_bytes()).sum::<usize>();
             }
             TxnOp::CommitPrimary(_, keys) | TxnOp::ApplyAndUnlock(_, keys) => {
                 keys.iter().filter_map(|(_, committed)| committed.as_ref()).map(CommittedKeyChange::bytes).sum()
             }
-            TxnOp::SettleMany(keys) => {
+            TxnOp::ApplyAndUnlockMany(keys) => {
                 keys.iter().filter_map(|(_, (_, committed))| committed.as_ref()).map(CommittedKeyChange::bytes).sum()
             }
             _ => 0,
@@ -285,7 +287,7 @@ impl TxnOp {
     pub fn may_copy_many_values(&self) -> bool {
         match self {
             TxnOp::Run(program, _) | TxnOp::Commit(_, program, _) => {
-                program.steps().filter_map(Step::whole_value_key).nth(VALUE_COPY_STEPS_MAX).is_some()
+                program.steps().filter_map(Step::key_needing_whole_value).nth(CHEAP_TXN_VALUE_COPIES_MAX).is_some()
             }
             TxnOp::Resolve(_) => true,
             _ => false,
@@ -298,7 +300,7 @@ impl TxnOp {
             self,
             TxnOp::CommitPrimary(..)
                 | TxnOp::ApplyAndUnlock(..)
-                | TxnOp::SettleMany(_)
+                | TxnOp::ApplyAndUnlockMany(_)
                 | TxnOp::Resolve(_)
                 | TxnOp::RemovePrimaryLocks(_)
                 | TxnOp::QueryOutcomeOrAbort(..)
@@ -312,7 +314,7 @@ impl TxnOp {
         match self {
             TxnOp::Run(program, id) => id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_deletes_keys(),
             TxnOp::Lock(request) => request.may_use_more_disk,
-            TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => !program.only_deletes_keys(),
+            TxnOp::RunStepsNonAtomically(program) | TxnOp::Commit(_, program, _) => !program.only_deletes_keys(),
             _ => false,
         }
     }
@@ -365,12 +367,12 @@ pub enum TxnReply {
 }
 
 impl TxnReply {
-    /// If this response lists the observed state of keys, stamps each of them with `unix_time`, the Unix time according
-    /// to the shard's clock.
+    /// If this response lists the observed state of keys, stamps each of them with `unix_time_millis`, the Unix time
+    /// according to the shard's clock.
     pub fn set_unix_time(&mut self, unix_time: u64) {
         if let TxnReply::ObservedKeys(keys) = self {
             for observed in keys {
-                observed.unix_time = Some(unix_time);
+                observed.unix_time_millis = Some(unix_time);
             }
         }
     }

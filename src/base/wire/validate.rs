@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{
-    Body, ClusterKnowledge, ConsistentSnapshotStep, DataReply, DataRequest, DiskReply, ForwardEnvelope,
-    ForwardedRequest, JoinReply, LeaderlessReplica, MemberInfo, Op, OperatorCommand, PROGRAM_KEYS_MAX, PollOutcome,
-    ProphetReply, ProphetRequest, REDIS_TXN_KEYS_MAX, RaftMessage, RangeOp, RemovalNotice, Request, Response,
+    Body, ConsistentSnapshotStep, DataReply, DataRequest, DiskReply, ForwardEnvelope, ForwardedRequest, JoinReply,
+    KnownClusterMetadata, LeaderlessReplica, MemberInfo, Op, OperatorCommand, PROGRAM_KEYS_MAX, PollOutcome,
+    ProphetReply, ProphetRequest, REDIS_TXN_KEYS_MAX, RaftMessage, RangeOp, ReplicaRemovalNotice, Request, Response,
     RestoreQueryReply, ShardHeartbeat, ShardStep, StoreActivityReport, StoreHeartbeatResponse, StoreInfo, TxnOp,
     WatchPoll,
 };
@@ -34,9 +34,9 @@ impl Body {
             }
             Body::MemberAnnouncement { from, .. } => is_valid_member_with_id(from),
             Body::SnapshotChunk(chunk) => is_valid_raft_message(&chunk.raft_message),
-            Body::Removed(removal) => is_valid_removal(removal),
+            Body::ReplicaRemoved(removal) => is_valid_removal(removal),
             Body::StoreAddresses(store) => is_valid_store(store),
-            Body::RequestAddresses | Body::Fullness(_) | Body::MemberReplaced(_) => true,
+            Body::RequestAddresses | Body::DiskFullness(_) | Body::MemberReplaced(_) => true,
             Body::ChunkAck(_) | Body::StoreAlive { .. } | Body::LeadershipChecks(_) | Body::MemberRemoved(_) => true,
             // Reject an absurdly large wall-clock time. The receiver computes a signed clock offset from it, which must
             // not overflow.
@@ -46,7 +46,7 @@ impl Body {
                 Request::Prophet(request) | Request::RelayedProphet { request, .. } => {
                     is_valid_prophet_request(request)
                 }
-                Request::Forward(request) => is_valid_forward(request),
+                Request::Forward(request) => is_valid_forwarded_request(request),
                 Request::Join(request) => is_valid_member(&request.member),
                 Request::GetRestoreState(query) => is_valid_store(&query.from),
                 Request::Routes
@@ -54,8 +54,8 @@ impl Body {
                 | Request::RecordDataDirVersion
                 | Request::HealthReport
                 | Request::Ping
-                | Request::Inventory
-                | Request::RequestCounters
+                | Request::RecoveryInventory
+                | Request::ClientRequestCounters
                 | Request::KnowsWatchTokenIssuer(_)
                 | Request::HasPolicyVersion(_)
                 | Request::ResolveScanCursor(_)
@@ -81,7 +81,7 @@ impl Body {
                 Request::ConsistentSnapshot(_, ConsistentSnapshotStep::ReadRows { keys, .. }) => !keys.is_empty(),
                 Request::ConsistentSnapshot(..) | Request::ReleaseSharedSnapshot(_) => true,
                 Request::AcquireSharedSnapshot(keys) => is_valid_range(keys),
-                Request::Poll(request) => is_valid_watch_poll(request),
+                Request::PollWatchedKeys(request) => is_valid_watch_poll(request),
             },
             Body::Response { response, .. } => match response {
                 Response::Data(DataReply::Refused(refusal)) => refusal.routes().iter().all(is_valid_route),
@@ -106,9 +106,9 @@ impl Body {
                         && store.leaderless_shards.iter().all(is_valid_shard)
                 }),
                 Response::Pong | Response::NotForwarded | Response::NoResponse | Response::Traffic(_) => true,
-                Response::ScanCursor(_)
+                Response::ResolvedScanCursor(_)
                 | Response::IsTxnActive(_)
-                | Response::LongLocks(_)
+                | Response::LongHeldLocks(_)
                 | Response::ConsistentSnapshot(_) => true,
                 Response::SharedSnapshot(snapshot) => {
                     snapshot.iter().flat_map(|snapshot| &snapshot.shard_views).all(|(keys, _)| is_valid_range(keys))
@@ -118,7 +118,7 @@ impl Body {
                         && !matches!(&polled.outcome, PollOutcome::NotServedHere(Some(route)) if !is_valid_route(route))
                 }),
                 Response::Inventory(found) => {
-                    found.replicas.iter().all(is_valid_shard) && is_valid_cluster_knowledge(&found.cluster_knowledge)
+                    found.replicas.iter().all(is_valid_shard) && is_valid_cluster_metadata(&found.cluster_knowledge)
                 }
                 Response::Routes { routes, stores } => {
                     routes.iter().all(is_valid_route) && stores.iter().all(is_valid_store)
@@ -153,7 +153,7 @@ fn is_valid_range(range: &KeyRange) -> bool {
     range.end.is_empty() || range.start < range.end
 }
 
-fn is_valid_forward(ForwardEnvelope { request, .. }: &ForwardEnvelope) -> bool {
+fn is_valid_forwarded_request(ForwardEnvelope { request, .. }: &ForwardEnvelope) -> bool {
     match request {
         ForwardedRequest::Ping | ForwardedRequest::KnowsWatchTokenIssuer(_) | ForwardedRequest::Etcd(_) => true,
         ForwardedRequest::Data(request) => is_valid_data_request(request),
@@ -178,8 +178,8 @@ fn is_valid_op(op: &Op) -> bool {
         Op::Range(op) => match &**op {
             RangeOp::ListForWatch { range, .. } | RangeOp::Delete(range) => is_valid_range(range),
             RangeOp::CheckUnchanged(span) => is_valid_range(&span.range),
-            RangeOp::Merge(_) | RangeOp::AbsorbRightNeighbour { .. } => true,
-            RangeOp::RaiseGeneration { generation, .. } => *generation <= RangeOp::KEY_VERSION_GENERATION_MAX,
+            RangeOp::MergeIntoLeftNeighbour(_) | RangeOp::AbsorbRightNeighbour { .. } => true,
+            RangeOp::RaiseKeyVersionGeneration { generation, .. } => *generation <= RangeOp::KEY_VERSION_GENERATION_MAX,
         },
         _ => true,
     }
@@ -193,13 +193,13 @@ fn is_valid_txn_op(op: &TxnOp) -> bool {
         |max: usize| op.keys().is_sorted_by(|a, b| a < b) && (1..=max + 1).contains(&op.keys().count());
     match op {
         TxnOp::Run(..) => op.keys().next().is_some(),
-        TxnOp::RunSteps(program) => !program.then.is_empty() && program.otherwise.is_empty(),
+        TxnOp::RunStepsNonAtomically(program) => !program.then.is_empty() && program.otherwise.is_empty(),
         TxnOp::Read(_)
         | TxnOp::ReadWithUnixTime(_)
         | TxnOp::Lock(_)
         | TxnOp::ApplyAndUnlock(..)
         | TxnOp::RemovePrimaryLocks(_) => are_keys_valid(PROGRAM_KEYS_MAX),
-        TxnOp::SettleMany(keys) => op.keys().is_sorted() && (1..=PROGRAM_KEYS_MAX).contains(&keys.len()),
+        TxnOp::ApplyAndUnlockMany(keys) => op.keys().is_sorted() && (1..=PROGRAM_KEYS_MAX).contains(&keys.len()),
         TxnOp::CommitPrimary(owner, _) => {
             are_keys_valid(REDIS_TXN_KEYS_MAX) && op.keys().all(|key| *key != owner.primary)
         }
@@ -240,7 +240,7 @@ fn is_valid_raft_message(message: &RaftMessage) -> bool {
         && range.as_ref().is_none_or(is_valid_range)
 }
 
-fn is_valid_removal(RemovalNotice { shard, replica, epoch }: &RemovalNotice) -> bool {
+fn is_valid_removal(ReplicaRemovalNotice { shard, replica, epoch }: &ReplicaRemovalNotice) -> bool {
     is_assigned_id(shard.0) && is_assigned_id(replica.0) && is_valid_epoch(*epoch)
 }
 
@@ -253,7 +253,7 @@ fn is_valid_store(store: &StoreInfo) -> bool {
     let StoreInfo { id, disk_capacity_bytes, available_disk_bytes, shard_count, leader_count, labels, .. } = store;
     let texts = [&store.name, &store.raft_address, &store.client_address];
     let texts = texts.into_iter().chain(labels.iter().flat_map(|(name, value)| [name, value]));
-    let texts = texts.chain(if let super::EtcdPort::ServedAt(url) = &store.etcd_port { Some(url) } else { None });
+    let texts = texts.chain(if let super::EtcdPortStatus::ServedAt(url) = &store.etcd_port { Some(url) } else { None });
     [id.0, *disk_capacity_bytes, *available_disk_bytes, *shard_count, *leader_count]
         .into_iter()
         .all(is_plausible_number)
@@ -279,7 +279,9 @@ fn is_valid_shard_heartbeat(heartbeat: &ShardHeartbeat) -> bool {
     is_valid_route(&heartbeat.route) && is_plausible_number(heartbeat.size_bytes)
 }
 
-fn is_valid_cluster_knowledge(ClusterKnowledge { stores, shards, members, policy, .. }: &ClusterKnowledge) -> bool {
+fn is_valid_cluster_metadata(
+    KnownClusterMetadata { stores, shards, members, policy, .. }: &KnownClusterMetadata,
+) -> bool {
     let are_stores_valid = stores.iter().all(|store| is_assigned_id(store.id.0) && is_valid_store(store));
     let are_members_valid = members.iter().all(is_valid_member_with_id);
     are_stores_valid
@@ -290,16 +292,16 @@ fn is_valid_cluster_knowledge(ClusterKnowledge { stores, shards, members, policy
 
 fn is_valid_restore_reply(reply: &RestoreQueryReply) -> bool {
     match reply {
-        RestoreQueryReply::NotWaiting(_) | RestoreQueryReply::NameAlreadyUsed(_) => true,
+        RestoreQueryReply::NotInThisRestore(_) | RestoreQueryReply::NameAlreadyUsed(_) => true,
         RestoreQueryReply::WaitingForSameRestore(report) => {
-            report.querying_stores.iter().chain([&report.store]).all(is_valid_store)
+            report.stores_that_queried_us.iter().chain([&report.store]).all(is_valid_store)
                 && report.replicas.iter().all(is_valid_shard)
                 && report.prophet_member.iter().all(|(info, _)| is_valid_member(info))
-                && is_valid_cluster_knowledge(&report.cluster_knowledge)
+                && is_valid_cluster_metadata(&report.cluster_knowledge)
                 && is_plausible_number(report.last_allocated_id)
         }
         RestoreQueryReply::PlanDecided(_, plan) => {
-            is_valid_member_with_id(&plan.survivor) && is_valid_cluster_knowledge(&plan.cluster_knowledge)
+            is_valid_member_with_id(&plan.survivor) && is_valid_cluster_metadata(&plan.restored_cluster_state)
         }
     }
 }
@@ -329,12 +331,12 @@ fn is_valid_prophet_request(request: &ProphetRequest) -> bool {
                 && are_valid_leaderless_replicas(orphaned_ranges)
         }
         ProphetRequest::ShardHeartbeats { heartbeats, .. } => heartbeats.iter().all(is_valid_shard_heartbeat),
-        ProphetRequest::CatchUpAndBecomeSoleMember { knowledge, .. } => is_valid_cluster_knowledge(knowledge),
-        ProphetRequest::SlowStores(Some(condition)) => {
+        ProphetRequest::CatchUpAndBecomeSoleMember { knowledge, .. } => is_valid_cluster_metadata(knowledge),
+        ProphetRequest::ReportAndListSlowStores(Some(condition)) => {
             condition.delay_by_cause.iter().all(|delay| is_plausible_number(delay.as_secs()))
         }
         ProphetRequest::ReportStoreActivity(activity) => {
-            let StoreActivityReport { request_count, sampled_keys, idle_shards, .. } = &**activity;
+            let StoreActivityReport { request_count, sampled_keys, idle_shard_versions: idle_shards, .. } = &**activity;
             is_plausible_number(*request_count)
                 && sampled_keys.len() <= StoreActivityReport::SAMPLES_MAX
                 && idle_shards.len() <= StoreActivityReport::IDLE_SHARDS_MAX
@@ -355,7 +357,7 @@ fn is_valid_prophet_reply(reply: &ProphetReply) -> bool {
                 && members.iter().all(is_valid_member)
         }
         ProphetReply::Shards { orders, .. } => orders.iter().all(is_valid_operator_command),
-        ProphetReply::ClusterKnowledge(knowledge) => is_valid_cluster_knowledge(knowledge),
+        ProphetReply::ClusterKnowledge(knowledge) => is_valid_cluster_metadata(knowledge),
         ProphetReply::RemovedReplicas(removals) => removals.iter().all(is_valid_removal),
         ProphetReply::SplitIds { shard, replicas } => {
             is_assigned_id(shard.0) && replicas.iter().all(|replica| is_assigned_id(replica.0))

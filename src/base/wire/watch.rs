@@ -99,7 +99,7 @@ pub enum ChangeKind {
 
 impl ChangeEvent {
     /// Returns the total size of the event's key and value, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn key_and_value_bytes(&self) -> usize {
         self.key.len()
             + match &self.kind {
                 ChangeKind::Put { value: bytes, .. } | ChangeKind::DeleteRange(bytes) => bytes.len(),

@@ -123,7 +123,7 @@ impl WriteId {
     }
 
     /// Adds a hash of the `Idempotency-Key` that this id was derived from, so that a shard can reject a different
-    /// request that reuses the key. Requires [`crate::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// request that reuses the key. Requires [`crate::types::ClusterVersion::RELEASE_0_2_0`].
     pub fn with_idempotency_key(self, name: &[u8]) -> WriteId {
         WriteId { idempotency_key_hash: Some(xxh3_64(name).to_be_bytes()), ..self }
     }
@@ -139,7 +139,7 @@ impl WriteId {
     }
 
     /// Creates the id of `request` at the given position in a client session. The shard tracks such ids per session.
-    pub fn in_session(sequence: SessionSequence, request: &impl Serialize) -> WriteId {
+    pub fn from_session_sequence(sequence: SessionSequence, request: &impl Serialize) -> WriteId {
         // Hash without the user: two nodes may disagree about a client's user, but a retry must get the same hash.
         let hash = xxh3_128(&encode(&(sequence.with_anonymous_user(), request))).to_be_bytes();
         WriteId::with_scope(hash, DeduplicationScope::Session(sequence))
@@ -189,7 +189,7 @@ impl WriteId {
     /// Returns the keys that a shard boundary at `position` would separate from some of their overflow buckets (extra
     /// rows for their write ids). These keys are prefixes of `position`, and the shortest comes first.
     #[doc(hidden)]
-    pub fn keys_split_from_overflow_buckets(position: &[u8]) -> impl Iterator<Item = &[u8]> {
+    pub fn keys_separated_from_buckets_at(position: &[u8]) -> impl Iterator<Item = &[u8]> {
         let last = WriteId::last_overflow_bucket_key(&[]);
         (0..position.len()).filter(move |end| position[*end..] <= *last).map(|end| &position[..end])
     }
@@ -200,7 +200,7 @@ impl WriteId {
     }
 
     /// Returns the id's hash, which differs from that of any other write to the same key.
-    pub fn bytes(self) -> [u8; 16] {
+    pub fn request_hash(self) -> [u8; 16] {
         self.request_hash
     }
 

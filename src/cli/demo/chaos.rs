@@ -13,7 +13,7 @@ use matrixkv_client::{
     api::keys::{Pair, Read},
     http::{Answer, Connection, RequestError, send_to_node},
 };
-use matrixkv_ctl::get_request_path;
+use matrixkv_ctl::path_for_get_request;
 use matrixkv_env::{Platform, real::RealEnv};
 use serde_json::json;
 
@@ -133,7 +133,7 @@ async fn write_and_read(env: &Platform, stats: &Mutex<ChaosStats>) {
         let key = rng.below(WORKLOAD_KEY_COUNT as u64) as usize;
         let node = rng.below(u64::from(NODE_COUNT)) as usize;
         if let Ok(Answer { status: 200, body, .. }) =
-            send_request(env, &mut connections, node, "GET", &get_request_path(&name(key)), "").await
+            send_request(env, &mut connections, node, "GET", &path_for_get_request(&name(key)), "").await
         {
             let found = serde_json::from_slice::<Read>(&body).ok().and_then(|read| read.value.parse().ok());
             lock(stats).keys_read += 1;

@@ -63,7 +63,7 @@ pub async fn secure_ports(config: &mut Config) -> Result<PortSecurity> {
     }
     let callers = TrustedCallers::new(security.trusted_networks.clone(), is_in_container);
     if is_exposed {
-        check_peers(config, &callers).await?;
+        ensure_peers_are_trusted(config, &callers).await?;
     }
     let warning = is_exposed.then(|| format!("this node has no credentials for TLS, so it admits only {callers}"));
     Ok(PortSecurity { tls: None, filter: Some(Arc::new(callers)), warning })
@@ -86,7 +86,7 @@ async fn exposed_ports(config: &Config) -> Vec<&'static str> {
 
 /// Fails if this node would reject connections from itself or a peer. Such a node would still pass its health check, so
 /// a rolling upgrade would continue until the cluster falls apart.
-async fn check_peers(config: &Config, callers: &TrustedCallers) -> Result<()> {
+async fn ensure_peers_are_trusted(config: &Config, callers: &TrustedCallers) -> Result<()> {
     let mut peers = vec![config.addr_advertise_raft.clone()];
     peers.extend(config.join_addresses());
     peers.extend(config.external_addresses());
@@ -127,5 +127,5 @@ pub fn load_tls_config(config: &mut Config) -> Result<Option<Tls>> {
             config.client_url_address(),
         ]);
     }
-    Ok(Some(Tls::read_for_node(files, *client_cert_auth, &Vec::from_iter(addresses.iter().map(String::as_str)))?))
+    Ok(Some(Tls::load_for_node(files, *client_cert_auth, &Vec::from_iter(addresses.iter().map(String::as_str)))?))
 }

@@ -31,12 +31,17 @@ pub(super) struct TrustedCallers {
     /// The cached addresses of this machine, with the time at which they were read.
     interfaces: Mutex<Option<(Instant, Arc<[InterfaceAddress]>)>>,
     /// The time of the last rejected connection from each private IP address, for `ctl status`.
-    refusals: Mutex<BTreeMap<IpAddr, Instant>>,
+    last_refused_at_by_ip: Mutex<BTreeMap<IpAddr, Instant>>,
 }
 
 impl TrustedCallers {
     pub fn new(networks: Vec<IpNet>, is_in_container: bool) -> TrustedCallers {
-        TrustedCallers { networks, is_in_container, interfaces: Mutex::default(), refusals: Mutex::default() }
+        TrustedCallers {
+            networks,
+            is_in_container,
+            interfaces: Mutex::default(),
+            last_refused_at_by_ip: Mutex::default(),
+        }
     }
 
     /// Returns whether `caller` may connect. `is_peer_port` distinguishes ports between nodes from client ports.
@@ -88,7 +93,7 @@ impl TrustedCallers {
     /// Records a rejected caller for `ctl status`. Public addresses are skipped, since port scanners would crowd out
     /// the cluster's own clients.
     fn record_refusal(&self, caller: IpAddr) {
-        let mut refusals = self.refusals.lock().expect("lock poisoned");
+        let mut refusals = self.last_refused_at_by_ip.lock().expect("lock poisoned");
         refusals.retain(|known, at| *known != caller && at.elapsed() < REFUSAL_MAX_AGE);
         if is_private(caller) && refusals.len() < REMEMBERED_REFUSALS_MAX {
             refusals.insert(caller, Instant::now());
@@ -108,7 +113,7 @@ impl CallerFilter for TrustedCallers {
         )))
     }
 
-    fn is_container(&self, caller: IpAddr) -> bool {
+    fn is_from_another_container(&self, caller: IpAddr) -> bool {
         // The first address of a container network is not a container: Docker assigns it to the host, as the network's
         // gateway. The gateway is computed rather than read from the routing table, because that table lists only one
         // gateway even if the container is on several networks.
@@ -117,7 +122,7 @@ impl CallerFilter for TrustedCallers {
     }
 
     fn recent_refusals(&self) -> Option<String> {
-        let refusals = self.refusals.lock().expect("lock poisoned");
+        let refusals = self.last_refused_at_by_ip.lock().expect("lock poisoned");
         let recent = refusals.iter().filter(|(_, at)| at.elapsed() < REFUSAL_MAX_AGE);
         let callers = Vec::from_iter(recent.map(|(caller, _)| caller.to_string())).join(", ");
         (!callers.is_empty()).then(|| {

@@ -274,11 +274,11 @@ impl EscapedRange {
 /// point-in-time view that a store keeps pinned between pages. It comes from the previous page, and is `None` only for
 /// the first page and for pages of a consistent snapshot.
 pub fn page_request_path(from: &str, view: Option<&str>, bytes_max: u32) -> String {
-    format!("{}&from={}", post_export_path(view, bytes_max), utf8_percent_encode(from, NON_ALPHANUMERIC))
+    format!("{}&from={}", path_for_post_request(view, bytes_max), utf8_percent_encode(from, NON_ALPHANUMERIC))
 }
 
 /// Returns the request path for `POST /export`, which takes the page's first key in the body instead of the URL.
-pub fn post_export_path(view: Option<&str>, bytes_max: u32) -> String {
+pub fn path_for_post_request(view: Option<&str>, bytes_max: u32) -> String {
     let view = view.map_or_else(String::new, |view| format!("&view={view}"));
     format!("/export?bytes={bytes_max}{view}")
 }

@@ -12,7 +12,7 @@ use serde::{
 
 /// The maximum length of each list of conditions or steps in a transaction. It allows a read and a write for each of
 /// 1,024 keys.
-pub const TXN_LIST_LEN_MAX: usize = 2048;
+pub const TXN_CONDITIONS_OR_STEPS_MAX: usize = 2048;
 
 /// Conditions and steps on up to 1,024 keys. The transaction takes effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,11 +26,11 @@ pub struct Transaction {
         skip_serializing_if = "Vec::is_empty",
         deserialize_with = "deserialize_bounded_list"
     )]
-    #[cfg_attr(test, schemars(length(max = TXN_LIST_LEN_MAX)))]
+    #[cfg_attr(test, schemars(length(max = TXN_CONDITIONS_OR_STEPS_MAX)))]
     pub conditions: Vec<Condition>,
     /// The steps to run if all conditions hold.
     #[serde(default, skip_serializing_if = "Vec::is_empty", deserialize_with = "deserialize_bounded_list")]
-    #[cfg_attr(test, schemars(length(max = TXN_LIST_LEN_MAX)))]
+    #[cfg_attr(test, schemars(length(max = TXN_CONDITIONS_OR_STEPS_MAX)))]
     pub then: Vec<Step>,
     /// The steps to run if any condition does not hold.
     #[serde(
@@ -39,7 +39,7 @@ pub struct Transaction {
         skip_serializing_if = "Vec::is_empty",
         deserialize_with = "deserialize_bounded_list"
     )]
-    #[cfg_attr(test, schemars(length(max = TXN_LIST_LEN_MAX)))]
+    #[cfg_attr(test, schemars(length(max = TXN_CONDITIONS_OR_STEPS_MAX)))]
     pub otherwise: Vec<Step>,
 }
 
@@ -232,7 +232,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for JsonObjectOnly<T> {
     }
 }
 
-/// Deserializes a list of objects. Fails beyond [`TXN_LIST_LEN_MAX`] entries, since an entry takes many times
+/// Deserializes a list of objects. Fails beyond [`TXN_CONDITIONS_OR_STEPS_MAX`] entries, since an entry takes many times
 /// more memory than its JSON.
 fn deserialize_bounded_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(reader: D) -> Result<Vec<T>, D::Error> {
     struct Entries<T>(PhantomData<T>);
@@ -247,8 +247,10 @@ fn deserialize_bounded_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(read
         fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Vec<T>, A::Error> {
             let mut entries = Vec::new();
             while let Some(JsonObjectOnly(entry)) = list.next_element()? {
-                if entries.len() == TXN_LIST_LEN_MAX {
-                    return Err(A::Error::custom(format!("a list has more than {TXN_LIST_LEN_MAX} entries")));
+                if entries.len() == TXN_CONDITIONS_OR_STEPS_MAX {
+                    return Err(A::Error::custom(format!(
+                        "a list has more than {TXN_CONDITIONS_OR_STEPS_MAX} entries"
+                    )));
                 }
                 entries.push(entry);
             }

@@ -38,7 +38,7 @@ pub struct QuarantineFilesPermit;
 
 /// The permission to delete the file `store.damaged`, which records that the node has found its data files corrupt.
 #[derive(Debug)]
-pub struct ClearMarkerPermit;
+pub struct ClearCorruptionMarkerPermit;
 
 /// The permission to delete quarantined files.
 #[derive(Debug)]
@@ -83,7 +83,7 @@ pub enum Action {
     /// Write the corruption marker to `store.damaged`.
     SaveMarker(CorruptionMarker),
     /// Delete the corruption marker file `store.damaged`.
-    ClearMarker(FileChangePermit<ClearMarkerPermit>),
+    ClearCorruptionMarker(FileChangePermit<ClearCorruptionMarkerPermit>),
     /// Give up the corrupt data files, so that the next start quarantines them and joins as a new store.
     AbandonFiles(FileChangePermit<AbandonFilesPermit>),
     /// Quarantine the data files by renaming them.
@@ -101,7 +101,7 @@ impl Action {
         matches!(
             self,
             Action::SaveMarker(_)
-                | Action::ClearMarker(_)
+                | Action::ClearCorruptionMarker(_)
                 | Action::AbandonFiles(_)
                 | Action::QuarantineFiles(_)
                 | Action::RemoveQuarantinedFiles(_)

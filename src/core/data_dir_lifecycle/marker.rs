@@ -33,7 +33,7 @@ pub struct FileFault {
 impl FileFault {
     /// Parses one line of `store.damaged`.
     pub fn parse(line: &str) -> FileFault {
-        Self::parse_structured(line).unwrap_or_else(|| {
+        Self::parse_line_with_fields(line).unwrap_or_else(|| {
             let (kind, is_block_zeroed, shard) = parse_old_corruption_marker(line);
             FileFault { message: line.into(), kind, is_block_zeroed, shard }
         })
@@ -41,7 +41,7 @@ impl FileFault {
 
     /// Parses a line that starts with structured fields. Returns `None` for a line from an older release, which has
     /// only the message.
-    fn parse_structured(line: &str) -> Option<FileFault> {
+    fn parse_line_with_fields(line: &str) -> Option<FileFault> {
         let (fields, message) = line.strip_prefix('[')?.split_once("] ")?;
         let field = |name| fields.split(' ').find_map(|field| field.strip_prefix(name));
         Some(FileFault {
@@ -98,7 +98,7 @@ impl CorruptionMarker {
     }
 
     /// Returns the number of read errors in the corruption marker file. Each of them made the node exit or restart.
-    pub(super) fn failed_runs(&self) -> usize {
+    pub(super) fn read_error_count(&self) -> usize {
         self.0.len()
     }
 
@@ -109,7 +109,7 @@ impl CorruptionMarker {
     }
 
     /// Returns the shards that the store was processing when it hit the recorded errors.
-    pub fn shards(&self) -> impl Iterator<Item = ShardId> {
+    pub fn shards_with_read_faults(&self) -> impl Iterator<Item = ShardId> {
         self.0.iter().filter_map(|fault| fault.shard)
     }
 
@@ -126,7 +126,7 @@ impl CorruptionMarker {
     /// no entries. A single I/O error is not enough: the same transient error may have hit all replicas of a shard, and
     /// if all became witnesses, none would serve requests.
     pub fn must_stop_applying_entries(&self) -> bool {
-        self.proves_corruption() || self.failed_runs() > 1
+        self.proves_corruption() || self.read_error_count() > 1
     }
 
     /// Returns whether any recorded error was caused by a block that contains only zeros.
@@ -187,6 +187,6 @@ mod tests {
                 && once.with_fault_added(wrong()).proves_corruption()
         );
         let often = (0..1000).fold(once, |marker, _| marker.with_fault_added(wrong()));
-        assert_eq!((often.failed_runs(), often.last_error()), (PERSISTENT_READ_ERROR_THRESHOLD + 1, "WrongBytes"));
+        assert_eq!((often.read_error_count(), often.last_error()), (PERSISTENT_READ_ERROR_THRESHOLD + 1, "WrongBytes"));
     }
 }

@@ -29,8 +29,8 @@
 //!   without this node, and a *verification*: every other store that responds and knows of no corrupt file has read all
 //!   its data, and has no corruption left.
 //! - [`QuarantineFilesPermit`] follows at the next start.
-//! - [`ClearMarkerPermit`] requires an error-free pass over the files that a running node reads, which are all except
-//!   the WALs.
+//! - [`ClearCorruptionMarkerPermit`] requires an error-free pass over the files that a running node reads, which are
+//!   all except the WALs.
 //! - [`RemoveQuarantinedFilesPermit`] requires a healthy cluster or, if the disk is low on space, one that serves all
 //!   keys and can spare this node. It also requires a verification, and that no shard has ever been recovered without
 //!   its quorum, because a recovery makes a cluster healthy by losing writes. Only files that carry this cluster's id
@@ -58,8 +58,8 @@ use matrixkv_base::backoff::Backoff;
 use self::marker::PERSISTENT_READ_ERROR_THRESHOLD;
 pub use self::{
     io::{
-        AbandonFilesPermit, Action, ClearMarkerPermit, DataDirReport, DataDirStatus, FileChangePermit, LifecycleEvent,
-        NodeExitAction, QuarantineFilesPermit, RemoveQuarantinedFilesPermit, UnquarantineFilesPermit,
+        AbandonFilesPermit, Action, ClearCorruptionMarkerPermit, DataDirReport, DataDirStatus, FileChangePermit,
+        LifecycleEvent, NodeExitAction, QuarantineFilesPermit, RemoveQuarantinedFilesPermit, UnquarantineFilesPermit,
     },
     marker::{CorruptionMarker, FileFault},
     survey::ClusterSurvey,
@@ -86,7 +86,7 @@ const OPEN_RETRY_DELAYS_SECS: [u64; 4] = [1, 2, 4, 8];
 const REDUNDANCY_CHECKS_BEFORE_RESTART: usize = 4;
 
 // The reasons for keeping quarantined files, as shown to the administrator.
-const QUORUM_LOSS_KEEP_REASON: &str = "they may have the only copy of writes that `ctl recover` has lost";
+const KEPT_AFTER_QUORUM_LOSS_MESSAGE: &str = "they may have the only copy of writes that `ctl recover` has lost";
 const UNKNOWN_CLUSTER_KEEP_REASON: &str = "it cannot tell whether they belong to this cluster";
 
 /// The state of a data directory during one run of its node.
@@ -112,13 +112,13 @@ pub enum DataDirState {
         failed_checks: usize,
     },
     /// The data files were reread without an error, and the corruption marker file is being removed.
-    ClearingMarker,
+    ClearingCorruptionMarker,
     /// A read has failed since the node started, and the corruption marker file is being written.
     Corrupt(ReadFault),
     /// The node pauses to give a read error time to clear, and then restarts.
     Restarting,
     /// The node wants to abandon its corrupt data files, and is first checking whether the cluster can do without them.
-    Leaving(AbandonFilesCause, RedundancyCheckPhase),
+    PreparingToAbandon(ReasonToAbandonDataFiles, RedundancyCheckPhase),
     /// The node has given up its corrupt files, and the next start quarantines them by renaming.
     Abandoned,
     /// Corrupt files have been quarantined, and the node is checking whether the cluster has all their data, so that
@@ -132,7 +132,7 @@ pub enum DataDirState {
 
 /// The reason why a node wants to give up its data files and restart empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum AbandonFilesCause {
+pub enum ReasonToAbandonDataFiles {
     /// The files cannot be opened because of I/O errors, so the node is not running.
     Unreadable,
     /// Rereading the data files has confirmed the errors that the corruption marker file recorded before the restart.
@@ -248,15 +248,17 @@ impl DataDirLifecycle {
             (DataDirState::Corrupt(fault), LifecycleEvent::ActionCompleted) => self.on_corruption_marker_saved(fault),
             (DataDirState::Restarting, LifecycleEvent::ActionCompleted) => self.restart_action(),
             (DataDirState::CorruptionSuspected { failed_checks }, LifecycleEvent::ActionCompleted) => {
-                self.poll_suspect_files(now, failed_checks, status)
+                self.recheck_suspect_files_if_due(now, failed_checks, status)
             }
             (DataDirState::CorruptionSuspected { failed_checks }, LifecycleEvent::DataFilesRechecked(fault)) => {
                 self.on_files_rechecked(now, failed_checks, fault, status)
             }
-            (DataDirState::ClearingMarker, LifecycleEvent::ActionCompleted) => {
+            (DataDirState::ClearingCorruptionMarker, LifecycleEvent::ActionCompleted) => {
                 self.on_corruption_marker_cleared(status)
             }
-            (DataDirState::Leaving(cause, phase), event) => self.step_redundancy_check(now, cause, phase, event),
+            (DataDirState::PreparingToAbandon(cause, phase), event) => {
+                self.step_redundancy_check(now, cause, phase, event)
+            }
             (DataDirState::Abandoned, LifecycleEvent::ActionCompleted) => {
                 Action::Exit(NodeExitAction::RestartToQuarantineFiles(self.error_message.clone()))
             }
@@ -295,7 +297,8 @@ impl DataDirLifecycle {
             reason_to_keep_files: self.reason_to_keep_files.clone(),
             is_leaving: matches!(
                 self.state,
-                DataDirState::Leaving(_, RedundancyCheckPhase::RecheckingClusterHealth) | DataDirState::Abandoned
+                DataDirState::PreparingToAbandon(_, RedundancyCheckPhase::RecheckingClusterHealth)
+                    | DataDirState::Abandoned
             ),
         }
     }
@@ -334,7 +337,7 @@ impl DataDirLifecycle {
         }
         self.error_message = message;
         match fault {
-            ReadFault::Unreadable => self.try_to_abandon_files(AbandonFilesCause::Unreadable),
+            ReadFault::Unreadable => self.try_to_abandon_files(ReasonToAbandonDataFiles::Unreadable),
             // Files with corrupt contents can never be opened, so this node's replicas can never vote again. Abandoning
             // the files therefore cannot make any shard lose its quorum.
             ReadFault::WrongBytes => self.abandon_files(),
@@ -368,7 +371,10 @@ impl DataDirLifecycle {
             self.state,
             DataDirState::Corrupt(_)
                 | DataDirState::Restarting
-                | DataDirState::Leaving(AbandonFilesCause::EngineFailed { .. } | AbandonFilesCause::Unreadable, _)
+                | DataDirState::PreparingToAbandon(
+                    ReasonToAbandonDataFiles::EngineFailed { .. } | ReasonToAbandonDataFiles::Unreadable,
+                    _
+                )
         );
         assert!(
             !has_failed && self.state != DataDirState::Abandoned,
@@ -390,7 +396,7 @@ impl DataDirLifecycle {
     /// Decides whether to restart or to abandon the files, once the corruption marker file with the new error is
     /// durable.
     fn on_corruption_marker_saved(&mut self, fault: ReadFault) -> Action {
-        let runs = self.corruption_marker.as_ref().expect("the corruption marker was just saved").failed_runs();
+        let runs = self.corruption_marker.as_ref().expect("the corruption marker was just saved").read_error_count();
         planted!(TreatReadErrorAsCorruption, let fault = ReadFault::WrongBytes);
         if fault == ReadFault::Unreadable && runs < PERSISTENT_READ_ERROR_THRESHOLD {
             log::error!(error = self.error_message, "failed to read a data file; this node starts again to reread it");
@@ -403,14 +409,16 @@ impl DataDirLifecycle {
             error = self.error_message,
             "a data file is corrupt; this node will replace its files as soon as the cluster can do without it"
         );
-        self.try_to_abandon_files(AbandonFilesCause::EngineFailed { attempts_left: REDUNDANCY_CHECKS_BEFORE_RESTART })
+        self.try_to_abandon_files(ReasonToAbandonDataFiles::EngineFailed {
+            attempts_left: REDUNDANCY_CHECKS_BEFORE_RESTART,
+        })
     }
 
     fn restart_action(&self) -> Action {
         Action::Exit(NodeExitAction::Restart(self.error_message.clone()))
     }
 
-    fn poll_suspect_files(&mut self, now: Instant, failed_checks: usize, status: &DataDirStatus) -> Action {
+    fn recheck_suspect_files_if_due(&mut self, now: Instant, failed_checks: usize, status: &DataDirStatus) -> Action {
         // If an engine has failed, just wait: its error is about to arrive as `LifecycleEvent::ReadFailed`.
         if status.has_failed_engine {
             return Action::WaitPollInterval;
@@ -448,8 +456,8 @@ impl DataDirLifecycle {
                     previous_error = self.error_message,
                     "reread all data files without errors; clearing the corruption marker"
                 );
-                self.state = DataDirState::ClearingMarker;
-                return Action::ClearMarker(FileChangePermit(ClearMarkerPermit));
+                self.state = DataDirState::ClearingCorruptionMarker;
+                return Action::ClearCorruptionMarker(FileChangePermit(ClearCorruptionMarkerPermit));
             }
             Some(ReadFault::Unreadable) => PERSISTENT_READ_ERROR_THRESHOLD.min(failed_checks + 1),
             Some(ReadFault::WrongBytes) => PERSISTENT_READ_ERROR_THRESHOLD,
@@ -475,25 +483,25 @@ impl DataDirLifecycle {
         {
             return Action::WaitPollInterval;
         }
-        self.try_to_abandon_files(AbandonFilesCause::CorruptionConfirmedByReread)
+        self.try_to_abandon_files(ReasonToAbandonDataFiles::CorruptionConfirmedByReread)
     }
 
-    fn try_to_abandon_files(&mut self, cause: AbandonFilesCause) -> Action {
+    fn try_to_abandon_files(&mut self, cause: ReasonToAbandonDataFiles) -> Action {
         planted!(QuarantineWithoutSafetyCheck, return self.abandon_files());
-        self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::SurveyingClusterHealth);
+        self.state = DataDirState::PreparingToAbandon(cause, RedundancyCheckPhase::SurveyingClusterHealth);
         Action::SurveyClusterHealth
     }
 
     fn step_redundancy_check(
         &mut self,
         now: Instant,
-        cause: AbandonFilesCause,
+        cause: ReasonToAbandonDataFiles,
         phase: RedundancyCheckPhase,
         event: LifecycleEvent,
     ) -> Action {
         let reason = match (phase, event) {
             (RedundancyCheckPhase::WaitingToRetry, LifecycleEvent::ActionCompleted)
-                if cause == (AbandonFilesCause::EngineFailed { attempts_left: 0 }) =>
+                if cause == (ReasonToAbandonDataFiles::EngineFailed { attempts_left: 0 }) =>
             {
                 probe!(QuarantineRecovery, "a node starts again with its damaged files, since the cluster needs it");
                 return self.restart_action();
@@ -507,7 +515,7 @@ impl DataDirLifecycle {
                     // replicas may have corruption too, which no read has detected yet.
                     Ok(()) => {
                         log::info!("waiting for the other stores to verify their data");
-                        self.state = DataDirState::Leaving(cause, RedundancyCheckPhase::VerifyingAllStores);
+                        self.state = DataDirState::PreparingToAbandon(cause, RedundancyCheckPhase::VerifyingAllStores);
                         return Action::VerifyAllStores;
                     }
                     Err(reason) => reason,
@@ -519,7 +527,7 @@ impl DataDirLifecycle {
             // off. A node whose files do not open sends no such report, but the other nodes count it as down.
             (RedundancyCheckPhase::VerifyingAllStores, LifecycleEvent::StoresVerified(Ok(stores))) => {
                 (self.state, self.verified_stores) =
-                    (DataDirState::Leaving(cause, RedundancyCheckPhase::RecheckingClusterHealth), stores);
+                    (DataDirState::PreparingToAbandon(cause, RedundancyCheckPhase::RecheckingClusterHealth), stores);
                 return Action::SurveyClusterHealth;
             }
             (RedundancyCheckPhase::VerifyingAllStores, LifecycleEvent::StoresVerified(Err(reason))) => reason,
@@ -539,16 +547,16 @@ impl DataDirLifecycle {
     fn postpone_abandoning_files(
         &mut self,
         now: Instant,
-        cause: AbandonFilesCause,
+        cause: ReasonToAbandonDataFiles,
         phase: RedundancyCheckPhase,
         reason: String,
     ) -> Action {
         match cause {
-            AbandonFilesCause::Unreadable => {
+            ReasonToAbandonDataFiles::Unreadable => {
                 log::error!(reason, "this node keeps the files that it cannot read, since the cluster may need them");
                 return self.restart_action();
             }
-            AbandonFilesCause::CorruptionConfirmedByReread => {
+            ReasonToAbandonDataFiles::CorruptionConfirmedByReread => {
                 log::debug!(reason, "keeping the corrupt data files for now");
                 if phase != RedundancyCheckPhase::SurveyingClusterHealth {
                     self.verification_retry_schedule.postpone(now);
@@ -557,10 +565,10 @@ impl DataDirLifecycle {
                 // because the read error may still go away.
                 self.state = DataDirState::CorruptionSuspected { failed_checks: PERSISTENT_READ_ERROR_THRESHOLD };
             }
-            AbandonFilesCause::EngineFailed { attempts_left } => {
+            ReasonToAbandonDataFiles::EngineFailed { attempts_left } => {
                 log::warn!(reason, "keeping the corrupt data files for now");
-                self.state = DataDirState::Leaving(
-                    AbandonFilesCause::EngineFailed { attempts_left: attempts_left - 1 },
+                self.state = DataDirState::PreparingToAbandon(
+                    ReasonToAbandonDataFiles::EngineFailed { attempts_left: attempts_left - 1 },
                     RedundancyCheckPhase::WaitingToRetry,
                 );
             }
@@ -634,7 +642,7 @@ impl DataDirLifecycle {
     fn remove_quarantined_files(&mut self, survey: &ClusterSurvey, status: &DataDirStatus) -> Action {
         planted!(RemoveFilesAfterRecovery, let survey = &ClusterSurvey { was_recovered: false, ..survey.clone() });
         if survey.was_recovered {
-            return self.keep_quarantined_files(QUORUM_LOSS_KEEP_REASON, status);
+            return self.keep_quarantined_files(KEPT_AFTER_QUORUM_LOSS_MESSAGE, status);
         }
         self.state = DataDirState::Removing;
         Action::RemoveQuarantinedFiles(FileChangePermit(RemoveQuarantinedFilesPermit { cluster: survey.cluster }))

@@ -63,7 +63,7 @@ impl ClusterSurvey {
             return Err(Rejection(reason.clone()));
         }
         if let Some(other) =
-            self.peer_disk_reports.iter().find(|other| other.is_quarantine_pending || other.corrupt_values > 0)
+            self.peer_disk_reports.iter().find(|other| other.is_quarantine_pending || other.corrupt_value_count > 0)
         {
             return Err(Rejection(format!("{} also has corrupt data, and must be repaired first", other.store)));
         }

@@ -139,7 +139,7 @@ impl Batch {
     #[inline]
     fn get_decoded<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         if self.may_have_separate_row_headers
-            && let Some(row) = self.get_with_header(table, key)?
+            && let Some(row) = self.get_if_header_updated(table, key)?
         {
             return Ok(Some(row));
         }
@@ -148,7 +148,7 @@ impl Batch {
 
     /// Returns the row of `key` with its header replaced by the update in [`Table::Headers`], or `None` if that table
     /// has no update for the key. See [`headers::read_with_header`].
-    fn get_with_header<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+    fn get_if_header_updated<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         if table == Table::Data {
             headers::read_with_header(key, |table, key| self.get_raw(table, key))
         } else {
@@ -161,7 +161,7 @@ impl Batch {
     fn get_raw<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         match self.changes.get(&table).and_then(|changes| changes.get(key)) {
             Some(change) => Ok(change.clone().map(T::from)),
-            None => self.view.get_raw(table, key),
+            None => self.view.get_without_header_update(table, key),
         }
     }
 
@@ -367,7 +367,7 @@ impl Batch {
         });
         Ok(stored.map(move |row| match row {
             Ok((key, row)) if self.may_have_separate_row_headers => {
-                self.get_with_header(table, &key).map(|joined| (key, joined.unwrap_or(row)))
+                self.get_if_header_updated(table, &key).map(|joined| (key, joined.unwrap_or(row)))
             }
             row => row,
         }))

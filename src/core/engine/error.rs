@@ -20,7 +20,7 @@ pub enum EngineError {
     #[error("{1}")]
     CorruptFile(ReadFault, FailedRead),
     /// The file has a format version that this build cannot open.
-    #[error("{path}: data format {found}; this build reads format {REDB_ONLY_FORMAT_VERSION} to {FORMAT_VERSION}. {}", format_advice(*found))]
+    #[error("{path}: data format {found}; this build reads format {REDB_ONLY_FORMAT_VERSION} to {FORMAT_VERSION}. {}", advice_for_unsupported_format(*found))]
     UnsupportedFormat {
         /// The path of the file.
         path: PathBuf,
@@ -34,7 +34,7 @@ pub enum EngineError {
     /// value](super::Engine::repair).
     #[error("store.values: the value of \"{}\" is not what was written there: {CORRUPTION_MESSAGE_SUFFIX}", abbreviate_key(.0))]
     CorruptValue(Bytes),
-    /// A [non-blocking](super::BlockingMode::NonBlocking) read needs a row that is not cached. The engine keeps
+    /// A [non-blocking](super::ReadBlockingMode::NonBlocking) read needs a row that is not cached. The engine keeps
     /// running.
     #[error("a row is not in memory")]
     NotCached(Box<CacheMiss>),
@@ -47,7 +47,7 @@ pub struct FailedRead {
     /// The error message.
     pub message: String,
     /// Whether the corrupt block contained only zeros.
-    pub is_zeroed: bool,
+    pub is_block_zeroed: bool,
     /// The shard that was being processed when the read failed, if any.
     pub shard: Option<ShardId>,
 }
@@ -67,7 +67,7 @@ pub struct CacheMiss {
 }
 
 /// Returns advice for an administrator whose data directory has the unsupported format `found`.
-fn format_advice(found: u64) -> &'static str {
+fn advice_for_unsupported_format(found: u64) -> &'static str {
     match found {
         OLD_LAYOUT_FORMAT => "A node of this build migrates the folder when it starts; stop all older nodes first",
         FORMAT_VERSION.. => "A newer build wrote the folder; use that build or a later one",
@@ -92,14 +92,17 @@ impl EngineError {
         match ReadFault::from_error(error) {
             Some(fault) => {
                 let is_zeroed = error.get_ref().is_some_and(|inner| inner.is::<ZeroedBlockError>());
-                Self::CorruptFile(fault, FailedRead { message: error.to_string(), is_zeroed, shard: None })
+                Self::CorruptFile(
+                    fault,
+                    FailedRead { message: error.to_string(), is_block_zeroed: is_zeroed, shard: None },
+                )
             }
             None => Self::Disk(error.to_string()),
         }
     }
 
     pub(super) fn corruption(message: impl std::fmt::Display) -> Self {
-        Self::io(&ReadFault::WrongBytes.error(message.to_string()))
+        Self::io(&ReadFault::WrongBytes.into_io_error(message.to_string()))
     }
 
     /// Rewrites the message of a disk error with `text`, preserving the kind of error.

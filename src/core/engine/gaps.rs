@@ -40,29 +40,30 @@ const TOMBSTONE_ROW_PREFIX: [u8; 2] = [2, 0];
 
 struct DeletedKeyGap {
     range: KeyRange,
-    /// The sequence number of the last `GapReport` (a scan's finding that a range has only deleted keys) that created
-    /// or extended this gap. The gap with the lowest number is evicted first.
+    /// The sequence number of the last `DeletedKeyGapReport` (a scan's finding that a range has only deleted keys) that
+    /// created or extended this gap. The gap with the lowest number is evicted first.
     last_report_number: u64,
 }
 
 /// A gap (a range that contains only deleted keys) that a scan has found, and the version of the flushed tables that
 /// the scan read.
-struct GapReport(KeyRange, Weak<FlushedTables>);
+struct DeletedKeyGapReport(KeyRange, Weak<FlushedTables>);
 
 /// The known gaps (ranges that contain only deleted keys) as of one commit. Cheap to clone.
 #[derive(Clone, Default)]
 pub(super) struct DeletedKeyGaps {
     /// The ranges that contain only deleted keys, sorted by key. They do not overlap, and none is unbounded.
     known_gaps: Arc<Vec<Arc<DeletedKeyGap>>>,
-    /// The number of `GapReport`s (ranges of deleted keys that scans have found) merged into `known_gaps` so far.
-    merged_report_count: u64,
+    /// The number of `DeletedKeyGapReport`s (ranges of deleted keys that scans have found) merged into `known_gaps` so
+    /// far.
+    merged_gap_report_count: u64,
     /// The gaps that scans have reported, and that are not merged into `known_gaps` yet. All clones share this list.
-    pending_gap_reports: Arc<Mutex<Vec<GapReport>>>,
+    newly_found_gaps: Arc<Mutex<Vec<DeletedKeyGapReport>>>,
 }
 
 impl DeletedKeyGaps {
-    fn lock_gap_reports(&self) -> MutexGuard<'_, Vec<GapReport>> {
-        self.pending_gap_reports.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_gap_reports(&self) -> MutexGuard<'_, Vec<DeletedKeyGapReport>> {
+        self.newly_found_gaps.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn has_pending_gap_reports(&self) -> bool {
@@ -146,7 +147,9 @@ impl DeletedKeyGaps {
         let reports = std::mem::take(&mut *self.lock_gap_reports());
         // Drop reports from scans that began before the last flush. Keys may have been written since such a scan, and
         // the memtable layers no longer show them all. The next scan will report the range again.
-        for GapReport(range, _) in reports.into_iter().filter(|report| report.1.as_ptr() == Arc::as_ptr(tables)) {
+        for DeletedKeyGapReport(range, _) in
+            reports.into_iter().filter(|report| report.1.as_ptr() == Arc::as_ptr(tables))
+        {
             let unknown = range.subtract(self.overlapping(&range.start, &range.end).cloned().collect());
             let indices = self.overlapping_indices(&range.start, &range.end);
             let mut merged = range;
@@ -154,10 +157,10 @@ impl DeletedKeyGaps {
                 merged.start = merged.start.min(gap.range.start.clone());
                 merged.end = merged.end.max(gap.range.end.clone());
             }
-            self.merged_report_count += 1;
+            self.merged_gap_report_count += 1;
             Arc::make_mut(&mut self.known_gaps).splice(
                 indices,
-                [Arc::new(DeletedKeyGap { range: merged, last_report_number: self.merged_report_count })],
+                [Arc::new(DeletedKeyGap { range: merged, last_report_number: self.merged_gap_report_count })],
             );
             for KeyRange { start, end } in &unknown {
                 self.exclude_written_keys(layers, (Bound::Included(start), end_bound(end)));
@@ -184,8 +187,8 @@ fn may_make_key_visible(table: Table, row: Option<&[u8]>) -> bool {
     row.is_some_and(|row| table == Table::Headers || !row.starts_with(&TOMBSTONE_ROW_PREFIX))
 }
 
-/// Observes a scan over [`View::ranges_outside_gaps`](super::View::ranges_outside_gaps), and reports long stretches of
-/// deleted keys as new gaps. The scan must pass it every row.
+/// Observes a scan over [`View::ranges_skipping_deleted_keys`](super::View::ranges_skipping_deleted_keys), and reports
+/// long stretches of deleted keys as new gaps. The scan must pass it every row.
 pub(crate) struct DeletedKeyGapFinder<'a> {
     gaps: &'a DeletedKeyGaps,
     tables: &'a Arc<FlushedTables>,
@@ -265,7 +268,7 @@ impl<'a> DeletedKeyGapFinder<'a> {
         };
         let mut reports = gaps.lock_gap_reports();
         if reports.len() < DELETED_KEY_GAPS_MAX.get() {
-            reports.push(GapReport(range, Arc::downgrade(self.tables)));
+            reports.push(DeletedKeyGapReport(range, Arc::downgrade(self.tables)));
         }
     }
 

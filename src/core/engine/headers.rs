@@ -33,7 +33,7 @@ const HAS_HASH_FLAG: u32 = 1 << 31;
 /// one stored with the value.
 pub(super) struct HeaderUpdate<'a> {
     value_bytes: usize,
-    hash: Option<u64>,
+    row_hash: Option<u64>,
     header: &'a [u8],
 }
 
@@ -50,10 +50,10 @@ impl HeaderUpdate<'_> {
         let length = u32::from_le_bytes(*length);
         let value_bytes = (length & !HAS_HASH_FLAG) as usize;
         if length & HAS_HASH_FLAG == 0 {
-            return Some(HeaderUpdate { value_bytes, hash: None, header: rest });
+            return Some(HeaderUpdate { value_bytes, row_hash: None, header: rest });
         }
         let (hash, header) = rest.split_first_chunk()?;
-        Some(HeaderUpdate { value_bytes, hash: Some(u64::from_le_bytes(*hash)), header })
+        Some(HeaderUpdate { value_bytes, row_hash: Some(u64::from_le_bytes(*hash)), header })
     }
 
     /// Returns the summary (first bytes, length and hash) of the row that consists of this header followed by the
@@ -61,7 +61,7 @@ impl HeaderUpdate<'_> {
     /// prefix is zeros. Returns `None` for a header written before format 15, which has no hash.
     pub fn value_summary(&self) -> Option<ValueSummary> {
         let prefix = std::array::from_fn(|at| self.header.get(at).copied().unwrap_or(0));
-        Some(ValueSummary { prefix, value_bytes: self.header.len() + self.value_bytes, hash: self.hash? })
+        Some(ValueSummary { prefix, value_bytes: self.header.len() + self.value_bytes, hash: self.row_hash? })
     }
 
     /// Returns a copy of the encoded `row` in which this header replaces the old one, and the value is unchanged.

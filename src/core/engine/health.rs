@@ -92,7 +92,7 @@ impl CorruptValueList {
         }
     }
 
-    pub fn remove_range(&self, offsets: Range<u64>) {
+    pub fn remove_in_offset_range(&self, offsets: Range<u64>) {
         self.values().extract_if(offsets, |_, _| true).for_each(drop);
     }
 }

@@ -45,7 +45,7 @@ mod view;
 mod wal;
 
 pub use batch::Batch;
-pub use blocking_mode::BlockingMode;
+pub use blocking_mode::ReadBlockingMode;
 pub use error::{CacheMiss, EngineError, FailedRead};
 pub use handle::Engine;
 pub(crate) use headers::LONG_LIVED_HEADER_VALUE_BYTES_MIN;
@@ -95,7 +95,7 @@ pub struct EngineOptions {
     pub cache_bytes: usize,
     /// Size of a WAL segment in bytes. The WAL file keeps the length that it was created with, so increasing this later
     /// has no effect.
-    pub segment_bytes: usize,
+    pub wal_segment_bytes: usize,
     /// Maximum number of rows that the memtable accumulates for one flush. Each row may dirty a different redb page, so
     /// this bounds the disk space that a flush needs. With a value log, a user key counts as half a row.
     pub rows_per_flush_max: usize,
@@ -124,7 +124,7 @@ impl Default for EngineOptions {
     fn default() -> EngineOptions {
         EngineOptions {
             cache_bytes: DEFAULT_PAGE_CACHE_BYTES,
-            segment_bytes: DEFAULT_WAL_SEGMENT_BYTES,
+            wal_segment_bytes: DEFAULT_WAL_SEGMENT_BYTES,
             rows_per_flush_max: DEFAULT_ROWS_PER_FLUSH,
             sorted_run_bytes_max: 2 * DEFAULT_WAL_SEGMENT_BYTES,
             checkpoint_on_open: false,
@@ -139,7 +139,7 @@ pub enum FlushLag {
     #[default]
     None,
     /// The engine's flush is falling behind the commits, so the shard leaders on this store delay new client writes.
-    Late,
+    FallingBehind,
     /// The flush is far behind, so followers also delay appends from leaders on other nodes.
     Overdue,
 }

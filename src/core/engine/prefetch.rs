@@ -1,4 +1,4 @@
-//! Loads rows into the caches, so that a later [non-blocking](super::BlockingMode) read finds them there.
+//! Loads rows into the caches, so that a later [non-blocking](super::ReadBlockingMode) read finds them there.
 
 use std::sync::Arc;
 
@@ -81,11 +81,11 @@ impl Prefetcher {
         limits: (usize, usize),
         depth: PrefetchDepth,
     ) -> Result<(), EngineError> {
-        self.prefetch_range_in(Order::Ascending, table, range, limits, depth)
+        self.prefetch_range_in_order(Order::Ascending, table, range, limits, depth)
     }
 
     /// Prefetches a range like [`Self::prefetch_range`], for a scan in the given `order`.
-    pub fn prefetch_range_in(
+    pub fn prefetch_range_in_order(
         &self,
         order: Order,
         table: Table,

@@ -62,7 +62,7 @@ impl View {
 
     /// Returns whether scans have found ranges of deleted keys that are not yet in this view's list of ranges to skip.
     /// If so, taking a new view makes later scans faster, even if nothing has been committed since.
-    pub fn has_pending_gap_reports(&self) -> bool {
+    pub fn has_new_deleted_key_gaps(&self) -> bool {
         self.0.deleted_key_gaps.has_pending_gap_reports()
     }
 
@@ -73,7 +73,7 @@ impl View {
 
     /// Splits a range of [`Table::Data`] around the known [gaps](super::gaps) (ranges of deleted keys), and returns the
     /// start and end of each remaining part in `order`.
-    pub(crate) fn ranges_outside_gaps<'a>(
+    pub(crate) fn ranges_skipping_deleted_keys<'a>(
         &'a self,
         order: Order,
         [start, end]: [&'a [u8]; 2],
@@ -105,15 +105,15 @@ impl View {
         {
             return Ok(Some(row));
         }
-        self.get_raw(table, key)
+        self.get_without_header_update(table, key)
     }
 
     /// Returns the row of `key` with its header (the metadata before its value) replaced by the update in
     /// [`Table::Headers`]. `None` means that there is no such update, which is always so outside [`Table::Data`]. The
-    /// row may still exist: read it with [`Self::get_raw`].
+    /// row may still exist: read it with [`Self::get_without_header_update`].
     fn get_with_header<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
         if table == Table::Data {
-            headers::read_with_header(key, |table, key| self.get_raw(table, key))
+            headers::read_with_header(key, |table, key| self.get_without_header_update(table, key))
         } else {
             Ok(None)
         }
@@ -121,7 +121,11 @@ impl View {
 
     /// Returns the row as it is stored in `table`, without applying a header update from [`Table::Headers`].
     #[inline]
-    pub(super) fn get_raw<T: FromStoredValue>(&self, table: Table, key: &[u8]) -> Result<Option<T>, EngineError> {
+    pub(super) fn get_without_header_update<T: FromStoredValue>(
+        &self,
+        table: Table,
+        key: &[u8],
+    ) -> Result<Option<T>, EngineError> {
         match layers::find(&self.0.layers, table, key) {
             Some(change) => Ok(change.clone().map(T::from)),
             None => self.0.tables.get(table, &Key::new(key)),
@@ -163,11 +167,11 @@ impl View {
         start: &[u8],
         end: &[u8],
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Bytes), EngineError>> + use<>, EngineError> {
-        self.scan_in(Order::Ascending, table, start, end)
+        self.scan_in_order(Order::Ascending, table, start, end)
     }
 
     /// Returns the rows with `start <= key < end` in the given `order`. An empty `end` means unbounded.
-    pub fn scan_in(
+    pub fn scan_in_order(
         &self,
         order: Order,
         table: Table,

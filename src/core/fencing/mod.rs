@@ -53,7 +53,7 @@ const HANDSHAKE_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const IGNORED_PEER_REPORT_TTL: Duration = Duration::from_secs(15);
 /// The maximum number of peers, counting each of their runs separately, whose handshake state is kept. An evicted peer
 /// repeats the handshake.
-const HANDSHAKES_MAX: usize = 4096;
+const TRACKED_HANDSHAKES_MAX: usize = 4096;
 
 /// The identity and version history of this node's data directory.
 #[derive(Clone, Debug)]
@@ -84,7 +84,7 @@ pub struct Caller {
 
 /// What this node's address book knows about the sender of a message.
 #[derive(Clone, Copy, Debug)]
-pub struct CallerStatus {
+pub struct SenderMembership {
     /// Whether the caller's store was removed from the cluster or declared lost.
     pub is_removed_or_lost: bool,
     /// Whether this node learned of the caller from Prophet or from one of its own replicas. The caller's
@@ -117,7 +117,7 @@ pub struct FencingDecision {
     pub replies: Vec<Body>,
     /// The reason why this node ignores the sender's messages. Reported only once, in the first decision after the
     /// sender is added to [`Fencing::ignored_stores`] with that reason.
-    pub newly_ignored: Option<IgnoreReason>,
+    pub new_ignore_reason: Option<IgnoreReason>,
 }
 
 /// The reason why this node ignores a peer that keeps sending messages.
@@ -156,7 +156,7 @@ impl HandshakeVerdict {
 
 /// The state of the handshake with one run of a peer.
 #[derive(Default)]
-struct HandshakeState {
+struct PeerHandshakeState {
     store: StoreId,
     verdict: HandshakeVerdict,
     /// The latest version of the peer's data directory that the peer has proved to hold, by answering a challenge from
@@ -169,11 +169,11 @@ struct HandshakeState {
     last_message_at: Instant,
     /// When this node last sent handshake messages to the peer, for rate limiting.
     last_handshake_at: Option<Instant>,
-    /// Why this node ignores the peer, as last reported in [`FencingDecision::newly_ignored`].
+    /// Why this node ignores the peer, as last reported in [`FencingDecision::new_ignore_reason`].
     last_reported_ignore_reason: Option<IgnoreReason>,
 }
 
-impl HandshakeState {
+impl PeerHandshakeState {
     fn record_message(&mut self, now: Instant, store: StoreId) {
         if self.pending_since.is_none() || now.since(self.last_message_at) > HANDSHAKE_IDLE_TIMEOUT {
             self.pending_since = Some(now);
@@ -207,7 +207,7 @@ pub struct Fencing {
     local_data_dir: LocalDataDir,
     incarnation: Incarnation,
     state: FencingState,
-    handshakes: BTreeMap<(NodeToken, Incarnation), HandshakeState>,
+    handshakes: BTreeMap<(NodeToken, Incarnation), PeerHandshakeState>,
 }
 
 impl Fencing {
@@ -231,20 +231,21 @@ impl Fencing {
         peer.is_some_and(|peer| peer.pending_since.is_none())
             && self.state.fence_reason.is_none()
             && HandshakeMessage::decode_from_body(body, caller.node, self.local_data_dir.node).is_none()
-            && (self.is_self(caller) || self.state.record_peer_batch_count(caller))
+            && (self.is_self(caller) || self.state.try_update_durable_batch_count(caller))
     }
 
     /// Decides what to do with a message, and advances the handshake with its sender.
-    pub fn step(&mut self, now: Instant, caller: &Caller, status: &CallerStatus, body: &Body) -> FencingDecision {
+    pub fn step(&mut self, now: Instant, caller: &Caller, status: &SenderMembership, body: &Body) -> FencingDecision {
         if self.state.fence_reason.is_some() {
             return FencingDecision::default();
         }
         let key = (caller.node, caller.incarnation);
         let mut peer = self.handshakes.remove(&key).unwrap_or_default();
         peer.record_message(now, caller.store);
-        let status = CallerStatus { is_removed_or_lost: status.is_removed_or_lost && !self.is_self(caller), ..*status };
+        let status =
+            SenderMembership { is_removed_or_lost: status.is_removed_or_lost && !self.is_self(caller), ..*status };
         let decision = self.decide(caller, &status, body, &mut peer);
-        if self.handshakes.len() >= HANDSHAKES_MAX {
+        if self.handshakes.len() >= TRACKED_HANDSHAKES_MAX {
             let oldest = self.handshakes.iter().min_by_key(|(_, peer)| peer.last_message_at).map(|(key, _)| *key);
             self.handshakes.remove(&oldest.expect("a full table is not empty"));
         }
@@ -255,9 +256,9 @@ impl Fencing {
     fn decide(
         &mut self,
         caller: &Caller,
-        status: &CallerStatus,
+        status: &SenderMembership,
         body: &Body,
-        peer: &mut HandshakeState,
+        peer: &mut PeerHandshakeState,
     ) -> FencingDecision {
         probe!(Fencing, status.is_removed_or_lost, "a store that is gone calls a node that knows it");
         let handshake = HandshakeMessage::decode_from_body(body, caller.node, self.local_data_dir.node);
@@ -307,9 +308,9 @@ impl Fencing {
     fn on_handshake(
         &self,
         caller: &Caller,
-        status: &CallerStatus,
+        status: &SenderMembership,
         handshake: HandshakeMessage,
-        peer: &mut HandshakeState,
+        peer: &mut PeerHandshakeState,
     ) -> FencingDecision {
         let mut decision = FencingDecision::default();
         match handshake {
@@ -330,7 +331,9 @@ impl Fencing {
             HandshakeMessage::StoreRemoved => {
                 peer.record_data_dir_rejection(FenceReason::RemovedOrDeclaredLost(self.incarnation))
             }
-            HandshakeMessage::ChallengeResponse(version) if version == self.state.version(caller.node) => {
+            HandshakeMessage::ChallengeResponse(version)
+                if version == self.state.last_data_dir_version(caller.node) =>
+            {
                 probe!(Fencing, "a restarted node proves that its folder continues the last one");
                 peer.proven_data_dir_version = version;
             }
@@ -344,8 +347,8 @@ impl Fencing {
     fn send_handshake(
         &self,
         caller: &Caller,
-        status: &CallerStatus,
-        peer: &mut HandshakeState,
+        status: &SenderMembership,
+        peer: &mut PeerHandshakeState,
         decision: &mut FencingDecision,
     ) {
         let interval =
@@ -373,15 +376,15 @@ impl Fencing {
                 reason == IgnoreReason::RejectsOurDataDir,
                 "a node ignores a witness that it would not admit"
             );
-            decision.newly_ignored = Some(reason);
+            decision.new_ignore_reason = Some(reason);
         }
     }
 
-    fn challenge(&self, call: CallId, caller: &Caller, status: &CallerStatus) -> Body {
+    fn challenge(&self, call: CallId, caller: &Caller, status: &SenderMembership) -> Body {
         let response = if status.is_removed_or_lost {
             Response::RequesterDeclaredLost
         } else {
-            Response::DataDirVersion(self.state.version(caller.node))
+            Response::DataDirVersion(self.state.last_data_dir_version(caller.node))
         };
         Body::Response { call, response }
     }
@@ -394,7 +397,7 @@ impl Fencing {
     /// Returns whether this node accepts the data directory of `caller`, the sender of a message. It does unless the
     /// sender's store was removed or declared lost, or the directory is a stale copy, which lacks writes that this node
     /// knows it once had.
-    fn trusts(&self, caller: &Caller, status: &CallerStatus, peer: &HandshakeState) -> bool {
+    fn trusts(&self, caller: &Caller, status: &SenderMembership, peer: &PeerHandshakeState) -> bool {
         self.is_self(caller)
             || !status.is_removed_or_lost && self.state.is_peer_data_dir_current(caller, peer.proven_data_dir_version)
     }
@@ -406,7 +409,7 @@ impl Fencing {
         if contains_version(&self.local_data_dir.version_history, remembered) {
             return false;
         }
-        let is_disowned = FenceReason::StaleCopy(remembered.incarnation).overriding_incarnation_min()
+        let is_disowned = FenceReason::StaleCopy(remembered.incarnation).disown_incarnation_setting_min()
             <= self.local_data_dir.disown_incarnation;
         if is_disowned {
             log::warn!(incarnation = %remembered.incarnation, "a peer takes this data directory for an old copy; continuing because disown-incarnation is set");
@@ -450,6 +453,6 @@ impl Fencing {
 /// Returns whether this node must exit when a peer with this `status` reports that the node's data directory is a stale
 /// copy or was declared lost. One trusted peer is enough, without a majority: if two of three nodes were declared lost
 /// and then return, the sole survivor must be able to stop them.
-fn must_exit_on_peer_rejection(status: &CallerStatus, is_trusted: bool) -> bool {
+fn must_exit_on_peer_rejection(status: &SenderMembership, is_trusted: bool) -> bool {
     status.is_known_to_cluster && !status.is_removed_or_lost && is_trusted
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::Caller;
 use crate::{
     planted,
-    stored::saved_versions::{SavedFenceReason, SavedFencingState},
+    stored::saved_versions::{SavedDataDirFenceReason, SavedFencingState},
     types::{DataDirVersion, Incarnation, NodeToken},
 };
 
@@ -29,10 +29,10 @@ impl FenceReason {
     /// node's last run on this data directory.
     pub fn from_saved(saved: &SavedFencingState, last_run: Incarnation) -> Option<FenceReason> {
         Some(match saved.fence_reason? {
-            SavedFenceReason::StaleCopy(incarnation) => FenceReason::StaleCopy(incarnation),
+            SavedDataDirFenceReason::StaleCopy(incarnation) => FenceReason::StaleCopy(incarnation),
             // Release 0.1.5 did not record in which run the node learned that its store was removed. It must have been
             // the last run, since a node that has learned this never starts on the same data directory again.
-            SavedFenceReason::StoreRemoved(notified) => {
+            SavedDataDirFenceReason::StoreRemoved(notified) => {
                 FenceReason::RemovedOrDeclaredLost(notified.unwrap_or(last_run))
             }
         })
@@ -40,15 +40,15 @@ impl FenceReason {
 
     /// Returns the lowest value of the `disown-incarnation` setting that lets the node start despite this fencing
     /// reason.
-    pub fn overriding_incarnation_min(self) -> u64 {
+    pub fn disown_incarnation_setting_min(self) -> u64 {
         let (FenceReason::StaleCopy(incarnation) | FenceReason::RemovedOrDeclaredLost(incarnation)) = self;
         incarnation.number().into()
     }
 
-    fn to_saved_reason(self) -> SavedFenceReason {
+    fn to_saved_reason(self) -> SavedDataDirFenceReason {
         match self {
-            FenceReason::StaleCopy(incarnation) => SavedFenceReason::StaleCopy(incarnation),
-            FenceReason::RemovedOrDeclaredLost(notified) => SavedFenceReason::StoreRemoved(Some(notified)),
+            FenceReason::StaleCopy(incarnation) => SavedDataDirFenceReason::StaleCopy(incarnation),
+            FenceReason::RemovedOrDeclaredLost(notified) => SavedDataDirFenceReason::StoreRemoved(Some(notified)),
         }
     }
 }
@@ -64,10 +64,10 @@ pub(super) struct FencingState {
 
 impl FencingState {
     pub fn new(saved: &SavedFencingState, fence_reason: Option<FenceReason>) -> FencingState {
-        FencingState { last_data_dir_versions: saved.data_dirs.clone(), fence_reason }
+        FencingState { last_data_dir_versions: saved.peer_data_dir_versions.clone(), fence_reason }
     }
 
-    pub fn version(&self, node: NodeToken) -> Option<DataDirVersion> {
+    pub fn last_data_dir_version(&self, node: NodeToken) -> Option<DataDirVersion> {
         self.last_data_dir_versions.get(&node).copied()
     }
 
@@ -75,7 +75,7 @@ impl FencingState {
     /// than the version that this node last recorded. `proven` is the data directory version that the peer has proved
     /// it holds in the handshake.
     pub fn is_peer_data_dir_current(&self, caller: &Caller, proven: Option<DataDirVersion>) -> bool {
-        match self.version(caller.node) {
+        match self.last_data_dir_version(caller.node) {
             None => self.last_data_dir_versions.len() < TRACKED_DATA_DIRS_MAX,
             // Trust a caller that has not restarted. If it has restarted, the data directory version that it proved in
             // the handshake must equal the version that this node remembers. The two can differ: after this node sent
@@ -88,7 +88,7 @@ impl FencingState {
     /// Updates the count of durable write batches that this node remembers for the data directory of `caller`. Returns
     /// false, and changes nothing, if it remembers no count from the caller's current incarnation.
     #[inline]
-    pub fn record_peer_batch_count(&mut self, caller: &Caller) -> bool {
+    pub fn try_update_durable_batch_count(&mut self, caller: &Caller) -> bool {
         let last =
             self.last_data_dir_versions.get_mut(&caller.node).filter(|last| last.incarnation == caller.incarnation);
         let Some(last) = last else { return false };
@@ -103,7 +103,7 @@ impl FencingState {
         // Do not add an entry for a node that has no store id. Unlike stores, such nodes are not limited in number, so
         // the map could grow without bound.
         let is_kept = !caller.store.is_none() || self.last_data_dir_versions.contains_key(&caller.node);
-        if !self.record_peer_batch_count(caller) && is_kept {
+        if !self.try_update_durable_batch_count(caller) && is_kept {
             let version = DataDirVersion { incarnation: caller.incarnation, batch_count: caller.durable_batch_count };
             self.last_data_dir_versions.insert(caller.node, version);
         }
@@ -116,6 +116,9 @@ impl FencingState {
             RoundSavedVersions,
             data_dirs.values_mut().for_each(|version| version.batch_count -= version.batch_count % 256)
         );
-        SavedFencingState { data_dirs, fence_reason: self.fence_reason.map(FenceReason::to_saved_reason) }
+        SavedFencingState {
+            peer_data_dir_versions: data_dirs,
+            fence_reason: self.fence_reason.map(FenceReason::to_saved_reason),
+        }
     }
 }

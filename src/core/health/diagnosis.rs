@@ -6,8 +6,8 @@ use std::{
 };
 
 use super::{
-    HealthPoll, MemberPollStatus, ObservedCluster, ObservedStore, PollResponse, ProphetLeaderStatus, Responsiveness,
-    ShardCounts, UnavailableReason, format_list, shards::ObservedShard,
+    HealthPoll, MemberPollStatus, NodeResponsiveness, ObservedCluster, ObservedStore, PollResponse,
+    ProphetLeaderStatus, ShardCounts, UnavailableReason, format_list, shards::ObservedShard,
 };
 use crate::{
     Rejection,
@@ -96,8 +96,11 @@ impl Diagnosis {
         let mut health = self.summarize_cluster().health_with_findings(self.poll.findings(&self.shards));
         // A node that is waiting for a restore talks to no other node. All other problems are symptoms of that
         // isolation and their advice would mislead, so report only the pending restore.
-        if let Some(reason) =
-            self.poll.node_reports().iter().find_map(|node| node.note(SelfReportedCondition::RestorePending))
+        if let Some(reason) = self
+            .poll
+            .node_reports()
+            .iter()
+            .find_map(|node| node.condition_message(SelfReportedCondition::RestorePending))
         {
             health.problems = vec![Problem {
                 code: ProblemCode::RestoreWaits,
@@ -130,7 +133,11 @@ impl Diagnosis {
 
     fn is_standalone(&self) -> bool {
         self.poll.stores.len() == 1
-            && self.poll.node_reports().iter().any(|node| node.note(SelfReportedCondition::Standalone).is_some())
+            && self
+                .poll
+                .node_reports()
+                .iter()
+                .any(|node| node.condition_message(SelfReportedCondition::Standalone).is_some())
     }
 
     fn long_held_locks_problem(&self) -> Option<Problem> {
@@ -201,13 +208,13 @@ impl Diagnosis {
     /// Corrects the leader in a route from Prophet or from a node's cache, using the results of the health poll. Such a
     /// route can be stale, because Prophet and the cache learn when a new leader is elected, but not when the old one
     /// steps down.
-    pub fn correct_leader(&self, route: &mut ShardRoute) {
+    pub fn fix_stale_leader(&self, route: &mut ShardRoute) {
         let Some(observed) = self.shards.get(&route.shard.id) else { return };
         let is_stale = self.poll.prophet_error.is_some()
             || route.leader.is_some_and(|leader| !self.poll.has_responded(leader.store));
         if observed.unavailable_reason().is_some() {
             route.leader = None;
-        } else if let Some((leader, term)) = observed.leader.filter(|_| is_stale) {
+        } else if let Some((leader, term)) = observed.leader_and_term.filter(|_| is_stale) {
             (route.leader, route.term) = (Some(leader), term);
         }
     }
@@ -217,7 +224,9 @@ impl Diagnosis {
         let others =
             self.poll.node_reports().into_iter().filter(|node| node.store.as_ref().is_none_or(|store| store.id != own));
         others
-            .filter_map(|node| Some((node.name.as_str(), node.note(SelfReportedCondition::ConsoleAddress)?)))
+            .filter_map(|node| {
+                Some((node.name.as_str(), node.condition_message(SelfReportedCondition::ConsoleAddress)?))
+            })
             .collect()
     }
 
@@ -289,7 +298,7 @@ impl Diagnosis {
         // would show this, so use the connectivity between the stores on their nodes instead.
         let others =
             others.filter_map(|(member, ..)| stores().find(|info| info.node == member.node)).map(|info| info.id);
-        let remaining = self.poll.max_winnable_votes(&others.collect::<Vec<_>>(), false);
+        let remaining = self.poll.best_candidate_vote_count(&others.collect::<Vec<_>>(), false);
         let member_count = self.poll.prophet_members.len();
         if is_member && 2 * remaining <= member_count {
             blockers.push(format!(
@@ -302,7 +311,7 @@ impl Diagnosis {
             .poll
             .node_reports()
             .into_iter()
-            .filter(|other| other.note(SelfReportedCondition::ShuttingDown).is_some());
+            .filter(|other| other.condition_message(SelfReportedCondition::ShuttingDown).is_some());
         blockers
             .extend(leaving.filter(|other| other.name != name).map(|other| format!("{} is shutting down", other.name)));
         Some(blockers)
@@ -334,9 +343,9 @@ impl Diagnosis {
             let store = ObservedStore {
                 info: StoreInfo { available_disk_bytes: available, ..info.clone() },
                 responsiveness: if self.poll.has_responded(*id) {
-                    Responsiveness::Responsive
+                    NodeResponsiveness::Responsive
                 } else {
-                    Responsiveness::Unresponsive(silence)
+                    NodeResponsiveness::Unresponsive(silence)
                 },
                 replica_count: replicas.get(id).copied().unwrap_or_default(),
                 quarantined_replica_count: health_report
@@ -352,9 +361,10 @@ impl Diagnosis {
             };
             let is_replaced = matches!(leader, ProphetLeaderStatus::Unresponsive(_)) && self.poll.stores.values().any(is_successor);
             let is_unresponsive = *status == MemberPollStatus::NoResponse || is_replaced;
-            (member.name.clone(), if is_unresponsive { Responsiveness::Unresponsive(*silence) } else { Responsiveness::Responsive })
+            (member.name.clone(), if is_unresponsive { NodeResponsiveness::Unresponsive(*silence) } else { NodeResponsiveness::Responsive })
         });
-        let store_down_time_max = settings.as_ref().map(ClusterSettings::down_time).unwrap_or_default();
+        let store_down_time_max =
+            settings.as_ref().map(ClusterSettings::down_time_before_replacement).unwrap_or_default();
         ObservedCluster {
             prophet_leader: leader.clone(),
             stores: stores.collect(),

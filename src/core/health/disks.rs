@@ -21,7 +21,7 @@ fn format_keys<'a>(keys: impl IntoIterator<Item = &'a [u8]>) -> String {
 impl HealthPoll {
     /// Whether the disk of `store` allows its replica of `shard` to append and apply entries. The disk report is needed
     /// because the shard's leader does not notice a stalled follower while there are no writes.
-    pub(super) fn can_replicate(&self, store: StoreId, shard: ShardId) -> bool {
+    pub(super) fn disk_allows_replication(&self, store: StoreId, shard: ShardId) -> bool {
         let is_stalled = |disk: &DiskReport| disk.stalled_shards.iter().any(|(stalled, _)| *stalled == shard);
         self.disk_reports.get(&store).is_none_or(|disk| !disk.is_dropping_raft_entries && !is_stalled(disk))
     }
@@ -88,8 +88,11 @@ fn corrupt_values_problem(name: &str, disk: &DiskReport) -> Option<Problem> {
         .map(|(key, _)| &key[..])
         .collect();
     (!repairable.is_empty()).then(|| {
-        let what =
-            format!("{name} has {} damaged values, such as those of {}", disk.corrupt_values, format_keys(repairable));
+        let what = format!(
+            "{name} has {} damaged values, such as those of {}",
+            disk.corrupt_value_count,
+            format_keys(repairable)
+        );
         let remedy = "if it lasts, start the nodes with the other replicas, repair their connections, or look for read \
                       errors of their disks";
         new_problem(

@@ -51,7 +51,7 @@ const NO_REPAIRS_MESSAGE: &str = "nothing is repaired until Prophet has a leader
 
 /// Whether a node is responding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Responsiveness {
+pub enum NodeResponsiveness {
     /// The node responds.
     Responsive,
     /// The node does not respond. Holds the time since its last response, if known.
@@ -63,7 +63,7 @@ pub struct ObservedStore {
     /// The store's last report, with the state that Prophet has assigned to it.
     pub info: StoreInfo,
     /// Whether the store is responding.
-    pub responsiveness: Responsiveness,
+    pub responsiveness: NodeResponsiveness,
     /// The number of replicas assigned to the store.
     pub replica_count: u64,
     /// The number of quarantined replicas on the store.
@@ -93,7 +93,7 @@ pub struct ObservedCluster {
     /// All stores that have not been removed.
     pub stores: BTreeMap<StoreId, ObservedStore>,
     /// The name of each voter in Prophet's group, and whether it is responding.
-    pub members: Vec<(String, Responsiveness)>,
+    pub members: Vec<(String, NodeResponsiveness)>,
     /// The number of shards with each kind of problem.
     pub shards: ShardCounts,
     /// How long a store may be unresponsive before its replicas are replaced (`max-container-down-time`).
@@ -217,7 +217,7 @@ impl ObservedCluster {
             .into_iter()
             .flatten()
         });
-        let upgrade = self.mixed_builds_problem().into_iter().chain(self.held_upgrade_problem());
+        let upgrade = self.mixed_builds_problem().into_iter().chain(self.upgrade_on_hold_problem());
         let mut problems: Vec<Problem> =
             shards.chain(stores).chain(members).chain(poll_problems).chain(upgrade).collect();
         problems.sort_by_key(|problem| problem.severity);
@@ -227,7 +227,7 @@ impl ObservedCluster {
             stores_silent: self
                 .stores
                 .values()
-                .filter(|store| store.responsiveness != Responsiveness::Responsive)
+                .filter(|store| store.responsiveness != NodeResponsiveness::Responsive)
                 .count(),
             shards: *total,
             shards_unavailable: unavailable.count,
@@ -240,20 +240,21 @@ impl ObservedCluster {
 
     /// Returns the stores that are Up and responding.
     fn usable_stores(&self) -> impl Iterator<Item = &ObservedStore> {
-        self.stores
-            .values()
-            .filter(|store| store.responsiveness == Responsiveness::Responsive && store.info.state == StoreState::Up)
+        self.stores.values().filter(|store| {
+            store.responsiveness == NodeResponsiveness::Responsive && store.info.state == StoreState::Up
+        })
     }
 
     /// Returns the store that has replaced the unresponsive `store`, if its node now runs with another data directory.
     fn replacement_store(&self, store: StoreId) -> Option<&ObservedStore> {
-        let old = self.stores.get(&store).filter(|old| old.responsiveness != Responsiveness::Responsive)?;
+        let old = self.stores.get(&store).filter(|old| old.responsiveness != NodeResponsiveness::Responsive)?;
         self.usable_stores().find(|new| new.info.name_and_address() == old.info.name_and_address())
     }
 
     /// Returns the section of the manual to follow if the unresponsive nodes have lost their disks.
     fn recovery_docs_section(&self) -> &'static str {
-        let is_silent = |(_, responsiveness): &(String, Responsiveness)| *responsiveness != Responsiveness::Responsive;
+        let is_silent =
+            |(_, responsiveness): &(String, NodeResponsiveness)| *responsiveness != NodeResponsiveness::Responsive;
         if matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_))
             && !self.members.is_empty()
             && self.members.iter().all(is_silent)
@@ -295,7 +296,7 @@ impl ObservedCluster {
             // replicas. Advise starting those stores before a recovery.
             let is_stale = matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_));
             let others = self.stores.iter().filter(|(id, store)| {
-                store.responsiveness != Responsiveness::Responsive && !missing_stores.contains(id)
+                store.responsiveness != NodeResponsiveness::Responsive && !missing_stores.contains(id)
             });
             let others: BTreeSet<_> = others.map(|(id, _)| *id).filter(|_| is_stale).collect();
             let first = match others.is_empty() {
@@ -356,7 +357,8 @@ impl ObservedCluster {
             }
             ProphetLeaderStatus::Unresponsive(silence) => silence,
         };
-        let silent = self.members.iter().filter(|(_, responsiveness)| *responsiveness != Responsiveness::Responsive);
+        let silent =
+            self.members.iter().filter(|(_, responsiveness)| *responsiveness != NodeResponsiveness::Responsive);
         let silent: Vec<&str> = silent.map(|(name, _)| name.as_str()).collect();
         let (what, remedy) = if self.members.is_empty() {
             (cause.map_or_else(String::new, |reason| format!(": {reason}")), "look into the log of this node".into())
@@ -384,7 +386,7 @@ impl ObservedCluster {
         let wanted = self.shards.wanted_replicas;
         let usable = self.usable_stores().count();
         let is_responsive = |store: &StoreId| {
-            self.stores.get(store).is_some_and(|store| store.responsiveness == Responsiveness::Responsive)
+            self.stores.get(store).is_some_and(|store| store.responsiveness == NodeResponsiveness::Responsive)
         };
         let is_awaited =
             |store: &StoreId| self.stores.get(store).is_some_and(|store| store.info.state == StoreState::Up);
@@ -429,7 +431,7 @@ impl ObservedCluster {
     }
 
     fn unresponsive_store_problem(&self, store: &ObservedStore, cause: Option<&String>) -> Option<Problem> {
-        let Responsiveness::Unresponsive(silence) = store.responsiveness else { return None };
+        let NodeResponsiveness::Unresponsive(silence) = store.responsiveness else { return None };
         let replicas = store.replica_count;
         let name = store.info.full_name();
         let replaced = match self.prophet_leader {
@@ -494,14 +496,14 @@ impl ObservedCluster {
         format!("{add}`matrixkv ctl drain {id}`, and then {remove}")
     }
 
-    fn member_problem(&self, name: &str, responsiveness: Responsiveness) -> Option<Problem> {
-        let Responsiveness::Unresponsive(silence) = responsiveness else { return None };
+    fn member_problem(&self, name: &str, responsiveness: NodeResponsiveness) -> Option<Problem> {
+        let NodeResponsiveness::Unresponsive(silence) = responsiveness else { return None };
         // If Prophet has no leader, `prophet_problem` already lists the unresponsive members.
         if matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_)) {
             return None;
         }
         let responsive =
-            self.members.iter().filter(|(_, responsiveness)| *responsiveness == Responsiveness::Responsive).count();
+            self.members.iter().filter(|(_, responsiveness)| *responsiveness == NodeResponsiveness::Responsive).count();
         let all = self.members.len();
         let needed = self.members.len() / 2 + 1;
         if responsive < needed {
@@ -530,7 +532,7 @@ impl ObservedCluster {
 
     fn disk_full_problem(&self, ObservedStore { info, responsiveness, .. }: &ObservedStore) -> Option<Problem> {
         let is_full = |info: &StoreInfo| info.disk_capacity_bytes > 0 && info.available_disk_bytes == 0;
-        (*responsiveness == Responsiveness::Responsive && is_full(info)).then(|| {
+        (*responsiveness == NodeResponsiveness::Responsive && is_full(info)).then(|| {
             let with_space = self.usable_stores().filter(|store| !is_full(&store.info)).count();
 let wanted = self.shards.wanted_replicas;
             let leaders = match with_space {
@@ -561,8 +563,8 @@ let wanted = self.shards.wanted_replicas;
 
     fn store_downtimes_ms(&self, stores: &BTreeSet<StoreId>) -> impl Iterator<Item = u64> {
         stores.iter().filter_map(|id| match self.stores.get(id)?.responsiveness {
-            Responsiveness::Unresponsive(silence) => silence.map(duration_to_millis),
-            Responsiveness::Responsive => None,
+            NodeResponsiveness::Unresponsive(silence) => silence.map(duration_to_millis),
+            NodeResponsiveness::Responsive => None,
         })
     }
 }
@@ -582,7 +584,7 @@ fn quarantined_replicas_problem(
 
 fn draining_problem(ObservedStore { info, replica_count, responsiveness, .. }: &ObservedStore) -> Option<Problem> {
     let (under_way, remedy) = match replica_count {
-        0 if *responsiveness != Responsiveness::Responsive => {
+        0 if *responsiveness != NodeResponsiveness::Responsive => {
             ("it is empty".into(), format!("`matrixkv ctl remove-store {}`", info.id.0))
         }
         0 => {
@@ -620,12 +622,15 @@ mod tests {
     use super::*;
     use crate::types::{ClusterVersion, Epoch, Incarnation, KeyRange, NodeToken, PeerRole, ReplicaId};
 
-    const UNRESPONSIVE: fn(u64) -> Responsiveness =
-        |seconds| Responsiveness::Unresponsive(Some(Duration::from_secs(seconds)));
+    const UNRESPONSIVE: fn(u64) -> NodeResponsiveness =
+        |seconds| NodeResponsiveness::Unresponsive(Some(Duration::from_secs(seconds)));
 
     /// Builds a cluster of four stores, in which node0 to node2 are Prophet members and host the replicas of two
     /// shards.
-    fn observed_cluster(responsiveness: [Responsiveness; 4], prophet_leader: ProphetLeaderStatus) -> ObservedCluster {
+    fn observed_cluster(
+        responsiveness: [NodeResponsiveness; 4],
+        prophet_leader: ProphetLeaderStatus,
+    ) -> ObservedCluster {
         let stores: BTreeMap<_, _> =
             (0..4).map(|node| (StoreId(node + 1), store(node, responsiveness[node as usize]))).collect();
         let members = (0..3).map(|node| (format!("node{node}"), responsiveness[node])).collect();
@@ -638,12 +643,13 @@ mod tests {
                 epoch: Epoch { conf_ver: 1, version: 1 },
                 peers: peers.collect(),
             };
-            shards.count_shard(&shard, true, |peer| stores[&peer.store].responsiveness == Responsiveness::Responsive);
+            shards
+                .count_shard(&shard, true, |peer| stores[&peer.store].responsiveness == NodeResponsiveness::Responsive);
         }
         ObservedCluster { prophet_leader, stores, members, shards, store_down_time_max: Duration::from_secs(60) }
     }
 
-    pub(super) fn store(node: u64, responsiveness: Responsiveness) -> ObservedStore {
+    pub(super) fn store(node: u64, responsiveness: NodeResponsiveness) -> ObservedStore {
         let info = StoreInfo {
             id: StoreId(node + 1),
             node: NodeToken(node),
@@ -658,7 +664,7 @@ mod tests {
             available_disk_bytes: 50,
             shard_count: 2,
             leader_count: 0,
-            heartbeat_ms: 1000,
+            heartbeat_interval_ms: 1000,
             state: StoreState::Up,
             heartbeat_age_ms: None,
             ..StoreInfo::default()
@@ -681,14 +687,19 @@ mod tests {
 
     #[test]
     fn cluster_without_problems_is_healthy() {
-        let health = observed_cluster([Responsiveness::Responsive; 4], active_leader()).health();
+        let health = observed_cluster([NodeResponsiveness::Responsive; 4], active_leader()).health();
         assert_eq!((health.stores, health.shards, health.replicas, findings(&health)), (4, 2, 3, vec![]));
     }
 
     #[test]
     fn one_unresponsive_node_is_a_risk() {
         let health = observed_cluster(
-            [Responsiveness::Responsive, UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
+            [
+                NodeResponsiveness::Responsive,
+                UNRESPONSIVE(9),
+                NodeResponsiveness::Responsive,
+                NodeResponsiveness::Responsive,
+            ],
             active_leader(),
         )
         .health();
@@ -706,7 +717,7 @@ mod tests {
     fn quorum_loss_is_listed_first() {
         let leader = ProphetLeaderStatus::Unresponsive(Some(Duration::from_secs(3)));
         let health = observed_cluster(
-            [UNRESPONSIVE(9), UNRESPONSIVE(3), Responsiveness::Responsive, Responsiveness::Responsive],
+            [UNRESPONSIVE(9), UNRESPONSIVE(3), NodeResponsiveness::Responsive, NodeResponsiveness::Responsive],
             leader,
         )
         .health();
@@ -721,22 +732,22 @@ mod tests {
     #[test]
     fn advises_against_starting_lost_stores() {
         let mut cluster = observed_cluster(
-            [UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
+            [UNRESPONSIVE(9), UNRESPONSIVE(9), NodeResponsiveness::Responsive, NodeResponsiveness::Responsive],
             active_leader(),
         );
         assert!(cluster.health().problems[0].remedy.starts_with("start these nodes again"));
-        cluster.stores.retain(|_, store| store.responsiveness == Responsiveness::Responsive);
+        cluster.stores.retain(|_, store| store.responsiveness == NodeResponsiveness::Responsive);
         assert!(cluster.health().problems[0].remedy.starts_with("never start a store that was given up"));
     }
 
     #[test]
     fn a_majority_on_replaced_disks_needs_a_recovery() {
         let mut cluster = observed_cluster(
-            [UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
+            [UNRESPONSIVE(9), UNRESPONSIVE(9), NodeResponsiveness::Responsive, NodeResponsiveness::Responsive],
             active_leader(),
         );
         for node in [0, 1] {
-            let mut new = store(node, Responsiveness::Responsive);
+            let mut new = store(node, NodeResponsiveness::Responsive);
             new.info.id = StoreId(node + 11);
             cluster.stores.insert(new.info.id, new);
         }
@@ -748,7 +759,7 @@ mod tests {
     #[test]
     fn new_data_dirs_need_recovery_even_without_prophet() {
         let cluster = observed_cluster(
-            [UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
+            [UNRESPONSIVE(9), UNRESPONSIVE(9), NodeResponsiveness::Responsive, NodeResponsiveness::Responsive],
             ProphetLeaderStatus::Unresponsive(None),
         );
         let stores_with_new_data_dir = [1, 2].map(StoreId).into();
@@ -760,7 +771,7 @@ mod tests {
 
     #[test]
     fn no_drain_is_advised_while_all_disks_are_full() {
-        let mut cluster = observed_cluster([Responsiveness::Responsive; 4], active_leader());
+        let mut cluster = observed_cluster([NodeResponsiveness::Responsive; 4], active_leader());
         cluster.stores.values_mut().for_each(|store| store.info.available_disk_bytes = 0);
         let Problem { under_way, remedy, .. } = &cluster.health().problems[0];
         assert!(under_way.starts_with("no store has space") && !remedy.contains("drain"));
@@ -769,7 +780,7 @@ mod tests {
     #[test]
     fn a_drain_is_advised_only_if_other_stores_can_take_all_replicas() {
         for (full, is_advised) in [(1, true), (2, false)] {
-            let mut cluster = observed_cluster([Responsiveness::Responsive; 4], active_leader());
+            let mut cluster = observed_cluster([NodeResponsiveness::Responsive; 4], active_leader());
             cluster.stores.values_mut().take(full).for_each(|store| store.info.available_disk_bytes = 0);
             assert_eq!(cluster.health().problems[0].remedy.contains("drain"), is_advised);
         }
@@ -778,7 +789,12 @@ mod tests {
     #[test]
     fn unresponsive_empty_store_is_only_a_notice() {
         let health = observed_cluster(
-            [Responsiveness::Responsive, Responsiveness::Responsive, Responsiveness::Responsive, UNRESPONSIVE(99)],
+            [
+                NodeResponsiveness::Responsive,
+                NodeResponsiveness::Responsive,
+                NodeResponsiveness::Responsive,
+                UNRESPONSIVE(99),
+            ],
             active_leader(),
         )
         .health();
@@ -795,7 +811,12 @@ mod tests {
             steps.strip_suffix(r#", as in "A node is lost" in docs/disasters.md"#).unwrap().to_owned()
         };
         let mut cluster = observed_cluster(
-            [UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive, Responsiveness::Responsive],
+            [
+                UNRESPONSIVE(9),
+                NodeResponsiveness::Responsive,
+                NodeResponsiveness::Responsive,
+                NodeResponsiveness::Responsive,
+            ],
             active_leader(),
         );
         assert_eq!(remedy(&cluster), "`matrixkv ctl drain 1`, and then `matrixkv ctl remove-store 1`");
@@ -809,10 +830,13 @@ mod tests {
     fn lost_disk_remedies_cite_the_matching_procedure() {
         for (responsiveness, procedure) in [
             (
-                [UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive, Responsiveness::Responsive],
+                [UNRESPONSIVE(9), UNRESPONSIVE(9), NodeResponsiveness::Responsive, NodeResponsiveness::Responsive],
                 "Shards have lost their majority",
             ),
-            ([UNRESPONSIVE(9), UNRESPONSIVE(9), UNRESPONSIVE(9), Responsiveness::Responsive], "Most disks are lost"),
+            (
+                [UNRESPONSIVE(9), UNRESPONSIVE(9), UNRESPONSIVE(9), NodeResponsiveness::Responsive],
+                "Most disks are lost",
+            ),
         ] {
             let problems = observed_cluster(responsiveness, ProphetLeaderStatus::Unresponsive(None)).health().problems;
             for code in [ProblemCode::ShardsUnavailable, ProblemCode::NoProphet, ProblemCode::NodeSilent] {
@@ -824,7 +848,7 @@ mod tests {
 
     #[test]
     fn full_disk_is_reported() {
-        let mut cluster = observed_cluster([Responsiveness::Responsive; 4], active_leader());
+        let mut cluster = observed_cluster([NodeResponsiveness::Responsive; 4], active_leader());
         cluster.stores.get_mut(&StoreId(2)).unwrap().info.available_disk_bytes = 0;
         let what = "node1 (store-2) takes no writes: only the reserve of its disk is left";
         assert_eq!(findings(&cluster.health()), [(Severity::Risk, what)]);
@@ -832,7 +856,7 @@ mod tests {
 
     #[test]
     fn nodes_with_an_older_build_are_reported() {
-        let mut cluster = observed_cluster([Responsiveness::Responsive; 4], active_leader());
+        let mut cluster = observed_cluster([NodeResponsiveness::Responsive; 4], active_leader());
         cluster.stores.get_mut(&StoreId(2)).unwrap().info.supported_cluster_version =
             ClusterVersion(ClusterVersion::NEWEST_SUPPORTED.0 + 1);
         let what = "the upgrade to a newer build waits for node0 (store-1), node2 (store-3) and node3 (store-4)";

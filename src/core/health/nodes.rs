@@ -30,7 +30,7 @@ impl HealthPoll {
         let nodes = self.node_reports();
         let mut problems = self.unreachable_address_problems(&nodes);
         problems.extend(self.broken_link_problems(shards));
-        problems.extend(self.member_problems(&nodes));
+        problems.extend(self.prophet_member_problems(&nodes));
         problems.extend(nodes.iter().filter_map(|node| certificate_problem(node)));
         problems.extend(self.disk_problems());
         problems.extend(self.single_point_of_failure_problem());
@@ -66,7 +66,7 @@ impl HealthPoll {
     fn unreachable_address_problems(&self, nodes: &[&HealthReport]) -> Vec<Problem> {
         let mut failed_callers: BTreeMap<&str, (BTreeSet<&str>, &str)> = BTreeMap::new();
         for (node, (address, reason)) in
-            nodes.iter().flat_map(|node| node.unreachable.iter().map(move |link| (node, link)))
+            nodes.iter().flat_map(|node| node.unreachable_addresses.iter().map(move |link| (node, link)))
         {
             failed_callers.entry(address).or_insert((BTreeSet::new(), reason)).0.insert(&node.name);
         }
@@ -85,7 +85,7 @@ impl HealthPoll {
                     "{} cannot reach {name} at {address}: {reason}",
                     format_list(&Vec::from_iter(failed_callers))
                 );
-                let remedy = if nodes.iter().any(|node| node.new_data_dirs.contains(address)) {
+                let remedy = if nodes.iter().any(|node| node.addresses_with_new_data_dir.contains(address)) {
                     "its old folder is lost, or was set aside as damaged; if this lasts, see docs/disasters.md"
                 } else {
                     NETWORK_HELP
@@ -127,7 +127,7 @@ impl HealthPoll {
 
     /// Reports running Prophet nodes that do not contribute to its quorum: voters out of contact with the leader, and
     /// nodes that are still joining.
-    fn member_problems(&self, nodes: &[&HealthReport]) -> Vec<Problem> {
+    fn prophet_member_problems(&self, nodes: &[&HealthReport]) -> Vec<Problem> {
         if matches!(self.prophet_leader, ProphetLeaderStatus::Unresponsive(_)) {
             return Vec::new();
         }
@@ -168,7 +168,7 @@ impl HealthPoll {
             let what = format!(
                 "Prophet has fewer than {REDUNDANT_VOTERS_MIN} members, so the loss of one of them stops all repairs"
             );
-            (what, self.add_member_advice())
+            (what, self.advice_on_adding_member())
         } else {
             return None;
         };
@@ -176,7 +176,7 @@ impl HealthPoll {
     }
 
     /// Returns advice on adding a Prophet member: a suitable node, and the peer list to restart it with.
-    fn add_member_advice(&self) -> String {
+    fn advice_on_adding_member(&self) -> String {
         let host = |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned();
         let mut peers: Vec<_> = self.prophet_members.iter().map(|(member, ..)| host(&member.peer_address)).collect();
         let is_member = |name: &str| self.prophet_members.iter().any(|(member, ..)| member.name == name);
@@ -225,7 +225,7 @@ fn self_reported_problems(nodes: &[&HealthReport]) -> Vec<Problem> {
     ] {
         let mut by_text: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for node in nodes {
-            if let Some(text) = node.note(condition) {
+            if let Some(text) = node.condition_message(condition) {
                 by_text.entry(text).or_default().insert(&node.name);
             }
         }

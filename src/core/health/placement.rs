@@ -6,7 +6,7 @@ use super::{HealthPoll, format_list, shards::ObservedShard};
 use crate::{
     config::{ClusterSettings, has_zone},
     types::{ShardId, StoreId},
-    wire::{Problem, ProblemCode, Severity, SlowCause, SlowStore, StoreInfo, StoreState},
+    wire::{Problem, ProblemCode, Severity, SlowStore, SlownessCause, StoreInfo, StoreState},
 };
 
 const ZONE_PLACEMENT_HINT: &str = "see location-labels in docs/reference/scheduling.md";
@@ -33,9 +33,9 @@ impl HealthPoll {
     fn slow_store_problem(&self, slow: &SlowStore) -> Option<Problem> {
         let name = self.stores.get(&slow.store)?.0.full_name();
         let remedy = match slow.cause {
-            SlowCause::Cpu => "give the node more CPU, or look for other programs on its machine",
-            SlowCause::Disk => "look for other programs that use its disk, or replace the disk",
-            SlowCause::Network => "check its link, unless the node is meant to be distant",
+            SlownessCause::Cpu => "give the node more CPU, or look for other programs on its machine",
+            SlownessCause::Disk => "look for other programs that use its disk, or replace the disk",
+            SlownessCause::Network => "check its link, unless the node is meant to be distant",
         };
         let probation = slow.remaining_probation.as_secs().max(1);
         Some(Problem {

@@ -74,13 +74,13 @@ impl HealthPoll {
     /// Set `share_a_shard` if the stores hold replicas of the same shard. Two stores then count as being in contact
     /// only if each has reported reaching the other. The absence of an error is not enough, because right after a
     /// replica move the stores have not tried to reach each other yet.
-    pub(super) fn max_winnable_votes(&self, stores: &[StoreId], share_a_shard: bool) -> usize {
+    pub(super) fn best_candidate_vote_count(&self, stores: &[StoreId], share_a_shard: bool) -> usize {
         let misses = |one: StoreId, other: StoreId| {
             let address = &self.stores[&other].0.raft_address;
             let Some((_, PollResponse::Report(node))) = self.stores.get(&one) else { return false };
             let is_untried = node.store.iter().any(|own| !own.neighbour_reachability.contains(&(other, true)));
             share_a_shard && one != other && is_untried
-                || node.unreachable.iter().any(|(unreachable, _)| unreachable == address)
+                || node.unreachable_addresses.iter().any(|(unreachable, _)| unreachable == address)
                 || node.store.iter().any(|own| own.neighbour_reachability.contains(&(other, false)))
         };
         let votes =

@@ -41,7 +41,7 @@ impl Diagnosis {
     /// Whether the node of `store` should report ready although it has not rejoined the cluster since its start,
     /// because otherwise no node would serve clients. Only one node does so, and only while another node is known to be
     /// unready. A Kubernetes disruption budget therefore still sees an unready pod, and allows no eviction.
-    pub fn must_serve_before_rejoin(&self, store: StoreId) -> bool {
+    pub fn must_report_ready_before_rejoin(&self, store: StoreId) -> bool {
         let Some((own, _)) = self.poll.stores.get(&store) else { return false };
         let nodes = self.poll.node_reports();
         let others: Vec<_> = nodes.iter().filter(|node| node.node != own.node).collect();
@@ -49,10 +49,12 @@ impl Diagnosis {
             let mut others = self.stores().filter(|info| info.name_and_address() != own.name_and_address());
             return others.all(|info| info.state == StoreState::Down);
         }
-        let is_unready =
-            |node: &HealthReport| node.store.is_none() || node.note(SelfReportedCondition::NotReady).is_some();
-        let waits =
-            |node: &HealthReport| node.note(SelfReportedCondition::NotRejoined).is_some() && own.node < node.node;
+        let is_unready = |node: &HealthReport| {
+            node.store.is_none() || node.condition_message(SelfReportedCondition::NotReady).is_some()
+        };
+        let waits = |node: &HealthReport| {
+            node.condition_message(SelfReportedCondition::NotRejoined).is_some() && own.node < node.node
+        };
         others.into_iter().all(|node| is_unready(node) || waits(node))
     }
 
@@ -109,7 +111,9 @@ impl Diagnosis {
         let of_member = member.into_iter().flat_map(|member| [&member.peer_address, &member.rpc_address]);
         let addresses: Vec<_> = [&own.raft_address, &own.client_address].into_iter().chain(of_member).collect();
         for node in self.poll.node_reports() {
-            if let Some((address, reason)) = node.unreachable.iter().find(|(address, _)| addresses.contains(&address)) {
+            if let Some((address, reason)) =
+                node.unreachable_addresses.iter().find(|(address, _)| addresses.contains(&address))
+            {
                 return Some(format!("{} cannot reach this node at {address}: {reason}", node.name));
             }
         }
@@ -120,7 +124,7 @@ impl Diagnosis {
                 self.poll.unreachable_addresses.iter().any(|(address, _)| *address == info.client_address);
             let has_successor =
                 self.stores().any(|new| new.name_and_address() == info.name_and_address() && new.id > info.id);
-            let is_unheard = info.is_silent() || info.heartbeat_age_ms.is_none() && is_unreachable;
+            let is_unheard = info.is_down_or_unresponsive() || info.heartbeat_age_ms.is_none() && is_unreachable;
             is_unheard || has_successor || matches!(self.poll.prophet_leader, ProphetLeaderStatus::Unresponsive(_))
         };
         let slow = self.stores().find(|info| !self.poll.has_responded(info.id) && !is_dead(info))?;
@@ -132,7 +136,7 @@ impl Diagnosis {
 mod tests {
     use super::*;
     use crate::{
-        health::{HealthPoll, PollResponse, Responsiveness, tests::store},
+        health::{HealthPoll, NodeResponsiveness, PollResponse, tests::store},
         types::{Epoch, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute},
         wire::StoreHealthReport,
     };
@@ -148,7 +152,7 @@ mod tests {
                 raft_address,
                 client_address,
                 heartbeat_age_ms: Some(0),
-                ..store(node, Responsiveness::Responsive).info
+                ..store(node, NodeResponsiveness::Responsive).info
             };
             let id = info.id;
             let name = info.name.clone();
@@ -211,9 +215,9 @@ mod tests {
             let mut poll = healthy_poll();
             for ((_, response), note) in poll.stores.values_mut().skip(1).zip(notes) {
                 let PollResponse::Report(node) = response else { unreachable!() };
-                node.notes.push(note.with_message(""));
+                node.self_reported_conditions.push(note.with_message(""));
             }
-            poll.diagnose().must_serve_before_rejoin(OWN_STORE)
+            poll.diagnose().must_report_ready_before_rejoin(OWN_STORE)
         };
         assert!(!serves_early(&[SelfReportedCondition::NotRejoined]));
         assert!(serves_early(&[SelfReportedCondition::NotRejoined, SelfReportedCondition::NotRejoined]));

@@ -29,7 +29,7 @@ pub(super) struct ObservedShard {
     pub shard: Shard,
     pub has_leader: bool,
     /// The shard's leader and its term, if the leader responded.
-    pub leader: Option<(Peer, u64)>,
+    pub leader_and_term: Option<(Peer, u64)>,
     /// The stores of the voters that are not known to be healthy.
     pub unhealthy_stores: Vec<StoreId>,
     /// The subset of `unhealthy_stores` that are unreachable from every node, or whose replica of this shard is
@@ -57,7 +57,7 @@ impl ObservedShard {
         if others().count() == voters {
             return 2 * remaining.len() > voters;
         }
-        self.has_leader && 2 * poll.max_winnable_votes(&remaining, true) > voters
+        self.has_leader && 2 * poll.best_candidate_vote_count(&remaining, true) > voters
     }
 
     /// Returns whether the shard's quorum may come to depend on a replacement voter that a repair places on one of
@@ -76,7 +76,8 @@ impl HealthPoll {
     pub(super) fn shards(&self) -> BTreeMap<ShardId, ObservedShard> {
         let mut leaders: BTreeMap<ShardId, &ShardHeartbeat> = BTreeMap::new();
         for heartbeat in self.store_reports().flat_map(|health_report| &health_report.led_shards) {
-            let rank = |heartbeat: &ShardHeartbeat| (heartbeat.route.shard.epoch.quorum_losses(), heartbeat.route.term);
+            let rank =
+                |heartbeat: &ShardHeartbeat| (heartbeat.route.shard.epoch.quorum_loss_count(), heartbeat.route.term);
             let known = leaders.entry(heartbeat.route.shard.id).or_insert(heartbeat);
             *known = if rank(known) < rank(heartbeat) { heartbeat } else { known };
         }
@@ -132,7 +133,7 @@ impl HealthPoll {
         let has_leader = leader.is_some() || shard.voters().any(lacks_report) && !shard.voters().any(is_leaderless);
         let follows = |peer: &Peer| {
             !is_leaderless(peer)
-                && self.can_replicate(peer.store, shard.id)
+                && self.disk_allows_replication(peer.store, shard.id)
                 && leader.is_none_or(|heartbeat| heartbeat.caught_up_replicas.contains(&peer.replica))
         };
         let unhealthy =
@@ -140,7 +141,7 @@ impl HealthPoll {
         ObservedShard {
             shard: shard.clone(),
             has_leader,
-            leader: leader.and_then(|heartbeat| Some((heartbeat.route.leader?, heartbeat.route.term))),
+            leader_and_term: leader.and_then(|heartbeat| Some((heartbeat.route.leader?, heartbeat.route.term))),
             unhealthy_stores: unhealthy.map(|peer| peer.store).collect(),
             failed_stores: shard.voters().filter(|peer| has_failed(peer)).map(|peer| peer.store).collect(),
             size_bytes: leader.map(|heartbeat| heartbeat.size_bytes),
@@ -165,7 +166,7 @@ fn merged_away_shards(mut shards: Vec<&Shard>) -> Vec<ShardId> {
 mod tests {
     use super::*;
     use crate::{
-        health::{PollResponse, ProphetLeaderStatus, Responsiveness, tests::store},
+        health::{NodeResponsiveness, PollResponse, ProphetLeaderStatus, tests::store},
         types::{Epoch, KeyRange, PeerRole, ReplicaId, ShardRoute},
         wire::{HealthReport, StoreHealthReport},
     };
@@ -181,7 +182,7 @@ mod tests {
         ObservedShard {
             shard,
             has_leader: true,
-            leader: None,
+            leader_and_term: None,
             size_bytes: None,
             unhealthy_stores,
             failed_stores: Vec::new(),
@@ -231,7 +232,7 @@ mod tests {
 
     /// Adds a health report from the store `id` with the given `neighbour_reachability` to the poll.
     fn add_report(poll: &mut HealthPoll, id: StoreId, neighbour_reachability: Vec<(StoreId, bool)>) {
-        let info = store(id.0, Responsiveness::Responsive).info;
+        let info = store(id.0, NodeResponsiveness::Responsive).info;
         let own = StoreHealthReport {
             id,
             led_shards: vec![],
@@ -245,7 +246,7 @@ mod tests {
             node: info.node,
             runs_prophet: false,
             store: Some(own),
-            unreachable: vec![],
+            unreachable_addresses: vec![],
             certificate_expires_in: None,
             ..HealthReport::default()
         };
@@ -284,7 +285,7 @@ mod tests {
             |observed: ObservedShard, poll: &HealthPoll| observed.may_need_stores_for_repair(&[StoreId(4)], poll);
         assert!(needs_a_fourth(observed_shard(&[1], &[4]), &poll));
         assert!(!needs_a_fourth(observed_shard(&[1], &[]), &poll), "a silent store gets no replica");
-        poll.stores.insert(StoreId(4), (store(3, Responsiveness::Responsive).info, PollResponse::NoReport));
+        poll.stores.insert(StoreId(4), (store(3, NodeResponsiveness::Responsive).info, PollResponse::NoReport));
         assert!(needs_a_fourth(observed_shard(&[1], &[]), &poll));
         assert!(!needs_a_fourth(observed_shard(&[], &[4]), &poll), "three of four are a majority");
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{ObservedCluster, ObservedStore, Responsiveness};
+use super::{NodeResponsiveness, ObservedCluster, ObservedStore};
 use crate::wire::{Problem, ProblemCode, Severity};
 
 impl ObservedCluster {
@@ -19,7 +19,7 @@ impl ObservedCluster {
                 && store.info.disk_capacity_bytes > 0
                 && !is_holding_back_upgrade(store);
             store.info.newest_supported_version() < newest
-                || store.responsiveness != Responsiveness::Responsive && has_old_data_dir
+                || store.responsiveness != NodeResponsiveness::Responsive && has_old_data_dir
         };
         let older = self.stores.values().filter(is_behind).map(|store| store.info.id).collect();
         let behind = self.store_names(&older);
@@ -34,7 +34,7 @@ impl ObservedCluster {
     }
 
     /// Reports the nodes that hold the cluster at its old version, so that a rollback remains possible.
-    pub(super) fn held_upgrade_problem(&self) -> Option<Problem> {
+    pub(super) fn upgrade_on_hold_problem(&self) -> Option<Problem> {
         let holding: BTreeSet<_> =
             self.stores.values().filter(|store| is_holding_back_upgrade(store)).map(|store| store.info.id).collect();
         (!holding.is_empty()).then(|| Problem {
@@ -49,5 +49,5 @@ impl ObservedCluster {
 }
 
 fn is_holding_back_upgrade(store: &ObservedStore) -> bool {
-    store.info.held_back_cluster_version.is_some()
+    store.info.supported_version_without_hold.is_some()
 }

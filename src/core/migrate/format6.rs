@@ -39,7 +39,7 @@ use crate::{
 };
 
 /// The first byte of every row and command that format 6 encoded.
-const CODEC_VERSION: u8 = 5;
+const FORMAT6_CODEC_VERSION: u8 = 5;
 
 /// The version assigned to every key that format 6 wrote. All later writes get a higher version.
 pub(crate) const MIGRATED_KEY_VERSION: u64 = 1;
@@ -52,7 +52,7 @@ pub(crate) const UNSYNCED_SETTINGS_MARKER_PREFIX: u8 = b'f';
 
 /// The cluster version after converting from format 6. It is a fixed value, since Prophet members that are migrated by
 /// different builds must end up identical.
-pub const CLUSTER_VERSION: ClusterVersion = ClusterVersion(7);
+pub const CLUSTER_VERSION_AFTER_MIGRATION: ClusterVersion = ClusterVersion(7);
 
 /// The default heartbeat interval in milliseconds, assumed for a migrated store until its next heartbeat.
 const DEFAULT_HEARTBEAT_INTERVAL_MS: u64 = 10_000;
@@ -112,7 +112,7 @@ pub fn migrate(disk: &dyn Disk, data_dir: &Path, files: &[MigrationSourceFile]) 
 
 /// Returns whether `bytes` is a row, log entry or command encoded by format 6.
 pub(crate) fn is_format6(bytes: &[u8]) -> bool {
-    bytes.first() == Some(&CODEC_VERSION)
+    bytes.first() == Some(&FORMAT6_CODEC_VERSION)
 }
 
 /// Decodes `bytes` in either the current format ([`wire::decode`]) or format 6. The layout of `T` must be the same in
@@ -204,14 +204,14 @@ impl From<OldStore> for StoreInfo {
             name: old.raft_address.clone(),
             raft_address: old.raft_address,
             client_address: old.client_address,
-            supported_cluster_version: CLUSTER_VERSION,
-            data_dir_version: CLUSTER_VERSION,
+            supported_cluster_version: CLUSTER_VERSION_AFTER_MIGRATION,
+            data_dir_version: CLUSTER_VERSION_AFTER_MIGRATION,
             labels: old.labels,
             disk_capacity_bytes: old.disk_capacity_bytes,
             available_disk_bytes: old.available_disk_bytes,
             shard_count: old.shard_count,
             leader_count: old.leader_count,
-            heartbeat_ms: DEFAULT_HEARTBEAT_INTERVAL_MS,
+            heartbeat_interval_ms: DEFAULT_HEARTBEAT_INTERVAL_MS,
             state: old.state.into(),
             heartbeat_age_ms: old.heartbeat_age_ms,
             ..StoreInfo::default()
@@ -338,8 +338,8 @@ impl<'a> Format6RowConverter<'a> {
         let (cluster, next_id, content): (ClusterId, u64, u64) = decode(old)?;
         let (key, row) = unsynced_settings_marker_row();
         let content =
-            content.wrapping_add(self.checksum_delta(Table::Data, &[], &[], 0)?).wrapping_add(hash(&key, &row));
-        Ok(encode(&(cluster, next_id, CLUSTER_VERSION, settings, content)))
+            content.wrapping_add(self.checksum_delta(Table::Data, &[], &[], 0)?).wrapping_add(row_hash(&key, &row));
+        Ok(encode(&(cluster, next_id, CLUSTER_VERSION_AFTER_MIGRATION, settings, content)))
     }
 
     /// Converts the record of a partly installed raft snapshot from data format 6 to the current format. The snapshot's
@@ -372,13 +372,13 @@ impl<'a> Format6RowConverter<'a> {
             let (key, old) = row?;
             let new = self.convert(table, &key, &old)?;
             let key = &key[key_offset..];
-            Ok(sum.wrapping_add(hash(key, &new)).wrapping_sub(hash(key, &old)))
+            Ok(sum.wrapping_add(row_hash(key, &new)).wrapping_sub(row_hash(key, &old)))
         })
     }
 }
 
 /// Returns the hash of a row, as it is summed in the checksums of shards and of Prophet's metadata.
-fn hash(key: &[u8], row: &[u8]) -> u64 {
+fn row_hash(key: &[u8], row: &[u8]) -> u64 {
     xxh3_64_with_seed(row, xxh3_64(key))
 }
 
@@ -392,12 +392,22 @@ fn convert_node_record(old: &[u8]) -> Result<Vec<u8>, CodecError> {
     let (node, incarnation, cluster, store, name, member): OldNodeRecord = decode(old)?;
     let versions = Vec::<DataDirVersion>::new();
     let prophet_batches = 0u64;
-    Ok(encode(&(node, incarnation, versions, cluster, store, name, member, prophet_batches, CLUSTER_VERSION)))
+    Ok(encode(&(
+        node,
+        incarnation,
+        versions,
+        cluster,
+        store,
+        name,
+        member,
+        prophet_batches,
+        CLUSTER_VERSION_AFTER_MIGRATION,
+    )))
 }
 
 fn convert_address_book(old: &[u8]) -> Result<Vec<u8>, CodecError> {
     let (stores, members, routes): (BTreeMap<StoreId, OldStore>, Vec<MemberInfo>, Vec<ShardRoute>) = decode(old)?;
     let stores: BTreeMap<_, _> = stores.into_iter().map(|(id, store)| (id, StoreInfo::from(store))).collect();
     let versions = BTreeMap::<NodeToken, DataDirVersion>::new();
-    Ok(encode(&(stores, members, routes, None::<ClusterSettings>, CLUSTER_VERSION, versions)))
+    Ok(encode(&(stores, members, routes, None::<ClusterSettings>, CLUSTER_VERSION_AFTER_MIGRATION, versions)))
 }

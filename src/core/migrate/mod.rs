@@ -3,13 +3,13 @@
 //!
 //! A migration contacts no other node, since a copy of a data directory must not contact the original cluster. The
 //! steps are:
-//! 1. [`check_start`] rejects incompatible options before anything is changed.
+//! 1. [`check_store_may_start`] rejects incompatible options before anything is changed.
 //! 2. A data directory in [`format6`] is copied to the current format.
-//! 3. The [`migrated_version`] is written to the node record, so that older builds reject the directory. The node then
-//!    runs at that version.
+//! 3. The [`version_after_migration`] is written to the node record, so that older builds reject the directory. The
+//!    node then runs at that version.
 //! 4. [`upgrade_file_format`] upgrades the store's file to the current format.
-//! 5. Prophet's leader serves no requests until it has committed the [`migrated_stores`] and the new version. Every
-//!    member therefore applies earlier entries under the old rules, and later entries under the new ones.
+//! 5. Prophet's leader serves no requests until it has committed the [`stores_marked_as_migrated`] and the new version.
+//!    Every member therefore applies earlier entries under the old rules, and later entries under the new ones.
 //!
 //! Raft logs are not rewritten. A stopped node does not know which entries are committed, and a lagging replica
 //! receives old entries even after the migration.
@@ -58,21 +58,25 @@ pub enum MigrationRefusal {
 }
 
 /// Returns whether data at `version` must be migrated.
-pub fn is_pre_migration(version: ClusterVersion) -> bool {
+pub fn version_needs_migration(version: ClusterVersion) -> bool {
     version < ClusterVersion::OLDEST_SUPPORTED
 }
 
 /// Returns the cluster version that a data directory at `version` has after it is migrated: the oldest supported
 /// version, or `version` itself if that is newer.
-pub fn migrated_version(version: ClusterVersion) -> ClusterVersion {
+pub fn version_after_migration(version: ClusterVersion) -> ClusterVersion {
     version.max(ClusterVersion::OLDEST_SUPPORTED)
 }
 
 /// Checks whether a registered store whose data directory is at `version` may start with `config`. `is_restore` is true
 /// if the node starts from a volume snapshot: its setting `restored` names a restore that this directory has not seen
 /// before.
-pub fn check_start(config: &Config, version: ClusterVersion, is_restore: bool) -> Result<(), MigrationRefusal> {
-    if is_pre_migration(version) && config.hold_upgrade {
+pub fn check_store_may_start(
+    config: &Config,
+    version: ClusterVersion,
+    is_restore: bool,
+) -> Result<(), MigrationRefusal> {
+    if version_needs_migration(version) && config.hold_upgrade {
         return Err(MigrationRefusal::UpgradeHeld(version));
     }
     if version < VOLUME_RESTORE_CLUSTER_VERSION_MIN && is_restore {
@@ -95,17 +99,17 @@ pub fn upgrade_file_format(engine: &Engine, disk: &dyn Disk, path: &Path) -> Res
 pub fn must_lock_out_old_builds<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> bool {
     stores
         .into_iter()
-        .any(|store| !store.state.is_lost_or_removed() && is_pre_migration(store.supported_cluster_version))
+        .any(|store| !store.state.is_lost_or_removed() && version_needs_migration(store.supported_cluster_version))
 }
 
 /// Returns the updated store records that Prophet must save before it raises the version of a cluster that predates the
 /// data migration. They mark the data directory of every store that is not lost or removed as migrated, even if the
 /// store is down, since it must migrate before it can rejoin. `supported_cluster_version` is unchanged, because
 /// [`must_lock_out_old_builds`] still needs it.
-pub fn migrated_stores<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> Vec<StoreInfo> {
+pub fn stores_marked_as_migrated<'a>(stores: impl IntoIterator<Item = &'a StoreInfo>) -> Vec<StoreInfo> {
     let old = stores
         .into_iter()
-        .filter(|store| !store.state.is_lost_or_removed() && is_pre_migration(store.data_dir_version));
+        .filter(|store| !store.state.is_lost_or_removed() && version_needs_migration(store.data_dir_version));
     old.map(|store| StoreInfo { data_dir_version: ClusterVersion::OLDEST_SUPPORTED, ..store.clone() }).collect()
 }
 

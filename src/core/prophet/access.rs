@@ -1,9 +1,9 @@
 //! Rules that the leader enforces so that user authentication cannot be bypassed.
 //!
 //! Without TLS, anyone who can reach the inter-node ports can act as a node, and each node decides for itself whether
-//! to check tokens. So unless [`ProphetConfig::trusts_peers`](super::ProphetConfig::trusts_peers) is set, a cluster may
-//! add users or more nodes, but not both. Removing the last user would make all keys public, so that is rejected too. A
-//! restore is exempt from both rules, through [`User::RESTORE_ADMIN`].
+//! to check tokens. So unless [`ProphetConfig::is_peer_network_trusted`](super::ProphetConfig::is_peer_network_trusted)
+//! is set, a cluster may add users or more nodes, but not both. Removing the last user would make all keys public, so
+//! that is rejected too. A restore is exempt from both rules, through [`User::RESTORE_ADMIN`].
 //!
 //! The rules are checked before proposing rather than on apply, because a command that an earlier release logged must
 //! keep its effect when it is applied again. Such a check sees only the applied state, so the leader tells the client
@@ -36,7 +36,7 @@ pub(super) enum JoinDecision {
 }
 
 /// Returns the ids of the data directories of all Prophet members, and of all stores that are not lost or removed.
-fn known_nodes(meta: &MetaMachine) -> BTreeSet<NodeToken> {
+fn member_and_store_nodes(meta: &MetaMachine) -> BTreeSet<NodeToken> {
     let stores = meta.stores().values().filter(|store| !store.state.is_lost_or_removed()).map(|store| store.node);
     stores.chain(meta.members().into_iter().map(|member| member.node)).collect()
 }
@@ -45,7 +45,7 @@ impl Prophet {
     /// Decides whether the node with the data directory `node` may join Prophet or register a store.
     pub(super) fn check_node_access(&self, meta: &MetaMachine, node: NodeToken) -> JoinDecision {
         planted!(AdmitAnyNode, return JoinDecision::Allowed);
-        if self.config.trusts_peers || known_nodes(meta).contains(&node) {
+        if self.config.is_peer_network_trusted || member_and_store_nodes(meta).contains(&node) {
             return JoinDecision::Allowed;
         }
         if !meta.users().is_empty() {
@@ -55,7 +55,7 @@ impl Prophet {
                  users. {UNTRUSTED_NETWORK_HELP}"
             ));
         }
-        if !self.group.has_applied_own_term() || self.pending_user_changes() > 0 {
+        if !self.group.has_applied_own_term() || self.pending_user_change_count() > 0 {
             return JoinDecision::RetryLater;
         }
         JoinDecision::Allowed
@@ -64,11 +64,11 @@ impl Prophet {
     /// Adds or replaces a user. Returns `None` if the response is deferred until the proposal completes.
     pub(super) fn put_user(&mut self, ticket: ReplyTicket, user: User) -> Option<ProphetReply> {
         let meta = self.cluster_metadata()?;
-        if user.grants_restrict_etcd_keys && meta.version() < ClusterVersion::SAFE_DEFAULTS {
-            return Some(ProphetReply::Refused(format!("this command needs {}", ClusterVersion::SAFE_DEFAULTS)));
+        if user.grants_restrict_etcd_keys && meta.version() < ClusterVersion::RELEASE_0_2_0 {
+            return Some(ProphetReply::Refused(format!("this command needs {}", ClusterVersion::RELEASE_0_2_0)));
         }
-        if meta.users().is_empty() && !self.config.trusts_peers && user.name != User::RESTORE_ADMIN {
-            if known_nodes(meta).len() > 1 {
+        if meta.users().is_empty() && !self.config.is_peer_network_trusted && user.name != User::RESTORE_ADMIN {
+            if member_and_store_nodes(meta).len() > 1 {
                 probe!(Users, "several nodes on a network that they do not trust refuse the first user");
                 return Some(ProphetReply::Refused(format!(
                     "the cluster has several nodes and no TLS, so anyone who can reach them could act as a node and \
@@ -96,7 +96,7 @@ impl Prophet {
         // restore then needs no temporary user, and an empty user list would make Prophet recreate that administrator
         // with its original token, undoing any token rotation.
         if name != User::RESTORE_ADMIN || self.config.first_admin_token_hash.is_some() {
-            let pending = self.pending_user_changes();
+            let pending = self.pending_user_change_count();
             if !self.group.has_applied_own_term() || pending > 0 && users.len() <= pending + 1 {
                 return Some(ProphetReply::RetryLater("another change of the users may be under way".into()));
             }
@@ -115,7 +115,7 @@ impl Prophet {
     pub(super) fn add_first_admin(&mut self) {
         let Some(token_hash) = self.config.first_admin_token_hash else { return };
         let lacks_users = self.cluster_metadata().is_some_and(|meta| meta.users().is_empty()) && !self.is_migrating();
-        if !lacks_users || !self.group.has_applied_own_term() || self.pending_user_changes() > 0 {
+        if !lacks_users || !self.group.has_applied_own_term() || self.pending_user_change_count() > 0 {
             return;
         }
         let admin = User::new(User::FIRST_ADMIN.into(), token_hash, Role::Admin, Vec::new());
@@ -129,7 +129,7 @@ impl Prophet {
         self.propose_or_reply_retry(PendingRequest::UserChange(Some(ticket)), command)
     }
 
-    fn pending_user_changes(&self) -> usize {
+    fn pending_user_change_count(&self) -> usize {
         self.pending_requests.values().filter(|request| matches!(request, PendingRequest::UserChange(_))).count()
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Command, PendingRequest, Prophet, Send};
+use super::{Command, OutgoingMessage, PendingRequest, Prophet};
 use crate::{planted, probe::probe, types::ReplicaId, wire::MemberInfo};
 
 /// Maximum number of members whose addresses are cached from their messages.
@@ -73,7 +73,7 @@ impl Prophet {
             return;
         }
         let Some(own) = self.own_member_info() else { return };
-        let announcements = self.config.join_addresses.iter().map(|address| Send::AnnounceAddresses {
+        let announcements = self.config.join_addresses.iter().map(|address| OutgoingMessage::AnnounceAddresses {
             address: address.clone(),
             from: Box::new(own.clone()),
             is_forwarded: false,
@@ -88,7 +88,7 @@ impl Prophet {
         // sends nothing except these address announcements.
         let removed = self.cluster_metadata().and_then(|meta| meta.removed_member(from.id));
         if removed.is_some_and(|removed| removed.node == from.node) {
-            return self.notify_removed(from.peer_address, from.id);
+            return self.notify_removed_member(from.peer_address, from.id);
         }
         self.record_member_addresses((*from).clone());
         let leader = self.group.status().leader;
@@ -96,7 +96,11 @@ impl Prophet {
             return;
         }
         if let Some(address) = self.member(leader).map(|leader| leader.peer_address.clone()) {
-            self.next_ready.send_before_commit.push(Send::AnnounceAddresses { address, from, is_forwarded: true });
+            self.next_ready.send_before_commit.push(OutgoingMessage::AnnounceAddresses {
+                address,
+                from,
+                is_forwarded: true,
+            });
         }
     }
 }

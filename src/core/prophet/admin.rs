@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     Rejection,
-    health::Responsiveness,
+    health::NodeResponsiveness,
     planted,
     types::{DecisionKind, Peer, PeerRole, ShardId, StoreId},
     wire::{AdminRequest, ProphetReply, ShardHeartbeat, ShardStep, StoreState},
@@ -15,7 +15,7 @@ use crate::{
 
 /// The maximum number of shard ids that Prophet's leader remembers having allocated for recent splits. An admin command
 /// for such a shard is retried rather than rejected until the shard reports.
-const SPLIT_IDS_MAX: usize = 1024;
+const RECENT_SPLIT_SHARD_IDS_MAX: usize = 1024;
 
 impl Prophet {
     /// Handles an admin request. Returns `None` if the response is deferred until a proposal completes.
@@ -50,10 +50,12 @@ impl Prophet {
             AdminRequest::TransferLeader(shard, store) => self.transfer_leader(shard, store),
             AdminRequest::AddReplica(shard, store) => self.add_replica(shard, store),
             AdminRequest::RemoveReplica(shard, store) => self.remove_replica(shard, store),
-            AdminRequest::Drain(store) => self.check_drain(store).map(|()| Some((store, StoreState::Draining))),
+            AdminRequest::Drain(store) => self.check_can_drain(store).map(|()| Some((store, StoreState::Draining))),
             AdminRequest::Undrain(store) => self.check_undrain(store).map(|()| Some((store, StoreState::Up))),
             AdminRequest::RemoveStore(store) if self.known_store_state(store) == Ok(StoreState::Removed) => Ok(None),
-            AdminRequest::RemoveStore(store) => self.check_removal(store).map(|()| Some((store, StoreState::Removed))),
+            AdminRequest::RemoveStore(store) => {
+                self.check_known_store_removal(store).map(|()| Some((store, StoreState::Removed)))
+            }
             AdminRequest::DeclareStoreLost(store) if self.is_store_lost_or_removed(store) => Ok(None),
             AdminRequest::DeclareStoreLost(store) => {
                 self.check_may_declare_lost(store).map(|()| Some((store, StoreState::Lost)))
@@ -102,7 +104,7 @@ impl Prophet {
         use AdminRequest::*;
         if let TransferLeader(shard, store) | AddReplica(shard, store) | RemoveReplica(shard, store) = request
             && self.known_store_state(store).is_ok()
-            && let Some(reason) = self.reason_to_await_heartbeat(shard)
+            && let Some(reason) = self.awaiting_first_heartbeat_reason(shard)
         {
             return ProphetReply::RetryLater(reason);
         }
@@ -119,16 +121,16 @@ impl Prophet {
 
     /// Records that the id `shard` was allocated for a split, so that an admin command for that shard is retried rather
     /// than rejected until the shard reports.
-    pub(super) fn record_split_shard_id(&mut self, shard: ShardId) {
+    pub(super) fn record_allocated_split_id(&mut self, shard: ShardId) {
         self.leader_state.view_mut().allocated_split_ids.insert(shard, self.now);
-        if self.leader_state.view().allocated_split_ids.len() > SPLIT_IDS_MAX {
+        if self.leader_state.view().allocated_split_ids.len() > RECENT_SPLIT_SHARD_IDS_MAX {
             self.leader_state.view_mut().allocated_split_ids.pop_first();
         }
     }
 
     /// Returns a reason to retry later if `shard` exists or is being split off, but has not reported to this leader
     /// yet.
-    pub(super) fn reason_to_await_heartbeat(&self, shard: ShardId) -> Option<String> {
+    pub(super) fn awaiting_first_heartbeat_reason(&self, shard: ShardId) -> Option<String> {
         let meta = self.cluster_metadata()?;
         if self.leader_state.view().shards.contains_key(&shard) || meta.start_key_of_dropped_shard(shard).is_some() {
             return None;
@@ -138,7 +140,7 @@ impl Prophet {
             .view()
             .allocated_split_ids
             .get(&shard)
-            .is_some_and(|allocated_at| self.now.since(*allocated_at) < self.warmup_timeout());
+            .is_some_and(|allocated_at| self.now.since(*allocated_at) < self.leader_warmup_timeout());
         (is_new || meta.shards().contains_key(&shard)).then(|| format!("{shard} has no leader that Prophet knows of"))
     }
 
@@ -201,7 +203,7 @@ impl Prophet {
                 // Consider only voters. A learner could not lead even if it responded, so a leader transfer to it must
                 // be rejected rather than retried.
                 .filter(|peer| peer.role == PeerRole::Voter)
-                .is_some_and(|peer| is_down(peer) || self.store_responsiveness(store) != Responsiveness::Responsive)
+                .is_some_and(|peer| is_down(peer) || self.store_responsiveness(store) != NodeResponsiveness::Responsive)
         })
     }
 
@@ -264,7 +266,7 @@ impl Prophet {
     }
 
     /// Checks that `store` can be drained: enough other usable stores must remain to hold every replica.
-    fn check_drain(&self, store: StoreId) -> Result<(), Rejection> {
+    fn check_can_drain(&self, store: StoreId) -> Result<(), Rejection> {
         match self.known_store_state(store)? {
             StoreState::Draining => return Ok(()),
             state @ (StoreState::Lost | StoreState::Removed) => {
@@ -302,7 +304,7 @@ impl Prophet {
         }
     }
 
-    fn check_removal(&self, store: StoreId) -> Result<(), Rejection> {
+    fn check_known_store_removal(&self, store: StoreId) -> Result<(), Rejection> {
         self.known_store_state(store)?;
         self.check_store_removal(store)
     }
@@ -316,7 +318,7 @@ impl Prophet {
 
     /// Whether the store may still be running: its heartbeat is not overdue, and no newer store has replaced it.
     fn may_be_running(&self, store: StoreId) -> bool {
-        self.store_responsiveness(store) == Responsiveness::Responsive
+        self.store_responsiveness(store) == NodeResponsiveness::Responsive
             && !self.successors_by_replaced_store().contains_key(&store)
     }
 
@@ -334,7 +336,7 @@ impl Prophet {
     }
 
     /// Explains why balancing does not move the shard's leader or replicas.
-    fn explain_no_move(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Vec<String> {
+    fn explain_why_not_rebalanced(&self, cluster: &Cluster, heartbeat: &ShardHeartbeat) -> Vec<String> {
         if let Some(reason) = scheduler::balance_blocker(cluster, heartbeat) {
             return vec![format!("it is not moved for balance or location: {reason}")];
         }
@@ -354,7 +356,7 @@ impl Prophet {
     }
 
     /// Explains the shard's current scheduling state to an administrator, one sentence per line.
-    pub(super) fn explain(&self, shard: ShardId) -> Result<Vec<String>, Rejection> {
+    pub(super) fn explain_shard_scheduling(&self, shard: ShardId) -> Result<Vec<String>, Rejection> {
         let heartbeat = match self.last_heartbeat(shard) {
             Ok(heartbeat) => heartbeat,
             Err(reason) => {
@@ -380,7 +382,7 @@ impl Prophet {
         if !self.is_ready_to_schedule() {
             lines.push("Prophet's leader is new and waits for heartbeats".into());
         }
-        lines.extend(self.explain_no_move(&cluster, heartbeat));
+        lines.extend(self.explain_why_not_rebalanced(&cluster, heartbeat));
         for store in cluster.stores.keys() {
             let score = cluster.load_score(*store);
             lines.push(match cluster.placement_blocker(&heartbeat.route.shard, *store) {

@@ -55,7 +55,7 @@ pub(super) enum LeaderPenalty {
     InAvoidLeadersList,
     /// The store has a corrupt data file, so it should not lead: a read that hits a corrupt page would make its node
     /// exit.
-    Corrupt,
+    CorruptDataFile,
     /// The store's free space is down to its `disk-reserve`, so it rejects writes.
     DiskFull,
 }
@@ -68,7 +68,7 @@ impl LeaderPenalty {
             LeaderPenalty::NotPreferred => format!("{store} lacks the labels of prefer-leaders"),
             LeaderPenalty::Slow => format!("{store} is slow"),
             LeaderPenalty::InAvoidLeadersList => format!("{store} is named in avoid-leaders"),
-            LeaderPenalty::Corrupt => format!("{store} has a damaged file"),
+            LeaderPenalty::CorruptDataFile => format!("{store} has a damaged file"),
             LeaderPenalty::DiskFull => format!("the disk of {store} is full"),
         }
     }
@@ -339,7 +339,7 @@ impl Cluster<'_> {
     pub(super) fn leader_penalty(&self, store: StoreId) -> LeaderPenalty {
         match self.stores.get(&store) {
             _ if !self.accepts_writes(store) => LeaderPenalty::DiskFull,
-            _ if self.view.slow_detector.has_corrupt_file(store) => LeaderPenalty::Corrupt,
+            _ if self.view.slow_detector.has_corrupt_file(store) => LeaderPenalty::CorruptDataFile,
             Some(info) if self.settings.avoid_leaders.contains(&info.name) => LeaderPenalty::InAvoidLeadersList,
             _ if self.view.slow_detector.slow_store(store, self.now).is_some() => LeaderPenalty::Slow,
             Some(info) if !self.settings.is_preferred_for_leaders(&info.labels) => LeaderPenalty::NotPreferred,
@@ -348,9 +348,11 @@ impl Cluster<'_> {
     }
 
     /// Returns the reason why balancing must not move a leader from `source` to `target`, if any.
-    pub(super) fn leader_move_blocker(&self, source: StoreId, target: StoreId) -> Option<LeaderPenalty> {
+    pub(super) fn penalty_blocking_leader_move(&self, source: StoreId, target: StoreId) -> Option<LeaderPenalty> {
         match self.leader_penalty(target) {
-            penalty if penalty > self.leader_penalty(source) || penalty >= LeaderPenalty::Corrupt => Some(penalty),
+            penalty if penalty > self.leader_penalty(source) || penalty >= LeaderPenalty::CorruptDataFile => {
+                Some(penalty)
+            }
             _ => self.view.slow_detector.is_suspect(target).then_some(LeaderPenalty::Slow),
         }
     }

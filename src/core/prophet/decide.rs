@@ -60,7 +60,7 @@ impl Prophet {
         let most = |reported: usize, all: usize| reported as f64 >= all as f64 * WARMUP_HEARTBEAT_COVERAGE_MIN;
         // Evaluate `stores()` last. It iterates over all stores, which is costly because this function runs for every
         // shard heartbeat.
-        self.now.since(self.leader_state.view().leader_since) > self.warmup_timeout()
+        self.now.since(self.leader_state.view().leader_since) > self.leader_warmup_timeout()
             || most(self.leader_state.view().shards.len(), meta.shards().len())
                 && most(self.leader_state.view().stores.len(), stores())
     }
@@ -103,12 +103,13 @@ impl Prophet {
     fn next_safe_operator_command(&self, shard: ShardId) -> Option<OperatorCommand> {
         let operator = self.leader_state.view().operators.get(shard)?;
         let command = operator.current_command(shard);
-        (self.is_operator_command_safe(&command) && !self.removes_live_voter_first(shard, operator)).then_some(command)
+        (self.is_operator_command_safe(&command) && !self.removes_live_before_down_voter(shard, operator))
+            .then_some(command)
     }
 
     /// Whether the operator's next step would remove a live voter while keeping one whose store is down. Always false
     /// for admin operators.
-    fn removes_live_voter_first(&self, shard: ShardId, operator: &Operator) -> bool {
+    fn removes_live_before_down_voter(&self, shard: ShardId, operator: &Operator) -> bool {
         let ShardStep::Remove(leaving) = operator.current_command(shard).step else { return false };
         let (Some(cluster), Some(heartbeat)) = (self.scheduling_view(), self.leader_state.view().shards.get(&shard))
         else {
@@ -221,7 +222,8 @@ impl Prophet {
         }
         let conf_ver = known.epoch.conf_ver;
         let created_at = self.now;
-        let kind = if draft.kind == OperatorKind::Repair { DecisionKind::Repair } else { DecisionKind::Move };
+        let kind =
+            if draft.kind == OperatorKind::Repair { DecisionKind::RepairOperatorStart } else { DecisionKind::Move };
         self.log_decision(kind, format!("{shard}: {}: {reason}", draft.kind));
         let operator = Operator {
             kind: draft.kind,
@@ -275,7 +277,7 @@ impl Prophet {
             .view()
             .operators
             .running()
-            .filter(|(shard, operator)| self.removes_live_voter_first(**shard, operator));
+            .filter(|(shard, operator)| self.removes_live_before_down_voter(**shard, operator));
         for shard in unsafe_operators.map(|(shard, _)| *shard).collect::<Vec<_>>() {
             // The operator would remove a live voter while another voter is down, so cancel it. The shard is then left
             // with one voter too many, and the replica checker fixes that by removing the voter that is down.
@@ -345,7 +347,7 @@ impl Prophet {
         let Some(meta) = self.cluster_metadata() else { return };
         let transitions = meta.stores().values().filter(|store| !successors.contains_key(&store.id)).filter_map(|store| {
             let silence = self.leader_state.view().time_since_heartbeat(store.id, self.now);
-            let is_down = silence > self.store_down_time(meta, store);
+            let is_down = silence > self.store_down_timeout(meta, store);
             planted!(MarkDownFromSavedHeartbeat if !self.leader_state.view().stores.contains_key(&store.id), let is_down = true);
             match store.state {
                 StoreState::Up if is_down => Some((store.id, StoreState::Down, silence)),

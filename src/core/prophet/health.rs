@@ -6,7 +6,7 @@ use super::{
     operator::OperatorKind,
 };
 use crate::{
-    health::Responsiveness,
+    health::NodeResponsiveness,
     types::{PeerRole, ShardId, StoreId},
     wire::{ProphetHealthView, StoreInfo, StoreState},
 };
@@ -32,7 +32,7 @@ impl Prophet {
     fn first_unrepairable_shard(&self) -> Option<(ShardId, String)> {
         let cluster = self.scheduling_view()?;
         let is_usable = |store: &&StoreInfo| {
-            store.state == StoreState::Up && self.store_responsiveness(store.id) == Responsiveness::Responsive
+            store.state == StoreState::Up && self.store_responsiveness(store.id) == NodeResponsiveness::Responsive
         };
         let candidates: Vec<StoreId> = cluster.stores.values().filter(is_usable).map(|store| store.id).collect();
         self.leader_state
@@ -59,10 +59,10 @@ impl Prophet {
 
     /// Returns whether the store's heartbeats are arriving. A new leader treats every store as if it had sent one at
     /// the election.
-    pub(super) fn store_responsiveness(&self, store: StoreId) -> Responsiveness {
+    pub(super) fn store_responsiveness(&self, store: StoreId) -> NodeResponsiveness {
         let silence = self.leader_state.view().time_since_heartbeat(store, self.now);
         let known = self.cluster_metadata().and_then(|meta| meta.stores().get(&store));
         let is_silent = known.is_none_or(|known| silence > known.heartbeat_timeout());
-        if is_silent { Responsiveness::Unresponsive(Some(silence)) } else { Responsiveness::Responsive }
+        if is_silent { NodeResponsiveness::Unresponsive(Some(silence)) } else { NodeResponsiveness::Responsive }
     }
 }

@@ -51,7 +51,7 @@ pub enum Input {
         is_forwarded: bool,
     },
     /// A notice from another member that the given replica was removed from the group.
-    Removed(ReplicaId),
+    MemberRemovedNotice(ReplicaId),
     /// A notice from another member that the given replica of Prophet's group was replaced. The node that ran that
     /// replica may join the group again.
     MemberReplacedNotice(ReplicaId),
@@ -76,7 +76,7 @@ impl Input {
 
 /// An outgoing message from Prophet.
 #[derive(Debug, PartialEq)]
-pub enum Send {
+pub enum OutgoingMessage {
     /// A raft message to another member.
     Raft {
         /// The recipient's peer address.
@@ -130,7 +130,7 @@ pub enum Send {
 
 /// The reason why a member has stopped participating in Prophet's group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MemberExit {
+pub enum MemberExitReason {
     /// The member was permanently removed from the group.
     Removed,
     /// This Prophet member was replaced by a member with another data directory, or was dropped from the group when
@@ -150,9 +150,9 @@ pub enum MemberExit {
 #[derive(Debug, Default)]
 pub struct ProphetReady {
     /// Messages that may be sent before the write batch of the same `ready` call is committed.
-    pub send_before_commit: Vec<Send>,
+    pub send_before_commit: Vec<OutgoingMessage>,
     /// Messages that must not be sent until the write batch of the same `ready` call is committed.
-    pub send_after_commit: Vec<Send>,
+    pub send_after_commit: Vec<OutgoingMessage>,
     /// Trace events for the simulator.
     pub trace_events: Vec<TraceEvent>,
 }
@@ -177,7 +177,7 @@ pub struct ProphetConfig {
     pub shard_heartbeat_interval: Duration,
     /// Whether only the cluster's own nodes can reach the inter-node ports, either because of TLS or because the
     /// administrator has declared the network trusted.
-    pub trusts_peers: bool,
+    pub is_peer_network_trusted: bool,
     /// The token hash of the administrator that is created if the cluster has no users.
     pub first_admin_token_hash: Option<[u8; 32]>,
 }
@@ -199,7 +199,7 @@ impl ProphetConfig {
             initial_split_keys: config.prophet.initial_split_keys.iter().map(|key| key.as_bytes().to_vec()).collect(),
             store_heartbeat_interval: config.replication.store_heartbeat_duration,
             shard_heartbeat_interval: config.replication.shard_heartbeat_duration,
-            trusts_peers: config.security.trusts_peers(),
+            is_peer_network_trusted: config.security.trusts_peers(),
             first_admin_token_hash: config.security.first_admin,
         }
     }

@@ -60,12 +60,12 @@ pub(super) struct LeaderState {
     /// Whether a proposal to reserve more ids is in flight.
     is_reserving_ids: bool,
     /// When the latest store heartbeats are next persisted in the metadata.
-    next_heartbeat_save: Instant,
+    next_heartbeat_save_at: Instant,
     /// The current round of the search for shards that have lost their quorum. Set while stores are lost or a restore
     /// is recovering shards.
     recovery_round: Option<RecoveryRound>,
     /// Whether this leader has found that every shard has been recovered after a restore from volume snapshots.
-    pub has_recovered_all_shards: bool,
+    pub is_post_restore_recovery_done: bool,
     /// The shard at which the patrol (the periodic check of all shards) resumes. `None` between patrols.
     patrol_cursor: Option<ShardId>,
     /// How far each balancing scheduler has got in its scan of the stores.
@@ -73,16 +73,16 @@ pub(super) struct LeaderState {
 }
 
 impl LeaderState {
-    /// Creates the state for a new term. Store heartbeats are first persisted at `next_heartbeat_save`.
+    /// Creates the state for a new term. Store heartbeats are first persisted at `next_heartbeat_save_at`.
     pub fn new(now: Instant, next_heartbeat_save: Instant) -> LeaderState {
         LeaderState {
             view: ClusterView::new(now),
             shards_with_unsent_operator_step: BTreeSet::new(),
             reserved_ids: 0..0,
             is_reserving_ids: false,
-            next_heartbeat_save,
+            next_heartbeat_save_at: next_heartbeat_save,
             recovery_round: None,
-            has_recovered_all_shards: false,
+            is_post_restore_recovery_done: false,
             patrol_cursor: None,
             scheduler_scans: Default::default(),
         }
@@ -104,7 +104,7 @@ impl LeaderState {
 
     /// Returns whether the leader must reserve more ids from the replicated counter: fewer than `count` of its reserved
     /// ids are unused, and it has not already proposed to reserve more.
-    pub fn needs_ids(&self, count: u64) -> bool {
+    pub fn should_reserve_more_ids(&self, count: u64) -> bool {
         self.reserved_ids.end - self.reserved_ids.start < count && !self.is_reserving_ids
     }
 
@@ -127,9 +127,9 @@ impl LeaderState {
     /// Returns whether the store heartbeats are due to be persisted, and if so schedules the next save after
     /// `interval`.
     pub fn start_heartbeat_save_if_due(&mut self, now: Instant, interval: Duration) -> bool {
-        let is_due = now >= self.next_heartbeat_save;
+        let is_due = now >= self.next_heartbeat_save_at;
         if is_due {
-            self.next_heartbeat_save = now + interval;
+            self.next_heartbeat_save_at = now + interval;
         }
         is_due
     }

@@ -50,7 +50,7 @@ impl Prophet {
         if !self.leader_state.view().stores.contains_key(&store) {
             return Vec::new();
         }
-        let mut commands = self.schedule_merges(store, &std::mem::take(&mut activity.idle_shards));
+        let mut commands = self.schedule_merges(store, &std::mem::take(&mut activity.idle_shard_versions));
         match activity.sampled_keys.is_empty() {
             true => drop(self.leader_state.view_mut().request_rates.activity_reports_by_store.remove(&store)),
             false => drop(
@@ -186,7 +186,7 @@ impl Prophet {
         let moves = busy.iter().flat_map(|(heartbeat, source, rate)| {
             let eligible =
                 heartbeat.route.shard.voters().filter(|peer| heartbeat.caught_up_replicas.contains(&peer.replica));
-            let eligible = eligible.filter(|peer| cluster.leader_move_blocker(*source, peer.store).is_none());
+            let eligible = eligible.filter(|peer| cluster.penalty_blocking_leader_move(*source, peer.store).is_none());
             eligible.filter_map(|peer| {
                 Some((led[source], led.get(&peer.store)? + *rate, heartbeat.route.shard.id, *source, peer))
             })

@@ -7,9 +7,9 @@
 //! the old replica and removes it, so that the two never both vote.
 
 use super::{
-    MetaMachine, PendingRequest, Prophet, ReplyTicket, Send,
+    MetaMachine, OutgoingMessage, PendingRequest, Prophet, ReplyTicket,
     access::JoinDecision,
-    meta::{Command, build_too_old_error},
+    meta::{Command, outdated_build_error},
 };
 use crate::{
     Rejection, planted,
@@ -30,7 +30,7 @@ impl Prophet {
                 Err(Rejection(reason)) => JoinReply::RetryLater(reason),
             },
         };
-        self.next_ready.send_before_commit.push(Send::JoinReply { ticket, reply });
+        self.next_ready.send_before_commit.push(OutgoingMessage::JoinReply { ticket, reply });
     }
 
     /// Validates a join request. Returns the response to send, or `None` if the node can be added now.
@@ -41,7 +41,7 @@ impl Prophet {
         if self.is_migrating() {
             return Some(JoinReply::RetryLater("Prophet is migrating the metadata of an older release".into()));
         }
-        if let Some(reason) = build_too_old_error(*supported_cluster_version, meta.version()) {
+        if let Some(reason) = outdated_build_error(*supported_cluster_version, meta.version()) {
             return Some(JoinReply::Refused(reason));
         }
         if let Some(known) = meta.member_of(member.node) {
@@ -98,7 +98,7 @@ impl Prophet {
     }
 
     pub(super) fn joined_reply(&self, meta: &MetaMachine, id: ReplicaId) -> JoinReply {
-        JoinReply::Joined { cluster: meta.cluster(), id }
+        JoinReply::Joined { cluster: meta.cluster_id(), id }
     }
 
     /// Promotes one caught-up learner per call, since raft-rs allows only one pending membership change.

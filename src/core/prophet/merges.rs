@@ -53,7 +53,7 @@ impl Prophet {
         let Some(meta) = self.cluster_metadata() else { return false };
         if meta.start_key_of_dropped_shard(shard.id).is_some() {
             let now = self.now;
-            let retention = self.warmup_timeout() * 10;
+            let retention = self.leader_warmup_timeout() * 10;
             self.leader_state
                 .view_mut()
                 .merges
@@ -80,7 +80,7 @@ impl Prophet {
     fn is_merged_away(&self, shard: &Shard) -> bool {
         let owner = self.cluster_metadata().and_then(|meta| meta.shard_of(&shard.range.start));
         owner.is_some_and(|owner| has_absorbed(owner, shard) && !self.is_being_recovered(owner.id))
-            && self.is_allocated(shard.id.0)
+            && self.is_id_allocated(shard.id.0)
     }
 
     /// Detects merges from a store's leaderless replicas. Such a replica may have absorbed its neighbour before any
@@ -95,7 +95,7 @@ impl Prophet {
             let absorbed = self.shards_merged_into(shard);
             if !meta.shards().contains_key(&shard.id) && self.is_merged_away(shard) {
                 merged.push((shard.id, shard.range.start.clone()));
-            } else if !absorbed.is_empty() && self.is_allocated(shard.id.0) {
+            } else if !absorbed.is_empty() && self.is_id_allocated(shard.id.0) {
                 absorbers.push(shard.clone());
                 merged.extend(absorbed);
             }
@@ -103,10 +103,10 @@ impl Prophet {
         if !absorbers.is_empty() {
             self.propose(PendingRequest::InternalProposal, &Command::PutShards(absorbers));
         }
-        self.drop_shards(merged);
+        self.propose_dropping_merged_shards(merged);
     }
 
-    pub(super) fn drop_shards(&mut self, merged: Vec<MergedAwayShard>) {
+    pub(super) fn propose_dropping_merged_shards(&mut self, merged: Vec<MergedAwayShard>) {
         if !merged.is_empty() {
             self.leader_state
                 .view_mut()
@@ -158,13 +158,13 @@ impl Prophet {
 
     /// Checks whether an administrator may merge the shard that starts at `key` into its left neighbour. This checks
     /// the combined size of the two shards. The limit on the right-hand shard's size alone is left to its leader.
-    pub(super) fn check_merge(&self, key: &[u8]) -> ProphetReply {
+    pub(super) fn check_admin_merge(&self, key: &[u8]) -> ProphetReply {
         let meta = self.cluster_metadata().expect("a leader that serves requests has metadata");
         let Some(right) = meta.shard_of(key).filter(|_| self.is_ready_to_schedule()) else {
             return ProphetReply::RetryLater("Prophet waits for the heartbeats of shards".into());
         };
         if right.range.start != key || key.is_empty() {
-            return ProphetReply::key_is_not_boundary(right.id);
+            return ProphetReply::key_is_not_shard_boundary(right.id);
         }
         let capacity = meta.settings().shard_capacity;
         match self.merge_pair_heartbeats(right) {

@@ -55,7 +55,7 @@ use std::{
     time::Duration,
 };
 
-pub use io::{Input, MemberExit, ProphetConfig, ProphetReady, ProphetStatus, ReplyTicket, Send};
+pub use io::{Input, MemberExitReason, OutgoingMessage, ProphetConfig, ProphetReady, ProphetStatus, ReplyTicket};
 pub use meta::{Command, MetaMachine, Reply};
 #[doc(hidden)]
 pub use removal::ESTABLISHED_CLUSTER_STORES_MIN;
@@ -86,7 +86,7 @@ enum PendingRequest {
     Register(ReplyTicket),
     /// A heartbeat from a store that is not in this member's metadata. A store exits if its heartbeat is rejected, so
     /// before rejecting it, this member has a quorum confirm that it is still the leader.
-    UnknownStore(ReplyTicket, NodeToken, StoreHeartbeat, Vec<LeaderlessReplica>),
+    HeartbeatFromUnknownStore(ReplyTicket, NodeToken, StoreHeartbeat, Vec<LeaderlessReplica>),
     PolicyRead(ReplyTicket, policy::PolicyQuery),
     Join(ReplyTicket, MemberInfo),
     /// Reserves a block of ids from the replicated counter, for this leader to allocate.
@@ -118,8 +118,8 @@ pub struct Prophet {
     next_shard_patrol_at: Instant,
     /// Set while this member is rebuilding the group with itself as the only member, after a quorum loss or a restore.
     sole_member_recovery: Option<survivor::SoleMemberRecovery>,
-    heartbeat_senders: survivor::LeaderlessHeartbeatLog,
-    exit_reason: Option<MemberExit>,
+    heartbeats_while_leaderless: survivor::LeaderlessHeartbeatLog,
+    exit_reason: Option<MemberExitReason>,
     /// The messages and trace events collected for the next [`Self::ready`].
     next_ready: ProphetReady,
     /// Whether the next `advance` must advance the raft group, because `ready` has processed the group's ready state.
@@ -190,7 +190,7 @@ impl Prophet {
             next_scheduling_at: Instant::default(),
             next_shard_patrol_at: Instant::default(),
             sole_member_recovery: None,
-            heartbeat_senders: survivor::LeaderlessHeartbeatLog::new(now),
+            heartbeats_while_leaderless: survivor::LeaderlessHeartbeatLog::new(now),
             exit_reason: None,
             next_ready: ProphetReady::default(),
             needs_raft_advance: false,
@@ -212,11 +212,11 @@ impl Prophet {
             Input::Request { ticket, node, request } => self.handle_request(ticket, node, request),
             Input::Join { ticket, request } => self.handle_join(ticket, request),
             Input::AddressAnnouncement { from, is_forwarded } => self.handle_address_announcement(from, is_forwarded),
-            Input::Removed(replica) => self.handle_removal_notice(replica, MemberExit::Removed),
-            Input::MemberReplacedNotice(replica) => self.handle_removal_notice(replica, MemberExit::Replaced),
+            Input::MemberRemovedNotice(replica) => self.handle_removal_notice(replica, MemberExitReason::Removed),
+            Input::MemberReplacedNotice(replica) => self.handle_removal_notice(replica, MemberExitReason::Replaced),
             Input::MessageFromForeignCluster(other) => self.handle_foreign_cluster(other),
             Input::TransferLeader => self.group.transfer_to_best_voter(),
-            Input::RetryLeaderTransfer => _ = self.group.transfer_for_shutdown(),
+            Input::RetryLeaderTransfer => _ = self.group.transfer_leadership_for_shutdown(),
         }
         self.sync_leader_state();
     }
@@ -226,12 +226,12 @@ impl Prophet {
         if let Some(meta) = self.cluster_metadata() {
             // Drop a message from another cluster. The transport checks this too, but may have accepted the message
             // before this node knew its own cluster id.
-            if !cluster.is_none() && cluster != meta.cluster() {
+            if !cluster.is_none() && cluster != meta.cluster_id() {
                 return;
             }
             if let Some(removed) = meta.removed_member(sender) {
                 let address = from.map_or_else(|| removed.peer_address.clone(), |from| from.peer_address);
-                return self.notify_removed(address, sender);
+                return self.notify_removed_member(address, sender);
             }
         }
         if let Some(from) = from.filter(|from| from.id == sender) {
@@ -292,7 +292,8 @@ impl Prophet {
     }
 
     fn reserve_ids_if_needed(&mut self) {
-        let needs_ids = self.leader_state.is_leader() && self.leader_state.get().needs_ids(ID_BATCH_SIZE.get() / 2);
+        let needs_ids =
+            self.leader_state.is_leader() && self.leader_state.get().should_reserve_more_ids(ID_BATCH_SIZE.get() / 2);
         if self.group.is_leader()
             && needs_ids
             && self.propose(PendingRequest::ReserveIds, &Command::ReserveIds { count: ID_BATCH_SIZE.get() })
@@ -328,9 +329,9 @@ impl Prophet {
 
     /// Starts a read-index round to confirm that this member is still the leader. Returns false if the round cannot
     /// start.
-    fn confirm_leadership(&mut self, request: PendingRequest) -> bool {
+    fn start_read_index(&mut self, request: PendingRequest) -> bool {
         self.last_proposal_token += 1;
-        let is_accepted = self.group.read(self.last_proposal_token, false).is_ok();
+        let is_accepted = self.group.queue_linearizable_read(self.last_proposal_token, false).is_ok();
         if is_accepted {
             self.pending_requests.insert(self.last_proposal_token, request);
         }
@@ -361,7 +362,7 @@ impl Prophet {
             // the snapshot without acknowledging it. Otherwise the member could become a voter that the quorum depends
             // on, or a leader that migrates the metadata to a version that the other members cannot read.
             *batch = Batch::new(batch.view().clone());
-            self.exit_reason = Some(MemberExit::ClusterRunsOlderRelease);
+            self.exit_reason = Some(MemberExitReason::ClusterRunsOlderRelease);
             return Ok(ProphetReady::default());
         }
         self.write_single_member_group(batch)?;
@@ -388,7 +389,7 @@ impl Prophet {
     }
 
     /// Reports that the batch of the last [`Self::ready`] is committed. Returns the messages that can now be sent.
-    pub fn advance(&mut self) -> Vec<Send> {
+    pub fn advance(&mut self) -> Vec<OutgoingMessage> {
         if !std::mem::take(&mut self.needs_raft_advance) {
             return Vec::new();
         }
@@ -399,19 +400,19 @@ impl Prophet {
     }
 
     /// Adds the recipient's and the sender's addresses to a raft message. Returns `None` if the recipient is unknown.
-    fn with_member_addresses(&self, outgoing: OutgoingRaftMessage) -> Option<Send> {
+    fn with_member_addresses(&self, outgoing: OutgoingRaftMessage) -> Option<OutgoingMessage> {
         let to = outgoing.message.to.replica;
         let address = self.member(to)?.peer_address.clone();
         let from = self.own_member_info().map(Box::new);
-        Some(Send::Raft { address, from, message: outgoing.message })
+        Some(OutgoingMessage::Raft { address, from, message: outgoing.message })
     }
 
-    fn on_proposal_outcome(&mut self, token: u64, outcome: ProposalOutcome<Reply>) -> Option<Send> {
+    fn on_proposal_outcome(&mut self, token: u64, outcome: ProposalOutcome<Reply>) -> Option<OutgoingMessage> {
         let request = self.pending_requests.remove(&token)?;
         match request {
             PendingRequest::InternalProposal
             | PendingRequest::UserChange(None)
-            | PendingRequest::UnknownStore(..)
+            | PendingRequest::HeartbeatFromUnknownStore(..)
             | PendingRequest::PolicyRead(..) => None,
             PendingRequest::Admin(ticket) | PendingRequest::UserChange(Some(ticket)) => {
                 let reply = match outcome {
@@ -429,10 +430,11 @@ impl Prophet {
                         ProphetReply::OutcomeUnknown("Prophet's leadership changed meanwhile".into())
                     }
                 };
-                Some(Send::Reply { ticket, reply })
+                Some(OutgoingMessage::Reply { ticket, reply })
             }
             PendingRequest::ReserveIds => {
-                let ids = if let ProposalOutcome::Applied(Reply::Ids(ids)) = outcome { Some(ids) } else { None };
+                let ids =
+                    if let ProposalOutcome::Applied(Reply::IdsReserved(ids)) = outcome { Some(ids) } else { None };
                 self.leader_state.try_get_mut()?.finish_id_reservation(ids);
                 None
             }
@@ -447,46 +449,46 @@ impl Prophet {
                         self.leader_state.view_mut().registered_at.insert(store, self.now);
                     }
                 }
-                Some(Send::Reply { ticket, reply: self.store_registration_reply(outcome) })
+                Some(OutgoingMessage::Reply { ticket, reply: self.store_registration_reply(outcome) })
             }
             PendingRequest::Join(ticket, member) => {
-                Some(Send::JoinReply { ticket, reply: self.join_reply(&member, outcome) })
+                Some(OutgoingMessage::JoinReply { ticket, reply: self.join_reply(&member, outcome) })
             }
             PendingRequest::RemoveMember(ticket, member) => {
                 let reply = self.on_removal_outcome(member, outcome);
-                ticket.map(|ticket| Send::Reply { ticket, reply })
+                ticket.map(|ticket| OutgoingMessage::Reply { ticket, reply })
             }
         }
     }
 
     /// Responds to the request that was waiting under `token`, once a quorum has confirmed the leadership.
-    fn on_read_confirmed(&mut self, token: u64) -> Option<Send> {
+    fn on_read_confirmed(&mut self, token: u64) -> Option<OutgoingMessage> {
         let (ticket, reply) = match self.pending_requests.remove(&token)? {
-            PendingRequest::UnknownStore(ticket, ..) if !self.leader_state.is_leader() => {
+            PendingRequest::HeartbeatFromUnknownStore(ticket, ..) if !self.leader_state.is_leader() => {
                 (ticket, ProphetReply::NotLeader(self.leader_rpc_address()))
             }
-            PendingRequest::UnknownStore(ticket, node, heartbeat, orphaned_ranges) => {
+            PendingRequest::HeartbeatFromUnknownStore(ticket, node, heartbeat, orphaned_ranges) => {
                 (ticket, self.handle_unknown_store(node, heartbeat, orphaned_ranges))
             }
             PendingRequest::PolicyRead(ticket, query) => (ticket, self.policy_reply(query)),
             _ => return None,
         };
-        Some(Send::Reply { ticket, reply })
+        Some(OutgoingMessage::Reply { ticket, reply })
     }
 
-    fn on_read_refused(&mut self, token: u64) -> Option<Send> {
-        let (PendingRequest::UnknownStore(ticket, ..) | PendingRequest::PolicyRead(ticket, _)) =
+    fn on_read_refused(&mut self, token: u64) -> Option<OutgoingMessage> {
+        let (PendingRequest::HeartbeatFromUnknownStore(ticket, ..) | PendingRequest::PolicyRead(ticket, _)) =
             self.pending_requests.remove(&token)?
         else {
             return None;
         };
-        Some(Send::Reply { ticket, reply: ProphetReply::NotLeader(self.leader_rpc_address()) })
+        Some(OutgoingMessage::Reply { ticket, reply: ProphetReply::NotLeader(self.leader_rpc_address()) })
     }
 
     fn store_registration_reply(&self, outcome: ProposalOutcome<Reply>) -> ProphetReply {
         match (outcome, self.cluster_metadata()) {
             (ProposalOutcome::Applied(Reply::StoreRegistered(store)), Some(meta)) if !self.is_migrating() => {
-                ProphetReply::Registered { cluster: meta.cluster(), store, version: meta.version() }
+                ProphetReply::Registered { cluster: meta.cluster_id(), store, version: meta.version() }
             }
             (ProposalOutcome::Applied(Reply::Refused(reason)), _) => ProphetReply::Refused(reason),
             _ => ProphetReply::NotLeader(self.leader_rpc_address()),
@@ -495,10 +497,12 @@ impl Prophet {
 
     fn join_reply(&self, member: &MemberInfo, outcome: ProposalOutcome<Reply>) -> JoinReply {
         match (outcome, self.cluster_metadata()) {
-            (ProposalOutcome::Applied(Reply::Member { .. }), Some(meta)) => match meta.member_of(member.node) {
-                Some(member) => self.joined_reply(meta, member.id),
-                None => JoinReply::RetryLater("a concurrent membership change was applied first".into()),
-            },
+            (ProposalOutcome::Applied(Reply::MemberChangeResult { .. }), Some(meta)) => {
+                match meta.member_of(member.node) {
+                    Some(member) => self.joined_reply(meta, member.id),
+                    None => JoinReply::RetryLater("a concurrent membership change was applied first".into()),
+                }
+            }
             _ => JoinReply::RetryLater("leadership changed meanwhile".into()),
         }
     }
@@ -509,7 +513,7 @@ impl Prophet {
     }
 
     /// Returns why this member has left the group, if it has. The driver then stops.
-    pub fn exit_reason(&self) -> Option<MemberExit> {
+    pub fn exit_reason(&self) -> Option<MemberExitReason> {
         // A member that is rebuilding Prophet as its only member keeps running, even if its old log contains its own
         // removal.
         if self.sole_member_recovery.is_some() {
@@ -517,14 +521,14 @@ impl Prophet {
         }
         self.exit_reason
             .or(self.exit_reason_of(self.group.replica()))
-            .or(self.group.log_divergence().map(MemberExit::LogDiverged))
+            .or(self.group.log_divergence().map(MemberExitReason::LogDiverged))
     }
 
     /// Returns the status that the node publishes to its other tasks.
     pub fn status(&self) -> ProphetStatus {
         let status = self.group.status();
         ProphetStatus {
-            cluster: self.cluster_metadata().map(MetaMachine::cluster).unwrap_or_default(),
+            cluster: self.cluster_metadata().map(MetaMachine::cluster_id).unwrap_or_default(),
             leader: status.leader,
             members: self.cluster_metadata().map(MetaMachine::members).unwrap_or_default(),
         }

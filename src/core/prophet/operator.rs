@@ -143,12 +143,12 @@ impl Operator {
         OperatorInfo {
             shard,
             kind: self.kind.to_string(),
-            steps: self.steps.iter().map(describe).collect(),
+            steps: self.steps.iter().map(describe_step).collect(),
             completed_steps: self.steps_done as u32,
             reason: self.reason.clone(),
             outcome: String::new(),
             age_ms,
-            end: None,
+            outcome_kind: None,
         }
     }
 }
@@ -163,7 +163,7 @@ fn is_step_done(step: &ShardStep, heartbeat: &ShardHeartbeat) -> bool {
     }
 }
 
-fn describe(step: &ShardStep) -> String {
+fn describe_step(step: &ShardStep) -> String {
     match step {
         ShardStep::PutPeer(peer) if peer.role == PeerRole::Learner => {
             format!("add {} as learner on {}", peer.replica, peer.store)
@@ -185,7 +185,7 @@ pub struct Operators {
     recently_finished: VecDeque<(OperatorInfo, Instant)>,
     total_started: u64,
     /// Trace events for the operators that have ended since the last [`Self::take_end_events`].
-    end_events: Vec<TraceEvent>,
+    ended_operator_events: Vec<TraceEvent>,
 }
 
 impl Operators {
@@ -268,11 +268,11 @@ impl Operators {
         *self.running_count_by_kind.entry(operator.kind).or_default() -= 1;
         let is_done = outcome == OperatorOutcome::Done;
         probe!(Membership, !is_done && operator.steps_done > 0, "an operator is cancelled between two of its steps");
-        self.end_events.push(TraceEvent::OperatorEnded { kind: operator.kind.name(), is_done });
+        self.ended_operator_events.push(TraceEvent::OperatorEnded { kind: operator.kind.name(), is_done });
         let outcome_text =
             reason.map_or_else(|| outcome.text().into(), |reason| format!("{}: {reason}", outcome.text()));
         self.recently_finished.push_front((
-            OperatorInfo { outcome: outcome_text, end: Some(outcome), ..operator.describe(shard, 0) },
+            OperatorInfo { outcome: outcome_text, outcome_kind: Some(outcome), ..operator.describe(shard, 0) },
             now,
         ));
         self.recently_finished.truncate(RECENT_OPERATORS_MAX);
@@ -305,7 +305,7 @@ impl Operators {
 
     /// Returns the trace events of the operators that have ended since the last call.
     pub fn take_end_events(&mut self) -> Vec<TraceEvent> {
-        std::mem::take(&mut self.end_events)
+        std::mem::take(&mut self.ended_operator_events)
     }
 
     /// Returns the total number of operators started by this leader.

@@ -45,7 +45,7 @@ impl Prophet {
             !self.group.has_applied_own_term(),
             "a new leader of Prophet is asked for the users before it has applied its log"
         );
-        let is_accepted = self.confirm_leadership(PendingRequest::PolicyRead(ticket, query));
+        let is_accepted = self.start_read_index(PendingRequest::PolicyRead(ticket, query));
         (!is_accepted).then(|| ProphetReply::NotLeader(self.leader_rpc_address()))
     }
 

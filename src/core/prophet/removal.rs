@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::{Command, MemberExit, PendingRequest, Prophet, ProposalOutcome, Reply, ReplyTicket, Send};
+use super::{Command, MemberExitReason, OutgoingMessage, PendingRequest, Prophet, ProposalOutcome, Reply, ReplyTicket};
 use crate::{
     Rejection,
     probe::probe,
@@ -82,27 +82,27 @@ impl Prophet {
     /// Handles a notice from another member that `replica` was removed. A leader ignores the notice, because a member
     /// is never removed while it leads. A deposed leader that has not noticed yet will step down, contact the other
     /// members, and be notified again.
-    pub(super) fn handle_removal_notice(&mut self, replica: ReplicaId, exit_reason: MemberExit) {
+    pub(super) fn handle_removal_notice(&mut self, replica: ReplicaId, exit_reason: MemberExitReason) {
         if replica == self.group.replica() && !self.group.is_leader() {
             self.exit_reason = Some(exit_reason);
         }
     }
 
     /// Returns how the member `id` left the group, if the local metadata records its removal.
-    pub(super) fn exit_reason_of(&self, id: ReplicaId) -> Option<MemberExit> {
+    pub(super) fn exit_reason_of(&self, id: ReplicaId) -> Option<MemberExitReason> {
         let meta = self.cluster_metadata()?;
         Some(if meta.is_data_dir_removed(meta.removed_member(id)?.node) {
-            MemberExit::Removed
+            MemberExitReason::Removed
         } else {
-            MemberExit::Replaced
+            MemberExitReason::Replaced
         })
     }
 
     /// Notifies the former member `id` that it was removed or replaced.
-    pub(super) fn notify_removed(&mut self, address: String, id: ReplicaId) {
+    pub(super) fn notify_removed_member(&mut self, address: String, id: ReplicaId) {
         self.next_ready.send_before_commit.push(match self.exit_reason_of(id) {
-            Some(MemberExit::Replaced) => Send::MemberReplacedNotice { address, id },
-            _ => Send::MemberRemovedNotice { address, id },
+            Some(MemberExitReason::Replaced) => OutgoingMessage::MemberReplacedNotice { address, id },
+            _ => OutgoingMessage::MemberRemovedNotice { address, id },
         });
     }
 
@@ -126,9 +126,9 @@ impl Prophet {
 
     pub(super) fn on_removal_outcome(&mut self, member: MemberInfo, outcome: ProposalOutcome<Reply>) -> ProphetReply {
         match outcome {
-            ProposalOutcome::Applied(Reply::Member { changed: true }) => {
+            ProposalOutcome::Applied(Reply::MemberChangeResult { changed: true }) => {
                 probe!(Membership, self.group.voters().len() >= 4, "a member is removed from a Prophet of five");
-                self.notify_removed(member.peer_address, member.id);
+                self.notify_removed_member(member.peer_address, member.id);
                 ProphetReply::Accepted
             }
             ProposalOutcome::Applied(_) => {
@@ -149,9 +149,9 @@ impl Prophet {
     /// leftover of an earlier cluster at the same addresses.
     pub(super) fn handle_foreign_cluster(&mut self, other: ClusterId) {
         let Some(meta) = self.cluster_metadata() else { return };
-        let is_other = !other.is_none() && other != meta.cluster();
+        let is_other = !other.is_none() && other != meta.cluster_id();
         if is_other && meta.stores().len() < ESTABLISHED_CLUSTER_STORES_MIN {
-            self.exit_reason = Some(MemberExit::BootstrappedSecondCluster(other));
+            self.exit_reason = Some(MemberExitReason::BootstrappedSecondCluster(other));
         }
     }
 }

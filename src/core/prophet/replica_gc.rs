@@ -16,7 +16,7 @@ use crate::{
     planted,
     probe::probe,
     types::{Epoch, Instant, KeyRange, NodeToken, ReplicaId, Shard, StoreId},
-    wire::{LeaderlessReplica, MembershipQuery, OrphanedKeysServedElsewhere, RemovalNotice},
+    wire::{LeaderlessReplica, MembershipQuery, OrphanedKeysServedElsewhere, ReplicaRemovalNotice},
 };
 
 impl Prophet {
@@ -52,7 +52,11 @@ impl Prophet {
 
     /// Returns a removal notice for each replica in `queries` that is no longer a member of its shard according to a
     /// newer membership, and that is safe to destroy. Replicas of unknown shards are never reported as removed.
-    pub(super) fn removed_replicas(&self, node: NodeToken, queries: &[MembershipQuery]) -> Vec<RemovalNotice> {
+    pub(super) fn removal_notices_for(
+        &self,
+        node: NodeToken,
+        queries: &[MembershipQuery],
+    ) -> Vec<ReplicaRemovalNotice> {
         let store = self.cluster_metadata().and_then(|meta| meta.store_of(node)).map(|store| store.id);
         let report = store.and_then(|store| self.leader_state.view().stores.get(&store));
         let removal_for = |query: &MembershipQuery| {
@@ -69,20 +73,20 @@ impl Prophet {
                 probe!(Prophet, "a replica of a merged shard asks Prophet");
                 let replica = if replica.is_none() { self.last_allocated_id()? } else { replica };
                 let is_safe = self.may_destroy(replica, report, &KeyRange::of_key(start));
-                return is_safe.then_some(RemovalNotice { shard, replica, epoch: Epoch::MERGED });
+                return is_safe.then_some(ReplicaRemovalNotice { shard, replica, epoch: Epoch::MERGED });
             }
             if replica.is_none() {
-                return self.unknown_replica_removal(store?, led?);
+                return self.removal_notice_for_unidentified_replica(store?, led?);
             }
             planted!(DestroyIfUnknownToProphet if led.is_none() && !self.cluster_metadata()?.shards().contains_key(&shard), {
-                return Some(RemovalNotice { shard, replica, epoch: Epoch { conf_ver: 1 << 40, version: 1 << 40 } });
+                return Some(ReplicaRemovalNotice { shard, replica, epoch: Epoch { conf_ver: 1 << 40, version: 1 << 40 } });
             });
             let known = led.or_else(|| self.cluster_metadata()?.shards().get(&shard))?;
             let is_removed = known.peer(replica).is_none()
                 && known.epoch.conf_ver > conf_ver
                 && self.may_destroy(replica, report, &known.range);
             probe!(Prophet, is_removed, "a replica learns of its removal from Prophet");
-            is_removed.then_some(RemovalNotice { shard, replica, epoch: known.epoch })
+            is_removed.then_some(ReplicaRemovalNotice { shard, replica, epoch: known.epoch })
         };
         queries.iter().filter_map(removal_for).collect()
     }
@@ -116,8 +120,8 @@ impl Prophet {
     /// member on that store. Since the id is unknown, the notice carries the most recently allocated id, which makes it
     /// apply to any older replica. If the replica was in fact added too recently for Prophet to know of it, removing it
     /// is still safe: it can never serve, and will be replaced.
-    fn unknown_replica_removal(&self, store: StoreId, known: &Shard) -> Option<RemovalNotice> {
-        let removal = RemovalNotice { shard: known.id, replica: self.last_allocated_id()?, epoch: known.epoch };
+    fn removal_notice_for_unidentified_replica(&self, store: StoreId, known: &Shard) -> Option<ReplicaRemovalNotice> {
+        let removal = ReplicaRemovalNotice { shard: known.id, replica: self.last_allocated_id()?, epoch: known.epoch };
         known.peer_on(store).is_none().then_some(removal)
     }
 

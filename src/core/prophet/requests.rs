@@ -1,7 +1,7 @@
 //! Handles requests from stores and routers. Only the leader serves them, and other members redirect to it.
 
 use super::{
-    Command, PendingRequest, Prophet, ReplyTicket, Send, access::JoinDecision, meta::build_too_old_error,
+    Command, OutgoingMessage, PendingRequest, Prophet, ReplyTicket, access::JoinDecision, meta::outdated_build_error,
     recovery::lost_store_message,
 };
 use crate::{
@@ -31,14 +31,14 @@ impl Prophet {
             ProphetRequest::CatchUpAndBecomeSoleMember { lost, knowledge } => {
                 self.recover_as_sole_member(ticket, &lost, knowledge)
             }
-            ProphetRequest::ClusterKnowledge => Some(self.cluster_knowledge_reply()),
-            request if self.may_serve(&request) => self.serve_as_leader(ticket, node, request),
+            ProphetRequest::KnownClusterMetadata => Some(self.cluster_knowledge_reply()),
+            request if self.may_serve_as_leader(&request) => self.serve_as_leader(ticket, node, request),
             request => {
-                self.record_heartbeat_sender(node, request);
+                self.record_heartbeat_if_leaderless(node, request);
                 Some(ProphetReply::NotLeader(self.leader_rpc_address()))
             }
         };
-        self.next_ready.send_before_commit.extend(reply.map(|reply| Send::Reply { ticket, reply }));
+        self.next_ready.send_before_commit.extend(reply.map(|reply| OutgoingMessage::Reply { ticket, reply }));
     }
 
     /// Handles a request on the leader. Returns `None` if the response is deferred until a proposal or a quorum check
@@ -50,7 +50,7 @@ impl Prophet {
         request: ProphetRequest,
     ) -> Option<ProphetReply> {
         Some(match request {
-            ProphetRequest::Register(info) => return self.register(ticket, node, *info),
+            ProphetRequest::Register(info) => return self.register_store(ticket, node, *info),
             ProphetRequest::StoreHeartbeat(heartbeat) => {
                 return self.handle_store_heartbeat(ticket, node, *heartbeat, Vec::new());
             }
@@ -72,13 +72,13 @@ impl Prophet {
             ProphetRequest::ReportStoreActivity(activity) => {
                 ProphetReply::SplitsAndMerges(self.handle_activity(*activity))
             }
-            ProphetRequest::CheckMergeAllowed(key) => self.check_merge(&key),
+            ProphetRequest::CheckMergeAllowed(key) => self.check_admin_merge(&key),
             ProphetRequest::HotKeys => ProphetReply::HotKeys(self.leader_state.view().request_rates.hot_keys()),
-            ProphetRequest::SlowStores(condition) => self.handle_latency_report(condition),
+            ProphetRequest::ReportAndListSlowStores(condition) => self.handle_latency_report(condition),
             ProphetRequest::Cluster => self.cluster_reply(),
             ProphetRequest::AllocateSplitIds { shard, replicas } => self.allocate_split_ids(shard, replicas),
             ProphetRequest::CheckShardMembership(queries) => {
-                ProphetReply::RemovedReplicas(self.removed_replicas(node, &queries))
+                ProphetReply::RemovedReplicas(self.removal_notices_for(node, &queries))
             }
             ProphetRequest::Settings | ProphetRequest::Users { .. } | ProphetRequest::Policy { .. } => {
                 return self.handle_policy_read(ticket, node, &request);
@@ -94,10 +94,10 @@ impl Prophet {
                 let total = self.leader_state.view().operators.total_started();
                 ProphetReply::Operators { running, recent, decisions, total }
             }
-            ProphetRequest::Explain(shard) => match self.explain(shard) {
+            ProphetRequest::ExplainScheduling(shard) => match self.explain_shard_scheduling(shard) {
                 Ok(lines) => ProphetReply::ShardExplanation(lines),
                 Err(reason) => self
-                    .reason_to_await_heartbeat(shard)
+                    .awaiting_first_heartbeat_reason(shard)
                     .map_or(ProphetReply::Refused(reason.0), ProphetReply::RetryLater),
             },
             ProphetRequest::PutUser(user) => return self.put_user(ticket, user),
@@ -106,14 +106,14 @@ impl Prophet {
                 return self.propose_for_admin(ticket, &Command::EditUser(name, edit));
             }
             ProphetRequest::RecordBackup(time) => {
-                return self.propose_for_admin(ticket, &Command::RecordBackup(time));
+                return self.propose_for_admin(ticket, &Command::RecordBackupTime(time));
             }
             ProphetRequest::RecordRestorePoint(time) => {
                 return self.propose_for_admin(ticket, &Command::RecordRestorePoint(time));
             }
             ProphetRequest::RaiseKeyVersionGeneration(generation) => {
-                let command = Command::RaiseGeneration(generation);
-                return self.propose_if_supported(ClusterVersion::SAFE_DEFAULTS, ticket, &command);
+                let command = Command::RaiseKeyVersionGeneration(generation);
+                return self.propose_if_supported(ClusterVersion::RELEASE_0_2_0, ticket, &command);
             }
             ProphetRequest::LastRestorePoint => {
                 ProphetReply::LastBackup(self.cluster_metadata()?.last_restore_point_unix_secs())
@@ -124,7 +124,9 @@ impl Prophet {
             | ProphetRequest::ContinueAlone(_)
             | ProphetRequest::Health
             | ProphetRequest::CatchUpAndBecomeSoleMember { .. }
-            | ProphetRequest::ClusterKnowledge => unreachable!("handle_request serves these requests on any member"),
+            | ProphetRequest::KnownClusterMetadata => {
+                unreachable!("handle_request serves these requests on any member")
+            }
         })
     }
 
@@ -159,7 +161,7 @@ impl Prophet {
     }
 
     /// Registers a new store. Returns `None` if the response is deferred until the proposal completes.
-    fn register(&mut self, ticket: ReplyTicket, node: NodeToken, info: StoreInfo) -> Option<ProphetReply> {
+    fn register_store(&mut self, ticket: ReplyTicket, node: NodeToken, info: StoreInfo) -> Option<ProphetReply> {
         let meta = self.cluster_metadata().expect("a leader that serves requests has metadata");
         if info.node != node {
             return Some(ProphetReply::Refused(
@@ -167,7 +169,7 @@ impl Prophet {
             ));
         }
         if let Some(known) = meta.store_of(node) {
-            let cluster = meta.cluster();
+            let cluster = meta.cluster_id();
             let version = meta.version();
             return Some(ProphetReply::Registered { cluster, store: known.id, version });
         }
@@ -218,15 +220,19 @@ impl Prophet {
         heartbeat: StoreHeartbeat,
         orphaned_ranges: Vec<LeaderlessReplica>,
     ) -> Option<ProphetReply> {
-        match self.registered_store(node, &heartbeat.info) {
+        match self.find_store_registered_to(node, &heartbeat.info) {
             Some(known) => Some(self.accept_store_heartbeat(known, heartbeat, orphaned_ranges)),
             None => {
                 planted!(
                     RejectStoreWithoutQuorum,
                     return Some(self.handle_unknown_store(node, heartbeat, orphaned_ranges))
                 );
-                let is_accepted =
-                    self.confirm_leadership(PendingRequest::UnknownStore(ticket, node, heartbeat, orphaned_ranges));
+                let is_accepted = self.start_read_index(PendingRequest::HeartbeatFromUnknownStore(
+                    ticket,
+                    node,
+                    heartbeat,
+                    orphaned_ranges,
+                ));
                 (!is_accepted).then(|| ProphetReply::NotLeader(self.leader_rpc_address()))
             }
         }
@@ -241,7 +247,7 @@ impl Prophet {
         heartbeat: StoreHeartbeat,
         orphaned_ranges: Vec<LeaderlessReplica>,
     ) -> ProphetReply {
-        match self.registered_store(node, &heartbeat.info) {
+        match self.find_store_registered_to(node, &heartbeat.info) {
             Some(known) => self.accept_store_heartbeat(known, heartbeat, orphaned_ranges),
             None => ProphetReply::Refused(format!(
                 "{} is not a store of this data folder, or no node knew it when Prophet was recovered. `matrixkv inspect` \
@@ -253,7 +259,7 @@ impl Prophet {
     }
 
     /// Returns the store's metadata, if the store is registered to the data directory `node` that sent the request.
-    fn registered_store(&self, node: NodeToken, info: &StoreInfo) -> Option<StoreInfo> {
+    fn find_store_registered_to(&self, node: NodeToken, info: &StoreInfo) -> Option<StoreInfo> {
         let known = self.cluster_metadata()?.stores().get(&info.id)?;
         (known.node == node && info.node == node).then(|| known.clone())
     }
@@ -284,12 +290,12 @@ impl Prophet {
             StoreState::Lost => return ProphetReply::Refused(lost_store_message(&info)),
             StoreState::Up | StoreState::Down | StoreState::Draining => {}
         }
-        if let Some(reason) = build_too_old_error(info.supported_cluster_version, version) {
+        if let Some(reason) = outdated_build_error(info.supported_cluster_version, version) {
             return ProphetReply::Refused(reason);
         }
         let has_changed = known.incarnation != info.incarnation
             || known.name != info.name
-            || known.heartbeat_ms != info.heartbeat_ms
+            || known.heartbeat_interval_ms != info.heartbeat_interval_ms
             || known.raft_address != info.raft_address
             || known.client_address != info.client_address
             || (known.supported_cluster_version, known.data_dir_version)
@@ -361,7 +367,7 @@ impl Prophet {
             let known = self.cluster_metadata().and_then(|meta| meta.shards().get(&id)).map(|shard| shard.epoch);
             // Ignore a heartbeat with a stale epoch, or from an unknown shard whose id was never allocated for a split.
             // If a new Prophet leader has merely not applied the allocation yet, it will accept a later heartbeat.
-            let is_invalid = known.map_or(!self.is_allocated(id.0), |known| epoch.is_older_than(known));
+            let is_invalid = known.map_or(!self.is_id_allocated(id.0), |known| epoch.is_older_than(known));
             if is_invalid || !self.leader_state.view_mut().record_shard_heartbeat(heartbeat) {
                 probe!(Prophet, "Prophet gets an outdated heartbeat of a shard");
                 continue;
@@ -376,7 +382,7 @@ impl Prophet {
         if !changed_shards.is_empty() {
             self.propose(PendingRequest::InternalProposal, &Command::PutShards(changed_shards));
         }
-        self.drop_shards(merged);
+        self.propose_dropping_merged_shards(merged);
         if may_free_a_store {
             self.recheck_blocked_repairs();
         }
@@ -386,7 +392,7 @@ impl Prophet {
 
     /// Returns whether `id` has been handed out. That is the case if it is below the replicated id counter, and is not
     /// among the ids that this leader has reserved from that counter but not used yet.
-    pub(super) fn is_allocated(&self, id: u64) -> bool {
+    pub(super) fn is_id_allocated(&self, id: u64) -> bool {
         let next = self.cluster_metadata().map_or(0, |meta| meta.next_id());
         let ids = self.leader_state.get().reserved_ids();
         id < if ids.is_empty() { next } else { ids.start }
@@ -403,7 +409,7 @@ impl Prophet {
             self.reserve_ids_if_needed();
             return ProphetReply::RetryLater("Prophet is allocating ids".into());
         };
-        self.record_split_shard_id(ShardId(first));
+        self.record_allocated_split_id(ShardId(first));
         self.reserve_ids_if_needed();
         let replicas = (first + 1..first + id_count).map(ReplicaId).collect();
         ProphetReply::SplitIds { shard: ShardId(first), replicas }
@@ -446,7 +452,7 @@ impl Prophet {
     fn cluster_reply(&self) -> ProphetReply {
         let meta = self.cluster_metadata().expect("a leader that serves requests has metadata");
         ProphetReply::Cluster {
-            cluster: meta.cluster(),
+            cluster: meta.cluster_id(),
             routes: self.routes(),
             stores: self.stores(),
             members: meta.members(),

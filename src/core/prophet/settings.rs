@@ -53,14 +53,14 @@ impl Prophet {
     fn store_awaiting_first_heartbeat(&self) -> Option<StoreId> {
         let meta = self
             .cluster_metadata()
-            .filter(|_| self.now.since(self.leader_state.view().leader_since) <= self.warmup_timeout())?;
+            .filter(|_| self.now.since(self.leader_state.view().leader_since) <= self.leader_warmup_timeout())?;
         let mut used =
             meta.stores().values().filter(|store| store.state != StoreState::Down && !store.state.is_lost_or_removed());
         used.find(|store| !self.leader_state.view().stores.contains_key(&store.id)).map(|store| store.id)
     }
 
     /// Returns how long the store may go without a heartbeat before it is marked Down.
-    pub(super) fn store_down_time(&self, meta: &MetaMachine, store: &StoreInfo) -> Duration {
+    pub(super) fn store_down_timeout(&self, meta: &MetaMachine, store: &StoreInfo) -> Duration {
         let announced_interval = self
             .leader_state
             .view()
@@ -73,7 +73,7 @@ impl Prophet {
 
     /// Returns the maximum time that a newly elected Prophet leader waits for the first heartbeats of the stores and
     /// shards.
-    pub(super) fn warmup_timeout(&self) -> Duration {
+    pub(super) fn leader_warmup_timeout(&self) -> Duration {
         self.store_heartbeat_interval().max(self.shard_heartbeat_interval()) * 3
     }
 

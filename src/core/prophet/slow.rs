@@ -7,7 +7,7 @@ use super::{Prophet, cluster::LeaderPenalty, slow_detector::LeaderPreference};
 use crate::{
     planted,
     probe::probe,
-    wire::{NodeCondition, ProphetReply, StoreState},
+    wire::{NodeSlownessReport, ProphetReply, StoreState},
 };
 
 /// Minimum interval between attempts to transfer Prophet's own leadership.
@@ -15,9 +15,10 @@ const LEADER_TRANSFER_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Prophet {
     /// Records a store's latency report, and responds with all stores that are marked slow.
-    pub(super) fn handle_latency_report(&mut self, condition: Option<NodeCondition>) -> ProphetReply {
-        let is_known =
-            |own: &NodeCondition| self.cluster_metadata().is_some_and(|meta| meta.stores().contains_key(&own.store));
+    pub(super) fn handle_latency_report(&mut self, condition: Option<NodeSlownessReport>) -> ProphetReply {
+        let is_known = |own: &NodeSlownessReport| {
+            self.cluster_metadata().is_some_and(|meta| meta.stores().contains_key(&own.store))
+        };
         planted!(IgnoreSlowStores, let condition = None);
         if let Some(condition) = condition.filter(is_known) {
             self.leader_state.view_mut().slow_detector.record_report(condition, self.now);

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     types::{Instant, StoreId},
-    wire::{NodeCondition, SlowCause, SlowStore},
+    wire::{NodeSlownessReport, SlowStore, SlownessCause},
 };
 
 /// How long a latency report stays valid. A store reports every second while it has something to report.
@@ -50,7 +50,7 @@ pub(super) enum LeaderPreference {
 type LeaderPreferencesByStore = [(StoreId, LeaderPreference)];
 
 /// The cause of a store's slowness, with the store's latency and the cluster's median latency.
-type SlownessEvidence = (SlowCause, (Duration, Duration));
+type SlownessEvidence = (SlownessCause, (Duration, Duration));
 
 /// A store whose latency has exceeded the limit, and that is marked slow or may be marked soon.
 #[derive(Clone, Debug)]
@@ -65,7 +65,7 @@ struct SuspectedSlowStore {
 /// The slow-store detector: the latency reports of the stores, and which stores are suspected or marked slow.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SlowStoreDetector {
-    reports: BTreeMap<StoreId, (NodeCondition, Instant)>,
+    reports: BTreeMap<StoreId, (NodeSlownessReport, Instant)>,
     suspects: BTreeMap<StoreId, SuspectedSlowStore>,
     /// For each store, how often it was marked slow before, and when the last mark was cleared.
     slow_marking_history: BTreeMap<StoreId, (u32, Instant)>,
@@ -74,7 +74,7 @@ pub(super) struct SlowStoreDetector {
 }
 
 impl SlowStoreDetector {
-    pub fn record_report(&mut self, condition: NodeCondition, now: Instant) {
+    pub fn record_report(&mut self, condition: NodeSlownessReport, now: Instant) {
         self.reports.insert(condition.store, (condition, now));
     }
 
@@ -109,11 +109,11 @@ impl SlowStoreDetector {
     /// Returns the stores whose latency currently exceeds the limit, each with the first cause found.
     fn stores_over_latency_limit(&self, stores: &LeaderPreferencesByStore) -> BTreeMap<StoreId, SlownessEvidence> {
         let mut found = BTreeMap::new();
-        for (nth, cause) in SlowCause::ALL.into_iter().enumerate() {
+        for (nth, cause) in SlownessCause::ALL.into_iter().enumerate() {
             let delay =
                 |store| self.reports.get(store).map_or(Duration::ZERO, |(report, _)| report.delay_by_cause[nth]);
             let mut median_delay = median(stores.iter().map(|(store, _)| delay(store)));
-            if cause == SlowCause::Network {
+            if cause == SlownessCause::Network {
                 // Suppose that most stores are listed in `avoid-leaders` and share one remote site. Their short round
                 // trips to each other would set the median, and all other stores would look slow. So also compute the
                 // median without the avoided stores, and use the higher of the two.
@@ -122,11 +122,11 @@ impl SlowStoreDetector {
             }
             for (store, preference) in stores {
                 let floor = match (cause, preference) {
-                    (SlowCause::Network, LeaderPreference::Avoided) => continue,
-                    (SlowCause::Network, LeaderPreference::ExplicitlyConfigured) => PREFERRED_LEADER_RTT_MAX,
+                    (SlownessCause::Network, LeaderPreference::Avoided) => continue,
+                    (SlownessCause::Network, LeaderPreference::ExplicitlyConfigured) => PREFERRED_LEADER_RTT_MAX,
                     _ => cause.slow_delay_threshold(),
                 };
-                let limit = floor.max(median_delay * NodeCondition::SLOW_LATENCY_FACTOR);
+                let limit = floor.max(median_delay * NodeSlownessReport::SLOW_LATENCY_FACTOR);
                 // Halve the latency limit for a store that is already marked slow. Without this hysteresis, a store
                 // whose latency is near the limit would flap between slow and normal.
                 let is_slow = self.suspects.get(store).is_some_and(|suspect| suspect.slow_since.is_some());
@@ -154,7 +154,7 @@ impl SlowStoreDetector {
         let is_avoided = |store| stores.contains(&(store, LeaderPreference::Avoided));
         let mut changes = Vec::new();
         for SlowStore { store, cause, remaining_probation, .. } in self.slow_stores(now) {
-            if remaining_probation.is_zero() || cause == SlowCause::Network && is_avoided(store) {
+            if remaining_probation.is_zero() || cause == SlownessCause::Network && is_avoided(store) {
                 self.clear_slow_mark(store, now);
                 changes.push((store, None));
             }
@@ -229,7 +229,8 @@ mod tests {
             *now = *now + Duration::from_secs(1);
             for ((store, _), (_, sync, round_trip)) in placed.iter().zip(stores) {
                 let delay_by_cause = [0, *sync, *round_trip].map(Duration::from_millis);
-                detector.record_report(NodeCondition { store: *store, delay_by_cause, has_corrupt_file: false }, *now);
+                detector
+                    .record_report(NodeSlownessReport { store: *store, delay_by_cause, has_corrupt_file: false }, *now);
             }
             detector.evaluate(&placed, *now);
         }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use super::{Command, PendingRequest, Prophet, StoreHeartbeatState};
 use crate::{
-    health::Responsiveness,
+    health::NodeResponsiveness,
     planted,
     probe::probe,
     types::StoreId,
@@ -45,7 +45,7 @@ impl Prophet {
             // The store that replaces `old` normally has a higher id. It has a lower one if the node was restarted on a
             // data directory that it used before `old`. In that case wait until `old` has timed out, because the
             // heartbeat of `new` may just be a delayed one from that earlier use.
-            let has_timed_out = self.store_responsiveness(old.id) != Responsiveness::Responsive
+            let has_timed_out = self.store_responsiveness(old.id) != NodeResponsiveness::Responsive
                 && self.leader_state.view().is_alive(new.info.id, self.now);
             (has_ended && new.info.id > old.id || has_timed_out).then_some((old.id, new.info.id))
         };
@@ -80,7 +80,7 @@ impl Prophet {
     pub(super) fn retire_replaced_store(&mut self, old: StoreId, new: StoreId) {
         let Some(meta) = self.cluster_metadata() else { return };
         let may_remove = || {
-            self.store_responsiveness(old) != Responsiveness::Responsive
+            self.store_responsiveness(old) != NodeResponsiveness::Responsive
                 && self.leader_state.get().recovery_round().is_none()
                 && self.check_store_removal(old).is_ok()
         };

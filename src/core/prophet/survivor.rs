@@ -1,21 +1,21 @@
 //! Recovery of Prophet's own group after a permanent quorum loss: one surviving member forms a new single-member group.
 //!
 //! The survivor treats its whole log as committed and applies it. It may have missed splits, moves, stores, users and
-//! settings, so it merges in the [`ClusterKnowledge`] of all remaining nodes. It then writes a group with itself as the
-//! only member, and opens that group in the next [`Prophet::ready`]. The lost members may have allocated ids that no
-//! node knows about, so the id counter skips far ahead. A [restore](crate::restore) from volume snapshots uses the same
-//! procedure.
+//! settings, so it merges in the [`KnownClusterMetadata`] of all remaining nodes. It then writes a group with itself as
+//! the only member, and opens that group in the next [`Prophet::ready`]. The lost members may have allocated ids that
+//! no node knows about, so the id counter skips far ahead. A [restore](crate::restore) from volume snapshots uses the
+//! same procedure.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{MemberExit, Prophet, ReplyTicket, Send, requests::STORES_MAX};
+use super::{MemberExitReason, OutgoingMessage, Prophet, ReplyTicket, requests::STORES_MAX};
 use crate::{
     engine::{Batch, EngineError, View},
     log, planted,
     probe::probe,
     raft::Group,
     types::{Instant, NodeToken, ShardId, StoreId},
-    wire::{ClusterKnowledge, MemberInfo, ProphetReply, ProphetRequest, RestorePlan, RestoreReport, StoreInfo},
+    wire::{KnownClusterMetadata, MemberInfo, ProphetReply, ProphetRequest, RestorePlan, RestoreReport, StoreInfo},
 };
 
 /// Approximately how long a store's heartbeat is delayed when the store tries the lost Prophet members first, before it
@@ -26,7 +26,7 @@ const HEARTBEAT_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// member, after a quorum loss or a restore.
 pub(super) enum SoleMemberRecovery {
     /// Recovering from a quorum loss: the member applies its log, then merges in what the other nodes know.
-    Recovering(ReplyTicket, Box<ClusterKnowledge>),
+    Recovering(ReplyTicket, Box<KnownClusterMetadata>),
     /// Restoring from volume snapshots: the member applies its log, then follows the restore plan.
     RestoringFromSnapshots(Box<RestorePlan>),
     /// The last write batch has replaced Prophet's raft group with a new one in which this is the only member. The next
@@ -39,18 +39,18 @@ pub(super) enum SoleMemberRecovery {
 pub(super) struct LeaderlessHeartbeatLog {
     member_started_at: Instant,
     /// Each store's last heartbeat, with its arrival time.
-    stores: BTreeMap<StoreId, (StoreInfo, Instant)>,
+    last_heartbeat_by_store: BTreeMap<StoreId, (StoreInfo, Instant)>,
 }
 
 impl LeaderlessHeartbeatLog {
     pub fn new(now: Instant) -> LeaderlessHeartbeatLog {
-        LeaderlessHeartbeatLog { member_started_at: now, stores: BTreeMap::new() }
+        LeaderlessHeartbeatLog { member_started_at: now, last_heartbeat_by_store: BTreeMap::new() }
     }
 }
 
 impl Prophet {
     /// Records the sender of `request` if it is a store heartbeat and this member knows no leader.
-    pub(super) fn record_heartbeat_sender(&mut self, node: NodeToken, request: ProphetRequest) {
+    pub(super) fn record_heartbeat_if_leaderless(&mut self, node: NodeToken, request: ProphetRequest) {
         let (ProphetRequest::StoreHeartbeat(heartbeat) | ProphetRequest::StoreHeartbeatWithOrphans(heartbeat, _)) =
             request
         else {
@@ -58,13 +58,13 @@ impl Prophet {
         };
         let info = heartbeat.info;
         let is_store = info.node == node && !info.id.is_none();
-        if is_store && self.group.leadership().0.is_none() {
+        if is_store && self.group.leader_and_term().0.is_none() {
             let now = self.now;
             let retention = self.store_discovery_time() * 2;
-            self.heartbeat_senders.stores.retain(|_, (_, at)| now.since(*at) <= retention);
-            let is_full = self.heartbeat_senders.stores.len() >= STORES_MAX;
+            self.heartbeats_while_leaderless.last_heartbeat_by_store.retain(|_, (_, at)| now.since(*at) <= retention);
+            let is_full = self.heartbeats_while_leaderless.last_heartbeat_by_store.len() >= STORES_MAX;
             if !is_full {
-                self.heartbeat_senders.stores.insert(info.id, (info, now));
+                self.heartbeats_while_leaderless.last_heartbeat_by_store.insert(info.id, (info, now));
             }
         }
     }
@@ -82,21 +82,21 @@ impl Prophet {
             return ProphetReply::NotLeader(None);
         };
         let mut knowledge = meta.export_cluster_knowledge();
-        if self.group.leadership().0.is_none() {
-            if self.now.since(self.heartbeat_senders.member_started_at) < self.store_discovery_time() {
+        if self.group.leader_and_term().0.is_none() {
+            if self.now.since(self.heartbeats_while_leaderless.member_started_at) < self.store_discovery_time() {
                 return ProphetReply::RetryLater(format!(
                     "{} has just started, and is waiting for store heartbeats",
                     own.name
                 ));
             }
             let senders = self
-                .heartbeat_senders
-                .stores
+                .heartbeats_while_leaderless
+                .last_heartbeat_by_store
                 .values()
                 .filter(|(_, at)| self.now.since(*at) <= self.store_discovery_time() * 2);
-            knowledge.merge(ClusterKnowledge {
+            knowledge.merge(KnownClusterMetadata {
                 stores: senders.map(|(info, _)| info.clone()).collect(),
-                ..ClusterKnowledge::default()
+                ..KnownClusterMetadata::default()
             });
         }
         ProphetReply::ClusterKnowledge(Box::new(knowledge))
@@ -104,8 +104,8 @@ impl Prophet {
 
     /// Responds with the position of this member's last log entry, provided that it knows no leader.
     pub(super) fn last_log_position_reply(&self) -> ProphetReply {
-        match self.group.leadership().0.is_none() && self.sole_member_recovery.is_none() {
-            true => ProphetReply::LogEnd(self.group.last_log_position()),
+        match self.group.leader_and_term().0.is_none() && self.sole_member_recovery.is_none() {
+            true => ProphetReply::LastLogPosition(self.group.last_log_position()),
             false => ProphetReply::RetryLater("Prophet has a leader".into()),
         }
     }
@@ -116,9 +116,9 @@ impl Prophet {
         &mut self,
         ticket: ReplyTicket,
         lost_node_names: &[String],
-        knowledge: Box<ClusterKnowledge>,
+        knowledge: Box<KnownClusterMetadata>,
     ) -> Option<ProphetReply> {
-        if self.sole_member_recovery.is_some() || !self.group.leadership().0.is_none() {
+        if self.sole_member_recovery.is_some() || !self.group.leader_and_term().0.is_none() {
             return Some(ProphetReply::RetryLater("this member has a leader, or is already rebuilding Prophet".into()));
         }
         let members = self.cluster_metadata().map(|meta| meta.members()).unwrap_or_default();
@@ -144,7 +144,7 @@ impl Prophet {
     pub fn add_to_restore_report(&self, own: MemberInfo, report: &mut RestoreReport) {
         let Some(meta) = self.cluster_metadata() else { return };
         report.prophet_member = Some((MemberInfo { id: self.replica(), ..own }, self.group.last_log_position()));
-        report.cluster_knowledge.merge(ClusterKnowledge {
+        report.cluster_knowledge.merge(KnownClusterMetadata {
             shards: Vec::new(),
             members: Vec::new(),
             ..meta.export_cluster_knowledge()
@@ -155,14 +155,14 @@ impl Prophet {
     /// Starts this Prophet member after it was [opened without starting an election](Self::open_without_campaign).
     /// `node` identifies its data directory. `plan` is the plan of that directory's last restore from volume snapshots,
     /// if any.
-    pub fn resume_idle_member(&mut self, node: NodeToken, plan: Option<&RestorePlan>) {
+    pub fn resume_member_after_open(&mut self, node: NodeToken, plan: Option<&RestorePlan>) {
         match plan.filter(|plan| self.replica().0 < plan.first_allocated_id()) {
             None => self.group.campaign_if_sole_voter(),
             Some(plan) if plan.survivor.node == node => {
                 self.group.leave_group_and_force_commit();
                 self.sole_member_recovery = Some(SoleMemberRecovery::RestoringFromSnapshots(Box::new(plan.clone())));
             }
-            Some(_) => self.exit_reason = Some(MemberExit::Replaced),
+            Some(_) => self.exit_reason = Some(MemberExitReason::Replaced),
         }
     }
 
@@ -176,7 +176,7 @@ impl Prophet {
         self.group.campaign_if_sole_voter();
         log::warn!("rebuilt Prophet's group with this node as its only member");
         if let Some(ticket) = ticket {
-            self.next_ready.send_before_commit.push(Send::Reply { ticket, reply: ProphetReply::Accepted });
+            self.next_ready.send_before_commit.push(OutgoingMessage::Reply { ticket, reply: ProphetReply::Accepted });
         }
         Ok(())
     }
@@ -192,7 +192,7 @@ impl Prophet {
             SoleMemberRecovery::Recovering(ticket, knowledge) => {
                 // The member has no metadata entry if the log that it has just applied contained its own removal.
                 let Some(own) = self.own_member_info() else { return Ok(()) };
-                planted!(RecoverAlone, let knowledge = Box::<ClusterKnowledge>::default());
+                planted!(RecoverAlone, let knowledge = Box::<KnownClusterMetadata>::default());
                 machine.merge_cluster_knowledge(*knowledge, batch)?;
                 (MemberInfo { voter: true, ..own }, Some(ticket))
             }

@@ -16,13 +16,13 @@ impl Prophet {
     /// Whether the metadata still has the cluster version of an older release. Until the version is raised, the leader
     /// serves no requests and makes no decisions, because commands would be applied with that release's rules.
     pub(super) fn is_migrating(&self) -> bool {
-        self.cluster_metadata().is_some_and(|meta| migrate::is_pre_migration(meta.version()))
+        self.cluster_metadata().is_some_and(|meta| migrate::version_needs_migration(meta.version()))
     }
 
     /// Whether this member is the leader and may serve `request`. While metadata from an older release is being
     /// migrated, no requests are served. The exception is the registration of the first store, without which the
     /// migration cannot finish.
-    pub(super) fn may_serve(&self, request: &ProphetRequest) -> bool {
+    pub(super) fn may_serve_as_leader(&self, request: &ProphetRequest) -> bool {
         let Some(meta) = self.cluster_metadata().filter(|_| self.group.is_leader()) else { return false };
         !self.is_migrating() || meta.stores().is_empty() && matches!(request, ProphetRequest::Register(_))
     }
@@ -34,7 +34,7 @@ impl Prophet {
         if !self.group.has_applied_own_term() {
             return;
         }
-        let stores = migrate::migrated_stores(meta.stores().values());
+        let stores = migrate::stores_marked_as_migrated(meta.stores().values());
         if self.propose(PendingRequest::InternalProposal, &Command::PutStores(stores)) {
             self.propose(PendingRequest::InternalProposal, &Command::RaiseClusterVersion);
         }
@@ -43,7 +43,7 @@ impl Prophet {
     /// Proposes to raise the cluster version once every store that is not lost or removed has upgraded its data
     /// directory to a newer version.
     pub(super) fn maybe_raise_cluster_version(&mut self) {
-        let next = self.cluster_metadata().and_then(MetaMachine::next_version);
+        let next = self.cluster_metadata().and_then(MetaMachine::next_cluster_version);
         if let Some(version) = next
             && self.propose(PendingRequest::InternalProposal, &Command::RaiseClusterVersion)
         {

@@ -136,7 +136,7 @@ pub struct ClusterView {
     /// The merges in progress, and the shards that merges have absorbed.
     pub(super) merges: MergeTracker,
     /// The number of shards that each pair of stores has in common.
-    pub(super) shared_shard_counts: SharedShardCounts,
+    pub(super) shard_counts_by_store_pair: SharedShardCounts,
     loads: BTreeMap<StoreId, StoreLoad>,
     /// The sum of the loads of all stores.
     total_store_load: StoreLoad,
@@ -218,15 +218,15 @@ impl ClusterView {
             return false;
         }
         if known.is_none_or(|known| known.leader != route.leader || known.shard.peers != route.shard.peers) {
-            self.shards_by_replica_store.remove(id, known.into_iter().flat_map(stores));
-            self.shards_by_replica_store.add(id, stores(route));
+            self.shards_by_replica_store.remove(id, known.into_iter().flat_map(replica_stores));
+            self.shards_by_replica_store.add(id, replica_stores(route));
             self.shards_by_leader_store.remove(id, known.and_then(|known| known.leader).map(|leader| leader.store));
             self.shards_by_leader_store.add(id, route.leader.map(|leader| leader.store));
         }
         if known.is_none_or(|known| known.shard.peers != route.shard.peers) {
-            self.shared_shard_counts.add_shard(&route.shard);
+            self.shard_counts_by_store_pair.add_shard(&route.shard);
             if let Some(known) = known {
-                self.shared_shard_counts.remove_shard(&known.shard);
+                self.shard_counts_by_store_pair.remove_shard(&known.shard);
                 record_voter_moves(&mut self.stores, &known.shard, &heartbeat);
             }
         }
@@ -248,9 +248,9 @@ impl ClusterView {
         self.blocked_repairs.remove(&shard);
         self.operators.cancel(shard, "the shard was merged", now);
         let Some(last) = self.shards.remove(&shard) else { return };
-        self.shards_by_replica_store.remove(shard, stores(&last.route));
+        self.shards_by_replica_store.remove(shard, replica_stores(&last.route));
         self.shards_by_leader_store.remove(shard, last.route.leader.map(|leader| leader.store));
-        self.shared_shard_counts.remove_shard(&last.route.shard);
+        self.shard_counts_by_store_pair.remove_shard(&last.route.shard);
         self.update_store_loads(&last, u64::wrapping_sub);
     }
 
@@ -376,6 +376,6 @@ fn is_stale(new: &ShardRoute, known: &ShardRoute) -> bool {
 }
 
 /// Returns the stores that host the shard's replicas.
-fn stores(route: &ShardRoute) -> impl Iterator<Item = StoreId> {
+fn replica_stores(route: &ShardRoute) -> impl Iterator<Item = StoreId> {
     route.shard.peers.iter().map(|peer| peer.store)
 }

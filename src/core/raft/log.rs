@@ -46,7 +46,7 @@ pub(super) struct Log {
     /// Applied entries that were read back from disk. They are held only while raft-rs builds a message from them.
     fetched_entries: VecDeque<Entry>,
     /// The deduplicated requests of raft-rs for entries that must be read from disk.
-    entry_fetch_requests: RefCell<Vec<FetchRequest>>,
+    entry_fetch_requests: RefCell<Vec<EntryFetchRequest>>,
 }
 
 /// The in-memory metadata of a log entry on disk.
@@ -54,12 +54,12 @@ struct EntryMeta {
     term: u64,
     /// The running total of entry sizes in the log, in bytes, up to and including this entry. The difference between
     /// two such offsets is the size of the entries between them.
-    end_offset: u64,
+    cumulative_bytes: u64,
 }
 
 impl EntryMeta {
     fn new(entry: &Entry, offset: u64) -> EntryMeta {
-        EntryMeta { term: entry.term, end_offset: offset + entry_bytes(entry) }
+        EntryMeta { term: entry.term, cumulative_bytes: offset + entry_bytes(entry) }
     }
 }
 
@@ -69,15 +69,15 @@ pub(super) fn entry_bytes(entry: &Entry) -> u64 {
 }
 
 /// A request from raft-rs for entries that are only on disk.
-pub(super) struct FetchRequest {
+pub(super) struct EntryFetchRequest {
     /// The index of the first entry that raft-rs requested.
     pub first_index: u64,
     /// The context that raft-rs passed with the request. It identifies the follower that needs the entries.
     pub context: GetEntriesContext,
 }
 
-impl FetchRequest {
-    fn is_duplicate_of(&self, other: &FetchRequest) -> bool {
+impl EntryFetchRequest {
+    fn is_duplicate_of(&self, other: &EntryFetchRequest) -> bool {
         // The context of a log fetch identifies the follower that needs the entries. raft-rs exposes its contents only
         // through `Debug`, so compare that output.
         self.first_index == other.first_index && format!("{:?}", self.context) == format!("{:?}", other.context)
@@ -98,7 +98,8 @@ impl Log {
         let mut unapplied_entries = VecDeque::new();
         for entry in entries_from(shard, apply_state.truncated_index + 1, view)? {
             let entry = entry?;
-            entry_metas.push_back(EntryMeta::new(&entry, entry_metas.back().map_or(0, |before| before.end_offset)));
+            entry_metas
+                .push_back(EntryMeta::new(&entry, entry_metas.back().map_or(0, |before| before.cumulative_bytes)));
             if entry.index > apply_state.applied {
                 unapplied_entries.push_back(entry);
             }
@@ -157,7 +158,7 @@ impl Log {
     }
 
     /// Deletes all log entries and the hard state of `shard` without opening the log, which may be unreadable.
-    pub fn erase_unopened(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
+    pub fn erase_without_opening(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
         let first = log_key(shard, 0);
         let end = log_key(ShardId(shard.0 + 1), 0);
         let rows = batch.scan(Table::Log, &first, &end)?;
@@ -181,14 +182,14 @@ impl Log {
     }
 
     fn end_byte_offset(&self) -> u64 {
-        self.entry_metas.back().map_or(self.start_byte_offset, |last| last.end_offset)
+        self.entry_metas.back().map_or(self.start_byte_offset, |last| last.cumulative_bytes)
     }
 
     /// Returns the byte offset of the end of entry `index`, counted from the start of the log when it was opened.
     /// `index` is clamped to the retained entries.
     pub fn entry_end_byte_offset(&self, index: u64) -> u64 {
         let count = index.min(self.last_entry_index()).saturating_sub(self.truncated_index) as usize;
-        count.checked_sub(1).map_or(self.start_byte_offset, |last| self.entry_metas[last].end_offset)
+        count.checked_sub(1).map_or(self.start_byte_offset, |last| self.entry_metas[last].cumulative_bytes)
     }
 
     /// Returns the lowest index up to which the log must be compacted so that the remaining entries take at most
@@ -198,7 +199,7 @@ impl Log {
             return self.truncated_index;
         }
         let first_kept = self.end_byte_offset() - limit;
-        self.truncated_index + 1 + self.entry_metas.partition_point(|entry| entry.end_offset < first_kept) as u64
+        self.truncated_index + 1 + self.entry_metas.partition_point(|entry| entry.cumulative_bytes < first_kept) as u64
     }
 
     /// Appends entries, and removes the conflicting suffix that they overwrite.
@@ -244,12 +245,12 @@ impl Log {
 
     /// Takes the pending requests for entries on disk. The caller must [read](Self::read) each one and then notify
     /// raft-rs.
-    pub fn take_fetch_requests(&mut self) -> Vec<FetchRequest> {
+    pub fn take_fetch_requests(&mut self) -> Vec<EntryFetchRequest> {
         std::mem::take(self.entry_fetch_requests.get_mut())
     }
 
     /// Requeues a request from [`Self::take_fetch_requests`] that was not served, at the front of the queue.
-    pub fn requeue_fetch(&mut self, request: FetchRequest) {
+    pub fn requeue_fetch(&mut self, request: EntryFetchRequest) {
         let all = self.entry_fetch_requests.get_mut();
         all.retain(|other| !other.is_duplicate_of(&request));
         all.insert(0, request);
@@ -257,7 +258,7 @@ impl Log {
 
     /// Reads old log entries from disk into memory for a lagging follower: about `bytes_max` bytes of those in
     /// `request`. They replace the entries that an earlier call has read.
-    pub fn read(&mut self, request: &FetchRequest, bytes_max: u64, view: &View) -> Result<(), EngineError> {
+    pub fn read(&mut self, request: &EntryFetchRequest, bytes_max: u64, view: &View) -> Result<(), EngineError> {
         probe!(Raft, "a leader reads old entries from disk for a follower");
         self.fetched_entries.clear();
         let mut bytes = 0;
@@ -342,7 +343,7 @@ impl Log {
         for old in self.truncated_index + 1..=index {
             batch.write(Table::Log, &log_key_array(self.shard, old), None);
             self.start_byte_offset =
-                self.entry_metas.pop_front().map_or(self.start_byte_offset, |entry| entry.end_offset);
+                self.entry_metas.pop_front().map_or(self.start_byte_offset, |entry| entry.cumulative_bytes);
         }
         self.truncated_index = index;
         self.evict_applied(index);
@@ -426,7 +427,7 @@ impl Storage for Log {
         };
         let Some(run) = [&self.unapplied_entries, &self.fetched_entries].into_iter().find(has_first) else {
             assert!(context.can_async(), "{}: entry {low} is needed for applying, but is not in memory", self.shard);
-            let request = FetchRequest { first_index: low, context };
+            let request = EntryFetchRequest { first_index: low, context };
             let mut requests = self.entry_fetch_requests.borrow_mut();
             if !requests.iter().any(|known| known.is_duplicate_of(&request)) {
                 requests.push(request);

@@ -65,7 +65,7 @@ pub trait Machine: Sized + Send + 'static {
     /// Resets the state machine to the metadata encoded in `row`, undoing the commands that were applied since then. If
     /// `is_repeated` is set, the caller will next apply the same commands again, with the same results, so the machine
     /// may keep its in-memory records of recent commits. Only a machine that stores user data needs to implement this.
-    fn roll_back(&mut self, _row: &[u8], _is_repeated: bool) -> Result<(), EngineError> {
+    fn roll_back_to_metadata(&mut self, _row: &[u8], _is_repeated: bool) -> Result<(), EngineError> {
         unreachable!("only a state machine with user data is rolled back")
     }
 
@@ -92,8 +92,8 @@ pub trait Machine: Sized + Send + 'static {
 
     /// Returns how `command` uses existing rows, which determines how many commands may share a log entry. If it may
     /// use them in several ways, returns the most expensive one.
-    fn row_access(_command: &Self::Command) -> RowAccess {
-        RowAccess::ReplacesRow
+    fn row_access(_command: &Self::Command) -> CommandRowAccess {
+        CommandRowAccess::ReplacesRow
     }
 
     /// Returns how many bytes of stored rows the applied commands have read since the last call. Called once after each
@@ -128,7 +128,7 @@ pub trait Machine: Sized + Send + 'static {
     }
 
     /// Returns whether any command applied since the last call carried a timestamp from the leader that proposed it.
-    fn take_has_applied_timestamp(&mut self) -> bool {
+    fn take_timestamp_applied_flag(&mut self) -> bool {
         false
     }
 
@@ -148,13 +148,13 @@ pub trait Machine: Sized + Send + 'static {
 /// one step, so its work must be bounded. The size of its commands is no such bound, because a small command may read a
 /// large row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RowAccess {
+pub enum CommandRowAccess {
     /// The command reads a row, and then overwrites or deletes it. A large existing row is therefore read only once,
     /// however many such commands for its key share a log entry.
     ReplacesRow,
     /// The command reads the row but may leave it unchanged. Every such command in a raft entry may therefore read the
     /// same large row again.
-    ReadsRow,
+    MayLeaveRowUnchanged,
     /// The command may copy the row's old value into the write batch or into the command's result. The copy stays in
     /// memory until the ready cycle ends.
     CopiesOldValue,
@@ -194,7 +194,7 @@ pub enum RejectionReason {
     Overloaded,
     /// A leadership transfer is in progress.
     #[error("leadership is being handed over")]
-    Transferring,
+    TransferringLeadership,
     /// The leader was asked to remove itself. Once removed, it could not tell the followers that the removal is
     /// committed.
     #[error("the leader does not remove itself")]

@@ -6,22 +6,22 @@ use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::{ProposalOutcome, RejectionReason, RowAccess};
+use super::{CommandRowAccess, ProposalOutcome, RejectionReason};
 use crate::{
     probe::probe,
     types::{Instant, ReplicaId},
 };
 
 /// Identifies a pending proposal or read. The caller chooses the value.
-pub type Token = u64;
+pub type RequestToken = u64;
 
 /// Proposals that are not applied yet.
 #[derive(Default)]
 pub(super) struct Proposals {
     /// Encoded commands that are not in the log yet.
-    pub awaiting_append: Vec<(Token, Vec<u8>, RowAccess)>,
+    pub awaiting_append: Vec<(RequestToken, Vec<u8>, CommandRowAccess)>,
     /// Appended proposals by log index: the term of the entry, and the tokens of its commands in order.
-    appended_by_log_index: BTreeMap<u64, (u64, Vec<Token>)>,
+    appended_by_log_index: BTreeMap<u64, (u64, Vec<RequestToken>)>,
     /// The number of proposals that are in the raft log and still await their outcome. Equals the total number of
     /// tokens in `appended_by_log_index`.
     appended_proposal_count: usize,
@@ -37,14 +37,14 @@ impl Proposals {
         self.appended_by_log_index.first_key_value().map(|(index, _)| *index)
     }
 
-    pub fn record_appended(&mut self, index: u64, term: u64, tokens: Vec<Token>) {
+    pub fn record_appended(&mut self, index: u64, term: u64, tokens: Vec<RequestToken>) {
         self.appended_proposal_count += tokens.len();
         let before = self.appended_by_log_index.insert(index, (term, tokens));
         assert!(before.is_none(), "two proposals at index {index}");
     }
 
     /// Returns the tokens of the proposals in the entry with this index and term.
-    pub fn tokens_at(&self, index: u64, term: u64) -> &[Token] {
+    pub fn tokens_at(&self, index: u64, term: u64) -> &[RequestToken] {
         self.appended_by_log_index
             .get(&index)
             .filter(|(proposed, _)| *proposed == term)
@@ -53,7 +53,7 @@ impl Proposals {
 
     /// Stops tracking the proposals at `index`, after an entry with `term` has been applied there. If they were
     /// proposed in a different term, their entry was overwritten and can never commit, so they are rejected.
-    pub fn finish_entry<R>(&mut self, index: u64, term: u64, outcomes: &mut Vec<(Token, ProposalOutcome<R>)>) {
+    pub fn finish_entry<R>(&mut self, index: u64, term: u64, outcomes: &mut Vec<(RequestToken, ProposalOutcome<R>)>) {
         let Some((proposed, tokens)) = self.appended_by_log_index.remove(&index) else { return };
         self.appended_proposal_count -= tokens.len();
         if proposed != term {
@@ -64,7 +64,7 @@ impl Proposals {
 
     /// Fails all pending proposals when leadership ends. Those in the log get an unknown outcome, because the next
     /// leader may still commit them. Queued ones are rejected.
-    pub fn abort_all<R>(&mut self, outcomes: &mut Vec<(Token, ProposalOutcome<R>)>) {
+    pub fn abort_all<R>(&mut self, outcomes: &mut Vec<(RequestToken, ProposalOutcome<R>)>) {
         let queued = std::mem::take(&mut self.awaiting_append);
         outcomes.extend(
             queued.into_iter().map(|(token, ..)| (token, ProposalOutcome::Refused(RejectionReason::NotLeader))),
@@ -78,11 +78,11 @@ impl Proposals {
 
 /// One round of confirming the leader for linearizable reads, in which the stores exchange their own messages instead
 /// of running ReadIndex through raft-rs.
-pub(super) struct DirectReadRound {
+pub(super) struct LeadershipCheck {
     pub round_number: u64,
     /// The raft group's tick count when this round of leader confirmation began.
     pub start_tick: u64,
-    pub tokens: Vec<Token>,
+    pub tokens: Vec<RequestToken>,
     /// On a leader: the replicas that have confirmed its term in this round.
     pub confirmed_by: SmallVec<ReplicaId, 4>,
 }
@@ -91,20 +91,20 @@ pub(super) struct DirectReadRound {
 #[derive(Default)]
 pub(super) struct PendingReads {
     /// Reads for which no confirmation round has started yet.
-    pub queued: Vec<Token>,
+    pub queued: Vec<RequestToken>,
     /// In-flight ReadIndex rounds by context, oldest first. Each has its start time and its reads.
-    pub read_index_rounds_in_flight: BTreeMap<Vec<u8>, (Instant, Vec<Token>)>,
+    pub read_index_rounds_in_flight: BTreeMap<Vec<u8>, (Instant, Vec<RequestToken>)>,
     /// Reads that a quorum has confirmed, grouped by their read index, which the replica must apply before serving
     /// them. Each group also has the start time of the oldest leadership check that confirmed any of its reads.
-    confirmed_by_read_index: BTreeMap<u64, (Instant, Vec<Token>)>,
+    confirmed_by_read_index: BTreeMap<u64, (Instant, Vec<RequestToken>)>,
     /// Confirmed reads that are waiting for their rows to be read from disk.
-    pub waiting_for_disk: BTreeSet<Token>,
+    pub waiting_for_disk: BTreeSet<RequestToken>,
     /// The in-flight rounds that confirm reads with messages between stores, bypassing raft-rs. Oldest first.
-    direct_read_rounds: Vec<DirectReadRound>,
+    leadership_checks: Vec<LeadershipCheck>,
     /// Whether linearizable reads may bypass raft-rs's ReadIndex, and confirm the leadership with messages that the
     /// stores exchange directly.
     pub allows_read_index_bypass: bool,
-    /// Whether the queued reads need a ReadIndex round of raft-rs, because a direct round (one that bypasses raft-rs)
+    /// Whether the queued reads need a ReadIndex round of raft-rs, because a leadership check between stores
     /// failed to confirm some of them.
     needs_read_index_fallback: bool,
     /// The sequence number of the most recent round of read confirmation.
@@ -122,10 +122,10 @@ impl PendingReads {
 
     /// Starts a round that confirms all queued reads with messages between stores, bypassing raft-rs. Returns the
     /// round's sequence number.
-    pub fn start_direct_read_round(&mut self, start_tick: u64) -> u64 {
+    pub fn start_leadership_check(&mut self, start_tick: u64) -> u64 {
         self.last_confirmation_round += 1;
         let tokens = std::mem::take(&mut self.queued);
-        self.direct_read_rounds.push(DirectReadRound {
+        self.leadership_checks.push(LeadershipCheck {
             round_number: self.last_confirmation_round,
             start_tick,
             tokens,
@@ -134,12 +134,12 @@ impl PendingReads {
         self.last_confirmation_round
     }
 
-    pub fn direct_read_round_mut(&mut self, round_number: u64) -> Option<&mut DirectReadRound> {
-        self.direct_read_rounds.iter_mut().find(|round| round.round_number == round_number)
+    pub fn leadership_check_mut(&mut self, round_number: u64) -> Option<&mut LeadershipCheck> {
+        self.leadership_checks.iter_mut().find(|round| round.round_number == round_number)
     }
 
-    pub fn confirm_direct_read_round(&mut self, round_number: u64, index: u64, now: Instant) {
-        for round in self.direct_read_rounds.extract_if(.., |round| round.round_number == round_number) {
+    pub fn confirm_leadership_check(&mut self, round_number: u64, index: u64, now: Instant) {
+        for round in self.leadership_checks.extract_if(.., |round| round.round_number == round_number) {
             match self.confirmed_by_read_index.entry(index) {
                 Entry::Vacant(new) => drop(new.insert((now, round.tokens))),
                 Entry::Occupied(known) => known.into_mut().1.extend(round.tokens),
@@ -149,10 +149,10 @@ impl PendingReads {
 
     /// Abandons the rounds that confirm the leadership directly between stores, bypassing raft-rs, for which `is_over`
     /// returns true. Their reads are requeued for raft-rs's ReadIndex. Returns whether any read was requeued.
-    pub fn fall_back_to_read_index(&mut self, mut is_over: impl FnMut(&DirectReadRound) -> bool) -> bool {
+    pub fn fall_back_to_read_index(&mut self, mut is_over: impl FnMut(&LeadershipCheck) -> bool) -> bool {
         let before = self.queued.len();
         self.queued
-            .extend(self.direct_read_rounds.extract_if(.., |round| is_over(round)).flat_map(|round| round.tokens));
+            .extend(self.leadership_checks.extract_if(.., |round| is_over(round)).flat_map(|round| round.tokens));
         self.needs_read_index_fallback |= self.queued.len() > before;
         self.queued.len() > before
     }
@@ -168,14 +168,14 @@ impl PendingReads {
 
     /// Returns the number of reads that are waiting for other stores to confirm this replica's leadership directly,
     /// rather than through the ReadIndex of raft-rs.
-    pub fn direct_read_count(&self) -> usize {
-        self.direct_read_rounds.iter().map(|round| round.tokens.len()).sum()
+    pub fn reads_in_leadership_checks(&self) -> usize {
+        self.leadership_checks.iter().map(|round| round.tokens.len()).sum()
     }
 
     pub fn len(&self) -> usize {
         self.queued.len()
             + self.waiting_for_disk.len()
-            + self.direct_read_count()
+            + self.reads_in_leadership_checks()
             + self.read_index_rounds_in_flight.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
             + self.confirmed_by_read_index.values().map(|(_, tokens)| tokens.len()).sum::<usize>()
     }
@@ -220,7 +220,7 @@ impl PendingReads {
     }
 
     /// Returns the reads that wait for the unconfirmed ReadIndex round identified by `context`.
-    pub fn reads_in_round(&self, context: &[u8]) -> &[Token] {
+    pub fn reads_in_round(&self, context: &[u8]) -> &[RequestToken] {
         self.read_index_rounds_in_flight.get(context).map_or(&[], |(_, tokens)| tokens)
     }
 
@@ -255,7 +255,7 @@ impl PendingReads {
 
     /// Resumes a read that was waiting for its rows to be read from disk. It becomes ready again once `index` is
     /// applied. Does nothing if the read was aborted in the meantime.
-    pub fn resume_after_disk_read(&mut self, token: Token, index: u64, now: Instant) {
+    pub fn resume_after_disk_read(&mut self, token: RequestToken, index: u64, now: Instant) {
         if self.waiting_for_disk.remove(&token) {
             self.add_confirmed_read(token, index, now);
         }
@@ -263,16 +263,16 @@ impl PendingReads {
 
     /// Marks the read `token` as confirmed without checking the leadership with a quorum. The read can be served once
     /// the log is applied up to `index`.
-    pub fn add_confirmed_read(&mut self, token: Token, index: u64, now: Instant) {
+    pub fn add_confirmed_read(&mut self, token: RequestToken, index: u64, now: Instant) {
         self.confirmed_by_read_index.entry(index).or_insert((now, Vec::new())).1.push(token);
     }
 
-    pub fn has_ready(&self, applied: u64) -> bool {
+    pub fn has_ready_reads(&self, applied: u64) -> bool {
         self.confirmed_by_read_index.first_key_value().is_some_and(|(index, _)| *index <= applied)
     }
 
     /// Removes and returns the confirmed reads whose read index is at most `applied`.
-    pub fn take_ready(&mut self, applied: u64) -> Vec<Token> {
+    pub fn take_ready(&mut self, applied: u64) -> Vec<RequestToken> {
         let mut ready = Vec::new();
         while let Some(first) = self.confirmed_by_read_index.first_entry().filter(|first| *first.key() <= applied) {
             let (_, tokens) = first.remove();
@@ -282,14 +282,14 @@ impl PendingReads {
     }
 
     /// Removes all pending reads and returns their tokens, so that the caller can reject them.
-    pub fn abort_all(&mut self) -> Vec<Token> {
+    pub fn abort_all(&mut self) -> Vec<RequestToken> {
         self.fall_back_to_read_index(|_| true);
         self.abort_all_but_direct()
     }
 
     /// Removes and returns all pending reads, except for those that are being confirmed between stores, bypassing
     /// raft-rs.
-    pub fn abort_all_but_direct(&mut self) -> Vec<Token> {
+    pub fn abort_all_but_direct(&mut self) -> Vec<RequestToken> {
         self.needs_read_index_fallback = false;
         let queued = std::mem::take(&mut self.queued).into_iter();
         let in_flight =

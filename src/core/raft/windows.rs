@@ -17,7 +17,7 @@ pub(crate) const SEND_WINDOW_MIN: Threshold<u64> = threshold!("window-bytes", 12
 const SEND_WINDOW_MAX: u64 = 16 << 20;
 /// All shards that replicate to one store share that store's send window, the limit on the bytes in flight to it. Each
 /// shard's share is at least `SEND_WINDOW_MIN` divided by this value, however many shards there are.
-const SHARD_WINDOW_MIN_DIVISOR: u64 = 8;
+const SHARES_OF_SMALLEST_WINDOW_MAX: u64 = 8;
 
 /// The flow control state for one destination store.
 #[derive(Clone, Copy, Default)]
@@ -36,7 +36,7 @@ pub(crate) struct SendWindows(BTreeMap<StoreId, StoreSendWindow>);
 
 impl SendWindows {
     /// Returns the send window for `store`, in bytes.
-    pub fn window_for(&self, store: StoreId) -> u64 {
+    pub fn window_bytes_for(&self, store: StoreId) -> u64 {
         self.0
             .get(&store)
             .map_or(0, |destination| destination.acknowledged_bytes)
@@ -52,11 +52,11 @@ impl SendWindows {
     /// Records the bytes that one follower on `store` has acknowledged in this tick, and whether it lags. Returns that
     /// follower's share, in bytes, of the send window that all followers on `store` divide among themselves.
     pub(super) fn allot_follower_send_window(&mut self, store: StoreId, acknowledged: u64, is_behind: bool) -> u64 {
-        let window = self.window_for(store);
+        let window = self.window_bytes_for(store);
         let destination = self.0.entry(store).or_default();
         destination.acknowledged_bytes += acknowledged;
         destination.lagging_followers_this_tick += u64::from(is_behind);
-        (window / destination.lagging_followers.max(1)).max(SEND_WINDOW_MIN.get() / SHARD_WINDOW_MIN_DIVISOR)
+        (window / destination.lagging_followers.max(1)).max(SEND_WINDOW_MIN.get() / SHARES_OF_SMALLEST_WINDOW_MAX)
     }
 
     /// Called at the end of each raft tick, after all followers have been recorded. For each peer store, saves the
@@ -84,9 +84,13 @@ mod tests {
             shares = shares.map(|_| windows.allot_follower_send_window(store, 25_000, true));
             windows.end_tick(10);
         }
-        assert!((850_000..=1_000_000).contains(&windows.window_for(store)), "{}", windows.window_for(store));
+        assert!(
+            (850_000..=1_000_000).contains(&windows.window_bytes_for(store)),
+            "{}",
+            windows.window_bytes_for(store)
+        );
         assert!(shares.iter().sum::<u64>() <= 1_000_000);
         (0..200).for_each(|_| windows.end_tick(10));
-        assert!(windows.0.is_empty() && windows.window_for(store) == SEND_WINDOW_MIN.get());
+        assert!(windows.0.is_empty() && windows.window_bytes_for(store) == SEND_WINDOW_MIN.get());
     }
 }

@@ -26,12 +26,12 @@ pub use wait::{RestorePlanWaiter, RestoreWaitOutcome};
 
 use crate::{
     types::StoreId,
-    wire::{RestorePlan, RestoreQuery, RestoreQueryReply},
+    wire::{RestorePlan, RestoreQueryReply, RestoreStateQuery},
 };
 
 /// A data directory's persisted record of cluster restores.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct RestoreRecord {
+pub struct RestoreHistory {
     /// The restore names with which this data directory has already been started. An administrator begins a restore by
     /// setting `restored` to a new name, so a name in this list does not begin another one.
     pub used_restore_names: Vec<String>,
@@ -43,9 +43,9 @@ pub struct RestoreRecord {
 #[derive(Default)]
 pub struct NodeRestoreState {
     /// This data directory's record of the restores that it has taken part in, as last written to disk.
-    pub persisted_record: RestoreRecord,
+    pub persisted_record: RestoreHistory,
     /// The state of the wait for a restore plan. `None` unless the node is waiting.
-    pub wait_for_plan: Option<RestorePlanWaiter>,
+    pub plan_waiter: Option<RestorePlanWaiter>,
     /// Whether the last restore was already complete when the node started, meaning that no replica from before that
     /// restore was left. If so, the setting `restored` did not trigger a restore on this start, even if the volumes
     /// were rolled back to snapshots again.
@@ -54,14 +54,14 @@ pub struct NodeRestoreState {
 
 impl NodeRestoreState {
     /// Returns the response of the store `own` to another node's query about a restore.
-    pub fn respond(&mut self, own: StoreId, RestoreQuery { name, from }: RestoreQuery) -> RestoreQueryReply {
-        match (&mut self.wait_for_plan, &self.persisted_record.plan) {
+    pub fn respond(&mut self, own: StoreId, RestoreStateQuery { name, from }: RestoreStateQuery) -> RestoreQueryReply {
+        match (&mut self.plan_waiter, &self.persisted_record.plan) {
             (Some(wait), _) if wait.restore_name() == name => {
                 RestoreQueryReply::WaitingForSameRestore(Box::new(wait.handle_restore_query(from)))
             }
             (_, Some(plan)) if plan.restore_name == name => RestoreQueryReply::PlanDecided(own, Box::new(plan.clone())),
             _ if self.persisted_record.used_restore_names.contains(&name) => RestoreQueryReply::NameAlreadyUsed(own),
-            _ => RestoreQueryReply::NotWaiting(own),
+            _ => RestoreQueryReply::NotInThisRestore(own),
         }
     }
 }

@@ -12,8 +12,8 @@ use crate::{
     Rejection,
     types::{Incarnation, ReplicaId, StoreId, newest_descriptors},
     wire::{
-        ClusterKnowledge, MemberInfo, RestoreLoss, RestorePlan, RestoreQuery, RestoreQueryReply, RestoreReport,
-        StoreInfo, StoreState,
+        KnownClusterMetadata, MemberInfo, RestoreLoss, RestorePlan, RestoreQueryReply, RestoreReport,
+        RestoreStateQuery, StoreInfo, StoreState,
     },
 };
 
@@ -23,7 +23,7 @@ use crate::{
 const IDS_SKIPPED_ON_RESTORE: u64 = 1 << 33;
 /// While a node waits for a restore, it remembers at most this many of the stores that have queried it about that
 /// restore. This equals the maximum number of stores in a cluster.
-const QUERYING_STORES_MAX: usize = 1024;
+const RESTORE_QUERY_SENDERS_MAX: usize = 1024;
 
 /// The result of waiting for a restore plan.
 #[derive(Debug, PartialEq)]
@@ -75,26 +75,26 @@ impl RestorePlanWaiter {
     }
 
     /// Returns the request with which this node polls the other nodes for their state in the restore.
-    pub fn restore_query(&self) -> RestoreQuery {
-        RestoreQuery { name: self.restore_name.clone(), from: self.own_report.store.clone() }
+    pub fn restore_query(&self) -> RestoreStateQuery {
+        RestoreStateQuery { name: self.restore_name.clone(), from: self.own_report.store.clone() }
     }
 
     pub(super) fn handle_restore_query(&mut self, caller: StoreInfo) -> RestoreReport {
-        self.own_report.querying_stores.retain(|known| known.id != caller.id);
-        if self.own_report.querying_stores.len() < QUERYING_STORES_MAX {
-            self.own_report.querying_stores.push(caller);
+        self.own_report.stores_that_queried_us.retain(|known| known.id != caller.id);
+        if self.own_report.stores_that_queried_us.len() < RESTORE_QUERY_SENDERS_MAX {
+            self.own_report.stores_that_queried_us.push(caller);
         }
         self.own_report.clone()
     }
 
-    fn reports(&self) -> impl Iterator<Item = &RestoreReport> {
+    fn own_and_peer_reports(&self) -> impl Iterator<Item = &RestoreReport> {
         self.peer_reports.values().chain([&self.own_report])
     }
 
     /// Returns the stores that have been heard from during this wait, with their current addresses. The addresses in
     /// the data directories may be stale.
     pub fn contacted_stores(&self) -> impl Iterator<Item = &StoreInfo> {
-        self.reports().flat_map(|report| report.querying_stores.iter().chain([&report.store]))
+        self.own_and_peer_reports().flat_map(|report| report.stores_that_queried_us.iter().chain([&report.store]))
     }
 
     /// Returns the client addresses to poll in the next round.
@@ -112,16 +112,16 @@ impl RestorePlanWaiter {
 
     /// Combines the cluster metadata from the restore reports of all nodes, keeping the newest of each item. A store
     /// that has sent a report is described by that report, not by what other nodes remember about it.
-    fn merged_cluster_knowledge(&self) -> ClusterKnowledge {
-        let mut known = ClusterKnowledge::default();
-        for report in self.reports() {
+    fn merged_cluster_knowledge(&self) -> KnownClusterMetadata {
+        let mut known = KnownClusterMetadata::default();
+        for report in self.own_and_peer_reports() {
             known.merge(report.cluster_knowledge.clone());
-            known.merge(ClusterKnowledge { stores: vec![report.store.clone()], ..ClusterKnowledge::default() });
+            known.merge(KnownClusterMetadata { stores: vec![report.store.clone()], ..KnownClusterMetadata::default() });
         }
         for store in known.stores.iter_mut().filter(|store| !store.state.is_lost_or_removed()) {
             if self.own_report.stores_declared_lost.contains(&store.id) {
                 store.state = StoreState::Lost;
-            } else if let Some(report) = self.reports().find(|report| report.store.id == store.id) {
+            } else if let Some(report) = self.own_and_peer_reports().find(|report| report.store.id == store.id) {
                 // Replace what the cluster knows about this store with what the store itself reports. Another node's
                 // volume snapshot may be newer than this store's, and may record a later incarnation (process run) of
                 // the store. With that record, Prophet would reject the store's current incarnation as outdated.
@@ -140,7 +140,7 @@ impl RestorePlanWaiter {
             .filter(|store| store.state.is_lost_or_removed())
             .map(|store| store.id)
             .collect();
-        self.reports().filter(|report| !gone.contains(&report.store.id)).collect()
+        self.own_and_peer_reports().filter(|report| !gone.contains(&report.store.id)).collect()
     }
 
     /// Returns the stores that the restore still needs: those that have not reported that they are waiting for it, and
@@ -237,7 +237,7 @@ impl RestorePlanWaiter {
         self.peer_reports.clear();
         for response in responses {
             match response {
-                RestoreQueryReply::NotWaiting(store) => _ = not_waiting.insert(store),
+                RestoreQueryReply::NotInThisRestore(store) => _ = not_waiting.insert(store),
                 RestoreQueryReply::WaitingForSameRestore(report) if report.store.id == self.own_report.store.id => {}
                 RestoreQueryReply::WaitingForSameRestore(report) => self.record_report(*report),
                 RestoreQueryReply::PlanDecided(store, plan) => plans.push((store, plan)),
@@ -252,7 +252,7 @@ impl RestorePlanWaiter {
                 store.node == self.own_report.store.node && self.data_dir_incarnations.contains(&store.incarnation)
             };
             let takes_part = plan
-                .cluster_knowledge
+                .restored_cluster_state
                 .stores
                 .iter()
                 .any(|store| is_own_run(store) && !store.state.is_lost_or_removed());
@@ -297,7 +297,7 @@ impl RestorePlanWaiter {
             newest_descriptors(participants.iter().flat_map(|report| &report.replicas)).into_iter().cloned().collect();
         let replicas = cluster_knowledge.shards.iter().flat_map(|shard| &shard.peers).map(|peer| peer.replica.0);
         let first_id = self
-            .reports()
+            .own_and_peer_reports()
             .map(|report| report.last_allocated_id)
             .chain(replicas)
             .fold(cluster_knowledge.policy_version(), u64::max)
@@ -309,7 +309,7 @@ impl RestorePlanWaiter {
         RestorePlan {
             restore_name: self.restore_name.clone(),
             survivor,
-            cluster_knowledge,
+            restored_cluster_state: cluster_knowledge,
             losses: find_losses(&participants),
         }
     }
@@ -327,7 +327,7 @@ impl RestorePlanWaiter {
         let users = |report: &RestoreReport| {
             report.cluster_knowledge.policy.clone().map(|policy| policy.users).unwrap_or_default()
         };
-        let newest = self.reports().max_by_key(|report| report.cluster_knowledge.policy_version());
+        let newest = self.own_and_peer_reports().max_by_key(|report| report.cluster_knowledge.policy_version());
         if let Some(newest) = newest.filter(|newest| users(newest) != users(&self.own_report)) {
             return Err(Rejection(format!(
                 "the snapshot of {} has newer users, so send this command there",

@@ -15,9 +15,13 @@ use crate::{
 /// rows just after it that store its write ids. In that case the boundary moves before the key or, failing that, after
 /// the buckets. Returns `None` if no such position is inside the range, or if it is [the head row of an etcd
 /// keyspace](is_etcd_head_row_key), which must stay with the row before it because every etcd commit writes both.
-pub(crate) fn valid_split_key(view: &View, range: &KeyRange, wanted: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
+pub(crate) fn find_split_key_near(
+    view: &View,
+    range: &KeyRange,
+    wanted: &[u8],
+) -> Result<Option<Vec<u8>>, EngineError> {
     let is_valid = |key: &Vec<u8>| *key > range.start && range.contains(key) && !is_etcd_head_row_key(key);
-    for key in WriteId::keys_split_from_overflow_buckets(wanted).filter(|key| range.contains(key)) {
+    for key in WriteId::keys_separated_from_buckets_at(wanted).filter(|key| range.contains(key)) {
         // A shard boundary should not separate a key from its buckets, the rows just after it that store its write ids.
         // If the key has buckets, move the boundary. A key without buckets may get some later, but for such a key move
         // the boundary only if `wanted` is the key followed by zero bytes, as in the resume position of a scan.
@@ -25,7 +29,7 @@ pub(crate) fn valid_split_key(view: &View, range: &KeyRange, wanted: &[u8]) -> R
         // any number of keys there.
         let is_position = wanted[key.len()..].iter().all(|byte| *byte == 0) && RowHeader::read(view, wanted)?.is_none();
         let needs_buckets =
-            |header: RowHeader| is_position || header.row_without_value.recent_writes.has_write_ids_in_overflow();
+            |header: RowHeader| is_position || header.row_without_value.recent_writes.uses_overflow_buckets();
         if WriteId::is_overflow_bucket_key(wanted) || RowHeader::read(view, key)?.is_some_and(needs_buckets) {
             probe!(SplitsAndMerges, "a boundary is moved, since it would part a key from its buckets");
             return Ok([key.to_vec(), [key, &[1]].concat()].into_iter().find(is_valid));
@@ -67,7 +71,7 @@ mod tests {
     fn split_key_never_separates_a_key_from_its_write_id_rows() {
         let view = shard().0.view();
         let moved = |start: &str, end: &[u8], wanted: &[u8]| {
-            valid_split_key(&view, &KeyRange { start: start.into(), end: end.into() }, wanted).unwrap()
+            find_split_key_near(&view, &KeyRange { start: start.into(), end: end.into() }, wanted).unwrap()
         };
         let among = |key: &[u8]| [key, &[0; 16], b"!"].concat();
         let bucket = |number: &str| [&among(b"busy"), &b"ids."[..], number.as_bytes()].concat();

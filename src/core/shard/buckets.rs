@@ -133,7 +133,7 @@ impl KvMachine {
         batch: &mut Batch,
     ) -> (Bytes, u64) {
         probe!(Retries, "a busy key spills an id into a bucket");
-        let stored = RowSummary::with_stats(stats, row.content.as_ref());
+        let stored = RowSummary::from_known_stats(stats, row.content.as_ref());
         self.replace_row(key.clone(), stored, &row, RowChangeCause::Write { id: None, is_done: false }, batch);
         (key, row.next_expiry(self.outage_millis()).expect("the bucket holds a write id, which expires"))
     }

@@ -53,7 +53,7 @@ impl KvMachine {
 
     /// Returns an upper bound for Unix time minus shard time, in milliseconds, or `None` if the shard has not recorded
     /// that offset.
-    fn wall_clock_offset_max(&self) -> Option<i64> {
+    fn wall_clock_offset_millis_max(&self) -> Option<i64> {
         let clock = self.clock?;
         Some(clock.wall_clock_offset_lower_bound?.max(clock.latest_wall_clock_offset?) + CLOCK_OFFSET_TOLERANCE_MILLIS)
     }
@@ -61,25 +61,25 @@ impl KvMachine {
     /// Returns whether the offsets between shard time and Unix time are known. A new leader needs them to measure how
     /// long the shard was down.
     pub(crate) fn has_wall_clock_offsets(&self) -> bool {
-        self.wall_clock_offset_max().is_some()
+        self.wall_clock_offset_millis_max().is_some()
     }
 
     /// Converts `wall`, a reading of the voters' wall clocks, into a lower bound for the shard time. Returns zero if
     /// the shard has not recorded the offset between these clocks.
     pub(crate) fn shard_time_at(&self, wall: WallClockBounds) -> u64 {
-        self.wall_clock_offset_max().map_or(0, |offset| wall.earliest_unix_millis.saturating_sub_signed(offset))
+        self.wall_clock_offset_millis_max().map_or(0, |offset| wall.earliest_unix_millis.saturating_sub_signed(offset))
     }
 
     /// Returns an upper bound for the Unix time in milliseconds at shard time `time`, or `None` if the offset between
     /// shard time and Unix time is unknown. An export stores this time with the remaining TTLs, and a restore shortens
     /// the TTLs by the time that has passed since. Using an upper bound ensures that no key expires early.
     pub fn unix_millis_upper_bound(&self, time: u64) -> Option<u64> {
-        self.wall_clock_offset_max().map(|offset| time.saturating_add_signed(offset))
+        self.wall_clock_offset_millis_max().map(|offset| time.saturating_add_signed(offset))
     }
 
     /// Returns the best estimate of the Unix time in milliseconds at shard time `time`, or `None` if the voters' clocks
     /// have never agreed.
-    pub(crate) fn unix_millis(&self, time: u64) -> Option<u64> {
+    pub(crate) fn estimated_unix_millis(&self, time: u64) -> Option<u64> {
         Some(time.saturating_add_signed(self.clock?.agreed_wall_clock_offset?))
     }
 
@@ -169,7 +169,7 @@ mod tests {
             let mut machine = KvMachine::with_default_fields();
             machine.set_clock(5000, true, Some(exact_wall_time(SAMPLE_UNIX_MILLIS - 4000)));
             machine.set_clock(9000, false, Some(wall));
-            assert_eq!(machine.unix_millis(9000), Some(SAMPLE_UNIX_MILLIS));
+            assert_eq!(machine.estimated_unix_millis(9000), Some(SAMPLE_UNIX_MILLIS));
         }
     }
 

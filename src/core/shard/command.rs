@@ -82,7 +82,7 @@ pub enum Command {
         stats: ShardStats,
     },
     /// Merge in the right neighbour, which has stopped serving requests, by taking over its keys.
-    Absorb {
+    AbsorbRightNeighbour {
         /// The state machine and rows of the right neighbour, which is frozen for the merge.
         right: Box<FrozenShard>,
         /// The time on the absorbing shard's clock when the command was proposed, in milliseconds. Zero if neither
@@ -174,7 +174,7 @@ pub enum Reply {
     TxnResult(Box<TxnCommandResult>),
     /// Nothing changed, because earlier transactions in the same log entry have reached the limit on the bytes of rows
     /// that one entry may read and rewrite.
-    EntryBudgetExceeded,
+    EntryRowBudgetExceeded,
     /// A range deletion has deleted the keys from the start of its range up to `end`.
     RangeDeleted {
         /// The exclusive end of the deleted range.
@@ -182,7 +182,8 @@ pub enum Reply {
         /// Whether `end` is also the end of the shard's range.
         is_at_boundary: bool,
     },
-    /// The result of `Absorb`, which merges the right neighbour into this shard, or of `RaiseKeyVersionGeneration`.
+    /// The result of `AbsorbRightNeighbour`, which merges the right neighbour into this shard, or of
+    /// `RaiseKeyVersionGeneration`.
     RangeOpResult(RangeReply),
     /// Nothing changed, for the given temporary reason. The request can be retried later.
     RetryLater(String),

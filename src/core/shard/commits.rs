@@ -19,7 +19,7 @@ const COMMIT_RECORD_RETENTION_MILLIS: u64 = 10_000;
 const COMMIT_BITMAPS_MAX: Threshold<usize> = threshold!("commit-blocks", 2048);
 /// When a transaction commits, this many of the newest bitmaps of committed transactions are searched for the one that
 /// covers its id. A miss only wastes space on a duplicate bitmap.
-const RECENT_BITMAPS_SEARCHED_MAX: Threshold<usize> = threshold!("commit-blocks-searched", 16);
+const COMMIT_BITMAPS_SEARCHED_MAX: Threshold<usize> = threshold!("commit-blocks-searched", 16);
 
 /// The transactions that a shard has recently committed, so that a coordinator can learn the outcome after a lost
 /// response.
@@ -56,7 +56,7 @@ impl PartialEq for RecentCommits {
 impl Eq for RecentCommits {}
 
 /// Returns the first id of the [`CommittedTxnBitmap`] that covers `id`, and the bit mask for `id` in that bitmap.
-fn bitmap_position(id: TxnId) -> (TxnId, u64) {
+fn bitmap_start_and_mask(id: TxnId) -> (TxnId, u64) {
     let bit = id.number % u64::from(u64::BITS);
     (TxnId { number: id.number - bit, ..id }, 1 << bit)
 }
@@ -73,12 +73,12 @@ impl RecentCommits {
     }
 
     pub fn add(&mut self, id: TxnId, revision: u64, service_time: u64) {
-        let (first_txn_id, bit) = bitmap_position(id);
+        let (first_txn_id, bit) = bitmap_start_and_mask(id);
         if let Some(bitmap) = self
             .committed_txn_bitmaps
             .iter_mut()
             .rev()
-            .take(RECENT_BITMAPS_SEARCHED_MAX.get())
+            .take(COMMIT_BITMAPS_SEARCHED_MAX.get())
             .find(|bitmap| bitmap.first_txn_id == first_txn_id)
         {
             *bitmap = CommittedTxnBitmap {
@@ -108,7 +108,7 @@ impl RecentCommits {
     /// Returns whether transaction `id` has committed. `revision` is the lowest shard revision at which it could have
     /// done so. Returns `None` if the commit is not found and the tracked commits do not reach back to `revision`.
     pub fn has_txn_committed(&self, id: TxnId, revision: u64) -> Option<bool> {
-        let (first, bit) = bitmap_position(id);
+        let (first, bit) = bitmap_start_and_mask(id);
         let is_found = self
             .committed_txn_bitmaps
             .iter()

@@ -37,7 +37,7 @@ impl KvMachine {
         // Pretend that the key's old value was empty. Watchers are notified of a deletion only if the key had a value,
         // and the real value is unreadable.
         let old = VersionedValue { version: self.revision - 1, expiry: None, value: Bytes::new() };
-        let old = RowSummary::with_stats(ShardStats::default(), Some(&old));
+        let old = RowSummary::from_known_stats(ShardStats::default(), Some(&old));
         let cause = RowChangeCause::Write { id: None, is_done: true };
         self.replace_row(Bytes::copy_from_slice(key), old, &Row::default(), cause, batch);
         // The discarded row's contribution to the shard stats is unknown, so recompute them. Abandon any prepared split
@@ -53,7 +53,7 @@ impl KvMachine {
         let mut stats = ShardStats::default();
         for row in batch.scan_previews(Table::Data, &range.start, &range.end)? {
             match row.and_then(|(key, preview)| RowHeader::new(&key, preview, || batch.get(Table::Data, &key))) {
-                Ok(header) => stats = stats.plus(header.stats),
+                Ok(header) => stats = stats.plus(header.stats_contribution),
                 Err(EngineError::CorruptValue(_)) => {}
                 Err(error) => return Err(error),
             }

@@ -20,7 +20,7 @@ use crate::{
 
 /// The maximum number of range tombstones in a shard. They are stored in the state machine's metadata row, which is
 /// rewritten whenever entries are applied and must stay small.
-const TOMBSTONES_MAX: Threshold<usize> = threshold!("unswept-ranges", 16);
+const RANGE_TOMBSTONES_MAX: Threshold<usize> = threshold!("unswept-ranges", 16);
 /// The maximum number of rows, and of bytes, that one `SweepTombstones` command processes.
 const TOMBSTONE_SWEEP_LIMITS: (Threshold<usize>, usize) = (threshold!("sweep-rows", 2048), 1 << 20);
 /// The row and byte limits for the deleted rows that `DeleteRange` itself removes, so that a small range needs no
@@ -45,12 +45,12 @@ impl KvMachine {
     /// Returns whether a range tombstone hides the value in this row of `key`.
     #[inline]
     pub(crate) fn is_deleted(&self, key: &[u8], row: &Row) -> bool {
-        self.deleted_at(key, row).is_some()
+        self.range_deletion_revision(key, row).is_some()
     }
 
     /// Returns the revision of the range tombstone that hides the value in this row, if any.
     #[inline]
-    pub(super) fn deleted_at(&self, key: &[u8], row: &Row) -> Option<u64> {
+    pub(super) fn range_deletion_revision(&self, key: &[u8], row: &Row) -> Option<u64> {
         self.tombstone_revision(key).filter(|last| row.content.as_ref().is_some_and(|content| content.version <= *last))
     }
 
@@ -67,12 +67,12 @@ impl KvMachine {
     }
 
     fn sweep_row(&mut self, key: Bytes, preview: RowPreview, batch: &mut Batch) -> Result<(), EngineError> {
-        let RowHeader { row_without_value: row, stats, encoded_row_bytes } =
+        let RowHeader { row_without_value: row, stats_contribution: stats, encoded_row_bytes } =
             RowHeader::new(&key, preview, || batch.get(Table::Data, &key))?;
         self.bytes_read += encoded_row_bytes as u64;
-        if let Some(revision) = self.deleted_at(&key, &row) {
+        if let Some(revision) = self.range_deletion_revision(&key, &row) {
             self.recent_key_removals.add(&key, revision);
-            let before = RowSummary::with_stats(stats, row.content.as_ref());
+            let before = RowSummary::from_known_stats(stats, row.content.as_ref());
             self.replace_row(key, before, &Row { content: None, ..row }, RowChangeCause::RangeTombstoneSweep, batch);
         }
         Ok(())
@@ -87,18 +87,18 @@ impl KvMachine {
     ) -> Result<Reply, EngineError> {
         let own = range.intersection(&self.shard.range).filter(|_| self.accepts_write(epoch_version, &range.start));
         let Some(range) = own else { return Ok(Reply::StaleEpoch(self.shard.clone())) };
-        let tombstones = &mut self.range_state_mut().tombstones;
-        if tombstones.iter().filter(|earlier| !range.covers(&earlier.range)).count() >= TOMBSTONES_MAX.get() {
+        let tombstones = &mut self.merge_and_tombstone_state_mut().tombstones;
+        if tombstones.iter().filter(|earlier| !range.covers(&earlier.range)).count() >= RANGE_TOMBSTONES_MAX.get() {
             return Ok(Reply::RetryLater(format!(
                 "the rows of {} deleted ranges are not swept yet",
-                TOMBSTONES_MAX.get()
+                RANGE_TOMBSTONES_MAX.get()
             )));
         }
         tombstones.retain(|earlier| !range.covers(&earlier.range));
         self.revision += 1;
         let revision = self.revision;
         let end = Bytes::from(range.end.clone());
-        self.range_state_mut().tombstones.push(RangeTombstone { range: range.clone(), revision });
+        self.merge_and_tombstone_state_mut().tombstones.push(RangeTombstone { range: range.clone(), revision });
         self.watch_events.push(ChangeEvent {
             revision,
             key: range.start.clone().into(),
@@ -141,7 +141,7 @@ impl KvMachine {
             rows.push((key, row));
         }
         rows.into_iter().try_for_each(|(key, row)| self.sweep_row(key.into(), row, batch))?;
-        let tombstones = &mut self.range_state_mut().tombstones;
+        let tombstones = &mut self.merge_and_tombstone_state_mut().tombstones;
         let last = tombstones.pop().expect("checked above");
         tombstones.extend(next.map(|start| RangeTombstone { range: KeyRange { start, ..last.range }, ..last }));
         Ok(())

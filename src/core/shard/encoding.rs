@@ -31,10 +31,10 @@ enum LoggedCommand<'a> {
     AbsorbRightNeighbour { right: Cow<'a, Box<FrozenShard>>, time: u64 },
     SplitWithPinnedBoundary { epoch: Epoch, shard: ShardId, replicas: Cow<'a, [ReplicaId]>, left: ShardStats },
     DeleteRange { epoch_version: u64, range: Cow<'a, KeyRange> },
-    Sweep,
+    SweepTombstones,
     Freeze { epoch_version: u64, stats: ShardStats },
     ConfirmMerge { epoch_version: u64 },
-    PinBoundary { epoch_version: u64 },
+    PinStartBoundary { epoch_version: u64 },
     RaiseGeneration { epoch_version: u64, generation: u64 },
     SetClock { time: u64, ends_outage: bool, wall: Option<WallClockBounds> },
 }
@@ -55,7 +55,9 @@ impl LoggedCommand<'_> {
                     EncodedWrite::Set(form) => LoggedCommand::Set { epoch_version, form },
                     EncodedWrite::Delete(form) => LoggedCommand::Delete { epoch_version, form },
                     EncodedWrite::Conditional(form) => LoggedCommand::Conditional { epoch_version, form },
-                    EncodedWrite::General(form) => LoggedCommand::Update { epoch_version, form, value_bytes_max, time },
+                    EncodedWrite::WithoutWriteId(form) => {
+                        LoggedCommand::Update { epoch_version, form, value_bytes_max, time }
+                    }
                     EncodedWrite::Idempotent(form) => LoggedCommand::IdempotentWrite { epoch_version, form, time },
                 }
             }
@@ -71,14 +73,16 @@ impl LoggedCommand<'_> {
             Command::DeleteRange { epoch_version, ref range } => {
                 LoggedCommand::DeleteRange { epoch_version, range: Borrowed(range) }
             }
-            Command::SweepTombstones => LoggedCommand::Sweep,
+            Command::SweepTombstones => LoggedCommand::SweepTombstones,
             Command::SetClock { time, ends_outage, wall } => LoggedCommand::SetClock { time, ends_outage, wall },
-            Command::PinStartBoundary { epoch_version } => LoggedCommand::PinBoundary { epoch_version },
+            Command::PinStartBoundary { epoch_version } => LoggedCommand::PinStartBoundary { epoch_version },
             Command::RaiseKeyVersionGeneration { epoch_version, generation } => {
                 LoggedCommand::RaiseGeneration { epoch_version, generation }
             }
             Command::Freeze { epoch_version, stats } => LoggedCommand::Freeze { epoch_version, stats },
-            Command::Absorb { ref right, time } => LoggedCommand::AbsorbRightNeighbour { right: Borrowed(right), time },
+            Command::AbsorbRightNeighbour { ref right, time } => {
+                LoggedCommand::AbsorbRightNeighbour { right: Borrowed(right), time }
+            }
             Command::ConfirmMerge { epoch_version } => LoggedCommand::ConfirmMerge { epoch_version },
             Command::RemoveExpired { epoch_version, time, ref keys } => {
                 LoggedCommand::Expire { epoch_version, time, keys: Borrowed(keys) }
@@ -103,7 +107,7 @@ impl LoggedCommand<'_> {
                 Command::Write(EncodedWrite::Conditional(form).into_write(), plain(epoch_version))
             }
             LoggedCommand::Update { epoch_version, form, value_bytes_max, time } => Command::Write(
-                EncodedWrite::General(form).into_write(),
+                EncodedWrite::WithoutWriteId(form).into_write(),
                 ProposalContext { epoch_version, value_bytes_max, shard_time_millis: time },
             ),
             LoggedCommand::IdempotentWrite { epoch_version, form, time } => Command::Write(
@@ -124,14 +128,16 @@ impl LoggedCommand<'_> {
             LoggedCommand::DeleteRange { epoch_version, range } => {
                 Command::DeleteRange { epoch_version, range: range.into_owned() }
             }
-            LoggedCommand::Sweep => Command::SweepTombstones,
+            LoggedCommand::SweepTombstones => Command::SweepTombstones,
             LoggedCommand::SetClock { time, ends_outage, wall } => Command::SetClock { time, ends_outage, wall },
-            LoggedCommand::PinBoundary { epoch_version } => Command::PinStartBoundary { epoch_version },
+            LoggedCommand::PinStartBoundary { epoch_version } => Command::PinStartBoundary { epoch_version },
             LoggedCommand::RaiseGeneration { epoch_version, generation } => {
                 Command::RaiseKeyVersionGeneration { epoch_version, generation }
             }
             LoggedCommand::Freeze { epoch_version, stats } => Command::Freeze { epoch_version, stats },
-            LoggedCommand::AbsorbRightNeighbour { right, time } => Command::Absorb { right: right.into_owned(), time },
+            LoggedCommand::AbsorbRightNeighbour { right, time } => {
+                Command::AbsorbRightNeighbour { right: right.into_owned(), time }
+            }
             LoggedCommand::ConfirmMerge { epoch_version } => Command::ConfirmMerge { epoch_version },
             LoggedCommand::Expire { epoch_version, time, keys } => {
                 Command::RemoveExpired { epoch_version, time, keys: keys.into_owned() }
@@ -176,10 +182,11 @@ mod tests {
         let left = ShardStats { bytes: 8, checksum: 9 };
         let plain = ProposalContext::without_time_or_size_limit(epoch_version);
         let put = Write::unconditional("k".into(), Edit::Put("v".into()));
-        let conditional = Write { when: When::Version(8), reply_detail: WriteReplyDetail::Version, ..put.clone() };
+        let conditional =
+            Write { precondition: When::Version(8), reply_detail: WriteReplyDetail::Version, ..put.clone() };
         let timed = Write { ttl: Ttl::Millis(9), reply_detail: WriteReplyDetail::OldValue, ..put.clone() };
         let once = Write { reply_detail: WriteReplyDetail::NumericResult, ..put.clone() }.with_deduplication_id(b"id");
-        let once_bytes = [b"\x09\x04\x01k\x00\x00\x01v\x01", &once.id.unwrap().bytes()[..], b"\x03"].concat();
+        let once_bytes = [b"\x09\x04\x01k\x00\x00\x01v\x01", &once.id.unwrap().request_hash()[..], b"\x03"].concat();
         let commands: [(Command, &[u8]); 10] = [
             (Command::Write(put, plain), b"\x00\x04\x01k\x01v"),
             (Command::Write(Write::unconditional("k".into(), Edit::Remove), plain), b"\x01\x04\x01k"),
@@ -205,6 +212,6 @@ mod tests {
             assert_eq!(decode(&bytes), Ok(command));
         }
         let right = Box::new(FrozenShard { encoded_state_machine: Bytes::new(), rows: Vec::new() });
-        assert!(is_absorb_command(&encode(&Command::Absorb { right, time: 3 })));
+        assert!(is_absorb_command(&encode(&Command::AbsorbRightNeighbour { right, time: 3 })));
     }
 }

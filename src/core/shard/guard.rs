@@ -3,7 +3,7 @@
 //!
 //! A [`ShardView`] returns rows only if the shard serves them, and only wrapped in a [`ReadCheckedRow`]. That type's
 //! fields are private to this file, so a read must get the value through one of three methods, each of which handles
-//! locks and TTLs: [`ReadCheckedRow::linearizable_value`], [`ReadCheckedRow::into_point_in_time_value`] and
+//! locks and TTLs: [`ReadCheckedRow::into_linearizable_state`], [`ReadCheckedRow::into_point_in_time_value`] and
 //! [`ReadCheckedRow::for_txn_read`]. The `tidy` test forbids reading the data table directly.
 //!
 //! Invariants:
@@ -22,7 +22,7 @@ use crate::{
     planted,
     probe::probe,
     raft::ApplyState,
-    read_trace::{self, KeyState, ReadTrace, ShardHistoryPosition},
+    read_trace::{self, ObservedKeyState, ReadTraceEvent, ShardHistoryPosition},
     types::{KeyRange, Order, ShardId},
     wire::{LockOwner, ObservedKey, ScanDetail, TxnId, WriteId},
 };
@@ -34,7 +34,7 @@ pub(crate) const EXPIRY_GRACE_MILLIS: u64 = 10;
 /// The error for a read of a key that the shard does not own in the engine snapshot being read, or of a replica that
 /// does not exist there.
 #[derive(Debug, PartialEq, Eq)]
-pub struct NotOwned;
+pub struct KeyNotOwned;
 
 /// A page of keys, and the start of the next page.
 type KeyPage = (Vec<Bytes>, Option<Bytes>);
@@ -59,7 +59,7 @@ pub struct ShardView<'a> {
     machine: OnceCell<Result<Option<(u64, KvMachine)>, EngineError>>,
     /// The applied index and the replica's in-memory state machine, if the caller supplied them. They are then used
     /// instead of `machine`, which saves loading them from the view.
-    preloaded_machine: Option<(u64, &'a KvMachine)>,
+    preloaded_index_and_machine: Option<(u64, &'a KvMachine)>,
     /// Whether a raft snapshot is replacing the replica's rows in this view. Loaded on first use.
     pub(crate) is_installing_snapshot: OnceCell<bool>,
 }
@@ -71,7 +71,7 @@ impl<'a> ShardView<'a> {
             view,
             shard,
             machine: OnceCell::new(),
-            preloaded_machine: None,
+            preloaded_index_and_machine: None,
             is_installing_snapshot: OnceCell::new(),
         }
     }
@@ -85,7 +85,7 @@ impl<'a> ShardView<'a> {
     ) -> Result<ShardView<'a>, EngineError> {
         let is_installing = self.is_installing_snapshot()?.into();
         Ok(ShardView {
-            preloaded_machine: Some((applied, machine)),
+            preloaded_index_and_machine: Some((applied, machine)),
             is_installing_snapshot: is_installing,
             ..ShardView::new(self.view, self.shard)
         })
@@ -131,8 +131,8 @@ impl<'a> ShardView<'a> {
     }
 
     fn applied_index_and_machine(&self) -> Result<Option<(u64, &KvMachine)>, EngineError> {
-        if self.preloaded_machine.is_some() {
-            return Ok(self.preloaded_machine);
+        if self.preloaded_index_and_machine.is_some() {
+            return Ok(self.preloaded_index_and_machine);
         }
         let machine = self.machine.get_or_init(|| {
             let row = ApplyState::read(self.view, self.shard)?.filter(ApplyState::is_initialised);
@@ -143,7 +143,7 @@ impl<'a> ShardView<'a> {
 
     /// Reads the row of `key`, if the shard serves that key in this view.
     #[inline]
-    pub(crate) fn row(&self, key: &[u8]) -> Result<Result<ReadCheckedRow, NotOwned>, EngineError> {
+    pub(crate) fn row(&self, key: &[u8]) -> Result<Result<ReadCheckedRow, KeyNotOwned>, EngineError> {
         planted!(DropRangeCheck | ReadAcrossSplit, {
             let row = self.view.get(Table::Data, key)?.map(|row| Row::decode(&row)).transpose()?.unwrap_or_default();
             return Ok(Ok(match self.applied_index_and_machine()? {
@@ -153,12 +153,12 @@ impl<'a> ShardView<'a> {
         });
         let Some(machine) = self.machine_if_serving(key)? else {
             probe!(Ttls, "a split takes a key away while its read waits");
-            return Ok(Err(NotOwned));
+            return Ok(Err(KeyNotOwned));
         };
         let row = self.view.get(Table::Data, key)?.map(|row| Row::decode(&row)).transpose()?;
         let row = ReadCheckedRow::new(machine, key, row.unwrap_or_default());
         read_trace::report_read_trace(|| {
-            ReadTrace::Read(
+            ReadTraceEvent::Read(
                 self.read_position(machine),
                 KeyRange::of_key(key),
                 vec![(Bytes::copy_from_slice(key), row.state())],
@@ -184,7 +184,7 @@ impl<'a> ShardView<'a> {
         order: Order,
         bytes_max: usize,
         take: impl FnMut(&Bytes, ReadCheckedRow) -> bool,
-    ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
+    ) -> Result<Result<(Option<Bytes>, Bytes), KeyNotOwned>, EngineError> {
         self.scan_with_detail(ScanDetail::Values, range, order, bytes_max, take)
     }
 
@@ -197,11 +197,11 @@ impl<'a> ShardView<'a> {
         order: Order,
         bytes_max: usize,
         take: impl FnMut(&Bytes, ReadCheckedRow) -> bool,
-    ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
+    ) -> Result<Result<(Option<Bytes>, Bytes), KeyNotOwned>, EngineError> {
         if detail.has_values() {
             let decode = |(key, stored): (_, Bytes)| Ok((key, Row::decode(&stored)?, stored.len()));
             let rows = |start: &[u8], end: &[u8]| {
-                Ok(self.view.scan_in(order, Table::Data, start, end)?.map(|row| row.and_then(decode)))
+                Ok(self.view.scan_in_order(order, Table::Data, start, end)?.map(|row| row.and_then(decode)))
             };
             return self.scan_rows(range, order, bytes_max, rows, take);
         }
@@ -214,11 +214,11 @@ impl<'a> ShardView<'a> {
 
     /// Returns the stored size in bytes of the first rows of `range`, and the start of the next page. Exposes no keys
     /// or values.
-    pub(crate) fn page_stored_bytes(
+    pub(crate) fn stored_bytes_of_page(
         &self,
         range: &KeyRange,
         (rows_max, bytes_max): (usize, usize),
-    ) -> Result<Result<(u64, Option<Bytes>), NotOwned>, EngineError> {
+    ) -> Result<Result<(u64, Option<Bytes>), KeyNotOwned>, EngineError> {
         let mut count = 0;
         let mut bytes = 0;
         let last_bytes = Cell::new(0);
@@ -245,9 +245,9 @@ impl<'a> ShardView<'a> {
         &self,
         range: &KeyRange,
         rows_max: usize,
-    ) -> Result<Result<KeyPage, NotOwned>, EngineError> {
+    ) -> Result<Result<KeyPage, KeyNotOwned>, EngineError> {
         if !self.machine_if_serving(&range.start)?.is_some_and(|machine| machine.shard().range.covers(range)) {
-            return Ok(Err(NotOwned));
+            return Ok(Err(KeyNotOwned));
         }
         let flagged = self.view.keys_with_row_metadata(&range.start, &range.end, rows_max)?;
         let mut keys = Vec::new();
@@ -271,9 +271,9 @@ impl<'a> ShardView<'a> {
         bytes_max: usize,
         rows_in: impl Fn(&[u8], &[u8]) -> Result<I, EngineError>,
         mut take: impl FnMut(&Bytes, ReadCheckedRow) -> bool,
-    ) -> Result<Result<(Option<Bytes>, Bytes), NotOwned>, EngineError> {
+    ) -> Result<Result<(Option<Bytes>, Bytes), KeyNotOwned>, EngineError> {
         planted!(PanicOverScan, panic!("a scan panics on purpose"));
-        let Some(machine) = self.machine_if_serving(&range.start)? else { return Ok(Err(NotOwned)) };
+        let Some(machine) = self.machine_if_serving(&range.start)? else { return Ok(Err(KeyNotOwned)) };
         let own = &machine.shard().range;
         let ends_here = !range.end.is_empty() && (own.end.is_empty() || range.end <= own.end);
         let end = if ends_here { &range.end } else { &own.end };
@@ -285,9 +285,9 @@ impl<'a> ShardView<'a> {
         let mut last = None::<Bytes>;
         let mut stop = None;
         let mut bytes = 0;
-        let mut traced = read_trace::has_listener().then(Vec::new);
+        let mut traced = read_trace::has_trace_listener().then(Vec::new);
         let mut gaps = self.view.gap_finder(order, [&range.start, end]);
-        let mut parts = self.view.ranges_outside_gaps(order, [&range.start, end]);
+        let mut parts = self.view.ranges_skipping_deleted_keys(order, [&range.start, end]);
         let mut rows = None::<I>;
         loop {
             let Some(row) = rows.as_mut().and_then(Iterator::next) else {
@@ -336,7 +336,7 @@ impl<'a> ShardView<'a> {
                 (Some(stop), Order::Descending) => read.start = stop.to_vec(),
                 (None, _) => {}
             }
-            ReadTrace::Read(self.read_position(machine), read, traced.unwrap_or_default())
+            ReadTraceEvent::Read(self.read_position(machine), read, traced.unwrap_or_default())
         });
         Ok(Ok((stop.or_else(|| (!is_last_shard).then(|| shard_end.clone())), shard_end)))
     }
@@ -366,7 +366,7 @@ pub(crate) struct LinearizableReadBounds {
 }
 
 /// The state of a key, as seen by a linearizable read.
-pub(crate) enum LinearizableKeyState {
+pub(crate) enum LinearizableReadOutcome {
     /// The key's current content. No lock blocks the read.
     NotLocked(Option<VersionedValue>),
     /// The key's content as it was before a transaction locked it for writing, where the lock was taken after the read
@@ -400,7 +400,7 @@ pub(crate) struct ReadCheckedRow {
 impl ReadCheckedRow {
     #[inline]
     fn new(machine: &KvMachine, key: &[u8], mut row: Row) -> ReadCheckedRow {
-        let deleted_at = machine.deleted_at(key, &row);
+        let deleted_at = machine.range_deletion_revision(key, &row);
         planted!(ReadDeleted, let deleted_at = None);
         if deleted_at.is_some() {
             row.content = None;
@@ -412,12 +412,15 @@ impl ReadCheckedRow {
         }
     }
 
-    fn state(&self) -> KeyState {
-        KeyState { version: self.row.content.as_ref().map(|content| content.version), is_locked: self.lock().is_some() }
+    fn state(&self) -> ObservedKeyState {
+        ObservedKeyState {
+            version: self.row.content.as_ref().map(|content| content.version),
+            is_locked: self.txn_lock().is_some(),
+        }
     }
 
     /// Returns the lock on the key, if any.
-    pub fn lock(&self) -> Option<&RowLock> {
+    pub fn txn_lock(&self) -> Option<&RowLock> {
         self.row.lock.as_deref()
     }
 
@@ -432,13 +435,13 @@ impl ReadCheckedRow {
 
     /// Returns the key's state for a linearizable read: a get, a scan or a watch's list.
     #[inline]
-    pub fn linearizable_value(self, bounds: LinearizableReadBounds) -> LinearizableKeyState {
+    pub fn into_linearizable_state(self, bounds: LinearizableReadBounds) -> LinearizableReadOutcome {
         let expired = self.expiry_if_before(bounds.expiry_cutoff);
         let Row { content, lock, .. } = self.row;
         let Some(lock) = lock else {
             return match expired {
-                Some(expiry) => LinearizableKeyState::ExpiredAt(expiry),
-                None => LinearizableKeyState::NotLocked(content),
+                Some(expiry) => LinearizableReadOutcome::ExpiredAt(expiry),
+                None => LinearizableReadOutcome::NotLocked(content),
             };
         };
         let may_write = lock.reserved_version.is_some();
@@ -451,11 +454,11 @@ impl ReadCheckedRow {
         // An expired key cannot be reported as missing until its removal is applied, and any lock, even a read lock,
         // blocks that removal. A read of an expired key must therefore wait until the lock is released.
         if may_write && !is_later || expired.is_some() {
-            LinearizableKeyState::Locked(lock.owner)
+            LinearizableReadOutcome::Locked(lock.owner)
         } else if may_write {
-            LinearizableKeyState::ValueBeforeLock(content)
+            LinearizableReadOutcome::ValueBeforeLock(content)
         } else {
-            LinearizableKeyState::NotLocked(content)
+            LinearizableReadOutcome::NotLocked(content)
         }
     }
 
@@ -488,11 +491,11 @@ impl ReadCheckedRow {
         planted!(ReadOnlyTxnIgnoresLocks, let may_be_stale = is_overdue);
         ObservedKey {
             found_value: self.row.content.as_ref().map(|content| content.to_read_result(time, needs_value)),
-            expires_at_ms: self.row.unix_expiry(),
+            expires_at_ms: self.row.absolute_expiry_unix_millis(),
             revision,
             last_removal_revision: last_removal_revision.max(self.tombstone_revision),
             may_be_stale,
-            unix_time: None,
+            unix_time_millis: None,
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::{
 pub(crate) struct RowHeader {
     /// The decoded row, with an empty value.
     pub row_without_value: Row,
-    pub stats: ShardStats,
+    pub stats_contribution: ShardStats,
     /// The encoded size of the whole row in bytes, excluding its key.
     pub encoded_row_bytes: usize,
 }
@@ -38,7 +38,11 @@ impl RowHeader {
                     Ok((row, header_bytes)) => {
                         planted!(CountRowHeaderAsValue, let header_bytes = 0);
                         let stats = ShardStats { bytes: (key.len() + bytes - header_bytes) as u64, checksum: hash };
-                        return Ok(RowHeader { row_without_value: row, stats, encoded_row_bytes: bytes });
+                        return Ok(RowHeader {
+                            row_without_value: row,
+                            stats_contribution: stats,
+                            encoded_row_bytes: bytes,
+                        });
                     }
                     Err(_) => {
                         probe!(Writes, "a long value is read for the rest of its head");
@@ -50,7 +54,7 @@ impl RowHeader {
         let (header, header_bytes) = Row::decode_header(&row)?;
         Ok(RowHeader {
             row_without_value: header,
-            stats: ShardStats::from_row_and_value_len(key, &row, row.len() - header_bytes),
+            stats_contribution: ShardStats::from_row_and_value_len(key, &row, row.len() - header_bytes),
             encoded_row_bytes: row.len(),
         })
     }
@@ -80,7 +84,7 @@ impl RowHeader {
         RowHeader::scan_in(Order::Ascending, view, start, end)
     }
 
-    /// Scans the row headers from `start` to `end` in `order`, like [`View::scan_in`].
+    /// Scans the row headers from `start` to `end` in `order`, like [`View::scan_in_order`].
     pub fn scan_in<'a>(
         order: Order,
         view: &'a View,

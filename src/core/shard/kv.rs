@@ -11,7 +11,7 @@ use super::{
     offsets::ReplicatedClockState,
     range_state::MergeAndTombstoneState,
     removals::RecentKeyRemovals,
-    replays::{StoredResultsSummary, StoredResultsTable},
+    replays::{StoredResultsSummary, StoredTxnResultsTable},
     row::extract_value,
     sessions::{SessionSummary, SessionTable},
 };
@@ -29,7 +29,7 @@ use crate::{
 /// versions from being reused. A recovery from quorum loss sets it to the number of such losses so far. New versions
 /// then exceed all earlier ones, because no shard applies 2^44 writes between two losses. A restore from a backup also
 /// raises the generation.
-const GENERATION_SHIFT: u32 = 44;
+const KEY_VERSION_GENERATION_SHIFT: u32 = 44;
 
 /// In simulations, each shard of a new cluster starts with its revision and its time advanced by this value times
 /// `shard id % 7`. Runs thus cover high revisions and widely differing shard clocks. Zero in production.
@@ -65,7 +65,7 @@ pub struct KvMachine {
     /// The transaction results that the shard keeps in order to answer retries. They are normally stored in separate
     /// rows, and are loaded into this field only while the state machine is transferred in a raft snapshot, a split or
     /// a merge.
-    pub(super) packed_txn_results: StoredResultsTable,
+    pub(super) stored_results_in_transfer: StoredTxnResultsTable,
     /// The offsets between shard time and Unix time, and the total time for which the shard was unavailable. `None`
     /// until a leader writes them to the raft log, which requires cluster version 18.
     pub(super) clock: Option<ReplicatedClockState>,
@@ -73,7 +73,7 @@ pub struct KvMachine {
     // The remaining fields exist only in memory, and are not persisted.
     pub(super) recent_key_removals: RecentKeyRemovals,
     pub(super) recent_commits: RecentCommits,
-    /// Whether a command with a timestamp was applied since the last call of `take_has_applied_timestamp`.
+    /// Whether a command with a timestamp was applied since the last call of `take_timestamp_applied_flag`.
     pub(super) has_applied_timestamp: bool,
     /// The bytes of rows read since the last call of `take_bytes_read`.
     pub(super) bytes_read: u64,
@@ -103,7 +103,7 @@ crate::tagged_fields!(KvMachine {
         session_summary,
         packed_sessions,
         stored_results_summary,
-        packed_txn_results,
+        stored_results_in_transfer,
         recent_key_removals,
         recent_commits,
         has_applied_timestamp,
@@ -120,28 +120,31 @@ crate::tagged_fields!(KvMachine {
 /// The parts of a row that are needed to update the shard stats and to report a change.
 pub(super) struct RowSummary {
     stats: ShardStats,
-    state: TracedRowSummary,
+    traced_summary: TracedRowSummary,
     /// The row's value, if it was read and is long. If a write keeps this value and changes only the row's header (the
     /// metadata before the value), the long value does not have to be written again.
-    long_value: Option<Bytes>,
+    reusable_long_value: Option<Bytes>,
 }
 
 impl RowSummary {
     /// Summarizes the row of `key` from its encoded bytes and its decoded content.
     pub fn new(key: &[u8], row: Option<&[u8]>, content: Option<&VersionedValue>) -> RowSummary {
-        RowSummary::with_stats(row.map_or_else(ShardStats::default, |row| ShardStats::from_row(key, row)), content)
+        RowSummary::from_known_stats(
+            row.map_or_else(ShardStats::default, |row| ShardStats::from_row(key, row)),
+            content,
+        )
     }
 
     /// Summarizes a row whose size and checksum are already known.
-    pub fn with_stats(stats: ShardStats, content: Option<&VersionedValue>) -> RowSummary {
+    pub fn from_known_stats(stats: ShardStats, content: Option<&VersionedValue>) -> RowSummary {
         let version = content.map(|content| content.version);
         let expiry = content.and_then(|content| content.expiry);
         let value = content.map(|content| &content.value);
         let long_value = value.filter(|value| value.len() >= LONG_LIVED_HEADER_VALUE_BYTES_MIN.get()).cloned();
         RowSummary {
             stats,
-            state: TracedRowSummary { hash: stats.checksum, bytes: stats.bytes, version, expiry },
-            long_value,
+            traced_summary: TracedRowSummary { hash: stats.checksum, bytes: stats.bytes, version, expiry },
+            reusable_long_value: long_value,
         }
     }
 }
@@ -177,7 +180,7 @@ pub enum ApplySideEffect {
     /// The shard was frozen for a merge, and no longer serves requests.
     Frozen(Shard),
     /// The shard has taken over the keys of its right neighbour.
-    Absorbed {
+    AbsorbedRightNeighbour {
         /// The descriptor of the surviving shard, with its extended range.
         left: Shard,
         /// The descriptor of the shard that was merged away.
@@ -192,7 +195,7 @@ impl KvMachine {
     pub fn new(shard: Shard, stats: ShardStats) -> KvMachine {
         // Key versions are taken from the revision, so start it with the number of quorum losses in its high bits. A
         // recovery from such a loss may drop writes, but their versions must never be reused.
-        let revision = shard.epoch.quorum_losses() << GENERATION_SHIFT;
+        let revision = shard.epoch.quorum_loss_count() << KEY_VERSION_GENERATION_SHIFT;
         KvMachine { shard, stats, revision, ..KvMachine::with_default_fields() }.clear_recent_history()
     }
 
@@ -212,7 +215,7 @@ impl KvMachine {
             return Reply::StaleEpoch(self.shard.clone());
         }
         planted!(RestoreRepeatsVersions, let generation = 0);
-        self.revision = self.revision.max(generation << GENERATION_SHIFT);
+        self.revision = self.revision.max(generation << KEY_VERSION_GENERATION_SHIFT);
         let end = &self.shard.range.end;
         Reply::RangeOpResult(if end.is_empty() { RangeReply::Done } else { RangeReply::ContinueAt(end.clone().into()) })
     }
@@ -247,7 +250,7 @@ impl KvMachine {
     }
 
     /// Returns the total size of the shard's keys and values in bytes.
-    pub fn bytes(&self) -> u64 {
+    pub fn size_bytes(&self) -> u64 {
         self.stats.bytes
     }
 
@@ -318,7 +321,7 @@ impl KvMachine {
         if !needs_value {
             self.remove_if_range_deleted(key, batch)?;
             let Some(preview) = batch.get_preview(Table::Data, key)? else { return Ok(Default::default()) };
-            let RowHeader { row_without_value: row, stats, encoded_row_bytes: bytes } =
+            let RowHeader { row_without_value: row, stats_contribution: stats, encoded_row_bytes: bytes } =
                 RowHeader::new(key, preview, || batch.get(Table::Data, key))?;
             self.bytes_read += bytes as u64;
             return Ok((row, stats));
@@ -340,7 +343,7 @@ impl KvMachine {
     ) -> ShardStats {
         let bytes = new.encode();
         let is_locked = new.lock.is_some();
-        if new.content.as_ref().map(|content| content.version) != old.state.version
+        if new.content.as_ref().map(|content| content.version) != old.traced_summary.version
             && cause != RowChangeCause::RangeTombstoneSweep
         {
             self.emit_watch_event(&key, new.content.as_ref().zip(bytes.as_ref()), cause);
@@ -348,9 +351,9 @@ impl KvMachine {
         let stats =
             bytes.as_ref().map_or_else(ShardStats::default, |bytes| ShardStats::from_decoded_row(&key, bytes, new));
         let value_bytes = new.content.as_ref().map_or(0, |content| content.value.len());
-        let written = new.content.as_ref().filter(|content| Some(content.version) != old.state.version);
+        let written = new.content.as_ref().filter(|content| Some(content.version) != old.traced_summary.version);
         let value_hash = written.filter(|_| probe::is_listening()).map(|content| xxh3_64(&content.value));
-        let new = RowSummary::with_stats(stats, new.content.as_ref());
+        let new = RowSummary::from_known_stats(stats, new.content.as_ref());
         self.update_stats(&key, |stats| stats.minus(old.stats).plus(new.stats));
         match bytes {
             // A lock is creating this row, so tell the engine that the row is new. A transaction's primary lock is
@@ -362,7 +365,7 @@ impl KvMachine {
             Some(bytes) if cause == RowChangeCause::Lock && is_locked => {
                 batch.update_row_header(&key, bytes, value_bytes)
             }
-            Some(bytes) if old.long_value.is_some() && old.long_value == new.long_value => {
+            Some(bytes) if old.reusable_long_value.is_some() && old.reusable_long_value == new.reusable_long_value => {
                 batch.put_long_lived_header(&key, bytes, value_bytes)
             }
             Some(bytes) if cause == RowChangeCause::Lock => batch.put_skipping_unchanged_value(&key, bytes),
@@ -370,8 +373,8 @@ impl KvMachine {
         }
         let epoch = self.shard.epoch;
         let shard_time_millis = self.shard_time_millis;
-        let before = old.state;
-        let after = new.state;
+        let before = old.traced_summary;
+        let after = new.traced_summary;
         self.row_changes.push(RowChange { key, epoch, shard_time_millis, cause, before, after, is_locked, value_hash });
         new.stats
     }

@@ -9,7 +9,7 @@ use crate::{
     engine::{Batch, EngineError, Table, View},
     migrate::format6,
     planted,
-    raft::{Machine, MemberChange, RowAccess},
+    raft::{CommandRowAccess, Machine, MemberChange},
     types::{Epoch, KeyRange, Peer, ReplicaId, RowChange, Shard},
     wire::{Edit, When, Write, WriteReplyDetail, decode, encode},
 };
@@ -50,12 +50,12 @@ impl Machine for KvMachine {
             Command::SetClock { time, ends_outage, wall } => Ok(self.set_clock(time, ends_outage, wall)),
             Command::SweepTombstones => self.sweep_range_tombstone(batch),
             Command::Freeze { epoch_version, stats } => Ok(self.freeze(epoch_version, stats)),
-            Command::Absorb { right, time } => self.absorb(*right, time, batch),
+            Command::AbsorbRightNeighbour { right, time } => self.absorb(*right, time, batch),
             Command::ConfirmMerge { epoch_version } => Ok(self.confirm_merge(epoch_version)),
         }
     }
 
-    fn roll_back(&mut self, row: &[u8], is_repeated: bool) -> Result<(), EngineError> {
+    fn roll_back_to_metadata(&mut self, row: &[u8], is_repeated: bool) -> Result<(), EngineError> {
         self.roll_back_to(KvMachine::decode(row)?, is_repeated);
         Ok(())
     }
@@ -69,7 +69,7 @@ impl Machine for KvMachine {
         if !encoding::is_absorb_command(command) {
             return None;
         }
-        let Command::Absorb { right, .. } = decode(command).ok()? else { return None };
+        let Command::AbsorbRightNeighbour { right, .. } = decode(command).ok()? else { return None };
         let right = KvMachine::decode(&right.encoded_state_machine).ok()?.shard;
         planted!(NoOpMergeDestroysReplicas, return Some(right));
         self.can_absorb_right_neighbour(&right).then_some(right)
@@ -103,20 +103,20 @@ impl Machine for KvMachine {
         }
     }
 
-    fn row_access(command: &Command) -> RowAccess {
+    fn row_access(command: &Command) -> CommandRowAccess {
         match command {
             Command::Write(write, _) => row_access_of_write(write),
             // These commands may rewrite a row without changing its value, which copies that value. That happens, for
             // example, when an expired write id (which deduplicates retries) is dropped from a row's header.
             Command::RemoveExpired { .. } | Command::DeleteRange { .. } | Command::SweepTombstones => {
-                RowAccess::CopiesOldValue
+                CommandRowAccess::CopiesOldValue
             }
-            Command::Absorb { .. } => RowAccess::ImportsShardRows,
-            Command::Txn(op, _) if op.may_copy_many_values() => RowAccess::CopiesOldValue,
+            Command::AbsorbRightNeighbour { .. } => CommandRowAccess::ImportsShardRows,
+            Command::Txn(op, _) if op.may_copy_many_values() => CommandRowAccess::CopiesOldValue,
             // All other transaction commands count as plain reads, although they may rewrite rows, because they enforce
-            // their own limit on the bytes rewritten per raft entry; see `Reply::EntryBudgetExceeded`.
-            Command::Txn(..) => RowAccess::ReadsRow,
-            _ => RowAccess::ReplacesRow,
+            // their own limit on the bytes rewritten per raft entry; see `Reply::EntryRowBudgetExceeded`.
+            Command::Txn(..) => CommandRowAccess::MayLeaveRowUnchanged,
+            _ => CommandRowAccess::ReplacesRow,
         }
     }
 
@@ -153,7 +153,7 @@ impl Machine for KvMachine {
         self.deleted_range.take()
     }
 
-    fn take_has_applied_timestamp(&mut self) -> bool {
+    fn take_timestamp_applied_flag(&mut self) -> bool {
         std::mem::take(&mut self.has_applied_timestamp)
     }
 
@@ -176,16 +176,18 @@ impl Machine for KvMachine {
     }
 }
 
-fn row_access_of_write(write: &Write) -> RowAccess {
-    match (write.id.filter(|id| id.is_stored_in_key_row()), write.when, &write.edit) {
-        (Some(_), When::Always, _) => RowAccess::ReadsRow,
+fn row_access_of_write(write: &Write) -> CommandRowAccess {
+    match (write.id.filter(|id| id.is_stored_in_key_row()), write.precondition, &write.edit) {
+        (Some(_), When::Always, _) => CommandRowAccess::MayLeaveRowUnchanged,
         // A conditional write stores its idempotency id in the key's row even if the condition fails. The whole row is
         // then rewritten, which copies the old value.
-        (Some(_), ..) => RowAccess::CopiesOldValue,
+        (Some(_), ..) => CommandRowAccess::CopiesOldValue,
         _ if write.reply_detail == WriteReplyDetail::OldValue || write.edit.may_copy_old_value() => {
-            RowAccess::CopiesOldValue
+            CommandRowAccess::CopiesOldValue
         }
-        (_, When::Always, Edit::Put(_) | Edit::Remove) | (_, When::Present, Edit::Remove) => RowAccess::ReplacesRow,
-        _ => RowAccess::ReadsRow,
+        (_, When::Always, Edit::Put(_) | Edit::Remove) | (_, When::Present, Edit::Remove) => {
+            CommandRowAccess::ReplacesRow
+        }
+        _ => CommandRowAccess::MayLeaveRowUnchanged,
     }
 }

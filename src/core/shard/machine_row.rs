@@ -4,7 +4,7 @@ use serde::{Serialize, Serializer};
 
 use super::{
     KvMachine,
-    replays::{StoredResultsSummary, StoredResultsTable},
+    replays::{StoredResultsSummary, StoredTxnResultsTable},
     sessions::{SessionSummary, SessionTable},
 };
 use crate::{
@@ -23,7 +23,7 @@ impl Serialize for KvMachine {
             client_sessions_summary: &self.session_summary,
             client_sessions_in_transfer: &self.packed_sessions,
             stored_results_summary: &self.stored_results_summary,
-            stored_results_in_transfer: &self.packed_txn_results,
+            stored_results_in_transfer: &self.stored_results_in_transfer,
             tagged_fields: self.tagged_fields(),
         };
         row.serialize(serializer)
@@ -57,7 +57,7 @@ impl KvMachine {
             session_summary,
             packed_sessions,
             stored_results_summary,
-            packed_txn_results,
+            stored_results_in_transfer: packed_txn_results,
             ..KvMachine::with_default_fields()
         };
         machine.with_tagged_fields(tagged_fields).map_err(|field| CodecError::Malformed(field.to_string()))
@@ -82,7 +82,7 @@ impl TrailingField for StoredResultsSummary {
     }
 }
 
-impl TrailingField for StoredResultsTable {
+impl TrailingField for StoredTxnResultsTable {
     fn is_in_use(&self) -> bool {
         !self.is_empty()
     }

@@ -29,7 +29,7 @@ impl KvMachine {
             .fold(ShardStats::default(), |stats, (key, row)| stats.plus(ShardStats::from_row(key, row)));
         let are_in_range = frozen.rows.iter().all(|(key, _)| machine.shard.range.contains(key));
         let do_sessions_match = machine.session_summary.matches_table(&machine.packed_sessions);
-        let do_results_match = machine.stored_results_summary.matches_table(&machine.packed_txn_results);
+        let do_results_match = machine.stored_results_summary.matches_table(&machine.stored_results_in_transfer);
         (machine.is_frozen() && are_in_range && do_sessions_match && do_results_match && stats == machine.stats)
             .then_some(machine)
     }
@@ -42,7 +42,7 @@ impl KvMachine {
         if epoch_version != self.shard.epoch.version || !is_same || self.has_deleted_ranges() {
             return Reply::StaleEpoch(self.shard.clone());
         }
-        if !std::mem::replace(&mut self.range_state_mut().is_frozen, true) {
+        if !std::mem::replace(&mut self.merge_and_tombstone_state_mut().is_frozen, true) {
             self.events.push(ApplySideEffect::Frozen(self.shard.clone()));
         }
         Reply::Done
@@ -112,7 +112,7 @@ impl KvMachine {
         (self.recent_key_removals, self.prepared_split) =
             (RecentKeyRemovals::starting_after_revision(self.revision), None);
         self.recent_commits.mark_untracked_up_to(right.revision);
-        let state = self.range_state_mut();
+        let state = self.merge_and_tombstone_state_mut();
         state.has_unconfirmed_merge = true;
         planted!(MergeKeepsOldNeighbour, keep next = state.right_neighbour);
         state.right_neighbour =
@@ -131,7 +131,7 @@ impl KvMachine {
         )?;
         self.stored_results_summary.import_merged_shard_results(
             self.shard.id,
-            right.packed_txn_results,
+            right.stored_results_in_transfer,
             (old_service_time, service_time),
             batch,
         )?;
@@ -146,7 +146,7 @@ impl KvMachine {
             planted!(MergeKeepsExpiries, let row = Row::decode(&bytes)?);
             self.replace_row(key, before, &row, RowChangeCause::Merge, batch);
         }
-        self.events.push(ApplySideEffect::Absorbed {
+        self.events.push(ApplySideEffect::AbsorbedRightNeighbour {
             left: self.shard.clone(),
             right: right.shard,
             revision: right.revision,
@@ -158,7 +158,7 @@ impl KvMachine {
     pub(super) fn confirm_merge(&mut self, epoch_version: u64) -> Reply {
         planted!(ReuseMergeConfirmation, let epoch_version = self.shard.epoch.version);
         if epoch_version == self.shard.epoch.version {
-            self.range_state_mut().has_unconfirmed_merge = false;
+            self.merge_and_tombstone_state_mut().has_unconfirmed_merge = false;
         }
         Reply::Done
     }

@@ -41,17 +41,19 @@ mod txn;
 mod wait_time;
 mod write;
 
-pub(crate) use boundary::valid_split_key;
+pub(crate) use boundary::find_split_key_near;
 pub use command::{Command, ProposalContext, Reply, TxnCommandResult};
 pub use corruption::{rebuild_row_with_header, row_header_bytes, version_of_corrupt_value};
 pub(crate) use guard::{
-    EXPIRY_GRACE_MILLIS, LinearizableKeyState, LinearizableReadBounds, PointInTimeValue, ReadCheckedRow,
+    EXPIRY_GRACE_MILLIS, LinearizableReadBounds, LinearizableReadOutcome, PointInTimeValue, ReadCheckedRow,
 };
-pub use guard::{NotOwned, ShardView};
+pub use guard::{KeyNotOwned, ShardView};
 pub(crate) use header::RowHeader;
 pub use kv::{ApplySideEffect, KvMachine, PreparedSplit};
 pub use offsets::WallClockBounds;
-pub(crate) use read::{BlockingLock, Page, ReadBlocker, export, is_span_unchanged, list_for_watch, read_for_txn, scan};
+pub(crate) use read::{
+    BlockingLock, ReadBlocker, ScannedPage, export, is_span_unchanged, list_for_watch, read_for_txn, scan,
+};
 pub(crate) use retries::{erase_sessions, shards_with_sessions};
 pub use row::{Row, RowLock, VersionedValue};
 pub use stats::ShardStats;

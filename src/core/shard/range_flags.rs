@@ -4,7 +4,7 @@ use super::{KvMachine, range_state::MergeAndTombstoneState};
 use crate::types::ShardId;
 
 impl KvMachine {
-    pub(super) fn range_state_mut(&mut self) -> &mut MergeAndTombstoneState {
+    pub(super) fn merge_and_tombstone_state_mut(&mut self) -> &mut MergeAndTombstoneState {
         self.merge_and_tombstone_state.get_or_insert_default()
     }
 
@@ -38,7 +38,7 @@ impl KvMachine {
     /// Returns this state machine with the shard's start key marked as a boundary that an administrator created, so
     /// that no automatic merge removes it.
     pub(crate) fn with_start_boundary_pinned(mut self) -> KvMachine {
-        self.range_state_mut().is_start_boundary_pinned = true;
+        self.merge_and_tombstone_state_mut().is_start_boundary_pinned = true;
         self
     }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{
     KvMachine, VersionedValue,
-    guard::{LinearizableKeyState, LinearizableReadBounds, NotOwned, ShardView},
+    guard::{KeyNotOwned, LinearizableReadBounds, LinearizableReadOutcome, ShardView},
     txn::READ_BYTES_PER_COMMAND_MAX,
 };
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
 const EXPIRY_SEARCH_ROWS_MAX: Threshold<usize> = threshold!("expired-rows", 1024);
 
 /// A page of rows.
-pub(crate) struct Page<T = Bytes> {
+pub(crate) struct ScannedPage<T = Bytes> {
     /// The keys and values, in scan order.
     pub rows: Vec<(Bytes, T)>,
     /// The position at which the next page starts, or `None` at the end of the range.
@@ -97,7 +97,7 @@ pub(crate) fn export(
     from: &[u8],
     bytes_max: usize,
     mut on_expiry: impl FnMut(usize, u64),
-) -> Result<Result<Page, NotOwned>, EngineError> {
+) -> Result<Result<ScannedPage, KeyNotOwned>, EngineError> {
     let mut rows = Vec::new();
     let scanned =
         shard.scan(&KeyRange { start: from.to_vec(), end: Vec::new() }, Order::Ascending, bytes_max, |key, row| {
@@ -107,7 +107,7 @@ pub(crate) fn export(
             }
             true
         })?;
-    Ok(scanned.map(|(next, end)| Page { rows, next_page_start: next, shard_end_key: end }))
+    Ok(scanned.map(|(next, end)| ScannedPage { rows, next_page_start: next, shard_end_key: end }))
 }
 
 /// Reads the first page of `range` in `order`, within the row and byte `limits` and within this shard.
@@ -126,7 +126,7 @@ pub(crate) fn scan(
     is_verifiable: bool,
 ) -> Result<Result<OpResult, ReadBlocker>, EngineError> {
     if detail == ScanDetail::StoredBytes {
-        let size = shard.page_stored_bytes(range, limits)?;
+        let size = shard.stored_bytes_of_page(range, limits)?;
         return Ok(size
             .map(|(bytes, next)| OpResult::Counted { keys: bytes, next })
             .map_err(|_| ReadBlocker::KeyNotInShard));
@@ -135,7 +135,7 @@ pub(crate) fn scan(
     let convert = |content: VersionedValue| match machine {
         Some(machine) if detail == ScanDetail::ValuesWithTtls => {
             let time = time.max(machine.shard_time_millis());
-            let FoundValue { value, millis_left, .. } = content.to_read_result(time, true);
+            let FoundValue { value, remaining_ttl_millis: millis_left, .. } = content.to_read_result(time, true);
             ValueWithTtl { value, millis_left, ttl_base_unix_millis: machine.unix_millis_upper_bound(time) }.into_row()
         }
         _ => content.value,
@@ -144,9 +144,9 @@ pub(crate) fn scan(
     let revision = machine.map(|machine| machine.revision);
     Ok(page.map(|(page, lock)| {
         planted!(EndAtEmptyPage if page.rows.is_empty(), let page = {
-            Page { next_page_start: page.next_page_start.filter(|next| *next != page.shard_end_key), ..page }
+            ScannedPage { next_page_start: page.next_page_start.filter(|next| *next != page.shard_end_key), ..page }
         });
-        let Page { rows, next_page_start: next, shard_end_key: end } = page;
+        let ScannedPage { rows, next_page_start: next, shard_end_key: end } = page;
         if order == Order::Descending && range.extends_past(&end) {
             return OpResult::Range(RangeReply::ContinueAt(end));
         }
@@ -222,7 +222,7 @@ pub(crate) fn is_span_unchanged(
     Ok(Ok(locked.is_empty()))
 }
 
-type PageAndLock<T> = (Page<T>, Option<LockedKeyScanOutcome>);
+type PageAndLock<T> = (ScannedPage<T>, Option<LockedKeyScanOutcome>);
 
 /// Reads one page for a linearizable scan, and reports whether a lock ended it. `convert` turns each value into its
 /// form in the page.
@@ -244,23 +244,23 @@ fn read_linearizable_page<T>(
             return false;
         }
         let is_first = || order.is_first_key_of(range, key);
-        let content = match row.linearizable_value(LinearizableReadBounds {
+        let content = match row.into_linearizable_state(LinearizableReadBounds {
             waited_for_txn: bounds.waited_for_txn.filter(|_| is_first()),
             ..bounds
         }) {
-            LinearizableKeyState::NotLocked(content) => content,
-            LinearizableKeyState::ValueBeforeLock(content) => {
+            LinearizableReadOutcome::NotLocked(content) => content,
+            LinearizableReadOutcome::ValueBeforeLock(content) => {
                 key_past_lock = Some(key.clone());
                 lock = Some(LockedKeyScanOutcome::ReadPastLock);
                 content
             }
-            current @ (LinearizableKeyState::Locked(_) | LinearizableKeyState::ExpiredAt(_)) => {
+            current @ (LinearizableReadOutcome::Locked(_) | LinearizableReadOutcome::ExpiredAt(_)) => {
                 probe!(
                     Reads,
-                    !is_first() && matches!(current, LinearizableKeyState::Locked(_)),
+                    !is_first() && matches!(current, LinearizableReadOutcome::Locked(_)),
                     "a page of a scan ends before a held key"
                 );
-                if matches!(current, LinearizableKeyState::Locked(_)) {
+                if matches!(current, LinearizableReadOutcome::Locked(_)) {
                     lock = Some(LockedKeyScanOutcome::BeforeLockedKey);
                 }
                 blocker = is_first().then(|| (key.clone(), current));
@@ -272,23 +272,23 @@ fn read_linearizable_page<T>(
     })?;
     let Ok((next, end)) = scanned else { return Ok(Err(ReadBlocker::KeyNotInShard)) };
     Ok(match blocker {
-        Some((key, LinearizableKeyState::Locked(owner))) => {
+        Some((key, LinearizableReadOutcome::Locked(owner))) => {
             Err(ReadBlocker::Locked(Box::new(BlockingLock(key, owner))))
         }
-        Some(_) => Err(expired_keys(shard, range, order, bytes_max, bounds, detail)?),
+        Some(_) => Err(collect_expired_keys(shard, range, order, bytes_max, bounds, detail)?),
         // If the page's only key was locked after the scan began, the page has that key's value from before the lock,
         // which may be older than the rest of the view. In that case set `next`, the start of the following page, even
         // if no more rows exist. A page without `next` counts as an atomic read of the whole range. This one is not:
         // the other keys may have been deleted after the old value was replaced.
         None => {
             let next = next.or_else(|| key_past_lock.map(|key| resume_key_after_single_row(key, range, order)));
-            Ok((Page { rows, next_page_start: next, shard_end_key: end }, lock))
+            Ok((ScannedPage { rows, next_page_start: next, shard_end_key: end }, lock))
         }
     })
 }
 
 /// Collects the expired keys among the first rows of `range`.
-fn expired_keys(
+fn collect_expired_keys(
     shard: &ShardView,
     range: &KeyRange,
     order: Order,
@@ -299,7 +299,7 @@ fn expired_keys(
     let mut keys = Vec::new();
     let mut rows = 0;
     let scanned = shard.scan_with_detail(detail, range, order, bytes_max, |key, row| {
-        if let LinearizableKeyState::ExpiredAt(expiry) = row.linearizable_value(bounds) {
+        if let LinearizableReadOutcome::ExpiredAt(expiry) = row.into_linearizable_state(bounds) {
             keys.push((key.clone(), expiry));
         }
         rows += 1;

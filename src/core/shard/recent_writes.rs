@@ -24,7 +24,7 @@ struct ExpiringWriteRecord {
     write: RecentWrite,
     /// The time after which this record expires, in milliseconds on the shard's clock, not counting outages
     /// (`time_excluding_outages`).
-    expires_at: u64,
+    expires_at_millis: u64,
 }
 
 /// The part of a write id, its request hash or its idempotency key, that determines which
@@ -72,16 +72,16 @@ impl RecentWrites {
     /// Returns the service time (shard time minus outages) after which all entries have expired, or `None` if there are
     /// none.
     pub fn last_expiry(&self) -> Option<u64> {
-        self.0.last().map(|write| write.expires_at)
+        self.0.last().map(|write| write.expires_at_millis)
     }
 
     pub(super) fn map_expiries(&mut self, convert: impl Fn(u64) -> u64) {
-        self.0.iter_mut().for_each(|write| write.expires_at = convert(write.expires_at));
+        self.0.iter_mut().for_each(|write| write.expires_at_millis = convert(write.expires_at_millis));
     }
 
     /// Drops the entries that have expired at `time`.
     pub fn remove_expired(&mut self, time: u64) {
-        self.0.retain(|write| write.expires_at >= time);
+        self.0.retain(|write| write.expires_at_millis >= time);
     }
 
     /// Looks up an earlier attempt of the write `id` that has not expired at `time`, and returns its id and result. The
@@ -110,7 +110,7 @@ impl RecentWrites {
 
     /// Returns the milliseconds until there is room for another write id, or `None` if there is room at `time`.
     pub fn millis_until_free_slot(&self, time: u64) -> Option<u64> {
-        self.unexpired(time).nth_back(WRITE_IDS_PER_ROW_MAX - 1).map(|write| write.expires_at - time + 1)
+        self.unexpired(time).nth_back(WRITE_IDS_PER_ROW_MAX - 1).map(|write| write.expires_at_millis - time + 1)
     }
 
     /// Returns the milliseconds from `time` until the last write id in the key's buckets expires. Considers only the
@@ -118,12 +118,12 @@ impl RecentWrites {
     pub(super) fn overflow_retention_millis_left(&self, selector: OverflowBucketSelector, time: u64) -> Option<u64> {
         self.unexpired(time)
             .rfind(|entry| entry.overflow_bucket_selector() == Some(selector))
-            .map(|marker| marker.expires_at - time + 1)
+            .map(|marker| marker.expires_at_millis - time + 1)
     }
 
     /// Returns whether ids of recent writes to this key may be stored in [buckets](super::buckets), in addition to
     /// those in the key's own row.
-    pub fn has_write_ids_in_overflow(&self) -> bool {
+    pub fn uses_overflow_buckets(&self) -> bool {
         self.0.iter().any(|entry| entry.overflow_bucket_selector().is_some())
     }
 
@@ -141,7 +141,7 @@ impl RecentWrites {
     }
 
     fn unexpired(&self, time: u64) -> impl DoubleEndedIterator<Item = &ExpiringWriteRecord> {
-        self.0.iter().filter(move |write| write.expires_at >= time)
+        self.0.iter().filter(move |write| write.expires_at_millis >= time)
     }
 
     /// Records the id and result of a write that is applied at `time`.
@@ -150,7 +150,7 @@ impl RecentWrites {
     }
 
     fn push(&mut self, write: RecentWrite, time: u64) {
-        self.0.push(ExpiringWriteRecord { write, expires_at: time.saturating_add(WRITE_ID_RETENTION_MILLIS) });
+        self.0.push(ExpiringWriteRecord { write, expires_at_millis: time.saturating_add(WRITE_ID_RETENTION_MILLIS) });
     }
 }
 

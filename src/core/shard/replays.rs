@@ -69,7 +69,7 @@ impl TimestampedTxnResults {
     /// Returns the approximate stored size in bytes of these results, including `committed_at_millis` and their row
     /// key.
     fn bytes(&self) -> u64 {
-        self.results.bytes() as u64 + 40
+        self.results.encoded_len() as u64 + 40
     }
 
     fn entry_hash(&self, entry_key: &StoredResultsKey) -> u64 {
@@ -83,9 +83,9 @@ impl TimestampedTxnResults {
 
 /// All stored transaction results of a shard in one in-memory table, for pruning, splits, merges and raft snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct StoredResultsTable(BTreeMap<StoredResultsKey, TimestampedTxnResults>);
+pub(super) struct StoredTxnResultsTable(BTreeMap<StoredResultsKey, TimestampedTxnResults>);
 
-impl StoredResultsTable {
+impl StoredTxnResultsTable {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -95,8 +95,8 @@ impl StoredResultsTable {
         first: &StoredResultsKey,
         last: &StoredResultsKey,
         batch: &Batch,
-    ) -> Result<StoredResultsTable, EngineError> {
-        let ([start, end], mut table) = (result_row_key_range(shard, first, last), StoredResultsTable::default());
+    ) -> Result<StoredTxnResultsTable, EngineError> {
+        let ([start, end], mut table) = (result_row_key_range(shard, first, last), StoredTxnResultsTable::default());
         for row in batch.scan(Table::Meta, &start, &end)? {
             let (key, row) = row?;
             let corrupt = |_| {
@@ -120,7 +120,7 @@ pub(super) struct StoredResultsSummary {
     /// replicas are compared, although they are kept in separate rows.
     entry_hash_sum: u64,
     /// The shard's service time (its clock minus outages) when expired results were last removed.
-    last_pruned_at: u64,
+    last_prune_service_time: u64,
 }
 
 impl StoredResultsSummary {
@@ -140,10 +140,10 @@ impl StoredResultsSummary {
         if self.stored_result_bytes == 0 {
             return Ok(None);
         }
-        let mut found = StoredResultsTable::read(
+        let mut found = StoredTxnResultsTable::read(
             shard,
-            &stored_results_key(id.bytes(), 0),
-            &stored_results_key(id.bytes(), u64::MAX),
+            &stored_results_key(id.request_hash(), 0),
+            &stored_results_key(id.request_hash(), u64::MAX),
             batch,
         )?
         .0;
@@ -154,7 +154,7 @@ impl StoredResultsSummary {
         let own = [user_hash_of(id)]
             .into_iter()
             .chain(anonymous)
-            .find_map(|user| found.remove(&stored_results_key(id.bytes(), user)));
+            .find_map(|user| found.remove(&stored_results_key(id.request_hash(), user)));
         // A write that an authenticated user sent first may be retried without credentials. An anonymous retry
         // therefore accepts the transaction results that are stored for any user.
         let entry = own.or_else(|| found.into_values().next().filter(|_| Some(user_hash_of(id)) == anonymous));
@@ -188,14 +188,14 @@ impl StoredResultsSummary {
     ) -> Result<(), EngineError> {
         self.put(
             shard,
-            &stored_results_key(id.bytes(), user_hash_of(id)),
+            &stored_results_key(id.request_hash(), user_hash_of(id)),
             Some(TimestampedTxnResults { committed_at_millis: time, results }),
             batch,
         )?;
         if self.stored_result_bytes > STORED_RESULTS_BYTES_MAX.get()
-            || time >= self.last_pruned_at.saturating_add(RESULT_PRUNE_INTERVAL_MILLIS)
+            || time >= self.last_prune_service_time.saturating_add(RESULT_PRUNE_INTERVAL_MILLIS)
         {
-            self.prune(shard, time, batch)?;
+            self.prune_stored_results(shard, time, batch)?;
         }
         Ok(())
     }
@@ -206,7 +206,7 @@ impl StoredResultsSummary {
     pub fn import_merged_shard_results(
         &mut self,
         shard: ShardId,
-        table: StoredResultsTable,
+        table: StoredTxnResultsTable,
         (merged_shard_time, time): (u64, u64),
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
@@ -226,12 +226,12 @@ impl StoredResultsSummary {
                 self.put(shard, &entry_key, Some(entry), batch)?;
             }
         }
-        self.prune(shard, time, batch)
+        self.prune_stored_results(shard, time, batch)
     }
 
     /// Returns whether the total size and the checksum that `self` records for the shard's stored results match
     /// `table`.
-    pub fn matches_table(&self, table: &StoredResultsTable) -> bool {
+    pub fn matches_table(&self, table: &StoredTxnResultsTable) -> bool {
         let hash = table.0.iter().map(|(entry_key, entry)| entry.entry_hash(entry_key)).fold(0, u64::wrapping_add);
         hash == self.entry_hash_sum
             && table.0.values().map(TimestampedTxnResults::bytes).sum::<u64>() == self.stored_result_bytes
@@ -239,10 +239,10 @@ impl StoredResultsSummary {
 
     /// Reads all transaction results that the shard keeps for retries, and verifies them against the hash and size in
     /// this summary.
-    pub fn load_stored_results(&self, shard: ShardId, batch: &Batch) -> Result<StoredResultsTable, EngineError> {
-        let mut table = StoredResultsTable::default();
+    pub fn load_stored_results(&self, shard: ShardId, batch: &Batch) -> Result<StoredTxnResultsTable, EngineError> {
+        let mut table = StoredTxnResultsTable::default();
         if self.has_ever_stored_results() {
-            table = StoredResultsTable::read(shard, &[0; 24], &[u8::MAX; 24], batch)?;
+            table = StoredTxnResultsTable::read(shard, &[0; 24], &[u8::MAX; 24], batch)?;
         }
         self.verify_table_checksum(shard, &table)?;
         Ok(table)
@@ -253,7 +253,7 @@ impl StoredResultsSummary {
     pub fn install_results_table(
         &self,
         shard: ShardId,
-        table: StoredResultsTable,
+        table: StoredTxnResultsTable,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         self.verify_table_checksum(shard, &table)?;
@@ -265,7 +265,7 @@ impl StoredResultsSummary {
         Ok(())
     }
 
-    fn verify_table_checksum(&self, shard: ShardId, table: &StoredResultsTable) -> Result<(), EngineError> {
+    fn verify_table_checksum(&self, shard: ShardId, table: &StoredTxnResultsTable) -> Result<(), EngineError> {
         if self.matches_table(table) {
             return Ok(());
         }
@@ -274,7 +274,7 @@ impl StoredResultsSummary {
 
     /// Drops the stored transaction results that have expired. If the results exceed [`STORED_RESULTS_BYTES_MAX`], also
     /// evicts some until they take three quarters of that limit, which amortizes pruning over many transactions.
-    fn prune(&mut self, shard: ShardId, time: u64, batch: &mut Batch) -> Result<(), EngineError> {
+    fn prune_stored_results(&mut self, shard: ShardId, time: u64, batch: &mut Batch) -> Result<(), EngineError> {
         let bytes_kept = if self.stored_result_bytes > STORED_RESULTS_BYTES_MAX.get() {
             STORED_RESULTS_BYTES_MAX.get() / 4 * 3
         } else {
@@ -293,7 +293,7 @@ impl StoredResultsSummary {
                 self.put(shard, &entry_key, None, batch)?;
             }
         }
-        self.last_pruned_at = time;
+        self.last_prune_service_time = time;
         assert!(
             self.stored_result_bytes <= STORED_RESULTS_BYTES_MAX.get(),
             "transaction results still take {} bytes after pruning",
@@ -356,7 +356,7 @@ mod tests {
     const SHARD: ShardId = ShardId(1);
 
     fn results_of_size(bytes: usize) -> StoredTxnResults {
-        let found = FoundValue { value: vec![0; bytes].into(), version: 1, millis_left: None };
+        let found = FoundValue { value: vec![0; bytes].into(), version: 1, remaining_ttl_millis: None };
         let ran = ProgramResult { conditions_held: true, results: Some(vec![StepResult::Found(Some(found))]) };
         StoredTxnResults::new(&Program::default(), &ran).unwrap()
     }
@@ -392,11 +392,11 @@ mod tests {
         let engine = engine();
         let mut summary = StoredResultsSummary::default();
         let batch = &mut Batch::new(engine.view());
-        let id = |user, number| WriteId::in_session(SessionSequence::new(user, b"session", number), &());
+        let id = |user, number| WriteId::from_session_sequence(SessionSequence::new(user, b"session", number), &());
         summary.record_txn_results(SHARD, id("ann", 1), results_of_size(1), 1, batch).unwrap();
         assert_eq!(summary.find(SHARD, id("bob", 1), 1, batch).unwrap(), None);
         summary.record_txn_results(SHARD, id("bob", 1), results_of_size(2), 1, batch).unwrap();
-        summary.remove_acknowledged_results(SHARD, id("ann", 1).bytes(), id("ann", 2), batch).unwrap();
+        summary.remove_acknowledged_results(SHARD, id("ann", 1).request_hash(), id("ann", 2), batch).unwrap();
         summary.record_txn_results(SHARD, id("ann", 2), results_of_size(3), 1, batch).unwrap();
         let found = [("ann", 1), ("bob", 1), ("", 2)].map(|(user, at)| summary.find(SHARD, id(user, at), 1, batch));
         assert_eq!(found.map(Result::unwrap), [None, Some(results_of_size(2)), Some(results_of_size(3))]);

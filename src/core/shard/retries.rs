@@ -26,12 +26,12 @@ impl KvMachine {
     ) -> Result<Result<Option<(WriteId, ConditionalWriteResult)>, Reply>, EngineError> {
         let Some(id) = id else { return Ok(Ok(None)) };
         let Some(sequence) = id.session_sequence() else { return self.find_write(key, id, writes, batch) };
-        let found = self.session_summary.find_earlier_result(self.shard.id, sequence, id.bytes(), batch)?;
+        let found = self.session_summary.find_earlier_result(self.shard.id, sequence, id.request_hash(), batch)?;
         Ok(found.map(|found| found.map(|result| (id, result))).map_err(Reply::StaleSequenceNumber))
     }
 
     /// Returns the stored results of a transaction whose `id` was found by [`Self::find_earlier_attempt`].
-    pub(super) fn find_earlier_results(
+    pub(super) fn find_stored_txn_results(
         &self,
         id: WriteId,
         batch: &Batch,
@@ -44,7 +44,7 @@ impl KvMachine {
     /// Records the result of an executed write, so that its retries can be deduplicated. The result goes into the
     /// write's client session, if it has one. A transaction's `txn_results` are stored so that a retry gets the same
     /// response.
-    pub(super) fn record_attempt(
+    pub(super) fn record_executed_write(
         &mut self,
         id: WriteId,
         result: ConditionalWriteResult,
@@ -57,7 +57,7 @@ impl KvMachine {
             acknowledged = self.session_summary.record_write_result(
                 shard,
                 sequence,
-                (id.bytes(), result),
+                (id.request_hash(), result),
                 self.time_excluding_outages(),
                 batch,
             )?;
@@ -83,7 +83,7 @@ impl KvMachine {
         let batch = &Batch::new(view.clone());
         let packed_sessions = self.session_summary.load_sessions(shard, batch)?;
         let packed_txn_results = self.stored_results_summary.load_stored_results(shard, batch)?;
-        Ok(KvMachine { packed_sessions, packed_txn_results, ..self })
+        Ok(KvMachine { packed_sessions, stored_results_in_transfer: packed_txn_results, ..self })
     }
 
     /// Writes the client sessions and stored transaction results to their own rows in `batch`. A raft snapshot or a
@@ -92,14 +92,14 @@ impl KvMachine {
         self.session_summary.install_session_table(self.shard.id, std::mem::take(&mut self.packed_sessions), batch)?;
         self.stored_results_summary.install_results_table(
             self.shard.id,
-            std::mem::take(&mut self.packed_txn_results),
+            std::mem::take(&mut self.stored_results_in_transfer),
             batch,
         )
     }
 
     /// Returns this machine, which replaces `source` after a quorum loss, with all client sessions of `source` expired.
     /// Sequence numbers that those sessions have used are still rejected.
-    pub(crate) fn with_expired_sessions_from(self, source: &KvMachine) -> KvMachine {
+    pub(crate) fn inherit_sessions_as_expired(self, source: &KvMachine) -> KvMachine {
         KvMachine { session_summary: source.session_summary.with_all_sessions_expired(), ..self }
     }
 }

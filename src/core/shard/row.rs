@@ -8,7 +8,7 @@ use super::recent_writes::RecentWrites;
 use crate::{
     engine::EngineError,
     planted,
-    wire::{CodecError, FoundValue, KeysToUnlock, LockOwner, Value, encoded_bytes},
+    wire::{CodecError, FoundValue, KeysToUnlock, LockOwner, Value, encoded_size_bytes},
 };
 
 /// The tag of a row header that contains only the key's version.
@@ -22,7 +22,7 @@ const HEADER_WITH_WRITE_IDS: u8 = 2;
 /// absolute TTL deadline.
 const HEADER_WITH_LOCK_OR_DEADLINE: u8 = 3;
 /// The maximum size in bytes of a [`HEADER_VERSION_ONLY`] or [`HEADER_WITH_EXPIRY`] header: the tag and two varints.
-const PLAIN_HEADER_BYTES_MAX: usize = 1 + 10 + 10;
+const VERSION_EXPIRY_HEADER_BYTES_MAX: usize = 1 + 10 + 10;
 
 /// Everything that is stored under one key: its value, its recent write ids and its lock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub struct RowLock {
     pub reserved_version: Option<u64>,
     /// The transaction's writes to other keys that are committed, but still have to be applied. Set only in the primary
     /// lock of a committed transaction.
-    pub unapplied_writes: Option<KeysToUnlock>,
+    pub unapplied_secondary_writes: Option<KeysToUnlock>,
 }
 
 /// A value with its version and expiry.
@@ -68,7 +68,7 @@ impl VersionedValue {
         FoundValue {
             value,
             version: self.version,
-            millis_left: self.expiry.map(|expiry| expiry.saturating_sub(time).max(1)),
+            remaining_ttl_millis: self.expiry.map(|expiry| expiry.saturating_sub(time).max(1)),
         }
     }
 }
@@ -78,7 +78,7 @@ type RowHeaderFields = (Option<(u64, Option<u64>)>, RecentWrites, Option<Box<Row
 
 impl Row {
     /// Returns the absolute deadline that a client specified for the TTL, in Unix milliseconds, if the key has a TTL.
-    pub(crate) fn unix_expiry(&self) -> Option<u64> {
+    pub(crate) fn absolute_expiry_unix_millis(&self) -> Option<u64> {
         self.absolute_expiry.filter(|_| self.content.as_ref().is_some_and(|content| content.expiry.is_some()))
     }
 
@@ -99,10 +99,11 @@ impl Row {
 
     /// Encodes the row. Returns `None` if it has nothing to store.
     pub fn encode(&self) -> Option<Bytes> {
-        if self.lock.is_some() || self.unix_expiry().is_some() {
-            return Some(
-                self.encode_with_extra_header_fields(HEADER_WITH_LOCK_OR_DEADLINE, &(&self.lock, self.unix_expiry())),
-            );
+        if self.lock.is_some() || self.absolute_expiry_unix_millis().is_some() {
+            return Some(self.encode_with_extra_header_fields(
+                HEADER_WITH_LOCK_OR_DEADLINE,
+                &(&self.lock, self.absolute_expiry_unix_millis()),
+            ));
         }
         planted!(ForgetIdsOfDeleted if self.content.is_none(), return None);
         if self.content.is_none() && self.recent_writes.is_empty() {
@@ -113,7 +114,7 @@ impl Row {
         else {
             return Some(self.encode_with_extra_header_fields(HEADER_WITH_WRITE_IDS, &()));
         };
-        let mut header = [HEADER_VERSION_ONLY; PLAIN_HEADER_BYTES_MAX];
+        let mut header = [HEADER_VERSION_ONLY; VERSION_EXPIRY_HEADER_BYTES_MAX];
         let mut length = 1 + put_varint(&mut header[1..], *version);
         if let Some(expiry) = *expiry {
             header[0] = HEADER_WITH_EXPIRY;
@@ -126,7 +127,7 @@ impl Row {
         let version_and_expiry = self.content.as_ref().map(|content| (content.version, content.expiry));
         let value = self.content.as_ref().map_or(&[][..], |content| &content.value);
         let header = (tag, version_and_expiry, &self.recent_writes, extra_fields);
-        let mut bytes = Vec::with_capacity(encoded_bytes(&header) + value.len());
+        let mut bytes = Vec::with_capacity(encoded_size_bytes(&header) + value.len());
         postcard::serialize_with_flavor(&header, &mut bytes).expect("writing to a Vec cannot fail");
         bytes.extend_from_slice(value);
         bytes.into()
@@ -155,7 +156,7 @@ impl Row {
 #[inline]
 pub(super) fn extract_value(row: &Bytes, header_bytes: usize) -> Bytes {
     let value = &row[header_bytes..];
-    if header_bytes <= PLAIN_HEADER_BYTES_MAX + value.len() / 16 {
+    if header_bytes <= VERSION_EXPIRY_HEADER_BYTES_MAX + value.len() / 16 {
         row.slice(header_bytes..)
     } else {
         Bytes::copy_from_slice(value)
@@ -206,7 +207,7 @@ mod tests {
         Some(Box::new(RowLock {
             owner: LockOwner { id, primary: "anchor".into() },
             reserved_version: Some(4),
-            unapplied_writes,
+            unapplied_secondary_writes: unapplied_writes,
         }))
     }
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{
     ApplySideEffect, KvMachine, PreparedSplit, Reply, ShardStats, range_state::MergeAndTombstoneState,
-    replays::StoredResultsTable, sessions::SessionTable,
+    replays::StoredTxnResultsTable, sessions::SessionTable,
 };
 use crate::{
     engine::EngineError,
@@ -39,7 +39,7 @@ impl KvMachine {
         replicas: &[ReplicaId],
         left: ShardStats,
         is_pinned: bool,
-        (packed_sessions, packed_txn_results): (SessionTable, StoredResultsTable),
+        (packed_sessions, packed_txn_results): (SessionTable, StoredTxnResultsTable),
     ) -> Result<Reply, EngineError> {
         let is_stale = epoch != self.shard.epoch;
         planted!(DropEpochCheck, let is_stale = false);
@@ -70,7 +70,7 @@ impl KvMachine {
             session_summary: self.session_summary,
             packed_sessions,
             stored_results_summary: self.stored_results_summary,
-            packed_txn_results,
+            stored_results_in_transfer: packed_txn_results,
             ..KvMachine::new(self.right_half_descriptor(&key, shard, replicas), self.stats.minus(left))
         }
         .clear_recent_history();
@@ -85,7 +85,10 @@ impl KvMachine {
                 right_neighbour: shard,
                 ..state.for_subrange(&self.shard.range)
             }));
-            planted!(SplitKeepsOldNeighbour, self.range_state_mut().right_neighbour = state.right_neighbour);
+            planted!(
+                SplitKeepsOldNeighbour,
+                self.merge_and_tombstone_state_mut().right_neighbour = state.right_neighbour
+            );
             let inherited = state.for_subrange(&right.shard.range);
             planted!(SplitLosesRangeTombstones, let inherited = MergeAndTombstoneState::default());
             right.merge_and_tombstone_state =
@@ -100,7 +103,7 @@ impl KvMachine {
         if epoch_version != self.shard.epoch.version || self.is_frozen() {
             return Reply::StaleEpoch(self.shard.clone());
         }
-        self.range_state_mut().is_start_boundary_pinned = true;
+        self.merge_and_tombstone_state_mut().is_start_boundary_pinned = true;
         Reply::Done
     }
 

@@ -27,8 +27,8 @@ use crate::{
     types::RowChangeCause,
     wire::{
         Change, CommittedKeyChange, ConditionalWriteResult, FoundValue, KeyEvaluationState, KeysToUnlock, LockOwner,
-        LockRequest, ObservedKey, Program, ProgramResult, RetryRecord, StoredTxnResults, Ttl, TxnId, TxnOp, TxnReply,
-        WriteId, encoded_bytes,
+        LockRequest, ObservedKey, Program, ProgramResult, StoredTxnResults, Ttl, TxnDedupRecord, TxnId, TxnOp,
+        TxnReply, WriteId, encoded_size_bytes,
     },
 };
 
@@ -43,7 +43,7 @@ type PerKeyVec<T> = SmallVec<T, 2>;
 struct LoadedRow<'k> {
     key: &'k Bytes,
     row: Row,
-    stats: ShardStats,
+    stats_contribution: ShardStats,
 }
 
 impl LoadedRow<'_> {
@@ -52,7 +52,7 @@ impl LoadedRow<'_> {
     }
 
     /// Returns a `Locked` reply if any transaction holds a lock on this row.
-    fn locked_reply(&self) -> Option<Reply> {
+    fn reply_if_locked(&self) -> Option<Reply> {
         self.row.lock.as_ref().map(|lock| Reply::Locked(Bytes::copy_from_slice(self.key), lock.owner.clone()))
     }
 }
@@ -63,13 +63,13 @@ struct TxnApplier<'a> {
     batch: &'a mut Batch,
     /// The total bytes of the rows that the command has read. A row does not count if its value was not needed.
     bytes_read: u64,
-    /// The encoded size in bytes of the steps of a [`TxnOp::RunSteps`] that have not run yet.
+    /// The encoded size in bytes of the steps of a [`TxnOp::RunStepsNonAtomically`] that have not run yet.
     remaining_txn_step_bytes: usize,
     /// The keys whose locks the command has released.
     released_keys: Vec<Bytes>,
     /// The keys that the command has written or unlocked, and whose rows contain something that expires, such as a
     /// value with a TTL. Each is paired with its expiry in shard time.
-    expiries: Vec<(Bytes, u64)>,
+    key_expiry_times: Vec<(Bytes, u64)>,
 }
 
 impl KvMachine {
@@ -84,7 +84,7 @@ impl KvMachine {
             return Ok(Reply::StaleEpoch(self.shard.clone()));
         }
         if self.txn_bytes_read_in_entry >= READ_BYTES_PER_COMMAND_MAX.get() {
-            return Ok(Reply::EntryBudgetExceeded);
+            return Ok(Reply::EntryRowBudgetExceeded);
         }
         self.advance_time(proposal.shard_time_millis);
         let mut applier = TxnApplier {
@@ -93,11 +93,13 @@ impl KvMachine {
             bytes_read: 0,
             remaining_txn_step_bytes: 0,
             released_keys: Vec::new(),
-            expiries: Vec::new(),
+            key_expiry_times: Vec::new(),
         };
         let outcome = match op {
             TxnOp::Run(program, id) => applier.run_txn_program(&program, id, &[], proposal.value_bytes_max)?,
-            TxnOp::RunSteps(program) => applier.run_steps_as_separate_writes(program, proposal.value_bytes_max)?,
+            TxnOp::RunStepsNonAtomically(program) => {
+                applier.run_steps_as_separate_writes(program, proposal.value_bytes_max)?
+            }
             TxnOp::Commit(owner, program, locked) => {
                 applier.commit(owner, &program, &locked, proposal.value_bytes_max)?
             }
@@ -106,7 +108,7 @@ impl KvMachine {
             TxnOp::ApplyAndUnlock(id, keys_to_unlock) => Ok(TxnReply::KeysSettled(
                 applier.apply_and_unlock(&keys_to_unlock, |key_change| (id, key_change.as_ref()))?,
             )),
-            TxnOp::SettleMany(keys) => Ok(TxnReply::KeysSettled(
+            TxnOp::ApplyAndUnlockMany(keys) => Ok(TxnReply::KeysSettled(
                 applier.apply_and_unlock(&keys, |(id, key_change)| (*id, key_change.as_ref()))?,
             )),
             TxnOp::Resolve(owner) => Ok(applier.resolve_primary_lock(owner)?),
@@ -118,7 +120,7 @@ impl KvMachine {
                 Err(Reply::Invalid("a read cannot be applied as a raft command".into()))
             }
         };
-        let TxnApplier { released_keys, expiries, bytes_read, .. } = applier;
+        let TxnApplier { released_keys, key_expiry_times: expiries, bytes_read, .. } = applier;
         self.txn_bytes_read_in_entry += bytes_read;
         Ok(outcome.map_or_else(
             |reply| reply,
@@ -139,13 +141,14 @@ impl TxnApplier<'_> {
     fn load_row<'k>(&mut self, key: &'k Bytes, needs_value: bool) -> Result<LoadedRow<'k>, EngineError> {
         let (row, stats) = self.machine.load_row(key, needs_value, self.batch)?;
         self.bytes_read += if needs_value { stats.bytes } else { 0 };
-        Ok(LoadedRow { key, row, stats })
+        Ok(LoadedRow { key, row, stats_contribution: stats })
     }
 
     fn update_row(&mut self, loaded: &mut LoadedRow, cause: RowChangeCause, change: impl FnOnce(&mut Row)) {
-        let before = RowSummary::with_stats(loaded.stats, loaded.row.content.as_ref());
+        let before = RowSummary::from_known_stats(loaded.stats_contribution, loaded.row.content.as_ref());
         change(&mut loaded.row);
-        loaded.stats = self.machine.replace_row(loaded.key.clone(), before, &loaded.row, cause, self.batch);
+        loaded.stats_contribution =
+            self.machine.replace_row(loaded.key.clone(), before, &loaded.row, cause, self.batch);
     }
 
     /// Removes the row's value if its TTL has expired. Merely hiding the value from this transaction would not be
@@ -194,7 +197,7 @@ impl TxnApplier<'_> {
                 key,
                 key_use.needs_value || id.is_some_and(|(id, id_key)| id_key == key && id.is_stored_in_key_row()),
             )?;
-            let locked = loaded.locked_reply();
+            let locked = loaded.reply_if_locked();
             planted!(TxnIgnoresOtherLocks, let locked = None);
             if let Some(locked) = locked {
                 return Ok(Err(locked));
@@ -205,7 +208,7 @@ impl TxnApplier<'_> {
                 Ok(Some((id, result))) => {
                     let results = self
                         .machine
-                        .find_earlier_results(id, self.batch)?
+                        .find_stored_txn_results(id, self.batch)?
                         .and_then(|stored_results| stored_results.results(program));
                     return Ok(Ok(TxnReply::ProgramEvaluated(ProgramResult {
                         conditions_held: result.is_applied,
@@ -233,7 +236,7 @@ impl TxnApplier<'_> {
         self.machine.revision = version;
         if let Some((id, _)) = id {
             let stored_results = if stores_results { StoredTxnResults::new(program, &evaluated) } else { None };
-            self.machine.record_attempt(
+            self.machine.record_executed_write(
                 id,
                 ConditionalWriteResult { is_applied: evaluated.conditions_held, version: None },
                 stored_results,
@@ -241,15 +244,16 @@ impl TxnApplier<'_> {
             )?;
         }
         let own_slots = slots.drain(before.len()..before.len() + rows.len());
-        let bytes_after = program.last_write_offsets_from_end(evaluated.conditions_held, &keys);
-        let locked_bytes = locked.iter().map(encoded_bytes).sum::<usize>();
+        let bytes_after = program.bytes_after_last_writes(evaluated.conditions_held, &keys);
+        let locked_bytes = locked.iter().map(encoded_size_bytes).sum::<usize>();
         for ((loaded, later_bytes), KeyEvaluationState { change, .. }) in
             rows.iter_mut().zip(bytes_after).zip(own_slots)
         {
             let own_id = id.filter(|(_, id_key)| *id_key == loaded.key).map(|(id, _)| id);
             if change.is_some() || own_id.is_some_and(WriteId::is_stored_in_key_row) {
-                let retry_record = own_id
-                    .map_or(RetryRecord::NoRecord, |id| RetryRecord::ConditionOutcome(id, evaluated.conditions_held));
+                let retry_record = own_id.map_or(TxnDedupRecord::NoRecord, |id| {
+                    TxnDedupRecord::ConditionOutcome(id, evaluated.conditions_held)
+                });
                 self.batch.set_remaining_command_bytes(later_bytes + locked_bytes + self.remaining_txn_step_bytes);
                 self.write(loaded, Some(CommittedKeyChange { reserved_version: version, change, retry_record }))?;
             }
@@ -264,8 +268,8 @@ impl TxnApplier<'_> {
         }))
     }
 
-    /// Runs a `TxnOp::RunSteps` program: if its conditions hold, applies each step as a separate write. Each step gets
-    /// its own revision, so that watches see every one.
+    /// Runs a `TxnOp::RunStepsNonAtomically` program: if its conditions hold, applies each step as a separate write.
+    /// Each step gets its own revision, so that watches see every one.
     fn run_steps_as_separate_writes(
         &mut self,
         program: Program,
@@ -280,9 +284,9 @@ impl TxnApplier<'_> {
             }
         }
         let mut results = Vec::with_capacity(steps.len());
-        self.remaining_txn_step_bytes = steps.iter().map(encoded_bytes).sum();
+        self.remaining_txn_step_bytes = steps.iter().map(encoded_size_bytes).sum();
         for step in steps {
-            self.remaining_txn_step_bytes -= encoded_bytes(&step);
+            self.remaining_txn_step_bytes -= encoded_size_bytes(&step);
             match self.run_txn_program(
                 &Program { then: vec![step], ..Program::default() },
                 None,
@@ -315,7 +319,7 @@ impl TxnApplier<'_> {
         if primary.row != Row::default() {
             return Ok(Ok(TxnReply::NeedsMultipleRaftCommands));
         }
-        if self.must_deny_primary_lock(owner.id) {
+        if self.may_have_been_aborted(owner.id) {
             return Ok(Ok(TxnReply::TxnNumberTooLow(self.machine.fenced_txn_number_max)));
         }
         let outcome = self.run_txn_program(program, None, locked, value_bytes_max)?;
@@ -326,8 +330,11 @@ impl TxnApplier<'_> {
             let unapplied_writes: KeysToUnlock =
                 keys_to_unlock.iter().filter(|(_, key_change)| key_change.is_some()).cloned().collect();
             if !unapplied_writes.is_empty() {
-                let lock =
-                    RowLock { owner: owner.clone(), reserved_version: None, unapplied_writes: Some(unapplied_writes) };
+                let lock = RowLock {
+                    owner: owner.clone(),
+                    reserved_version: None,
+                    unapplied_secondary_writes: Some(unapplied_writes),
+                };
                 self.update_row(&mut primary, RowChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
             }
         }
@@ -336,7 +343,7 @@ impl TxnApplier<'_> {
 
     /// Returns whether the transaction `id` must be denied a primary lock, because it may already have been aborted by
     /// a node that found and resolved its other locks.
-    fn must_deny_primary_lock(&self, id: TxnId) -> bool {
+    fn may_have_been_aborted(&self, id: TxnId) -> bool {
         let is_fenced = id.number <= self.machine.fenced_txn_number_max;
         planted!(RelockAbortedTxn, let is_fenced = false);
         probe!(Transactions, is_fenced, "an anchor is refused by the fence of its shard");
@@ -345,7 +352,7 @@ impl TxnApplier<'_> {
 
     fn lock(
         &mut self,
-        LockRequest { owner, keys, waits_on_conflict, write_id, .. }: LockRequest,
+        LockRequest { owner, keys, waits_on_conflict, key_and_write_id: write_id, .. }: LockRequest,
     ) -> Result<Result<TxnReply, Reply>, EngineError> {
         let mut rows = PerKeyVec::with_capacity(keys.len());
         for (key, _) in &keys {
@@ -355,12 +362,12 @@ impl TxnApplier<'_> {
             let loaded = self.load_row(key, true)?;
             if loaded.is_locked_by(owner.id) {
                 probe!(Transactions, "a copy of a hold meets the first one");
-            } else if let Some(locked) = loaded.locked_reply() {
+            } else if let Some(locked) = loaded.reply_if_locked() {
                 if waits_on_conflict && !rows.is_empty() {
                     break;
                 }
                 return Ok(Err(locked));
-            } else if *key == owner.primary && self.must_deny_primary_lock(owner.id) {
+            } else if *key == owner.primary && self.may_have_been_aborted(owner.id) {
                 return Ok(Ok(TxnReply::TxnNumberTooLow(self.machine.fenced_txn_number_max)));
             }
             let own_id = write_id.iter().find(|(id_key, _)| id_key == key).map(|(_, id)| *id);
@@ -369,7 +376,7 @@ impl TxnApplier<'_> {
                 Ok(Some((id, result))) => {
                     let replayed = self
                         .machine
-                        .find_earlier_results(id, self.batch)?
+                        .find_stored_txn_results(id, self.batch)?
                         .map(|stored_results| TxnReply::AlreadyExecutedWithResults(result.is_applied, stored_results));
                     return Ok(Ok(replayed.unwrap_or(TxnReply::AlreadyExecuted(result))));
                 }
@@ -387,17 +394,17 @@ impl TxnApplier<'_> {
                 let lock = RowLock {
                     owner: owner.clone(),
                     reserved_version: key_use.may_write.then_some(revision),
-                    unapplied_writes: None,
+                    unapplied_secondary_writes: None,
                 };
                 self.update_row(loaded, RowChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
             }
             observed.push(ObservedKey {
                 found_value: self.read_result(loaded, key_use.needs_value),
-                expires_at_ms: loaded.row.unix_expiry(),
+                expires_at_ms: loaded.row.absolute_expiry_unix_millis(),
                 revision: loaded.row.lock.as_ref().and_then(|lock| lock.reserved_version).unwrap_or(revision),
                 last_removal_revision: self.machine.last_removal_revision(loaded.key),
                 may_be_stale: false,
-                unix_time: None,
+                unix_time_millis: None,
             });
         }
         Ok(Ok(TxnReply::ObservedKeys(observed)))
@@ -411,7 +418,7 @@ impl TxnApplier<'_> {
             probe!(Transactions, "a decision finds no anchor");
             return Ok(TxnReply::NoPrimaryLock);
         }
-        if primary.row.lock.as_ref().is_some_and(|lock| lock.unapplied_writes.is_some()) {
+        if primary.row.lock.as_ref().is_some_and(|lock| lock.unapplied_secondary_writes.is_some()) {
             probe!(Transactions, "a copy of a decision meets the first one");
             return Ok(TxnReply::CommitDecided { settled: 0..0, has_primary: true });
         }
@@ -424,8 +431,11 @@ impl TxnApplier<'_> {
             others.map(|(_, other)| other).filter(|(_, key_change)| key_change.is_some()).collect();
         let has_primary = !unapplied_writes.is_empty();
         if has_primary {
-            let lock =
-                RowLock { owner: owner.clone(), reserved_version: None, unapplied_writes: Some(unapplied_writes) };
+            let lock = RowLock {
+                owner: owner.clone(),
+                reserved_version: None,
+                unapplied_secondary_writes: Some(unapplied_writes),
+            };
             self.update_row(&mut primary, RowChangeCause::Lock, |row| row.lock = Some(Box::new(lock)));
         } else {
             self.unlock_row(primary, None)?;
@@ -455,13 +465,13 @@ impl TxnApplier<'_> {
         keys: &[(Bytes, T)],
         txn_and_change: impl Fn(&T) -> (TxnId, Option<&CommittedKeyChange>),
     ) -> Result<usize, EngineError> {
-        let mut later_bytes: usize = keys.iter().map(encoded_bytes).sum();
+        let mut later_bytes: usize = keys.iter().map(encoded_size_bytes).sum();
         self.released_keys.reserve(keys.len());
         for (index, listed @ (key, rest)) in keys.iter().enumerate() {
             if !self.can_process_key(key) {
                 return Ok(index);
             }
-            later_bytes -= encoded_bytes(listed);
+            later_bytes -= encoded_size_bytes(listed);
             self.batch.set_remaining_command_bytes(later_bytes);
             let ((id, key_change), loaded) = (txn_and_change(rest), self.load_row(key, true)?);
             let Some(lock) = loaded.row.lock.as_ref().filter(|lock| lock.owner.id == id) else { continue };
@@ -471,7 +481,7 @@ impl TxnApplier<'_> {
                 && let Some((id, is_applied)) = retry_record.id_and_branch_taken()
             {
                 let stored_results = retry_record.stored_results().cloned();
-                self.machine.record_attempt(
+                self.machine.record_executed_write(
                     id,
                     ConditionalWriteResult { is_applied, version: None },
                     stored_results,
@@ -486,7 +496,9 @@ impl TxnApplier<'_> {
     fn resolve_primary_lock(&mut self, owner: LockOwner) -> Result<TxnReply, EngineError> {
         let primary = self.load_row(&owner.primary, true)?;
         if primary.is_locked_by(owner.id) {
-            if let Some(unapplied_writes) = primary.row.lock.as_ref().and_then(|lock| lock.unapplied_writes.clone()) {
+            if let Some(unapplied_writes) =
+                primary.row.lock.as_ref().and_then(|lock| lock.unapplied_secondary_writes.clone())
+            {
                 probe!(Transactions, "a resolver finds a committed transaction");
                 return Ok(TxnReply::Committed(unapplied_writes));
             }
@@ -520,7 +532,7 @@ impl TxnApplier<'_> {
             Some(id) => self.machine.overflow_bucket_for(loaded.key, id, &loaded.row.recent_writes, self.batch)?,
             None => None,
         };
-        let id = id.map(WriteId::bytes);
+        let id = id.map(WriteId::request_hash);
         let change = key_change.as_ref().and_then(|key_change| key_change.change.as_ref());
         if matches!(change, Some(Change::Remove)) && loaded.row.content.is_none() {
             probe!(Transactions, "a key comes and goes within one transaction");
@@ -536,13 +548,13 @@ impl TxnApplier<'_> {
                 .into_iter()
                 .for_each(|key_change| apply_committed_change(key_change, row, bucket.as_mut(), time, service_time))
         });
-        self.expiries.extend(
+        self.key_expiry_times.extend(
             loaded
                 .row
                 .next_expiry(self.machine.outage_millis())
                 .map(|expires_at| (Bytes::copy_from_slice(loaded.key), expires_at)),
         );
-        self.expiries.extend(bucket.map(|bucket| self.machine.write_overflow_bucket(bucket, self.batch)));
+        self.key_expiry_times.extend(bucket.map(|bucket| self.machine.write_overflow_bucket(bucket, self.batch)));
         Ok(())
     }
 }

@@ -22,7 +22,7 @@ impl KvMachine {
         batch: &mut Batch,
     ) -> Result<Reply, EngineError> {
         let needs_value = needs_old_value(&write);
-        let Write { key, when, edit, ttl, id, reply_detail: detail } = write;
+        let Write { key, precondition: when, edit, ttl, id, reply_detail: detail } = write;
         let ProposalContext { epoch_version, value_bytes_max, shard_time_millis } = proposal;
         if !self.accepts_write(epoch_version, &key) {
             probe!(Writes, "a write is applied after a split that overtook it");
@@ -71,7 +71,7 @@ impl KvMachine {
                 bucket = self.overflow_bucket_for(&key, id, &writes, batch)?;
                 record_write_id(&mut writes, bucket.as_mut(), id, result, self.time_excluding_outages());
             }
-            Some(id) => self.record_attempt(id, result, None, batch)?,
+            Some(id) => self.record_executed_write(id, result, None, batch)?,
             None => {}
         }
         probe!(Writes, !is_done && id.is_some(), "a write with an id is remembered although its condition fails");
@@ -82,8 +82,14 @@ impl KvMachine {
             absolute_expiry: if is_done { ttl.absolute_expiry(absolute_expiry) } else { absolute_expiry },
         };
         if is_done || id.is_some_and(WriteId::is_stored_in_key_row) {
-            let stored = RowSummary::with_stats(stats, old.as_ref());
-            self.replace_row(key, stored, &row, RowChangeCause::Write { id: id.map(WriteId::bytes), is_done }, batch);
+            let stored = RowSummary::from_known_stats(stats, old.as_ref());
+            self.replace_row(
+                key,
+                stored,
+                &row,
+                RowChangeCause::Write { id: id.map(WriteId::request_hash), is_done },
+                batch,
+            );
         }
         let bucket_expiry = bucket.map(|bucket| Box::new(self.write_overflow_bucket(bucket, batch)));
         Ok(Reply::Written(
@@ -163,7 +169,7 @@ impl KvMachine {
             // Write the row even if the value is unchanged and only its write ids expired. Otherwise every new leader
             // would find those ids and propose their expiry again.
             if row != before {
-                let stored = RowSummary::with_stats(stats, before.content.as_ref());
+                let stored = RowSummary::from_known_stats(stats, before.content.as_ref());
                 self.replace_row(key, stored, &row, RowChangeCause::Expiry, batch);
             }
         }
@@ -173,7 +179,7 @@ impl KvMachine {
 
 /// Returns whether the write's new row or its response may depend on the key's old value.
 pub(crate) fn needs_old_value(write: &Write) -> bool {
-    let keeps_row = write.id.is_some_and(WriteId::is_stored_in_key_row) && write.when != When::Always;
+    let keeps_row = write.id.is_some_and(WriteId::is_stored_in_key_row) && write.precondition != When::Always;
     !matches!(write.edit, Edit::Put(_) | Edit::Remove) || write.reply_detail == WriteReplyDetail::OldValue || keeps_row
 }
 

@@ -23,12 +23,12 @@ const SAMPLED_KEY_BYTES_MAX: usize = 4 << 10;
 /// A store reports the keys that it has sampled from requests to Prophet once its request rate reaches the `split-load`
 /// setting divided by this value. The threshold is lower than `split-load` because a shard's requests may be spread
 /// over several stores.
-const SPLIT_TO_REPORT_LOAD_RATIO: u64 = 16;
+const KEY_REPORT_THRESHOLD_DIVISOR: u64 = 16;
 
 /// Measures the load on a store since its last report to Prophet: counts requests, samples keys and finds idle shards.
 pub struct LoadMeter {
     /// When the current measurement period began. `None` until the first call of [`Self::report`].
-    window_start: Option<Instant>,
+    window_started_at: Option<Instant>,
     requests_since_report: u64,
     sampled_keys: Vec<(ShardId, Bytes)>,
     /// The sampling rate: on average, the key of one in this many requests is recorded, to measure how the load is
@@ -44,7 +44,7 @@ pub struct LoadMeter {
 impl Default for LoadMeter {
     fn default() -> LoadMeter {
         LoadMeter {
-            window_start: None,
+            window_started_at: None,
             requests_since_report: 0,
             sampled_keys: Vec::new(),
             requests_per_sample: 1,
@@ -67,12 +67,12 @@ impl LoadMeter {
         };
         self.requests_since_report += u64::from(counts_as_load);
         if counts_as_load && self.requests_since_report >= self.request_count_at_next_sample {
-            self.record_sample(shard, op);
+            self.sample_request_key(shard, op);
         }
     }
 
     #[cold]
-    fn record_sample(&mut self, shard: ShardId, op: &Op) {
+    fn sample_request_key(&mut self, shard: ShardId, op: &Op) {
         if self.sampled_keys.len() == StoreActivityReport::SAMPLES_MAX {
             self.sampled_keys.retain(|_| self.rng.between(0, 1) == 0);
             self.requests_per_sample *= 2;
@@ -91,16 +91,16 @@ impl LoadMeter {
     /// Sends Prophet a sample of the recently requested keys and the list of idle shards, from which it decides on
     /// splits and merges. Does so at most once per `interval`.
     pub fn report(&mut self, interval: Duration, replicas: &mut Replicas, cx: &mut Context) {
-        let measurement_period = cx.now.since(*self.window_start.get_or_insert(cx.now));
+        let measurement_period = cx.now.since(*self.window_started_at.get_or_insert(cx.now));
         if measurement_period < interval {
             return;
         }
         let request_count = std::mem::take(&mut self.requests_since_report);
         let mut sampled_keys = std::mem::take(&mut self.sampled_keys);
-        (self.window_start, self.requests_per_sample, self.request_count_at_next_sample) = (Some(cx.now), 1, 0);
+        (self.window_started_at, self.requests_per_sample, self.request_count_at_next_sample) = (Some(cx.now), 1, 0);
         let split_load = cx.config.settings.split_load as f64;
         if split_load == 0.0
-            || ((request_count * SPLIT_TO_REPORT_LOAD_RATIO) as f64) < split_load * measurement_period.as_secs_f64()
+            || ((request_count * KEY_REPORT_THRESHOLD_DIVISOR) as f64) < split_load * measurement_period.as_secs_f64()
         {
             sampled_keys.clear();
         }
@@ -111,7 +111,7 @@ impl LoadMeter {
                 measurement_period,
                 request_count,
                 sampled_keys,
-                idle_shards,
+                idle_shard_versions: idle_shards,
             };
             cx.pending_output.send_before_commit.push(Send::LoadReport(Box::new(activity)));
         }
@@ -123,7 +123,8 @@ impl LoadMeter {
         let merge_after = cx.config.settings.merge_after;
         let mut idle = Vec::new();
         for replica in replicas.iter_mut() {
-            let Some(machine) = replica.machine().filter(|machine| machine.bytes() <= FrozenShard::MERGEABLE_BYTES_MAX)
+            let Some(machine) =
+                replica.machine().filter(|machine| machine.size_bytes() <= FrozenShard::MERGEABLE_BYTES_MAX)
             else {
                 replica.idle_period = None;
                 continue;
@@ -182,7 +183,7 @@ mod tests {
                 owner: owner.clone(),
                 keys,
                 waits_on_conflict: false,
-                write_id: None,
+                key_and_write_id: None,
                 may_use_more_disk: true,
             })
         };

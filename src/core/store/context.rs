@@ -20,7 +20,7 @@ pub struct Context {
     pub cluster_version: ClusterVersion,
     /// The highest cluster version that any request to this store has needed for its operation. Each increase emits a
     /// trace event.
-    pub max_required_cluster_version: ClusterVersion,
+    pub required_cluster_version_max: ClusterVersion,
     /// Whether to emit a trace event for each request, which only the simulator needs. See
     /// [`super::Store::disable_request_tracing`].
     pub traces_requests: bool,
@@ -49,7 +49,7 @@ impl Context {
             rng,
             now: Instant::default(),
             cluster_version: ClusterVersion::OLDEST_SUPPORTED,
-            max_required_cluster_version: ClusterVersion::OLDEST_SUPPORTED,
+            required_cluster_version_max: ClusterVersion::OLDEST_SUPPORTED,
             traces_requests: true,
             key_space,
             pending_requests: PendingDataRequests::default(),

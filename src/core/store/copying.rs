@@ -14,12 +14,12 @@ const CLIENT_ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 /// Lets the driver pause background row I/O (writing incoming snapshots and deleting garbage) in favour of client
 /// requests.
 #[derive(Default)]
-pub struct CopyPacer {
+pub struct BackgroundIoPacer {
     is_paused: bool,
     last_client_activity: Instant,
 }
 
-impl CopyPacer {
+impl BackgroundIoPacer {
     pub fn is_paused(&self) -> bool {
         self.is_paused
     }

@@ -89,7 +89,7 @@ impl CorruptionTracker {
 
     /// Rejects a write that needs a corrupt value, because applying it would stall this replica.
     #[inline]
-    pub fn check_write(&self, op: &Op) -> Result<(), Refusal> {
+    pub fn reject_write_needing_corrupt_value(&self, op: &Op) -> Result<(), Refusal> {
         if self.corrupt_values.is_empty() || op.is_read() {
             return Ok(());
         }
@@ -164,7 +164,7 @@ impl Store {
                     probe!(Corruption, "a stalled replica waits for the removal of another lost value");
                     group.cancel_snapshot_wait();
                 }
-                Some(RepairState::Superseded) if may_request_snapshot => group.catch_up_by_snapshot(),
+                Some(RepairState::Superseded) if may_request_snapshot => group.skip_stalled_entry_via_snapshot(),
                 Some(RepairState::Discarded) => group.discard_lost_value(),
                 // The search for a copy of the corrupt value found no replica with an intact or newer row, so a
                 // snapshot cannot help. Stop waiting for a snapshot and append entries again, because the leader may
@@ -178,10 +178,12 @@ impl Store {
 
     /// Responds with each replica's recent state hashes if `wants_hashes` is set. Otherwise responds with a
     /// `DiskReport` that has the fields known to the store, such as the shards that are stalled on a corrupt value.
-    pub(super) fn handle_disk_request(&mut self, ticket: Ticket, wants_hashes: bool) {
+    pub(super) fn report_disk_state_or_hashes(&mut self, ticket: Ticket, wants_hashes: bool) {
         let reply = if wants_hashes {
-            let hashes =
-                |(shard, group): (ShardId, &Group<_>)| ReplicaHashes { shard, hashes: group.recent_state_hashes() };
+            let hashes = |(shard, group): (ShardId, &Group<_>)| ReplicaHashes {
+                shard,
+                hashes_by_log_index: group.recent_state_hashes(),
+            };
             DiskReply::Hashes(self.replicas.groups().map(hashes).collect())
         } else {
             let stall = |shard: &ShardId| Some((*shard, self.replicas.active(*shard)?.blocking_corrupt_key()?.clone()));

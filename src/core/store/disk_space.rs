@@ -67,7 +67,7 @@ pub(super) struct DiskSpace {
     /// The part of `reusable_file_bytes` that is available while a backup or snapshot pins a read view: its minimum
     /// since the last time that no view was pinned. Bytes that were freed later are assumed to be still in use by the
     /// pinned views.
-    reusable_bytes_before_pinning: u64,
+    reusable_bytes_despite_pinned_views: u64,
     live_data_size: LiveDataSize,
     /// The free disk space in bytes that the next memtable flush may need, or `None` until the driver has reported it.
     bytes_needed_for_flush: Option<u64>,
@@ -89,14 +89,14 @@ impl DiskSpace {
     /// Returns the free bytes on the disk, plus the reusable space inside the data files. The reusable space is only an
     /// estimate, so it is left out once the disk's free bytes fall below five eighths of `reserve`, the space that
     /// client writes must leave free.
-    fn effective_free_bytes(&self, reserve: u64) -> u64 {
+    fn free_and_reusable_bytes(&self, reserve: u64) -> u64 {
         let is_low = self.available_bytes < reserve / 8 * 5;
         self.available_bytes + if is_low { 0 } else { self.reusable_file_bytes }
     }
 
     /// Returns the bytes that clients may still write before reaching `reserve`, or zero while writes are rejected.
     pub fn writable_bytes(&self, reserve: u64) -> u64 {
-        if self.is_full { 0 } else { self.effective_free_bytes(reserve).saturating_sub(reserve) }
+        if self.is_full { 0 } else { self.free_and_reusable_bytes(reserve).saturating_sub(reserve) }
     }
 
     /// Returns whether client writes must be rejected because less than `reserve` bytes are free. Once writes are
@@ -104,14 +104,14 @@ impl DiskSpace {
     /// again every few rows, and each time Prophet would move its leaderships away.
     fn is_below_reserve(&self, reserve: u64) -> bool {
         let enough = if self.is_full { reserve + reserve / 16 } else { reserve };
-        self.capacity_bytes > 0 && self.effective_free_bytes(reserve) < enough
+        self.capacity_bytes > 0 && self.free_and_reusable_bytes(reserve) < enough
     }
 
     /// Returns whether pinned views retain disk space that client writes will soon need.
-    fn should_release_views(&self, reserve: u64) -> bool {
+    fn should_release_pinned_views(&self, reserve: u64) -> bool {
         let part = reserve / PINNED_SPACE_RESERVE_DIVISOR;
-        let views_retain_much =
-            self.reusable_file_bytes > self.reusable_bytes_before_pinning + part.min(VIEW_PINNED_DISK_BYTES_MAX.get());
+        let views_retain_much = self.reusable_file_bytes
+            > self.reusable_bytes_despite_pinned_views + part.min(VIEW_PINNED_DISK_BYTES_MAX.get());
         self.capacity_bytes > 0 && self.available_bytes < reserve + 2 * part && views_retain_much
     }
 }
@@ -144,7 +144,7 @@ impl Store {
     pub(super) fn check_disk_space(&self, op: &Op, shard: &Shard) -> Result<(), Refusal> {
         let is_harmless = matches!(op, Op::Txn(txn) if !txn.may_use_more_disk() && !op.is_read());
         let is_harmless = is_harmless
-            || matches!(op, Op::Range(op) if matches!(**op, RangeOp::AbsorbRightNeighbour { .. } | RangeOp::RaiseGeneration { .. }));
+            || matches!(op, Op::Range(op) if matches!(**op, RangeOp::AbsorbRightNeighbour { .. } | RangeOp::RaiseKeyVersionGeneration { .. }));
         let leaves_dedup_row = match op {
             Op::Write(write) => write.id.is_some_and(|id| id.is_stored_in_key_row()),
             _ => op.is_idempotent(),
@@ -167,7 +167,7 @@ impl Store {
             ));
         }
         if let Some(store) =
-            self.peers.stores_low_on_disk.store_blocking_quorum(shard, refused_from, &self.peers.liveness.lost_stores)
+            self.peers.stores_low_on_disk.store_blocking_quorum(shard, refused_from, &self.peers.liveness.silent_stores)
         {
             probe!(DiskSpace, "a leader refuses a write since the disks of its followers are full");
             return Err(Refusal::follower_disk_full(store, shard.id));
@@ -201,13 +201,13 @@ impl Store {
         let has_views =
             self.jobs.consistent_snapshots.len() + self.jobs.exports.len() + self.jobs.outgoing_snapshots.len() > 0;
         space.reusable_file_bytes = bytes;
-        space.reusable_bytes_before_pinning =
-            if has_views { space.reusable_bytes_before_pinning.min(bytes) } else { bytes };
+        space.reusable_bytes_despite_pinned_views =
+            if has_views { space.reusable_bytes_despite_pinned_views.min(bytes) } else { bytes };
         self.update_disk_state();
     }
 
     /// Records the free bytes that the next flush may need. See [`crate::engine::Engine::space_needed_for_flush`].
-    pub fn set_next_flush_bytes(&mut self, bytes: u64) {
+    pub fn set_bytes_needed_for_flush(&mut self, bytes: u64) {
         self.disk_state.space.bytes_needed_for_flush = Some(bytes);
     }
 
@@ -223,7 +223,7 @@ impl Store {
     }
 
     pub(super) fn tick_disk_space(&mut self) {
-        let counted = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(KvMachine::bytes).sum();
+        let counted = self.replicas.groups().filter_map(|(_, group)| group.machine()).map(KvMachine::size_bytes).sum();
         // `counted` is the size of the active replicas' rows. It omits other rows that still occupy the disk, such as
         // those awaiting deletion or those of a quarantined replica. While such rows exist, `counted` is too low, so do
         // not let it reduce `live_data_size`.
@@ -234,7 +234,7 @@ impl Store {
             if is_all { counted } else { self.disk_state.space.live_data_size.user_data_bytes.max(counted) };
         self.disk_state.space.live_data_size =
             LiveDataSize { user_data_bytes, raft_log_bytes: self.enforce_log_budget() };
-        if self.disk_state.space.should_release_views(self.cx.config.disk_reserve) {
+        if self.disk_state.space.should_release_pinned_views(self.cx.config.disk_reserve) {
             self.release_pinned_views();
         }
         self.request_snapshot_to_free_space();
@@ -250,12 +250,13 @@ impl Store {
     /// initiators will retry.
     fn release_pinned_views(&mut self) {
         probe!(DiskSpace, "a store ends its pinned views, since they keep space that writes need");
-        let pinned = self.disk_state.space.reusable_file_bytes - self.disk_state.space.reusable_bytes_before_pinning;
+        let pinned =
+            self.disk_state.space.reusable_file_bytes - self.disk_state.space.reusable_bytes_despite_pinned_views;
         log::warn!(
             pinned,
             "aborting running backups and snapshots: the old rows that they retain are filling the disk"
         );
-        self.disk_state.space.reusable_bytes_before_pinning = self.disk_state.space.reusable_file_bytes;
+        self.disk_state.space.reusable_bytes_despite_pinned_views = self.disk_state.space.reusable_file_bytes;
         self.jobs.consistent_snapshots.release_all(&mut self.cx.pending_output);
         self.jobs.exports.release_all(&mut self.cx.pending_output);
         for to in self.jobs.outgoing_snapshots.receivers() {
@@ -292,9 +293,10 @@ impl Store {
         if !self.has_no_space_for_entries() {
             return true;
         }
-        let own = self.replicas.group(header.shard).and_then(Group::machine).map(KvMachine::bytes);
-        let new = Group::<KvMachine>::snapshot_machine_row(header).ok().and_then(|row| KvMachine::decode(&row).ok());
-        let Some((own, new)) = own.zip(new.as_ref().map(KvMachine::bytes)) else { return false };
+        let own = self.replicas.group(header.shard).and_then(Group::machine).map(KvMachine::size_bytes);
+        let new =
+            Group::<KvMachine>::metadata_row_from_snapshot(header).ok().and_then(|row| KvMachine::decode(&row).ok());
+        let Some((own, new)) = own.zip(new.as_ref().map(KvMachine::size_bytes)) else { return false };
         // If this raft snapshot is already being received, some of its rows are on disk and have used up free space. So
         // do not require space for the snapshot again.
         let needed = if self.jobs.incoming_snapshots.is_receiving(header.shard) {
@@ -335,7 +337,7 @@ impl Store {
         // may assign some again if it has space.
         self.status_reporting_state.timers.next_store_heartbeat_at = self.cx.now;
         let available = self.disk_state.space.available_bytes;
-        let free = self.disk_state.space.effective_free_bytes(reserve);
+        let free = self.disk_state.space.free_and_reusable_bytes(reserve);
         if is_full {
             probe!(DiskSpace, "a store refuses writes since its disk is full");
             log::warn!(available, reserve, "the disk is full: writes are refused");

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{
     Send, Store, StoreStats, Ticket,
-    lifecycle::replica::{LastHeartbeat, OpenReplica, StateKind},
+    lifecycle::replica::{LastShardHeartbeat, OpenReplica, StateKind},
     requests::polls::WatchHistorySources,
     shard_route_of,
     tokens::InternalProposer,
@@ -48,7 +48,7 @@ impl Store {
         self.jobs.incoming_snapshots.tick(&self.cx.config, &mut self.cx.key_space);
         let mut has_leader_stepped_down = false;
         let ticks = self.peers.liveness.ticks_since_start;
-        let lost = self.peers.liveness.lost_stores.clone();
+        let lost = self.peers.liveness.silent_stores.clone();
         let mut windows = std::mem::take(&mut self.peers.send_windows);
         self.with_each_active_group(|group| {
             group.tick(now, ticks, &lost);
@@ -70,11 +70,11 @@ impl Store {
         self.jobs.history_budget.drop_idle_backup_histories(&mut self.replicas, now);
         self.tick_ttls();
         self.jobs.lock_scheduler.tick(&mut self.replicas, &mut self.cx);
-        if let Some(snapshot_id) = self.jobs.consistent_snapshots.overdue_pause(now) {
+        if let Some(snapshot_id) = self.jobs.consistent_snapshots.snapshot_with_overdue_pause(now) {
             self.end_write_pause(snapshot_id);
         }
         self.jobs.consistent_snapshots.tick(now, self.is_disk_full(), &mut self.cx.pending_output);
-        self.check_membership(now);
+        self.check_membership_with_prophet(now);
         self.tick_disk_space();
         self.tick_garbage_grace_period();
         self.resume_stalled_replicas(ticks.is_multiple_of(self.cx.config.group.election_ticks as u64));
@@ -105,25 +105,25 @@ impl Store {
         };
         self.status_reporting_state.timers.next_store_heartbeat_at = now + interval;
 
-        self.cx
-            .pending_output
-            .trace_events
-            .push(TraceEvent::PendingWork { component: NodeComponent::Store, counts: self.pending_work_counts() });
+        self.cx.pending_output.trace_events.push(TraceEvent::PendingWorkCounts {
+            component: NodeComponent::Store,
+            counts: self.pending_work_counts(),
+        });
         self.cx.pending_output.send_before_commit.push(Send::StoreHeartbeat(StoreStats {
             shard_count: self.replicas.persisted_replica_count() as u64,
-            quarantined: self.replicas.quarantined_for_heartbeat(),
+            quarantined_replicas: self.replicas.quarantined_for_heartbeat(),
             leaderless_replicas: self.recovery_candidates(),
-            orphaned_ranges: self.cx.key_space.orphaned_ranges.range_reports(),
-            queried_shards_without_data: self
+            orphaned_ranges: self.cx.key_space.orphaned_ranges.former_replicas_to_report(),
+            recovering_shards_without_data: self
                 .jobs
-                .recoveries
+                .quorum_loss_recoveries
                 .shards_without_quorum()
                 .iter()
                 .copied()
-                .filter(|shard| !self.has_data(*shard))
+                .filter(|shard| !self.may_have_replica_data(*shard))
                 .collect(),
             leader_count: self.replicas.groups().filter(|(_, group)| group.is_leader()).count() as u64,
-            stored_bytes: self.replicas.groups().filter_map(|(_, group)| Some(group.machine()?.bytes())).sum(),
+            stored_bytes: self.replicas.groups().filter_map(|(_, group)| Some(group.machine()?.size_bytes())).sum(),
             disk_capacity_bytes: self.disk_state.space.capacity_bytes,
             available_disk_bytes: self.disk_state.space.writable_bytes(self.cx.config.disk_reserve),
             heartbeat_interval: self.store_heartbeat_interval(),
@@ -191,7 +191,7 @@ impl Store {
         let counts = [
             ("requests", self.cx.pending_requests.len()),
             ("requests in groups", self.replicas.groups().map(|(_, group)| group.pending_request_count()).sum()),
-            ("reserved ranges", self.cx.key_space.shards_with_reserved_ranges().len()),
+            ("reserved ranges", self.cx.key_space.shards_with_snapshot_reservations().len()),
             ("snapshots received", self.jobs.incoming_snapshots.len()),
             ("snapshots sent", self.jobs.outgoing_snapshots.len()),
             ("exports", self.jobs.exports.len()),
@@ -212,7 +212,7 @@ impl Store {
                 "removals of expired keys",
                 self.cx.proposal_tokens.shards_awaiting_outcome(InternalProposer::KeyExpiry).count(),
             ),
-            ("recoveries", self.jobs.recoveries.len()),
+            ("recoveries", self.jobs.quorum_loss_recoveries.len()),
             ("remnants", self.cx.key_space.orphaned_ranges.len()),
         ];
         counts.into_iter().filter(|(_, count)| *count > 0).map(|(kind, count)| (kind, count as u64)).collect()
@@ -254,7 +254,7 @@ impl Store {
             // A shard that is recorded as quiesced gets fewer heartbeats, so record that only when a heartbeat is sent
             // for the quiesced shard. Otherwise a shard that wakes, changes and quiesces again between two periodic
             // heartbeats would be late to report its new size to Prophet.
-            *last_heartbeat = Some(LastHeartbeat { reported_raft_state, is_quiesced: is_quiesced && is_due });
+            *last_heartbeat = Some(LastShardHeartbeat { reported_raft_state, is_quiesced: is_quiesced && is_due });
         }
         // Send the message even if it contains no shard heartbeats, because Prophet delivers its scheduling orders in
         // the response.
@@ -273,6 +273,6 @@ fn heartbeat(group: &Group<KvMachine>) -> Option<ShardHeartbeat> {
         route: shard_route_of(group)?,
         caught_up_replicas: status.caught_up_replicas,
         down_replicas: status.unresponsive_replicas,
-        size_bytes: group.machine()?.bytes(),
+        size_bytes: group.machine()?.size_bytes(),
     })
 }

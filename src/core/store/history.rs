@@ -25,8 +25,8 @@ use crate::{
 
 /// The approximate memory overhead of one change in bytes, excluding its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 2 * size_of::<ChangeEvent>();
-/// The maximum length of `KeyChangeHistory::merged_range_floors`. Each shard merge adds one key range to that list,
-/// with the revision above which the range's history is complete.
+/// The maximum length of `KeyChangeHistory::merged_ranges_complete_after`. Each shard merge adds one key range to that
+/// list, with the revision above which the range's history is complete.
 const HISTORY_RANGES_MAX: Threshold<usize> = threshold!("history-floors", 256);
 /// The size limit of one page of [`ChangedKeys`] in bytes, exceeded only to finish a revision. Pages are built on the
 /// store's loop, so they must stay small.
@@ -37,11 +37,11 @@ pub struct KeyChangeHistory {
     /// The replica's recent key changes, in ascending order of revision.
     changes: VecDeque<ChangeEvent>,
     /// The history contains every change after this revision. Key ranges that a merge has added to the shard are the
-    /// exception: each has its own such revision in `merged_range_floors`.
+    /// exception: each has its own such revision in `merged_ranges_complete_after`.
     complete_after_revision: u64,
     /// For each key range that a merge added, its start key and the revision above which its history is complete, in
     /// ascending key order.
-    merged_range_floors: Vec<(Vec<u8>, u64)>,
+    merged_ranges_complete_after: Vec<(Vec<u8>, u64)>,
 }
 
 /// A summary of consecutive changes in a replica's change history: the revision of the last one, and their total size
@@ -59,8 +59,8 @@ pub struct AppendedChanges {
     pub backup_history: Option<ChangeBatchSummary>,
 }
 
-fn bytes_of(change: &ChangeEvent) -> usize {
-    CHANGE_OVERHEAD_BYTES + change.bytes()
+fn change_memory_bytes(change: &ChangeEvent) -> usize {
+    CHANGE_OVERHEAD_BYTES + change.key_and_value_bytes()
 }
 
 /// Strips the value from a change, and records any single-key change as a deletion. A backup reads the values from its
@@ -78,7 +78,7 @@ impl KeyChangeHistory {
         KeyChangeHistory {
             changes: VecDeque::new(),
             complete_after_revision: revision,
-            merged_range_floors: Vec::new(),
+            merged_ranges_complete_after: Vec::new(),
         }
     }
 
@@ -87,7 +87,7 @@ impl KeyChangeHistory {
         KeyChangeHistory {
             changes: self.changes.iter().map(without_value).collect(),
             complete_after_revision: self.complete_after_revision,
-            merged_range_floors: self.merged_range_floors.clone(),
+            merged_ranges_complete_after: self.merged_ranges_complete_after.clone(),
         }
     }
 
@@ -95,19 +95,21 @@ impl KeyChangeHistory {
     /// is empty.
     pub fn last_revision_and_size(&self) -> Option<ChangeBatchSummary> {
         let last_revision = self.changes.back()?.revision;
-        Some(ChangeBatchSummary { last_revision, bytes: self.changes.iter().map(bytes_of).sum() })
+        Some(ChangeBatchSummary { last_revision, bytes: self.changes.iter().map(change_memory_bytes).sum() })
     }
 
-    fn floor_mut(&mut self, key: &[u8]) -> &mut u64 {
-        let before = self.merged_range_floors.partition_point(|(start, _)| **start <= *key);
-        self.merged_range_floors[..before].last_mut().map_or(&mut self.complete_after_revision, |(_, floor)| floor)
+    fn complete_after_revision_mut(&mut self, key: &[u8]) -> &mut u64 {
+        let before = self.merged_ranges_complete_after.partition_point(|(start, _)| **start <= *key);
+        self.merged_ranges_complete_after[..before]
+            .last_mut()
+            .map_or(&mut self.complete_after_revision, |(_, floor)| floor)
     }
 
     /// Divides `range` into consecutive parts, each with a flag that says whether the history has all changes of that
     /// part after `revision`.
     pub fn split_range_by_history_coverage(&self, range: &KeyRange, revision: u64) -> Vec<(KeyRange, bool)> {
         let mut parts = vec![(range.clone(), self.complete_after_revision <= revision)];
-        for (start, floor) in &self.merged_range_floors {
+        for (start, floor) in &self.merged_ranges_complete_after {
             let (last, is_known) = parts.last_mut().expect("parts is never empty");
             if *start <= range.start {
                 *is_known = *floor <= revision;
@@ -126,7 +128,7 @@ impl KeyChangeHistory {
     }
 
     /// Returns whether the history proves that no key in `range` has changed after `revision`.
-    pub fn has_no_changes(&self, range: &KeyRange, revision: u64) -> bool {
+    pub fn is_known_unchanged_after(&self, range: &KeyRange, revision: u64) -> bool {
         let is_known = self.split_range_by_history_coverage(range, revision).iter().all(|(_, is_known)| *is_known);
         probe!(Reads, !is_known, "the check of a scan needs changes that a replica has forgotten");
         is_known && self.changes_after(range, revision).next().is_none()
@@ -149,7 +151,7 @@ impl KeyChangeHistory {
                 next_page_revision = Some(last);
                 break;
             }
-            bytes += bytes_of(&change);
+            bytes += change_memory_bytes(&change);
             last = change.revision;
             match change.kind {
                 ChangeKind::DeleteRange(end) => ranges.push(KeyRange { start: change.key.into(), end: end.into() }),
@@ -165,9 +167,9 @@ impl KeyChangeHistory {
         while let Some(change) = self.changes.pop_front_if(|change| change.revision <= revision) {
             planted!(TrustTrimmedWatchHistory, continue);
             let raise = |floor: &mut u64| *floor = change.revision.max(*floor);
-            raise(self.floor_mut(&change.key));
+            raise(self.complete_after_revision_mut(&change.key));
             if let ChangeKind::DeleteRange(_) = change.kind {
-                self.merged_range_floors
+                self.merged_ranges_complete_after
                     .iter_mut()
                     .filter(|(start, _)| **start > *change.key)
                     .for_each(|(_, floor)| raise(floor));
@@ -183,7 +185,7 @@ impl KeyChangeHistory {
         let mut summary = ChangeBatchSummary::default();
         self.changes.extend(changes.inspect(|change| {
             summary.last_revision = change.revision;
-            summary.bytes += bytes_of(change);
+            summary.bytes += change_memory_bytes(change);
         }));
         invariant!(
             self.changes.range(newest..).is_sorted_by_key(|change| change.revision),
@@ -193,17 +195,18 @@ impl KeyChangeHistory {
     }
 
     fn split(&mut self, kept: &KeyRange, right: Option<&Shard>) -> Option<KeyChangeHistory> {
-        let floor_before = right.map(|right| *self.floor_mut(&right.range.start));
-        let floor = *self.floor_mut(&kept.end);
-        let floors = self.merged_range_floors.extract_if(.., |(start, _)| *start >= kept.end).collect();
+        let floor_before = right.map(|right| *self.complete_after_revision_mut(&right.range.start));
+        let floor = *self.complete_after_revision_mut(&kept.end);
+        let floors = self.merged_ranges_complete_after.extract_if(.., |(start, _)| *start >= kept.end).collect();
         let changes = std::mem::take(&mut self.changes);
         self.changes = changes.iter().filter_map(|change| change.within(kept)).collect();
         let Shard { id: right, range, .. } = right?;
         planted!(SplitLosesHistory, let changes = VecDeque::new());
         let changes = changes.iter().filter_map(|change| change.within(range)).collect();
-        let mut history = KeyChangeHistory { changes, complete_after_revision: floor, merged_range_floors: floors };
+        let mut history =
+            KeyChangeHistory { changes, complete_after_revision: floor, merged_ranges_complete_after: floors };
         invariant!(
-            floor_before == Some(*history.floor_mut(&range.start)),
+            floor_before == Some(*history.complete_after_revision_mut(&range.start)),
             "{right}: split changed the revision above which the history is complete"
         );
         Some(history)
@@ -211,18 +214,19 @@ impl KeyChangeHistory {
 
     fn record_shard_merge(&mut self, start: &[u8], revision: u64) {
         planted!(MergeDiscardsWatchHistory, self.complete_after_revision = self.complete_after_revision.max(revision));
-        if self.merged_range_floors.len() == HISTORY_RANGES_MAX.get() {
-            self.complete_after_revision = self.complete_after_revision.max(self.merged_range_floors.remove(0).1);
+        if self.merged_ranges_complete_after.len() == HISTORY_RANGES_MAX.get() {
+            self.complete_after_revision =
+                self.complete_after_revision.max(self.merged_ranges_complete_after.remove(0).1);
         }
         planted!(TrustWatchHistoryAfterMerge, let revision = 0);
-        self.merged_range_floors.push((start.to_vec(), revision));
+        self.merged_ranges_complete_after.push((start.to_vec(), revision));
     }
 
-    /// Asserts that `merged_range_floors` is sorted by start key. `shard` is only used in the panic
+    /// Asserts that `merged_ranges_complete_after` is sorted by start key. `shard` is only used in the panic
     /// message.
     pub fn check_invariants(&self, shard: ShardId) {
         invariant!(
-            self.merged_range_floors.is_sorted_by_key(|(start, _)| start),
+            self.merged_ranges_complete_after.is_sorted_by_key(|(start, _)| start),
             "{shard}: history floors are not sorted by key"
         );
     }

@@ -20,21 +20,21 @@ use crate::{
 
 /// An additional limit, in bytes, on the key changes that a store keeps in memory for a continuous backup. Only
 /// simulations lower it. In production, only the configured limit applies.
-const BACKUP_BYTES_MAX: Threshold<usize> = threshold!("backup-history-bytes", usize::MAX);
+const BACKUP_HISTORY_BYTES_MAX: Threshold<usize> = threshold!("backup-history-bytes", usize::MAX);
 /// The change histories that replicas keep for a continuous backup are dropped when no backup has requested them for
 /// this long.
 const BACKUP_HISTORY_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The recorded changes of all shards that count towards one memory limit, oldest first.
 #[derive(Clone, Default)]
-struct EvictionQueue {
+struct HistoryEvictionQueue {
     items: VecDeque<(ShardId, ChangeBatchSummary)>,
     /// The total size in bytes of the key changes that are listed in this queue. The changes themselves are stored in
     /// the shards' change histories.
     total_change_bytes: usize,
 }
 
-impl EvictionQueue {
+impl HistoryEvictionQueue {
     fn push(&mut self, shard: ShardId, summary: ChangeBatchSummary) {
         self.items.push_back((shard, summary));
         self.total_change_bytes += summary.bytes;
@@ -82,12 +82,12 @@ impl EvictionQueue {
 /// The memory accounting for the change histories of all replicas.
 #[derive(Default)]
 pub struct HistoryBudget {
-    watch_eviction_queue: EvictionQueue,
+    watch_eviction_queue: HistoryEvictionQueue,
     /// The order in which key changes are evicted from the histories that replicas keep for a continuous backup. `None`
     /// unless such a backup is active.
-    backup_eviction_queue: Option<EvictionQueue>,
+    backup_eviction_queue: Option<HistoryEvictionQueue>,
     /// The time of the last request from a continuous backup.
-    last_backup_request: Instant,
+    last_backup_request_at: Instant,
 }
 
 impl HistoryBudget {
@@ -111,13 +111,13 @@ impl HistoryBudget {
             // size until they are evicted.
             self.backup_eviction_queue = Some(self.watch_eviction_queue.clone());
         }
-        self.last_backup_request = now;
+        self.last_backup_request_at = now;
     }
 
     /// Drops the lists of recent key changes that the replicas keep for a continuous backup, once no backup has
     /// requested them for [`BACKUP_HISTORY_IDLE_TIMEOUT`].
     pub fn drop_idle_backup_histories(&mut self, replicas: &mut Replicas, now: Instant) {
-        if self.is_backup_active() && now.since(self.last_backup_request) > BACKUP_HISTORY_IDLE_TIMEOUT {
+        if self.is_backup_active() && now.since(self.last_backup_request_at) > BACKUP_HISTORY_IDLE_TIMEOUT {
             self.backup_eviction_queue = None;
             for replica in replicas.iter_mut() {
                 replica.change_histories.for_backup = None;
@@ -135,11 +135,11 @@ impl HistoryBudget {
         config: &StoreConfig,
     ) {
         if let Some((queue, new)) = self.backup_eviction_queue.as_mut().zip(appended.backup_history) {
-            let bytes_max = config.backup_history_bytes_max.min(BACKUP_BYTES_MAX.get());
+            let bytes_max = config.backup_history_bytes_max.min(BACKUP_HISTORY_BYTES_MAX.get());
             queue.push_and_evict(shard, new, bytes_max, replicas, |histories| histories.for_backup.as_mut());
         }
         if let Some(new) = appended.watch_history {
-            let bytes_max = config.history_bytes_max;
+            let bytes_max = config.watch_history_bytes_max;
             self.watch_eviction_queue
                 .push_and_evict(shard, new, bytes_max, replicas, |histories| histories.for_watches.as_mut());
         }
@@ -163,7 +163,7 @@ impl HistoryBudget {
     pub fn check_invariants(&self, replicas: &Replicas) {
         std::iter::once(&self.watch_eviction_queue)
             .chain(&self.backup_eviction_queue)
-            .for_each(EvictionQueue::check_invariants);
+            .for_each(HistoryEvictionQueue::check_invariants);
         for replica in replicas.iter() {
             let shard = replica.shard;
             for history in replica.change_histories.for_watches.iter().chain(&replica.change_histories.for_backup) {

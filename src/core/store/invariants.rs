@@ -12,7 +12,7 @@ use crate::{
 
 /// The interval, in ticks, at which simulations recompute the store's counters to verify them. A wrong count stays
 /// wrong, so recounting in every ready cycle would only slow simulations down.
-const COUNTER_CHECK_INTERVAL_TICKS: u64 = 4;
+const RECOUNT_INVARIANT_INTERVAL_TICKS: u64 = 4;
 
 impl Store {
     /// Checks the store's invariants after a ready cycle. `written_shards` lists the shards whose raft groups wrote to
@@ -29,11 +29,11 @@ impl Store {
     /// in simulations.
     pub(super) fn check_cached_counters(&mut self) {
         if !invariant::are_invariants_enabled()
-            || !self.peers.liveness.ticks_since_start.is_multiple_of(COUNTER_CHECK_INTERVAL_TICKS)
+            || !self.peers.liveness.ticks_since_start.is_multiple_of(RECOUNT_INVARIANT_INTERVAL_TICKS)
         {
             return;
         }
-        self.jobs.ttls.check_invariants(&self.replicas);
+        self.jobs.ttl_scheduler.check_invariants(&self.replicas);
         self.jobs.history_budget.check_invariants(&self.replicas);
         self.jobs.watch_polls.check_invariants();
         self.jobs.lock_scheduler.check_invariants(&self.replicas, &self.cx);
@@ -58,7 +58,7 @@ impl Store {
     /// Asserts that each key range reserved on this store belongs to a raft snapshot that is still being received or
     /// installed.
     fn assert_reserved_ranges_in_use(&self) {
-        for shard in self.cx.key_space.shards_with_reserved_ranges() {
+        for shard in self.cx.key_space.shards_with_snapshot_reservations() {
             let is_installing = match self.replicas.state(shard) {
                 Some(ReplicaState::Installing(..)) => true,
                 Some(ReplicaState::Quarantined(quarantined)) => quarantined.snapshot_staging_id.is_some(),

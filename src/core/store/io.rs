@@ -13,7 +13,7 @@ use crate::{
     wire::{
         ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, DataReply, DataRequest, DiskReply,
         FrozenShard, Fullness, LeaderlessReplica, LeadershipCheckMessage, LockOwner, LongHeldLock, MembershipQuery,
-        OperatorCommand, OrphanedKeysServedElsewhere, RaftMessage, RangeReply, RemovalNotice, RepairState,
+        OperatorCommand, OrphanedKeysServedElsewhere, RaftMessage, RangeReply, RepairState, ReplicaRemovalNotice,
         ShardHeartbeat, SnapshotAck, SnapshotChunk, SpanUpdate, SplitOrMergeCommand, StoreActivityReport,
         StoreHealthReport, StoreHeartbeatResponse, WatchPoll,
     },
@@ -36,7 +36,7 @@ pub enum Input {
     /// A raft message from another store.
     Raft(RaftMessage),
     /// A chunk of an incoming raft snapshot.
-    Chunk(Box<SnapshotChunk>),
+    SnapshotChunk(Box<SnapshotChunk>),
     /// The receiver's acknowledgement of a snapshot chunk that this store sent.
     SnapshotChunkAck(SnapshotAck),
     /// A client request for one shard.
@@ -60,13 +60,13 @@ pub enum Input {
         ids: Option<(ShardId, Vec<ReplicaId>)>,
     },
     /// A peer reports that a replica on this store was removed from its shard.
-    RemovedByPeer(RemovalNotice),
+    RemovedByPeer(ReplicaRemovalNotice),
     /// Prophet reports that a replica on this store was removed from its shard. Unlike a peer, Prophet holds no rows,
     /// so this report does not prove that another copy of them exists.
-    RemovedByProphet(RemovalNotice),
+    RemovedByProphet(ReplicaRemovalNotice),
     /// Prophet reports that other replicas serve these keys, so the store can delete their rows from its orphaned
     /// ranges.
-    OrphanedKeysServed(Vec<OrphanedKeysServedElsewhere>),
+    OrphanedKeysServedElsewhere(Vec<OrphanedKeysServedElsewhere>),
     /// A liveness message from another store.
     StoreAlive {
         /// The sending store.
@@ -81,7 +81,7 @@ pub enum Input {
     /// Prophet needs a heartbeat from every shard that this store leads, including the quiesced ones.
     ReportAllShards,
     /// The connection to the given store is broken, so messages to it are being lost.
-    Unreachable(StoreId),
+    StoreUnreachable(StoreId),
     /// The process of the given store has probably exited.
     StoreExited(StoreId),
     /// A new measurement of the local disk.
@@ -114,7 +114,7 @@ pub enum Input {
     ConsistentSnapshot(Ticket, ConsistentSnapshotId, Box<ConsistentSnapshotStep>),
     /// A timer for the write pause of a consistent snapshot has fired, after half of the pause or at its end. Raft
     /// ticks are too coarse to time the pause.
-    WritePauseTimer {
+    WritePauseTimerFired {
         /// The consistent snapshot that paused writes.
         snapshot: ConsistentSnapshotId,
         /// True if the timer marks the end of the write pause, and false if it marks the halfway point.
@@ -161,7 +161,7 @@ impl Input {
             Input::RaftBatch(messages) => {
                 messages.iter().map(|message| size_of_val(message) + message.message.len()).sum()
             }
-            Input::Chunk(chunk) => chunk.bytes() as usize,
+            Input::SnapshotChunk(chunk) => chunk.bytes() as usize,
             Input::Request { request, .. } => request.op.bytes(),
             Input::Poll(_, poll) => {
                 poll.spans.iter().map(|span| size_of_val(span) + span.range.start.len() + span.range.end.len()).sum()
@@ -185,14 +185,14 @@ pub enum Send {
         message: RaftMessage,
     },
     /// A chunk of an outgoing raft snapshot.
-    Chunk {
+    SnapshotChunk {
         /// The destination store.
         to: StoreId,
         /// The chunk with its rows.
         chunk: Box<SnapshotChunk>,
     },
     /// The acknowledgement of a received snapshot chunk.
-    ChunkAck {
+    SnapshotChunkAck {
         /// The destination: the store that sent the chunk.
         to: StoreId,
         /// The progress or the result of the snapshot transfer.
@@ -214,15 +214,15 @@ pub enum Send {
         /// The store of the removed replica.
         to: StoreId,
         /// The removed replica, and the epoch that proves its removal.
-        removal: RemovalNotice,
+        removal: ReplicaRemovalNotice,
     },
     /// A message that tells another store that this store is still running.
-    Alive {
+    StoreAlive {
         /// The destination store.
         to: StoreId,
         /// The shards that both stores replicate, and for which the sending store's replica is quarantined.
         without: Vec<ShardId>,
-        /// This node's wall clock in Unix milliseconds. Sent only from cluster version `SAFE_DEFAULTS` on.
+        /// This node's wall clock in Unix milliseconds. Sent only from cluster version `RELEASE_0_2_0` on.
         wall_clock: Option<u64>,
     },
     /// Reports to another store how full this store's disk is.
@@ -361,14 +361,14 @@ pub struct StoreStats {
     /// The total size of the keys and values of all replicas, in bytes.
     pub stored_bytes: u64,
     /// The quarantined replicas. The replica id is zero if the replica's metadata is unreadable.
-    pub quarantined: Vec<(ShardId, ReplicaId)>,
+    pub quarantined_replicas: Vec<(ShardId, ReplicaId)>,
     /// Replicas with data that Prophet may need for a recovery: those that know no leader and, while a recovery is
     /// being planned, also the learners of the affected shards and the followers that missed a split.
     pub leaderless_replicas: Vec<LeaderlessReplica>,
     /// The orphaned ranges: rows of former replicas that the store keeps because no other copy is known.
     pub orphaned_ranges: Vec<LeaderlessReplica>,
     /// The shards that Prophet has asked about in order to recover them, and for which this store has no data.
-    pub queried_shards_without_data: Vec<ShardId>,
+    pub recovering_shards_without_data: Vec<ShardId>,
     /// The total size of the disk in bytes.
     pub disk_capacity_bytes: u64,
     /// Bytes that clients may still write: the free disk space, including reusable space in the data files, minus
@@ -429,7 +429,7 @@ pub struct StoreConfig {
     pub disk_reserve: u64,
     /// The lowest replica id created after the last [restore](crate::restore). Replicas with a lower id are fenced:
     /// they do not take part in raft, and only keep their data for a recovery.
-    pub first_replica_after_restore: ReplicaId,
+    pub first_replica_id_after_restore: ReplicaId,
     /// The approximate size of a snapshot chunk in bytes.
     pub snapshot_chunk_bytes: u64,
     /// The maximum number of concurrent outgoing raft snapshots. The limit on concurrent exports is half of this.
@@ -439,7 +439,7 @@ pub struct StoreConfig {
     /// The interval at which replicas check with Prophet that they are still members of their shards.
     pub membership_check_interval: Duration,
     /// The memory limit, in bytes, for the change history that serves watches.
-    pub history_bytes_max: usize,
+    pub watch_history_bytes_max: usize,
     /// The memory limit, in bytes, for the change history that serves a continuous backup.
     pub backup_history_bytes_max: usize,
 }
@@ -458,12 +458,12 @@ impl StoreConfig {
             pending_request_bytes_max: config.limits.requests_bytes_max(),
             response_bytes_max: config.limits.cycle_response_bytes_max(),
             disk_reserve: config.limits.disk_reserve,
-            first_replica_after_restore: ReplicaId::NONE,
-            snapshot_chunk_bytes: config.snapshot.snap_chunk_size.min(config.limits.chunk_bytes_max()),
+            first_replica_id_after_restore: ReplicaId::NONE,
+            snapshot_chunk_bytes: config.snapshot.snap_chunk_size.min(config.limits.snapshot_chunk_bytes_max()),
             outgoing_snapshots_max: config.limits.outgoing_snapshots_max(),
             snapshot_chunks_in_flight_max: config.snapshot.max_concurrency_snap_chunks as u32,
             membership_check_interval: config.replication.shard_state_check_duration,
-            history_bytes_max: config.limits.watch_history_bytes_max(),
+            watch_history_bytes_max: config.limits.watch_history_bytes_max(),
             backup_history_bytes_max: config.limits.backup_history_bytes_max(),
         }
     }
@@ -475,7 +475,7 @@ pub struct StoreStatusDelta {
     /// Routes that are new or have changed.
     pub changed_routes: Vec<ShardRoute>,
     /// Shards that no longer have a usable replica on this store.
-    pub removed: Vec<ShardId>,
+    pub removed_shards: Vec<ShardId>,
     /// The full set of quarantined replicas with their reasons, or `None` if the set is unchanged.
     pub quarantined: Option<BTreeMap<ShardId, String>>,
 }

@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// The maximum total size of a store's raft logs in bytes. The budget is lower on a small or nearly full disk.
-const LOG_BYTES_MAX: Threshold<u64> = threshold!("store-log-bytes", 256 << 20);
+const TOTAL_RAFT_LOG_BYTES_MAX: Threshold<u64> = threshold!("store-log-bytes", 256 << 20);
 /// The raft logs may use at most the disk's free space divided by this value.
 const RAFT_LOG_FREE_SPACE_DIVISOR: u64 = 8;
 
@@ -17,7 +17,7 @@ impl Store {
     /// Truncates the longest raft logs if their total size exceeds the budget. Returns the total bytes before
     /// truncation.
     pub(super) fn enforce_log_budget(&mut self) -> u64 {
-        let budget = LOG_BYTES_MAX
+        let budget = TOTAL_RAFT_LOG_BYTES_MAX
             .get()
             .min(self.disk_state.space.available_bytes().map_or(u64::MAX, |free| free / RAFT_LOG_FREE_SPACE_DIVISOR));
         let total = self.replicas.groups().map(|(_, group)| group.log_bytes()).sum();
@@ -28,7 +28,7 @@ impl Store {
             self.with_each_active_group(|group| {
                 let is_over = group.log_bytes() > share;
                 if is_over {
-                    group.compact_log_to(share);
+                    group.request_compaction_to_size(share);
                 }
                 is_over
             });

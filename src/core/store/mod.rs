@@ -62,7 +62,7 @@ pub use io::{
     StoreStatusDelta,
 };
 pub use keyspace::orphaned_ranges::stored_orphaned_ranges;
-pub use readers::job::{ReadJob, ReadQueue, ReadResult};
+pub use readers::job::{ReadJob, ReadQueueKind, ReadResult};
 pub use requests::scans::ScanResult;
 pub use scrub::{Scrub, ScrubStepResult, StoredReplica, incoming_snapshot_ranges, stored_replicas};
 pub use stored_locks::stored_locks;
@@ -71,11 +71,11 @@ pub use ticket::Ticket;
 use self::{
     activity::LoadMeter,
     change::{
-        absorb::ReplicasAwaitingMerge, last_copies::VoterRemovalScans, merge::Merges, recover::QuorumLossRecoveries,
+        absorb::ReplicasAwaitingMerge, last_copies::VoterRemovalScans, merge::MergeJobs, recover::QuorumLossRecoveries,
         split::PendingSplits,
     },
     context::Context,
-    copying::CopyPacer,
+    copying::BackgroundIoPacer,
     history_budget::HistoryBudget,
     keyspace::KeySpace,
     lifecycle::{
@@ -107,7 +107,7 @@ pub struct Store {
     cx: Context,
     jobs: BackgroundJobs,
     replica_lifecycle: ReplicaLifecycleState,
-    peers: PeerStoreState,
+    peers: OtherStoresState,
     disk_state: DiskState,
     ready_cycle_state: ReadyCycleState,
     status_reporting_state: StatusReportingState,
@@ -120,9 +120,9 @@ struct BackgroundJobs {
     incoming_snapshots: IncomingSnapshots,
     outgoing_snapshots: OutgoingSnapshots,
     splits: PendingSplits,
-    merges: Merges,
+    merges: MergeJobs,
     replicas_awaiting_merge: ReplicasAwaitingMerge,
-    ttls: TtlScheduler,
+    ttl_scheduler: TtlScheduler,
     load_meter: LoadMeter,
     history_budget: HistoryBudget,
     watch_polls: PendingWatchPolls,
@@ -130,9 +130,9 @@ struct BackgroundJobs {
     consistent_snapshots: ConsistentSnapshots,
     exports: Exports,
     voter_removal_scans: VoterRemovalScans,
-    recoveries: QuorumLossRecoveries,
+    quorum_loss_recoveries: QuorumLossRecoveries,
     background_reads: ReadJobScheduler,
-    copy_pacer: CopyPacer,
+    copy_pacer: BackgroundIoPacer,
     /// Whether the next `SweepTombstones` command, which deletes rows under a range tombstone, should be proposed. Set
     /// when a range deletion or an earlier sweep is applied.
     is_tombstone_sweep_due: bool,
@@ -142,8 +142,8 @@ struct BackgroundJobs {
 
 /// What a store knows about the other stores, and the read confirmations that it exchanges with them.
 #[derive(Default)]
-struct PeerStoreState {
-    liveness: peer_stores::PeerStores,
+struct OtherStoresState {
+    liveness: peer_stores::PeerStoreLiveness,
     stores_low_on_disk: full_peers::StoresLowOnDisk,
     /// The flow control window for the bytes in flight to each other store.
     send_windows: SendWindows,
@@ -182,7 +182,7 @@ impl Store {
             cx: Context::new(id, incarnation, config, rng.fork(), KeySpace::open(view)?),
             jobs: BackgroundJobs::default(),
             replica_lifecycle: ReplicaLifecycleState::default(),
-            peers: PeerStoreState::default(),
+            peers: OtherStoresState::default(),
             disk_state: DiskState::default(),
             ready_cycle_state: ReadyCycleState::default(),
             status_reporting_state: StatusReportingState::default(),
@@ -195,7 +195,7 @@ impl Store {
             let id = id.map_err(|_| EngineError::CorruptRow("raft group key is not 8 bytes long".into()))?;
             store.load_replica(ShardId(id), view)?;
         }
-        let installing = store.resume_installations(view)?;
+        let installing = store.resume_snapshot_installations(view)?;
         store.jobs.incoming_snapshots = IncomingSnapshots::open(view, &installing)?;
         Ok(store)
     }

@@ -21,7 +21,7 @@ const PEER_REFRESHES_PER_ELECTION_TIMEOUT: u64 = 2;
 
 /// Tracks the liveness of the stores that share a shard with this one.
 #[derive(Default)]
-pub(super) struct PeerStores {
+pub(super) struct PeerStoreLiveness {
     /// The number of ticks since this store started.
     pub ticks_since_start: u64,
     stores_sharing_a_shard: BTreeSet<StoreId>,
@@ -30,27 +30,27 @@ pub(super) struct PeerStores {
     /// Stores that were sent this node's wall clock since the last tick.
     wall_clock_recipients: BTreeSet<StoreId>,
     /// The tick at which each peer store last sent a message, or at which it became a peer.
-    last_contact: BTreeMap<StoreId, u64>,
+    last_contact_tick: BTreeMap<StoreId, u64>,
     /// The stores that have recently begun to share a shard with this one, and from which no message has arrived yet.
     awaiting_first_contact: BTreeSet<StoreId>,
     /// Peer stores that have been silent for an election timeout.
-    pub lost_stores: BTreeSet<StoreId>,
+    pub silent_stores: BTreeSet<StoreId>,
     /// The node name of each store, for log messages.
     names: BTreeMap<StoreId, String>,
 }
 
-impl PeerStores {
+impl PeerStoreLiveness {
     /// Returns each peer store, and whether messages from it are arriving. A new peer is omitted until it has either
     /// sent a message or timed out.
     pub fn reachability(&self) -> Vec<(StoreId, bool)> {
         planted!(TrustUntriedLink, {
-            return self.stores_sharing_a_shard().map(|store| (store, !self.lost_stores.contains(&store))).collect();
+            return self.stores_sharing_a_shard().map(|store| (store, !self.silent_stores.contains(&store))).collect();
         });
         let known = self
             .stores_sharing_a_shard
             .iter()
-            .filter(|store| !self.awaiting_first_contact.contains(store) || self.lost_stores.contains(store));
-        known.map(|store| (*store, !self.lost_stores.contains(store))).collect()
+            .filter(|store| !self.awaiting_first_contact.contains(store) || self.silent_stores.contains(store));
+        known.map(|store| (*store, !self.silent_stores.contains(store))).collect()
     }
 
     /// Returns the stores that share a shard with this one.
@@ -71,9 +71,9 @@ impl Store {
 
     /// Records that a message from `store` arrived. If that store was considered lost, wakes the groups shared with it.
     pub(super) fn record_contact(&mut self, store: StoreId) {
-        self.peers.liveness.last_contact.insert(store, self.peers.liveness.ticks_since_start);
+        self.peers.liveness.last_contact_tick.insert(store, self.peers.liveness.ticks_since_start);
         self.peers.liveness.awaiting_first_contact.remove(&store);
-        if self.peers.liveness.lost_stores.remove(&store) {
+        if self.peers.liveness.silent_stores.remove(&store) {
             log::info!(store = self.peers.liveness.name_of(store), "a store answers again");
             self.with_each_active_group(|group| wake_if_affected(group, store, WakeReason::Reconnected));
         }
@@ -110,11 +110,12 @@ impl Store {
             self.cx.pending_output.send_before_commit.extend(messages);
             self.peers.liveness.recent_alive_message_senders.clear();
         }
-        let silent =
-            |store: &&StoreId| ticks - self.peers.liveness.last_contact.get(*store).copied().unwrap_or(ticks) > timeout;
+        let silent = |store: &&StoreId| {
+            ticks - self.peers.liveness.last_contact_tick.get(*store).copied().unwrap_or(ticks) > timeout
+        };
         let lost: Vec<_> = self.peers.liveness.stores_sharing_a_shard.iter().filter(silent).copied().collect();
         for store in lost {
-            if self.peers.liveness.lost_stores.insert(store) {
+            if self.peers.liveness.silent_stores.insert(store) {
                 log::warn!(
                     store = self.peers.liveness.name_of(store),
                     "a store is silent: others lead its shards soon"
@@ -125,18 +126,22 @@ impl Store {
     }
 
     fn alive_message(&self, to: StoreId) -> Send {
-        Send::Alive { to, without: self.replicas.quarantined_shards_shared_with(to), wall_clock: self.own_wall_clock() }
+        Send::StoreAlive {
+            to,
+            without: self.replicas.quarantined_shards_shared_with(to),
+            wall_clock: self.unix_millis_to_announce(),
+        }
     }
 
-    fn own_wall_clock(&self) -> Option<u64> {
-        let may_send = self.cx.cluster_version >= ClusterVersion::SAFE_DEFAULTS;
-        self.jobs.ttls.wall_clocks.store_time(self.cx.store_id, self.cx.now).filter(|_| may_send)
+    fn unix_millis_to_announce(&self) -> Option<u64> {
+        let may_send = self.cx.cluster_version >= ClusterVersion::RELEASE_0_2_0;
+        self.jobs.ttl_scheduler.wall_clocks.estimate_unix_millis(self.cx.store_id, self.cx.now).filter(|_| may_send)
     }
 
     /// Sends `store` an extra "alive" message that carries this node's wall-clock time. Does so at most once per tick
     /// for each store.
     pub(super) fn send_wall_clock(&mut self, store: StoreId) {
-        if self.own_wall_clock().is_some() && self.peers.liveness.wall_clock_recipients.insert(store) {
+        if self.unix_millis_to_announce().is_some() && self.peers.liveness.wall_clock_recipients.insert(store) {
             self.cx.pending_output.send_before_commit.push(self.alive_message(store));
         }
     }
@@ -148,14 +153,14 @@ impl Store {
         let neighbours: BTreeSet<_> = all.filter(|store| *store != self.cx.store_id).collect();
         let ticks = self.peers.liveness.ticks_since_start;
         for store in &neighbours {
-            if let Entry::Vacant(entry) = self.peers.liveness.last_contact.entry(*store) {
+            if let Entry::Vacant(entry) = self.peers.liveness.last_contact_tick.entry(*store) {
                 entry.insert(ticks);
                 self.peers.liveness.awaiting_first_contact.insert(*store);
             }
         }
         self.peers.liveness.awaiting_first_contact.retain(|store| neighbours.contains(store));
-        self.peers.liveness.last_contact.retain(|store, _| neighbours.contains(store));
-        self.peers.liveness.lost_stores.retain(|store| neighbours.contains(store));
+        self.peers.liveness.last_contact_tick.retain(|store, _| neighbours.contains(store));
+        self.peers.liveness.silent_stores.retain(|store| neighbours.contains(store));
         self.peers.liveness.stores_sharing_a_shard = neighbours;
     }
 
@@ -198,7 +203,7 @@ impl Store {
     pub(super) fn on_alive_message(&mut self, store: StoreId, without: Vec<ShardId>, wall_clock: Option<u64>) {
         self.record_contact(store);
         if let Some(unix_millis) = wall_clock {
-            self.jobs.ttls.wall_clocks.record(store, unix_millis, self.cx.now);
+            self.jobs.ttl_scheduler.wall_clocks.record(store, unix_millis, self.cx.now);
         }
         self.peers.liveness.recent_alive_message_senders.insert(store);
         for shard in without {
@@ -230,7 +235,7 @@ enum WakeReason {
 fn wake_if_affected(group: &mut Group<KvMachine>, store: StoreId, reason: WakeReason) -> bool {
     let peer = group.machine().and_then(|machine| machine.shard().peer_on(store));
     let Some(peer) = peer.copied() else { return false };
-    let is_peer_leader = group.leadership().0 == peer.replica;
+    let is_peer_leader = group.leader_and_term().0 == peer.replica;
     // If the leader's store is silent or its replica is quarantined, campaign even if the group is not quiesced. A
     // request may have woken the group just now, in which case its election timer has barely started.
     if is_peer_leader && reason == WakeReason::PeerStoreLost {

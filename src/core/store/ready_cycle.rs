@@ -11,7 +11,7 @@ use super::{
     panic_guard::catch_replica_fault, readers::job::ReadOutput, requests::polls::WatchHistorySources,
 };
 use crate::{
-    engine::{Batch, BlockingMode, EngineError, View},
+    engine::{Batch, EngineError, ReadBlockingMode, View},
     invariant::invariant,
     planted,
     probe::probe,
@@ -29,7 +29,7 @@ const CYCLE_LOG_BYTES_MAX: Threshold<u64> = threshold!("turn-log-bytes", 2 << 20
 const CYCLE_ROW_READ_BYTES_MAX: Threshold<u64> = threshold!("turn-row-bytes", 2 << 20);
 /// A second limit on the bytes of existing rows that one ready cycle reads, as a multiple of `raft.batch-bytes-max`.
 /// The lower of this and [`CYCLE_ROW_READ_BYTES_MAX`] applies, so lowering that setting keeps ready cycles short.
-const ROW_READ_TO_BATCH_RATIO: u64 = 64;
+const READ_TO_BATCH_BYTES_RATIO: u64 = 64;
 
 /// State that is carried between the phases of a ready cycle, and from one ready cycle to the next.
 #[derive(Default)]
@@ -42,7 +42,7 @@ pub(super) struct ReadyCycleState {
     /// shard, and the term and index of the last entry.
     unsynced_leader_appends: VecDeque<(u64, ShardId, (u64, u64))>,
     /// The remaining bytes of existing rows that this ready cycle may read to apply entries.
-    row_read_bytes_left: u64,
+    apply_read_bytes_left: u64,
     /// The shard that exhausted the row read budget in the last ready cycle. The next ready cycle starts with the
     /// shards after it, so that no shard starves.
     budget_exhausted_by: Option<ShardId>,
@@ -58,7 +58,7 @@ impl Store {
             Input::Tick => self.tick(now),
             Input::Raft(message) => self.step_raft(message),
             Input::RaftBatch(messages) => messages.into_iter().for_each(|message| self.step_raft(message)),
-            Input::Chunk(chunk) => self.step_chunk(*chunk),
+            Input::SnapshotChunk(chunk) => self.step_chunk(*chunk),
             Input::SnapshotChunkAck(ack) => self.on_chunk_ack(ack),
             Input::Request { ticket, request, .. } => self.handle_request(ticket, request),
             Input::RetryOffloadedScan(ticket, request) => self.rescan(ticket, *request),
@@ -67,8 +67,8 @@ impl Store {
                 self.record_cluster_version(orders.version);
                 self.apply_settings(*orders.settings);
                 orders.shards_to_create.into_iter().for_each(|shard| self.create_first_replica(shard));
-                self.jobs.recoveries.set_shards_without_quorum(orders.lost_quorum_shards);
-                orders.recoveries_to_run.into_iter().for_each(|recovery| self.recover(recovery));
+                self.jobs.quorum_loss_recoveries.set_shards_without_quorum(orders.lost_quorum_shards);
+                orders.recoveries_to_run.into_iter().for_each(|recovery| self.start_shard_recovery(recovery));
             }
             Input::OperatorCommands(orders) => self.execute_operator_commands(orders),
             Input::SplitIdsResponse { shard, ids } => {
@@ -76,7 +76,9 @@ impl Store {
             }
             Input::RemovedByPeer(removal) => self.on_peer_removal_notice(removal),
             Input::RemovedByProphet(removal) => self.on_replica_removal_notice(removal, None),
-            Input::OrphanedKeysServed(served) => self.cx.key_space.orphans_served_elsewhere.extend(served),
+            Input::OrphanedKeysServedElsewhere(served) => {
+                self.cx.key_space.orphaned_keys_served_elsewhere.extend(served)
+            }
             Input::StoreAlive { store, without, wall_clock } => self.on_alive_message(store, without, wall_clock),
             Input::PeerDiskFullness(store, fullness) => {
                 self.peers.stores_low_on_disk.record(store, fullness, self.peers.liveness.ticks_since_start)
@@ -88,7 +90,7 @@ impl Store {
             Input::ConsistentSnapshot(ticket, snapshot_id, step) => {
                 self.step_consistent_snapshot(ticket, snapshot_id, *step)
             }
-            Input::WritePauseTimer { snapshot, has_expired } => {
+            Input::WritePauseTimerFired { snapshot, has_expired } => {
                 let must_end = self.jobs.consistent_snapshots.on_pause_timer(snapshot, has_expired);
                 if must_end {
                     self.end_write_pause(snapshot);
@@ -109,9 +111,9 @@ impl Store {
             Input::StatsMismatch(shard) => {
                 self.quarantine(shard, "stored rows do not match the replica's checksum".into())
             }
-            Input::DiskReportRequest(ticket, wants_hashes) => self.handle_disk_request(ticket, wants_hashes),
+            Input::DiskReportRequest(ticket, wants_hashes) => self.report_disk_state_or_hashes(ticket, wants_hashes),
             Input::ReportAllShards => self.report_all_shards(),
-            Input::Unreachable(store) => self.on_store_unreachable(store),
+            Input::StoreUnreachable(store) => self.on_store_unreachable(store),
             Input::StoreExited(store) => self.on_store_exited(store),
             Input::DiskSpace { capacity, available } => self.set_disk_space(capacity, available),
             Input::TransferLeaderships => {
@@ -128,7 +130,7 @@ impl Store {
             }
             Input::RetryLeaderTransfers => {
                 planted!(KeepLeaderships, return);
-                self.with_each_active_group(|group| group.transfer_for_shutdown());
+                self.with_each_active_group(|group| group.transfer_leadership_for_shutdown());
             }
         }
     }
@@ -141,7 +143,7 @@ impl Store {
         if is_append && self.must_throttle_append(|| disk_space::appends_commands(&inner)) {
             return self.throttle_append(message);
         }
-        self.step_decoded(message, inner);
+        self.step_decoded_message(message, inner);
     }
 
     /// Passes an append to its replica after it was throttled to wait for a flush. Unlike [`Self::step_raft`], this
@@ -149,11 +151,11 @@ impl Store {
     pub(super) fn step_throttled_append(&mut self, message: RaftMessage) {
         let inner = Message::parse_from_carllerche_bytes(&message.message)
             .expect("message was decoded before it was throttled");
-        self.step_decoded(message, inner);
+        self.step_decoded_message(message, inner);
     }
 
     #[inline]
-    fn step_decoded(&mut self, message: RaftMessage, mut inner: Message) {
+    fn step_decoded_message(&mut self, message: RaftMessage, mut inner: Message) {
         let shard = message.shard;
         // Ignore a `MsgSnapshot` that arrives as an ordinary raft message. A valid one travels in the header of each
         // snapshot chunk, and is passed to the group only once all rows are installed.
@@ -179,7 +181,7 @@ impl Store {
         let mut divergence = None;
         let has_work = self.with_group(shard, |group| {
             invariant!(group.replica() == message.to.replica, "{shard}: message is addressed to another replica");
-            group.record_arrival(&inner, now);
+            group.record_append_arrival(&inner, now);
             group.step_decoded(&message, inner);
             divergence = group.log_divergence();
             group.has_work()
@@ -200,14 +202,14 @@ impl Store {
             || !self.replica_lifecycle.pending_creations.is_empty()
             || !self.replicas.in_state(StateKind::Creating).is_empty()
             || self.replicas.removed().next().is_some()
-            || !self.cx.key_space.orphans_served_elsewhere.is_empty()
-            || self.jobs.recoveries.has_orphaned_range_recoveries()
+            || !self.cx.key_space.orphaned_keys_served_elsewhere.is_empty()
+            || self.jobs.quorum_loss_recoveries.has_orphaned_range_recoveries()
             || !self.jobs.copy_pacer.is_paused() && self.has_rows_to_copy()
             || self.jobs.outgoing_snapshots.has_work(&self.cx.config, &self.jobs.background_reads)
             || !are_writes_paused && self.jobs.splits.has_work(&self.jobs.background_reads)
             || self.jobs.merges.has_work(&self.replicas, &self.jobs.background_reads, are_writes_paused)
             || self.jobs.replicas_awaiting_merge.has_work(&self.range_takeover_checker())
-            || self.jobs.ttls.has_work(&self.replicas, &self.jobs.background_reads)
+            || self.jobs.ttl_scheduler.has_work(&self.replicas, &self.jobs.background_reads)
             || self.jobs.watch_polls.has_work()
             || !are_writes_paused && self.jobs.lock_scheduler.has_work()
             || self.jobs.consistent_snapshots.has_work(&self.replicas, &self.jobs.background_reads)
@@ -233,9 +235,9 @@ impl Store {
         assert!(self.ready_cycle_state.shards_in_current_batch.is_empty(), "ready before advance");
         self.take_reader_error()?;
         let blocking_mode = if self.jobs.background_reads.uses_reader_threads() {
-            BlockingMode::Unspecified
+            ReadBlockingMode::Unspecified
         } else {
-            BlockingMode::Blocking
+            ReadBlockingMode::Blocking
         };
         blocking_mode.run_in_this_mode(|| self.run_ready_cycle_phases(batch))?;
         self.dispatch_read_jobs();
@@ -283,13 +285,13 @@ impl Store {
             installed = store.advance_installations(batch)?;
             Ok(BatchSyncMode::Deferred)
         })?;
-        self.free_ranges_for_merges(batch)?;
+        self.remove_merge_source_replicas(batch)?;
 
         // 4. Run the raft groups, which append and apply entries and respond to requests.
         let read_bytes_max = CYCLE_LOG_BYTES_MAX.get() / self.cx.dirty_shards.len().max(1) as u64;
-        self.ready_cycle_state.row_read_bytes_left = CYCLE_ROW_READ_BYTES_MAX
+        self.ready_cycle_state.apply_read_bytes_left = CYCLE_ROW_READ_BYTES_MAX
             .get()
-            .min(ROW_READ_TO_BATCH_RATIO * self.cx.config.group.proposal_batch_bytes_max.max(1));
+            .min(READ_TO_BATCH_BYTES_RATIO * self.cx.config.group.proposal_batch_bytes_max.max(1));
         if let Some(last) = self.ready_cycle_state.budget_exhausted_by.take() {
             for shard in self.cx.dirty_shards.split_off(&ShardId(last.0 + 1)) {
                 self.run_shard_ready_cycle(shard, read_bytes_max, batch)?;
@@ -308,11 +310,11 @@ impl Store {
         )?;
         self.quarantine_all(failed);
         while self.may_read_pinned_page()
-            && let Some((export, pinned)) = self.jobs.exports.next_page_request()
+            && let Some((export, pinned)) = self.jobs.exports.next_export_awaiting_page()
         {
             planted!(ExportFromNewest, let pinned = view.clone());
             let page = self.jobs.exports.begin_page_read(export, pinned, &self.replicas, &self.cx);
-            self.read_page(page.shard(), || ReadOutput::ExportPage(page.read()))?;
+            self.read_and_send_page(page.shard(), || ReadOutput::ExportPage(page.read()))?;
         }
         // Acknowledge the installed snapshots, which releases the key ranges that were reserved for them. This must not
         // happen earlier: only now has raft accepted each snapshot, so that the replica itself owns the keys.
@@ -322,9 +324,9 @@ impl Store {
         //    replica that was just erased. Recoveries from quorum loss run first, so that they take over the surviving
         //    rows before those can become garbage. A recovery may block on disk reads: it needs them only to count the
         //    rows of a shard that it splits, and a shard without a quorum serves nothing anyway.
-        BlockingMode::Blocking.run_in_this_mode(|| self.work_on_recoveries(batch))?;
+        ReadBlockingMode::Blocking.run_in_this_mode(|| self.advance_quorum_loss_recoveries(batch))?;
         self.destroy_removed_replicas(batch)?;
-        self.drop_orphans_served_elsewhere(batch);
+        self.drop_orphaned_ranges_served_elsewhere(batch);
         self.run_pausable_background_work(batch, |store, batch| {
             store.sweep_garbage(batch).map(|()| BatchSyncMode::Deferred)
         })?;
@@ -359,7 +361,7 @@ impl Store {
     ) -> Result<(), EngineError> {
         let Some(replica) = self.replicas.get_mut(shard) else { return Ok(()) };
         let Some(group) = replica.active_mut() else { return Ok(()) };
-        group.start_direct_read_round(|store, request| {
+        group.start_leadership_check(|store, request| {
             self.peers.read_confirmations.outgoing.entry(store).or_default().push(request)
         });
         if let Some(reads) = group.take_ready_reads_if_idle() {
@@ -369,7 +371,7 @@ impl Store {
             return Ok(());
         }
         group.limit_log_reads(read_bytes_max);
-        group.limit_row_reads(self.ready_cycle_state.row_read_bytes_left);
+        group.limit_row_reads(self.ready_cycle_state.apply_read_bytes_left);
         group.set_observed_by_simulator(self.cx.traces_requests);
         if self.jobs.background_reads.uses_reader_threads() {
             group.enable_deferral_on_cache_miss();
@@ -381,10 +383,10 @@ impl Store {
         match ready {
             Ok(None) => {}
             Ok(Some(ready)) => {
-                if group.row_read_bytes_left() == 0 && self.ready_cycle_state.row_read_bytes_left > 0 {
+                if group.row_read_bytes_left() == 0 && self.ready_cycle_state.apply_read_bytes_left > 0 {
                     self.ready_cycle_state.budget_exhausted_by = Some(shard);
                 }
-                self.ready_cycle_state.row_read_bytes_left = group.row_read_bytes_left();
+                self.ready_cycle_state.apply_read_bytes_left = group.row_read_bytes_left();
                 if group.take_has_route_changed() {
                     self.status_reporting_state.replica_status.mark_dirty(shard);
                 }
@@ -398,7 +400,7 @@ impl Store {
                 if group.machine().is_some_and(KvMachine::has_pending_merge_or_deletion) {
                     self.jobs.shards_merging_or_deleting_ranges.insert(shard);
                 }
-                if let Some(appended) = replica.record_changes() {
+                if let Some(appended) = replica.move_changes_to_histories() {
                     self.jobs.copy_pacer.record_client_activity(self.cx.now);
                     self.jobs.history_budget.charge_appended_changes(
                         shard,
@@ -411,7 +413,7 @@ impl Store {
                     self.jobs.replicas_awaiting_merge.record_awaiting_free_range(shard);
                 }
                 if let Some(miss) = miss {
-                    self.prefetch_entries(shard, miss, batch.view());
+                    self.prefetch_for_committed_entries(shard, miss, batch.view());
                 }
                 if let Some(miss) = log_miss {
                     self.prefetch_log(shard, miss, read_bytes_max, batch.view());
@@ -441,9 +443,9 @@ impl Store {
         self.cx.pending_output.send_after_commit.extend(ready.send_after_commit.into_iter().map(to_raft_send));
         let replica = &mut self.replicas[shard];
         if let Some(entry) = ready.last_timestamped_entry {
-            self.jobs.ttls.set_clock(replica, entry, self.cx.now);
+            self.jobs.ttl_scheduler.set_clock(replica, entry, self.cx.now);
         }
-        self.jobs.ttls.advance_clock_past_downtime(replica, &self.cx);
+        self.jobs.ttl_scheduler.advance_clock_past_downtime(replica, &self.cx);
         let corruption = self.serve_reads(shard, ready.ready_reads, batch.view(), false)?;
         for token in ready.refused_reads {
             let response = self.refuse_read(token);
@@ -453,7 +455,7 @@ impl Store {
         // its write batch. If an entry changed the shard itself, as a split does, respond only after the commit,
         // because the next request may depend on the new replicas.
         for (token, outcome) in ready.outcomes {
-            let response = self.handle_outcome(token, outcome);
+            let response = self.handle_proposal_outcome(token, outcome);
             match ready.events.is_empty() {
                 true => self.cx.pending_output.send_before_commit.extend(response),
                 false => self.cx.pending_output.send_after_commit.extend(response),
@@ -461,13 +463,13 @@ impl Store {
         }
         self.cx.pending_output.trace_events.extend(ready.trace_events);
         let replica = &mut self.replicas[shard];
-        self.jobs.ttls.begin_scan(replica, &self.cx);
+        self.jobs.ttl_scheduler.begin_scan(replica, &self.cx);
         replica.prune_stale_lock_queues(&mut self.cx);
-        ready.events.into_iter().try_for_each(|event| self.handle_event(shard, event, batch))?;
+        ready.events.into_iter().try_for_each(|event| self.handle_apply_side_effect(shard, event, batch))?;
         // Start sending raft snapshots and handle corruption last, because both may quarantine the replica. What the
         // raft group has written in this ready cycle is already in the batch, and stays valid.
         for snapshot in snapshots {
-            if let Err(to) = self.jobs.outgoing_snapshots.begin(snapshot, batch.view(), &mut self.cx) {
+            if let Err(to) = self.jobs.outgoing_snapshots.begin_sending(snapshot, batch.view(), &mut self.cx) {
                 self.finish_outgoing_snapshot(to, false);
             }
         }
@@ -500,7 +502,12 @@ impl Store {
 
     /// Handles an applied command that affects the store itself, such as a split, a merge or a membership change. The
     /// resulting writes go into the same batch.
-    fn handle_event(&mut self, id: ShardId, event: ApplySideEffect, batch: &mut Batch) -> Result<(), EngineError> {
+    fn handle_apply_side_effect(
+        &mut self,
+        id: ShardId,
+        event: ApplySideEffect,
+        batch: &mut Batch,
+    ) -> Result<(), EngineError> {
         match event {
             ApplySideEffect::DescriptorChanged { shard, removed } => {
                 self.cx.key_space.set_owner(id, &shard.range);
@@ -518,7 +525,7 @@ impl Store {
                 self.cx.pending_output.trace_events.push(TraceEvent::ShardFrozen { replica, shard });
                 Ok(())
             }
-            ApplySideEffect::Absorbed { left, right, revision } => {
+            ApplySideEffect::AbsorbedRightNeighbour { left, right, revision } => {
                 self.on_merge_applied(left, right, revision);
                 Ok(())
             }

@@ -96,7 +96,9 @@ pub fn incoming_snapshot_ranges(view: &View) -> Result<Vec<KeyRange>, EngineErro
     for row in view.scan(Table::Install, &[], &[])? {
         // Skip a snapshot installation whose record cannot be decoded. The store quarantines such a replica, so its
         // rows are not served.
-        ranges.extend(decode::<SnapshotInstallRecord>(&row?.1).ok().and_then(|installing| installing.header.range));
+        ranges.extend(
+            decode::<SnapshotInstallRecord>(&row?.1).ok().and_then(|installing| installing.snapshot_message.range),
+        );
     }
     Ok(ranges)
 }
@@ -107,13 +109,13 @@ pub struct Scrub {
     next_key: Option<Vec<u8>>,
     /// A cached list of the replicas that are still to be scrubbed. Splits, merges and moves may have made it stale.
     remaining_replicas: VecDeque<Shard>,
-    current_replica_scan: Option<ReplicaScan>,
+    current_replica_scan: Option<ReplicaScrubProgress>,
     /// The key ranges that the scrub still has to read of the raft snapshots that were being received or installed when
     /// it began.
-    incoming_ranges: Vec<KeyRange>,
+    remaining_incoming_snapshot_ranges: Vec<KeyRange>,
     /// The tables, other than that of the replicas' rows, that the scrub still has to read, and the next key to read in
     /// the first of them.
-    remaining_tables: (VecDeque<Table>, Vec<u8>),
+    remaining_tables_and_next_key: (VecDeque<Table>, Vec<u8>),
     /// The total size of the keys and values of all replicas when the scrub began, in bytes.
     pub bytes_total: u64,
     /// The number of replicas on the store when the scrub began.
@@ -121,7 +123,7 @@ pub struct Scrub {
 }
 
 /// The scrub's progress through one replica, whose rows are all read from the same view.
-struct ReplicaScan {
+struct ReplicaScrubProgress {
     view: View,
     replica: StoredReplica,
     unread_range: KeyRange,
@@ -148,10 +150,10 @@ impl Scrub {
         let replica_count = all.len();
         Ok(Scrub {
             next_key: Some(from),
-            remaining_tables: (tables, Vec::new()),
+            remaining_tables_and_next_key: (tables, Vec::new()),
             bytes_total,
             replica_count,
-            ..Scrub::for_file_without_shards()
+            ..Scrub::for_engine_without_shards()
         })
     }
 
@@ -159,17 +161,17 @@ impl Scrub {
     /// scrub has passed its keys would be missed. Snapshots that start later need no check, because their rows are
     /// freshly written.
     pub fn with_incoming_snapshots(self, view: &View) -> Result<Scrub, EngineError> {
-        Ok(Scrub { incoming_ranges: incoming_snapshot_ranges(view)?, ..self })
+        Ok(Scrub { remaining_incoming_snapshot_ranges: incoming_snapshot_ranges(view)?, ..self })
     }
 
     /// Creates a scrub of all tables of a data file that contains no shards, such as Prophet's.
-    pub fn for_file_without_shards() -> Scrub {
+    pub fn for_engine_without_shards() -> Scrub {
         Scrub {
             next_key: None,
             remaining_replicas: VecDeque::new(),
             current_replica_scan: None,
-            incoming_ranges: Vec::new(),
-            remaining_tables: (Table::ALL.iter().copied().collect(), Vec::new()),
+            remaining_incoming_snapshot_ranges: Vec::new(),
+            remaining_tables_and_next_key: (Table::ALL.iter().copied().collect(), Vec::new()),
             bytes_total: 0,
             replica_count: 0,
         }
@@ -177,7 +179,7 @@ impl Scrub {
 
     /// Returns whether the scrub has read everything.
     pub fn is_done(&self) -> bool {
-        self.next_key.is_none() && self.remaining_tables.0.is_empty()
+        self.next_key.is_none() && self.remaining_tables_and_next_key.0.is_empty()
     }
 
     /// Returns the key at which the scrub will resume, if it is between two replicas. The scrub holds no view at that
@@ -211,7 +213,7 @@ impl Scrub {
         })
     }
 
-    fn next_replica(&mut self, view: &View) -> Result<Option<ReplicaScan>, EngineError> {
+    fn next_replica(&mut self, view: &View) -> Result<Option<ReplicaScrubProgress>, EngineError> {
         let Some(from) = self.next_key.clone() else { return Ok(None) };
         // `remaining_replicas` may be stale, because shards split, merge and move during a scrub. Use it only if its
         // first shard still contains `next_key`, and rebuild it otherwise.
@@ -232,32 +234,32 @@ impl Scrub {
         let is_installing = view.get(Table::Install, &group_key(replica.shard.id))?.is_some();
         let unread_range = replica.shard.range.clone();
         let scanned_row_stats = (!is_installing).then(ShardStats::default);
-        Ok(Some(ReplicaScan { view: view.clone(), replica, unread_range, scanned_row_stats }))
+        Ok(Some(ReplicaScrubProgress { view: view.clone(), replica, unread_range, scanned_row_stats }))
     }
 
     fn read_non_replica_rows(&mut self, view: &View, mut bytes_left: u64) -> Result<(), EngineError> {
-        if let Some(mut rest) = self.incoming_ranges.pop() {
+        if let Some(mut rest) = self.remaining_incoming_snapshot_ranges.pop() {
             probe!(Corruption, "a scrub reads the rows of an arriving snapshot");
             let (_, is_done) = accumulate_row_stats(view, &mut rest, &mut None, bytes_left)?;
             if !is_done {
-                self.incoming_ranges.push(rest);
+                self.remaining_incoming_snapshot_ranges.push(rest);
             }
             return Ok(());
         }
-        while let Some(&table) = self.remaining_tables.0.front() {
+        while let Some(&table) = self.remaining_tables_and_next_key.0.front() {
             // Scan the rows without reading their long values from the value log. The long values of the staging table,
             // which holds incoming raft snapshots, need no scrub, because installing those snapshots will soon read
             // them anyway.
-            for row in view.scan_previews(table, &self.remaining_tables.1, &[])? {
+            for row in view.scan_previews(table, &self.remaining_tables_and_next_key.1, &[])? {
                 let (key, row) = row?;
                 if bytes_left == 0 {
-                    self.remaining_tables.1 = key;
+                    self.remaining_tables_and_next_key.1 = key;
                     return Ok(());
                 }
                 bytes_left = bytes_left.saturating_sub(ROW_OVERHEAD_BYTES + (key.len() + row.full_row_bytes()) as u64);
             }
-            self.remaining_tables.0.pop_front();
-            self.remaining_tables.1.clear();
+            self.remaining_tables_and_next_key.0.pop_front();
+            self.remaining_tables_and_next_key.1.clear();
         }
         Ok(())
     }

@@ -40,7 +40,7 @@ impl ReportedReplicaStatus {
                         change.changed_routes.extend(shard_route_of(group));
                     }
                 }
-                None if self.leaderships.remove(&shard).is_some() => change.removed.push(shard),
+                None if self.leaderships.remove(&shard).is_some() => change.removed_shards.push(shard),
                 None => {}
             }
         }

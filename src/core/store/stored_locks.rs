@@ -22,7 +22,7 @@ pub fn stored_locks(view: &View, from: &[u8]) -> Result<LockPage, EngineError> {
     let mut bytes = 0;
     for key in flagged.keys {
         if bytes >= LOCK_PAGE_KEY_BYTES_MAX {
-            return Ok(LockPage { locks, next: Some(key.into()) });
+            return Ok(LockPage { locks, next_key: Some(key.into()) });
         }
         // Skip a key that lies in no replica's range. It is left over from a removed replica, whose rows keep their
         // locks until they are deleted.
@@ -34,5 +34,5 @@ pub fn stored_locks(view: &View, from: &[u8]) -> Result<LockPage, EngineError> {
             locks.push((key.into(), owner.clone()));
         }
     }
-    Ok(LockPage { locks, next: flagged.search_resume_key.map(Into::into) })
+    Ok(LockPage { locks, next_key: flagged.search_resume_key.map(Into::into) })
 }

@@ -155,7 +155,7 @@ async fn list(tool: &ToolClient, keyspaces: &Keyspaces<'_>) -> Result<CommandSta
         table.add_row(columns.iter().map(cell));
         objects.push(object);
     }
-    if out::is_json() {
+    if out::is_json_output() {
         out::print(json!({ "keyspaces": objects }));
     } else if all.is_empty() {
         out::print("no keyspace has been used");

@@ -24,7 +24,7 @@ use matrixkv_etcd::{
 use crate::values;
 
 /// etcd's default client port.
-const PORT: u16 = 2379;
+const DEFAULT_ETCD_PORT: u16 = 2379;
 /// The timeout of one call to the source etcd cluster.
 const SOURCE_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// etcd's marker for an unbounded range. As `key` it selects from the first key, and as `range_end` up to the last.
@@ -74,11 +74,15 @@ impl SourceArgs {
         if host.is_empty() || host.contains(['/', '?', ' ', ',', '@']) {
             bail!("--from: expected the URL of one member, without a path or a user");
         }
-        let address = if host.contains(':') && !host.ends_with(']') { host.into() } else { format!("{host}:{PORT}") };
+        let address = if host.contains(':') && !host.ends_with(']') {
+            host.into()
+        } else {
+            format!("{host}:{DEFAULT_ETCD_PORT}")
+        };
         let [ca, cert, key] =
             [self.from_ca, self.from_cert, self.from_key].map(|path| path.as_deref().map(expand_home));
         let tls = ca.map(|ca| Tls::load(TlsFiles { ca, own: cert.zip(key) }, true)).transpose()?;
-        let password = self.from_password.as_deref().map(values::parse_token).transpose()?;
+        let password = self.from_password.as_deref().map(values::parse_inline_or_file_token).transpose()?;
         let login = self.from_user.zip(password).map(|(name, password)| AuthenticateRequest { name, password });
         Ok(Endpoint { address, tls: tls.map(Tls::for_http2), login })
     }

@@ -73,7 +73,7 @@ pub fn issue(
     validity: Range<OffsetDateTime>,
 ) -> Result<IssuedCertificate> {
     let authorities = CertificateAuthorities::read(ca)?;
-    let mut params = params(&subject.name, subject.hosts.clone(), validity)?;
+    let mut params = base_certificate_params(&subject.name, subject.hosts.clone(), validity)?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     if !subject.hosts.is_empty() {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
@@ -118,13 +118,18 @@ pub fn verify(
 
 fn authority_params() -> Result<CertificateParams> {
     let now = OffsetDateTime::now_utc();
-    let mut params = params(AUTHORITY_NAME, Vec::new(), now - CLOCK_SKEW_TOLERANCE..now + AUTHORITY_LIFETIME)?;
+    let mut params =
+        base_certificate_params(AUTHORITY_NAME, Vec::new(), now - CLOCK_SKEW_TOLERANCE..now + AUTHORITY_LIFETIME)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
 }
 
-fn params(name: &str, hosts: Vec<String>, validity: Range<OffsetDateTime>) -> Result<CertificateParams> {
+fn base_certificate_params(
+    name: &str,
+    hosts: Vec<String>,
+    validity: Range<OffsetDateTime>,
+) -> Result<CertificateParams> {
     let mut params = CertificateParams::new(hosts).context(ISSUE_FAILED)?;
     params.distinguished_name.push(DnType::CommonName, name);
     // Clamp to the Unix epoch: a machine may boot with its clock at 1970, and webpki rejects earlier dates.

@@ -58,7 +58,7 @@ const NOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a signal, a last point that fails is retried for this time.
 const LAST_POINT_RETRIES: Duration = Duration::from_secs(4);
 /// After a signal, the last point must be stored within this time, which ends before
-/// [`interrupt::WORK_AFTER_SIGNAL_TIMEOUT`].
+/// [`interrupt::GRACEFUL_STOP_TIMEOUT`].
 const LAST_POINT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Runs until a signal comes, unless its start fails or its token is refused. After the signal it makes a last point,
@@ -69,7 +69,7 @@ pub(crate) async fn follow(env: &Platform, nodes: &[String], args: &BackupArgs) 
         Err(why) => return usage_error(&why),
     };
     let following = Following { env: env.clone(), nodes: nodes.into(), storages, args: args.clone() };
-    let stopped = interrupt::catch_stop_signals(env, interrupt::WORK_AFTER_SIGNAL_TIMEOUT);
+    let stopped = interrupt::catch_stop_signals(env, interrupt::GRACEFUL_STOP_TIMEOUT);
     let outcome: Result<(), String> = async {
         // This refuses a place that has a single backup, before anything is written there.
         Run::next(env, &following.storages, &root).map_err(|error| error.to_string())?;

@@ -67,7 +67,7 @@ pub(crate) fn list(disk: Arc<dyn Disk>, root: &Path) -> CommandStatus {
             member.cluster().map_or_else(String::new, |id| ClusterId(id).to_string()),
         ]);
     }
-    if out::is_json() {
+    if out::is_json_output() {
         let periods = periods.iter().map(|period| {
             json!({ "from": format_timestamp(period.from), "to": format_timestamp(period.to), "points": period.points, "cluster-id": period.cluster })
         });

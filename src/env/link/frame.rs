@@ -5,7 +5,7 @@
 //! incompatible builds can still report the version mismatch to each other.
 
 use bytes::{Buf, BytesMut};
-use matrixkv_base::wire::{Body, Envelope, ShutdownNotice, decode, encode, encode_into, encoded_bytes};
+use matrixkv_base::wire::{Body, Envelope, ShutdownNotice, decode, encode, encode_into, encoded_size_bytes};
 
 use super::hello::{Hello, LinkRefusal, MAGIC, check_protocol};
 
@@ -19,7 +19,7 @@ pub const FIRST_FRAME_BYTES_MAX: u64 = 1024;
 /// six varints of up to ten bytes each.
 pub const ENVELOPE_OVERHEAD_BYTES_MAX: u64 = 62;
 
-const REASON_BYTES_MAX: usize = 512;
+const REFUSAL_REASON_BYTES_MAX: usize = 512;
 
 const HELLO_FRAME_KIND: u8 = 1;
 const ENVELOPE_FRAME_KIND: u8 = 2;
@@ -54,7 +54,7 @@ pub fn put_envelope(out: &mut Vec<u8>, envelope: &Envelope) {
 
 /// Appends a refusal frame, which tells the peer why its connection is rejected, to `out`. A long reason is truncated.
 pub fn put_refusal(out: &mut Vec<u8>, reason: &str) {
-    put_frame(out, REFUSAL_FRAME_KIND, &reason.as_bytes()[..reason.floor_char_boundary(REASON_BYTES_MAX)]);
+    put_frame(out, REFUSAL_FRAME_KIND, &reason.as_bytes()[..reason.floor_char_boundary(REFUSAL_REASON_BYTES_MAX)]);
 }
 
 /// Appends a goodbye frame, which tells the peer that this node is shutting down, to `out`.
@@ -64,7 +64,7 @@ pub fn put_goodbye(out: &mut Vec<u8>, goodbye: ShutdownNotice) {
 
 /// Returns the encoded size of `body` in bytes, without encoding it.
 pub fn body_bytes(body: &Body) -> u64 {
-    encoded_bytes(body) as u64
+    encoded_size_bytes(body) as u64
 }
 
 pub(super) fn put_frame(out: &mut Vec<u8>, kind: u8, content: &[u8]) {

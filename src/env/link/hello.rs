@@ -8,7 +8,7 @@ use matrixkv_base::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{Channel, Identity, SharedIdentity};
+use crate::{Channel, Identity, SharedNodeIdentity};
 
 /// The first bytes of every hello (handshake) frame.
 pub(super) const MAGIC: [u8; 8] = *b"MATRIXKV";
@@ -54,7 +54,7 @@ impl Hello {
 
     /// Creates a hello from this node's current identity. If the node must lock out older builds, the hello carries a
     /// protocol number that those builds reject.
-    pub fn for_node(own: &SharedIdentity, channel: Channel) -> Self {
+    pub fn for_node(own: &SharedNodeIdentity, channel: Channel) -> Self {
         let protocol =
             if own.locks_out_old_builds() { PROTOCOL_NUMBER_AFTER_MIGRATION } else { DEFAULT_PROTOCOL_NUMBER };
         Self { protocol, identity: own.get(), channel }

@@ -25,7 +25,7 @@ use frame::Frame;
 pub use frame::{ENVELOPE_OVERHEAD_BYTES_MAX, FIRST_FRAME_BYTES_MAX, body_bytes, put_envelope, put_hello, put_refusal};
 pub use hello::{DEFAULT_PROTOCOL_NUMBER, Hello, LinkRefusal, check_hello};
 use matrixkv_base::wire::{Body, ShutdownNotice};
-pub use stamp::{EnvelopeSequencer, check_envelope};
+pub use stamp::{EnvelopeSequencer, check_envelope_identities};
 
 use super::{Channel, EnvelopeSender, Identity};
 
@@ -127,7 +127,7 @@ impl Link {
             Some(Frame::Goodbye(goodbye)) => Err(CloseReason::PeerShutdown(goodbye)),
             Some(Frame::Envelope(envelope)) => {
                 let peer = self.peer.as_ref().ok_or(LinkRefusal::NoHello)?;
-                let sender = check_envelope(ours, &peer.identity, &envelope)?;
+                let sender = check_envelope_identities(ours, &peer.identity, &envelope)?;
                 Ok(Some(LinkEvent::Envelope(sender, envelope.body)))
             }
         }

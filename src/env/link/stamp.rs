@@ -48,7 +48,11 @@ impl EnvelopeSequencer {
 /// Checks that `envelope` matches the identity `theirs` from the peer's hello, and is addressed to the current
 /// incarnation (process run) of this node. The cluster ids are compared again, since this node may have learned its own
 /// after the handshake.
-pub fn check_envelope(ours: &Identity, theirs: &Identity, envelope: &Envelope) -> Result<EnvelopeSender, LinkRefusal> {
+pub fn check_envelope_identities(
+    ours: &Identity,
+    theirs: &Identity,
+    envelope: &Envelope,
+) -> Result<EnvelopeSender, LinkRefusal> {
     let Envelope {
         from,
         from_store,

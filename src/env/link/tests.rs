@@ -33,7 +33,7 @@ fn body(call: u64, value: &[u8]) -> Body {
 }
 
 /// Encodes what the peer [`PEER_IDENTITY`] would send: a hello, then one write request for each of `values`.
-fn peer_bytes(values: &[Vec<u8>]) -> Vec<u8> {
+fn encode_hello_and_writes(values: &[Vec<u8>]) -> Vec<u8> {
     let sequencer = EnvelopeSequencer::default();
     let mut out = Vec::new();
     put_hello(&mut out, &Hello::new(PEER_IDENTITY, Channel::Client));
@@ -46,7 +46,7 @@ fn peer_bytes(values: &[Vec<u8>]) -> Vec<u8> {
     out
 }
 
-/// Returns the events expected from the uncorrupted bytes of [`peer_bytes`].
+/// Returns the events expected from the uncorrupted bytes of [`encode_hello_and_writes`].
 fn expected_events(values: &[Vec<u8>]) -> Vec<LinkEvent> {
     let sent = values.iter().zip(1..).map(|(value, seq)| {
         LinkEvent::Envelope(
@@ -101,7 +101,7 @@ fn arbitrary_values() -> impl Strategy<Value = Vec<Vec<u8>>> {
 proptest! {
     #[test]
     fn decoding_is_independent_of_chunking(values in arbitrary_values(), chunk_sizes in prop::collection::vec(1usize..50, 1..100)) {
-        let bytes = peer_bytes(&values);
+        let bytes = encode_hello_and_writes(&values);
         let mut chunks = Vec::new();
 let mut rest = bytes.as_slice();
         for length in chunk_sizes.iter().cycle() {
@@ -115,7 +115,7 @@ let mut rest = bytes.as_slice();
 
     #[test]
     fn a_flipped_bit_is_always_detected(values in arbitrary_values(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
-        let mut bytes = peer_bytes(&values);
+        let mut bytes = encode_hello_and_writes(&values);
         let at = at.index(bytes.len());
         bytes[at] ^= 1u8 << bit;
         let complete = expected_events(&values);
@@ -129,7 +129,7 @@ let mut rest = bytes.as_slice();
 
     #[test]
     fn truncated_frames_are_not_decoded(values in arbitrary_values(), at in any::<prop::sample::Index>()) {
-        let bytes = peer_bytes(&values);
+        let bytes = encode_hello_and_writes(&values);
         let length = at.index(bytes.len());
         let complete = expected_events(&values);
         let (events, close_reason) = decode_chunks(&mut link(), [&bytes[..length]]);
@@ -144,7 +144,7 @@ let mut rest = bytes.as_slice();
 
     #[test]
     fn random_payload_in_a_valid_frame_closes_the_link(kind in 0u8..5, noise in prop::collection::vec(any::<u8>(), 0..200)) {
-        let mut bytes = peer_bytes(&[]);
+        let mut bytes = encode_hello_and_writes(&[]);
         frame::put_frame(&mut bytes, kind, &noise);
         let (events, close_reason) = decode_chunks(&mut link(), [bytes.as_slice()]);
         prop_assert!(close_reason.is_some() && events.len() == 1);
@@ -177,13 +177,13 @@ fn largest_envelope_header_fits_the_overhead() {
 #[test]
 fn an_announced_length_allocates_nothing() {
     let mut link = link();
-    let mut bytes = peer_bytes(&[]);
+    let mut bytes = encode_hello_and_writes(&[]);
     bytes.extend((BYTES_MAX as u32).to_le_bytes());
     bytes.extend([0; 4]);
     assert_eq!(decode_chunks(&mut link, [bytes.as_slice()]), (expected_events(&[]), None));
     assert!(link.input.capacity() < 1000);
 
-    bytes = peer_bytes(&[]);
+    bytes = encode_hello_and_writes(&[]);
     bytes.extend((BYTES_MAX as u32 + 1).to_le_bytes());
     bytes.extend([0; 4]);
     assert_eq!(expect_refusal(&bytes), LinkRefusal::TooLong { bytes: BYTES_MAX + 1, bytes_max: BYTES_MAX });
@@ -214,7 +214,7 @@ fn nothing_comes_before_the_hello() {
 
 #[test]
 fn envelope_of_another_incarnation_is_rejected() {
-    let hello = peer_bytes(&[]);
+    let hello = encode_hello_and_writes(&[]);
     let sequencer = EnvelopeSequencer::default();
     let next = Identity { incarnation: Incarnation(PEER_IDENTITY.incarnation.0 + 1), ..PEER_IDENTITY };
     let other_store = Identity { store: StoreId(77), ..PEER_IDENTITY };

@@ -17,7 +17,7 @@ pub(super) struct PageCacheEstimator {
     is_enabled: AtomicBool,
     /// The number of further consecutive reads that must be as fast as a cache hit before the file counts as cached.
     /// Zero if it already does.
-    fast_reads_needed: AtomicU32,
+    fast_reads_until_cached: AtomicU32,
 }
 
 impl PageCacheEstimator {
@@ -31,8 +31,8 @@ impl PageCacheEstimator {
         self.is_enabled.store(true, Relaxed);
     }
 
-    pub fn is_cold(&self) -> bool {
-        self.fast_reads_needed.load(Relaxed) > 0
+    pub fn is_file_likely_uncached(&self) -> bool {
+        self.fast_reads_until_cached.load(Relaxed) > 0
     }
 
     /// Runs `read`, which reads `bytes` bytes. If `is_enabled`, also records its latency, which is used to guess
@@ -50,9 +50,9 @@ impl PageCacheEstimator {
 
     fn record_latency(&self, bytes: usize, took: Duration) {
         if took > CACHED_READ_LATENCY_MAX + Duration::from_nanos(bytes as u64) {
-            self.fast_reads_needed.store(FAST_READS_TO_ASSUME_CACHED, Relaxed);
+            self.fast_reads_until_cached.store(FAST_READS_TO_ASSUME_CACHED, Relaxed);
         } else {
-            let _ = self.fast_reads_needed.try_update(Relaxed, Relaxed, |left| left.checked_sub(1));
+            let _ = self.fast_reads_until_cached.try_update(Relaxed, Relaxed, |left| left.checked_sub(1));
         }
     }
 }
@@ -66,11 +66,11 @@ mod tests {
         let guess = PageCacheEstimator::default();
         let micros = Duration::from_micros;
         guess.record_latency(1 << 20, micros(500));
-        assert!(!guess.is_cold(), "a large read is slow even from the page cache");
+        assert!(!guess.is_file_likely_uncached(), "a large read is slow even from the page cache");
         guess.record_latency(4096, micros(500));
         (1..FAST_READS_TO_ASSUME_CACHED).for_each(|_| guess.record_latency(4096, micros(2)));
-        assert!(guess.is_cold());
+        assert!(guess.is_file_likely_uncached());
         guess.record_latency(4096, micros(2));
-        assert!(!guess.is_cold());
+        assert!(!guess.is_file_likely_uncached());
     }
 }

@@ -54,11 +54,11 @@ pub struct RealFile {
 }
 
 /// An exclusive file lock. The operating system releases it when the file is closed or the process dies.
-struct RealLock {
+struct RealFileLock {
     _file: fs::File,
 }
 
-impl Lock for RealLock {}
+impl Lock for RealFileLock {}
 
 impl Disk for RealDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
@@ -175,7 +175,7 @@ impl Disk for RealDisk {
     fn lock(&self, path: &Path) -> io::Result<Box<dyn Lock>> {
         let RealFile { file, .. } = self.open_private(OpenOptions::new().create(true).truncate(false), path)?;
         match file.try_lock() {
-            Ok(()) => Ok(Box::new(RealLock { _file: file })),
+            Ok(()) => Ok(Box::new(RealFileLock { _file: file })),
             Err(TryLockError::WouldBlock) => {
                 Err(path_error("lock", path, io::Error::new(io::ErrorKind::WouldBlock, "another process holds it")))
             }
@@ -202,7 +202,7 @@ impl File for RealFile {
                 None if error.kind() == io::ErrorKind::UnexpectedEof => ReadFault::WrongBytes,
                 _ => return path_error("read", &self.path, error),
             };
-            fault.error(format!("cannot read {}: {error}", self.path.display()))
+            fault.into_io_error(format!("cannot read {}: {error}", self.path.display()))
         })
     }
 
@@ -218,7 +218,11 @@ impl File for RealFile {
                 Err(_) => return Ok(false),
             }
         }
-        if self.page_cache_estimator.is_cold() { Ok(false) } else { self.read_at(offset, out).map(|()| true) }
+        if self.page_cache_estimator.is_file_likely_uncached() {
+            Ok(false)
+        } else {
+            self.read_at(offset, out).map(|()| true)
+        }
     }
 
     fn read_ahead(&self, offset: u64, bytes: u64) {

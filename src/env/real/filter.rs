@@ -20,7 +20,7 @@ const DRAIN_BEFORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of bytes that are read and discarded from a rejected client.
 const DRAIN_BEFORE_CLOSE_BYTES_MAX: u64 = 4 << 20;
 /// Limits how many rejected connections this process keeps open at a time, since each holds a file descriptor.
-static REJECTED_CONNECTION_PERMITS: Semaphore = Semaphore::const_new(16);
+static DRAIN_BEFORE_CLOSE_PERMITS: Semaphore = Semaphore::const_new(16);
 
 /// A connection is refused because of its source address. Holds the message that is sent to the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -34,7 +34,7 @@ pub trait CallerFilter: fmt::Debug + Send + Sync {
 
     /// Returns whether the address `caller` probably belongs to another container: it is on one of the networks to
     /// which this node's container is attached, and is not the host machine's address on that network.
-    fn is_container(&self, caller: IpAddr) -> bool;
+    fn is_from_another_container(&self, caller: IpAddr) -> bool;
 
     /// Returns a message for `ctl status` that describes the recently rejected connections, if any.
     fn recent_refusals(&self) -> Option<String>;
@@ -44,7 +44,7 @@ pub trait CallerFilter: fmt::Debug + Send + Sync {
 pub(super) fn refuse(mut stream: TcpStream, reason: &str, port_kind: PortKind) {
     log::warn!("a connection is refused: {reason}");
     let refusal = port_kind.encode_refusal(reason);
-    let Ok(permit) = REJECTED_CONNECTION_PERMITS.try_acquire() else {
+    let Ok(permit) = DRAIN_BEFORE_CLOSE_PERMITS.try_acquire() else {
         // Too many rejected connections are still open, so write the reason and close without waiting. The socket is
         // non-blocking, and the whole refusal fits into its empty send buffer.
         let _ = stream.into_std().and_then(|mut stream| stream.write_all(&refusal));

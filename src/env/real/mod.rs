@@ -94,7 +94,7 @@ struct RealExecutor {
 struct RealNetwork {
     dns_cache: DnsCache<Vec<SocketAddr>>,
     tls: Option<Tls>,
-    filter: Option<Arc<dyn CallerFilter>>,
+    caller_filter: Option<Arc<dyn CallerFilter>>,
     /// The network that replaces TCP when a user's test runs under the simulator.
     simulated: Option<Arc<dyn SimulatedNetwork>>,
 }
@@ -124,8 +124,12 @@ impl RealEnv {
     #[doc(hidden)]
     pub fn for_node(tls: Option<Tls>, filter: Option<Arc<dyn CallerFilter>>) -> Self {
         let first_panic = Arc::new(FirstPanic { task_name: OnceLock::new(), signal: SignalSender::new() });
-        let network =
-            RealNetwork { dns_cache: DnsCache::default(), tls, filter, simulated: simulated::current_network() };
+        let network = RealNetwork {
+            dns_cache: DnsCache::default(),
+            tls,
+            caller_filter: filter,
+            simulated: simulated::current_network(),
+        };
         let platform = Platform::new(PlatformParts {
             clock: Arc::new(RealClock { uptime_at_creation: uptime() }),
             executor: Arc::new(RealExecutor { runtime: Handle::current(), first_panic: first_panic.clone() }),
@@ -255,7 +259,7 @@ impl Network for RealNetwork {
     fn listen<'a>(&'a self, address: &'a str, kind: PortKind) -> IoFuture<'a, Box<dyn Listener>> {
         let is_protected = kind != PortKind::Monitor;
         let tls = self.tls.clone().filter(|_| is_protected);
-        let filter = self.filter.clone().filter(|_| is_protected);
+        let filter = self.caller_filter.clone().filter(|_| is_protected);
         Box::pin(async move { Ok(Box::new(RealListener::bind(address, kind, tls, filter).await?) as _) })
     }
 
@@ -285,13 +289,13 @@ impl Network for RealNetwork {
         caller.parse().is_ok_and(neighbours::is_in_local_subnet)
     }
 
-    fn is_container(&self, caller: &str) -> bool {
-        let (Some(filter), Ok(caller)) = (&self.filter, caller.parse()) else { return false };
-        filter.is_container(caller) && neighbours::is_in_local_subnet(caller)
+    fn is_neighbour_container(&self, caller: &str) -> bool {
+        let (Some(filter), Ok(caller)) = (&self.caller_filter, caller.parse()) else { return false };
+        filter.is_from_another_container(caller) && neighbours::is_in_local_subnet(caller)
     }
 
-    fn recent_refusals(&self) -> Option<String> {
-        self.filter.as_ref()?.recent_refusals()
+    fn describe_recently_refused_callers(&self) -> Option<String> {
+        self.caller_filter.as_ref()?.recent_refusals()
     }
 }
 

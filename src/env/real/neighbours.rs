@@ -8,7 +8,7 @@ use std::{
 };
 
 /// An entry of a routing table. IPv4 addresses are stored as IPv4-mapped IPv6 addresses.
-struct Route {
+struct RoutingTableEntry {
     subnet: u128,
     prefix_bits: u32,
     gateway: Option<u128>,
@@ -22,28 +22,29 @@ pub(super) fn is_in_local_subnet(address: IpAddr) -> bool {
 }
 
 fn is_local_in_routing_table(table: &str, address: IpAddr) -> bool {
-    let (routes, bits): (Vec<Route>, u128) = match address {
+    let (routes, bits): (Vec<RoutingTableEntry>, u128) = match address {
         IpAddr::V4(address) => (table.lines().filter_map(parse_ipv4_route).collect(), address.to_ipv6_mapped().into()),
         IpAddr::V6(address) => (table.lines().filter_map(parse_ipv6_route).collect(), address.into()),
     };
-    let is_direct =
-        |route: &Route| route.gateway.is_none() && (route.subnet ^ bits).leading_zeros() >= route.prefix_bits;
+    let is_direct = |route: &RoutingTableEntry| {
+        route.gateway.is_none() && (route.subnet ^ bits).leading_zeros() >= route.prefix_bits
+    };
     routes.iter().any(is_direct) && !routes.iter().any(|route| route.gateway == Some(bits))
 }
 
 /// Parses a line of `/proc/net/route`, in which addresses are hexadecimal numbers in native byte order.
-fn parse_ipv4_route(line: &str) -> Option<Route> {
+fn parse_ipv4_route(line: &str) -> Option<RoutingTableEntry> {
     let [_, subnet, gateway, _, _, _, _, mask, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
         return None;
     };
     let [subnet, gateway, mask] = [subnet, gateway, mask].map(|number| u32::from_str_radix(number, 16).ok());
     let mapped = |number: u32| u128::from(Ipv4Addr::from(number.to_ne_bytes()).to_ipv6_mapped());
     let gateway = gateway.filter(|gateway| *gateway != 0).map(mapped);
-    Some(Route { subnet: mapped(subnet?), prefix_bits: 96 + mask?.count_ones(), gateway })
+    Some(RoutingTableEntry { subnet: mapped(subnet?), prefix_bits: 96 + mask?.count_ones(), gateway })
 }
 
 /// Parses a line of `/proc/net/ipv6_route`. Skips loopback routes, since one of them covers all addresses.
-fn parse_ipv6_route(line: &str) -> Option<Route> {
+fn parse_ipv6_route(line: &str) -> Option<RoutingTableEntry> {
     let [subnet, prefix, _, _, gateway, .., device] = line.split_whitespace().collect::<Vec<_>>()[..] else {
         return None;
     };
@@ -52,7 +53,7 @@ fn parse_ipv6_route(line: &str) -> Option<Route> {
     }
     let [subnet, gateway] = [subnet, gateway].map(|number| u128::from_str_radix(number, 16).ok());
     let gateway = gateway.filter(|gateway| *gateway != 0);
-    Some(Route { subnet: subnet?, prefix_bits: u32::from_str_radix(prefix, 16).ok()?, gateway })
+    Some(RoutingTableEntry { subnet: subnet?, prefix_bits: u32::from_str_radix(prefix, 16).ok()?, gateway })
 }
 
 #[cfg(test)]

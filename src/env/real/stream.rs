@@ -84,7 +84,7 @@ async fn finish_handshake(accept: Accept<TcpStream>) -> io::Result<TlsStream<Tcp
 
 /// Detects a TLS peer from the first bytes read on a plaintext stream. A TLS server sends an alert record, which is an
 /// error. A TLS client sends a handshake record, which is only logged, since the port's protocol will reject it.
-fn detect_tls_peer(tcp: &TcpStream, first: &[u8]) -> io::Result<()> {
+fn detect_unexpected_tls_peer(tcp: &TcpStream, first: &[u8]) -> io::Result<()> {
     const TLS_ALERT_RECORD_TYPE: u8 = 21;
     const TLS_HANDSHAKE_RECORD_TYPE: u8 = 22;
     match first {
@@ -117,7 +117,7 @@ impl RealStream {
         Self::new(StreamState::Plain(tcp))
     }
 
-    pub(super) fn accepted((accept, verifier): (Accept<TcpStream>, Option<Arc<OptionalCertVerifier>>)) -> Self {
+    pub(super) fn from_tls_accept((accept, verifier): (Accept<TcpStream>, Option<Arc<OptionalCertVerifier>>)) -> Self {
         let outcome = async move { timeout(HANDSHAKE_TIMEOUT, finish_handshake(accept)).await? };
         Self {
             verifier,
@@ -151,7 +151,7 @@ impl RealStream {
         let read = ready!(ready!(self.poll_handshake(context))?.poll_read(context, buffer));
         self.is_before_first_read = false;
         Poll::Ready(match (read, &self.transport) {
-            (Ok(()), StreamState::Plain(tcp)) => detect_tls_peer(tcp, &buffer.filled()[before..]),
+            (Ok(()), StreamState::Plain(tcp)) => detect_unexpected_tls_peer(tcp, &buffer.filled()[before..]),
             (read, _) => read.map_err(|error| cause::certificate_rejection(&error).unwrap_or(error)),
         })
     }

@@ -94,7 +94,7 @@ impl Listener for RealListener {
             // connection, and the log deduplicates only identical lines.
             let from = from.ip().to_canonical().to_string();
             let stream = match &self.tls {
-                Some(tls) => RealStream::accepted(tls.accept(callers, stream)),
+                Some(tls) => RealStream::from_tls_accept(tls.accept(callers, stream)),
                 None => RealStream::plain(stream),
             };
             Ok((Box::new(stream) as _, from))

@@ -10,7 +10,7 @@ use matrixkv_base::{invariant::invariant, log};
 
 use super::{
     NetworkState,
-    connection::{Connection, ConnectionEnd},
+    connection::{Connection, DisconnectReason},
     goodbye::WriteRequestTracker,
     lock,
     outbox::Outbox,
@@ -29,7 +29,7 @@ pub(super) async fn accept(shared: Arc<NetworkState>, mut listener: Box<dyn List
             biased;
             () = shutting_down.raised(), if listen.accepts_write_requests() => return,
             accepted = listener.accept() => match accepted {
-                Ok((stream, from)) => start(&shared, &listen, stream, from),
+                Ok((stream, from)) => spawn_connection_task(&shared, &listen, stream, from),
                 Err(error) => back_off(&shared, &listen, error).await,
             },
         }
@@ -41,7 +41,12 @@ async fn back_off(shared: &NetworkState, listen: &ListenAddress, error: io::Erro
     shared.env.sleep(ACCEPT_RETRY_DELAY).await;
 }
 
-fn start(shared: &Arc<NetworkState>, listen: &Arc<ListenAddress>, stream: Box<dyn ByteStream>, from: String) {
+fn spawn_connection_task(
+    shared: &Arc<NetworkState>,
+    listen: &Arc<ListenAddress>,
+    stream: Box<dyn ByteStream>,
+    from: String,
+) {
     let Some(slot) = ConnectionSlot::acquire(shared, listen.accepts_write_requests()) else {
         log::warn!(address = listen.address, from, "too many connections: closing a new one");
         return;
@@ -53,7 +58,7 @@ async fn serve(slot: ConnectionSlot, listen: Arc<ListenAddress>, stream: Box<dyn
     let shared = &slot.shared;
     let end = match Connection::handshake_inbound(shared, stream, &listen.channels).await {
         Ok(connection) => {
-            shared.report_contact(connection.peer()).await;
+            shared.report_if_contacted_by_cluster(connection.peer()).await;
             connection
                 .run(
                     shared,
@@ -66,11 +71,11 @@ async fn serve(slot: ConnectionSlot, listen: Arc<ListenAddress>, stream: Box<dyn
         Err(end) => end,
     };
     match end {
-        ConnectionEnd::ClosedByProtocol(peer, close_reason) => {
+        DisconnectReason::ClosedByProtocol(peer, close_reason) => {
             let address = format!("{}, from {from}", listen.address);
-            shared.report_refused(peer, &address, &listen.channels, &close_reason).await;
+            shared.report_refused_connection(peer, &address, &listen.channels, &close_reason).await;
         }
-        ConnectionEnd::Broken(reason) => {
+        DisconnectReason::Broken(reason) => {
             log::debug!(address = listen.address, from, reason, "an accepted connection ended")
         }
     }
@@ -90,12 +95,12 @@ impl ConnectionSlot {
         if queues.len() >= shared.limits.connections_max {
             return None;
         }
-        let connection_number = shared.last_accepted_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let connection_number = shared.last_inbound_connection_number.fetch_add(1, Ordering::Relaxed) + 1;
         let outbox = Arc::new(Outbox::new(shared.limits));
         queues.insert(connection_number, outbox.clone());
-        shared.open_write_connections.fetch_add(carries_writes.into(), Ordering::Relaxed);
+        shared.inbound_write_connection_count.fetch_add(carries_writes.into(), Ordering::Relaxed);
         invariant!(
-            shared.open_write_connections.load(Ordering::Relaxed) <= queues.len() as u64,
+            shared.inbound_write_connection_count.load(Ordering::Relaxed) <= queues.len() as u64,
             "more write connections counted than connections are open"
         );
         Some(Self { shared: shared.clone(), connection_number, outbox, carries_writes })
@@ -105,6 +110,6 @@ impl ConnectionSlot {
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         lock(&self.shared.inbound_send_queues).remove(&self.connection_number);
-        self.shared.open_write_connections.fetch_sub(self.carries_writes.into(), Ordering::Relaxed);
+        self.shared.inbound_write_connection_count.fetch_sub(self.carries_writes.into(), Ordering::Relaxed);
     }
 }

@@ -47,7 +47,7 @@ const WRITE_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const FOREIGN_CONNECTION_INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why a connection closed or could not be established.
-pub(super) enum ConnectionEnd {
+pub(super) enum DisconnectReason {
     /// The link protocol closed the connection, usually because one side rejected the other. Includes the peer's
     /// identity, if known.
     ClosedByProtocol(Option<Identity>, CloseReason),
@@ -55,15 +55,15 @@ pub(super) enum ConnectionEnd {
     Broken(String),
 }
 
-impl From<io::Error> for ConnectionEnd {
+impl From<io::Error> for DisconnectReason {
     fn from(error: io::Error) -> Self {
-        ConnectionEnd::Broken(error.to_string())
+        DisconnectReason::Broken(error.to_string())
     }
 }
 
 /// Returns the error for a handshake that timed out.
-fn timeout_error() -> ConnectionEnd {
-    ConnectionEnd::Broken(TIMED_OUT.into())
+fn timeout_error() -> DisconnectReason {
+    DisconnectReason::Broken(TIMED_OUT.into())
 }
 
 /// A connection on which both sides have sent a hello.
@@ -91,7 +91,7 @@ impl Connection {
         shared: &NetworkState,
         stream: Box<dyn ByteStream>,
         channel: Channel,
-    ) -> Result<Self, ConnectionEnd> {
+    ) -> Result<Self, DisconnectReason> {
         let (mut reader, stream) = tokio::io::split(stream);
         let mut writer = FrameWriter::new(stream, Hello::for_node(&shared.identity, channel));
         let mut link = Link::new(&[channel], shared.limits.frame_bytes_max);
@@ -109,7 +109,7 @@ impl Connection {
         shared: &NetworkState,
         stream: Box<dyn ByteStream>,
         channels: &[Channel],
-    ) -> Result<Self, ConnectionEnd> {
+    ) -> Result<Self, DisconnectReason> {
         let (mut reader, stream) = tokio::io::split(stream);
         // `Channel::Raft` is a placeholder. The peer's hello names the real channel, and our hello is replaced with one
         // for that channel before it is sent.
@@ -124,7 +124,7 @@ impl Connection {
         let handshake_result =
             within(&shared.env, HELLO_TIMEOUT, handshake).await.unwrap_or_else(|| Err(timeout_error()));
         if let Err(
-            end @ ConnectionEnd::ClosedByProtocol(
+            end @ DisconnectReason::ClosedByProtocol(
                 Some(peer),
                 CloseReason::RejectPeer(link::LinkRefusal::ClusterMismatch { .. }),
             ),
@@ -135,19 +135,19 @@ impl Connection {
             if within(
                 &shared.env,
                 FOREIGN_CONNECTION_INSPECTION_TIMEOUT,
-                wait_for_foreign_raft_message(shared, &mut reader, &mut writer),
+                wait_for_other_cluster_prophet(shared, &mut reader, &mut writer),
             )
             .await
             .flatten()
             .is_some()
             {
-                shared.report(NetworkEvent::RaftMessageFromOtherCluster { peer: *peer }).await;
+                shared.report_event(NetworkEvent::RaftMessageFromOtherCluster { peer: *peer }).await;
             }
             writer.send_refusal(shared, &mut reader, end).await;
             // Report a broken connection instead of `NetworkEvent::ConnectionRejected`. That event makes the node ask
             // the transport to check the other cluster's next connection for raft messages, as was just done for this
             // one, so the check would repeat forever.
-            return Err(ConnectionEnd::Broken("the peer belongs to another cluster".into()));
+            return Err(DisconnectReason::Broken("the peer belongs to another cluster".into()));
         }
         Self::finish_handshake(shared, reader, writer, link, handshake_result).await
     }
@@ -158,8 +158,8 @@ impl Connection {
         mut reader: ReadHalf<Box<dyn ByteStream>>,
         writer: FrameWriter,
         link: Link,
-        handshake_result: Result<Identity, ConnectionEnd>,
-    ) -> Result<Self, ConnectionEnd> {
+        handshake_result: Result<Identity, DisconnectReason>,
+    ) -> Result<Self, DisconnectReason> {
         match handshake_result {
             Ok(peer) => Ok(Self { reader, writer, link, peer }),
             Err(end) => {
@@ -182,7 +182,7 @@ impl Connection {
         via: &ReplyPath,
         outbox: &Outbox,
         writes: &WriteRequestTracker,
-    ) -> ConnectionEnd {
+    ) -> DisconnectReason {
         let Self { mut reader, mut writer, mut link, peer } = self;
         let channel = writer.hello.channel;
         let end = {
@@ -204,11 +204,11 @@ impl Connection {
                 end = &mut reading => end,
             }
         };
-        if let ConnectionEnd::ClosedByProtocol(_, close_reason @ CloseReason::PeerShutdown(goodbye)) = &end {
-            let calls = writes.not_accepted(*goodbye);
+        if let DisconnectReason::ClosedByProtocol(_, close_reason @ CloseReason::PeerShutdown(goodbye)) = &end {
+            let calls = writes.unaccepted_call_ids(*goodbye);
             probe!(Routing, !calls.is_empty(), "a node that stops has not taken a write that was sent to it");
-            shared.report(NetworkEvent::RequestsNotAccepted { calls }).await;
-            return ConnectionEnd::Broken(close_reason.to_string());
+            shared.report_event(NetworkEvent::RequestsNotAccepted { calls }).await;
+            return DisconnectReason::Broken(close_reason.to_string());
         }
         writer.send_refusal(shared, &mut reader, &end).await;
         end
@@ -219,7 +219,7 @@ impl Connection {
 /// response, or after a timeout, tells the writer to send the [goodbye frame](super::goodbye).
 async fn drain_on_shutdown(shared: &NetworkState, writes: &WriteRequestTracker, outbox: &Outbox) {
     shared.shutting_down.signal().raised().await;
-    writes.close();
+    writes.stop_accepting_envelopes();
     let drained = async {
         while !writes.all_responded() {
             shared.env.sleep(WRITE_DRAIN_POLL_INTERVAL).await;
@@ -234,7 +234,7 @@ async fn read_hello(
     shared: &NetworkState,
     reader: &mut ReadHalf<Box<dyn ByteStream>>,
     link: &mut Link,
-) -> Result<(Identity, Channel), ConnectionEnd> {
+) -> Result<(Identity, Channel), DisconnectReason> {
     loop {
         match shared.next_event(link)? {
             Some(LinkEvent::Hello(peer, channel)) => return Ok((peer, channel)),
@@ -247,7 +247,7 @@ async fn read_hello(
 /// Checks whether a node of another cluster treats this node as a Prophet member. Sends a hello without a cluster id,
 /// so that the peer accepts it, and returns `Some` once a Prophet raft message arrives. Returns `None` if the
 /// connection closes first. All messages are discarded.
-async fn wait_for_foreign_raft_message(
+async fn wait_for_other_cluster_prophet(
     shared: &NetworkState,
     reader: &mut ReadHalf<Box<dyn ByteStream>>,
     writer: &mut FrameWriter,
@@ -274,17 +274,17 @@ async fn run_read_loop(
     via: &ReplyPath,
     channel: Channel,
     writes: &WriteRequestTracker,
-) -> ConnectionEnd {
+) -> DisconnectReason {
     loop {
         let result = match shared.next_event(link) {
             Ok(Some(LinkEvent::Envelope(sender, body))) => {
                 if writes.try_accept(sender.seq, &body) {
-                    shared.report(NetworkEvent::Message { channel, sender, via: via.clone(), body }).await;
+                    shared.report_event(NetworkEvent::Message { channel, sender, via: via.clone(), body }).await;
                 }
                 Ok(())
             }
             Ok(Some(LinkEvent::Hello(peer, _))) => {
-                shared.report_contact(peer).await;
+                shared.report_if_contacted_by_cluster(peer).await;
                 Ok(())
             }
             Ok(None) => fill_input(reader, link).await,
@@ -296,20 +296,20 @@ async fn run_read_loop(
     }
 }
 
-async fn fill_input<S: tokio::io::AsyncRead + Unpin>(reader: &mut S, link: &mut Link) -> Result<(), ConnectionEnd> {
+async fn fill_input<S: tokio::io::AsyncRead + Unpin>(reader: &mut S, link: &mut Link) -> Result<(), DisconnectReason> {
     let input = link.receive_buffer();
     input.reserve(READ_BUFFER_BYTES);
     match reader.read_buf(input).await? {
-        0 => Err(ConnectionEnd::Broken("the other side closed".into())),
+        0 => Err(DisconnectReason::Broken("the other side closed".into())),
         _ => Ok(()),
     }
 }
 
 impl NetworkState {
     /// Decodes the next event of `link`, validating it against this node's current identity.
-    fn next_event(&self, link: &mut Link) -> Result<Option<LinkEvent>, ConnectionEnd> {
+    fn next_event(&self, link: &mut Link) -> Result<Option<LinkEvent>, DisconnectReason> {
         let event = link.next_event(&self.identity.get());
-        event.map_err(|reason| ConnectionEnd::ClosedByProtocol(link.claimed_identity(), reason))
+        event.map_err(|reason| DisconnectReason::ClosedByProtocol(link.claimed_identity(), reason))
     }
 }
 
@@ -330,7 +330,7 @@ impl FrameWriter {
         peer: Identity,
         outbox: &Outbox,
         writes: &WriteRequestTracker,
-    ) -> ConnectionEnd {
+    ) -> DisconnectReason {
         loop {
             outbox.wait_for_message_or_close().await;
             // Yield so that more messages can join the batch. Otherwise each forwarded request would cost a system call
@@ -338,13 +338,13 @@ impl FrameWriter {
             shared.env.yield_now().await;
             let bodies = outbox.take(WRITE_BATCH_TARGET_BYTES.get() as u64);
             if bodies.is_empty() && outbox.is_close_requested() {
-                if let Some(goodbye) = writes.goodbye() {
+                if let Some(goodbye) = writes.shutdown_notice() {
                     frame::put_goodbye(&mut self.frames, goodbye);
                     let _ = self.write().await;
                 }
                 // The peer closes its side when it reads EOF, which in turn stops our reader.
                 let _ = self.stream.shutdown().await;
-                return ConnectionEnd::Broken("this side closed".into());
+                return DisconnectReason::Broken("this side closed".into());
             }
             self.encode_envelopes(shared, peer, bodies, writes);
             if let Err(error) = self.write().await {
@@ -393,9 +393,9 @@ impl FrameWriter {
         mut self,
         shared: &NetworkState,
         reader: &mut ReadHalf<Box<dyn ByteStream>>,
-        end: &ConnectionEnd,
+        end: &DisconnectReason,
     ) {
-        let ConnectionEnd::ClosedByProtocol(_, CloseReason::RejectPeer(refusal)) = end else { return };
+        let DisconnectReason::ClosedByProtocol(_, CloseReason::RejectPeer(refusal)) = end else { return };
         if self.has_partial_frame {
             return;
         }

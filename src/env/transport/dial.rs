@@ -6,7 +6,7 @@ use matrixkv_base::log;
 
 use super::{
     CONNECT_TIMEOUT, NetworkState,
-    connection::{Connection, ConnectionEnd},
+    connection::{Connection, DisconnectReason},
     dropped_request_event,
     goodbye::WriteRequestTracker,
     lock,
@@ -43,14 +43,14 @@ impl Dialer {
         while was_up || self.wait_for_envelope().await {
             let backs_off = match self.connect().await {
                 Ok(connection) => {
-                    was_up = self.serve(connection).await;
+                    was_up = self.serve_until_closed(connection).await;
                     false
                 }
                 Err(end) => {
                     // The first attempt after a lost connection is only a liveness check, so its failure does not
                     // increase the backoff.
                     let was_liveness_check = std::mem::take(&mut was_up);
-                    let is_gone = was_liveness_check && matches!(end, ConnectionEnd::Broken(_));
+                    let is_gone = was_liveness_check && matches!(end, DisconnectReason::Broken(_));
                     if !was_liveness_check {
                         self.record_failure(&end);
                     }
@@ -58,7 +58,7 @@ impl Dialer {
                     if is_gone {
                         let channel = self.channel;
                         let address = self.address.clone();
-                        self.shared.report(NetworkEvent::PeerGone { channel, address }).await;
+                        self.shared.report_event(NetworkEvent::PeerGone { channel, address }).await;
                     }
                     !was_liveness_check
                 }
@@ -97,53 +97,53 @@ impl Dialer {
         true
     }
 
-    async fn connect(&self) -> Result<Connection, ConnectionEnd> {
+    async fn connect(&self) -> Result<Connection, DisconnectReason> {
         let connect = within(&self.shared.env, CONNECT_TIMEOUT, self.shared.env.connect(&self.address));
         let timeout_reason =
             || if self.shared.env.network().is_resolving(&self.address) { DNS_TIMED_OUT } else { TIMED_OUT };
-        let stream = connect.await.ok_or_else(|| ConnectionEnd::Broken(timeout_reason().into()))?;
-        let stream = stream.map_err(|error| ConnectionEnd::Broken(describe_connect_error(&self.address, &error)))?;
+        let stream = connect.await.ok_or_else(|| DisconnectReason::Broken(timeout_reason().into()))?;
+        let stream = stream.map_err(|error| DisconnectReason::Broken(describe_connect_error(&self.address, &error)))?;
         Connection::handshake_outbound(&self.shared, stream, self.channel).await
     }
 
-    fn record_failure(&self, end: &ConnectionEnd) {
+    fn record_failure(&self, end: &DisconnectReason) {
         let reason = match end {
-            ConnectionEnd::ClosedByProtocol(_, close_reason) => self.shared.describe_close_reason(close_reason),
-            ConnectionEnd::Broken(reason) => reason.clone(),
+            DisconnectReason::ClosedByProtocol(_, close_reason) => self.shared.describe_close_reason(close_reason),
+            DisconnectReason::Broken(reason) => reason.clone(),
         };
         lock(&self.shared.failures).record_failure(self.shared.env.now(), self.channel, &self.address, reason);
     }
 
     /// Runs the connection until it closes. Returns true if it was lost, and false if this node closed it deliberately.
-    async fn serve(&self, connection: Connection) -> bool {
+    async fn serve_until_closed(&self, connection: Connection) -> bool {
         let channel = self.channel;
         let address = self.address.clone();
         let peer = connection.peer();
         lock(&self.shared.failures).record_connected(channel, &address, peer.node);
-        self.shared.report(NetworkEvent::PeerUp { channel, address: address.clone(), peer }).await;
-        self.shared.report_contact(peer).await;
+        self.shared.report_event(NetworkEvent::PeerUp { channel, address: address.clone(), peer }).await;
+        self.shared.report_if_contacted_by_cluster(peer).await;
         let via = ReplyPath::OutboundConnection { channel, address: address.clone() };
         let writes = WriteRequestTracker::default();
         let end = connection.run(&self.shared, &via, &self.outbox, &writes).await;
         let has_broken = !self.outbox.is_close_requested();
         self.close_and_report_failure(end).await;
-        self.shared.report(NetworkEvent::PeerLost { channel, address, writes: writes.sent_writes() }).await;
+        self.shared.report_event(NetworkEvent::PeerLost { channel, address, writes: writes.sent_writes() }).await;
         has_broken
     }
 
     /// Cleans up after a connection has ended or could not be established. Closes the send queue, and reports each
     /// request that was still in it as dropped. If one side rejected the other, also reports that.
-    async fn close_and_report_failure(&self, end: ConnectionEnd) {
+    async fn close_and_report_failure(&self, end: DisconnectReason) {
         for event in
             self.outbox.close().into_iter().filter_map(|body| dropped_request_event(self.channel, &self.address, body))
         {
-            self.shared.report(event).await;
+            self.shared.report_event(event).await;
         }
         match end {
-            ConnectionEnd::ClosedByProtocol(peer, close_reason) => {
-                self.shared.report_refused(peer, &self.address, &[], &close_reason).await
+            DisconnectReason::ClosedByProtocol(peer, close_reason) => {
+                self.shared.report_refused_connection(peer, &self.address, &[], &close_reason).await
             }
-            ConnectionEnd::Broken(reason) => {
+            DisconnectReason::Broken(reason) => {
                 log::debug!(channel = ?self.channel, address = self.address, reason, "not connected");
             }
         }

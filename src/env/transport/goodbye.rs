@@ -38,7 +38,7 @@ struct WriteRequestTrackerState {
 }
 
 /// Returns the call id if `body` is a write request, which its caller cannot safely retry.
-fn write_call_id(body: &Body) -> Option<CallId> {
+fn call_id_if_write(body: &Body) -> Option<CallId> {
     let Body::Request { call, request } = body else { return None };
     request.is_write().then_some(*call)
 }
@@ -48,7 +48,7 @@ impl WriteRequestTracker {
     pub fn record_sent(&self, seq: u64, body: &Body) {
         if let Body::Response { call, .. } = body {
             lock(&self.0).pending.remove(call);
-        } else if let Some(call) = write_call_id(body) {
+        } else if let Some(call) = call_id_if_write(body) {
             let WriteRequestTrackerState { sent_write_requests, highest_evicted_call_id, .. } = &mut *lock(&self.0);
             if sent_write_requests.len() == TRACKED_WRITES_MAX
                 && let Some((_, oldest)) = sent_write_requests.pop_front()
@@ -69,7 +69,7 @@ impl WriteRequestTracker {
             return matches!(body, Body::Request { request: Request::Ping, .. });
         }
         state.last_accepted_seq = seq;
-        state.pending.extend(write_call_id(body));
+        state.pending.extend(call_id_if_write(body));
         if state.pending.len() > TRACKED_WRITES_MAX {
             state.pending.pop_first();
         }
@@ -77,7 +77,7 @@ impl WriteRequestTracker {
     }
 
     /// Stops accepting envelopes, except pings.
-    pub fn close(&self) {
+    pub fn stop_accepting_envelopes(&self) {
         lock(&self.0).is_closed = true;
     }
 
@@ -86,8 +86,8 @@ impl WriteRequestTracker {
     }
 
     /// Returns the goodbye frame, which tells the peer the last envelope that was accepted, or `None` if
-    /// [`Self::close`] has not been called.
-    pub fn goodbye(&self) -> Option<ShutdownNotice> {
+    /// [`Self::stop_accepting_envelopes`] has not been called.
+    pub fn shutdown_notice(&self) -> Option<ShutdownNotice> {
         let state = lock(&self.0);
         state.is_closed.then_some(ShutdownNotice { last_accepted_seq: state.last_accepted_seq })
     }
@@ -102,7 +102,7 @@ impl WriteRequestTracker {
     }
 
     /// Returns the call ids of the sent writes that the peer did not accept, according to its goodbye.
-    pub fn not_accepted(&self, ShutdownNotice { last_accepted_seq }: ShutdownNotice) -> Vec<CallId> {
+    pub fn unaccepted_call_ids(&self, ShutdownNotice { last_accepted_seq }: ShutdownNotice) -> Vec<CallId> {
         lock(&self.0)
             .sent_write_requests
             .iter()

@@ -5,11 +5,11 @@
 //! request arrived. A connection is dialled on demand. It stays open until it fails, or until the node finds that it
 //! leads to the wrong peer.
 //!
-//! An envelope is queued while its peer is being dialled. A request is reported as [`NetworkEvent::Dropped`] if
-//! dialling fails, if the connection breaks before the request is written, or if the queue is full. Raft messages and
-//! responses are dropped silently, since no caller waits for them. Once an envelope has been written, its delivery is
-//! unknown. [`NetworkEvent::PeerLost`] reports this when the connection breaks, unless the peer says in a [`goodbye`]
-//! which requests it accepted.
+//! An envelope is queued while its peer is being dialled. A request is reported as
+//! [`NetworkEvent::DroppedBeforeSending`] if dialling fails, if the connection breaks before the request is written, or
+//! if the queue is full. Raft messages and responses are dropped silently, since no caller waits for them. Once an
+//! envelope has been written, its delivery is unknown. [`NetworkEvent::PeerLost`] reports this when the connection
+//! breaks, unless the peer says in a [`goodbye`] which requests it accepted.
 //!
 //! Invariants:
 //! - `send` and `reply` never block, so no caller can be part of a deadlock (by construction);
@@ -56,7 +56,7 @@ use tokio::sync::mpsc;
 
 use super::{
     AllowList, Channel, Identity, LinkFailure, NetworkEvent, NetworkLimits, NetworkSetup, PeerIdentityMatch, Platform,
-    PortKind, ReplyPath, SharedIdentity, Signal, SignalSender,
+    PortKind, ReplyPath, SharedNodeIdentity, Signal, SignalSender,
     failures::FailureTable,
     link::{CloseReason, EnvelopeSequencer},
 };
@@ -82,16 +82,16 @@ pub struct Transport {
 /// The state that all tasks of a [`Transport`] share.
 struct NetworkState {
     env: Platform,
-    identity: SharedIdentity,
+    identity: SharedNodeIdentity,
     limits: NetworkLimits,
     envelope_sequencer: EnvelopeSequencer,
     /// The send queues of outbound connections, by channel and address.
     outbound_send_queues: Mutex<BTreeMap<Channel, BTreeMap<String, Arc<Outbox>>>>,
     /// The send queues of inbound connections, by connection number.
     inbound_send_queues: Mutex<BTreeMap<u64, Arc<Outbox>>>,
-    last_accepted_id: AtomicU64,
+    last_inbound_connection_number: AtomicU64,
     /// The number of open inbound connections on which other nodes may send write requests.
-    open_write_connections: AtomicU64,
+    inbound_write_connection_count: AtomicU64,
     /// Raised by [`Transport::stop_accepting_requests`], when the node starts to shut down.
     shutting_down: SignalSender,
     /// A foreign cluster whose next connection is inspected before it is rejected, see
@@ -114,7 +114,7 @@ impl Transport {
         let Identity { node, incarnation, .. } = setup.identity.get();
         assert!(!node.is_none() && !incarnation.is_none(), "the transport needs a node token and an incarnation");
         let mut listeners = Vec::new();
-        for listen in &setup.listen {
+        for listen in &setup.listen_addresses {
             listeners.push(env.listen(&listen.address, PortKind::Peers).await?);
         }
         let (events, events_out) = mpsc::channel(setup.limits.queued_events_max);
@@ -127,8 +127,8 @@ impl Transport {
             envelope_sequencer: EnvelopeSequencer::default(),
             outbound_send_queues: Mutex::default(),
             inbound_send_queues: Mutex::default(),
-            last_accepted_id: AtomicU64::new(0),
-            open_write_connections: AtomicU64::new(0),
+            last_inbound_connection_number: AtomicU64::new(0),
+            inbound_write_connection_count: AtomicU64::new(0),
             shutting_down: SignalSender::new(),
             foreign_cluster_to_inspect: Mutex::default(),
             failures: Mutex::default(),
@@ -136,8 +136,8 @@ impl Transport {
             dropped_message_events: dropped,
             stopped: keep_alive.signal(),
         });
-        shared.spawn("dropped envelopes", forward_dropped_events(shared.clone(), dropped_out));
-        for (listener, listen) in listeners.into_iter().zip(setup.listen) {
+        shared.spawn("dropped envelopes", report_dropped_requests(shared.clone(), dropped_out));
+        for (listener, listen) in listeners.into_iter().zip(setup.listen_addresses) {
             shared.spawn("accept", accept::accept(shared.clone(), listener, Arc::new(listen)));
         }
         let events = match shared.env.simulator() {
@@ -169,12 +169,13 @@ impl Transport {
 
     fn enqueue(&self, channel: Channel, address: &str, body: Body) {
         if let Some(body) = self.shared.outbox(channel, address).push(body) {
-            self.shared.try_report_dropped(channel, address, body);
+            self.shared.try_report_dropped_request(channel, address, body);
         }
     }
 
     /// Cancels the request `call`, which was passed to [`Self::send`] with the same channel and address. Returns true
-    /// if it was still queued. In that case it will never be sent, and no [`NetworkEvent::Dropped`] is reported.
+    /// if it was still queued. In that case it will never be sent, and no [`NetworkEvent::DroppedBeforeSending`] is
+    /// reported.
     pub fn withdraw(&self, channel: Channel, address: &str, call: CallId) -> bool {
         self.shared.existing_outbox(channel, address).is_some_and(|outbox| outbox.withdraw(call))
     }
@@ -207,7 +208,7 @@ impl Transport {
     /// are still delivered, so that the last writes can commit.
     pub async fn stop_accepting_requests(&self) {
         self.shared.shutting_down.raise();
-        while self.shared.open_write_connections.load(Ordering::Relaxed) > 0 {
+        while self.shared.inbound_write_connection_count.load(Ordering::Relaxed) > 0 {
             self.shared.env.sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     }
@@ -233,7 +234,7 @@ impl Transport {
         verdict: PeerIdentityMatch,
     ) {
         let must_close =
-            lock(&self.shared.failures).record_verdict(self.shared.env.now(), channel, address, node, verdict);
+            lock(&self.shared.failures).record_identity_check(self.shared.env.now(), channel, address, node, verdict);
         if let Some(outbox) = self.shared.existing_outbox(channel, address).filter(|_| must_close) {
             outbox.request_close();
         }
@@ -277,12 +278,12 @@ impl NetworkState {
     }
 
     /// Reports an event to the node. Waits while the event queue is full.
-    async fn report(&self, event: NetworkEvent) {
+    async fn report_event(&self, event: NetworkEvent) {
         let _ = self.events.send(event).await;
     }
 
     /// Reports a dropped envelope without blocking.
-    fn try_report_dropped(&self, channel: Channel, address: &str, body: Body) {
+    fn try_report_dropped_request(&self, channel: Channel, address: &str, body: Body) {
         if let Some(event) = dropped_request_event(channel, address, body)
             && self.dropped_message_events.try_send(event).is_err()
         {
@@ -291,14 +292,14 @@ impl NetworkState {
     }
 
     /// Reports [`NetworkEvent::ContactedByCluster`] if `peer` belongs to a cluster and this node does not yet.
-    async fn report_contact(&self, peer: Identity) {
+    async fn report_if_contacted_by_cluster(&self, peer: Identity) {
         if !peer.cluster.is_none() && self.identity.get().cluster.is_none() {
-            self.report(NetworkEvent::ContactedByCluster { peer }).await;
+            self.report_event(NetworkEvent::ContactedByCluster { peer }).await;
         }
     }
 
     /// Reports that this node or the peer rejected a connection.
-    async fn report_refused(
+    async fn report_refused_connection(
         &self,
         peer: Option<Identity>,
         address: &str,
@@ -308,7 +309,7 @@ impl NetworkState {
         let address = address.to_owned();
         let channels = channels.to_vec();
         let reason = self.describe_close_reason(close_reason);
-        self.report(NetworkEvent::ConnectionRejected { peer, address, channels, reason }).await;
+        self.report_event(NetworkEvent::ConnectionRejected { peer, address, channels, reason }).await;
     }
 
     /// Formats the reason for a closed connection for the log. A peer that runs a release before 0.1.7 rejects our
@@ -328,14 +329,14 @@ impl NetworkState {
 /// Returns the `Dropped` event for `body` if it is a request. No caller waits for other messages.
 fn dropped_request_event(channel: Channel, address: &str, body: Body) -> Option<NetworkEvent> {
     match body {
-        Body::Request { .. } => Some(NetworkEvent::Dropped { channel, address: address.to_owned(), body }),
+        Body::Request { .. } => Some(NetworkEvent::DroppedBeforeSending { channel, address: address.to_owned(), body }),
         _ => None,
     }
 }
 
-async fn forward_dropped_events(shared: Arc<NetworkState>, mut dropped: mpsc::Receiver<NetworkEvent>) {
+async fn report_dropped_requests(shared: Arc<NetworkState>, mut dropped: mpsc::Receiver<NetworkEvent>) {
     while let Some(event) = dropped.recv().await {
-        shared.report(event).await;
+        shared.report_event(event).await;
     }
 }
 

@@ -101,7 +101,9 @@ impl Outbox {
     /// Removes the request `call` from the queue. Returns true if it was queued.
     pub(super) fn withdraw(&self, call: CallId) -> bool {
         let mut state = self.lock();
-        let Some(at) = state.queued_messages.iter().position(|(_, body)| body.is_request(call)) else { return false };
+        let Some(at) = state.queued_messages.iter().position(|(_, body)| body.is_request_with_id(call)) else {
+            return false;
+        };
         let (bytes, _) = state.queued_messages.remove(at).expect("the index is in range");
         state.queued_bytes -= bytes;
         true

@@ -20,16 +20,16 @@ fn error_messages(body: &mut Body) -> Vec<&mut String> {
             ProphetReply::Refused(text) | ProphetReply::RefusedWithCause(_, text) | ProphetReply::RetryLater(text),
         )
         | Response::ConsistentSnapshot(
-            ConsistentSnapshotReply::RetryLater(text) | ConsistentSnapshotReply::Lost(text),
+            ConsistentSnapshotReply::RetryLater(text) | ConsistentSnapshotReply::ValueLost(text),
         )
-        | Response::Join(JoinReply::Refused(text) | JoinReply::Removed(text) | JoinReply::RetryLater(text)) => {
+        | Response::Join(JoinReply::Refused(text) | JoinReply::MemberRemoved(text) | JoinReply::RetryLater(text)) => {
             vec![text]
         }
         Response::Prophet(ProphetReply::Operators { recent, .. }) => {
             recent.iter_mut().map(|operator| &mut operator.outcome).collect()
         }
         Response::HealthReport(health_report) => {
-            health_report.unreachable.iter_mut().map(|(_, reason)| reason).collect()
+            health_report.unreachable_addresses.iter_mut().map(|(_, reason)| reason).collect()
         }
         _ => Vec::new(),
     }

@@ -7,8 +7,8 @@ use matrixkv_base::{
     config::ClusterSettings,
     types::{Instant, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
-        DiskRequest, HotKey, LongHeldLock, MemberInfo, ProphetHealthView, ProphetReply, ProphetRequest, Request,
-        Response, SlowStore, StoreInfo, TopUsageReport, Traffic,
+        ClientRequestCounters, DiskRequest, HotKey, LongHeldLock, MemberInfo, ProphetHealthView, ProphetReply,
+        ProphetRequest, Request, Response, SlowStore, StoreInfo, TopUsageReport,
     },
 };
 use matrixkv_core::health::{Diagnosis, HealthPoll, MemberPollStatus, PollResponse, ProphetLeaderStatus};
@@ -78,7 +78,7 @@ impl HealthChecker {
             let started_at = self.router.env().now();
             // Do not poll any store if this node has not registered with Prophet yet, because no store would respond to
             // it.
-            let (routes, stores) = match cluster.store.is_none() {
+            let (routes, stores) = match cluster.local_store.is_none() {
                 true => Default::default(),
                 false => (cluster.routes.clone(), self.stores_to_poll(cluster.stores.clone())),
             };
@@ -123,7 +123,7 @@ impl HealthChecker {
     }
 
     /// Returns the request counts of each active store, or `None` for a store that does not respond.
-    pub fn request_counts_by_store(&self) -> BoxFuture<'_, Vec<(StoreId, Option<Traffic>)>> {
+    pub fn request_counts_by_store(&self) -> BoxFuture<'_, Vec<(StoreId, Option<ClientRequestCounters>)>> {
         Box::pin(async move {
             let mut stores: Vec<StoreInfo> = self.router.address_book().stores.values().cloned().collect();
             stores.retain(|info| !info.state.is_lost_or_removed());
@@ -131,7 +131,7 @@ impl HealthChecker {
                 let call = self.router.rpc().call(
                     Channel::Client,
                     &info.client_address,
-                    Request::RequestCounters,
+                    Request::ClientRequestCounters,
                     self.peer_timeout(),
                 );
                 match call.await {
@@ -230,7 +230,7 @@ impl HealthChecker {
     }
 
     async fn slow_stores(&self, has_prophet: bool) -> Vec<SlowStore> {
-        match self.try_query_prophet(has_prophet, ProphetRequest::SlowStores(None)).await {
+        match self.try_query_prophet(has_prophet, ProphetRequest::ReportAndListSlowStores(None)).await {
             Some(ProphetReply::SlowStores(slow)) => slow,
             _ => Vec::new(),
         }
@@ -240,7 +240,7 @@ impl HealthChecker {
     async fn fetch_long_held_locks(&self) -> Vec<LongHeldLock> {
         let responses = self.router.store_addresses().into_iter().map(async |address| {
             match self.router.rpc().call(Channel::Client, &address, Request::LongHeldLocks, self.peer_timeout()).await {
-                Ok(Response::LongLocks(locks)) => locks,
+                Ok(Response::LongHeldLocks(locks)) => locks,
                 _ => Vec::new(),
             }
         });

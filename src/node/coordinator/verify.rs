@@ -18,7 +18,7 @@ use matrixkv_env::Channel;
 use crate::router::Router;
 
 /// Timeout for another node's response.
-const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+const PEER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which the stores are polled for the progress of a verification.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of extra progress polls after all stores have verified their data. These polls give the stores time to repair
@@ -91,7 +91,7 @@ impl ReplicaVerifier {
                 Channel::Client,
                 &info.client_address,
                 request.clone(),
-                rpc.add_round_trip_margin(PEER_TIMEOUT),
+                rpc.add_round_trip_margin(PEER_RESPONSE_TIMEOUT),
             );
             let response = call.await.ok();
             (info, response)
@@ -151,7 +151,7 @@ impl ReplicaVerifier {
             let mut corrupt_store = None;
             for store in &verifying {
                 let report = reports.get(store).filter(|report| report.corrupt_file.is_none());
-                let found = report.and_then(|report| Some((report.corrupt_values, report.verification.as_ref()?)));
+                let found = report.and_then(|report| Some((report.corrupt_value_count, report.verification.as_ref()?)));
                 let (values, progress) =
                     found.ok_or_else(|| Rejection(format!("{store} did not finish verifying its data")))?;
                 is_done &= progress.is_done;
@@ -208,7 +208,7 @@ impl ReplicaComparison {
         earlier: &mut HashHistory,
     ) {
         let mut stores_by_shard: BTreeMap<ShardId, BTreeSet<StoreId>> = BTreeMap::new();
-        for (store, ReplicaHashes { shard, hashes }) in poll {
+        for (store, ReplicaHashes { shard, hashes_by_log_index: hashes }) in poll {
             if !hashes.is_empty() {
                 stores_by_shard.entry(shard).or_default().insert(store);
             }
@@ -264,7 +264,7 @@ mod tests {
         let mut earlier = HashHistory::new();
         for poll in polls {
             let replicas = poll.iter().map(|(shard, store, hashes)| {
-                (StoreId(*store), ReplicaHashes { shard: ShardId(*shard), hashes: hashes.to_vec() })
+                (StoreId(*store), ReplicaHashes { shard: ShardId(*shard), hashes_by_log_index: hashes.to_vec() })
             });
             comparison.add_polled_hashes(replicas.collect(), &voters, &mut earlier);
         }
@@ -272,7 +272,7 @@ mod tests {
     }
 
     /// Returns a result in which shard 1 is equal, shard 2 differs and shard 3 is undecided.
-    fn equal_different_and_undecided() -> ReplicaComparison {
+    fn comparison_with_each_outcome() -> ReplicaComparison {
         let [equal, different, undecided] = [1, 2, 3].map(|id| BTreeSet::from([ShardId(id)]));
         ReplicaComparison { consistent_shards: equal, diverged_shards: different, inconclusive_shards: undecided }
     }
@@ -288,7 +288,7 @@ mod tests {
             (3, 2, &[(33, 5)]),
             (3, 3, &[(7, 1)]),
         ];
-        assert_eq!(compare(&[poll]), equal_different_and_undecided());
+        assert_eq!(compare(&[poll]), comparison_with_each_outcome());
     }
 
     #[test]
@@ -322,6 +322,6 @@ mod tests {
             (3, 1, &[(64, 2)]),
             (3, 2, &[(32, 1)]),
         ];
-        assert_eq!(compare(&[first, second]), equal_different_and_undecided());
+        assert_eq!(compare(&[first, second]), comparison_with_each_outcome());
     }
 }

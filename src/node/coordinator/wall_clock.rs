@@ -18,7 +18,7 @@ const WALL_CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns the highest Unix time in milliseconds that the wall clocks of a majority of the stores have reached. Returns
 /// `None` if no majority responds, or if the cluster version is too old for this request.
 pub async fn majority_wall_time(router: &Router) -> Option<u64> {
-    if !router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
+    if !router.supports_version(ClusterVersion::RELEASE_0_2_0) {
         return None;
     }
     let mut stores: Vec<StoreInfo> = router.address_book().stores.values().cloned().collect();

@@ -10,14 +10,14 @@ use matrixkv_env::Identity;
 use crate::{
     NodeError,
     context::Context,
-    data::corruption_files::{CorruptionFiles, SavedPeerAddresses},
+    data::corruption_files::{MarkerAndQuarantineFiles, SavedPeerAddresses},
 };
 
 /// Periodically updates the file `store.peers`, which lists the nodes to contact if the engines cannot be opened. Its
 /// presence also allows this node to abandon corrupt data files, so it is deleted whenever the cluster could not
 /// survive the loss of this node.
 pub(crate) async fn maintain_peers_file(context: Arc<Context>) -> Result<(), NodeError> {
-    let files = CorruptionFiles::new(&context.env, &context.config);
+    let files = MarkerAndQuarantineFiles::new(&context.env, &context.config);
     let mut has_file = files.has_peers_file()?;
     let mut saved = files.read_peer_addresses();
     loop {

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     context::Context,
-    data::corruption_files::CorruptionFiles,
+    data::corruption_files::MarkerAndQuarantineFiles,
     driver::mailbox::{ReplyTo, StoreMailbox},
 };
 
@@ -47,13 +47,13 @@ impl DiskRequestHandler {
             DiskRequest::ListOrphanedRanges => return self.clone().respond_with_orphaned_ranges(ticket),
             DiskRequest::ListLocks { from } => return self.clone().respond_with_stored_locks(ticket, from),
             DiskRequest::StartFullSpeedScrub => {
-                let mut report = state.report();
+                let mut report = state.lock_report();
                 report.verification = Some(VerificationProgress::default());
                 state.is_verification_requested.store(true, Ordering::Release);
                 state.wake_scrub.notify_one();
             }
             DiskRequest::DiscardLostValues => {
-                state.must_discard_lost_values.store(true, Ordering::Release);
+                state.must_discard_unrepairable_values.store(true, Ordering::Release);
                 state.wake_repair.notify_one();
             }
             DiskRequest::GetDiskReport | DiskRequest::GetReplicaHashes => {}
@@ -62,8 +62,10 @@ impl DiskRequestHandler {
             // Report quarantined files even though no store is running. While Prophet is down, a node that has
             // quarantined its files cannot register a new store, and the preview of a disaster recovery must still
             // learn of those files.
-            state.report().has_quarantined_files =
-                CorruptionFiles::new(&self.context.env, &self.context.config).has_quarantined_files().unwrap_or(false);
+            state.lock_report().has_quarantined_files =
+                MarkerAndQuarantineFiles::new(&self.context.env, &self.context.config)
+                    .has_quarantined_files()
+                    .unwrap_or(false);
             let report = DiskReport { store: self.context.identity.get().store, ..DiskReport::default() };
             self.respond(ticket, DiskReply::Report(Box::new(report)));
         }
@@ -74,7 +76,7 @@ impl DiskRequestHandler {
     pub fn respond(&self, ticket: u64, mut reply: DiskReply) {
         if let DiskReply::Report(report) = &mut reply {
             let DiskReport { store, is_dropping_raft_entries, stalled_shards, .. } = std::mem::take(&mut **report);
-            let mut own = self.disk_state.report().clone();
+            let mut own = self.disk_state.lock_report().clone();
             // Report an unrepaired corrupt block only if no verification (a full-speed scrub) is in progress. A running
             // verification will check that block again.
             if own.corrupt_file.is_none() && own.verification.as_ref().is_none_or(|scrub| scrub.is_done) {
@@ -82,8 +84,14 @@ impl DiskRequestHandler {
             }
             // The repair task updates `own.corrupt_values`, and may not have seen the most recently found corrupt
             // values yet. Use the engine's count if it is higher.
-            let corrupt_values = own.corrupt_values.max(self.context.engine.corrupt_value_count() as u64);
-            **report = DiskReport { store, is_dropping_raft_entries, stalled_shards, corrupt_values, ..own };
+            let corrupt_values = own.corrupt_value_count.max(self.context.engine.corrupt_value_count() as u64);
+            **report = DiskReport {
+                store,
+                is_dropping_raft_entries,
+                stalled_shards,
+                corrupt_value_count: corrupt_values,
+                ..own
+            };
         }
         self.store.respond(ticket, Response::Disk(reply));
     }
@@ -119,7 +127,11 @@ impl DiskRequestHandler {
         self.context.env.clone().spawn("send a copy", async move {
             buggify!(Corruption, "value-copy-late");
             let engine = self.context.engine.clone();
-            let id = RowKeyAndHash { key: key.clone(), hash, header: Bytes::copy_from_slice(row_header_bytes(&start)) };
+            let id = RowKeyAndHash {
+                key: key.clone(),
+                hash,
+                current_row_header: Bytes::copy_from_slice(row_header_bytes(&start)),
+            };
             // If this node has a corrupt file, look for the value directly in the value log before trying the B-tree.
             // Reading a corrupt B-tree page would make this node exit without responding. This node may hold the last
             // intact copy of the value, and so cannot abandon its corrupt files until the requester has fetched that
@@ -129,7 +141,7 @@ impl DiskRequestHandler {
             if has_corrupt_file {
                 match self
                     .disk_state
-                    .live_value_log_searcher
+                    .active_value_log_searcher
                     .look_up_in_live_log(&self.context.env, &self.context.config, id.clone())
                     .await
                 {

@@ -35,7 +35,7 @@ pub(crate) struct DiskState {
     no_intact_copy_reasons: Mutex<BTreeMap<Bytes, NoIntactCopyReason>>,
     pub(super) wake_repair: Notify,
     /// Whether an administrator has asked to delete the keys whose values are corrupt on all replicas.
-    pub(super) must_discard_lost_values: AtomicBool,
+    pub(super) must_discard_unrepairable_values: AtomicBool,
     /// Notified once the store is running. The task that handles corrupt data files waits for this.
     pub(super) store_started: Notify,
     /// Wakes the scrub task to start a verification, which is a scrub at full speed.
@@ -45,7 +45,7 @@ pub(crate) struct DiskState {
     pub(super) quarantined_value_log_searcher: ValueLogSearcher,
     /// Searches the value log that is in use by scanning it. This finds values that cannot be looked up because the
     /// B-tree has a corrupt page.
-    pub(super) live_value_log_searcher: ValueLogSearcher,
+    pub(super) active_value_log_searcher: ValueLogSearcher,
     /// Prophet's engine, if the data directory has one.
     pub(super) prophet_engine: Option<Engine>,
 }
@@ -66,10 +66,10 @@ impl DiskState {
     }
 
     pub fn has_corrupt_file(&self) -> bool {
-        self.report().corrupt_file.is_some()
+        self.lock_report().corrupt_file.is_some()
     }
 
-    pub(super) fn report(&self) -> MutexGuard<'_, DiskReport> {
+    pub(super) fn lock_report(&self) -> MutexGuard<'_, DiskReport> {
         self.report.lock().expect("lock poisoned")
     }
 
@@ -94,7 +94,7 @@ impl DiskState {
     pub(super) fn pending_block_repair_message(&self, store: &Engine) -> Option<String> {
         let (name, bytes) = self
             .engines_with_file_names(store)
-            .find_map(|(name, engine)| Some((name, engine.space_needed_for_rewrite()?)))?;
+            .find_map(|(name, engine)| Some((name, engine.space_needed_for_repair()?)))?;
         Some(format!(
             "{name} has a wrong block, and its rewrite waits for {} MB of free space",
             bytes.div_ceil(1 << 20)

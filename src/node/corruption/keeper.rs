@@ -21,13 +21,13 @@ use matrixkv_core::{
 use matrixkv_env::{Identity, Platform, SharedLock};
 use tokio::sync::oneshot;
 
-use super::{disk_state::DiskState, offline_client::OfflineClient, recheck};
+use super::{disk_state::DiskState, offline_client::NonMemberRpcClient, recheck};
 use crate::{
     NodeError, StopSignal,
     context::Context,
     coordinator::{health::HealthChecker, verify::ReplicaVerifier},
     data::{
-        corruption_files::CorruptionFiles,
+        corruption_files::MarkerAndQuarantineFiles,
         data_dir::{self, DataDir},
     },
     error::{Error, unavailable},
@@ -38,7 +38,7 @@ use crate::{
 pub(crate) struct DataDirLifecycleDriver {
     env: Platform,
     config: Config,
-    files: CorruptionFiles,
+    files: MarkerAndQuarantineFiles,
     lifecycle: DataDirLifecycle,
     /// The data directory's status when the lifecycle state machine last handled an event.
     status: DataDirStatus,
@@ -54,7 +54,7 @@ struct ClusterHealthPoller {
 
 impl DataDirLifecycleDriver {
     pub fn new(env: &Platform, config: &Config) -> Self {
-        let files = CorruptionFiles::new(env, config);
+        let files = MarkerAndQuarantineFiles::new(env, config);
         let lifecycle = DataDirLifecycle::default();
         let status = DataDirStatus::default();
         DataDirLifecycleDriver { env: env.clone(), config: config.clone(), files, lifecycle, status }
@@ -83,7 +83,7 @@ impl DataDirLifecycleDriver {
                     }
                     Err(error) => return Err(error),
                 },
-                action if action.changes_files() => self.change_files(action).await?,
+                action if action.changes_files() => self.execute_file_action(action).await?,
                 action => tokio::select! {
                     biased;
                     () = stop.raised() => return Ok(None),
@@ -105,7 +105,7 @@ impl DataDirLifecycleDriver {
         let mut failure = Some(failure);
         loop {
             let event = if action.changes_files() {
-                match self.change_files(action).await {
+                match self.execute_file_action(action).await {
                     Ok(event) => event,
                     Err(error) => return error,
                 }
@@ -132,7 +132,7 @@ impl DataDirLifecycleDriver {
     pub fn update_disk_report(&self, context: &Context, disk_state: &DiskState) {
         let own = self.lifecycle.report();
         context.metrics.set_has_corrupt_file(own.corrupt_file.is_some());
-        let mut report = disk_state.report();
+        let mut report = disk_state.lock_report();
         report.corrupt_file = own.corrupt_file;
         report.quarantine_refusal_reason = own.reason_to_keep_files;
         report.is_quarantine_pending = own.is_leaving;
@@ -161,7 +161,7 @@ impl DataDirLifecycleDriver {
         }
     }
 
-    async fn change_files(&self, action: Action) -> Result<LifecycleEvent, NodeError> {
+    async fn execute_file_action(&self, action: Action) -> Result<LifecycleEvent, NodeError> {
         buggify!(QuarantineRecovery, "file-change-late");
         match action {
             // If the corruption marker file cannot be written, the node exits. Report the original corruption as the
@@ -171,7 +171,7 @@ impl DataDirLifecycleDriver {
                 .save_marker(&marker)
                 .await
                 .map_err(|error| self.lifecycle.report().corrupt_file.map_or(error, NodeError::Disk))?,
-            Action::ClearMarker(permit) => self.files.remove_marker(permit).await?,
+            Action::ClearCorruptionMarker(permit) => self.files.remove_marker(permit).await?,
             Action::AbandonFiles(permit) => self.files.abandon(permit).await?,
             Action::QuarantineFiles(permit) => {
                 data_dir::free_ballast_if_full(&self.env, &self.config)?;
@@ -214,7 +214,7 @@ impl DataDirLifecycleDriver {
             "it cannot read the addresses of its peers either; if `ctl status` shows that all shards serve, move its data \
              folder away",
         ))?;
-        let client = OfflineClient::connect(&self.env, &self.config, peers.cluster)
+        let client = NonMemberRpcClient::connect(&self.env, &self.config, peers.cluster)
             .await
             .map_err(|error| unavailable(error.to_string()))?;
         let (knowledge, _) = client.fetch_inventories(&peers.addresses).await;
@@ -276,12 +276,12 @@ impl ClusterHealthPoller {
 
 /// Converts a task's `error` to a lifecycle event if it indicates corruption. Any other error is returned unchanged,
 /// and makes the node exit.
-pub(crate) fn corruption_event(
+pub(crate) fn corruption_event_from_error(
     context: &Context,
     disk_state: &DiskState,
     error: NodeError,
 ) -> Result<LifecycleEvent, NodeError> {
-    let (fault, FailedRead { message, is_zeroed, shard }) =
+    let (fault, FailedRead { message, is_block_zeroed: is_zeroed, shard }) =
         match (error, disk_state.first_engine_error(&context.engine)) {
             (NodeError::CorruptOrUnreadableFile(fault, read), _) => (fault, read),
             // If a task reports a generic disk error, use the first error that the engine recorded instead. Only that

@@ -14,9 +14,9 @@ use futures_util::future::join_all;
 use matrixkv_base::{
     config::Config,
     types::{ClusterId, Incarnation, NodeToken, StoreId},
-    wire::{Body, ClusterKnowledge, Request, Response},
+    wire::{Body, KnownClusterMetadata, Request, Response},
 };
-use matrixkv_env::{Channel, Identity, NetworkEvent, NetworkSetup, Platform, SharedIdentity, Transport};
+use matrixkv_env::{Channel, Identity, NetworkEvent, NetworkSetup, Platform, SharedNodeIdentity, Transport};
 use tokio::sync::mpsc;
 
 use crate::router::{AddressBook, ProphetClient, Router, RpcClient};
@@ -25,13 +25,13 @@ use crate::router::{AddressBook, ProphetClient, Router, RpcClient};
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An RPC client with which a node calls its peers while it is not running as a member of the cluster.
-pub(super) struct OfflineClient {
+pub(super) struct NonMemberRpcClient {
     env: Platform,
     rpc: RpcClient,
-    identity: SharedIdentity,
+    identity: SharedNodeIdentity,
 }
 
-impl OfflineClient {
+impl NonMemberRpcClient {
     /// Creates a client with a new random identity, so that peers do not associate it with any data directory.
     pub async fn connect(env: &Platform, config: &Config, cluster: ClusterId) -> io::Result<Self> {
         let node = NodeToken(env.rng().nonzero_id() >> 11);
@@ -43,8 +43,9 @@ impl OfflineClient {
     /// (start count and number of durable batches) of each data directory by its node token, so a request for that
     /// version must carry the directory's token.
     pub async fn connect_as(env: &Platform, config: &Config, identity: Identity) -> io::Result<Self> {
-        let identity = SharedIdentity::new(Identity { store: StoreId::NONE, ..identity });
-        let setup = NetworkSetup { identity: identity.clone(), listen: Vec::new(), limits: (&config.limits).into() };
+        let identity = SharedNodeIdentity::new(Identity { store: StoreId::NONE, ..identity });
+        let setup =
+            NetworkSetup { identity: identity.clone(), listen_addresses: Vec::new(), limits: (&config.limits).into() };
         let (network, mut events) = Transport::start(env.clone(), setup).await?;
         // Pass a local channel whose receiver is dropped, so that calls to the node's own address fail immediately.
         let rpc = RpcClient::new(env.clone(), network, config.addr_advertise_client.clone(), mpsc::channel(1).0);
@@ -58,12 +59,14 @@ impl OfflineClient {
                     NetworkEvent::PeerLost { channel, address, writes } => {
                         calls.on_connection_lost(channel, &address, &writes)
                     }
-                    NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => calls.on_send_failed(call),
+                    NetworkEvent::DroppedBeforeSending { body: Body::Request { call, .. }, .. } => {
+                        calls.on_send_failed(call)
+                    }
                     _ => {}
                 }
             }
         });
-        Ok(OfflineClient { env: env.clone(), rpc, identity })
+        Ok(NonMemberRpcClient { env: env.clone(), rpc, identity })
     }
 
     pub async fn call(&self, address: &str, request: Request) -> Option<Response> {
@@ -72,9 +75,9 @@ impl OfflineClient {
 
     /// Requests an inventory from each of the `addresses`. Returns the merged knowledge of the cluster, and the
     /// addresses that responded.
-    pub async fn fetch_inventories(&self, addresses: &[String]) -> (ClusterKnowledge, BTreeSet<String>) {
-        let responses = join_all(addresses.iter().map(|address| self.call(address, Request::Inventory))).await;
-        let mut knowledge = ClusterKnowledge::default();
+    pub async fn fetch_inventories(&self, addresses: &[String]) -> (KnownClusterMetadata, BTreeSet<String>) {
+        let responses = join_all(addresses.iter().map(|address| self.call(address, Request::RecoveryInventory))).await;
+        let mut knowledge = KnownClusterMetadata::default();
         let mut responded = BTreeSet::new();
         for (address, response) in addresses.iter().zip(responses) {
             if let Some(Response::Inventory(inventory)) = response {
@@ -87,7 +90,7 @@ impl OfflineClient {
 
     /// Creates a request router that acts as the node of `store`, and that knows the cluster's stores and Prophet
     /// members from `knowledge`.
-    pub fn router(&self, config: &Config, knowledge: ClusterKnowledge, store: StoreId) -> Router {
+    pub fn router(&self, config: &Config, knowledge: KnownClusterMetadata, store: StoreId) -> Router {
         let mut address_book = AddressBook { version: knowledge.version, ..AddressBook::default() };
         address_book.update_from_prophet(knowledge.stores, knowledge.members);
         let env = self.env.clone();

@@ -92,7 +92,7 @@ struct Repairer {
 }
 
 /// Runs the repair task, which repairs every value that the engine lists as corrupt.
-pub(crate) async fn run(
+pub(crate) async fn run_repair_task(
     context: Arc<Context>,
     disk_state: Arc<DiskState>,
     store_mailbox: StoreMailbox,
@@ -156,7 +156,7 @@ impl Repairer {
     fn next_values_to_repair(&mut self) -> Vec<u64> {
         let now = self.context.env.now();
         let mut before = std::mem::take(&mut self.pending_repairs_by_offset);
-        let must_discard = self.disk_state.must_discard_lost_values.swap(false, Ordering::AcqRel);
+        let must_discard = self.disk_state.must_discard_unrepairable_values.swap(false, Ordering::AcqRel);
         for value in self.context.engine.corrupt_values() {
             let known = before.remove(&value.offset()).filter(|known| known.value.hash() == value.hash());
             let mut pending_repair = known.unwrap_or(PendingRepair {
@@ -269,7 +269,7 @@ impl Repairer {
             };
             repair_state = repair_state_from_replies(&replies, owner.applied_index);
             if repair_state == RepairState::Lost {
-                let other_replies = self.request_from_non_replicas(owner, value).await;
+                let other_replies = self.request_copies_from_non_replicas(owner, value).await;
                 if self.repair_from(&other_replies, value).await? {
                     return Ok(None);
                 }
@@ -318,7 +318,11 @@ impl Repairer {
     /// Requests an intact copy of `value` from this store and from the stores that have no replica of its shard. A node
     /// that has quarantined its data files rejoins as a new store, so even a store without a replica may find the value
     /// in those old files.
-    async fn request_from_non_replicas(&self, owner: &StoredReplica, value: &CorruptValue) -> Vec<Option<DiskReply>> {
+    async fn request_copies_from_non_replicas(
+        &self,
+        owner: &StoredReplica,
+        value: &CorruptValue,
+    ) -> Vec<Option<DiskReply>> {
         let own = self.context.identity.get().store;
         let stores = self.context.address_book().stores.clone();
         let is_unqueried = |id: StoreId| id == own || owner.shard.peer_on(id).is_none();
@@ -372,7 +376,7 @@ impl Repairer {
         if is_repaired {
             self.disk_state.no_intact_copy_reasons().remove(&value.key);
             log::warn!(key = abbreviate_key(&value.key), "repaired a damaged value in store.values");
-            self.disk_state.report().repaired_value_count += 1;
+            self.disk_state.lock_report().repaired_value_count += 1;
             self.context.metrics.record_value_repair();
         }
         Ok(is_repaired)
@@ -401,8 +405,8 @@ impl Repairer {
         keys.truncate(REPORTED_CORRUPT_KEYS_MAX);
         self.context.metrics.set_corrupt_value_count(all.len() as u64);
         {
-            let mut report = self.disk_state.report();
-            (report.corrupt_values, report.corrupt_keys) = (all.len() as u64, keys);
+            let mut report = self.disk_state.lock_report();
+            (report.corrupt_value_count, report.corrupt_keys) = (all.len() as u64, keys);
         }
         self.last_reported_corruption =
             self.store_mailbox.send(store::Input::CorruptValues(all.clone())).then_some(all);
@@ -455,7 +459,7 @@ fn has_newer_shard<'a>(routed: Option<Epoch>, own: Epoch, mut replies: impl Iter
 fn delete_lost_key(context: &Context, value: &CorruptValue) {
     let when = When::Version(version_of_corrupt_value(value).unwrap_or(u64::MAX));
     let router = context.router.clone();
-    let write = Write { when, ..Write::unconditional(value.key.clone(), Edit::Remove) };
+    let write = Write { precondition: when, ..Write::unconditional(value.key.clone(), Edit::Remove) };
     // Ignore the result: the deletion is retried for as long as the value stays in the list of corrupt values.
     context.env.spawn("delete a lost key", async move { drop(router.send(Op::Write(write)).await) });
 }

@@ -42,7 +42,7 @@ const PAUSE_TO_WORK_RATIO: u32 = 19;
 const SCRUB_STEP_PAUSE_MIN: Duration = Duration::from_millis(5);
 /// The scrub's position is persisted only if the wait before the next replica is longer than this. With shorter waits
 /// the scrub advances quickly, so losing its position in a restart costs little time.
-const CHECKPOINT_PAUSE_THRESHOLD: Duration = Duration::from_secs(10);
+const PAUSE_WITHOUT_CHECKPOINT_MAX: Duration = Duration::from_secs(10);
 /// The longest time that the scrub task sleeps before it checks its schedule again.
 const SCHEDULE_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// The delay before each scrub step while the engine's list of corrupt values is more than half full, so that repairs
@@ -102,11 +102,11 @@ pub(crate) async fn run(
         }
         if disk_state.is_verification_requested.swap(false, Ordering::AcqRel) {
             buggify!(QuarantineRecovery, "verification-late");
-            scrubber.verify().await?;
+            scrubber.verify_all_data().await?;
         } else if !interval.is_zero() && position.due <= context.env.unix_time() {
             (position, is_saved) = (scrubber.scrub_next_replica(position.from, interval).await?, false);
         }
-        let is_far = position.due > context.env.unix_time() + CHECKPOINT_PAUSE_THRESHOLD;
+        let is_far = position.due > context.env.unix_time() + PAUSE_WITHOUT_CHECKPOINT_MAX;
         if !is_saved && is_far {
             put_meta(&context.env, &context.engine, SCRUB_POSITION_ROW_KEY, encode(&position)).await?;
             is_saved = true;
@@ -143,7 +143,7 @@ impl Scrubber {
                     probe!(Corruption, "a slow scrub has read all data of a node");
                     return Ok(ScrubPosition { from: Vec::new(), due });
                 };
-                (engine, scrub) = (prophet, Scrub::for_file_without_shards());
+                (engine, scrub) = (prophet, Scrub::for_engine_without_shards());
             }
             self.pause_after_step(step_duration).await;
         }
@@ -168,11 +168,11 @@ impl Scrubber {
     }
 
     /// Reads all data at full speed. A later verification request aborts this pass and starts a new one.
-    async fn verify(&self) -> Result<(), EngineError> {
+    async fn verify_all_data(&self) -> Result<(), EngineError> {
         let store_scrub = self.start_scrub(Vec::new()).await?;
         let mut progress =
             VerificationProgress { bytes_total: store_scrub.bytes_total, ..VerificationProgress::default() };
-        let prophet_scrub = self.prophet_engine.iter().map(|engine| (engine, Scrub::for_file_without_shards()));
+        let prophet_scrub = self.prophet_engine.iter().map(|engine| (engine, Scrub::for_engine_without_shards()));
         for (engine, mut scrub) in [(&self.context.engine, store_scrub)].into_iter().chain(prophet_scrub) {
             while !scrub.is_done() {
                 let scrubbed;
@@ -244,7 +244,7 @@ impl Scrubber {
     /// has been requested meanwhile, publishes nothing and returns `false`. The caller must then start over, because
     /// the new request also covers the rows that were already read.
     fn publish_progress(&self, progress: &VerificationProgress) -> bool {
-        let mut report = self.disk_state.report();
+        let mut report = self.disk_state.lock_report();
         let is_current = !self.disk_state.is_verification_requested.load(Ordering::Acquire);
         if is_current {
             report.verification = Some(progress.clone());

@@ -28,11 +28,11 @@ use matrixkv_core::{
 };
 use matrixkv_env::{Disk, Identity, Platform};
 
-use super::offline_client::OfflineClient;
+use super::offline_client::NonMemberRpcClient;
 use crate::{
     NodeError,
     data::{
-        corruption_files::CorruptionFiles,
+        corruption_files::MarkerAndQuarantineFiles,
         data_dir::{self, PROPHET_FILE, ProphetMembership, STORE_FILE},
         fencing_errors,
     },
@@ -42,7 +42,7 @@ use crate::{
 const INTEGRITY_CHECK_STEP_BYTES: u64 = 1 << 20;
 
 /// Maps the `addr-client` of each other node to its name, or to that same address if the name is unknown.
-type PeerNames = BTreeMap<String, String>;
+type PeerNamesByAddress = BTreeMap<String, String>;
 
 /// The result of putting a node's quarantined files back into use with [`restore_quarantined_files`].
 pub struct RestoredQuarantinedFiles {
@@ -79,7 +79,7 @@ pub async fn restore_quarantined_files(
     config: &Config,
     stopped: &[String],
 ) -> Result<RestoredQuarantinedFiles, UnquarantineError> {
-    let files = CorruptionFiles::new(env, config);
+    let files = MarkerAndQuarantineFiles::new(env, config);
     let dir = &config.dir_data;
     // Check that the data directory exists first, because locking would create it.
     env.disk().list(dir)?;
@@ -93,10 +93,11 @@ pub async fn restore_quarantined_files(
         files.quarantine(permit).await?;
     }
     let number = files.quarantined_file_set_numbers()?.pop_last();
-    let number = number.ok_or_else(|| rejected(format!("{} has no files that were set aside", dir.display())))?;
+    let number =
+        number.ok_or_else(|| rejection_error(format!("{} has no files that were set aside", dir.display())))?;
     let path = |name| files.quarantined_path(number, name);
     let not_intact = |reason: UnquarantineError| {
-        rejected(format!(
+        rejection_error(format!(
             "the files damaged-{number}.* are not whole: {reason}. `matrixkv inspect {} --rows` prints what can be read",
             path(STORE_FILE).display()
         ))
@@ -115,13 +116,13 @@ pub async fn restore_quarantined_files(
     verify_all_rows(&engine, Scrub::for_store(&engine.view(), Vec::new())).map_err(not_intact)?;
     prophet
         .iter()
-        .try_for_each(|prophet| verify_all_rows(prophet, Ok(Scrub::for_file_without_shards())))
+        .try_for_each(|prophet| verify_all_rows(prophet, Ok(Scrub::for_engine_without_shards())))
         .map_err(not_intact)?;
     record.append_data_dir_version(&engine, prophet.as_ref());
     // Collect the peers' addresses from the quarantined `store.peers` file as well as from the address book. The
     // address book is persisted a few seconds later than that file, so it may lack some peers.
     let addresses = files.read_quarantined_peer_addresses(number).map(|peers| peers.addresses).unwrap_or_default();
-    let mut known: PeerNames = addresses.into_iter().map(|address| (address.clone(), address)).collect();
+    let mut known: PeerNamesByAddress = addresses.into_iter().map(|address| (address.clone(), address)).collect();
     for store in address_book.stores.into_values() {
         add_peer(&mut known, store, record.store);
     }
@@ -141,12 +142,12 @@ pub async fn restore_quarantined_files(
     Ok(RestoredQuarantinedFiles { store: record.store, displaced_files_pattern: files.unquarantine(permit).await? })
 }
 
-fn rejected(reason: String) -> UnquarantineError {
+fn rejection_error(reason: String) -> UnquarantineError {
     Rejection(reason).into()
 }
 
 fn missing_file_error(name: &str) -> UnquarantineError {
-    rejected(format!("{name} is missing"))
+    rejection_error(format!("{name} is missing"))
 }
 
 /// Opens the engine at `path`, or returns `None` if the file does not exist.
@@ -161,12 +162,12 @@ fn verify_all_rows(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result
     let mut scrub = scrub?;
     while !scrub.is_done() {
         if let Some(shard) = scrub.step(engine.view(), INTEGRITY_CHECK_STEP_BYTES)?.stats_mismatch {
-            return Err(rejected(format!("the rows of {shard} do not match their checksum")));
+            return Err(rejection_error(format!("the rows of {shard} do not match their checksum")));
         }
     }
     match engine.corrupt_value_count() {
         0 => Ok(()),
-        count => Err(rejected(format!("{count} values are damaged"))),
+        count => Err(rejection_error(format!("{count} values are damaged"))),
     }
 }
 
@@ -174,7 +175,7 @@ fn verify_all_rows(engine: &Engine, scrub: Result<Scrub, EngineError>) -> Result
 /// Returns `None` if it has not rejoined.
 fn describe_replacement_node(reader: &dyn Disk, dir: &Path) -> Result<Option<String>, UnquarantineError> {
     let unknown = |reason: UnquarantineError| {
-        rejected(format!("the node may have joined the cluster again with its present files: {reason}"))
+        rejection_error(format!("the node may have joined the cluster again with its present files: {reason}"))
     };
     let Some(engine) = open_engine_if_exists(reader, &dir.join(STORE_FILE)).map_err(unknown)? else { return Ok(None) };
     match data_dir::read_metadata(&engine).map_err(|error| unknown(error.into()))?.0 {
@@ -191,11 +192,11 @@ async fn query_peers(
     env: &Platform,
     config: &Config,
     own: Identity,
-    mut known: PeerNames,
+    mut known: PeerNamesByAddress,
     stopped: &[String],
     evidence: &mut UnquarantineEvidence,
 ) -> Result<(), UnquarantineError> {
-    let client = OfflineClient::connect(env, config, own.cluster).await?;
+    let client = NonMemberRpcClient::connect(env, config, own.cluster).await?;
     let mut queried = BTreeSet::from([config.addr_advertise_client.clone()]);
     let mut responded = BTreeSet::new();
     // Repeat until no new address turns up, because the other nodes may know stores that the quarantined files do not
@@ -225,7 +226,7 @@ async fn query_peers(
         return Ok(());
     }
     if let Some(name) = stopped.iter().find(|name| known.iter().all(|(at, other)| ![at, other].contains(name))) {
-        return Err(rejected(format!(
+        return Err(rejection_error(format!(
             "--stopped: there is no other node {name:?}, only {:?}",
             Vec::from_iter(known.values())
         )));
@@ -246,7 +247,7 @@ async fn query_peers(
     if evidence.reason_store_cannot_rejoin().is_some() {
         return Ok(());
     }
-    let data_dir_client = OfflineClient::connect_as(env, config, own).await?;
+    let data_dir_client = NonMemberRpcClient::connect_as(env, config, own).await?;
     for (address, (_, response)) in known.keys().zip(&mut evidence.peer_responses) {
         if *response == PeerResponse::Pending {
             // A peer that does not respond stays `Pending`. One such peer is enough to forbid restoring the quarantined
@@ -262,7 +263,7 @@ async fn query_peers(
     Ok(())
 }
 
-fn add_peer(known: &mut PeerNames, store: StoreInfo, own: StoreId) {
+fn add_peer(known: &mut PeerNamesByAddress, store: StoreInfo, own: StoreId) {
     if store.id != own && !store.state.is_lost_or_removed() {
         known.insert(store.client_address, store.name);
     }

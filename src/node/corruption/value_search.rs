@@ -21,10 +21,10 @@ use matrixkv_core::{
 };
 use matrixkv_env::{BlockingPool, File, Platform};
 
-use crate::data::{corruption_files::CorruptionFiles, data_dir::STORE_FILE};
+use crate::data::{corruption_files::MarkerAndQuarantineFiles, data_dir::STORE_FILE};
 
 /// The maximum number of values whose search state is remembered.
-const REMEMBERED_VALUES_MAX: usize = 65_536;
+const REMEMBERED_SEARCHES_MAX: usize = 65_536;
 /// The number of bytes that a search reads at a time.
 const SEARCH_CHUNK_BYTES: u64 = 1 << 20;
 
@@ -57,7 +57,7 @@ impl ValueLogSearcher {
     /// Looks up a value in the quarantined files. Returns the result of an earlier search, or starts a search and
     /// returns [`ValueLookup::Inconclusive`].
     pub async fn look_up_in_quarantined_logs(&self, env: &Platform, config: &Config, id: RowKeyAndHash) -> ValueLookup {
-        let Ok(paths) = CorruptionFiles::new(env, config).quarantined_value_logs() else {
+        let Ok(paths) = MarkerAndQuarantineFiles::new(env, config).quarantined_value_logs() else {
             return ValueLookup::Inconclusive;
         };
         self.look_up_in_files(env, paths, id).await
@@ -87,14 +87,17 @@ impl ValueLogSearcher {
                 let mut value = vec![0; (range.end - range.start) as usize];
                 let read = move || disk.open(&path)?.read_at(range.start, &mut value).map(|()| value);
                 env.offload_to(BlockingPool::Reads, read).await.map_or(ValueLookup::Inconclusive, |value| {
-                    ValueLookup::Found([&id.header[..], &value].concat().into())
+                    ValueLookup::Found([&id.current_row_header[..], &value].concat().into())
                 })
             }
             Some(Some(None)) => ValueLookup::Missing,
             Some(None) => ValueLookup::Inconclusive,
             None => {
                 if self.enqueue(id) {
-                    env.spawn("search files that were set aside", self.clone().search_all(env.clone(), paths));
+                    env.spawn(
+                        "search files that were set aside",
+                        self.clone().search_for_pending_values(env.clone(), paths),
+                    );
                 }
                 ValueLookup::Inconclusive
             }
@@ -105,17 +108,18 @@ impl ValueLogSearcher {
     /// the task that runs these scans, because it is not running yet.
     fn enqueue(&self, id: RowKeyAndHash) -> bool {
         let mut state = self.state();
-        if state.search_results.len() == REMEMBERED_VALUES_MAX {
+        if state.search_results.len() == REMEMBERED_SEARCHES_MAX {
             state.search_results.retain(|_, result| result.is_none());
         }
-        if state.search_results.len() < REMEMBERED_VALUES_MAX && state.search_results.insert(id.clone(), None).is_none()
+        if state.search_results.len() < REMEMBERED_SEARCHES_MAX
+            && state.search_results.insert(id.clone(), None).is_none()
         {
             state.pending_value_ids.push(id);
         }
         !std::mem::replace(&mut state.is_searching, true)
     }
 
-    async fn search_all(self, env: Platform, paths: Vec<PathBuf>) {
+    async fn search_for_pending_values(self, env: Platform, paths: Vec<PathBuf>) {
         while let Some(wanted) = self.take_pending_value_ids() {
             let found = search_value_logs(&env, &paths, ValueSearch::new(wanted.clone(), row_header_bytes)).await;
             if let Err(error) = &found {

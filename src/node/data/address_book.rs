@@ -108,7 +108,7 @@ mod tests {
             available_disk_bytes: 0,
             shard_count: 0,
             leader_count: 0,
-            heartbeat_ms: 1000,
+            heartbeat_interval_ms: 1000,
             state: StoreState::Up,
             heartbeat_age_ms: None,
             ..StoreInfo::default()

@@ -23,7 +23,7 @@ use matrixkv_base::{
     types::{ClusterId, StoreId},
 };
 use matrixkv_core::data_dir_lifecycle::{
-    AbandonFilesPermit, ClearMarkerPermit, CorruptionMarker, DataDirStatus, FileChangePermit, FileFault,
+    AbandonFilesPermit, ClearCorruptionMarkerPermit, CorruptionMarker, DataDirStatus, FileChangePermit, FileFault,
     QuarantineFilesPermit, RemoveQuarantinedFilesPermit, UnquarantineFilesPermit,
 };
 use matrixkv_env::Platform;
@@ -33,7 +33,7 @@ use crate::NodeError;
 
 const PEERS_FILE: &str = "store.peers";
 const PEERS_TEMP_FILE: &str = "store.peers-new";
-const MARKER_FILE: &str = "store.damaged";
+const CORRUPTION_MARKER_FILE: &str = "store.damaged";
 const ABANDONED_MARKER_FILE: &str = "store.given-up";
 const QUARANTINE_PREFIX: &str = "damaged-";
 const DISPLACED_FILE_PREFIX: &str = "displaced-";
@@ -72,14 +72,14 @@ fn next_file_set_number(names: &[String], prefix: &str) -> u32 {
 
 /// Reads and writes the files that record corruption, and the quarantined files, of one data directory.
 #[derive(Clone)]
-pub(crate) struct CorruptionFiles {
+pub(crate) struct MarkerAndQuarantineFiles {
     env: Platform,
     data_dir: PathBuf,
 }
 
-impl CorruptionFiles {
+impl MarkerAndQuarantineFiles {
     pub fn new(env: &Platform, config: &Config) -> Self {
-        CorruptionFiles { env: env.clone(), data_dir: config.dir_data.clone() }
+        MarkerAndQuarantineFiles { env: env.clone(), data_dir: config.dir_data.clone() }
     }
 
     fn has_file_matching(&self, is_match: impl Fn(&str) -> bool) -> Result<bool, NodeError> {
@@ -141,8 +141,9 @@ impl CorruptionFiles {
 
     /// Reads the corruption marker file, which lists the read errors that made this node exit before.
     pub fn read_marker(&self) -> Result<Option<CorruptionMarker>, NodeError> {
-        let read = || self.env.disk().read(&self.data_dir.join(MARKER_FILE)).map_err(NodeError::from_disk_error);
-        let text = self.has_file_matching(|name| name == MARKER_FILE)?.then(read).transpose()?;
+        let read =
+            || self.env.disk().read(&self.data_dir.join(CORRUPTION_MARKER_FILE)).map_err(NodeError::from_disk_error);
+        let text = self.has_file_matching(|name| name == CORRUPTION_MARKER_FILE)?.then(read).transpose()?;
         Ok(text.map(|text| String::from_utf8_lossy(&text).lines().map(FileFault::parse).collect()))
     }
 
@@ -190,11 +191,11 @@ impl CorruptionFiles {
 
     pub async fn save_marker(&self, marker: &CorruptionMarker) -> Result<(), NodeError> {
         let marker = marker.clone();
-        self.modify_and_sync_dir(move |files| files.write(MARKER_FILE, &marker.to_file_contents())).await
+        self.modify_and_sync_dir(move |files| files.write(CORRUPTION_MARKER_FILE, &marker.to_file_contents())).await
     }
 
-    pub async fn remove_marker(&self, _: FileChangePermit<ClearMarkerPermit>) -> Result<(), NodeError> {
-        self.modify_and_sync_dir(|files| files.env.disk().remove(&files.data_dir.join(MARKER_FILE))).await
+    pub async fn remove_marker(&self, _: FileChangePermit<ClearCorruptionMarkerPermit>) -> Result<(), NodeError> {
+        self.modify_and_sync_dir(|files| files.env.disk().remove(&files.data_dir.join(CORRUPTION_MARKER_FILE))).await
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {

@@ -18,9 +18,9 @@ use matrixkv_core::{
         self,
         format6::{self, FileKind, MigrationSourceFile},
     },
-    restore::RestoreRecord,
+    restore::RestoreHistory,
 };
-use matrixkv_env::{Disk, Identity, Lock, Platform, SharedIdentity, SharedLock};
+use matrixkv_env::{Disk, Identity, Lock, Platform, SharedLock, SharedNodeIdentity};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex as AsyncMutex;
 
@@ -102,12 +102,12 @@ pub(crate) struct DataDir {
     pub prophet: Option<Engine>,
     pub node_record: NodeRecord,
     pub address_book: AddressBook,
-    pub policy: Option<ClusterPolicy>,
+    pub cluster_policy: Option<ClusterPolicy>,
     /// Whether the cluster is new and this node has not yet seen it fully replicated. The node rejects writes until it
     /// has.
     pub is_cluster_forming: bool,
     /// The restores from volume snapshots that this data directory has been through, as of this start.
-    pub restore_history: RestoreRecord,
+    pub restore_history: RestoreHistory,
     /// The reason why this data directory was fenced (barred from the cluster, for example as a stale copy) before this
     /// start. A fenced directory opens only to wait for a restore.
     fence_reason: Option<FenceReason>,
@@ -137,7 +137,7 @@ impl DataDir {
         };
         let (record, mut address_book, users, policy) = read_metadata(&engine)?;
         let mut restores = read_restore_record(&engine)?;
-        let fence_reason = check_not_fenced(config, record.as_ref(), &address_book, &restores)?;
+        let fence_reason = check_migration_and_fencing(config, record.as_ref(), &address_book, &restores)?;
         if let Some(name) = pending_restore_name(config, &restores) {
             // Drop the cached routes. The restored replicas may be older than them, and a router never accepts an older
             // route than it has.
@@ -164,7 +164,7 @@ impl DataDir {
             prophet,
             node_record: record,
             address_book,
-            policy,
+            cluster_policy: policy,
             is_cluster_forming,
             restore_history: restores,
             fence_reason,
@@ -173,7 +173,7 @@ impl DataDir {
         // Persist the new cluster version in the same write batch as the new incarnation (start count). Peers detect a
         // stale copy of a data directory by its incarnation and batch count. An extra batch under the old incarnation,
         // followed by a crash, could make a stale copy look up to date.
-        dir.raise_to_oldest_supported_version();
+        dir.raise_unsupported_cluster_version();
         dir.save(env).await?;
         // Upgrade the file format only after the node record, with its raised cluster version, is saved. An older
         // release that cannot read the new format then rejects the data directory because of that cluster version.
@@ -186,18 +186,18 @@ impl DataDir {
 
     /// Raises the cluster version recorded in a data directory from an old release to the oldest one that this build
     /// supports. Skips a directory without a store, which gets its version when it registers with Prophet.
-    fn raise_to_oldest_supported_version(&mut self) {
+    fn raise_unsupported_cluster_version(&mut self) {
         if self.node_record.store.is_none() {
             return;
         }
-        if migrate::is_pre_migration(self.node_record.version) {
+        if migrate::version_needs_migration(self.node_record.version) {
             log::info!(
                 "migrating the data folder from {}: no older build opens it from now on, and all nodes must run this build",
                 self.node_record.version
             );
         }
-        self.node_record.version = migrate::migrated_version(self.node_record.version);
-        self.address_book.version = migrate::migrated_version(self.address_book.version);
+        self.node_record.version = migrate::version_after_migration(self.node_record.version);
+        self.address_book.version = migrate::version_after_migration(self.address_book.version);
     }
 
     /// Persists the node record.
@@ -225,35 +225,35 @@ impl DataDir {
         Fencing::new(own, &self.address_book.versions, self.fence_reason)
     }
 
-    pub fn identity(&self) -> SharedIdentity {
+    pub fn identity(&self) -> SharedNodeIdentity {
         let NodeRecord { node, incarnation, cluster, store, .. } = self.node_record;
         let engines = [Some(&self.engine), self.prophet.as_ref()];
         let counters = engines.into_iter().flatten().map(Engine::durable_batch_counter).collect();
         let identity =
-            SharedIdentity::with_durable_batch_counters(Identity { cluster, node, store, incarnation }, counters);
+            SharedNodeIdentity::with_durable_batch_counters(Identity { cluster, node, store, incarnation }, counters);
         identity.set_locks_out_old_builds(migrate::must_lock_out_old_builds(self.address_book.stores.values()));
         identity
     }
 }
 
-fn read_restore_record(engine: &Engine) -> Result<RestoreRecord, EngineError> {
+fn read_restore_record(engine: &Engine) -> Result<RestoreHistory, EngineError> {
     Ok(engine.view().get(Table::Meta, RESTORE_RECORD_KEY)?.map(|row| decode(&row)).transpose()?.unwrap_or_default())
 }
 
 /// Returns the name of the restore from volume snapshots that the `restored` configuration key requests. Returns `None`
 /// if the key is not set, or if this data directory has already used that name.
-pub(crate) fn pending_restore_name<'a>(config: &'a Config, restore_history: &RestoreRecord) -> Option<&'a String> {
+pub(crate) fn pending_restore_name<'a>(config: &'a Config, restore_history: &RestoreHistory) -> Option<&'a String> {
     config.restored.as_ref().filter(|name| !restore_history.used_restore_names.contains(name))
 }
 
 /// Fails if the data directory cannot be migrated, or if it was [fenced](matrixkv_core::fencing) (barred from the
 /// cluster) before this start. A fenced directory may still open to wait for a restore, in which case the fencing
 /// reason is returned.
-fn check_not_fenced(
+fn check_migration_and_fencing(
     config: &Config,
     record: Option<&NodeRecord>,
     address_book: &AddressBook,
-    restore_history: &RestoreRecord,
+    restore_history: &RestoreHistory,
 ) -> Result<Option<FenceReason>, NodeError> {
     let Some(record) = record else { return Ok(None) };
     let saved = fencing_errors::saved_fence_reason(config, address_book, record.incarnation);
@@ -268,7 +268,7 @@ fn check_not_fenced(
 }
 
 fn check_migration(config: &Config, version: ClusterVersion, is_restore: bool) -> Result<(), NodeError> {
-    migrate::check_start(config, version, is_restore).map_err(|reason| {
+    migrate::check_store_may_start(config, version, is_restore).map_err(|reason| {
         NodeError::StartupFailed(format!("dir-data = {:?}: {reason}", config.dir_data.display().to_string()))
     })
 }
@@ -290,7 +290,7 @@ async fn open_engine(
         Err(error) if format6::needs_migration(&error) => {}
         opened => return Ok(opened?),
     }
-    check_migration(config, format6::CLUSTER_VERSION, config.restored.is_some())?;
+    check_migration(config, format6::CLUSTER_VERSION_AFTER_MIGRATION, config.restored.is_some())?;
     migrate_format6(env, config, lock.clone()).await?;
     Ok(open_current_format_engine(env, config, name, lock).await?)
 }
@@ -338,7 +338,7 @@ async fn open_current_format_engine(
     let options = match name {
         STORE_FILE => EngineOptions {
             cache_bytes: limits.page_cache_bytes(),
-            segment_bytes: wal_segment_bytes(config, name),
+            wal_segment_bytes: wal_segment_bytes(config, name),
             rows_per_flush_max: ballast::wal_segment_rows_max(limits.disk_reserve),
             sorted_run_bytes_max: limits.deferred_rows_bytes_max(),
             checkpoint_on_open: is_disk_short,
@@ -346,7 +346,7 @@ async fn open_current_format_engine(
         // Prophet's data file is small, so its engine gets a small cache and mostly default options.
         _ => EngineOptions {
             cache_bytes: PROPHET_CACHE_BYTES,
-            segment_bytes: wal_segment_bytes(config, name),
+            wal_segment_bytes: wal_segment_bytes(config, name),
             checkpoint_on_open: is_disk_short,
             ..EngineOptions::default()
         },
@@ -356,7 +356,7 @@ async fn open_current_format_engine(
 
 /// Records that this node's new cluster has been fully formed and replicated. The node waits for that before it accepts
 /// writes, and later starts then skip the wait.
-pub(crate) async fn clear_forming_flag(env: &Platform, engine: &Engine) -> Result<(), EngineError> {
+pub(crate) async fn mark_cluster_formed(env: &Platform, engine: &Engine) -> Result<(), EngineError> {
     let mut batch = Batch::new(engine.view());
     batch.delete(Table::Meta, CLUSTER_FORMING_KEY.to_vec());
     let engine = engine.clone();
@@ -364,7 +364,11 @@ pub(crate) async fn clear_forming_flag(env: &Platform, engine: &Engine) -> Resul
 }
 
 /// Persists the cluster's policy (its users and settings), and a separate row with the users, in one batch.
-pub(crate) async fn save_policy(env: &Platform, engine: &Engine, policy: &ClusterPolicy) -> Result<(), EngineError> {
+pub(crate) async fn save_cluster_policy(
+    env: &Platform,
+    engine: &Engine,
+    policy: &ClusterPolicy,
+) -> Result<(), EngineError> {
     put_meta_rows(env, engine, vec![(CLUSTER_POLICY_KEY, encode(policy)), (USERS_KEY, encode(&policy.users))]).await
 }
 
@@ -385,7 +389,7 @@ pub(super) async fn put_meta_rows(
 }
 
 /// Returns whether a file called `name` in a data directory belongs to the node, as opposed to the user.
-pub fn is_own_file(name: &str) -> bool {
+pub fn is_node_owned_file(name: &str) -> bool {
     ["LOCK", "ballast", ".gitkeep", "store.", "prophet.", "damaged-", "displaced-"]
         .iter()
         .any(|own| name.starts_with(own))
@@ -403,21 +407,21 @@ pub fn data_dir_warning(env: &Platform, disk: &dyn Disk, config: &Config) -> Res
     let open = |name: &str| match Engine::open(disk, &config.dir_data.join(name)) {
         // A file in format 6 is acceptable, because a start migrates it.
         Err(error) if format6::needs_migration(&error) => {
-            check_migration(config, format6::CLUSTER_VERSION, config.restored.is_some()).map(|()| None)
+            check_migration(config, format6::CLUSTER_VERSION_AFTER_MIGRATION, config.restored.is_some()).map(|()| None)
         }
         opened => Ok(Some(opened?)),
     };
     let Some(engine) = open(STORE_FILE)? else { return Ok(None) };
     config.prophet.prophet_node.then(|| open(PROPHET_FILE)).transpose()?;
     let (record, address_book, ..) = read_metadata(&engine)?;
-    check_not_fenced(config, record.as_ref(), &address_book, &read_restore_record(&engine)?)?;
+    check_migration_and_fencing(config, record.as_ref(), &address_book, &read_restore_record(&engine)?)?;
     let record = prepare_node_record(env, config, ClusterVersion::NEWEST_SUPPORTED, record)?;
-    Ok(unlisted_member_warning(config).filter(|_| matches!(record.membership, ProphetMembership::Member(_))))
+    Ok(host_not_in_peers_warning(config).filter(|_| matches!(record.membership, ProphetMembership::Member(_))))
 }
 
 /// Returns the warning to show on a Prophet member whose host is missing from `peers`, or `None` if the host is listed
 /// or there is no list.
-pub(crate) fn unlisted_member_warning(config: &Config) -> Option<String> {
+pub(crate) fn host_not_in_peers_warning(config: &Config) -> Option<String> {
     let host = config.host.as_ref().filter(|host| !config.peers.is_empty() && !config.peers.contains(host))?;
     Some(format!(
         "{host} is a member of Prophet, and is not among its peers. It stays one until `matrixkv ctl prophet remove {}`",
@@ -430,7 +434,7 @@ pub(crate) fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Lock>, NodeErr
     let start = |what: &str, error: std::io::Error| {
         NodeError::StartupFailed(format!("dir-data = {:?}: {what}: {error}", dir.display().to_string()))
     };
-    disk.create_private_dir(dir, &is_own_file).map_err(|error| start("cannot be made", error))?;
+    disk.create_private_dir(dir, &is_node_owned_file).map_err(|error| start("cannot be made", error))?;
     disk.lock(&dir.join("LOCK")).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => NodeError::StartupFailed(format!(
             "dir-data = {:?} is in use by another matrixkv process; stop it, or give this node a folder of its own",
@@ -569,7 +573,7 @@ mod tests {
     #[test]
     fn omitted_batches_are_announced_with_the_next_ordinary_batch() {
         let batches = Arc::new(std::sync::atomic::AtomicU64::new(10));
-        let identity = SharedIdentity::with_durable_batch_counters(Identity::default(), vec![batches.clone()]);
+        let identity = SharedNodeIdentity::with_durable_batch_counters(Identity::default(), vec![batches.clone()]);
         for _ in 0..2 {
             identity.omit_batch_from_announced_count(batches.fetch_add(1, Ordering::Relaxed));
             assert_eq!(identity.announced_batch_count(), 10);

@@ -37,7 +37,7 @@ pub(crate) fn saved_fence_reason(
     last_run: Incarnation,
 ) -> Option<FenceReason> {
     FenceReason::from_saved(&address_book.versions, last_run)
-        .filter(|fence_reason| config.disown_incarnation < fence_reason.overriding_incarnation_min())
+        .filter(|fence_reason| config.disown_incarnation < fence_reason.disown_incarnation_setting_min())
 }
 
 /// Fails with the node's exit error if `saved`, the result of [`saved_fence_reason`], has a reason.
@@ -49,7 +49,7 @@ pub(crate) fn ensure_not_fenced(config: &Config, saved: Option<FenceReason>) -> 
 /// peer that reported this data directory as a stale copy, or its store as removed.
 pub(crate) fn fenced_error(config: &Config, fence_reason: FenceReason, witness: &str) -> NodeError {
     let dir = config.dir_data.display().to_string();
-    let number = fence_reason.overriding_incarnation_min();
+    let number = fence_reason.disown_incarnation_setting_min();
     match fence_reason {
         FenceReason::StaleCopy(incarnation) => NodeError::DataDirRejected(format!(
             "dir-data = {dir:?} is an old copy: {witness} heard of writes in {incarnation} which this folder does not \
@@ -80,7 +80,7 @@ pub(crate) fn forked_log_error(config: &Config, LogDivergence { shard, index }: 
 }
 
 /// Formats the store `name` with the reason why this node ignores it, for the log and `ctl status`.
-pub(crate) fn describe_ignored(name: &str, reason: IgnoreReason) -> String {
+pub(crate) fn describe_ignored_store(name: &str, reason: IgnoreReason) -> String {
     match reason {
         IgnoreReason::RejectsOurDataDir => {
             format!("{name}, whose data folder is of another history and refuses this one")

@@ -16,7 +16,7 @@ use matrixkv_base::{
     types::{DiskEvent, Instant, SteadyClock, TraceEvent},
 };
 use matrixkv_core::engine::{Batch, Engine, EngineError, FlushLag, LiveDataSize, View, rows_scanned};
-use matrixkv_env::{BlockingPool, CpuWork, DiskSpaceStats, Platform, within};
+use matrixkv_env::{BlockingPool, CpuWorkAmount, DiskSpaceStats, Platform, within};
 use tokio::sync::mpsc;
 
 use super::{
@@ -87,7 +87,7 @@ pub(crate) trait DrivenMachine: Send + 'static {
     }
     /// Returns whether the next [`Self::ready`] will do some background work, such as copying the rows of a raft
     /// snapshot, at a time when the state machine is also serving clients.
-    fn has_background_work_under_load(&self) -> bool {
+    fn has_background_work_while_serving(&self) -> bool {
         false
     }
     /// Throttles or releases new writes according to the flush lag. Returns the number of throttled writes that were
@@ -156,10 +156,10 @@ pub(crate) async fn drive<M: DrivenMachine>(
         next_tick_at,
         last_flush_activity_at: Instant::default(),
         slow_sync_tolerated_until: Instant::default(),
-        view: None,
+        cached_engine_view: None,
         disk_sync_queue,
         pacer,
-        pending_cpu_work: CpuWork::default(),
+        pending_cpu_work: CpuWorkAmount::default(),
     };
     // Start a flush now if one is needed, because the engine may have been opened with a full WAL segment that is not
     // flushed yet.
@@ -185,11 +185,11 @@ struct Driver<M: DrivenMachine, D> {
     slow_sync_tolerated_until: Instant,
     /// A cached read snapshot of the engine, to reuse in the next ready cycle. It stays valid because other tasks
     /// commit only rows of [`Table::Meta`](matrixkv_core::engine::Table::Meta), which no state machine reads.
-    view: Option<View>,
+    cached_engine_view: Option<View>,
     disk_sync_queue: SyncQueue<M::Send>,
     pacer: BackgroundPacer,
     /// The inputs, bytes and scanned rows accumulated for the next ready cycle, from which its CPU time is estimated.
-    pending_cpu_work: CpuWork,
+    pending_cpu_work: CpuWorkAmount,
 }
 
 impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
@@ -283,7 +283,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         }
         let has_work = self.machine.has_work();
         if has_work {
-            let began = self.machine.has_background_work_under_load().then(|| self.env.now());
+            let began = self.machine.has_background_work_while_serving().then(|| self.env.now());
             self.run_cycle().await?;
             began.into_iter().for_each(|began| self.pacer.pause_after_background_work(began, self.env.now()));
         }
@@ -325,13 +325,13 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         self.next_tick_at = clock + self.options.tick_interval;
         self.options.last_tick.set(clock);
         // Drop the cached read snapshot, which would keep the engine from reusing freed pages.
-        self.view = None;
+        self.cached_engine_view = None;
         // Check for a failed flush, since an idle store has no commit that would notice the error.
         self.engine.check_disk_health().inspect_err(|error| self.report_disk_error(error))?;
         let now = self.advance_state_machine_clock(clock);
         self.machine.step(now, M::tick());
         if let Some(reusable_bytes) =
-            self.options.flusher.poll_reusable_bytes(&self.env, &self.engine, self.machine.live_bytes())
+            self.options.flusher.poll_reusable_file_bytes(&self.env, &self.engine, self.machine.live_bytes())
         {
             self.machine.report_reclaimable_space(
                 reusable_bytes,
@@ -347,7 +347,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         // and a read can hang on the disk too.
         let watchdog = self.options.watchdog.clone();
         let _guard = watchdog.begin_cycle();
-        let mut batch = Batch::new(self.view.take().unwrap_or_else(|| self.engine.view()));
+        let mut batch = Batch::new(self.cached_engine_view.take().unwrap_or_else(|| self.engine.view()));
         let began = self.env.now();
         let scanned_before = rows_scanned();
         let CycleOutput { send_before_commit, send_after_commit, mut trace_events } = self.machine.ready(&mut batch)?;
@@ -371,7 +371,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let must_sync = batch.must_sync();
         let durable = self.engine.last_durable_batch();
         if batch.is_empty() {
-            self.view = Some(batch.into_view()).filter(|view| !view.has_pending_gap_reports());
+            self.cached_engine_view = Some(batch.into_view()).filter(|view| !view.has_new_deleted_key_gaps());
         } else {
             trace_events.iter().filter_map(TraceEvent::pre_commit_event).for_each(|event| self.env.observe(&event));
             match if M::CAN_WORK_DURING_SYNC && !batch.must_wait_for_sync() {
@@ -437,8 +437,8 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
     async fn commit(&mut self, batch: Batch) -> Result<Option<DiskSpaceStats>, EngineError> {
         let began = self.env.now();
         let must_sync = batch.must_sync();
-        let is_fast = self.engine.is_fast_commit(&batch);
-        let bypasses_before = self.engine.wal_bypass_count();
+        let is_fast = self.engine.can_commit_quickly(&batch);
+        let bypasses_before = self.engine.commits_bypassing_wal();
         let committer = self.engine.clone();
         let disk = self.env.shared_disk();
         let dir = self.options.data_dir.clone();
@@ -446,11 +446,11 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
         let pool = if is_fast { BlockingPool::Inline } else { BlockingPool::General };
         let space = self.env.offload_to(pool, work).await?;
         self.options.metrics.record_commit(self.env.now().since(began));
-        if self.engine.wal_bypass_count() > bypasses_before {
+        if self.engine.commits_bypassing_wal() > bypasses_before {
             self.env.observe(&TraceEvent::Disk(DiskEvent::CommitBypassedWal(self.options.flusher.data_file_name)));
         }
         if must_sync {
-            self.disk_sync_queue.on_sync_commit();
+            self.disk_sync_queue.on_synchronous_commit();
         }
         Ok(space)
     }
@@ -471,7 +471,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
             let engine = self.engine.clone();
             let _guard = self.options.watchdog.begin_cycle();
             self.env
-                .offload(move || engine.close_segment())
+                .offload(move || engine.close_wal_segment())
                 .await
                 .inspect_err(|error| report_disk_failure(&self.env, error))?;
             self.options.flusher.start_if_needed(&self.env, &self.engine);
@@ -491,7 +491,7 @@ impl<M: DrivenMachine, D: FnMut(&M, Vec<M::Send>) + Send> Driver<M, D> {
 }
 
 /// Returns an upper bound on the time that a healthy CPU needs for `work`.
-fn cpu_time_budget(work: &CpuWork) -> Duration {
+fn cpu_time_budget(work: &CpuWorkAmount) -> Duration {
     Duration::from_nanos(work.processed_message_count * 50_000 + work.rows_scanned * 5_000 + work.processed_bytes * 10)
 }
 
@@ -506,7 +506,7 @@ mod tests {
     use matrixkv_env::real::RealEnv;
 
     use super::*;
-    use crate::driver::inboxes::inbox;
+    use crate::driver::inboxes::inbox_channel;
 
     /// A state machine whose `ready` blocks, like a hung disk read, until the test releases it.
     struct HangingMachine(Receiver<()>);
@@ -540,7 +540,7 @@ mod tests {
         let dir = temp.path().to_owned();
         let engine = Engine::open(env.disk(), &dir.join("hangs.redb")).unwrap();
         let (release, held): (Sender<()>, _) = channel();
-        let (input, inbox) = inbox(1, 1);
+        let (input, inbox) = inbox_channel(1, 1);
         let options = DriverOptions {
             tick_interval: limit,
             watchdog: Watchdog::default(),

@@ -21,7 +21,7 @@ const FLUSH_PAUSE_MIN: Duration = Duration::from_millis(25);
 const FLUSH_PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The interval between two checks for reclaimable space.
-const RECLAIM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const RECLAIMABLE_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts the background flushes of one engine. All clones share their state, so only one flush runs at a time.
 #[derive(Clone)]
@@ -46,12 +46,12 @@ struct FlusherState {
     /// The reusable bytes inside the data files, as measured by the last check. `None` once the driver has taken the
     /// value.
     reusable_file_bytes: Option<u64>,
-    shrink_job: Option<ShrinkJob>,
+    file_shrink_job: Option<ShrinkJob>,
 }
 
 impl FlusherState {
     fn record_shrink_progress(&mut self, job: ShrinkJob) {
-        self.shrink_job = Some(job).filter(|job| !job.is_done());
+        self.file_shrink_job = Some(job).filter(|job| !job.is_done());
         if job.is_done() {
             self.reclaimer.on_shrink_done(&job);
         }
@@ -72,7 +72,7 @@ impl Flusher {
             reclaimer,
             pending_reclaim_check: None,
             reusable_file_bytes: None,
-            shrink_job: None,
+            file_shrink_job: None,
         };
         Flusher {
             data_file_name,
@@ -97,9 +97,14 @@ impl Flusher {
 
     /// Periodically measures the reusable bytes in the data files, and starts reclaiming space. Called on every tick.
     /// Returns each new measurement once.
-    pub fn poll_reusable_bytes(&mut self, env: &Platform, engine: &Engine, live: Option<LiveDataSize>) -> Option<u64> {
+    pub fn poll_reusable_file_bytes(
+        &mut self,
+        env: &Platform,
+        engine: &Engine,
+        live: Option<LiveDataSize>,
+    ) -> Option<u64> {
         let mut state = lock(&self.state);
-        if env.now().since(self.last_reclaim_check) >= RECLAIM_CHECK_INTERVAL {
+        if env.now().since(self.last_reclaim_check) >= RECLAIMABLE_SPACE_CHECK_INTERVAL {
             (self.last_reclaim_check, state.pending_reclaim_check) = (env.now(), Some(live));
         }
         let has_work = state.pending_reclaim_check.is_some() || engine.can_release_space();
@@ -152,8 +157,8 @@ impl FlushTask {
             let (reclaim_check, shrink_job, mut reclaimer) = {
                 let mut state = lock(&self.state);
                 state.is_flushing_or_shrinking =
-                    state.pending_reclaim_check.is_none() && (engine.must_flush() || state.shrink_job.is_some());
-                (state.pending_reclaim_check.take(), state.shrink_job, state.reclaimer)
+                    state.pending_reclaim_check.is_none() && (engine.must_flush() || state.file_shrink_job.is_some());
+                (state.pending_reclaim_check.take(), state.file_shrink_job, state.reclaimer)
             };
             // If a check for reclaimable disk space is pending, run it first, even if a flush is due too. A busy engine
             // always has something to flush, so the check would otherwise never run.
@@ -163,7 +168,7 @@ impl FlushTask {
                 };
                 let ((reusable_bytes, new_shrink_job), reclaimer) = self.env.offload(reclaim_check).await?;
                 let mut state = lock(&self.state);
-                (state.reclaimer, state.reusable_file_bytes, state.shrink_job) =
+                (state.reclaimer, state.reusable_file_bytes, state.file_shrink_job) =
                     (reclaimer, Some(reusable_bytes), shrink_job.or(new_shrink_job));
             } else if engine.must_flush() {
                 self.flush().await?;
@@ -173,7 +178,7 @@ impl FlushTask {
                 let shrink_job = self.env.offload(move || engine.shrink(&*disk, &path, shrink_job)).await?;
                 lock(&self.state).record_shrink_progress(shrink_job);
                 self.env.sleep(self.env.now().since(began).min(FLUSH_PAUSE_MIN)).await;
-            } else if engine.is_row_metadata_index_incomplete() && self.has_space() {
+            } else if engine.is_row_metadata_index_incomplete() && self.has_space_beyond_reserve() {
                 let began = self.env.now();
                 self.env.offload(move || engine.continue_row_metadata_index_build()).await?;
                 self.env.sleep(self.env.now().since(began).min(FLUSH_PAUSE_MAX)).await;
@@ -188,7 +193,7 @@ impl FlushTask {
 
     /// Returns whether the disk has more free space than the configured disk reserve. Background work that can be
     /// postponed runs only if it does.
-    fn has_space(&self) -> bool {
+    fn has_space_beyond_reserve(&self) -> bool {
         let dir = self.path.parent().expect("the engine's file has a parent directory");
         self.env.disk().space(dir).is_ok_and(|space| space.available_bytes > self.disk_reserve_bytes)
     }

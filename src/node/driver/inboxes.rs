@@ -9,9 +9,9 @@ use crate::budget::semaphore;
 
 /// Every n-th input is taken from the queue of client requests if possible, so that a flood of other inputs cannot
 /// starve clients.
-const CLIENT_PRIORITY_INTERVAL: u32 = 4;
+const INPUTS_PER_CLIENT_TURN: u32 = 4;
 /// A request counts as small if its size is at most the inbox's byte limit divided by this number.
-const SMALL_REQUEST_DIVISOR: usize = 1024;
+const INBOX_TO_SMALL_REQUEST_RATIO: usize = 1024;
 
 /// An input that waits in a state machine's inbox, with the semaphore permits (one per byte) that count it against the
 /// inbox's size limit.
@@ -34,7 +34,7 @@ pub(crate) struct Inbox<I> {
 
 /// Creates an inbox with two queues, for client requests and for all other inputs. Each holds up to `inputs_max`
 /// inputs, and both together up to `bytes_max` bytes.
-pub(super) fn inbox<I>(inputs_max: usize, bytes_max: usize) -> (InboxSender<I>, Inbox<I>) {
+pub(super) fn inbox_channel<I>(inputs_max: usize, bytes_max: usize) -> (InboxSender<I>, Inbox<I>) {
     let bytes_max = bytes_max.min(u32::MAX as usize);
     let ((queue, queued), (requests, requested)) = (mpsc::channel(inputs_max), mpsc::channel(inputs_max));
     let sender = InboxSender { queue, requests, byte_permits: semaphore("bytes in an inbox", bytes_max), bytes_max };
@@ -52,7 +52,7 @@ impl<I> InboxSender<I> {
     /// limit free for other inputs, and a small one a quarter.
     pub fn send_request(&self, bytes: usize, input: I) -> bool {
         let headroom =
-            if bytes > self.bytes_max / SMALL_REQUEST_DIVISOR { self.bytes_max / 2 } else { self.bytes_max / 4 };
+            if bytes > self.bytes_max / INBOX_TO_SMALL_REQUEST_RATIO { self.bytes_max / 2 } else { self.bytes_max / 4 };
         let fits = self.byte_permits.available_permits() >= (bytes + headroom).min(self.bytes_max);
         fits && self.try_enqueue(&self.requests, bytes, input)
     }
@@ -93,7 +93,7 @@ impl<I> Inbox<I> {
 
     /// Returns the next input with its size in bytes, without waiting.
     pub fn try_recv(&mut self) -> Result<(I, usize), mpsc::error::TryRecvError> {
-        let [first, second] = match self.received_count.wrapping_add(1).is_multiple_of(CLIENT_PRIORITY_INTERVAL) {
+        let [first, second] = match self.received_count.wrapping_add(1).is_multiple_of(INPUTS_PER_CLIENT_TURN) {
             true => [&mut self.requests, &mut self.queue],
             false => [&mut self.queue, &mut self.requests],
         };
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn an_inbox_is_limited_in_bytes() {
-        let (sender, mut inbox) = inbox(10, 100);
+        let (sender, mut inbox) = inbox_channel(10, 100);
         assert!(sender.send(60, 'a') && !sender.send(60, 'b') && sender.send(40, 'c') && sender.send(0, 'd'));
         assert!(!sender.send(1000, 'e'), "an oversized input needs an empty inbox");
         assert_eq!(std::iter::from_fn(|| inbox.try_recv().ok()).map(|(input, _)| input).collect::<String>(), "acd");
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn client_requests_have_lower_priority_and_cannot_fill_the_inbox() {
-        let (sender, mut inbox) = inbox(5, 4096);
+        let (sender, mut inbox) = inbox_channel(5, 4096);
         assert!(sender.send_request(2000, 'r') && !sender.send_request(2000, 'x'));
         assert!("stuv".chars().all(|request| sender.send_request(1, request)) && !sender.send_request(1, 'x'));
         assert!("abcd".chars().all(|other| sender.send(500, other)));
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn an_inbox_is_limited_in_messages() {
-        let (sender, _inbox) = inbox(2, 100);
+        let (sender, _inbox) = inbox_channel(2, 100);
         assert!(sender.send(0, 1) && sender.send(0, 2) && !sender.send(0, 3));
     }
 }

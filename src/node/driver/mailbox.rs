@@ -19,7 +19,7 @@ use matrixkv_core::{prophet, store};
 use matrixkv_env::{ReplyPath, Transport};
 use tokio::sync::oneshot;
 
-use super::inboxes::{Inbox, InboxSender, inbox};
+use super::inboxes::{Inbox, InboxSender, inbox_channel};
 
 /// Where to send the response to a request: to another node, or to a local caller.
 pub(crate) enum ReplyTo {
@@ -56,7 +56,7 @@ impl<I: 'static> Mailbox<I> {
 
     /// Creates the inbox, and returns its receiving side for the driver. All inputs are rejected until this is called.
     pub fn open(&self, config: &Config) -> Inbox<I> {
-        let (sender, inbox) = inbox(config.limits.inbox_messages_max, config.limits.inbox_bytes_max());
+        let (sender, inbox) = inbox_channel(config.limits.inbox_messages_max, config.limits.inbox_bytes_max());
         assert!(self.sender.set(sender).is_ok(), "mailbox opened twice");
         inbox
     }

@@ -59,7 +59,7 @@ impl<S> SyncQueue<S> {
     }
 
     /// Records that a synchronous commit has made all staged batches durable.
-    pub fn on_sync_commit(&mut self) {
+    pub fn on_synchronous_commit(&mut self) {
         self.last_durable_batch = self.last_durable_batch.max(self.last_batch_needing_sync);
     }
 

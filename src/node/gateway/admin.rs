@@ -38,7 +38,7 @@ impl AdminGateway {
         if pins_boundary {
             return self.audit_retryable_command(&description, &description, split).await.map(drop);
         }
-        self.audit_repeated(&format!("{description} ahead of a load"), "split shards ahead of a load");
+        self.audit_repeated_command(&format!("{description} ahead of a load"), "split shards ahead of a load");
         split.await.map(drop)
     }
 
@@ -51,7 +51,7 @@ impl AdminGateway {
 
     /// Submits an administrative command to Prophet. Success means that Prophet has accepted the command, not that it
     /// has finished.
-    pub async fn submit_command(&self, request: AdminRequest) -> Result<(), Error> {
+    pub async fn submit_to_prophet(&self, request: AdminRequest) -> Result<(), Error> {
         // A new cluster accepts writes only once all its members have joined. If a member were removed before then, the
         // cluster would never become writable.
         let needs_writable_cluster = matches!(request, AdminRequest::RemoveMember(_));
@@ -64,7 +64,7 @@ impl AdminGateway {
         // a single event for it. `ctl recover` sends one such request per store, and if any is refused, it resends all
         // of them, including those that had succeeded.
         if matches!(request, AdminRequest::DeclareStoreLost(_)) {
-            self.audit_repeated(&request, &describe_command(request));
+            self.audit_repeated_command(&request, &describe_command(request));
             return command.await;
         }
         self.audit_retryable_command(&request, &describe_command(request), command).await
@@ -85,7 +85,7 @@ impl AdminGateway {
     /// alone.
     pub async fn recover_prophet(&self, lost: &[String], stores: Option<&[StoreId]>) -> Result<(), Error> {
         let description = format!("recover Prophet without {lost:?}");
-        self.audit_repeated(&description, &description);
+        self.audit_repeated_command(&description, &description);
         self.recovery.recover_prophet(lost, stores).await
     }
 
@@ -94,8 +94,8 @@ impl AdminGateway {
     pub fn confirm_restore(&self, name: &str, without: &[String], accepts_loss: bool) -> Result<(), Error> {
         let loss = if accepts_loss { ", and accept its losses" } else { "" };
         let description = format!("go on with the restore {name:?} without {without:?}{loss}");
-        self.audit_repeated(&description, &description);
-        match self.status.restore_state().wait_for_plan.as_mut().filter(|wait| wait.restore_name() == name) {
+        self.audit_repeated_command(&description, &description);
+        match self.status.lock_restore_state().plan_waiter.as_mut().filter(|wait| wait.restore_name() == name) {
             Some(wait) => wait.confirm_losses(without, accepts_loss).map_err(Error::invalid),
             None => Err(Error::invalid(format!("this node does not wait for a restore named {name:?}"))),
         }
@@ -105,13 +105,13 @@ impl AdminGateway {
     /// can be raised.
     pub fn finish_upgrade(&self) {
         let description = "finish the upgrade";
-        self.audit_repeated(&description, description);
+        self.audit_repeated_command(&description, description);
         self.status.upgrade_hold.finish_upgrade();
     }
 
     /// Makes all stores verify their data or, with `deletes_lost`, delete the keys whose values are lost. Returns each
     /// store's disk report.
-    pub async fn verify(&self, deletes_lost: bool) -> Vec<(StoreInfo, Option<DiskReport>)> {
+    pub async fn scrub_or_discard_lost_values(&self, deletes_lost: bool) -> Vec<(StoreInfo, Option<DiskReport>)> {
         let (request, action) = match deletes_lost {
             true => (DiskRequest::DiscardLostValues, "delete the keys with lost values"),
             false => (DiskRequest::StartFullSpeedScrub, "verify all data"),

@@ -36,7 +36,7 @@ const ATOMIC_SCAN_ROUNDS_MAX: Threshold<usize> = threshold!("scan-rounds", 3);
 const LOCK_WAITS_PER_SCAN_MAX: usize = 3;
 /// Limits the time that an atomic scan spends rereading changed pages to the request deadline divided by this number.
 /// After that, the scan falls back to a consistent snapshot. The limit matters on slow disks.
-const REREAD_DEADLINE_DIVISOR: u32 = 10;
+const DEADLINE_TO_REREAD_TIME_RATIO: u32 = 10;
 /// The maximum number of concurrent requests with which one atomic scan checks whether the pages that it has read are
 /// still unchanged.
 const CONCURRENT_PAGE_VALIDATIONS_MAX: usize = 128;
@@ -69,7 +69,7 @@ impl<'a> ScanOptions<'a> {
         ScanOptions { detail, order, rows_max, bytes_max, filter: None }
     }
 
-    pub fn filtered_keys(filter: &'a dyn KeyFilter) -> Self {
+    pub fn for_keys_matching(filter: &'a dyn KeyFilter) -> Self {
         ScanOptions {
             filter: Some(filter),
             ..ScanOptions::new(ScanDetail::Keys, Order::Ascending, usize::MAX, usize::MAX)
@@ -80,7 +80,7 @@ impl<'a> ScanOptions<'a> {
         PageCollector::new(ranges.to_vec(), self.order, self.rows_max, self.bytes_max)
     }
 
-    fn next_page(&self, collector: &PageCollector) -> Option<ScanPageRequest> {
+    fn next_page_request(&self, collector: &PageCollector) -> Option<ScanPageRequest> {
         let (range, rows_left, bytes_left) = collector.next_request()?;
         let (rows_max, bytes_max) = self.filter.map_or((rows_left, bytes_left), KeyFilter::page_row_and_byte_limits);
         Some(ScanPageRequest { range, order: self.order, rows_max, bytes_max, detail: self.detail })
@@ -219,8 +219,8 @@ impl Gateway {
             if matches!(&parts[..], [] | [CollectedPage { is_atomic: true, .. }]) {
                 return Ok(Some(found));
             }
-            let give_up_at =
-                *give_up_at.get_or_insert(self.env.now() + self.router.request_deadline() / REREAD_DEADLINE_DIVISOR);
+            let give_up_at = *give_up_at
+                .get_or_insert(self.env.now() + self.router.request_deadline() / DEADLINE_TO_REREAD_TIME_RATIO);
             let unchanged = self.are_pages_unchanged(&parts).await?;
             if !unchanged.contains(&false) {
                 probe!(Reads, round > 0, "a scan finds one moment after it has read a changed part again");
@@ -252,7 +252,7 @@ impl Gateway {
     ) -> Result<Option<(ScanPage, Vec<CollectedPage>)>, Error> {
         let mut collector = options.new_collector(ranges);
         let mut parts = Vec::new();
-        while let Some(mut request) = options.next_page(&collector) {
+        while let Some(mut request) = options.next_page_request(&collector) {
             let part = match state.take_unchanged_page(&mut request) {
                 Some(part) => part,
                 None => {
@@ -327,7 +327,7 @@ impl Gateway {
         options: ScanOptions<'_>,
     ) -> Result<Result<ScanPage, Error>, Error> {
         let mut collector = options.new_collector(ranges);
-        while let Some(request) = options.next_page(&collector) {
+        while let Some(request) = options.next_page_request(&collector) {
             match self.read_snapshot_page(snapshot, request).await {
                 Ok((rows, next)) => options.collect_matching_rows(&mut collector, rows, next.as_deref())?,
                 Err(error) => return Ok(Err(error)),

@@ -21,16 +21,18 @@ impl Gateway {
         self.metrics.telemetry.record_event(
             self.env.now(),
             EventKind::AdminCommand,
-            self.timeline_message(&description),
+            self.describe_request_for_timeline(&description),
         );
-        self.log_command(command);
+        self.log_admin_command(command);
     }
 
     /// Audits a request that `matrixkv ctl` sends many times for one command, even if an earlier one succeeded. Each
     /// request is logged, but the console's timeline gets a single event, with the text `description`.
-    pub(super) fn audit_repeated(&self, command: &dyn Debug, description: &str) {
-        self.metrics.telemetry.record_admin_command_start(self.env.now(), &self.timeline_message(description));
-        self.log_command(command);
+    pub(super) fn audit_repeated_command(&self, command: &dyn Debug, description: &str) {
+        self.metrics
+            .telemetry
+            .record_admin_command_start(self.env.now(), &self.describe_request_for_timeline(description));
+        self.log_admin_command(command);
     }
 
     /// Audits and runs a `request` that `matrixkv ctl` retries until it has a definite result. The console's timeline
@@ -41,10 +43,10 @@ impl Gateway {
         description: &str,
         request: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
-        self.audit_repeated(command, description);
+        self.audit_repeated_command(command, description);
         let result = request.await;
         if !result.as_ref().is_err_and(|error| error.is_transient() || error.is_outcome_unknown()) {
-            self.metrics.telemetry.mark_admin_command_finished(&self.timeline_message(description));
+            self.metrics.telemetry.mark_admin_command_finished(&self.describe_request_for_timeline(description));
         }
         result
     }
@@ -63,18 +65,18 @@ impl Gateway {
         self.metrics.telemetry.record_event(
             self.env.now(),
             EventKind::AdminCommand,
-            self.timeline_message(&format!("delete {keys}")),
+            self.describe_request_for_timeline(&format!("delete {keys}")),
         );
         let user = self.caller.name();
         log::info!(user, from = self.client_counters.address, start, end, "received a request to delete a key range");
     }
 
-    fn timeline_message(&self, description: &str) -> String {
+    fn describe_request_for_timeline(&self, description: &str) -> String {
         let user = if self.user().is_empty() { "a client" } else { self.user() };
         format!("{user} at {} asks to {description}", self.client_address())
     }
 
-    fn log_command(&self, command: &dyn Debug) {
+    fn log_admin_command(&self, command: &dyn Debug) {
         log::info!(
             user = self.caller.name(),
             from = self.client_counters.address,

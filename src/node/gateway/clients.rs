@@ -21,13 +21,13 @@ pub(super) struct ClientCounters {
     pub in_flight: AtomicUsize,
     pub watchers: Arc<AtomicUsize>,
     /// When the current window for counting failed logins ends, and the number of failed logins in it.
-    failed_logins: Mutex<(Instant, usize)>,
+    failed_login_window: Mutex<(Instant, usize)>,
 }
 
 impl ClientCounters {
     /// Records a failed login, and returns the number of failures in the current window.
     pub fn record_failed_login(&self, now: Instant) -> usize {
-        let (until, count) = &mut *self.failed_logins.lock().expect("lock poisoned");
+        let (until, count) = &mut *self.failed_login_window.lock().expect("lock poisoned");
         if now >= *until {
             (*until, *count) = (now + FAILED_LOGIN_WINDOW, 0);
         }

@@ -4,13 +4,13 @@
 use bytes::Bytes;
 use matrixkv_base::{
     types::{ShardId, reserved::is_reserved_key},
-    wire::{PROGRAM_KEYS_MAX, Program, StepResult, encoded_bytes},
+    wire::{PROGRAM_KEYS_MAX, Program, StepResult, encoded_size_bytes},
 };
 
 use super::{Gateway, key_and_size::RequestKeyAndSize};
 use crate::{
     error::Error,
-    txn::{FastPathSizeLimit, UnlockedRead},
+    txn::{FastPathSizeLimit, ReadWithoutLocks},
 };
 
 impl Gateway {
@@ -23,7 +23,7 @@ impl Gateway {
 
     /// Returns whether a command on `key` may be batched with others: the caller has permission, and the key is outside
     /// the etcd layer's range.
-    pub fn may_batch(&self, key: &[u8], is_read: bool) -> bool {
+    pub fn may_batch_command_on(&self, key: &[u8], is_read: bool) -> bool {
         !is_reserved_key(key) && self.caller.require_key_access(key, is_read).is_ok()
     }
 
@@ -33,11 +33,11 @@ impl Gateway {
         &self,
         keys: &[(Bytes, bool)],
         bytes_max: usize,
-    ) -> Result<UnlockedRead, Error> {
-        self.check_keys(keys.iter().map(|(key, _)| (key, false)), PROGRAM_KEYS_MAX)?;
-        reject_reserved(keys.last().map(|(key, _)| key))?;
+    ) -> Result<ReadWithoutLocks, Error> {
+        self.check_key_access_and_limits(keys.iter().map(|(key, _)| (key, false)), PROGRAM_KEYS_MAX)?;
+        reject_reserved_key(keys.last().map(|(key, _)| key))?;
         let key_and_size = RequestKeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
-        let bytes = |read: &UnlockedRead| encoded_bytes(&read.key_states);
+        let bytes = |read: &ReadWithoutLocks| encoded_size_bytes(&read.key_states);
         self.run_with_key_metrics(
             "txn",
             key_and_size,
@@ -52,18 +52,23 @@ impl Gateway {
     /// after any of them.
     pub async fn write_without_retry(&self, program: Program, is_stepwise: bool) -> Result<Vec<StepResult>, Error> {
         let txn = self.transactions.prepare(program, None, FastPathSizeLimit::SingleAttempt, |program, uses| {
-            reject_reserved(uses.last().map(|(key, _)| *key))?;
+            reject_reserved_key(uses.last().map(|(key, _)| *key))?;
             self.check_program(program, uses, PROGRAM_KEYS_MAX)
         })?;
         let key_and_size = RequestKeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
-        self.run_with_key_metrics("txn", key_and_size, encoded_bytes, self.transactions.run_once(txn, is_stepwise))
-            .await
+        self.run_with_key_metrics(
+            "txn",
+            key_and_size,
+            encoded_size_bytes,
+            self.transactions.run_without_retries(txn, is_stepwise),
+        )
+        .await
     }
 }
 
 /// Rejects a batch with a key in the etcd layer's range, because access to that range is checked only for commands that
 /// are sent individually. The range sorts after all other keys, so checking `last_key` is enough.
-fn reject_reserved(last_key: Option<&Bytes>) -> Result<(), Error> {
+fn reject_reserved_key(last_key: Option<&Bytes>) -> Result<(), Error> {
     if last_key.is_some_and(|key| is_reserved_key(key)) {
         return Err(Error::invalid("commands on keys in the etcd layer's range cannot be batched"));
     }

@@ -6,7 +6,7 @@ use matrixkv_base::{
     types::{Incarnation, KeyRange, Order, Role, StoreId},
     wire::{
         ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotRow, ExportedPage, PinnedViewId, ScanDetail,
-        ValueWithTtl, encoded_bytes,
+        ValueWithTtl, encoded_size_bytes,
     },
 };
 
@@ -29,7 +29,7 @@ impl Gateway {
         let may_back_up = self.caller.require_backup_access().is_ok();
         // After a restore from volume snapshots, etcd keyspaces may be inconsistent. A backup must wait for their
         // repair.
-        let is_restored = self.router.address_book().last_restore_first_id().is_some();
+        let is_restored = self.router.address_book().first_id_after_last_restore().is_some();
         if may_back_up && is_restored && self.router.is_etcd_range_reserved().await? {
             self.wait_for_post_restore_repair().await?;
         }
@@ -167,7 +167,9 @@ impl Gateway {
                 let origin = RequestOrigin::default();
                 let only = only.clone();
                 let page = match order {
-                    Order::Ascending => self.router.page(origin, only, rows_max, bytes_max, detail).await?,
+                    Order::Ascending => {
+                        self.router.scan_first_shard_page(origin, only, rows_max, bytes_max, detail).await?
+                    }
                     Order::Descending => {
                         self.router.scan_last_shard_descending(origin, only, rows_max, bytes_max, detail).await?
                     }
@@ -223,7 +225,7 @@ impl Gateway {
         reading: BoxFuture<'_, Result<ConsistentSnapshotPage, Error>>,
     ) -> Result<ExportedPage, Error> {
         let ConsistentSnapshotPage { rows: found, next_page_cursor: next, end: shard_end_key, ttl_base_unix_millis } =
-            self.run_with_key_metrics("export", RequestKeyAndSize::default(), encoded_bytes, reading).await?;
+            self.run_with_key_metrics("export", RequestKeyAndSize::default(), encoded_size_bytes, reading).await?;
         let mut rows = Vec::new();
         let mut ttls = Vec::new();
         for ConsistentSnapshotRow { key, value_and_ttl_millis, .. } in found {

@@ -77,7 +77,7 @@ impl Exporter {
         &self,
         snapshot: ConsistentSnapshotId,
     ) -> Result<ConsistentSnapshotRevisions, Error> {
-        self.consistent_snapshots.revisions(snapshot).await
+        self.consistent_snapshots.collect_shard_revisions(snapshot).await
     }
 
     /// Returns the first keys in `range` that changed between the revision `after` and a consistent snapshot. `range`

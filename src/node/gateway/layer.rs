@@ -11,7 +11,7 @@ impl Gateway {
     /// Returns the statistics of all etcd keyspaces in the cluster.
     pub(super) async fn all_keyspaces(&self) -> Result<Vec<Keyspace>, Error> {
         let Some(keyspaces) = self.router.keyspaces() else { return Ok(Vec::new()) };
-        keyspaces.report().await
+        keyspaces.cluster_wide_report().await
     }
 
     /// Waits until the keyspaces are repaired after a restore, see [`crate::Keyspaces::wait_for_post_restore_repair`].
@@ -22,14 +22,14 @@ impl Gateway {
 
     /// Returns this node's own statistics about the etcd keyspaces, without querying other nodes.
     pub(super) fn local_keyspaces(&self) -> Vec<Keyspace> {
-        self.router.keyspaces().map(|keyspaces| keyspaces.local_report()).unwrap_or_default()
+        self.router.keyspaces().map(|keyspaces| keyspaces.local_stats()).unwrap_or_default()
     }
 
     /// Runs a transaction on the etcd layer's rows. This internal request skips the client checks, because the layer
     /// enforces limits itself. `may_use_reserve` lets it write to a nearly full disk, using up to half of
     /// `limits.disk-reserve`.
     pub async fn transact_for_etcd(&self, program: Program, may_use_reserve: bool) -> Result<ProgramResult, Error> {
-        self.router.require_store()?;
+        self.router.require_store_registered()?;
         let txn = self.transactions.prepare(program, None, FastPathSizeLimit::WholeRaftEntry, |_, _| Ok(()))?;
         if may_use_reserve {
             Box::pin(self.transactions.run_with_disk_reserve(&txn)).await

@@ -51,7 +51,7 @@ impl RequestTimer<'_> {
             user: gateway.user().into(),
             address: gateway.client_address().into(),
             key: key.clone(),
-            attempt_breakdown: gateway.router.slow_request_attempts(key, self.started_at),
+            attempt_breakdown: gateway.router.attempts_of_last_slow_request(key, self.started_at),
         });
     }
 }

@@ -32,7 +32,7 @@ pub use atomic_scan::KeyFilter;
 pub use exporter::Exporter;
 pub use login::UserSyncResult;
 pub(crate) use requests::ClientServices;
-pub use requests::{Gateway, InFlightRequestGuard, Overloaded};
+pub use requests::{Gateway, InFlightRequestGuard, OverloadError};
 pub use txn::LockedKeys;
 pub use viewer::ViewerGateway;
 

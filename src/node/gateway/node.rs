@@ -26,8 +26,8 @@ impl Gateway {
     }
 
     /// Returns whether the cluster version is known to be below `version`.
-    pub fn is_below_version(&self, version: ClusterVersion) -> bool {
-        self.router.is_below_version(version)
+    pub fn is_cluster_version_below(&self, version: ClusterVersion) -> bool {
+        self.router.is_cluster_version_below(version)
     }
 
     /// Returns the cluster version, or `None` until this node has learned it from Prophet.
@@ -57,7 +57,7 @@ impl Gateway {
 
     /// Runs all readiness checks. With `is_strict`, the node must also have rejoined its cluster since it started.
     pub async fn readiness(&self, is_strict: bool) -> Vec<ReadinessCheck> {
-        let is_ready = |checks: &[ReadinessCheck]| !checks.iter().any(ReadinessCheck::fails);
+        let is_ready = |checks: &[ReadinessCheck]| !checks.iter().any(ReadinessCheck::blocks_readiness);
         let mut checks = self.router.readiness_checks();
         if let Some((problem, reason)) = checks[0].problem.as_mut().zip(self.access.why_not_joined()) {
             *problem += &format!(": {reason}");
@@ -77,7 +77,7 @@ impl Gateway {
             });
         }
         if is_strict {
-            checks.extend(self.status.rejoin.check(&self.env, is_ready(&checks)).await);
+            checks.extend(self.status.rejoin.check_strict_readiness(&self.env, is_ready(&checks)).await);
         }
         // Add the configuration warnings from startup. Skip them if the node has not joined its cluster, because the
         // explanation from `why_not_joined` already includes them.
@@ -101,10 +101,10 @@ impl Gateway {
             requests_in_flight: self.requests_in_flight.load(Ordering::Relaxed),
             resident_memory_bytes: self.env.resident_bytes(),
             cpu_time: self.env.process_cpu_time(),
-            certificate_expiry: self.env.network().certificate_expiry(),
+            certificate_expiry_unix_time: self.env.network().certificate_expiry(),
             memory_limit_bytes: self.limits.memory_max.unwrap_or_default(),
             time_since_prophet_contact: self.router.time_since_prophet_contact(),
-            round_trips: self.router.round_trips(),
+            peer_round_trip_times: self.router.round_trips(),
         };
         self.metrics.encode_text(&values, audience)
     }
@@ -131,7 +131,7 @@ impl Gateway {
             ));
         }
         join_all(calls).await.into_iter().find_map(|response| match response {
-            Ok(Response::ScanCursor(key)) => key,
+            Ok(Response::ResolvedScanCursor(key)) => key,
             _ => None,
         })
     }

@@ -66,7 +66,7 @@ pub struct GatewayShared {
     pub status: Arc<NodeStatus>,
     /// The `[limits]` section of the node's configuration.
     pub limits: Limits,
-    pub budget: ClientResourcePools,
+    pub resource_pools: ClientResourcePools,
     pub(super) access: Arc<AccessControl>,
     /// Raised when the node stops.
     pub stop_signal: Signal,
@@ -145,7 +145,7 @@ impl Drop for CounterGuard<'_> {
 /// The error for a request that is rejected because too many requests are in flight, on the node or from one client
 /// address.
 #[derive(Debug, thiserror::Error)]
-pub enum Overloaded {
+pub enum OverloadError {
     /// The node has reached its limit of requests in flight. Holds that limit.
     #[error("overloaded: {0} requests are in flight (limits.requests-in-flight-max)")]
     NodeRequestLimitReached(usize),
@@ -154,8 +154,8 @@ pub enum Overloaded {
     ClientRequestLimitReached(usize),
 }
 
-impl From<Overloaded> for Error {
-    fn from(overloaded: Overloaded) -> Error {
+impl From<OverloadError> for Error {
+    fn from(overloaded: OverloadError) -> Error {
         Error::new(Cause::Overloaded, overloaded.to_string())
     }
 }
@@ -178,7 +178,7 @@ impl Gateway {
             transactions,
             watches,
             consistent_snapshots: snapshots,
-            budget,
+            resource_pools: budget,
             access,
             metrics,
             stop_signal: stop,
@@ -295,7 +295,7 @@ impl Gateway {
     pub async fn execute(&self, mut op: Op) -> Result<OpResult, Error> {
         self.caller.require_op_access(&op)?;
         if let Op::Write(Write { key, id: Some(id), .. }) = &mut op {
-            *id = self.scope_write_id(*id, key.len());
+            *id = self.scope_write_id_to_caller(*id, key.len());
         }
         // A split is allowed in the reserved range, because it neither reveals nor changes a key.
         if is_reserved_key(op.key()) && !matches!(op, Op::Split { .. }) {
@@ -306,13 +306,13 @@ impl Gateway {
 
     /// Scopes a write `id` to the caller, so that different users can use the same `Idempotency-Key`. `key_bytes`, the
     /// length of the request's longest key, determines whether the id may be stored in an overflow bucket.
-    pub(super) fn scope_write_id(&self, id: WriteId, key_bytes: usize) -> WriteId {
+    pub(super) fn scope_write_id_to_caller(&self, id: WriteId, key_bytes: usize) -> WriteId {
         // A write id is recorded in its key's row. If that row is full, the id may spill into an extra row (a bucket)
         // with a longer key. Allow spilling only if the bucket's key is within the key length limit, because a scan
         // page may end at a bucket, and the client then sends that key back to get the next page.
         let fits = key_bytes + WriteId::OVERFLOW_KEY_SUFFIX_BYTES <= self.limits.key_bytes_max;
         let mut id = id.with_overflow_bucket_allowed(fits);
-        if id.has_idempotency_key_hash() && !self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
+        if id.has_idempotency_key_hash() && !self.router.supports_version(ClusterVersion::RELEASE_0_2_0) {
             id = id.without_idempotency_key();
         }
         match &self.caller {
@@ -343,20 +343,20 @@ impl Gateway {
 
     /// Counts a request as in flight until the result is dropped. Fails if the node or the client address is at its
     /// limit.
-    pub fn try_admit(&self) -> Result<InFlightRequestGuard<'_>, Overloaded> {
+    pub fn try_admit(&self) -> Result<InFlightRequestGuard<'_>, OverloadError> {
         let Limits { requests_in_flight_max: node_max, requests_per_client_max: client_max, .. } = self.limits;
         // Take the node's slot first, and try the client's only if that succeeded. If two requests competed for the
         // last slot of each kind and each won one of them, both would be refused.
         let node_slot = CounterGuard::try_increment(&self.requests_in_flight, node_max)
-            .ok_or(Overloaded::NodeRequestLimitReached(node_max))?;
+            .ok_or(OverloadError::NodeRequestLimitReached(node_max))?;
         let client_slot = CounterGuard::try_increment(&self.client_counters.in_flight, client_max)
-            .ok_or(Overloaded::ClientRequestLimitReached(client_max))?;
+            .ok_or(OverloadError::ClientRequestLimitReached(client_max))?;
         Ok(InFlightRequestGuard([node_slot, client_slot]))
     }
 
     /// Admits a request like [`Self::try_admit`], and on failure counts a refused request of this `kind` in the
     /// metrics.
-    pub fn admit(&self, kind: &'static str) -> Result<InFlightRequestGuard<'_>, Overloaded> {
+    pub fn admit(&self, kind: &'static str) -> Result<InFlightRequestGuard<'_>, OverloadError> {
         self.try_admit().inspect_err(|_| self.metrics.record_request(kind, "refused", Duration::ZERO))
     }
 }

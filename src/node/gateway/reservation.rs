@@ -12,7 +12,7 @@ use matrixkv_base::{
     planted,
     types::{
         KeyRange,
-        reserved::{RESERVATION_VALUE, RESERVED_RANGE_START},
+        reserved::{RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START},
     },
     wire::{Change, Ttl},
 };
@@ -23,7 +23,7 @@ use crate::error::{Cause, Error};
 
 impl Gateway {
     /// Reserves the etcd layer's key range. Fails if clients already have keys in it.
-    pub async fn reserve_etcd_range(&self) -> Result<(), Error> {
+    pub async fn reserve_etcd_key_range(&self) -> Result<(), Error> {
         self.router.require_registered()?;
         if self.router.is_etcd_range_known_reserved() {
             return Ok(());
@@ -54,7 +54,7 @@ impl Gateway {
             return Ok(());
         }
         let key = Bytes::from_static(RESERVED_RANGE_START);
-        let value = Bytes::from_static(RESERVATION_VALUE);
+        let value = Bytes::from_static(RESERVED_RANGE_MARKER_VALUE);
         planted!(
             ReserveEtcdRangeWithoutLock,
             return self.router.send(matrixkv_base::wire::Op::set(key, value)).await.map(drop)

@@ -84,10 +84,10 @@ impl Gateway {
         Box::pin(async move {
             if self.has_etcd_access {
                 if may_write {
-                    self.reserve_etcd_range().await?;
+                    self.reserve_etcd_key_range().await?;
                     self.wait_for_post_restore_repair().await?;
                     let description = "write rows of the etcd layer";
-                    self.audit_repeated(&description, description);
+                    self.audit_repeated_command(&description, description);
                 } else {
                     // Check the reservation of the etcd layer's key range in storage, bypassing the cache. As a side
                     // effect, this restores the row that marks the reservation if a recovery from quorum loss has lost
@@ -99,13 +99,13 @@ impl Gateway {
                 }
                 return request().await;
             }
-            self.router.require_unreserved().await?;
+            self.router.require_etcd_range_unreserved().await?;
             let result = request().await;
             // Check again that the etcd layer has not reserved its key range. It may have reserved and written to the
             // range during the request, and even an error in `result` could reveal one of its values. This check also
             // keeps a client's write from being acknowledged if a concurrent reservation has hidden the written key;
             // see `super::reservation`.
-            match self.router.require_unreserved().await {
+            match self.router.require_etcd_range_unreserved().await {
                 Ok(()) => result,
                 Err(error) if may_write => Err(error.with_unknown_outcome()),
                 Err(error) => Err(error),
@@ -141,7 +141,7 @@ impl Gateway {
         self.router.delete_ranges(&Vec::from_iter(ranges.iter().filter_map(part_before_reserved))).await?;
         let Some(inside) = ranges.last().and_then(part_in_reserved) else { return Ok(()) };
         self.router
-            .delete_unless_reserved(inside)
+            .delete_range_unless_reserved(inside)
             .await
             .map_err(|error| error.partially_applied(PARTIAL_DELETION_MESSAGE))
     }

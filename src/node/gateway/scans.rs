@@ -36,7 +36,7 @@ impl Gateway {
         rows_max: usize,
         bytes_max: usize,
     ) -> impl Future<Output = Result<ScanPage, Error>> {
-        self.scan_readable(ScanIsolation::PerKey, range, ScanOptions::new(detail, order, rows_max, bytes_max))
+        self.scan_readable_ranges(ScanIsolation::PerKey, range, ScanOptions::new(detail, order, rows_max, bytes_max))
     }
 
     /// Scans rows or keys like [`Self::scan`], but atomically: the result reflects a single moment during this call.
@@ -48,7 +48,7 @@ impl Gateway {
         rows_max: usize,
         bytes_max: usize,
     ) -> impl Future<Output = Result<ScanPage, Error>> {
-        self.scan_readable(ScanIsolation::Atomic, range, ScanOptions::new(detail, order, rows_max, bytes_max))
+        self.scan_readable_ranges(ScanIsolation::Atomic, range, ScanOptions::new(detail, order, rows_max, bytes_max))
     }
 
     /// Returns all keys in `range` that the caller may read and that `filter` keeps, as of a single moment during this
@@ -63,7 +63,7 @@ impl Gateway {
             }
             let needs_check = self.may_overlap_hidden_etcd_range(&ranges);
             let key_and_size = RequestKeyAndSize(range.start.clone().into(), 0);
-            let scan = self.read_ranges_atomically(ranges, ScanOptions::filtered_keys(filter)).boxed();
+            let scan = self.read_ranges_atomically(ranges, ScanOptions::for_keys_matching(filter)).boxed();
             let found = self.run_with_key_metrics("scan", key_and_size, ScanPage::bytes, scan).await?;
             if !self.reveals_reserved_etcd_range(needs_check, &found).await? {
                 return Ok(found.rows.into_iter().map(|(key, _)| key).collect());
@@ -71,7 +71,7 @@ impl Gateway {
         }
     }
 
-    async fn scan_readable(
+    async fn scan_readable_ranges(
         &self,
         isolation: ScanIsolation,
         range: KeyRange,

@@ -10,7 +10,7 @@ use matrixkv_base::{
     types::{ClusterVersion, reserved::is_reserved_key},
     wire::{
         Change, KeyCondition, KeyUse, ObservedKey, PROGRAM_KEYS_MAX, Program, ProgramResult, REDIS_TXN_KEYS_MAX, Step,
-        When, Write, WriteId, check_key_size, encoded_bytes,
+        When, Write, WriteId, check_key_size, encoded_size_bytes,
     },
 };
 
@@ -46,11 +46,15 @@ impl Gateway {
         self.transact_with_key_limit(program, None, self.large_transaction_keys_max())
     }
 
-    /// Returns the maximum number of keys in a Redis transaction. From `ClusterVersion::SAFE_DEFAULTS` on, it exceeds
+    /// Returns the maximum number of keys in a Redis transaction. From `ClusterVersion::RELEASE_0_2_0` on, it exceeds
     /// the `PROGRAM_KEYS_MAX` of other transactions, because a Redis client cannot split a command without losing
     /// atomicity.
     pub fn large_transaction_keys_max(&self) -> usize {
-        if self.router.is_below_version(ClusterVersion::SAFE_DEFAULTS) { PROGRAM_KEYS_MAX } else { REDIS_TXN_KEYS_MAX }
+        if self.router.is_cluster_version_below(ClusterVersion::RELEASE_0_2_0) {
+            PROGRAM_KEYS_MAX
+        } else {
+            REDIS_TXN_KEYS_MAX
+        }
     }
 
     async fn transact_with_key_limit(
@@ -59,12 +63,13 @@ impl Gateway {
         id: Option<WriteId>,
         keys_max: usize,
     ) -> Result<ProgramResult, Error> {
-        let id =
-            id.map(|id| self.scope_write_id(id, program.key_accesses().map(|(key, _)| key.len()).max().unwrap_or(0)));
+        let id = id.map(|id| {
+            self.scope_write_id_to_caller(id, program.key_accesses().map(|(key, _)| key.len()).max().unwrap_or(0))
+        });
         if self.has_etcd_access && program.key_accesses().any(|(key, _)| is_reserved_key(key)) {
             return Box::pin(self.transact_for_admin_tool(program, id)).await;
         }
-        let txn = self.transactions.prepare(program, id, FastPathSizeLimit::Lowest, |program, uses| {
+        let txn = self.transactions.prepare(program, id, FastPathSizeLimit::Standard, |program, uses| {
             self.check_program(program, uses, keys_max)
         })?;
         let key_and_size = RequestKeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
@@ -73,7 +78,7 @@ impl Gateway {
             self.run_with_key_metrics(
                 "txn",
                 key_and_size,
-                |result: &ProgramResult| encoded_bytes(result),
+                |result: &ProgramResult| encoded_size_bytes(result),
                 self.transactions.run(&txn),
             )
         };
@@ -93,7 +98,7 @@ impl Gateway {
             Some(keyspaces) => keyspaces.with_etcd_write_fence(program),
             None => program,
         };
-        let txn = self.transactions.prepare(program, id, FastPathSizeLimit::Lowest, |program, uses| {
+        let txn = self.transactions.prepare(program, id, FastPathSizeLimit::Standard, |program, uses| {
             self.check_program(program, uses, PROGRAM_KEYS_MAX)
         })?;
         let key_and_size = RequestKeyAndSize(txn.keys().next().cloned().unwrap_or_default(), txn.program().bytes());
@@ -106,7 +111,7 @@ impl Gateway {
             }
         };
         let mut result = self
-            .guard_etcd_range(may_write, || self.run_with_key_metrics("txn", key_and_size, encoded_bytes, request))
+            .guard_etcd_range(may_write, || self.run_with_key_metrics("txn", key_and_size, encoded_size_bytes, request))
             .await?;
         // Drop the results of the steps that `with_etcd_write_fence` appended to the program. The client did not send
         // those steps, and expects no results for them.
@@ -122,26 +127,26 @@ impl Gateway {
         uses: &[(&Bytes, KeyUse)],
         keys_max: usize,
     ) -> Result<(), Error> {
-        self.check_keys(uses.iter().map(|(key, key_use)| (*key, key_use.may_write)), keys_max)?;
+        self.check_key_access_and_limits(uses.iter().map(|(key, key_use)| (*key, key_use.may_write)), keys_max)?;
         program.value_lengths().try_for_each(|bytes| self.transactions.check_value_size(bytes))?;
         self.transactions.check_write_size(program.bytes())
     }
 
     /// Reads `keys` atomically, and locks them only if they change during the read. Each key's flag requests its value,
-    /// and `wants_time` requests [`ObservedKey::unix_time`].
+    /// and `wants_time` requests [`ObservedKey::unix_time_millis`].
     pub async fn read_atomic(
         &self,
         keys: BTreeMap<Bytes, bool>,
         wants_time: bool,
     ) -> Result<BTreeMap<Bytes, ObservedKey>, Error> {
-        self.check_keys(keys.keys().map(|key| (key, false)), self.large_transaction_keys_max())?;
+        self.check_key_access_and_limits(keys.keys().map(|key| (key, false)), self.large_transaction_keys_max())?;
         let keys = Vec::from_iter(keys);
         let key_and_size = RequestKeyAndSize(keys.first().map(|(key, _)| key.clone()).unwrap_or_default(), 0);
         let read = || {
             self.run_with_key_metrics(
                 "txn",
                 key_and_size,
-                encoded_bytes,
+                encoded_size_bytes,
                 self.transactions.read_atomically(&keys, wants_time),
             )
         };
@@ -151,7 +156,10 @@ impl Gateway {
 
     /// Locks and reads the keys in `uses`. Waits for keys that other transactions have locked.
     pub async fn lock(&self, uses: BTreeMap<Bytes, KeyUse>) -> Result<LockedKeys, Error> {
-        self.check_keys(uses.iter().map(|(key, key_use)| (key, key_use.may_write)), self.large_transaction_keys_max())?;
+        self.check_key_access_and_limits(
+            uses.iter().map(|(key, key_use)| (key, key_use.may_write)),
+            self.large_transaction_keys_max(),
+        )?;
         if uses.is_empty() {
             return Err(Error::invalid("a transaction must lock at least one key"));
         }
@@ -168,7 +176,7 @@ impl Gateway {
     /// neither authorized nor measured.
     pub(super) async fn lock_etcd_row(&self, key: Bytes) -> Result<LockedKeys, Error> {
         check_key_size(&key, self.limits.key_bytes_max).map_err(Error::invalid)?;
-        self.router.require_store()?;
+        self.router.require_store_registered()?;
         let locks = self.transactions.lock(vec![(key, KeyUse::UPDATE)], self.transactions.deadline()).await?;
         Ok(LockedKeys { gateway: self.clone(), locks })
     }
@@ -182,7 +190,7 @@ impl Gateway {
         revision: u64,
         Write { key, edit, ttl, .. }: Write,
     ) -> Result<bool, Error> {
-        self.check_keys([(&key, true)].into_iter(), PROGRAM_KEYS_MAX)?;
+        self.check_key_access_and_limits([(&key, true)].into_iter(), PROGRAM_KEYS_MAX)?;
         let when = version.map_or(When::Absent, When::Version);
         let then = vec![Step::Write(key.clone(), edit, ttl)];
         let program = Program {
@@ -200,7 +208,7 @@ impl Gateway {
 
     /// Checks the caller's permissions and the limits on key count and length. Each key is paired with whether it may
     /// be written.
-    pub(super) fn check_keys<'a>(
+    pub(super) fn check_key_access_and_limits<'a>(
         &self,
         mut keys: impl ExactSizeIterator<Item = (&'a Bytes, bool)> + Clone,
         keys_max: usize,
@@ -211,7 +219,7 @@ impl Gateway {
         }
         keys.try_for_each(|(key, _)| check_key_size(key, self.limits.key_bytes_max)).map_err(Error::invalid)?;
         self.router.require_registered()?;
-        self.router.require_store()
+        self.router.require_store_registered()
     }
 }
 

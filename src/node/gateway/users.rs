@@ -45,7 +45,7 @@ impl AdminGateway {
         let deadline = self.env.now() + self.limits.request_deadline;
         self.router.require_registered()?;
         let action = match edit {
-            UserEdit::Rotate { .. } => "rotate the token of",
+            UserEdit::RotateToken { .. } => "rotate the token of",
             UserEdit::Grant(_) => "grant rights to",
             UserEdit::Revoke(_) => "revoke rights of",
         };
@@ -117,7 +117,7 @@ impl AdminGateway {
         if user.grants_restrict_etcd_keys {
             // An older build ignores `grants_restrict_etcd_keys`, and would grant the user the whole keyspace instead
             // of only its prefixes. So require that all nodes have been upgraded.
-            return self.router.require_version(ClusterVersion::SAFE_DEFAULTS);
+            return self.router.require_version(ClusterVersion::RELEASE_0_2_0);
         }
         if user.keyspace.is_some() {
             return Ok(());

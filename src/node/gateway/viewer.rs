@@ -49,7 +49,7 @@ impl ViewerGateway {
             // For a draining store, also consult this node's own pings, because a drain can finish before Prophet
             // notices the missing heartbeats.
             let is_drained_dead = store.state == StoreState::Draining && self.0.router.is_silent(store.id);
-            if store.is_silent() || store.state.is_lost_or_removed() || is_drained_dead {
+            if store.is_down_or_unresponsive() || store.state.is_lost_or_removed() || is_drained_dead {
                 let held = status.routes.iter().filter(|route| route.shard.peer_on(store.id).is_some());
                 (store.shard_count, store.leader_count) = (held.count() as u64, 0);
             }
@@ -94,7 +94,7 @@ impl ViewerGateway {
 
     /// Locks and returns the state that tracks this node's part in restoring the cluster from volume snapshots.
     pub fn restore_state(&self) -> MutexGuard<'_, NodeRestoreState> {
-        self.0.status.restore_state()
+        self.0.status.lock_restore_state()
     }
 
     /// Returns each store's disk report, or `None` for a store that does not respond.

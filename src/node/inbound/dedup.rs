@@ -40,11 +40,11 @@ struct DedupWindow {
 
 /// Detects duplicate envelopes by tracking each sender's recent sequence numbers.
 #[derive(Default)]
-pub(crate) struct Dedup {
+pub(crate) struct EnvelopeDeduplicator {
     senders: BTreeMap<NodeToken, DedupWindow>,
 }
 
-impl Dedup {
+impl EnvelopeDeduplicator {
     /// Returns whether this envelope arrives for the first time, and records it as seen.
     pub(super) fn is_new(&mut self, envelope_id: EnvelopeId) -> bool {
         if !self.senders.contains_key(&envelope_id.node) && self.senders.len() >= TRACKED_SENDERS_MAX {
@@ -88,14 +88,14 @@ mod tests {
 
     #[test]
     fn sequence_number_is_accepted_once_in_any_order() {
-        let mut dedup = Dedup::default();
+        let mut dedup = EnvelopeDeduplicator::default();
         assert!(dedup.is_new(envelope_id(1, 5)) && dedup.is_new(envelope_id(1, 3)));
         assert!(!dedup.is_new(envelope_id(1, 5)) && !dedup.is_new(envelope_id(1, 3)));
     }
 
     #[test]
     fn envelope_from_before_sender_restart_is_rejected() {
-        let mut dedup = Dedup::default();
+        let mut dedup = EnvelopeDeduplicator::default();
         assert!(dedup.is_new(envelope_id(2, 1)));
         assert!(!dedup.is_new(envelope_id(1, 9)));
         assert!(dedup.is_new(envelope_id(3, 1)));
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_and_evicted_numbers_count_as_seen() {
-        let mut dedup = Dedup::default();
+        let mut dedup = EnvelopeDeduplicator::default();
         for seq in 10..10 + 2 * DEDUP_WINDOW_SIZE.get() as u64 {
             assert!(dedup.is_new(envelope_id(1, seq)));
         }

@@ -16,7 +16,7 @@ use matrixkv_env::{Channel, EnvelopeSender, Identity, NetworkEvent, ReplyPath};
 use tokio::sync::{mpsc, watch};
 
 use super::{
-    dedup::{Dedup, EnvelopeId},
+    dedup::{EnvelopeDeduplicator, EnvelopeId},
     fencing::{FencingGate, InboundMessage},
     forward::Forwarder,
     seal::PeerAdmission,
@@ -59,11 +59,11 @@ pub(crate) struct Dispatcher {
     pub transactions: Arc<Transactions>,
     pub watches: Arc<Watches>,
     pub consistent_snapshots: ConsistentSnapshotCoordinator,
-    pub last_contacting_peer: watch::Sender<Option<Identity>>,
+    pub last_inbound_peer_identity: watch::Sender<Option<Identity>>,
     pub fencing_gate: FencingGate,
     pub peer_admission: PeerAdmission,
     /// Detects duplicates of other nodes' requests, so that each request is executed or forwarded only once.
-    pub dedup: Dedup,
+    pub dedup: EnvelopeDeduplicator,
     pub forwarder: Forwarder,
     /// The client protocols, which handle the requests of their counterparts on other nodes.
     pub services: Vec<Arc<dyn Service>>,
@@ -102,20 +102,20 @@ impl Dispatcher {
             NetworkEvent::PeerLost { channel, address, writes } => {
                 self.dialled_peers.on_disconnected(channel, &address);
                 self.context.router.rpc().on_connection_lost(channel, &address, &writes);
-                self.report_disconnect_to_store(channel, &address, store::Input::Unreachable);
+                self.report_disconnect_to_store(channel, &address, store::Input::StoreUnreachable);
             }
             NetworkEvent::PeerGone { channel, address } => {
                 planted!(SkipFastFailover, return);
                 self.report_disconnect_to_store(channel, &address, store::Input::StoreExited);
             }
-            NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => {
+            NetworkEvent::DroppedBeforeSending { body: Body::Request { call, .. }, .. } => {
                 self.context.router.rpc().on_send_failed(call)
             }
-            NetworkEvent::Dropped { .. } => {}
+            NetworkEvent::DroppedBeforeSending { .. } => {}
             NetworkEvent::RequestsNotAccepted { calls } => {
                 calls.into_iter().for_each(|call| self.context.router.rpc().on_send_failed(call))
             }
-            NetworkEvent::ContactedByCluster { peer } => drop(self.last_contacting_peer.send_replace(Some(peer))),
+            NetworkEvent::ContactedByCluster { peer } => drop(self.last_inbound_peer_identity.send_replace(Some(peer))),
             NetworkEvent::ConnectionRejected { peer, address, channels, reason } => {
                 let name = peer.and_then(|peer| self.name_of(peer.node));
                 log::warn!(name, ?peer, address, reason, "a connection was refused");
@@ -125,7 +125,7 @@ impl Dispatcher {
                 // Such a node reports that it is not ready instead, and keeps running so that its keys can be backed
                 // up.
                 let may_exit = channels == [Channel::Member] && !has_other_peers(&self.context.config);
-                if let Some(peer) = peer.filter(|_| may_exit && self.may_be_second_cluster()) {
+                if let Some(peer) = peer.filter(|_| may_exit && self.may_be_bootstrapped_by_mistake()) {
                     self.context.network.inspect_next_foreign_connection(peer.cluster);
                 }
             }
@@ -160,7 +160,7 @@ impl Dispatcher {
     /// Returns whether this cluster is small enough that it could have been bootstrapped by mistake next to another
     /// one. Only then does the node inspect a connection from another cluster for evidence of that mistake. Prophet
     /// makes the actual decision.
-    fn may_be_second_cluster(&self) -> bool {
+    fn may_be_bootstrapped_by_mistake(&self) -> bool {
         self.context.address_book().stores.len() < prophet::ESTABLISHED_CLUSTER_STORES_MIN
     }
 
@@ -237,7 +237,7 @@ impl Dispatcher {
                 self.prophet.send(prophet::Input::AddressAnnouncement { from, is_forwarded });
             }
             (Channel::Member, Body::MemberRemoved(id)) => {
-                self.prophet.send(prophet::Input::Removed(id));
+                self.prophet.send(prophet::Input::MemberRemovedNotice(id));
             }
             (Channel::Member, Body::MemberReplaced(id)) => {
                 self.prophet.send(prophet::Input::MemberReplacedNotice(id));
@@ -245,12 +245,12 @@ impl Dispatcher {
             (_, Body::Response { call, response }) => self.context.router.rpc().on_response(&via, call, response),
             (channel, Body::Request { call, request }) => self.on_request(channel, sender, via, call, request),
             (Channel::Bulk, Body::SnapshotChunk(chunk)) => {
-                self.store_mailbox.send(store::Input::Chunk(chunk));
+                self.store_mailbox.send(store::Input::SnapshotChunk(chunk));
             }
             (Channel::Raft, Body::ChunkAck(ack)) => {
                 self.store_mailbox.send(store::Input::SnapshotChunkAck(ack));
             }
-            (Channel::Raft | Channel::Bulk, Body::Removed(removal)) => {
+            (Channel::Raft | Channel::Bulk, Body::ReplicaRemoved(removal)) => {
                 self.store_mailbox.send(store::Input::RemovedByPeer(removal));
             }
             (Channel::Raft | Channel::Bulk, Body::StoreAlive { excluded_shards }) => {
@@ -270,7 +270,7 @@ impl Dispatcher {
                     wall_clock,
                 });
             }
-            (Channel::Raft, Body::Fullness(fullness)) => {
+            (Channel::Raft, Body::DiskFullness(fullness)) => {
                 self.store_mailbox.send(store::Input::PeerDiskFullness(sender.identity.store, fullness));
             }
             (Channel::Raft, Body::RequestAddresses) => addresses::send_own_addresses(&self.context, &via),
@@ -300,7 +300,7 @@ impl Dispatcher {
                 Response::Prophet(ProphetReply::RetryLater(reason.into()))
             }
             Request::Forward(_) | Request::Etcd(_) => Response::NotForwarded,
-            Request::Poll(_) => Response::WatchUpdates(Err(reason.into())),
+            Request::PollWatchedKeys(_) => Response::WatchUpdates(Err(reason.into())),
             Request::AcquireSharedSnapshot(_) => Response::SharedSnapshot(Err(reason.into())),
             Request::Join(_) => Response::Join(JoinReply::RetryLater(reason.into())),
             // Only nodes of this cluster may send these requests, so drop them without a response.
@@ -309,8 +309,8 @@ impl Dispatcher {
             | Request::GetRestoreState(_)
             | Request::HealthReport
             | Request::Ping
-            | Request::Inventory
-            | Request::RequestCounters
+            | Request::RecoveryInventory
+            | Request::ClientRequestCounters
             | Request::TopUsage
             | Request::RequestCountsByShard
             | Request::WallClock
@@ -330,7 +330,7 @@ impl Dispatcher {
     }
 
     /// Returns the response of the client protocol that `request` belongs to, if this node runs that protocol.
-    fn client_protocol_response(&self, request: &Request) -> Option<PeerResponse> {
+    fn ask_protocol_services(&self, request: &Request) -> Option<PeerResponse> {
         self.services.iter().find_map(|service| service.clone().handle_peer_request(request))
     }
 
@@ -339,7 +339,7 @@ impl Dispatcher {
     fn dispatch_to_protocol_service(&self, via: ReplyPath, call: CallId, request: &Request) {
         let network = self.context.network.clone();
         let reply = move |response| network.reply(&via, Body::Response { call, response });
-        match self.client_protocol_response(request) {
+        match self.ask_protocol_services(request) {
             Some(PeerResponse::Ready(response)) => reply(response),
             Some(PeerResponse::Pending(response)) => {
                 self.context.env.spawn("request of another node's protocol", async move { reply(response.await) });
@@ -393,28 +393,31 @@ impl Dispatcher {
                 self.context.network.reply(&via, Body::Response { call, response: Response::DataDirVersion(None) });
             }
             (Channel::Client | Channel::Member, Request::GetRestoreState(query)) => {
-                let reply = self.context.status().restore_state().respond(self.context.identity.get().store, *query);
+                let reply =
+                    self.context.status().lock_restore_state().respond(self.context.identity.get().store, *query);
                 self.context.network.reply(&via, Body::Response { call, response: Response::RestoreState(reply) });
             }
             (Channel::Client, Request::Routes) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.routes_response() });
             }
-            (Channel::Client, Request::Poll(poll)) => ranges::queue_watch_poll(&self.store_mailbox, reply_to, poll),
+            (Channel::Client, Request::PollWatchedKeys(poll)) => {
+                ranges::queue_watch_poll(&self.store_mailbox, reply_to, poll)
+            }
             (Channel::Client, Request::KnowsWatchTokenIssuer(issuer)) => {
                 self.context
                     .network
-                    .reply(&via, Body::Response { call, response: self.knows_watch_token_issuer(issuer) });
+                    .reply(&via, Body::Response { call, response: self.knows_watch_token_issuer_response(issuer) });
             }
             (Channel::Client, Request::HasPolicyVersion(version)) => {
-                let response = Response::HasPolicyVersion(self.policy_sync.check_policy_version(version));
+                let response = Response::HasPolicyVersion(self.policy_sync.is_enforced_or_trigger_fetch(version));
                 self.context.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::Disk(request)) => self.disk_requests.handle_request(reply_to, request),
             (Channel::Client, Request::HealthReport) => self.health_reporter.handle_request(reply_to),
-            (Channel::Client, Request::Inventory) => {
+            (Channel::Client, Request::RecoveryInventory) => {
                 self.context.network.reply(&via, Body::Response { call, response: self.inventory_response() });
             }
-            (Channel::Client, Request::RequestCounters) => {
+            (Channel::Client, Request::ClientRequestCounters) => {
                 self.context
                     .network
                     .reply(&via, Body::Response { call, response: self.health_reporter.request_counters_response() });
@@ -445,7 +448,7 @@ impl Dispatcher {
                 self.dispatch_to_protocol_service(via, call, &request)
             }
             (Channel::Client, Request::LongHeldLocks) => {
-                let response = Response::LongLocks(self.transactions.local_long_held_locks());
+                let response = Response::LongHeldLocks(self.transactions.local_long_held_locks());
                 self.context.network.reply(&via, Body::Response { call, response });
             }
             (Channel::Client, Request::ConsistentSnapshot(snapshot, step)) => {
@@ -558,7 +561,7 @@ impl Dispatcher {
         Response::Routes { routes, stores }
     }
 
-    fn knows_watch_token_issuer(&self, issuer: u64) -> Response {
+    fn knows_watch_token_issuer_response(&self, issuer: u64) -> Response {
         Response::KnowsWatchTokenIssuer(self.watches.knows_issuer(TokenIssuer(issuer)))
     }
 
@@ -573,10 +576,12 @@ impl Dispatcher {
     fn on_local_call(&mut self, LocalCall { request, reply }: LocalCall) {
         match request {
             Request::Data(request) => self.queue_in_store(ReplyTo::Local(reply), request),
-            Request::Poll(poll) => ranges::queue_watch_poll(&self.store_mailbox, ReplyTo::Local(reply), poll),
-            Request::KnowsWatchTokenIssuer(issuer) => drop(reply.send(self.knows_watch_token_issuer(issuer))),
+            Request::PollWatchedKeys(poll) => {
+                ranges::queue_watch_poll(&self.store_mailbox, ReplyTo::Local(reply), poll)
+            }
+            Request::KnowsWatchTokenIssuer(issuer) => drop(reply.send(self.knows_watch_token_issuer_response(issuer))),
             Request::HasPolicyVersion(version) => {
-                drop(reply.send(Response::HasPolicyVersion(self.policy_sync.check_policy_version(version))))
+                drop(reply.send(Response::HasPolicyVersion(self.policy_sync.is_enforced_or_trigger_fetch(version))))
             }
             Request::Routes => drop(reply.send(self.routes_response())),
             Request::Disk(request) => self.disk_requests.handle_request(ReplyTo::Local(reply), request),
@@ -594,19 +599,21 @@ impl Dispatcher {
             | Request::GetRestoreState(_)
             | Request::AcquireSharedSnapshot(_)
             | Request::ReleaseSharedSnapshot(_) => drop(reply.send(Response::NotForwarded)),
-            Request::Inventory => drop(reply.send(self.inventory_response())),
-            Request::RequestCounters => drop(reply.send(self.health_reporter.request_counters_response())),
+            Request::RecoveryInventory => drop(reply.send(self.inventory_response())),
+            Request::ClientRequestCounters => drop(reply.send(self.health_reporter.request_counters_response())),
             Request::WallClock => drop(reply.send(self.wall_clock_response())),
             Request::TopUsage => drop(reply.send(self.health_reporter.top_load_sources())),
             Request::RequestCountsByShard => drop(reply.send(self.health_reporter.shard_load_response())),
             Request::Telemetry(cursor) => drop(reply.send(sampler::telemetry_page(&self.context, &cursor))),
             Request::IsTxnActive(id) => drop(reply.send(Response::IsTxnActive(self.transactions.is_coordinating(id)))),
             Request::ResolveScanCursor(_) => {
-                if let Some(PeerResponse::Ready(response)) = self.client_protocol_response(&request) {
+                if let Some(PeerResponse::Ready(response)) = self.ask_protocol_services(&request) {
                     drop(reply.send(response));
                 }
             }
-            Request::LongHeldLocks => drop(reply.send(Response::LongLocks(self.transactions.local_long_held_locks()))),
+            Request::LongHeldLocks => {
+                drop(reply.send(Response::LongHeldLocks(self.transactions.local_long_held_locks())))
+            }
             Request::ConsistentSnapshot(snapshot, step) => transactions::submit_consistent_snapshot_step(
                 &self.context,
                 &self.store_mailbox,

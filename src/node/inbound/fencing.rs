@@ -7,10 +7,10 @@ use matrixkv_base::{
     log, planted,
     probe::probe,
     types::Instant,
-    wire::{Body, Request, Response, encoded_bytes},
+    wire::{Body, Request, Response, encoded_size_bytes},
 };
 use matrixkv_core::{
-    fencing::{Caller, CallerStatus, FencingDecision, MessageDisposition},
+    fencing::{Caller, FencingDecision, MessageDisposition, SenderMembership},
     health::IGNORED_NODE_HELP,
 };
 use matrixkv_env::{Channel, EnvelopeSender, Identity, ReplyPath};
@@ -49,7 +49,7 @@ pub(crate) struct FencingGate {
 
 impl FencingGate {
     pub fn new(context: Arc<Context>, resume_token_issuers: TokenIssuerRegistry) -> FencingGate {
-        for (node, version) in &context.address_book().versions.data_dirs {
+        for (node, version) in &context.address_book().versions.peer_data_dir_versions {
             resume_token_issuers.record_peer(TokenIssuer::new(*node, version.incarnation));
         }
         FencingGate { context, resume_token_issuers, held_messages: HeldMessages::default() }
@@ -77,7 +77,7 @@ impl FencingGate {
         }
         // While a restore from volume snapshots is pending, drop all other messages, even fencing handshakes. Until the
         // nodes agree on a restore plan, none of them may exit as a stale copy or be accepted as up to date.
-        if self.context.status().restore_state().wait_for_plan.is_some() {
+        if self.context.status().lock_restore_state().plan_waiter.is_some() {
             return Vec::new();
         }
         let now = self.context.env.now();
@@ -87,8 +87,11 @@ impl FencingGate {
         for reply in decision.replies {
             self.context.network.reply(&message.reply_path, reply);
         }
-        if let Some(reason) = decision.newly_ignored {
-            log::warn!("this node ignores {}; {IGNORED_NODE_HELP}", fencing_errors::describe_ignored(&name(), reason));
+        if let Some(reason) = decision.new_ignore_reason {
+            log::warn!(
+                "this node ignores {}; {IGNORED_NODE_HELP}",
+                fencing_errors::describe_ignored_store(&name(), reason)
+            );
         }
         let mut deliverable = Vec::new();
         if decision.is_admitted {
@@ -129,7 +132,7 @@ fn caller(sender: &EnvelopeSender) -> Caller {
     Caller { node, store, incarnation, durable_batch_count: sender.durable_batch_count }
 }
 
-fn caller_status(address_book: &AddressBook, own: &Identity, from: &Identity) -> CallerStatus {
+fn caller_status(address_book: &AddressBook, own: &Identity, from: &Identity) -> SenderMembership {
     let has_address = address_book.stores.get(&from.store).is_some_and(|store| store.node == from.node);
     let is_member = address_book.members.iter().any(|member| member.node == from.node);
     // If this node has no store id yet, accept every sender as if it were in the address book. This node's data
@@ -138,7 +141,7 @@ fn caller_status(address_book: &AddressBook, own: &Identity, from: &Identity) ->
     let is_listed = is_member || has_address && !address_book.unconfirmed.contains(&from.store) || own.store.is_none();
     // Never treat a sender without a cluster id as known, because it could belong to any cluster.
     let is_known_to_cluster = is_listed && !from.cluster.is_none();
-    CallerStatus { is_removed_or_lost: is_sender_removed_or_lost(address_book, from), is_known_to_cluster }
+    SenderMembership { is_removed_or_lost: is_sender_removed_or_lost(address_book, from), is_known_to_cluster }
 }
 
 fn is_sender_removed_or_lost(address_book: &AddressBook, from: &Identity) -> bool {
@@ -147,7 +150,7 @@ fn is_sender_removed_or_lost(address_book: &AddressBook, from: &Identity) -> boo
         Some(store) => store.node == from.node && store.state.is_lost_or_removed(),
         // Look the sender up by its node token. It has no store id if it runs on a copy of a data directory that was
         // made before the original node registered with Prophet.
-        None => address_book.is_gone(from.node),
+        None => address_book.is_lost_or_removed(from.node),
     }
 }
 
@@ -167,7 +170,7 @@ struct HeldMessages {
 impl HeldMessages {
     fn push(&mut self, now: Instant, message: InboundMessage) {
         probe!(Fencing, "a message waits for the admission of its sender");
-        let bytes = encoded_bytes(&message.body);
+        let bytes = encoded_size_bytes(&message.body);
         self.bytes += bytes;
         self.queue.push_back(HeldMessage { message, bytes, arrived_at: now });
         // Drop the oldest held messages without replying to their senders. A rejection would tell a sender that its

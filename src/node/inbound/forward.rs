@@ -39,10 +39,11 @@ impl Forwarder {
         from: NodeToken,
         via: ReplyPath,
         call: CallId,
-        ForwardEnvelope { address, timeout, request }: ForwardEnvelope,
+        ForwardEnvelope { destination_address: address, timeout, request }: ForwardEnvelope,
     ) {
         let permit = self.permits.clone().try_acquire_owned().ok();
-        let Some((permit, (channel, request))) = permit.zip(self.relayed_request(from, &address, request)) else {
+        let Some((permit, (channel, request))) = permit.zip(self.build_request_to_relay(from, &address, request))
+        else {
             return self.context.network.reply(&via, Body::Response { call, response: Response::NotForwarded });
         };
         let context = self.context.clone();
@@ -61,7 +62,12 @@ impl Forwarder {
 
     /// Returns the channel and the request to send to `address`, or `None` if the address book has no receiver there.
     /// That check keeps other nodes from making this one dial a foreign host.
-    fn relayed_request(&self, from: NodeToken, address: &str, request: ForwardedRequest) -> Option<(Channel, Request)> {
+    fn build_request_to_relay(
+        &self,
+        from: NodeToken,
+        address: &str,
+        request: ForwardedRequest,
+    ) -> Option<(Channel, Request)> {
         let address_book = self.context.address_book();
         let is_known = |channel| address_book.nodes_at(channel, address).next().is_some();
         let (channel, request) = match request {

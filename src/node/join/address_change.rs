@@ -22,7 +22,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use matrixkv_base::{
-    config::{Config, host_port},
+    config::{Config, host_port_from_url},
     log, planted,
     types::NodeToken,
     wire::{Body, JoinReply, MemberInfo, ProphetReply, Request, Response, StoreInfo, decode, encode},
@@ -116,7 +116,7 @@ pub(crate) struct PendingAddressChange {
 
 /// Restricts the addresses that this node may dial if it has moved to new addresses, at this start or an earlier one.
 /// If the addresses changed at this start, returns a [`PendingAddressChange`] on which the caller must call
-/// `decide_dialable_nodes`. Must run before any task dials another node.
+/// `decide_allowed_peers`. Must run before any task dials another node.
 pub(crate) async fn restrict_dialling_if_moved(
     context: &Context,
     data_dir: &SharedDataDir,
@@ -177,7 +177,9 @@ fn configured_peers(config: &Config) -> Vec<String> {
 }
 
 pub(super) fn member_addresses(member: &MemberInfo) -> impl Iterator<Item = String> + use<> {
-    [member.peer_address.clone(), member.rpc_address.clone()].into_iter().chain(host_port(&member.client_url).ok())
+    [member.peer_address.clone(), member.rpc_address.clone()]
+        .into_iter()
+        .chain(host_port_from_url(&member.client_url).ok())
 }
 
 fn is_member_allowed(allowed: &AllowList, member: &MemberInfo) -> bool {
@@ -187,7 +189,7 @@ fn is_member_allowed(allowed: &AllowList, member: &MemberInfo) -> bool {
 impl PendingAddressChange {
     /// Decides which other nodes this node may connect to, now that its own addresses have changed. Neither the store
     /// nor the Prophet member may start before this returns.
-    pub async fn decide_dialable_nodes(self, context: &Context, data_dir: &SharedDataDir) -> Result<(), NodeError> {
+    pub async fn decide_allowed_peers(self, context: &Context, data_dir: &SharedDataDir) -> Result<(), NodeError> {
         let config = &context.config;
         let node = context.identity.get().node;
         let (own, others): (Vec<_>, Vec<_>) =
@@ -379,7 +381,7 @@ pub(crate) async fn maintain_allow_list(
             complete_since = env.now();
         }
         if env.now().since(complete_since) >= COMPLETE_ALLOW_LIST_RETENTION {
-            return Ok(remove_allow_list(&context).await?);
+            return Ok(remove_dial_allow_list(&context).await?);
         }
         let stores: Vec<_> =
             missing.iter().filter(|store| !store.state.is_lost_or_removed()).map(|store| store.full_name()).collect();
@@ -403,7 +405,7 @@ async fn discover_members(context: &Context, address_book: &AddressBook) {
     let allowed = context.network.allow_list();
     let known = address_book.members.iter().map(|member| &member.client_url);
     let mut urls: BTreeSet<_> = known.chain(&context.config.prophet.external_etcd).collect();
-    urls.retain(|url| host_port(url).is_ok_and(|address| allowed.allows(&address)));
+    urls.retain(|url| host_port_from_url(url).is_ok_and(|address| allowed.allows(&address)));
     let fetches = urls.into_iter().map(async |url| {
         let Ok(found) = fetch_members(&context.env, url, MEMBER_REQUEST_TIMEOUT).await else { return };
         let cluster = context.identity.get().cluster;
@@ -415,7 +417,7 @@ async fn discover_members(context: &Context, address_book: &AddressBook) {
 }
 
 /// Deletes the persisted allow-list, so that the node may dial any address again.
-async fn remove_allow_list(context: &Context) -> Result<(), EngineError> {
+async fn remove_dial_allow_list(context: &Context) -> Result<(), EngineError> {
     // Persist the address book before deleting the allow-list of addresses that this node may dial. Once the list is
     // gone, a restarted node relies on the saved address book to find its peers.
     context.save_address_book().await?;

@@ -16,7 +16,7 @@ use super::peer_list::{self, RESPONSE_TIMEOUT_MIN};
 use crate::{
     NodeError,
     context::Context,
-    data::data_dir::clear_forming_flag,
+    data::data_dir::mark_cluster_formed,
     router::{ClusterStatus, fetch_bootstrap_status},
 };
 
@@ -36,7 +36,7 @@ pub(crate) async fn wait_until_cluster_formed(context: Arc<Context>) -> Result<(
         () = wait_until_cluster_replicated(&context) => {}
         () = wait_for_serving_peer(&context) => probe!(Bootstrap, "a new node hears from a peer that its cluster takes writes"),
     }
-    clear_forming_flag(&context.env, &context.engine).await?;
+    mark_cluster_formed(&context.env, &context.engine).await?;
     context.status().accept_writes();
     log::info!("the cluster is replicated, and this node takes writes");
     Ok(())

@@ -21,12 +21,12 @@ use matrixkv_env::{Channel, Identity, within};
 use super::{
     address_change,
     peer_list::{self, BootstrapDecision},
-    prophet::{ProphetTask, check_cluster},
+    prophet::{ProphetTask, ensure_same_cluster},
 };
 use crate::{
     NodeError,
     context::Context,
-    data::{corruption_files::CorruptionFiles, data_dir::ProphetMembership},
+    data::{corruption_files::MarkerAndQuarantineFiles, data_dir::ProphetMembership},
     driver::inboxes::Inbox,
     router::{CallError, RpcClient},
 };
@@ -109,11 +109,11 @@ impl ProphetTask {
     fn reason_not_to_bootstrap(&self, waited: Duration) -> Result<Option<String>, NodeError> {
         let config = &self.context.config;
         let wait = config.prophet.founding_wait;
-        let contact = *self.last_contacting_peer.borrow();
+        let contact = *self.last_inbound_peer_identity.borrow();
         planted!(BootstrapTwice, let contact = None);
         // Never bootstrap a new cluster in a data directory with quarantined files: they show that a cluster exists,
         // and the new one would report all of its keys as missing.
-        Ok(if CorruptionFiles::new(&self.context.env, config).has_quarantined_files()? {
+        Ok(if MarkerAndQuarantineFiles::new(&self.context.env, config).has_quarantined_files()? {
             Some("it has set damaged files aside, and waits for its old cluster, see docs/disasters.md".into())
         } else if config.prophet.embed_etcd.initial_cluster_state == "existing" {
             Some("it waits for its old cluster, since initial-cluster-state = \"existing\" forbids to found one".into())
@@ -242,7 +242,7 @@ impl ProphetTask {
                 Some(JoinReply::Refused(reason)) => {
                     return Ok(JoinOutcome::Refused { address, reason, is_removed: false });
                 }
-                Some(JoinReply::Removed(reason)) => {
+                Some(JoinReply::MemberRemoved(reason)) => {
                     return Ok(JoinOutcome::Refused { address, reason, is_removed: true });
                 }
                 Some(JoinReply::NotLeader(Some(leader))) if !members.contains(&leader) => members.push(leader),
@@ -288,7 +288,7 @@ impl ProphetTask {
         // joining. A member does not join again after a restart, so it could not inherit the list a second time.
         address_change::save_allow_list(&self.context).await?;
         let mut data_dir = self.data_dir.lock().await;
-        check_cluster(data_dir.node_record.cluster, cluster)?;
+        ensure_same_cluster(data_dir.node_record.cluster, cluster)?;
         data_dir.node_record.cluster = cluster;
         data_dir.node_record.membership = ProphetMembership::Member(id);
         data_dir.save(&self.context.env).await?;

@@ -153,7 +153,7 @@ mod tests {
         ["a", "b", "c"].map(String::from).to_vec()
     }
 
-    fn empty(host: &str) -> BootstrapStatus {
+    fn status_without_cluster(host: &str) -> BootstrapStatus {
         BootstrapStatus {
             host: host.into(),
             peers: peers(),
@@ -176,24 +176,33 @@ mod tests {
             poller.adapt_timeout(poller.timeout, &[silent()]);
             assert_eq!(poller.timeout.as_secs(), seconds);
         }
-        poller.adapt_timeout(poller.timeout, &[silent(), Ok(BootstrapStatus { cluster_id: 7, ..empty("c") })]);
+        poller.adapt_timeout(
+            poller.timeout,
+            &[silent(), Ok(BootstrapStatus { cluster_id: 7, ..status_without_cluster("c") })],
+        );
         assert_eq!(poller.timeout, RESPONSE_TIMEOUT_MIN);
     }
 
     #[test]
     fn only_first_peer_bootstraps_and_only_after_all_respond() {
         let peers = peers();
-        let of_first = |last: PeerPollResult| decide_bootstrap("a", &peers, &[Ok(empty("b")), last]);
-        assert_eq!(of_first(Ok(empty("c"))), BootstrapDecision::Bootstrap);
-        assert_eq!(of_first(Ok(BootstrapStatus { cluster_id: 7, ..empty("c") })), BootstrapDecision::Join);
+        let of_first = |last: PeerPollResult| decide_bootstrap("a", &peers, &[Ok(status_without_cluster("b")), last]);
+        assert_eq!(of_first(Ok(status_without_cluster("c"))), BootstrapDecision::Bootstrap);
+        assert_eq!(
+            of_first(Ok(BootstrapStatus { cluster_id: 7, ..status_without_cluster("c") })),
+            BootstrapDecision::Join
+        );
         for (last, cause) in [
             (Err(unavailable("c is silent")), "c is silent"),
-            (Ok(BootstrapStatus { peers: peers[1..].to_vec(), ..empty("c") }), "has the peers"),
-            (Ok(BootstrapStatus { had_cluster: true, ..empty("c") }), "damaged files"),
-            (Ok(empty("b")), "the address of c"),
+            (Ok(BootstrapStatus { peers: peers[1..].to_vec(), ..status_without_cluster("c") }), "has the peers"),
+            (Ok(BootstrapStatus { had_cluster: true, ..status_without_cluster("c") }), "damaged files"),
+            (Ok(status_without_cluster("b")), "the address of c"),
         ] {
             assert_matches!(of_first(last), BootstrapDecision::Wait(reason) if reason.contains(cause), "{cause}");
         }
-        assert_matches!(decide_bootstrap("b", &peers, &[Ok(empty("a")), Ok(empty("c"))]), BootstrapDecision::Wait(_));
+        assert_matches!(
+            decide_bootstrap("b", &peers, &[Ok(status_without_cluster("a")), Ok(status_without_cluster("c"))]),
+            BootstrapDecision::Wait(_)
+        );
     }
 }

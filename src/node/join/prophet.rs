@@ -9,7 +9,7 @@ use matrixkv_base::{
 };
 use matrixkv_core::{
     engine::{Batch, Engine, EngineError},
-    prophet::{Input, MemberExit, Prophet, ProphetConfig, ProphetStatus, ReplyTicket, Send},
+    prophet::{Input, MemberExitReason, OutgoingMessage, Prophet, ProphetConfig, ProphetStatus, ReplyTicket},
 };
 use matrixkv_env::{Channel, Identity, Signal, Transport};
 use tokio::sync::watch;
@@ -34,7 +34,7 @@ use crate::{
 
 impl DrivenMachine for Prophet {
     type Input = Input;
-    type Send = Send;
+    type Send = OutgoingMessage;
 
     fn tick() -> Input {
         Input::Tick
@@ -52,7 +52,7 @@ impl DrivenMachine for Prophet {
         Prophet::has_work(self)
     }
 
-    fn ready(&mut self, batch: &mut Batch) -> Result<CycleOutput<Send>, EngineError> {
+    fn ready(&mut self, batch: &mut Batch) -> Result<CycleOutput<OutgoingMessage>, EngineError> {
         let ready = Prophet::ready(self, batch)?;
         Ok(CycleOutput {
             send_before_commit: ready.send_before_commit,
@@ -61,7 +61,7 @@ impl DrivenMachine for Prophet {
         })
     }
 
-    fn advance(&mut self) -> Vec<Send> {
+    fn advance(&mut self) -> Vec<OutgoingMessage> {
         Prophet::advance(self)
     }
 }
@@ -74,7 +74,7 @@ pub(crate) struct ProphetTask {
     /// Raised once the startup checks have found no sign that the data directory is a stale copy.
     pub startup_checks_passed: Signal,
     /// The identity of the cluster node that most recently connected to this node before it had a cluster of its own.
-    pub last_contacting_peer: watch::Receiver<Option<Identity>>,
+    pub last_inbound_peer_identity: watch::Receiver<Option<Identity>>,
     pub discovery: watch::Sender<DiscoveredMembers>,
     pub watchdog: Watchdog,
 }
@@ -94,7 +94,7 @@ impl ProphetTask {
         if let ProphetMembership::Removed(id) = membership {
             log::info!(%id, "this node was removed from Prophet: it is a store only");
             self.publish_other_members(&self.open_prophet(&engine)?);
-            self.refuse_queued(inbox);
+            self.refuse_queued_requests(inbox);
             return Ok(());
         }
         let options = DriverOptions {
@@ -108,7 +108,7 @@ impl ProphetTask {
         };
         loop {
             let mut status = Default::default();
-            let deliver = |prophet: &Prophet, sends: Vec<Send>| {
+            let deliver = |prophet: &Prophet, sends: Vec<OutgoingMessage>| {
                 sends.into_iter().for_each(|send| deliver_message(&self.context.network, &self.prophet, send));
                 publish_members_if_changed(prophet, &mut status, &self.discovery);
             };
@@ -121,9 +121,9 @@ impl ProphetTask {
             // If Prophet has replaced this member, rejoin the group as a new one. Nothing about the replacement is
             // persisted until the node has rejoined. If it crashes before that, it restarts with its old replica, and
             // the other members tell it again that it was replaced.
-            let is_member = exit == MemberExit::Replaced && self.rejoin(&engine, &mut inbox).await?;
+            let is_member = exit == MemberExitReason::Replaced && self.rejoin(&engine, &mut inbox).await?;
             if !is_member {
-                self.refuse_queued(inbox);
+                self.refuse_queued_requests(inbox);
                 return self.leave(prophet.replica(), exit).await;
             }
         }
@@ -131,7 +131,7 @@ impl ProphetTask {
 
     /// Rejects the requests left in a removed member's inbox. Otherwise their callers would wait for a timeout, and
     /// their entries in the mailbox's table of pending requests would leak.
-    fn refuse_queued(&self, mut inbox: Inbox<Input>) {
+    fn refuse_queued_requests(&self, mut inbox: Inbox<Input>) {
         inbox.close();
         while let Ok((input, _)) = inbox.try_recv() {
             self.handle_input_without_prophet(input);
@@ -148,25 +148,26 @@ impl ProphetTask {
             env.rng(),
             &engine.view(),
         )?;
-        prophet.resume_idle_member(node, self.context.status().restore_state().persisted_record.plan.as_ref());
+        prophet
+            .resume_member_after_open(node, self.context.status().lock_restore_state().persisted_record.plan.as_ref());
         Ok(prophet)
     }
 
     /// Records that the member no longer participates, so that the next start does not bring it back.
-    async fn leave(&self, id: ReplicaId, exit: MemberExit) -> Result<(), NodeError> {
+    async fn leave(&self, id: ReplicaId, exit: MemberExitReason) -> Result<(), NodeError> {
         let mut data_dir = self.data_dir.lock().await;
         match exit {
-            MemberExit::Removed | MemberExit::Replaced => {
+            MemberExitReason::Removed | MemberExitReason::Replaced => {
                 data_dir.node_record.membership = ProphetMembership::Removed(id);
                 data_dir.save(&self.context.env).await?;
                 log::warn!("this node was removed from Prophet and is no longer a member; its store goes on");
                 Ok(())
             }
-            MemberExit::LogDiverged(divergence) => {
+            MemberExitReason::LogDiverged(divergence) => {
                 Err(fencing_errors::forked_log_error(&self.context.config, divergence))
             }
-            MemberExit::ClusterRunsOlderRelease => Err(UnsupportedVersion.into()),
-            MemberExit::BootstrappedSecondCluster(first) => {
+            MemberExitReason::ClusterRunsOlderRelease => Err(UnsupportedVersion.into()),
+            MemberExitReason::BootstrappedSecondCluster(first) => {
                 data_dir.node_record.membership = ProphetMembership::SecondCluster(first);
                 data_dir.save(&self.context.env).await?;
                 Err(conflicting_cluster_error(&self.context.config, first, data_dir.node_record.incarnation))
@@ -185,7 +186,7 @@ impl ProphetTask {
 
 /// Fails if the cluster id in the data directory (`ours`) is set and differs from the one that Prophet reports
 /// (`theirs`). A data directory never changes its cluster.
-pub(crate) fn check_cluster(ours: ClusterId, theirs: ClusterId) -> Result<(), NodeError> {
+pub(crate) fn ensure_same_cluster(ours: ClusterId, theirs: ClusterId) -> Result<(), NodeError> {
     if ours.is_none() || ours == theirs {
         return Ok(());
     }
@@ -195,17 +196,25 @@ pub(crate) fn check_cluster(ours: ClusterId, theirs: ClusterId) -> Result<(), No
     )))
 }
 
-fn deliver_message(network: &Transport, mailbox: &ProphetMailbox, send: Send) {
+fn deliver_message(network: &Transport, mailbox: &ProphetMailbox, send: OutgoingMessage) {
     match send {
-        Send::Raft { address, from, message } => {
+        OutgoingMessage::Raft { address, from, message } => {
             network.send(Channel::Member, &address, Body::MemberRaft { from, message });
         }
-        Send::AnnounceAddresses { address, from, is_forwarded } => {
+        OutgoingMessage::AnnounceAddresses { address, from, is_forwarded } => {
             network.send(Channel::Member, &address, Body::MemberAnnouncement { from, is_forwarded });
         }
-        Send::MemberRemovedNotice { address, id } => network.send(Channel::Member, &address, Body::MemberRemoved(id)),
-        Send::MemberReplacedNotice { address, id } => network.send(Channel::Member, &address, Body::MemberReplaced(id)),
-        Send::Reply { ticket: ReplyTicket(ticket), reply } => mailbox.respond(ticket, Response::Prophet(reply)),
-        Send::JoinReply { ticket: ReplyTicket(ticket), reply } => mailbox.respond(ticket, Response::Join(reply)),
+        OutgoingMessage::MemberRemovedNotice { address, id } => {
+            network.send(Channel::Member, &address, Body::MemberRemoved(id))
+        }
+        OutgoingMessage::MemberReplacedNotice { address, id } => {
+            network.send(Channel::Member, &address, Body::MemberReplaced(id))
+        }
+        OutgoingMessage::Reply { ticket: ReplyTicket(ticket), reply } => {
+            mailbox.respond(ticket, Response::Prophet(reply))
+        }
+        OutgoingMessage::JoinReply { ticket: ReplyTicket(ticket), reply } => {
+            mailbox.respond(ticket, Response::Join(reply))
+        }
     }
 }

@@ -8,7 +8,7 @@ use matrixkv_base::{
     log,
     probe::probe,
     types::ReplicaId,
-    wire::{ClusterKnowledge, Request, Response, RestorePlan, RestoreQueryReply, RestoreReport, StoreInfo, encode},
+    wire::{KnownClusterMetadata, Request, Response, RestorePlan, RestoreQueryReply, RestoreReport, StoreInfo, encode},
 };
 use matrixkv_core::{
     engine::EngineError,
@@ -47,7 +47,7 @@ pub(crate) fn begin_pending_restore(
     store: StoreInfo,
 ) -> Result<DiscoveredMembers, EngineError> {
     let Context { env, config, engine, .. } = context;
-    context.status().restore_state().persisted_record = data_dir.restore_history.clone();
+    context.status().lock_restore_state().persisted_record = data_dir.restore_history.clone();
     let Some(name) = pending_restore_name(config, &data_dir.restore_history) else {
         if let Some(name) = config.restored.as_ref().filter(|_| !store.id.is_none()) {
             log::warn!(
@@ -59,7 +59,7 @@ pub(crate) fn begin_pending_restore(
             // Ignore unreadable rows here, because the store handles them when it opens.
             let replicas = stored_replicas(&engine.view()).unwrap_or_default();
             let mut peers = replicas.iter().flat_map(|replica| &replica.shard.peers);
-            context.status().restore_state().was_restored_before_startup =
+            context.status().lock_restore_state().was_restored_before_startup =
                 peers.all(|peer| peer.replica.0 >= plan.first_allocated_id());
         }
         return Ok(DiscoveredMembers::default());
@@ -69,13 +69,13 @@ pub(crate) fn begin_pending_restore(
     let mut report = RestoreReport {
         store,
         replicas: stored_replicas(&engine.view())?.into_iter().map(|replica| replica.shard).collect(),
-        cluster_knowledge: ClusterKnowledge {
+        cluster_knowledge: KnownClusterMetadata {
             stores,
             version: address_book.version,
-            policy: data_dir.policy.clone(),
-            ..ClusterKnowledge::default()
+            policy: data_dir.cluster_policy.clone(),
+            ..KnownClusterMetadata::default()
         },
-        last_allocated_id: address_book.last_restore_first_id().unwrap_or(0),
+        last_allocated_id: address_book.first_id_after_last_restore().unwrap_or(0),
         ..RestoreReport::default()
     };
     if let (ProphetMembership::Member(_), Some(engine)) = (data_dir.node_record.membership, &data_dir.prophet) {
@@ -90,7 +90,7 @@ pub(crate) fn begin_pending_restore(
     }
     let members = report.prophet_member.iter().map(|(member, _)| member.clone()).collect();
     let runs = data_dir.node_record.versions.iter().map(|version| version.incarnation).collect();
-    context.status().restore_state().wait_for_plan = Some(RestorePlanWaiter::new(name.clone(), report, runs));
+    context.status().lock_restore_state().plan_waiter = Some(RestorePlanWaiter::new(name.clone(), report, runs));
     Ok(DiscoveredMembers { cluster: data_dir.node_record.cluster, leader: ReplicaId::NONE, members })
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn begin_pending_restore(
 pub(crate) async fn wait_for_pending_restore(context: &Context) -> Result<(), NodeError> {
     let mut logged = String::new();
     while let Some(responses) = poll_peer_restore_states(context).await {
-        let outcome = context.status().restore_state().wait_for_plan.as_mut().and_then(|wait| wait.step(responses));
+        let outcome = context.status().lock_restore_state().plan_waiter.as_mut().and_then(|wait| wait.step(responses));
         match outcome {
             Some(RestoreWaitOutcome::Participate(plan)) => persist_restore_plan(context, *plan).await?,
             Some(RestoreWaitOutcome::ClusterRestoredWithoutThisNode) => {
@@ -108,7 +108,7 @@ pub(crate) async fn wait_for_pending_restore(context: &Context) -> Result<(), No
                      restore needs a new name"
                 );
                 fencing_errors::ensure_not_fenced(&context.config, context.fencing().fence_reason())?;
-                context.status().restore_state().wait_for_plan = None;
+                context.status().lock_restore_state().plan_waiter = None;
             }
             None => {
                 if let Some(reason) = context.status().why_waiting_for_restore().filter(|reason| *reason != logged) {
@@ -125,8 +125,8 @@ pub(crate) async fn wait_for_pending_restore(context: &Context) -> Result<(), No
 /// Polls the other nodes once, and returns their responses. Returns `None` if no restore is pending.
 async fn poll_peer_restore_states(context: &Context) -> Option<Vec<RestoreQueryReply>> {
     let (query, stores, is_complete) = {
-        let restore = context.status().restore_state();
-        let wait = restore.wait_for_plan.as_ref()?;
+        let restore = context.status().lock_restore_state();
+        let wait = restore.plan_waiter.as_ref()?;
         context.network.allow_list().add(wait.contacted_stores().flat_map(store_addresses));
         (wait.restore_query(), wait.addresses_to_poll(), wait.missing_stores().is_empty())
     };
@@ -160,7 +160,7 @@ async fn configured_members(context: &Context) -> Vec<String> {
 /// Persists the restore plan, and lets the node stop waiting for the restore.
 async fn persist_restore_plan(context: &Context, plan: RestorePlan) -> Result<(), EngineError> {
     probe!(Recovery, "a node takes part in a restore from snapshots");
-    let stores = &plan.cluster_knowledge.stores;
+    let stores = &plan.restored_cluster_state.stores;
     let in_use = stores.iter().filter(|store| !store.state.is_lost_or_removed()).flat_map(store_addresses);
     context.network.allow_list().add(in_use.chain(address_change::member_addresses(&plan.survivor)));
     address_change::save_allow_list(context).await?;
@@ -169,10 +169,10 @@ async fn persist_restore_plan(context: &Context, plan: RestorePlan) -> Result<()
         stores: stores.iter().map(|store| (store.id, store.clone())).collect(),
         members: vec![plan.survivor.clone()],
         settings: context.address_book().settings.clone(),
-        version: plan.cluster_knowledge.version,
+        version: plan.restored_cluster_state.version,
         ..AddressBook::default()
     };
-    let mut record = context.status().restore_state().persisted_record.clone();
+    let mut record = context.status().lock_restore_state().persisted_record.clone();
     record.used_restore_names.push(plan.restore_name.clone());
     record.plan = Some(plan.clone());
     // Write the restore plan and the cleared fencing state (which detects stale data directories) in one batch. A data
@@ -192,8 +192,8 @@ async fn persist_restore_plan(context: &Context, plan: RestorePlan) -> Result<()
     for loss in &plan.losses {
         log::warn!(keys = ?loss.range, loss.is_entirely_lost, "these keys may lack writes from before the snapshots; an administrator accepted this loss");
     }
-    let mut restore = context.status().restore_state();
+    let mut restore = context.status().lock_restore_state();
     restore.persisted_record = record;
-    restore.wait_for_plan = None;
+    restore.plan_waiter = None;
     Ok(())
 }

@@ -13,7 +13,7 @@ use matrixkv_env::Signal;
 use super::peer_list;
 use crate::{
     context::Context,
-    data::data_dir::unlisted_member_warning,
+    data::data_dir::host_not_in_peers_warning,
     driver::mailbox::ProphetMailbox,
     router::{BootstrapStatus, fetch_members},
     status::PeersInOtherClusters,
@@ -34,10 +34,10 @@ pub(crate) async fn poll_peers_for_misconfiguration(
     startup_checks_passed: Signal,
 ) {
     let mut poller = peer_list::PeerPoller::new();
-    let mut observations = PeerObservations::default();
+    let mut observations = PeerSetupObservations::default();
     startup_checks_passed.raised().await;
     loop {
-        let unlisted = unlisted_member_warning(&context.config).filter(|_| prophet.is_open());
+        let unlisted = host_not_in_peers_warning(&context.config).filter(|_| prophet.is_open());
         set_warning(&context, "member", unlisted.as_deref());
         // Do not query the peers while an allow-list restricts the addresses that this node may dial. The node may then
         // be running on a copy of a data directory, and must not contact the original cluster.
@@ -76,9 +76,9 @@ async fn registered_data_dirs(context: &Context) -> Vec<(String, NodeToken)> {
     data_dirs
 }
 
-/// Returns whether `data_dirs`, the cluster's registered data directories, lists one on the host of `peer` other than
-/// the one that `peer` is using.
-fn has_other_data_dir(peer: &BootstrapStatus, data_dirs: &[(String, NodeToken)]) -> bool {
+/// Returns whether `peer_data_dir_versions`, the cluster's registered data directories, lists one on the host of `peer`
+/// other than the one that `peer` is using.
+fn host_has_other_data_dir(peer: &BootstrapStatus, data_dirs: &[(String, NodeToken)]) -> bool {
     let is_at_peer = |address: &str| {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         host.trim_matches(['[', ']']) == peer.host.trim_matches(['[', ']'])
@@ -98,7 +98,7 @@ pub(crate) fn set_warning(context: &Context, topic: &'static str, warning: Optio
 /// What this node has learned by polling the nodes in its `peers` setting, in order to detect setup mistakes such as a
 /// peer that belongs to another cluster.
 #[derive(Default)]
-struct PeerObservations {
+struct PeerSetupObservations {
     /// The last response of each peer, by host. It is kept while the peer is unreachable, so a peer that belongs to
     /// another cluster is still reported.
     bootstrap_status_by_host: BTreeMap<String, BootstrapStatus>,
@@ -108,9 +108,10 @@ struct PeerObservations {
     host_that_lost_data_dir: Option<String>,
 }
 
-impl PeerObservations {
+impl PeerSetupObservations {
     /// Records the `responses` from one poll of the hosts in the `peers` setting. `own` is this node's own status after
-    /// the poll, and `data_dirs` identifies the data directory with which each node has registered in the cluster.
+    /// the poll, and `peer_data_dir_versions` identifies the data directory with which each node has registered in the
+    /// cluster.
     fn record_poll(
         &mut self,
         own: &BootstrapStatus,
@@ -135,7 +136,7 @@ impl PeerObservations {
             // for it. The peer's own status cannot show that: without a cluster it may simply not have joined yet, and
             // it may have joined and lost its data directory between two polls.
             self.host_that_lost_data_dir =
-                all.iter().find(|peer| has_other_data_dir(peer, data_dirs)).map(|peer| peer.host.clone());
+                all.iter().find(|peer| host_has_other_data_dir(peer, data_dirs)).map(|peer| peer.host.clone());
         }
         self.saw_cluster = all.iter().any(|peer| peer.cluster_id != 0);
         self.bootstrap_status_by_host.extend(responses.into_iter().map(|peer| (peer.host.clone(), peer)));
@@ -186,7 +187,7 @@ mod tests {
 
     #[test]
     fn not_ready_only_if_most_peers_are_in_other_clusters() {
-        let mut observations = PeerObservations::default();
+        let mut observations = PeerSetupObservations::default();
         let own = status_of("a", 1);
         let mut are_most = |responses| {
             observations.record_poll(&own, responses, &[]);
@@ -200,7 +201,7 @@ mod tests {
 
     #[test]
     fn peer_is_lost_only_if_another_data_dir_is_registered() {
-        let mut observations = PeerObservations::default();
+        let mut observations = PeerSetupObservations::default();
         let own = status_of("a", 1);
         let mut is_lost = |responses| {
             observations.record_poll(&own, responses, &[("b:8081".into(), NodeToken(7))]);
@@ -215,7 +216,7 @@ mod tests {
 
     #[test]
     fn lost_bootstrap_node_is_reported_only_if_no_peer_accepts_writes() {
-        let mut observations = PeerObservations::default();
+        let mut observations = PeerSetupObservations::default();
         let own = status_of("b", 1);
         let mut is_lost = |responses| {
             observations.record_poll(&own, responses, &[]);

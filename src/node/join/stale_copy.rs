@@ -28,7 +28,7 @@ use crate::{
 /// The interval at which the address book is checked for new stores to query.
 const NEW_STORES_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The capacity of the channel on which the startup queries to peers report their first response or failure.
-const FINISHED_QUERY_CHANNEL_CAPACITY: usize = 64;
+const STARTUP_QUERY_CHANNEL_CAPACITY: usize = 64;
 /// The initial and the maximum backoff before a node is queried again.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
 /// The timeout for persisting the fencing state when the node exits.
@@ -86,7 +86,7 @@ pub(crate) async fn check_data_dir_with_peers(
     peers: DialledPeers,
     startup_checks_passed: SignalSender,
 ) {
-    let (completion_sender, mut completions) = mpsc::channel(FINISHED_QUERY_CHANNEL_CAPACITY);
+    let (completion_sender, mut completions) = mpsc::channel(STARTUP_QUERY_CHANNEL_CAPACITY);
     let mut queried = BTreeSet::from([context.config.addr_advertise_client.clone()]);
     let mut pending_count = None;
     loop {

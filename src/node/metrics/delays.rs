@@ -53,14 +53,14 @@ impl WeightedMean {
     }
 
     /// Returns the mean since the last call, and resets it. `None` if nothing was measured.
-    pub fn take(&self) -> Option<Duration> {
+    pub fn take_mean(&self) -> Option<Duration> {
         self.weighted_sum_micros.swap(0, Relaxed).checked_div(self.weight.swap(0, Relaxed)).map(Duration::from_micros)
     }
 }
 
 /// The delays of a node's drivers, the tasks that run its event loops: disk commits and ready cycles.
 #[derive(Default)]
-pub(crate) struct DriverDelays {
+pub(crate) struct EventLoopDelays {
     /// Mean commit duration, weighted by duration, since a longer commit delays proportionally more requests.
     pub commit_duration: WeightedMean,
     /// Mean time by which a ready cycle exceeded the CPU time budgeted for the work that it did. Only the excess
@@ -68,7 +68,7 @@ pub(crate) struct DriverDelays {
     pub ready_cycle_overrun: WeightedMean,
 }
 
-impl DriverDelays {
+impl EventLoopDelays {
     pub fn record_commit(&self, took: Duration) {
         self.commit_duration.add(took, took.as_micros() as u64);
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use matrixkv_base::{
     mutex::lock,
     types::{DiskEvent, ShardId, TraceEvent},
-    wire::{Health, Severity, SlowCause},
+    wire::{Health, Severity, SlownessCause},
 };
 use prometheus_client::{
     encoding::{
@@ -30,7 +30,8 @@ use strum::IntoEnumIterator;
 
 pub(crate) use self::{delays::DelaySamples, process::ScrapeTimeMetrics};
 use self::{
-    delays::DriverDelays, keyspaces::KeyspaceGauges, process::ProcessGauges, telemetry::Telemetry, usage::UsageTracker,
+    delays::EventLoopDelays, keyspaces::KeyspaceGauges, process::ProcessGauges, telemetry::Telemetry,
+    usage::UsageTracker,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -61,7 +62,7 @@ struct EventLabel {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct CodeLabel {
+struct ErrorCodeLabel {
     code: &'static str,
 }
 
@@ -105,7 +106,7 @@ pub(crate) struct RequestTotals {
 
 /// All metrics of a node.
 pub struct Metrics {
-    pub(crate) driver_delays: DriverDelays,
+    pub(crate) driver_delays: EventLoopDelays,
     pub(crate) client_usage: UsageTracker,
     /// The recent samples and events that the web console shows.
     pub telemetry: Telemetry,
@@ -119,8 +120,8 @@ pub struct Metrics {
     commit_durations: Histogram,
     committed_bytes: Counter,
     throttled_writes: Counter,
-    driver_busy: Counter<f64, std::sync::atomic::AtomicU64>,
-    driver_cpu: Counter<f64, std::sync::atomic::AtomicU64>,
+    driver_busy_seconds: Counter<f64, std::sync::atomic::AtomicU64>,
+    driver_cpu_seconds: Counter<f64, std::sync::atomic::AtomicU64>,
     entries_applied: Counter,
     elections: Counter,
     leader_step_downs: Counter,
@@ -136,8 +137,8 @@ pub struct Metrics {
     disk_capacity: Gauge,
     disk_available: Gauge,
     stored_bytes: Gauge,
-    last_backup_time: Gauge,
-    last_restore_point: Gauge,
+    last_backup_timestamp: Gauge,
+    last_restore_point_time: Gauge,
     cluster_shards: StateGauges,
     cluster_stores: StateGauges,
     cluster_problems: Family<SeverityLabel, Gauge>,
@@ -147,7 +148,7 @@ pub struct Metrics {
     pub(crate) watchers: Gauge,
     watch_events: Counter,
     watch_gap_events: Counter,
-    watches_ended: Family<CodeLabel, Counter>,
+    watches_ended: Family<ErrorCodeLabel, Counter>,
 }
 
 /// Returns the upper bounds of the latency buckets in seconds, from 0.25 ms to about 8 s.
@@ -162,7 +163,7 @@ fn latency_histogram() -> Histogram {
 impl Default for Metrics {
     fn default() -> Metrics {
         let mut metrics = Metrics {
-            driver_delays: DriverDelays::default(),
+            driver_delays: EventLoopDelays::default(),
             client_usage: UsageTracker::default(),
             telemetry: Telemetry::default(),
             keyspaces: KeyspaceGauges::default(),
@@ -174,8 +175,8 @@ impl Default for Metrics {
             commit_durations: latency_histogram(),
             committed_bytes: Counter::default(),
             throttled_writes: Counter::default(),
-            driver_busy: Counter::default(),
-            driver_cpu: Counter::default(),
+            driver_busy_seconds: Counter::default(),
+            driver_cpu_seconds: Counter::default(),
             entries_applied: Counter::default(),
             elections: Counter::default(),
             leader_step_downs: Counter::default(),
@@ -191,8 +192,8 @@ impl Default for Metrics {
             disk_capacity: Gauge::default(),
             disk_available: Gauge::default(),
             stored_bytes: Gauge::default(),
-            last_backup_time: Gauge::default(),
-            last_restore_point: Gauge::default(),
+            last_backup_timestamp: Gauge::default(),
+            last_restore_point_time: Gauge::default(),
             cluster_shards: StateGauges::default(),
             cluster_stores: StateGauges::default(),
             cluster_problems: Family::default(),
@@ -232,12 +233,12 @@ impl Metrics {
         all.register_with_unit("committed", "Keys and values committed to disk", bytes(), self.committed_bytes.clone());
         all.register("writes_throttled", "Writes that waited for a flush", self.throttled_writes.clone());
         let busy = "Time for which the task that drives all shards has run";
-        all.register_with_unit("driver_busy", busy, seconds(), self.driver_busy.clone());
+        all.register_with_unit("driver_busy", busy, seconds(), self.driver_busy_seconds.clone());
         all.register_with_unit(
             "driver_cpu",
             "CPU time of the task that drives all shards",
             seconds(),
-            self.driver_cpu.clone(),
+            self.driver_cpu_seconds.clone(),
         );
         all.register("entries_applied", "Raft entries applied", self.entries_applied.clone());
         all.register("elections_won", "Elections that a replica of this node won", self.elections.clone());
@@ -275,9 +276,9 @@ impl Metrics {
         all.register_with_unit("stored", "Keys and values in this node's replicas", bytes(), self.stored_bytes.clone());
         let backup =
             "When the last backup was completed that this node has heard of, as Prophet's leader does; else zero";
-        all.register_with_unit("last_backup_timestamp", backup, seconds(), self.last_backup_time.clone());
+        all.register_with_unit("last_backup_timestamp", backup, seconds(), self.last_backup_timestamp.clone());
         let point = "The latest moment that a continuous backup can restore, as far as this node has heard; else zero";
-        all.register_with_unit("last_point_timestamp", point, seconds(), self.last_restore_point.clone());
+        all.register_with_unit("last_point_timestamp", point, seconds(), self.last_restore_point_time.clone());
         all.register("cluster_shards", "Shards of the cluster; only on Prophet's leader", self.cluster_shards.clone());
         all.register("cluster_stores", "Stores of the cluster; only on Prophet's leader", self.cluster_stores.clone());
         let problems = "Problems that `ctl status` shows; only on Prophet's leader";
@@ -301,13 +302,13 @@ impl Metrics {
         all.register("watch_read_agains", "Ranges whose changes a watcher has lost", self.watch_gap_events.clone());
         all.register("watches_ended", "Watches that this node has ended", self.watches_ended.clone());
         for code in ["slow", "forbidden", "unavailable"] {
-            self.watches_ended.get_or_create(&CodeLabel { code }).inc_by(0);
+            self.watches_ended.get_or_create(&ErrorCodeLabel { code }).inc_by(0);
         }
     }
 
     /// Sets the cause for which Prophet considers this node slow, or clears it with `None`.
-    pub(crate) fn set_slow_cause(&self, cause: Option<SlowCause>) {
-        for one in SlowCause::ALL {
+    pub(crate) fn set_slow_cause(&self, cause: Option<SlownessCause>) {
+        for one in SlownessCause::ALL {
             self.slowness_by_cause.get_or_create(&CauseLabel { cause: one.label() }).set((cause == Some(one)).into());
         }
     }
@@ -330,8 +331,8 @@ impl Metrics {
     /// Adds to the wall-clock `time` and the `cpu` time of the store's driver. They differ by the time that it waited
     /// for the disk or for a core.
     pub(crate) fn record_driver_time(&self, time: Duration, cpu: Duration) {
-        self.driver_cpu.inc_by(cpu.as_secs_f64());
-        self.driver_busy.inc_by(time.as_secs_f64());
+        self.driver_cpu_seconds.inc_by(cpu.as_secs_f64());
+        self.driver_busy_seconds.inc_by(time.as_secs_f64());
     }
 
     /// Counts the bytes that a scrub has read.
@@ -353,7 +354,7 @@ impl Metrics {
 
     /// Counts a watch that this node ended with the error `code`.
     pub(crate) fn record_watch_end(&self, code: &'static str) {
-        self.watches_ended.get_or_create(&CodeLabel { code }).inc();
+        self.watches_ended.get_or_create(&ErrorCodeLabel { code }).inc();
     }
 
     /// Counts a transaction event: `conflict`, `finished` or `aborted`.
@@ -458,12 +459,12 @@ impl Metrics {
 
     /// Sets the completion time of the last backup, in seconds since the Unix epoch.
     pub(crate) fn set_last_backup_time(&self, unix_secs: u64) {
-        self.last_backup_time.set(unix_secs as i64);
+        self.last_backup_timestamp.set(unix_secs as i64);
     }
 
     /// Sets the latest point in time that a continuous backup can restore, in seconds since the Unix epoch.
     pub(crate) fn set_last_restore_point(&self, unix_secs: u64) {
-        self.last_restore_point.set(unix_secs as i64);
+        self.last_restore_point_time.set(unix_secs as i64);
     }
 
     /// Sets the disk's capacity and available space, in bytes.

@@ -24,13 +24,13 @@ pub(crate) struct ScrapeTimeMetrics {
     /// CPU time of all threads of the process.
     pub cpu_time: Duration,
     /// Earliest expiry of any certificate in this node's chain, as time since the Unix epoch.
-    pub certificate_expiry: Option<Duration>,
+    pub certificate_expiry_unix_time: Option<Duration>,
     /// The configured `limits.memory-max`, in bytes.
     pub memory_limit_bytes: u64,
     /// Time since Prophet last responded to this node.
     pub time_since_prophet_contact: Duration,
     /// Name and round-trip time of each reachable peer.
-    pub round_trips: Vec<(String, Duration)>,
+    pub peer_round_trip_times: Vec<(String, Duration)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -46,7 +46,7 @@ pub(super) struct ProcessGauges {
     certificate_expiry: Gauge,
     memory_limit_bytes: Gauge,
     time_since_prophet_contact: Gauge<f64, AtomicU64>,
-    round_trips: Family<PeerLabel, Gauge<f64, AtomicU64>>,
+    peer_round_trip_times: Family<PeerLabel, Gauge<f64, AtomicU64>>,
     /// Serializes scrapes: it is held from [`Self::set`] until the metrics are encoded. Otherwise a scrape could miss
     /// the round-trip gauges of some peers while a concurrent scrape is replacing them.
     pub scrape_lock: Mutex<()>,
@@ -74,7 +74,7 @@ impl ProcessGauges {
         let silence = "Time since Prophet answered this node";
         own.register_with_unit("prophet_silence", silence, Unit::Seconds, self.time_since_prophet_contact.clone());
         let round_trip = "Round trip to each other node that answers";
-        own.register_with_unit("peer_round_trip", round_trip, Unit::Seconds, self.round_trips.clone());
+        own.register_with_unit("peer_round_trip", round_trip, Unit::Seconds, self.peer_round_trip_times.clone());
     }
 
     pub fn set(&self, sampled: &ScrapeTimeMetrics) {
@@ -83,14 +83,14 @@ impl ProcessGauges {
         // The counter stores the bits of a float. `fetch_max` works on them, because positive floats are ordered like
         // their bits.
         self.cpu_time.inner().fetch_max(sampled.cpu_time.as_secs_f64().to_bits(), Ordering::Relaxed);
-        self.certificate_expiry.set(sampled.certificate_expiry.unwrap_or_default().as_secs() as i64);
+        self.certificate_expiry.set(sampled.certificate_expiry_unix_time.unwrap_or_default().as_secs() as i64);
         self.memory_limit_bytes.set(sampled.memory_limit_bytes as i64);
         self.time_since_prophet_contact.set(sampled.time_since_prophet_contact.as_secs_f64());
-        self.round_trips.clear();
-        for (name, time) in &sampled.round_trips {
+        self.peer_round_trip_times.clear();
+        for (name, time) in &sampled.peer_round_trip_times {
             // Escape backslashes and quotes here, because the Prometheus client library does not escape label values.
             let peer = printable(name).replace('\\', "\\\\").replace('"', "\\\"");
-            self.round_trips.get_or_create(&PeerLabel { peer }).set(time.as_secs_f64());
+            self.peer_round_trip_times.get_or_create(&PeerLabel { peer }).set(time.as_secs_f64());
         }
     }
 }

@@ -82,7 +82,7 @@ struct TelemetryState {
     own_run_id: Option<ProcessRunId>,
     telemetry_by_run: BTreeMap<ProcessRunId, ProcessRunTelemetry>,
     /// For each class of counted events, the time of its latest event and its count since the last load sample.
-    event_counts: BTreeMap<EventClass, (i64, u64)>,
+    event_times_and_counts: BTreeMap<EventClass, (i64, u64)>,
     /// Shards that splits created on this node since the last sample. Their first election is not reported separately.
     shards_created_by_splits: BTreeSet<ShardId>,
     /// The administrators' commands that have not finished and may still be retried, oldest first. Each has its
@@ -209,7 +209,7 @@ impl Telemetry {
                 self.record_event(now, EventKind::Repair, format!("{name} has quarantined its replica of {shard}"));
             }
             TraceEvent::Decision(kind, text) => match kind {
-                DecisionKind::Repair => self.record_event(now, EventKind::Repair, text.clone()),
+                DecisionKind::RepairOperatorStart => self.record_event(now, EventKind::Repair, text.clone()),
                 DecisionKind::Move => self.record_event(now, EventKind::ReplicaOrLeaderMove, text.clone()),
                 DecisionKind::Other => self.record_event(now, EventKind::ProphetDecision, text.clone()),
                 // Record no timeline event for a finished operator. These are counted under
@@ -236,12 +236,12 @@ impl Telemetry {
         }
         state.shards_created_by_splits.clear();
         let name = state.own_name();
-        for (class, (at, count)) in std::mem::take(&mut state.event_counts) {
+        for (class, (at, count)) in std::mem::take(&mut state.event_times_and_counts) {
             if let Some((kind, text)) = summarize_event_count(class, count, &name) {
                 state.record_event(at, kind, text);
             }
         }
-        state.append_record(now, RecordContent::Sample(sample));
+        state.append_record(now, RecordContent::LoadSample(sample));
         state.drop_oldest_records(now);
     }
 
@@ -348,7 +348,7 @@ impl TelemetryState {
     /// Increments the counter of timeline events in `class`, records `at_ms` as the time of the latest one, and returns
     /// the new count.
     fn count_event(&mut self, at_ms: i64, class: EventClass) -> u64 {
-        let (last, count) = self.event_counts.entry(class).or_default();
+        let (last, count) = self.event_times_and_counts.entry(class).or_default();
         *last = at_ms;
         *count += 1;
         *count
@@ -375,7 +375,7 @@ impl TelemetryState {
     /// Drops the oldest samples, and the oldest events of each kind, until all limits are met.
     fn drop_oldest_records(&mut self, now_ms: i64) {
         let kind_of = |record: &TelemetryRecord| match record.content {
-            RecordContent::Sample(_) => None,
+            RecordContent::LoadSample(_) => None,
             RecordContent::Event(kind, _) => Some(kind),
         };
         let mut times: BTreeMap<Option<EventKind>, Vec<i64>> = BTreeMap::new();

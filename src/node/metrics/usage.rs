@@ -26,7 +26,7 @@ use matrixkv_base::{
 /// one.
 const USAGE_COUNTING_PERIOD: Duration = Duration::from_secs(10);
 /// Number of requests per period that are counted exactly. Later ones are sampled at a decreasing rate.
-const EXACT_COUNTS_PER_PERIOD: u64 = 1024;
+const UNSAMPLED_REQUESTS_PER_PERIOD: u64 = 1024;
 /// Lowest sampling rate: on average, at least one in this many requests is counted.
 const SAMPLING_STRIDE_MAX: u64 = 128;
 /// Requests of at least this many bytes are always counted, never sampled.
@@ -133,7 +133,7 @@ impl UsageTracker {
         let stride = if bytes >= LARGE_REQUEST_BYTES {
             1
         } else {
-            (number / EXACT_COUNTS_PER_PERIOD + 1).min(SAMPLING_STRIDE_MAX)
+            (number / UNSAMPLED_REQUESTS_PER_PERIOD + 1).min(SAMPLING_STRIDE_MAX)
         };
         // Choose the requests to sample by a hash of their sequence number. Simply taking every n-th request would
         // never see some clients if several of them take strict turns.
@@ -177,7 +177,8 @@ impl UsageTracker {
                 .iter()
                 .flat_map(|before| before.usage_tables[nth].busiest(BUSIEST_ENTRIES_KEPT).0);
             before.for_each(|(name, counts)| table.add(&name, counts));
-            let to_entry = |(name, (requests, bytes))| TopEntry { name, requests, transferred_bytes: bytes };
+            let to_entry =
+                |(name, (requests, bytes))| TopEntry { name, request_count: requests, transferred_bytes: bytes };
             table.busiest(TOP_ENTRIES_REPORTED).0.into_iter().map(to_entry).collect()
         });
         TopUsageReport {
@@ -215,7 +216,7 @@ mod tests {
         usage.record_request(now, [b"", b"c", b"long"], 1 << 30, || None);
         assert!(usage.lock().current_period.usage_tables[2].0.len() <= USAGE_TABLE_ENTRIES_MAX);
         let [users, addresses, keys] = usage.top(now + USAGE_COUNTING_PERIOD).busiest_users_addresses_keys;
-        let requests = |all: &[TopEntry], name: &[u8]| all.iter().find(|busy| busy.name == name).unwrap().requests;
+        let requests = |all: &[TopEntry], name: &[u8]| all.iter().find(|busy| busy.name == name).unwrap().request_count;
         assert!(users.is_empty() && keys.iter().all(|key| key.name.len() <= TRACKED_NAME_BYTES_MAX));
         assert!(requests(&addresses, b"a").abs_diff(200_000) < 20_000);
         assert!(requests(&keys, b"hot").abs_diff(100_000) < 15_000 && requests(&keys, b"long") == 1);

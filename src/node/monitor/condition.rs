@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use matrixkv_base::wire::{NodeCondition, ProphetReply, ProphetRequest};
+use matrixkv_base::wire::{NodeSlownessReport, ProphetReply, ProphetRequest};
 use tokio::sync::mpsc;
 
 use crate::{context::Context, corruption::disk_state::DiskState, metrics::DelaySamples};
@@ -18,7 +18,7 @@ const CONDITION_REPORT_INTERVAL: Duration = Duration::from_millis(700);
 pub(crate) async fn sample_node_delays(
     context: Arc<Context>,
     disk_state: Arc<DiskState>,
-    condition: mpsc::Sender<NodeCondition>,
+    condition: mpsc::Sender<NodeSlownessReport>,
 ) {
     let env = &context.env;
     let driver_delays = &context.metrics.driver_delays;
@@ -32,10 +32,10 @@ pub(crate) async fn sample_node_delays(
         let pause = rng.duration(DELAY_SAMPLE_INTERVAL * 3 / 4, DELAY_SAMPLE_INTERVAL * 5 / 4);
         env.sleep(pause).await;
         let now = env.now();
-        cpu.add(now, now.since(began + pause).max(driver_delays.ready_cycle_overrun.take().unwrap_or_default()));
-        driver_delays.commit_duration.take().into_iter().for_each(|took| disk.add(now, took));
+        cpu.add(now, now.since(began + pause).max(driver_delays.ready_cycle_overrun.take_mean().unwrap_or_default()));
+        driver_delays.commit_duration.take_mean().into_iter().for_each(|took| disk.add(now, took));
         let [cpu, disk] = [&cpu, &disk].map(|samples| samples.median(now).unwrap_or_default());
-        let _ = condition.try_send(NodeCondition {
+        let _ = condition.try_send(NodeSlownessReport {
             store: context.identity.get().store,
             delay_by_cause: [cpu, disk, context.router.measure_median_round_trip()],
             has_corrupt_file: disk_state.has_corrupt_file(),
@@ -44,7 +44,10 @@ pub(crate) async fn sample_node_delays(
 }
 
 /// Reports the measured `conditions` to Prophet, whose response says whether this node counts as slow.
-pub(crate) async fn report_condition_to_prophet(context: Arc<Context>, mut conditions: mpsc::Receiver<NodeCondition>) {
+pub(crate) async fn report_condition_to_prophet(
+    context: Arc<Context>,
+    mut conditions: mpsc::Receiver<NodeSlownessReport>,
+) {
     let mut is_slow = false;
     let mut next = context.env.now();
     while let Some(own) = conditions.recv().await {
@@ -54,7 +57,7 @@ pub(crate) async fn report_condition_to_prophet(context: Arc<Context>, mut condi
         let store = own.store;
         next = context.env.now() + CONDITION_REPORT_INTERVAL;
         if let Ok(ProphetReply::SlowStores(all)) =
-            context.router.prophet().call(ProphetRequest::SlowStores(Some(own))).await
+            context.router.prophet().call(ProphetRequest::ReportAndListSlowStores(Some(own))).await
         {
             let cause = all.iter().find(|slow| slow.store == store).map(|slow| slow.cause);
             context.metrics.set_slow_cause(cause);

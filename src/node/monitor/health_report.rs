@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use matrixkv_base::{
     types::Instant,
-    wire::{HealthReport, Response, SelfReportedCondition, StoreHealthReport, Traffic},
+    wire::{ClientRequestCounters, HealthReport, Response, SelfReportedCondition, StoreHealthReport},
 };
 use matrixkv_core::store;
 use matrixkv_env::LinkFailure;
@@ -35,13 +35,13 @@ impl HealthReporter {
     pub fn handle_request(&self, reply_to: ReplyTo) {
         let ticket = self.store.issue_reply_ticket(reply_to);
         if !self.store.send(store::Input::HealthReport(store::Ticket(ticket))) {
-            self.respond(ticket, None);
+            self.respond_with_report(ticket, None);
         }
     }
 
     /// Builds the node's health report, and sends it as the response to the request `ticket`. `store` is the part of
     /// the report that the node's store has contributed, if any.
-    pub fn respond(&self, ticket: u64, store: Option<StoreHealthReport>) {
+    pub fn respond_with_report(&self, ticket: u64, store: Option<StoreHealthReport>) {
         let failures = self.context.network.link_failures();
         let notes = [
             self.context
@@ -86,9 +86,9 @@ impl HealthReporter {
             node: self.context.identity.get().node,
             runs_prophet: self.prophet.is_open(),
             store,
-            new_data_dirs: LinkFailure::addresses_with_new_data_dir(&failures),
-            unreachable: failures.into_iter().map(|link| (link.address, link.reason)).collect(),
-            notes: notes.into_iter().flatten().collect(),
+            addresses_with_new_data_dir: LinkFailure::addresses_with_new_data_dir(&failures),
+            unreachable_addresses: failures.into_iter().map(|link| (link.address, link.reason)).collect(),
+            self_reported_conditions: notes.into_iter().flatten().collect(),
             certificate_expires_in: self
                 .context
                 .env
@@ -103,7 +103,11 @@ impl HealthReporter {
     /// be a client that is missing from `security.trusted-networks`.
     fn config_warnings(&self) -> Option<String> {
         let warnings = Vec::from_iter(
-            self.context.status().startup_warnings().into_iter().chain(self.context.env.network().recent_refusals()),
+            self.context
+                .status()
+                .startup_warnings()
+                .into_iter()
+                .chain(self.context.env.network().describe_recently_refused_callers()),
         );
         (!warnings.is_empty()).then(|| warnings.join("; "))
     }
@@ -113,7 +117,7 @@ impl HealthReporter {
         let address_book = self.context.address_book();
         let stores: Vec<_> = ignored
             .into_iter()
-            .map(|(store, reason)| fencing_errors::describe_ignored(&address_book.name_of(store), reason))
+            .map(|(store, reason)| fencing_errors::describe_ignored_store(&address_book.name_of(store), reason))
             .collect();
         (!stores.is_empty()).then(|| stores.join("; "))
     }
@@ -137,7 +141,7 @@ impl HealthReporter {
         let identity = self.context.identity.get();
         let (requests, latency_buckets) = self.context.metrics.request_latency_histogram();
         let monotonic_time = self.context.env.now().since(Instant::default());
-        let traffic = Traffic {
+        let traffic = ClientRequestCounters {
             store: identity.store,
             incarnation: identity.incarnation,
             monotonic_time,

@@ -12,10 +12,10 @@ use crate::router::Router;
 const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout of a read that tests whether the node is isolated. It is as long as that of a client command, so that a
 /// node that is slow but still serves its clients does not count as isolated.
-const TEST_READ_TIMEOUT: Duration = Duration::from_millis(2500);
+const PROBE_READ_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The node counts as isolated once it has failed to serve any request for this many election timeouts. An election
 /// takes up to two of them, and may be repeated.
-const ISOLATION_ELECTION_TIMEOUTS: u32 = 5;
+const ELECTION_TIMEOUTS_BEFORE_ISOLATION: u32 = 5;
 /// The minimum time for which a node must fail to serve any request before it counts as isolated. It is long enough for
 /// a slow read to succeed.
 const OUTAGE_BEFORE_ISOLATION_MIN: Duration = Duration::from_secs(3);
@@ -24,7 +24,7 @@ const OUTAGE_BEFORE_ISOLATION_MIN: Duration = Duration::from_secs(3);
 pub(crate) async fn monitor_isolation(router: Router) {
     let env = router.env();
     let status = router.node_status();
-    let timeout = OUTAGE_BEFORE_ISOLATION_MIN.max(router.election_timeout() * ISOLATION_ELECTION_TIMEOUTS);
+    let timeout = OUTAGE_BEFORE_ISOLATION_MIN.max(router.election_timeout() * ELECTION_TIMEOUTS_BEFORE_ISOLATION);
     loop {
         env.sleep(OUTAGE_CHECK_INTERVAL).await;
         let is_suspect = status.take_has_recent_request_failure() || router.seems_isolated();
@@ -40,10 +40,10 @@ pub(crate) async fn monitor_isolation(router: Router) {
 /// Resolves once a client request or a test read of some shard succeeds.
 async fn wait_for_successful_request(router: &Router) {
     // Start each test read without waiting for the earlier ones, so that a read that gets no response delays nothing.
-    // Each read times out after `TEST_READ_TIMEOUT`, which bounds how many are in flight.
+    // Each read times out after `PROBE_READ_TIMEOUT`, which bounds how many are in flight.
     let mut reads = FuturesUnordered::new();
     while !router.node_status().take_has_recent_shard_response() {
-        reads.push(within(router.env(), TEST_READ_TIMEOUT, router.can_read_some_shard()));
+        reads.push(within(router.env(), PROBE_READ_TIMEOUT, router.can_read_some_shard()));
         let success = async {
             while let Some(result) = reads.next().await {
                 if result == Some(true) {

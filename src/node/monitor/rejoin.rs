@@ -23,7 +23,7 @@ pub(crate) async fn monitor_until_rejoined(context: Arc<Context>) {
     let rejoin = &context.status().rejoin;
     let checker = HealthChecker::new(context.router.clone());
     loop {
-        rejoin.evaluation_requested().await;
+        rejoin.wait_for_evaluation_request().await;
         let own = context.identity.get().store;
         let diagnosis = checker.diagnose().await;
         let blocker = match diagnosis.rejoin_blocker(own) {
@@ -34,8 +34,8 @@ pub(crate) async fn monitor_until_rejoined(context: Arc<Context>) {
             log::info!("rejoined the cluster: its peers reach this node, and no shard lacks a replica because of it");
             return rejoin.publish_status(RejoinStatus::HasRejoined);
         };
-        rejoin.publish_status(if diagnosis.must_serve_before_rejoin(own) {
-            RejoinStatus::ReadyAsFallback(blocker)
+        rejoin.publish_status(if diagnosis.must_report_ready_before_rejoin(own) {
+            RejoinStatus::ReadyWithoutRejoining(blocker)
         } else {
             RejoinStatus::NotRejoined(blocker)
         });
@@ -50,7 +50,7 @@ async fn find_peer_that_cannot_ping(context: &Context, peers: Vec<&StoreInfo>) -
     let timeout = context.router.rpc().add_round_trip_margin(PING_TIMEOUT);
     let pings = peers.into_iter().map(async |peer| {
         let ping = Request::Forward(Box::new(ForwardEnvelope {
-            address: address.into(),
+            destination_address: address.into(),
             timeout,
             request: ForwardedRequest::Ping,
         }));

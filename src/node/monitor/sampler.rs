@@ -50,7 +50,7 @@ async fn run(context: Arc<Context>) {
     let env = &context.env;
     let metrics = &context.metrics;
     let checker = HealthChecker::new(context.router.clone());
-    let read = || CounterReading { at: env.now(), cpu: env.process_cpu_time(), totals: metrics.request_totals() };
+    let read = || CounterReading { at: env.now(), cpu_time: env.process_cpu_time(), totals: metrics.request_totals() };
     let mut before = read();
     for pause in INITIAL_TELEMETRY_FETCH_DELAYS {
         env.sleep(pause).await;
@@ -63,7 +63,7 @@ async fn run(context: Arc<Context>) {
         let sample = LoadSample {
             resident_memory_bytes: env.resident_bytes(),
             available_disk_bytes: metrics.disk_available(),
-            ..reading.since(&before)
+            ..reading.load_sample_since(&before)
         };
         metrics.telemetry.record_sample(reading.at, env.unix_time(), context.identity.get().store, sample);
         let responses = checker.fetch_peer_telemetry(&metrics.telemetry, STORES_POLLED_FOR_TELEMETRY).await;
@@ -80,12 +80,12 @@ async fn run(context: Arc<Context>) {
 /// The CPU time that the process has used and its request totals, as read at one point in time.
 struct CounterReading {
     at: Instant,
-    cpu: Duration,
+    cpu_time: Duration,
     totals: RequestTotals,
 }
 
 impl CounterReading {
-    fn since(&self, before: &CounterReading) -> LoadSample {
+    fn load_sample_since(&self, before: &CounterReading) -> LoadSample {
         let narrow = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
         let buckets = self.totals.latency_bucket_counts.iter().zip(&before.totals.latency_bucket_counts);
         let mut requests: Vec<_> = buckets.map(|(now, before)| narrow(now.saturating_sub(*before))).collect();
@@ -97,7 +97,7 @@ impl CounterReading {
             window_ms: narrow(self.at.since(before.at).as_millis() as u64),
             requests_by_latency_bucket: requests,
             failed_requests: narrow(self.totals.errors.saturating_sub(before.totals.errors)),
-            cpu_ms: narrow(self.cpu.saturating_sub(before.cpu).as_millis() as u64),
+            cpu_ms: narrow(self.cpu_time.saturating_sub(before.cpu_time).as_millis() as u64),
             ..LoadSample::default()
         }
     }

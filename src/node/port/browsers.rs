@@ -43,7 +43,7 @@ impl CrossSiteRequestGuard {
     }
 
     /// Returns a 403 response if a foreign web page may have sent `request`.
-    pub(super) fn reject_if_foreign(
+    pub(super) fn reject_if_cross_site(
         &self,
         env: &Platform,
         port_type: PortType,
@@ -65,7 +65,7 @@ impl CrossSiteRequestGuard {
         if self.is_safe_host(&host)
             || env.network().has_tls()
             || self.requires_token()
-            || env.network().is_container(client_host)
+            || env.network().is_neighbour_container(client_host)
         {
             return None;
         }

@@ -6,7 +6,7 @@ use matrixkv_base::config::Limits;
 use matrixkv_env::{ByteStream, Platform, Signal, within};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::guarded::GuardedStream;
+use super::guarded::StallTimeoutStream;
 
 /// While a port is closing, a client that sends nothing for this long is assumed not to be in the middle of a request.
 const CLOSING_PORT_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -16,7 +16,7 @@ const CLOSING_PORT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// An accepted connection.
 pub struct Connection {
     /// The socket, with the port's timeouts applied to it.
-    pub stream: GuardedStream,
+    pub stream: StallTimeoutStream,
     /// The client's host address.
     pub client_host: String,
     pub(super) env: Platform,
@@ -51,7 +51,7 @@ impl Connection {
         closing: Signal,
         evicted: Option<Signal>,
     ) -> Connection {
-        let stream = GuardedStream::new(env.clone(), stream, limits);
+        let stream = StallTimeoutStream::new(env.clone(), stream, limits);
         let signals = CloseSignals { closing, evicted };
         Connection { stream, client_host, env, signals, client_close_timeout: limits.request_deadline }
     }

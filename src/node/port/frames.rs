@@ -19,14 +19,14 @@ const PRIORITY_FLAG: u8 = 0x20;
 pub(super) struct FrameTracker {
     header: [u8; FRAME_HEADER_BYTES],
     /// Number of bytes of `header` that have been received.
-    header_received: usize,
+    received_header_bytes: usize,
     /// Number of bytes of the current payload, or of the preface, that have not been received yet.
     remaining_payload_bytes: usize,
     /// Whether another frame must follow the current one: a CONTINUATION of its headers, or the SETTINGS after the
     /// preface.
     expects_continuation: bool,
     /// Number of padding bytes at the end of the current payload.
-    padding: usize,
+    padding_bytes: usize,
     authority_rewriter: AuthorityRewriter,
 }
 
@@ -34,17 +34,17 @@ impl FrameTracker {
     pub fn new() -> FrameTracker {
         FrameTracker {
             header: [0; FRAME_HEADER_BYTES],
-            header_received: 0,
+            received_header_bytes: 0,
             remaining_payload_bytes: PREFACE_BYTES,
             expects_continuation: true,
-            padding: 0,
+            padding_bytes: 0,
             authority_rewriter: AuthorityRewriter::default(),
         }
     }
 
     /// Returns whether the client has sent an incomplete frame, header block or preface.
     pub fn has_partial_frame(&self) -> bool {
-        self.header_received > 0 || self.remaining_payload_bytes > 0 || self.expects_continuation
+        self.received_header_bytes > 0 || self.remaining_payload_bytes > 0 || self.expects_continuation
     }
 
     /// Parses the next `bytes` of the HTTP/2 connection, and overwrites any `:authority` header value in them, since
@@ -56,7 +56,7 @@ impl FrameTracker {
             let wanted = if self.remaining_payload_bytes > 0 {
                 self.remaining_payload_bytes
             } else {
-                FRAME_HEADER_BYTES - self.header_received
+                FRAME_HEADER_BYTES - self.received_header_bytes
             };
             let (chunk, rest) = bytes.split_at_mut(wanted.min(bytes.len()));
             bytes = rest;
@@ -64,12 +64,12 @@ impl FrameTracker {
                 self.consume_payload(chunk);
                 self.remaining_payload_bytes -= chunk.len();
             } else {
-                self.header[self.header_received..][..chunk.len()].copy_from_slice(chunk);
-                self.header_received += chunk.len();
+                self.header[self.received_header_bytes..][..chunk.len()].copy_from_slice(chunk);
+                self.received_header_bytes += chunk.len();
             }
-            if self.header_received == FRAME_HEADER_BYTES {
+            if self.received_header_bytes == FRAME_HEADER_BYTES {
                 let [high, middle, low, kind, flags, ..] = self.header;
-                self.header_received = 0;
+                self.received_header_bytes = 0;
                 self.remaining_payload_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
                 self.expects_continuation =
                     matches!(kind, HEADERS_FRAME_TYPE | CONTINUATION_FRAME_TYPE) && flags & END_HEADERS_FLAG == 0;
@@ -88,10 +88,10 @@ impl FrameTracker {
         let offset = length - self.remaining_payload_bytes;
         let has = |flag| kind == HEADERS_FRAME_TYPE && flags & flag != 0;
         if offset == 0 {
-            self.padding = if has(PADDED_FLAG) { part[0].into() } else { 0 };
+            self.padding_bytes = if has(PADDED_FLAG) { part[0].into() } else { 0 };
         }
-        let block =
-            usize::from(has(PADDED_FLAG)) + 5 * usize::from(has(PRIORITY_FLAG))..length.saturating_sub(self.padding);
+        let block = usize::from(has(PADDED_FLAG)) + 5 * usize::from(has(PRIORITY_FLAG))
+            ..length.saturating_sub(self.padding_bytes);
         let [start, end] = [block.start, block.end].map(|position| position.saturating_sub(offset).min(part.len()));
         self.authority_rewriter.overwrite_authority(&mut part[start..end.max(start)]);
     }

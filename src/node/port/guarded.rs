@@ -92,7 +92,7 @@ impl RequestProgress {
 }
 
 /// A connection's stream, with timeouts for stalled requests and for clients that abandon a streamed response.
-pub struct GuardedStream {
+pub struct StallTimeoutStream {
     env: Platform,
     stream: Box<dyn ByteStream>,
     progress: Arc<RequestProgress>,
@@ -110,12 +110,12 @@ pub struct GuardedStream {
     read_ahead: Vec<u8>,
 }
 
-impl GuardedStream {
-    pub(super) fn new(env: Platform, stream: Box<dyn ByteStream>, limits: &Limits) -> GuardedStream {
+impl StallTimeoutStream {
+    pub(super) fn new(env: Platform, stream: Box<dyn ByteStream>, limits: &Limits) -> StallTimeoutStream {
         let stall_timeout = limits.header_timeout;
         let half_close_timeout = limits.request_deadline;
         let progress = Arc::default();
-        GuardedStream {
+        StallTimeoutStream {
             env,
             stream,
             progress,
@@ -205,9 +205,9 @@ impl GuardedStream {
 }
 
 /// No field is pinned: the timers are boxed, and each stream is `Unpin`.
-impl Unpin for GuardedStream {}
+impl Unpin for StallTimeoutStream {}
 
-impl AsyncRead for GuardedStream {
+impl AsyncRead for StallTimeoutStream {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = out.filled().len();
         if !self.read_ahead.is_empty() {
@@ -222,7 +222,7 @@ impl AsyncRead for GuardedStream {
     }
 }
 
-impl AsyncWrite for GuardedStream {
+impl AsyncWrite for StallTimeoutStream {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.half_close_timer = None;
         Pin::new(&mut self.stream).poll_write(context, bytes)

@@ -45,7 +45,7 @@ use crate::{
 /// unknown.
 const IDLE_SHUTDOWN_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for a request's headers on a spare connection (one accepted beyond the limits, for health probes).
-const SPARE_CONNECTION_HEADER_TIMEOUT: Duration = Duration::from_secs(2);
+const OVER_LIMIT_CONNECTION_HEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The HTTP server state that all connections of a port share.
 pub(super) struct Http1Server {
@@ -58,7 +58,7 @@ pub(super) struct Http1Server {
     keep_alive: Option<HeaderValue>,
     /// Each response that has taken over its connection to stream events (see [`ConnectionTakeover`]) holds a clone of
     /// this sender, so that a shutdown can wait for all of them.
-    streaming_response_guard: mpsc::Sender<Infallible>,
+    stream_shutdown_guard: mpsc::Sender<Infallible>,
 }
 
 /// A response extension that takes the connection over from hyper, and streams the body itself until the client
@@ -93,7 +93,7 @@ struct Http1Connection<'a, H> {
     client_host: &'a str,
     handler: &'a H,
     progress: &'a Arc<RequestProgress>,
-    is_over_limit: bool,
+    is_over_connection_limit: bool,
     /// Set when a response bypasses hyper and writes to the connection directly. Holds the writer of that response, its
     /// encoded status line and headers, and whether its body uses chunked encoding.
     pending_takeover: OnceLock<(ConnectionTakeover, Vec<u8>, bool)>,
@@ -115,7 +115,7 @@ impl Http1Server {
                 status,
                 browser_guard: context.browser_guard.clone(),
                 keep_alive,
-                streaming_response_guard,
+                stream_shutdown_guard: streaming_response_guard,
             }),
             streams,
         )
@@ -133,14 +133,14 @@ impl Http1Server {
             client_host,
             handler: &handler,
             progress: &progress,
-            is_over_limit,
+            is_over_connection_limit: is_over_limit,
             pending_takeover: OnceLock::new(),
         };
         // hyper's timeout for reading request headers also runs while a connection is idle, so set it only if idle
         // connections should be closed. A client that stalls in the middle of its headers is timed out either way, by
-        // the `GuardedStream` that wraps the socket.
+        // the `StallTimeoutStream` that wraps the socket.
         let idle_max = if is_over_limit {
-            Some(limits.header_timeout.min(SPARE_CONNECTION_HEADER_TIMEOUT))
+            Some(limits.header_timeout.min(OVER_LIMIT_CONNECTION_HEADER_TIMEOUT))
         } else {
             self.keep_alive.is_some().then_some(limits.header_timeout)
         };
@@ -188,7 +188,7 @@ impl Http1Server {
         if let Some((ConnectionTakeover(write), head, is_chunked)) = http_connection.pending_takeover.into_inner() {
             let write = lock(&write).take().expect("a takeover's writer is taken only once");
             let written = write(connection.stream.into_inner(), head, is_chunked);
-            let streaming_response_guard = self.streaming_response_guard.clone();
+            let streaming_response_guard = self.stream_shutdown_guard.clone();
             return connection.env.spawn("watch", written.map(move |()| drop(streaming_response_guard)));
         }
         if must_refuse_head {
@@ -214,9 +214,9 @@ impl<H: Handler> Http1Connection<'_, H> {
         let expects_continue = head.headers.contains_key(header::EXPECT);
         let shared_body = (!body.is_end_stream()).then(|| SharedRequestBody::new(body));
         let mut refusal =
-            self.server.browser_guard.reject_if_foreign(self.env, self.server.port_type, self.client_host, &head);
+            self.server.browser_guard.reject_if_cross_site(self.env, self.server.port_type, self.client_host, &head);
         let request = Request::from_parts(head, shared_body.clone().map_or_else(Body::empty, Body::new));
-        if refusal.is_none() && self.is_over_limit {
+        if refusal.is_none() && self.is_over_connection_limit {
             refusal = self.handler.reject_unless_health_probe(&request, too_many_connections());
         }
         self.progress.set_cancels_on_half_close(self.handler.cancels_on_half_close(&request));
@@ -244,7 +244,7 @@ impl<H: Handler> Http1Connection<'_, H> {
         self.progress.set_streaming(response.body().size_hint().exact().is_none());
         // Send `Connection: close` during a shutdown too. Otherwise a client's pool would reuse the connection until it
         // breaks in the middle of a write request.
-        if !can_keep_alive || self.is_over_limit || self.server.status.is_stopping() {
+        if !can_keep_alive || self.is_over_connection_limit || self.server.status.is_stopping() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         if wants_keep_alive

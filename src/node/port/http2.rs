@@ -53,7 +53,7 @@ pub(super) async fn serve(
     closing: Signal,
 ) {
     let is_broken = Arc::<AtomicBool>::default();
-    let socket = CorkedSocket::new(Box::new(FramedSocket {
+    let socket = CorkedSocket::new(Box::new(FrameTrackingSocket {
         socket,
         progress,
         frames: FrameTracker::new(),
@@ -73,7 +73,7 @@ pub(super) async fn serve(
     let window = (limits.request_bodies_bytes_max() / (2 * CONNECTION_TO_STREAM_WINDOW_RATIO))
         .clamp(*STREAM_WINDOW_BYTES.start(), *STREAM_WINDOW_BYTES.end());
     let calls_max = u32::try_from(limits.requests_in_flight_max).unwrap_or(u32::MAX);
-    let mut builder = http2::Builder::new(CallExecutor { spawn, is_connection_broken: is_broken });
+    let mut builder = http2::Builder::new(CallExecutor { spawn_task: spawn, is_connection_broken: is_broken });
     builder
         .auto_date_header(false)
         .max_concurrent_streams(calls_max)
@@ -99,14 +99,14 @@ pub(super) async fn serve(
 /// A hyper executor that runs each call of a connection in its own task.
 #[derive(Clone)]
 struct CallExecutor {
-    spawn: Spawn,
+    spawn_task: Spawn,
     /// Set if a call was dropped before it completed, as happens when the node exits.
     is_connection_broken: Arc<AtomicBool>,
 }
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for CallExecutor {
     fn execute(&self, call: F) {
-        (self.spawn)(Box::pin(GuardedCall {
+        (self.spawn_task)(Box::pin(GuardedCall {
             guard: BreakConnectionOnDrop(Some(self.is_connection_broken.clone())),
             call,
         }));
@@ -148,14 +148,14 @@ impl<F: Future<Output = ()>> Future for GuardedCall<F> {
 
 /// A socket wrapper that tracks where HTTP/2 frames end, so that a client which stalls in the middle of a frame can be
 /// timed out. It also fails all writes once the connection is marked broken.
-struct FramedSocket {
+struct FrameTrackingSocket {
     socket: Box<dyn Socket>,
     progress: Arc<RequestProgress>,
     frames: FrameTracker,
     is_broken: Arc<AtomicBool>,
 }
 
-impl AsyncRead for FramedSocket {
+impl AsyncRead for FrameTrackingSocket {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = out.filled().len();
         ready!(Pin::new(&mut self.socket).poll_read(context, out))?;
@@ -167,7 +167,7 @@ impl AsyncRead for FramedSocket {
     }
 }
 
-impl AsyncWrite for FramedSocket {
+impl AsyncWrite for FrameTrackingSocket {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if self.is_broken.load(SeqCst) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));

@@ -21,7 +21,7 @@ struct ConnectionCounts {
     spare_connections: usize,
     /// One handle for each spare connection that has not been evicted, oldest first. Dropping a handle signals its
     /// connection to close.
-    spare_close_signals: VecDeque<SignalSender>,
+    spare_connection_closers: VecDeque<SignalSender>,
 }
 
 /// Admits a port's connections, up to a total and a per-client limit.
@@ -29,7 +29,7 @@ pub(super) struct ConnectionLimiter {
     open_connections: Arc<Mutex<ConnectionCounts>>,
     total_max: usize,
     per_client_max: usize,
-    spare_max: usize,
+    spare_connections_max: usize,
 }
 
 /// Counts a connection as open until dropped. Holds the client's address, or `None` for a connection that was accepted
@@ -42,7 +42,7 @@ impl ConnectionLimiter {
         gauge("connections", &open, |open| lock(open).total_connections);
         gauge("spare connections", &open, |open| lock(open).spare_connections);
         gauge("addresses with connections", &open, |open| lock(open).per_client.len());
-        ConnectionLimiter { open_connections: open, total_max, per_client_max, spare_max }
+        ConnectionLimiter { open_connections: open, total_max, per_client_max, spare_connections_max: spare_max }
     }
 
     /// Returns whether all connections have closed, ignoring those accepted beyond the limits for health probes.
@@ -54,7 +54,7 @@ impl ConnectionLimiter {
     /// probes, and a signal that is raised when it must give that slot up. Returns `None` if even the spare slots are
     /// full.
     pub fn admit(&self, from: &str) -> Option<(ConnectionPermit, Option<Signal>)> {
-        let ConnectionLimiter { open_connections: open, spare_max, .. } = self;
+        let ConnectionLimiter { open_connections: open, spare_connections_max: spare_max, .. } = self;
         let mut counts = lock(open);
         invariant!(
             counts.per_client.values().sum::<usize>() == counts.total_connections,
@@ -82,8 +82,8 @@ impl ConnectionLimiter {
         );
         // Evict the oldest spare connection (one accepted beyond the limits, for health probes). Otherwise idle
         // connections from client pools would fill all the spare slots.
-        if counts.spare_close_signals.len() >= spare_max / 2 {
-            counts.spare_close_signals.pop_front();
+        if counts.spare_connection_closers.len() >= spare_max / 2 {
+            counts.spare_connection_closers.pop_front();
         }
         if counts.spare_connections >= *spare_max {
             return None;
@@ -91,7 +91,7 @@ impl ConnectionLimiter {
         let eviction = SignalSender::new();
         let evicted = eviction.signal();
         counts.spare_connections += 1;
-        counts.spare_close_signals.push_back(eviction);
+        counts.spare_connection_closers.push_back(eviction);
         Some((ConnectionPermit(open.clone(), None), Some(evicted)))
     }
 }

@@ -12,12 +12,12 @@ use matrixkv_base::config::Limits;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::guarded::RequestProgress;
-use crate::budget::{Pool, Reservation};
+use crate::budget::{PermitPool, Reservation};
 
 /// Initial and minimum size of hyper's read buffer, in bytes.
 pub const READ_BUFFER_BYTES_MIN: usize = 8192;
 /// A read of at most this many bytes does not make hyper grow its buffer.
-const NON_GROWING_READ_BYTES_MAX: usize = READ_BUFFER_BYTES_MIN / 2;
+const SMALL_READ_BYTES_MAX: usize = READ_BUFFER_BYTES_MIN / 2;
 
 /// The pools from which a port's connections reserve memory when their HTTP read buffers grow beyond the initial size.
 /// Cheap to clone.
@@ -25,18 +25,18 @@ const NON_GROWING_READ_BYTES_MAX: usize = READ_BUFFER_BYTES_MIN / 2;
 pub struct ReadBufferPools {
     /// Limits how many connections may read from their sockets in large chunks. Each such connection holds one permit.
     /// A connection without a permit reads even a large request body in small chunks.
-    large_read_permits: Pool,
+    large_read_permits: PermitPool,
     /// The memory pool, in bytes, for request headers that do not fit into a connection's first
     /// [`READ_BUFFER_BYTES_MIN`] bytes of buffer.
-    header_bytes: Pool,
+    header_bytes: PermitPool,
 }
 
 impl ReadBufferPools {
     pub fn new(limits: &Limits) -> ReadBufferPools {
         let bytes = limits.request_bodies_bytes_max() / 2;
         ReadBufferPools {
-            large_read_permits: Pool::new("long read buffers", (bytes / (2 * limits.header_bytes_max)).max(1)),
-            header_bytes: Pool::new("bytes of heads", bytes),
+            large_read_permits: PermitPool::new("long read buffers", (bytes / (2 * limits.header_bytes_max)).max(1)),
+            header_bytes: PermitPool::new("bytes of heads", bytes),
         }
     }
 }
@@ -87,7 +87,7 @@ impl<'a, S> MemoryAccountedStream<'a, S> {
     fn reserve_header_memory(&mut self) -> io::Result<()> {
         let bytes = self.progress.received_bytes();
         if !self.progress.is_in_request() && bytes > self.reserved_header_bytes {
-            let more = (bytes - self.reserved_header_bytes).next_multiple_of(NON_GROWING_READ_BYTES_MAX);
+            let more = (bytes - self.reserved_header_bytes).next_multiple_of(SMALL_READ_BYTES_MAX);
             let reservation =
                 self.buffers.header_bytes.try_reserve_capped(more).inspect_err(|_| self.is_out_of_memory = true);
             self.header_reservations.push(reservation.map_err(io::Error::other)?);
@@ -106,12 +106,12 @@ impl<S: AsyncRead + Unpin> AsyncRead for MemoryAccountedStream<'_, S> {
             ready!(Pin::new(&mut self.stream).poll_read(context, out))?;
         } else {
             // Read into a small stack buffer: copying the received bytes is cheaper than zeroing hyper's buffer first.
-            let mut short = [MaybeUninit::uninit(); NON_GROWING_READ_BYTES_MAX];
-            let mut short = ReadBuf::uninit(&mut short[..out.remaining().min(NON_GROWING_READ_BYTES_MAX)]);
+            let mut short = [MaybeUninit::uninit(); SMALL_READ_BYTES_MAX];
+            let mut short = ReadBuf::uninit(&mut short[..out.remaining().min(SMALL_READ_BYTES_MAX)]);
             ready!(Pin::new(&mut self.stream).poll_read(context, &mut short))?;
             let read = short.filled().len();
             out.put_slice(short.filled());
-            if read == NON_GROWING_READ_BYTES_MAX {
+            if read == SMALL_READ_BYTES_MAX {
                 self.large_read_reservation = self.buffers.large_read_permits.try_reserve(1).ok();
             }
             if self.large_read_reservation.is_some() {

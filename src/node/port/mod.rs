@@ -126,7 +126,7 @@ impl Port {
             if is_stopping {
                 break;
             }
-            let _closed = status.track_closed_port();
+            let _closed = status.mark_port_closed_by_outage();
             metrics.record_redis_event(RedisMetricEvent::PortClosed);
             log::warn!("closed the Redis port until this node can reach a shard again; see `ctl status`");
             listener = match select(

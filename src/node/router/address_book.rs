@@ -110,13 +110,13 @@ impl AddressBook {
     }
 
     /// Returns whether the store whose data directory has the token `node` is removed or lost.
-    pub(crate) fn is_gone(&self, node: NodeToken) -> bool {
+    pub(crate) fn is_lost_or_removed(&self, node: NodeToken) -> bool {
         self.stores.values().any(|store| store.node == node && store.state.is_lost_or_removed())
     }
 
     /// Returns the first id allocated after the cluster's last restore from volume snapshots, or `None` if there was
     /// none. The value increases with each restore.
-    pub fn last_restore_first_id(&self) -> Option<u64> {
+    pub fn first_id_after_last_restore(&self) -> Option<u64> {
         self.stores.values().filter_map(|store| store.first_id_after_restore).max()
     }
 

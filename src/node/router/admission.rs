@@ -32,7 +32,7 @@ const IN_FLIGHT_BYTES_MAX: Threshold<u64> = threshold!("admitted-bytes", 2 << 20
 const COSTLY_REQUEST_THRESHOLD_DIVISOR: u64 = 64;
 /// The limit on the bytes in flight to a store grows with the round-trip time to that store, so that distance does not
 /// limit throughput. Each interval of this length adds [`IN_FLIGHT_BYTES_MAX`].
-const BUDGET_STEP_ROUND_TRIP: Duration = Duration::from_millis(5);
+const ROUND_TRIP_PER_BUDGET_INCREMENT: Duration = Duration::from_millis(5);
 /// Estimated bytes per row, used to derive the cost of a page from its row limit.
 const ESTIMATED_ROW_BYTES: u64 = 256;
 /// Maximum time that a request waits for admission. It also waits no longer than half of its remaining time.
@@ -169,7 +169,7 @@ pub(super) fn admission_cost_bytes(op: &Op) -> Option<u64> {
     let page = |rows: u32, bytes: u32| u64::from(bytes).min(u64::from(rows) * ESTIMATED_ROW_BYTES);
     let cost = match op {
         Op::Write(_) => op.bytes() as u64,
-        Op::Txn(step) if matches!(**step, TxnOp::Run(..) | TxnOp::RunSteps(_)) => op.bytes() as u64,
+        Op::Txn(step) if matches!(**step, TxnOp::Run(..) | TxnOp::RunStepsNonAtomically(_)) => op.bytes() as u64,
         Op::Scan { rows_max, bytes_max, .. } => page(*rows_max, *bytes_max),
         Op::Export { bytes_max, .. } => page(u32::MAX, *bytes_max),
         Op::Range(op) => match **op {
@@ -191,7 +191,9 @@ impl Router {
         cost: u64,
         remaining: Duration,
     ) -> Result<AdmissionPermit, Error> {
-        let steps = self.round_trip(queue_key.0).unwrap_or_default().div_duration_f64(BUDGET_STEP_ROUND_TRIP) as u64;
+        let steps =
+            self.median_round_trip(queue_key.0).unwrap_or_default().div_duration_f64(ROUND_TRIP_PER_BUDGET_INCREMENT)
+                as u64;
         let budget = IN_FLIGHT_BYTES_MAX.get() * (1 + steps);
         planted!(AdmitAll, let budget = u64::MAX);
         let mut permit = self.admission.enqueue(queue_key, origin, cost, budget);

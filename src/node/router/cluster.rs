@@ -13,8 +13,8 @@ use matrixkv_base::{
     probe::probe,
     types::{ClusterId, Instant, KeyRange, Peer, ReplicaId, ShardId, ShardRoute, StoreId},
     wire::{
-        ClusterKnowledge, ClusterPolicy, MemberInfo, NodeInventory, ProphetReply, ProphetRequest, Request, Response,
-        StoreInfo,
+        ClusterPolicy, KnownClusterMetadata, MemberInfo, NodeInventory, ProphetReply, ProphetRequest, Request,
+        Response, StoreInfo,
     },
 };
 use matrixkv_env::{Channel, within};
@@ -35,7 +35,7 @@ const ROUTE_REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug, Default)]
 pub struct ClusterStatus {
     /// This node's store.
-    pub store: StoreId,
+    pub local_store: StoreId,
     /// The cluster's id.
     pub cluster: ClusterId,
     /// The routes of all shards.
@@ -45,7 +45,7 @@ pub struct ClusterStatus {
     /// Prophet's members.
     pub members: Vec<MemberInfo>,
     /// The member that leads Prophet, or `ReplicaId::NONE` if unknown.
-    pub leader: ReplicaId,
+    pub prophet_leader: ReplicaId,
     /// The quarantined replicas, which serve no requests.
     pub quarantined_replicas: BTreeSet<ReplicaId>,
     /// True if this status came from Prophet's leader just now, and false if it is the last known state.
@@ -54,13 +54,13 @@ pub struct ClusterStatus {
 
 impl RouterState {
     /// Returns the quarantined replicas that Prophet last reported, plus those of the local store.
-    fn known_quarantined(&self) -> BTreeSet<ReplicaId> {
+    fn known_quarantined_replicas(&self) -> BTreeSet<ReplicaId> {
         let routes = self
             .route_cache
             .all()
             .into_iter()
             .filter(|route| self.local_quarantine_reasons.contains_key(&route.shard.id));
-        let own = routes.filter_map(|route| route.shard.peer_on(self.store).map(|peer| peer.replica));
+        let own = routes.filter_map(|route| route.shard.peer_on(self.local_store_id).map(|peer| peer.replica));
         self.cluster_quarantined_replicas.iter().copied().chain(own).collect()
     }
 }
@@ -89,7 +89,7 @@ impl Router {
         {
             return;
         }
-        let own = lock(&self.state).store;
+        let own = lock(&self.state).local_store_id;
         let mut stores: Vec<_> = {
             let address_book = lock(&self.address_book);
             let others = address_book.stores.values().filter(|store| store.id != own);
@@ -124,9 +124,9 @@ impl Router {
         let now = self.env.now();
         let mut state = lock(&self.state);
         let may_start = !state.is_refreshing
-            && state.last_refresh_at.is_none_or(|before| now.since(before) >= ROUTE_REFRESH_INTERVAL_MIN);
+            && state.last_route_refresh_at.is_none_or(|before| now.since(before) >= ROUTE_REFRESH_INTERVAL_MIN);
         if may_start {
-            (state.last_refresh_at, state.is_refreshing) = (Some(now), true);
+            (state.last_route_refresh_at, state.is_refreshing) = (Some(now), true);
         }
         may_start
     }
@@ -140,20 +140,22 @@ impl Router {
                 let mut state = lock(&self.state);
                 (state.cluster, state.prophet_leader) = (cluster, leader);
                 state.cluster_quarantined_replicas = quarantined.into_iter().collect();
-                let store = state.store;
+                let store = state.local_store_id;
                 let mut routes = state.route_cache.all();
-                let quarantined = state.known_quarantined();
+                let quarantined = state.known_quarantined_replicas();
                 // Hide leaders on stores that miss their heartbeats. A dead store cannot report that it lost its
                 // leaderships.
-                let leads = |leader: &Peer| !stores.iter().any(|store| store.id == leader.store && store.is_silent());
+                let leads = |leader: &Peer| {
+                    !stores.iter().any(|store| store.id == leader.store && store.is_down_or_unresponsive())
+                };
                 routes.iter_mut().for_each(|route| route.leader = route.leader.filter(leads));
                 Some(ClusterStatus {
-                    store,
+                    local_store: store,
                     cluster,
                     routes,
                     stores,
                     members,
-                    leader,
+                    prophet_leader: leader,
                     quarantined_replicas: quarantined,
                     is_fresh_from_prophet: true,
                 })
@@ -187,7 +189,7 @@ impl Router {
     /// Records this node's store id and cluster id once the store is registered.
     pub fn set_store_and_cluster_ids(&self, store: StoreId, cluster: ClusterId) {
         let mut state = lock(&self.state);
-        (state.store, state.cluster) = (store, cluster);
+        (state.local_store_id, state.cluster) = (store, cluster);
     }
 
     /// Applies the local store's report of `changed` and `removed` replicas. `quarantined`, if present, replaces
@@ -248,11 +250,16 @@ impl Router {
         let (routes, stores) = self.routes_and_stores();
         let address_book = lock(&self.address_book).clone();
         let shards = routes.into_iter().map(|route| route.shard).collect();
-        let cluster_knowledge =
-            ClusterKnowledge { stores, shards, members: address_book.members, version: address_book.version, policy };
+        let cluster_knowledge = KnownClusterMetadata {
+            stores,
+            shards,
+            members: address_book.members,
+            version: address_book.version,
+            policy,
+        };
         let state = lock(&self.state);
         let replicas = state.local_routes.values().map(|route| route.shard.clone()).collect();
-        NodeInventory { store: state.store, replicas, cluster_knowledge }
+        NodeInventory { store: state.local_store_id, replicas, cluster_knowledge }
     }
 
     /// Returns the cluster's status from Prophet, or the last known status if Prophet does not respond in time.
@@ -263,27 +270,27 @@ impl Router {
         let address_book = lock(&self.address_book).clone();
         let state = lock(&self.state);
         ClusterStatus {
-            store: state.store,
+            local_store: state.local_store_id,
             cluster: state.cluster,
             routes: state.route_cache.all(),
             stores: address_book.stores.into_values().collect(),
             members: address_book.members,
-            leader: state.prophet_leader,
-            quarantined_replicas: state.known_quarantined(),
+            prophet_leader: state.prophet_leader,
+            quarantined_replicas: state.known_quarantined_replicas(),
             is_fresh_from_prophet: false,
         }
     }
 
     /// Returns this node's store id, or `StoreId::NONE` before the store is registered.
     pub fn own_store_id(&self) -> StoreId {
-        lock(&self.state).store
+        lock(&self.state).local_store_id
     }
 
     /// Returns the key range and the leader's store for the shard of `key`, if another node is known to lead it.
     pub(crate) fn remote_leader(&self, key: &[u8]) -> Option<(KeyRange, StoreId)> {
         let state = lock(&self.state);
         let route = state.route_cache.find(key)?;
-        let leader = route.leader.filter(|leader| leader.store != state.store)?;
+        let leader = route.leader.filter(|leader| leader.store != state.local_store_id)?;
         Some((route.shard.range.clone(), leader.store))
     }
 
@@ -305,14 +312,14 @@ impl Router {
             .all()
             .into_iter()
             .filter(|route| state.local_quarantine_reasons.contains_key(&route.shard.id));
-        let local_quarantined = quarantined.filter(|route| route.shard.peer_on(state.store).is_some());
-        (state.local_routes.values().cloned().chain(local_quarantined).collect(), state.known_quarantined())
+        let local_quarantined = quarantined.filter(|route| route.shard.peer_on(state.local_store_id).is_some());
+        (state.local_routes.values().cloned().chain(local_quarantined).collect(), state.known_quarantined_replicas())
     }
 
     /// Returns whether this node leads any shard that has another voter to transfer leadership to.
     pub async fn has_transferable_leadership(&self) -> bool {
         let state = lock(&self.state);
-        let leads = |route: &ShardRoute| route.leader.is_some_and(|leader| leader.store == state.store);
+        let leads = |route: &ShardRoute| route.leader.is_some_and(|leader| leader.store == state.local_store_id);
         state.local_routes.values().any(|route| leads(route) && route.shard.voters().count() > 1)
     }
 

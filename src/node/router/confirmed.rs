@@ -47,7 +47,7 @@ impl ReadConfirmations {
 
 impl RouterState {
     fn is_local_leader(&self, route: &ShardRoute) -> bool {
-        route.leader.is_some_and(|leader| leader.store == self.store)
+        route.leader.is_some_and(|leader| leader.store == self.local_store_id)
     }
 }
 
@@ -67,7 +67,7 @@ impl Router {
             return;
         }
         let mut state = lock(&self.state);
-        if store == state.store && state.read_confirmations.confirmed_at(route) < Some(read_started_at) {
+        if store == state.local_store_id && state.read_confirmations.confirmed_at(route) < Some(read_started_at) {
             state.read_confirmations.0.insert(
                 route.shard.id,
                 ReadConfirmation {
@@ -87,7 +87,7 @@ impl Router {
         op: Op,
         staleness_bound: StalenessBound,
     ) -> Result<StaleRead<OpResult>, Error> {
-        if let Some((route, peer, address, as_of)) = self.fresh_local_replica(&op, staleness_bound) {
+        if let Some((route, peer, address, as_of)) = self.local_replica_for_stale_read(&op, staleness_bound) {
             let mut retry_state = RetryState { is_local_read: true, ..RetryState::new(origin, self.env.now()) };
             match self.try_peer(&op, &route, peer, &address, &mut retry_state, self.request_timeout).await {
                 AttemptOutcome::Done(rows) => return Ok(StaleRead { rows, as_of: Some(as_of) }),
@@ -105,14 +105,14 @@ impl Router {
     /// linearizable read that it served must be recent enough for `staleness_bound`. The result holds the shard's
     /// route, the replica, its address, and the start time of that linearizable read. Starts another linearizable read
     /// in the background when one is due.
-    fn fresh_local_replica(
+    fn local_replica_for_stale_read(
         &self,
         op: &Op,
         staleness_bound: StalenessBound,
     ) -> Option<(Arc<ShardRoute>, Peer, String, Instant)> {
         let now = self.env.now();
         let mut state = lock(&self.state);
-        let route = state.route_cache.find_route_arc_before(op.key())?.clone();
+        let route = state.route_cache.find_arc_at_or_before(op.key())?.clone();
         let as_of = state
             .read_confirmations
             .confirmed_at(&route)
@@ -121,7 +121,7 @@ impl Router {
             .local_voter_for_read(&state, &route, op, now)
             .filter(|own| state.slow_store(now) != Some(own.store))?;
         let refreshed = &mut state.read_confirmations.0.get_mut(&route.shard.id)?.last_attempt_started_at;
-        let needs_refresh = *refreshed <= staleness_bound.last_read_preferred_after && *refreshed < now;
+        let needs_refresh = *refreshed <= staleness_bound.background_refresh_cutoff_at && *refreshed < now;
         if needs_refresh {
             *refreshed = now;
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use matrixkv_base::{
-    config::host_port,
+    config::host_port_from_url,
     types::{ClusterId, NodeToken, ReplicaId},
     wire::MemberInfo,
 };
@@ -79,7 +79,7 @@ pub struct BootstrapStatus {
 
 /// Fetches Prophet's membership from the member at `url` (`http://host:port`).
 pub async fn fetch_members(env: &Platform, url: &str, timeout: Duration) -> Result<DiscoveredMembers, Error> {
-    parse(&http_get(env, url, "/members", timeout).await?)
+    parse_json_response(&http_get(env, url, "/members", timeout).await?)
 }
 
 /// Fetches the bootstrap status of the Prophet member at `url`.
@@ -88,11 +88,11 @@ pub(crate) async fn fetch_bootstrap_status(
     url: &str,
     timeout: Duration,
 ) -> Result<BootstrapStatus, Error> {
-    parse(&http_get(env, url, "/founding", timeout).await?)
+    parse_json_response(&http_get(env, url, "/founding", timeout).await?)
 }
 
 async fn http_get(env: &Platform, url: &str, path: &str, timeout: Duration) -> Result<Answer, Error> {
-    let address = host_port(url).map_err(|error| unavailable(error.to_string()))?;
+    let address = host_port_from_url(url).map_err(|error| unavailable(error.to_string()))?;
     let request = async {
         let mut connection = Connection::open(env, &address).await?;
         connection.request("GET", path, &[]).await
@@ -103,7 +103,7 @@ async fn http_get(env: &Platform, url: &str, path: &str, timeout: Duration) -> R
         .map_err(|error| unavailable(error.to_string()))
 }
 
-fn parse<T: DeserializeOwned>(response: &Answer) -> Result<T, Error> {
+fn parse_json_response<T: DeserializeOwned>(response: &Answer) -> Result<T, Error> {
     if response.status != 200 {
         return Err(unavailable(format!(
             "{:.400}",

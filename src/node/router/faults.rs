@@ -65,7 +65,7 @@ impl Router {
 
 impl RpcClient {
     /// Makes the call in the background after `pause`, and returns [`CallError::NoResponse`] for the caller.
-    pub(super) fn fail_now_call_later(
+    pub(super) fn inject_call_after_timeout(
         &self,
         pause: InjectedDelay,
         channel: Channel,

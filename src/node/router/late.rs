@@ -124,7 +124,7 @@ impl Router {
                     ..retry_state.for_hedged_attempt(error)
                 };
                 let outcome = self.retry_loop(op, deadline, Duration::MAX, &mut hedged).await;
-                if outcome.is_ok() && hedged.store != store {
+                if outcome.is_ok() && hedged.last_attempt_store != store {
                     lock(&self.state).store_avoided_for_reads = Some((store, self.env.now() + SLOW_STORE_AVOID_TIME));
                 }
                 Some(AttemptOutcome::HedgeFinishedFirst(outcome))

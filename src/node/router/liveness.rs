@@ -55,7 +55,7 @@ impl LastResponseAge {
 }
 
 impl LastResponses {
-    pub fn recency(&self, store: StoreId, now: Instant) -> LastResponseAge {
+    pub fn last_response_age(&self, store: StoreId, now: Instant) -> LastResponseAge {
         match self.0.get(&store) {
             Some(at) if now < *at + LAST_RESPONSE_UPDATE_INTERVAL => LastResponseAge::JustNow,
             Some(at) if now < *at + PING_AFTER_IDLE => LastResponseAge::Recently,
@@ -71,7 +71,7 @@ impl LastResponses {
 impl RouterState {
     /// Clears the shard's cached leader after a failed attempt, but only if it is still on `store`. Another request may
     /// have found the new leader in the meantime.
-    pub(super) fn forget_leader_on(&mut self, route: &ShardRoute, store: StoreId) {
+    pub(super) fn forget_leader_if_on_store(&mut self, route: &ShardRoute, store: StoreId) {
         let leader = self.route_cache.find(&route.shard.range.start).and_then(|known| known.leader);
         if leader.is_some_and(|leader| leader.store == store) {
             self.route_cache.forget_leader(route.shard.id);
@@ -109,7 +109,7 @@ impl Router {
             self.wait_for_new_leader(op.key(), store).await;
         };
         let cancel = async { within(&self.env, timeout, new_leader).await.unwrap_or_default() };
-        let response = self.relay.call_until(address, ForwardedRequest::Ping, timeout, cancel).await;
+        let response = self.relay.call_until_cancelled(address, ForwardedRequest::Ping, timeout, cancel).await;
         probe!(Routing, response.is_err() && !op.is_read(), "a write is kept from a store that answers no ping");
         probe!(Routing, response == Ok(Response::StoreStalled), "a request is kept from a store that is stalled");
         (response == Ok(Response::Pong)).then(|| deadline.since(self.env.now()))
@@ -140,7 +140,7 @@ impl Router {
     /// this attempt.
     pub(super) fn on_no_response(&self, route: &ShardRoute, store: StoreId) -> Error {
         let mut state = lock(&self.state);
-        state.forget_leader_on(route, store);
+        state.forget_leader_if_on_store(route, store);
         state.mark_suspect(store, self.env.now());
         unavailable(format!("no answer from {store}"))
     }
@@ -188,9 +188,9 @@ mod tests {
         let [old, new] = [0, 1].map(|at| ShardRoute { shard: shard.clone(), leader: Some(peers[at]), term: at as u64 });
         let mut state = RouterState::default();
         state.route_cache.insert_if_newer(&new);
-        state.forget_leader_on(&old, StoreId(1));
+        state.forget_leader_if_on_store(&old, StoreId(1));
         assert_eq!(state.route_cache.find(b"k"), Some(&new));
-        state.forget_leader_on(&new, StoreId(2));
+        state.forget_leader_if_on_store(&new, StoreId(2));
         assert_eq!(state.route_cache.find(b"k").unwrap().leader, None);
     }
 }

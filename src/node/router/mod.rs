@@ -90,7 +90,7 @@ use crate::{
 };
 
 /// Maximum time that a read waits for one store before it is also sent to another.
-const READ_TIMEOUT_MAX: Duration = Duration::from_millis(1000);
+const READ_HEDGE_DELAY_MAX: Duration = Duration::from_millis(1000);
 /// Minimum number of read attempts that fit into the request deadline: each waits at most the deadline divided by this.
 const READ_ATTEMPTS_PER_DEADLINE_MIN: u32 = 4;
 /// How long a shard's reads go to its leader after the follower on this node failed to serve one.
@@ -108,9 +108,9 @@ const ATTEMPTS_WITHOUT_BACKOFF_MAX: u32 = 4;
 /// How many attempts at an export's next page go to the store that served its earlier pages, if that store no longer
 /// has a replica of the shard. That store may be dead, so later attempts go to a current replica, which reports that
 /// the export has expired.
-const EXPORT_ATTEMPTS_ON_OLD_STORE: u32 = 2;
+const ORIGINAL_STORE_EXPORT_ATTEMPTS_MAX: u32 = 2;
 
-const NOT_REGISTERED: &str = "this node is not registered with Prophet yet";
+const NOT_REGISTERED_MESSAGE: &str = "this node is not registered with Prophet yet";
 
 /// The mutable state that all clones of a [`Router`] share.
 #[derive(Default)]
@@ -122,7 +122,7 @@ struct RouterState {
     local_quarantine_reasons: BTreeMap<ShardId, String>,
     /// The quarantined replicas of all stores, as of Prophet's last response.
     cluster_quarantined_replicas: BTreeSet<ReplicaId>,
-    store: StoreId,
+    local_store_id: StoreId,
     cluster: ClusterId,
     /// The member that leads Prophet, as last reported.
     prophet_leader: ReplicaId,
@@ -145,7 +145,7 @@ struct RouterState {
     leader_queries: LeaderQueryLimiter,
     pings: PingTracker,
     /// When the last route refresh started.
-    last_refresh_at: Option<Instant>,
+    last_route_refresh_at: Option<Instant>,
     /// Whether a route refresh is in flight.
     is_refreshing: bool,
     slow_log: SlowRequestLog,
@@ -313,13 +313,13 @@ impl Router {
     }
 
     /// Returns whether the cluster version is known to be below `version`.
-    pub(crate) fn is_below_version(&self, version: ClusterVersion) -> bool {
+    pub(crate) fn is_cluster_version_below(&self, version: ClusterVersion) -> bool {
         self.known_cluster_version().is_some_and(|known| known < version)
     }
 
     /// Returns the cluster version, or fails if this node has not registered with Prophet yet.
     pub fn require_registered(&self) -> Result<ClusterVersion, Error> {
-        self.known_cluster_version().ok_or_else(|| Error::new(Cause::Starting, NOT_REGISTERED))
+        self.known_cluster_version().ok_or_else(|| Error::new(Cause::Starting, NOT_REGISTERED_MESSAGE))
     }
 
     /// Fails unless the cluster version is at least `version`.
@@ -348,9 +348,9 @@ impl Router {
     }
 
     /// Fails until this node has a registered store and serves keys.
-    pub(crate) fn require_store(&self) -> Result<(), Error> {
+    pub(crate) fn require_store_registered(&self) -> Result<(), Error> {
         self.require_serving()?;
-        if self.own_store_id().is_none() { Err(Error::new(Cause::Starting, NOT_REGISTERED)) } else { Ok(()) }
+        if self.own_store_id().is_none() { Err(Error::new(Cause::Starting, NOT_REGISTERED_MESSAGE)) } else { Ok(()) }
     }
 
     /// Returns this node's `raft.max-entry-bytes`.
@@ -388,7 +388,7 @@ impl Router {
             self.require_version(op.min_version())?;
             self.buggify_request(&op)?;
             buggify!(Routing, "request-late");
-            if self.next_request_notifier.on_request_start() {
+            if self.next_request_notifier.wake_waiting_background_writes() {
                 self.env.yield_now().await;
             }
             let started_at = self.env.now();
@@ -426,7 +426,7 @@ impl Router {
                 "retrying a non-idempotent write that may have been applied"
             );
             retry_state.last_attempt_at = now;
-            let outcome = self.attempt(op, retry_state, now, deadline - now).await;
+            let outcome = self.try_one_replica(op, retry_state, now, deadline - now).await;
             probe!(
                 Routing,
                 matches!(outcome, AttemptOutcome::RetryAfterUnknownOutcome(_)),
@@ -468,7 +468,7 @@ impl Router {
 
     /// Sends `op` to one replica. If all replicas of the shard have failed, this also refreshes the routes, because the
     /// cached route may list only replicas that have since moved.
-    async fn attempt(
+    async fn try_one_replica(
         &self,
         op: &Op,
         retry_state: &mut RetryState,
@@ -517,7 +517,7 @@ impl Router {
             "a read goes to the leader after a follower refused it"
         );
         if is_refused && op.allows_follower_read() && route.leader != Some(peer) {
-            self.bypass_local_follower(route.shard.id, peer);
+            self.avoid_failed_local_follower(route.shard.id, peer);
         }
         probe!(
             Routing,
@@ -541,7 +541,7 @@ impl Router {
 
     /// Returns the timeout for one read attempt, given the time `remaining` until the deadline.
     fn read_timeout(&self, remaining: Duration) -> Duration {
-        remaining.min(READ_TIMEOUT_MAX).min(self.request_timeout / READ_ATTEMPTS_PER_DEADLINE_MIN)
+        remaining.min(READ_HEDGE_DELAY_MAX).min(self.request_timeout / READ_ATTEMPTS_PER_DEADLINE_MIN)
     }
 
     /// Sends `op` to `peer` once, after admission control, and classifies the response.
@@ -556,7 +556,7 @@ impl Router {
     ) -> AttemptOutcome {
         let mut now = retry_state.last_attempt_at;
         let mut permit = None;
-        (retry_state.store, retry_state.queue_time) = (peer.store, Duration::ZERO);
+        (retry_state.last_attempt_store, retry_state.queue_time) = (peer.store, Duration::ZERO);
         if let Some(cost) =
             admission::admission_cost_bytes(op).filter(|_| retry_state.origin != RequestOrigin::BYPASSES_ADMISSION)
         {
@@ -575,8 +575,13 @@ impl Router {
         let read_timeout = self.read_timeout(remaining);
         let timeout = if op.is_read() && !retry_state.may_hedge(op) { read_timeout } else { remaining };
         let is_local_read = retry_state.is_local_read;
-        let mut request =
-            DataRequest { shard: route.shard.id, epoch: route.shard.epoch, timeout, op: op.clone(), is_local_read };
+        let mut request = DataRequest {
+            shard: route.shard.id,
+            epoch: route.shard.epoch,
+            timeout,
+            op: op.clone(),
+            is_stale_local_read: is_local_read,
+        };
         matrixkv_core::shard::deduct_wait_from_ttls(&mut request.op, now.since(retry_state.started_at));
         let mut late_outcome = None;
         let retry_state = &*retry_state;
@@ -595,7 +600,7 @@ impl Router {
                 )
                 .await;
         };
-        let response = self.relay.call_until(address, ForwardedRequest::Data(request), timeout, cancel).await;
+        let response = self.relay.call_until_cancelled(address, ForwardedRequest::Data(request), timeout, cancel).await;
         if let Some(outcome) = late_outcome {
             return outcome;
         }
@@ -606,7 +611,7 @@ impl Router {
             Ok(_) => AttemptOutcome::RetryAfterBackoff(Error::unexpected_reply(op.name())),
             Err(CallError::NotSent) => {
                 let mut state = lock(&self.state);
-                state.forget_leader_on(route, peer.store);
+                state.forget_leader_if_on_store(route, peer.store);
                 // If the send took this long to fail, the connection attempt hung without being accepted or refused.
                 // Mark the store as suspect, so that the next attempt avoids it instead of hanging too.
                 if self.env.now() >= now + read_timeout / 2 {
@@ -619,7 +624,7 @@ impl Router {
                 if op.is_read() {
                     AttemptOutcome::RetryAfterBackoff(no_response)
                 } else {
-                    on_unknown_outcome(op, no_response)
+                    retry_if_idempotent(op, no_response)
                 }
             }
         };
@@ -635,13 +640,13 @@ impl Router {
             Retries,
             "try-answer-lost",
             !op.is_read(),
-            return on_unknown_outcome(op, faults::injected_dropped_response_error())
+            return retry_if_idempotent(op, faults::injected_dropped_response_error())
         );
         buggify!(
             Transactions,
             "txn-try-answer-lost",
             faults::is_commit(op),
-            return on_unknown_outcome(op, faults::injected_dropped_response_error())
+            return retry_if_idempotent(op, faults::injected_dropped_response_error())
         );
         buggify!(
             Transactions,
@@ -651,11 +656,11 @@ impl Router {
         );
         match reply {
             DataReply::Done(response) => AttemptOutcome::Done(response),
-            DataReply::OutcomeUnknown(reason) => on_unknown_outcome(op, unavailable(reason)),
+            DataReply::OutcomeUnknown(reason) => retry_if_idempotent(op, unavailable(reason)),
             DataReply::Refused(refusal) => {
                 let error = || Error::refused(peer.store, &refusal);
                 match refusal.cause {
-                    RefusalCause::DiskFull if self.has_voter_with_free_space(op, peer) => {
+                    RefusalCause::DiskFull if self.has_other_voter_with_space(op, peer) => {
                         AttemptOutcome::DiskFull(error())
                     }
                     RefusalCause::DiskFull
@@ -678,8 +683,8 @@ impl Router {
 
     /// Returns whether Prophet can move the leadership of `op`'s shard away from `leader`, whose disk is full. It can
     /// if the store of another voter reported free space in its last heartbeat.
-    fn has_voter_with_free_space(&self, op: &Op, leader: Peer) -> bool {
-        let Some(route) = lock(&self.state).route_cache.find_route_arc_before(op.key()).cloned() else {
+    fn has_other_voter_with_space(&self, op: &Op, leader: Peer) -> bool {
+        let Some(route) = lock(&self.state).route_cache.find_arc_at_or_before(op.key()).cloned() else {
             return false;
         };
         let address_book = lock(&self.address_book);
@@ -714,9 +719,9 @@ impl Router {
 
     /// Sends the shard's reads to its leader for a while if `peer`, which failed to serve a read, is on this node. That
     /// follower is lagging or has lost its leader.
-    fn bypass_local_follower(&self, shard: ShardId, peer: Peer) {
+    fn avoid_failed_local_follower(&self, shard: ShardId, peer: Peer) {
         let (now, mut state) = (self.env.now(), lock(&self.state));
-        if peer.store == state.store {
+        if peer.store == state.local_store_id {
             state.lagging_followers.retain(|_, until| *until > now);
             state.lagging_followers.insert(shard, now + AVOID_FAILED_FOLLOWER_DURATION);
         }
@@ -724,7 +729,7 @@ impl Router {
 
     /// Returns the voter on this node if it can serve the read `op`, which saves a round trip to the leader.
     fn local_voter_for_read(&self, state: &RouterState, route: &ShardRoute, op: &Op, now: Instant) -> Option<Peer> {
-        let peer = route.shard.peer_on(state.store).filter(|peer| peer.role == PeerRole::Voter).copied();
+        let peer = route.shard.peer_on(state.local_store_id).filter(|peer| peer.role == PeerRole::Voter).copied();
         let is_behind = || state.lagging_followers.get(&route.shard.id).is_some_and(|until| *until > now);
         peer.filter(|_| op.allows_follower_read() && !is_behind() && !self.is_local_store_stalled(now))
     }
@@ -747,14 +752,14 @@ impl Router {
         };
         let holder = op.pinned_view_store().filter(is_in_use);
         let mut state = lock(&self.state);
-        let route = state.route_cache.find_route_arc_before(op.key())?.clone();
+        let route = state.route_cache.find_arc_at_or_before(op.key())?.clone();
         let holder = holder.and_then(|store| {
             let former = Peer { replica: ReplicaId::NONE, store, role: PeerRole::Learner };
             route
                 .shard
                 .peer_on(store)
                 .copied()
-                .or((retry_state.retry_count < EXPORT_ATTEMPTS_ON_OLD_STORE).then_some(former))
+                .or((retry_state.retry_count < ORIGINAL_STORE_EXPORT_ATTEMPTS_MAX).then_some(former))
         });
         let usual = self.local_voter_for_read(&state, &route, op, now).or(route.leader);
         let peer =
@@ -762,7 +767,7 @@ impl Router {
                 Some(peer) => peer,
                 None => state.replica_rotation.next_replica(&route.shard.peers, retry_state.retry_count, now)?,
             };
-        let recency = match state.last_responses.recency(peer.store, now) {
+        let recency = match state.last_responses.last_response_age(peer.store, now) {
             LastResponseAge::Recently | LastResponseAge::LongAgo
                 if self.seems_unresponsive(&state, peer.store, now) =>
             {
@@ -777,7 +782,7 @@ impl Router {
 }
 
 /// Decides how to continue after a write with an unknown outcome: retry if it is idempotent, and fail otherwise.
-fn on_unknown_outcome(op: &Op, error: Error) -> AttemptOutcome {
+fn retry_if_idempotent(op: &Op, error: Error) -> AttemptOutcome {
     planted!(RetryUnknown, return AttemptOutcome::RetryAfterBackoff(error));
     if op.is_idempotent() {
         AttemptOutcome::RetryAfterUnknownOutcome(error)

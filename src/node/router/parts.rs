@@ -65,7 +65,7 @@ impl Router {
     ) -> Result<ShardScanPage, Error> {
         let ScanPageRequest { range, order, rows_max, bytes_max, detail } = request;
         let is_verifiable = revision_requirement != PageRevisionRequirement::None
-            && self.supports_version(ClusterVersion::SAFE_DEFAULTS);
+            && self.supports_version(ClusterVersion::RELEASE_0_2_0);
         let mut requested = range.clone();
         loop {
             if order == Order::Descending {
@@ -116,7 +116,7 @@ impl Router {
 
     /// Returns whether the keys in `span` stayed unchanged from its revision until some moment during this call.
     pub(crate) async fn is_span_unchanged(&self, span: RevisionSpan) -> Result<bool, Error> {
-        if !self.supports_version(ClusterVersion::SAFE_DEFAULTS) {
+        if !self.supports_version(ClusterVersion::RELEASE_0_2_0) {
             // Before cluster version 18, a shard cannot check a key range for changes. Compare the revision of the
             // whole shard instead, which every write and every lock raises. Listing zero rows returns that revision,
             // along with the part of the range that lies within the shard. A split within the range shortens that part,

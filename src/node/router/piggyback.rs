@@ -28,7 +28,7 @@ impl RequestStartNotifier {
 
     /// Signals that a request is starting, and returns whether background writes were waiting to share its disk sync.
     /// If so, the caller should let those writes run first, because the request may need the same keys.
-    pub(super) fn on_request_start(&self) -> bool {
+    pub(super) fn wake_waiting_background_writes(&self) -> bool {
         let is_awaited = self.has_waiter.load(Ordering::Relaxed) && self.has_waiter.swap(false, Ordering::AcqRel);
         if is_awaited {
             self.request_started.notify_waiters();

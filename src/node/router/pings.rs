@@ -101,7 +101,7 @@ impl Router {
     }
 
     /// Returns the median round-trip time to `store`, if there are recent samples.
-    pub(crate) fn round_trip(&self, store: StoreId) -> Option<Duration> {
+    pub(crate) fn median_round_trip(&self, store: StoreId) -> Option<Duration> {
         lock(&self.state).pings.0.get(&store)?.round_trips.median(self.env.now())
     }
 
@@ -112,7 +112,7 @@ impl Router {
         peers.retain(|info| !info.state.is_lost_or_removed() && !self.is_silent(info.id));
         let latest = |store| lock(&self.state).pings.0.get(&store)?.round_trips.latest();
         let measured = peers.into_iter().filter_map(|info| {
-            let time = self.round_trip(info.id).or_else(|| latest(info.id))?;
+            let time = self.median_round_trip(info.id).or_else(|| latest(info.id))?;
             Some((info.name, time))
         });
         measured.collect()
@@ -136,10 +136,10 @@ impl Router {
     pub(super) fn seems_unresponsive(&self, state: &RouterState, store: StoreId, now: Instant) -> bool {
         // A store that has just responded to a request is responsive, whatever the pings show. If the direct link is
         // broken, the store misses the pings but still serves requests that another node relays.
-        if state.last_responses.recency(store, now) == LastResponseAge::JustNow {
+        if state.last_responses.last_response_age(store, now) == LastResponseAge::JustNow {
             return false;
         }
-        if store == state.store {
+        if store == state.local_store_id {
             return self.is_local_store_stalled(now);
         }
         state
@@ -153,11 +153,11 @@ impl Router {
     /// making progress, as on a hung disk) within the last `period`. Each call also starts any due pings to the shard's
     /// voters.
     pub fn is_quorum_stalled(&self, key: &[u8], period: Duration) -> bool {
-        let Some(route) = lock(&self.state).route_cache.find_route_arc_before(key).cloned() else { return false };
+        let Some(route) = lock(&self.state).route_cache.find_arc_at_or_before(key).cloned() else { return false };
         route.shard.voters().for_each(|peer| self.begin_ping(peer.store));
         let (now, state) = (self.env.now(), &mut *lock(&self.state));
         if self.is_local_store_stalled(now) {
-            state.pings.0.entry(state.store).or_default().last_stalled_at = Some(now);
+            state.pings.0.entry(state.local_store_id).or_default().last_stalled_at = Some(now);
         }
         let mut working = 0;
         let mut stalled = 0;
@@ -194,7 +194,7 @@ impl Router {
         let peers: Vec<_> = peers.map(|info| info.id).take(PINGED_PEERS_MAX).collect();
         drop(address_book);
         peers.iter().for_each(|store| self.begin_ping(*store));
-        let mut times: Vec<_> = peers.into_iter().filter_map(|store| self.round_trip(store)).collect();
+        let mut times: Vec<_> = peers.into_iter().filter_map(|store| self.median_round_trip(store)).collect();
         times.sort_unstable();
         self.rpc.set_farthest_peer_round_trip(times.last().copied().unwrap_or_default());
         times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or_default()

@@ -13,7 +13,7 @@ use matrixkv_base::{
     types::Instant,
     wire::{ForwardedRequest, MemberInfo, ProphetReply, ProphetRequest, Response},
 };
-use matrixkv_env::{Backoff, Channel, Platform, SharedIdentity};
+use matrixkv_env::{Backoff, Channel, Platform, SharedNodeIdentity};
 
 use super::{
     AddressBook, CallError, RpcClient,
@@ -37,13 +37,13 @@ pub struct ProphetClient {
     rpc: RpcClient,
     relay: RelayClient,
     address_book: Arc<Mutex<AddressBook>>,
-    identity: SharedIdentity,
+    identity: SharedNodeIdentity,
     /// The configured client URLs of Prophet's members.
     discovery_urls: Arc<Vec<String>>,
     leader: Arc<Mutex<Option<String>>>,
     /// The timeout for calls to Prophet until this node has registered its store. It grows after each timeout, because
     /// the node has no round-trip measurements yet.
-    registration_timeout: Arc<Mutex<Backoff>>,
+    call_timeout_until_registered: Arc<Mutex<Backoff>>,
 }
 
 impl ProphetClient {
@@ -53,7 +53,7 @@ impl ProphetClient {
         env: Platform,
         rpc: RpcClient,
         address_book: Arc<Mutex<AddressBook>>,
-        identity: SharedIdentity,
+        identity: SharedNodeIdentity,
         discovery_urls: Vec<String>,
     ) -> ProphetClient {
         let relay = RelayClient::new(env.clone(), rpc.clone(), Channel::Prophet, address_book.clone());
@@ -65,7 +65,10 @@ impl ProphetClient {
             identity,
             discovery_urls: Arc::new(discovery_urls),
             leader: Arc::default(),
-            registration_timeout: Arc::new(Mutex::new(Backoff::new(MEMBER_RESPONSE_TIMEOUT, REGISTRATION_TIMEOUT_MAX))),
+            call_timeout_until_registered: Arc::new(Mutex::new(Backoff::new(
+                MEMBER_RESPONSE_TIMEOUT,
+                REGISTRATION_TIMEOUT_MAX,
+            ))),
         }
     }
 
@@ -73,7 +76,7 @@ impl ProphetClient {
     /// zones it would never finish within a timeout meant for nearby nodes.
     fn timeout(&self) -> Duration {
         if self.identity.get().store.is_none() {
-            self.registration_timeout.lock().expect("lock poisoned").delay()
+            self.call_timeout_until_registered.lock().expect("lock poisoned").delay()
         } else {
             self.rpc.add_round_trip_margin(MEMBER_RESPONSE_TIMEOUT)
         }
@@ -84,7 +87,7 @@ impl ProphetClient {
     fn grow_registration_timeout_if_expired(&self, started_at: Instant, timeout: Duration) {
         planted!(FixedRegistrationTimeout, return);
         if self.env.now().since(started_at) >= timeout {
-            self.registration_timeout.lock().expect("lock poisoned").grow_delay_past_latency(timeout);
+            self.call_timeout_until_registered.lock().expect("lock poisoned").grow_delay_past_latency(timeout);
         }
     }
 
@@ -99,7 +102,7 @@ impl ProphetClient {
             let mut reason = "no Prophet member is known".to_owned();
             let mut candidates = self.member_addresses_to_try();
             if candidates.is_empty() {
-                candidates = self.discover().await?;
+                candidates = self.discover_prophet_members().await?;
             }
             let mut attempts = 0;
             let last_leader = self.leader.lock().expect("lock poisoned").clone();
@@ -164,7 +167,7 @@ impl ProphetClient {
             self.set_leader(None);
             // Discover Prophet's members again, since their addresses may have changed since the address book was
             // written.
-            let _ = self.discover().await;
+            let _ = self.discover_prophet_members().await;
             Err(prophet_unavailable(
                 self.quorum_loss_message().map_or(reason.clone(), |cause| format!("{cause}: {reason}")),
             ))
@@ -202,7 +205,7 @@ let names = names.join(", ");
 
     /// Fetches Prophet's members from the configured URLs, and returns their addresses. Members of another cluster are
     /// ignored. If this node has no cluster yet and two different clusters respond, discovery fails.
-    async fn discover(&self) -> Result<Vec<String>, Error> {
+    async fn discover_prophet_members(&self) -> Result<Vec<String>, Error> {
         let mut reason = "no client URL of a Prophet member is configured".to_owned();
         let mut cluster = self.identity.get().cluster;
         let is_ours = !cluster.is_none();
@@ -242,7 +245,7 @@ let names = names.join(", ");
     fn is_led_by_removed_or_lost_store(&self, found: &DiscoveredMembers) -> bool {
         planted!(AcceptRemovedStore, return false);
         let address_book = self.address_book.lock().expect("lock poisoned");
-        found.members.iter().any(|member| member.id == found.leader && address_book.is_gone(member.node))
+        found.members.iter().any(|member| member.id == found.leader && address_book.is_lost_or_removed(member.node))
     }
 
     /// Saves the discovered members in the address book. Returns their addresses, with the leader's first.

@@ -11,7 +11,7 @@ use crate::error::{Cause, Error, prophet_unavailable};
 
 /// The running and recently finished operators on Prophet's leader, and its recent decisions about stores.
 pub struct OperatorReport {
-    pub running: Vec<OperatorInfo>,
+    pub running_operators: Vec<OperatorInfo>,
     pub recently_finished: Vec<OperatorInfo>,
     pub recent_store_decisions: Vec<SchedulingDecision>,
     pub started_operator_count: u64,
@@ -67,7 +67,7 @@ impl Router {
         let extract = |reply| {
             let ProphetReply::Operators { running, recent, decisions, total } = reply else { return None };
             Some(OperatorReport {
-                running,
+                running_operators: running,
                 recently_finished: recent,
                 recent_store_decisions: decisions,
                 started_operator_count: total,
@@ -78,7 +78,7 @@ impl Router {
 
     pub(crate) async fn explain_shard_scheduling(&self, shard: ShardId) -> Result<Vec<String>, Error> {
         let extract = |reply| if let ProphetReply::ShardExplanation(reasons) = reply { Some(reasons) } else { None };
-        self.call_prophet(ProphetRequest::Explain(shard), extract).await
+        self.call_prophet(ProphetRequest::ExplainScheduling(shard), extract).await
     }
 }
 

@@ -86,7 +86,7 @@ impl Router {
     /// Ensures that all future key versions in the cluster belong to `generation` or a later one. The generation is the
     /// high part of a key's version, which a recovery or a restore raises so that no version is reused. Idempotent.
     pub(crate) async fn raise_key_version_generation(&self, generation: u64) -> Result<(), Error> {
-        self.require_version(ClusterVersion::SAFE_DEFAULTS)?;
+        self.require_version(ClusterVersion::RELEASE_0_2_0)?;
         // Update Prophet before the shards, because Prophet chooses the key version generation of a shard that is
         // recovered from quorum loss. If Prophet still had the old generation, recovering an already raised shard could
         // move its key versions backwards.
@@ -101,7 +101,7 @@ impl Router {
     async fn raise_key_version_generation_in(&self, range: KeyRange, generation: u64) -> Result<(), Error> {
         let mut key = Bytes::from(range.start.clone());
         while range.contains(&key) {
-            match self.send(RangeOp::RaiseGeneration { key, generation }.into()).await? {
+            match self.send(RangeOp::RaiseKeyVersionGeneration { key, generation }.into()).await? {
                 OpResult::Range(RangeReply::Done) => break,
                 OpResult::Range(RangeReply::ContinueAt(next)) => key = next,
                 _ => return Err(Error::unexpected_reply("a new generation").with_unknown_outcome()),
@@ -119,7 +119,7 @@ impl Router {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         loop {
             match self.check_merge_allowed(&key).await {
-                Ok(()) => return self.send(RangeOp::Merge(key).into()).await.map(drop),
+                Ok(()) => return self.send(RangeOp::MergeIntoLeftNeighbour(key).into()).await.map(drop),
                 Err(error) if error.is_transient() && self.env.now() < deadline => {
                     self.env.sleep(backoff.next_delay()).await
                 }
@@ -138,7 +138,7 @@ impl Router {
             reply => return expect_accepted(check_reply(reply?)?),
         };
         let range = KeyRange { start: key.to_vec(), end: Vec::new() };
-        let page = self.page(RequestOrigin::default(), range, 1, 1, ScanDetail::Values).await?;
+        let page = self.scan_first_shard_page(RequestOrigin::default(), range, 1, 1, ScanDetail::Values).await?;
         // Check whether `key` lies inside a shard rather than at its start. The route cache is current, because the
         // shard that owns `key` has just served the scan above.
         let is_inside = lock(&self.state).route_cache.find(key).is_some_and(|route| route.shard.range.start != key);

@@ -51,7 +51,7 @@ impl Router {
         let leaderless = state.local_routes.values().find(|route| route.leader.is_none());
         let check = |name, is_required, problem| ReadinessCheck { name, is_required, problem };
         vec![
-            check("store", true, problem_if(state.store.is_none(), &no_store)),
+            check("store", true, problem_if(state.local_store_id.is_none(), &no_store)),
             check(
                 "company",
                 true,
@@ -129,7 +129,7 @@ impl Router {
     /// Returns whether any voter on this node has no known leader. Sends no message.
     pub(crate) fn has_voter_without_leader(&self) -> bool {
         let state = lock(&self.state);
-        let votes = |route: &ShardRoute| route.shard.voters().any(|peer| peer.store == state.store);
+        let votes = |route: &ShardRoute| route.shard.voters().any(|peer| peer.store == state.local_store_id);
         state.local_routes.values().any(|route| route.leader.is_none() && votes(route))
     }
 
@@ -137,9 +137,11 @@ impl Router {
     /// response.
     pub(crate) fn record_peer_liveness(&self, stores: &[StoreInfo]) {
         let mut state = lock(&self.state);
-        let mut others =
-            stores.iter().filter(|store| store.id != state.store && !store.state.is_lost_or_removed()).peekable();
-        state.are_peers_unreachable = others.peek().is_some() && others.all(StoreInfo::is_silent);
+        let mut others = stores
+            .iter()
+            .filter(|store| store.id != state.local_store_id && !store.state.is_lost_or_removed())
+            .peekable();
+        state.are_peers_unreachable = others.peek().is_some() && others.all(StoreInfo::is_down_or_unresponsive);
     }
 
     /// Returns the minimum time that a follower waits for its leader before it starts an election.
@@ -149,7 +151,7 @@ impl Router {
 
     /// Returns whether this node can route requests, which means that it passes all required readiness checks.
     pub fn is_ready(&self) -> bool {
-        !self.readiness_checks().iter().any(ReadinessCheck::fails)
+        !self.readiness_checks().iter().any(ReadinessCheck::blocks_readiness)
     }
 }
 
@@ -157,8 +159,10 @@ impl RouterState {
     /// Returns whether any voter on this node knows its leader, or `None` if the node has no voter. Learners are
     /// ignored: they never campaign, so they keep reporting a leader that is unreachable.
     fn any_voter_knows_leader(&self) -> Option<bool> {
-        let voting =
-            self.local_routes.values().filter(|route| route.shard.voters().any(|peer| peer.store == self.store));
+        let voting = self
+            .local_routes
+            .values()
+            .filter(|route| route.shard.voters().any(|peer| peer.store == self.local_store_id));
         voting.map(|route| route.leader.is_some()).max()
     }
 }
@@ -178,7 +182,7 @@ mod tests {
     fn a_leader_known_only_to_a_learner_does_not_count_for_readiness() {
         let peer = |id, role| Peer { replica: ReplicaId(id), store: StoreId(id), role };
         let other = peer(1, PeerRole::Voter);
-        let mut state = RouterState { store: StoreId(2), ..RouterState::default() };
+        let mut state = RouterState { local_store_id: StoreId(2), ..RouterState::default() };
         let mut add = |id, role, leader| {
             let peers = vec![other, peer(2, role)];
             let shard = Shard { id: ShardId(id), range: KeyRange::all(), epoch: Epoch::FIRST, peers };

@@ -84,11 +84,11 @@ impl RelayClient {
         request: ForwardedRequest,
         timeout: Duration,
     ) -> Result<Response, CallError> {
-        self.call_until(address, request, timeout, async { self.0.env.sleep(timeout).await }).await
+        self.call_until_cancelled(address, request, timeout, async { self.0.env.sleep(timeout).await }).await
     }
 
     /// Makes a call like [`Self::call`], but times out when `cancel` resolves. `cancel` must resolve within `timeout`.
-    pub async fn call_until(
+    pub async fn call_until_cancelled(
         &self,
         address: &str,
         request: ForwardedRequest,
@@ -130,7 +130,8 @@ impl RelayClient {
         );
         // Give the relay a shorter timeout than this node's own, so that it still has time to report that it never sent
         // the request.
-        let forward = ForwardEnvelope { address: address.to_owned(), timeout: timeout - timeout / 8, request };
+        let forward =
+            ForwardEnvelope { destination_address: address.to_owned(), timeout: timeout - timeout / 8, request };
         match self.0.rpc.call_until(Channel::Client, via, Request::Forward(Box::new(forward)), cancel).await? {
             Response::NotForwarded => Err(CallError::NotSent),
             Response::NoResponse => Err(CallError::NoResponse),
@@ -144,7 +145,7 @@ impl RelayClient {
     fn has_only_removed_or_lost_stores(&self, address: &str) -> bool {
         let address_book = self.address_book();
         let mut nodes = address_book.nodes_at(self.0.channel, address).peekable();
-        nodes.peek().is_some() && nodes.all(|node| address_book.is_gone(node))
+        nodes.peek().is_some() && nodes.all(|node| address_book.is_lost_or_removed(node))
     }
 
     /// Starts or extends the search for a relay to `address`, after a call to it failed or was slow.

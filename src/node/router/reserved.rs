@@ -6,7 +6,7 @@ use matrixkv_base::{
     mutex::lock,
     types::{
         KeyRange,
-        reserved::{RESERVATION_VALUE, RESERVED_RANGE_START, keyspaces_range},
+        reserved::{RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START, keyspaces_range},
     },
     wire::{Edit, Op, When, Write},
 };
@@ -53,7 +53,7 @@ impl Router {
     }
 
     /// Fails if the etcd layer's range is reserved. Call this for client requests that use keys in that range.
-    pub(crate) async fn require_unreserved(&self) -> Result<(), Error> {
+    pub(crate) async fn require_etcd_range_unreserved(&self) -> Result<(), Error> {
         let reason = "the keys that begin with 17 bytes 0xff are reserved for the API of etcd";
         if self.is_etcd_range_reserved().await? { Err(Error::denied(reason)) } else { Ok(()) }
     }
@@ -78,7 +78,7 @@ impl Router {
     pub(crate) async fn read_is_etcd_range_reserved(&self) -> Result<bool, Error> {
         // Use a scan, because a get is rejected if `limits.key-bytes-max` is shorter than this key.
         let first = self.scan_rows(KeyRange::of_key(RESERVED_RANGE_START), 1, 1).await?.rows;
-        let mut is_reserved = first.first().is_some_and(|(_, value)| value == RESERVATION_VALUE);
+        let mut is_reserved = first.first().is_some_and(|(_, value)| value == RESERVED_RANGE_MARKER_VALUE);
         if first.is_empty() {
             let next = self.scan_rows(keyspaces_range(), 1, 1).await?.rows;
             is_reserved = next.first().is_some_and(|(key, value)| {
@@ -88,7 +88,10 @@ impl Router {
                 // The range is reserved, but a recovery has lost the row that marks it, so write that row again. Ignore
                 // a failure, because the next reader repeats this repair.
                 let _ = self
-                    .send(Op::set(Bytes::from_static(RESERVED_RANGE_START), Bytes::from_static(RESERVATION_VALUE)))
+                    .send(Op::set(
+                        Bytes::from_static(RESERVED_RANGE_START),
+                        Bytes::from_static(RESERVED_RANGE_MARKER_VALUE),
+                    ))
                     .await;
             }
         }
@@ -99,14 +102,15 @@ impl Router {
     /// Deletes ordinary clients' keys from `rest`, a part of the key range that the etcd layer may reserve for its own
     /// rows. Stops once the etcd layer has reserved it. Each delete is conditional on a version that was read before
     /// then, so it cannot remove a row of the etcd layer even if it is applied late.
-    pub(crate) async fn delete_unless_reserved(&self, mut rest: KeyRange) -> Result<(), Error> {
+    pub(crate) async fn delete_range_unless_reserved(&self, mut rest: KeyRange) -> Result<(), Error> {
         while !self.is_etcd_range_known_reserved() {
             let page = self.list_first_page(&rest, DELETE_PAGE_ROWS).await?;
             if !page.rows.is_empty() && self.is_etcd_range_reserved().await? {
                 break;
             }
             for (key, found) in page.rows {
-                let removal = Write { when: When::Version(found.version), ..Write::unconditional(key, Edit::Remove) };
+                let removal =
+                    Write { precondition: When::Version(found.version), ..Write::unconditional(key, Edit::Remove) };
                 self.send(Op::Write(removal)).await?;
             }
             rest.start = page.range_and_revision.range.end;

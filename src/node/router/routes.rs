@@ -32,12 +32,12 @@ impl RouteCache {
     /// Returns the cached route with the highest start key at or before `key`. Its shard need not contain `key`, for
     /// example if a split has since moved the key to a new shard.
     pub fn find_before(&self, key: &[u8]) -> Option<&ShardRoute> {
-        self.find_route_arc_before(key).map(Arc::as_ref)
+        self.find_arc_at_or_before(key).map(Arc::as_ref)
     }
 
     /// Returns the cached route with the highest start key at or before `key`, like [`Self::find_before`], but as an
     /// `Arc` so that a request can keep it.
-    pub(super) fn find_route_arc_before(&self, key: &[u8]) -> Option<&Arc<ShardRoute>> {
+    pub(super) fn find_arc_at_or_before(&self, key: &[u8]) -> Option<&Arc<ShardRoute>> {
         self.routes.range(..=SortKey::new(key)).next_back().map(|(_, route)| route)
     }
 
@@ -82,7 +82,7 @@ impl RouteCache {
     /// Returns the highest number of times that any cached shard was recovered from a permanent loss of its quorum, as
     /// recorded in its epoch.
     pub fn highest_quorum_loss_count(&self) -> u64 {
-        self.routes.values().map(|route| route.shard.epoch.quorum_losses()).max().unwrap_or(0)
+        self.routes.values().map(|route| route.shard.epoch.quorum_loss_count()).max().unwrap_or(0)
     }
 
     /// Returns whether the cache is empty.

@@ -69,7 +69,7 @@ pub struct RpcClient {
     local_call_sender: mpsc::Sender<LocalCall>,
     /// Decides whether a call to Prophet is delivered within this process, through `local_call_sender`, instead of over
     /// the network.
-    local_prophet_condition: Arc<OnceLock<LocalCallCondition>>,
+    should_call_prophet_locally: Arc<OnceLock<LocalCallCondition>>,
     pending_calls: Arc<Mutex<PendingCalls>>,
     next_call_id: Arc<AtomicU64>,
     /// The typical round-trip time to the most distant peer, in microseconds.
@@ -121,7 +121,7 @@ impl RpcClient {
             network,
             own_address,
             local_call_sender,
-            local_prophet_condition,
+            should_call_prophet_locally: local_prophet_condition,
             pending_calls,
             next_call_id,
             farthest_peer_round_trip_micros,
@@ -130,13 +130,13 @@ impl RpcClient {
 
     /// Routes calls for Prophet to this node's own member, bypassing the network, whenever `condition` returns true.
     pub(crate) fn call_prophet_locally_while(&self, condition: impl Fn() -> bool + Send + Sync + 'static) {
-        assert!(self.local_prophet_condition.set(Box::new(condition)).is_ok(), "the condition is set once");
+        assert!(self.should_call_prophet_locally.set(Box::new(condition)).is_ok(), "the condition is set once");
     }
 
     fn is_local(&self, channel: Channel, address: &str) -> bool {
         match channel {
             Channel::Client => self.is_own_address(address),
-            Channel::Prophet => self.local_prophet_condition.get().is_some_and(|condition| condition()),
+            Channel::Prophet => self.should_call_prophet_locally.get().is_some_and(|condition| condition()),
             _ => false,
         }
     }
@@ -161,7 +161,7 @@ impl RpcClient {
     ) -> Result<Response, CallError> {
         buggify!(Routing, "call-refused", return Err(CallError::NotSent));
         buggify!(Routing, "call-postponed", |pause| return Err(
-            self.fail_now_call_later(pause, channel, address, request)
+            self.inject_call_after_timeout(pause, channel, address, request)
         ));
         let response = self.call_until(channel, address, request, async { self.env.sleep(timeout).await }).await;
         buggify!(Routing, "call-answer-lost", return Err(CallError::NoResponse));
@@ -179,7 +179,7 @@ impl RpcClient {
     ) -> Result<Response, CallError> {
         buggify!(Relay, "rpc-refused", return Err(CallError::NotSent));
         buggify!(Retries, "rpc-postponed", |pause| return Err(
-            self.fail_now_call_later(pause, channel, address, request)
+            self.inject_call_after_timeout(pause, channel, address, request)
         ));
         let cancel = pin!(cancel);
         if self.is_local(channel, address) {
@@ -192,7 +192,8 @@ impl RpcClient {
         }
         let allowed = self.network.allow_list();
         // Check the final destination too, because a relay without an allow-list would forward to any address.
-        let is_target_denied = matches!(&request, Request::Forward(forward) if !allowed.allows(&forward.address));
+        let is_target_denied =
+            matches!(&request, Request::Forward(forward) if !allowed.allows(&forward.destination_address));
         if !allowed.allows(address) || is_target_denied {
             return Err(CallError::NotSent);
         }
@@ -248,7 +249,7 @@ impl RpcClient {
     /// writes sent over that connection, is left alone: it was issued after the break, and must not get an unknown
     /// outcome.
     pub fn on_connection_lost(&self, channel: Channel, address: &str, writes: &SentWriteRequests) {
-        for call in self.calls_to(channel, address) {
+        for call in self.pending_calls_to(channel, address) {
             let is_write = self.lock().calls.get(&call).is_some_and(|pending| pending.is_write);
             if !is_write || writes.may_contain(call) {
                 self.finish(call, Err(CallError::NoResponse));
@@ -259,7 +260,7 @@ impl RpcClient {
     /// Fails the calls that are still waiting for a connection to `address`, so that their callers can retry through a
     /// relay.
     pub(super) fn withdraw_unsent_calls(&self, channel: Channel, address: &str) {
-        let calls = self.calls_to(channel, address).into_iter();
+        let calls = self.pending_calls_to(channel, address).into_iter();
         calls.filter(|call| self.network.withdraw(channel, address, *call)).for_each(|call| self.on_send_failed(call));
     }
 
@@ -269,7 +270,7 @@ impl RpcClient {
         failures.find(|failure| failure.channel == channel && failure.address == address).map(|failure| failure.reason)
     }
 
-    fn calls_to(&self, channel: Channel, address: &str) -> Vec<CallId> {
+    fn pending_calls_to(&self, channel: Channel, address: &str) -> Vec<CallId> {
         let pending = self.lock();
         pending.calls.iter().filter(|(_, waiting)| waiting.goes_to(channel, address)).map(|(call, _)| *call).collect()
     }
@@ -294,7 +295,7 @@ mod tests {
         types::{DataDirVersion, Epoch, Incarnation, NodeToken, ShardId},
         wire::{DataRequest, Op},
     };
-    use matrixkv_env::{Identity, NetworkLimits, NetworkSetup, SharedIdentity, real::RealEnv};
+    use matrixkv_env::{Identity, NetworkLimits, NetworkSetup, SharedNodeIdentity, real::RealEnv};
 
     use super::*;
 
@@ -308,7 +309,7 @@ mod tests {
             connections_max: 1,
         };
         let env = RealEnv::new().into_platform();
-        let setup = NetworkSetup { identity: SharedIdentity::new(identity), listen: Vec::new(), limits };
+        let setup = NetworkSetup { identity: SharedNodeIdentity::new(identity), listen_addresses: Vec::new(), limits };
         let (network, _) = Transport::start(env.clone(), setup).await.unwrap();
         RpcClient::new(env, network, "own:1".into(), mpsc::channel(1).0)
     }

@@ -89,7 +89,7 @@ impl Router {
             return self.count(origin, range, rows_max as u64, bytes_max as u32).await;
         }
         let page = |range, rows_max, bytes_max| {
-            self.page(origin, range, rows_max, bytes_max, detail)
+            self.scan_first_shard_page(origin, range, rows_max, bytes_max, detail)
                 .map(|page| page.map(|page| (page.rows, page.next_page_key)))
         };
         collect_pages(vec![range], Order::Ascending, rows_max, bytes_max, page).await
@@ -148,7 +148,7 @@ impl Router {
         while let Some(start) = next.take_if(|_| keys < keys_max) {
             let part = KeyRange { start: start.into(), end: end.clone() };
             let rows_max = (keys_max - keys).min(COUNT_PAGE_KEYS) as u32;
-            let page = self.page(origin, part, rows_max, page_bytes, ScanDetail::Count).await?;
+            let page = self.scan_first_shard_page(origin, part, rows_max, page_bytes, ScanDetail::Count).await?;
             keys += page.key_count;
             next = page.next_page_key.filter(|after| end.is_empty() || **after < *end);
         }
@@ -156,7 +156,7 @@ impl Router {
     }
 
     /// Reads one ascending page from the first shard of `range`.
-    pub(crate) async fn page(
+    pub(crate) async fn scan_first_shard_page(
         &self,
         origin: RequestOrigin,
         range: KeyRange,

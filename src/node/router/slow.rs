@@ -17,7 +17,7 @@ use crate::error::Error;
 /// Minimum interval between two log lines about slow requests. Under overload, every request is slow.
 const SLOW_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Number of recent slow requests whose attempt summaries are kept for [`Router::slow_request_attempts`].
+/// Number of recent slow requests whose attempt summaries are kept for [`Router::attempts_of_last_slow_request`].
 const RECENT_SLOW_REQUESTS_MAX: usize = 64;
 
 /// The retry state of one request.
@@ -31,7 +31,7 @@ pub(super) struct RetryState {
     pub last_error: Option<Error>,
     pub origin: RequestOrigin,
     /// Whether this read is served from the local replica's applied state without a read index; see
-    /// [`matrixkv_base::wire::DataRequest::is_local_read`].
+    /// [`matrixkv_base::wire::DataRequest::is_stale_local_read`].
     pub is_local_read: bool,
     /// For a hedged read, the store at which the original attempt is still in flight.
     pub original_attempt_store: Option<StoreId>,
@@ -40,7 +40,7 @@ pub(super) struct RetryState {
     /// How long the last attempt waited in the admission queue.
     pub queue_time: Duration,
     /// The store that the last attempt was sent to.
-    pub store: StoreId,
+    pub last_attempt_store: StoreId,
 }
 
 impl RetryState {
@@ -59,7 +59,7 @@ impl RetryState {
             original_attempt_store: None,
             hedged_attempts: 0,
             queue_time,
-            store,
+            last_attempt_store: store,
         }
     }
 
@@ -78,9 +78,9 @@ impl RetryState {
     fn summary(&self, now: Instant) -> SlowAttempts {
         SlowAttempts {
             queue_time: self.queue_time,
-            earlier_count_and_duration: (self.retry_count, self.last_attempt_at.since(self.started_at)),
+            earlier_attempts: (self.retry_count, self.last_attempt_at.since(self.started_at)),
             retry_reason: self.last_error.as_ref().map(Error::to_string).unwrap_or_default(),
-            last_attempt: (self.store, now.since(self.last_attempt_at).saturating_sub(self.queue_time)),
+            last_attempt: (self.last_attempt_store, now.since(self.last_attempt_at).saturating_sub(self.queue_time)),
         }
     }
 }
@@ -99,7 +99,7 @@ pub(super) struct SlowRequestLog {
 impl Router {
     /// Returns the summary of the attempts and retries of the latest slow request for `key`, if that request finished
     /// at `since` or later.
-    pub(crate) fn slow_request_attempts(&self, key: &[u8], since: Instant) -> Option<SlowAttempts> {
+    pub(crate) fn attempts_of_last_slow_request(&self, key: &[u8], since: Instant) -> Option<SlowAttempts> {
         let (hash, state) = (xxh3_64(key), lock(&self.state));
         let found = state.slow_log.recent_slow_requests.iter().find(|(own, ended, _)| *own == hash && *ended >= since);
         found.map(|(.., attempts)| attempts.clone())

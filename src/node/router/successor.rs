@@ -39,8 +39,8 @@ impl LeaderQueryLimiter {
 impl RouterState {
     /// Returns whether this node has a replica of the shard, which would report a new leader. The route alone is not
     /// enough, because it may predate the replica's removal.
-    fn has_replica_of(&self, route: &ShardRoute) -> bool {
-        route.shard.peer_on(self.store).is_some() && self.local_routes.contains_key(&route.shard.id)
+    fn has_local_replica(&self, route: &ShardRoute) -> bool {
+        route.shard.peer_on(self.local_store_id).is_some() && self.local_routes.contains_key(&route.shard.id)
     }
 }
 
@@ -67,7 +67,7 @@ impl Router {
             route.leader.or(local.and_then(|local| local.leader))
         };
         for attempt in 0.. {
-            self.query_leader(key, old, attempt).await;
+            self.probe_for_new_leader(key, old, attempt).await;
             if leader().is_some_and(|leader| leader.store != old) {
                 return;
             }
@@ -83,14 +83,14 @@ impl Router {
     /// Searches for a shard's new leader by sending a read to a replica that is not on `old`, the previous leader's
     /// store. That replica either serves the read as the leader, or redirects to the leader. Asking Prophet instead
     /// would be too slow, since it learns of a new leader only later.
-    async fn query_leader(&self, key: &[u8], old: StoreId, attempt: usize) -> Option<()> {
+    async fn probe_for_new_leader(&self, key: &[u8], old: StoreId, attempt: usize) -> Option<()> {
         let route = {
             let mut state = lock(&self.state);
-            let route = state.route_cache.find_route_arc_before(key)?.clone();
+            let route = state.route_cache.find_arc_at_or_before(key)?.clone();
             let now = self.env.now();
             // Query the other replicas if the local one cannot be trusted to report a new leader. For example, it may
             // have been removed from the shard without knowing it.
-            let is_needed = !state.has_replica_of(&route)
+            let is_needed = !state.has_local_replica(&route)
                 || self.is_local_store_stalled(now)
                 || self.seems_unresponsive(&state, old, now);
             (is_needed && state.leader_queries.try_acquire(route.shard.id, now)).then_some(route)?
@@ -105,7 +105,7 @@ impl Router {
         let mut state = lock(&self.state);
         match response {
             Response::Data(DataReply::Done(_)) => {
-                state.forget_leader_on(&route, old);
+                state.forget_leader_if_on_store(&route, old);
                 state.route_cache.record_leader(route.shard.id, peer.replica);
             }
             Response::Data(DataReply::Refused(refusal)) => {
@@ -130,9 +130,9 @@ mod tests {
         let peers = [1, 2].map(|id| Peer { replica: ReplicaId(id), store: StoreId(id), role: PeerRole::Voter });
         let shard = Shard { id: ShardId(7), range: KeyRange::all(), epoch: Epoch::FIRST, peers: peers.into() };
         let route = ShardRoute { shard, leader: Some(peers[1]), term: 1 };
-        let mut state = RouterState { store: StoreId(1), ..RouterState::default() };
-        assert!(!state.has_replica_of(&route));
+        let mut state = RouterState { local_store_id: StoreId(1), ..RouterState::default() };
+        assert!(!state.has_local_replica(&route));
         state.local_routes.insert(ShardId(7), route.clone());
-        assert!(state.has_replica_of(&route));
+        assert!(state.has_local_replica(&route));
     }
 }

@@ -54,7 +54,7 @@ pub struct ReadinessCheck {
 
 impl ReadinessCheck {
     /// Returns whether this check makes the node not ready.
-    pub fn fails(&self) -> bool {
+    pub fn blocks_readiness(&self) -> bool {
         self.is_required && self.problem.is_some()
     }
 }
@@ -142,13 +142,13 @@ impl NodeStatus {
     }
 
     /// Locks and returns this node's state in a restore from volume snapshots.
-    pub fn restore_state(&self) -> MutexGuard<'_, NodeRestoreState> {
+    pub fn lock_restore_state(&self) -> MutexGuard<'_, NodeRestoreState> {
         lock(&self.restore_state)
     }
 
     /// Returns why the node is waiting for a restore, if it is. A waiting node runs neither its store nor Prophet.
     pub fn why_waiting_for_restore(&self) -> Option<String> {
-        self.restore_state().wait_for_plan.as_ref().map(RestorePlanWaiter::wait_reason)
+        self.lock_restore_state().plan_waiter.as_ref().map(RestorePlanWaiter::wait_reason)
     }
 
     pub(crate) fn begin_shutdown(&self) {
@@ -222,7 +222,7 @@ impl NodeStatus {
 
     /// Records that one of the node's ports is closed because of an outage, until the returned guard is dropped. It
     /// does not close the port itself.
-    pub fn track_closed_port(&self) -> impl Drop {
+    pub fn mark_port_closed_by_outage(&self) -> impl Drop {
         self.ports_closed_by_outage.fetch_add(1, Relaxed);
         std::mem::DropGuard::new(&self.ports_closed_by_outage, |closed_ports| {
             closed_ports.fetch_sub(1, Relaxed);

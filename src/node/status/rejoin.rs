@@ -33,7 +33,7 @@ pub enum RejoinStatus {
     NotRejoined(String),
     /// The node has not rejoined yet, for the given reason, but neither has any other node. It reports ready anyway, so
     /// that at least one node serves clients.
-    ReadyAsFallback(String),
+    ReadyWithoutRejoining(String),
     HasRejoined,
 }
 
@@ -50,7 +50,7 @@ impl RejoinTracker {
     /// Checks whether this node has rejoined its cluster since it started, which `/ready?strict=true` requires in
     /// addition to the basic readiness checks. `is_ready` says whether those have passed. Returns `None` if they have
     /// not.
-    pub async fn check(&self, env: &Platform, is_ready: bool) -> Option<ReadinessCheck> {
+    pub async fn check_strict_readiness(&self, env: &Platform, is_ready: bool) -> Option<ReadinessCheck> {
         self.fails_basic_readiness.store(!is_ready, Relaxed);
         if !is_ready {
             return None;
@@ -63,7 +63,7 @@ impl RejoinTracker {
         let (is_required, problem) = match lock(&self.state).clone() {
             RejoinStatus::Unknown => (true, Some("this node has not heard from its peers yet".into())),
             RejoinStatus::NotRejoined(reason) => (true, Some(reason)),
-            RejoinStatus::ReadyAsFallback(reason) => (false, Some(reason)),
+            RejoinStatus::ReadyWithoutRejoining(reason) => (false, Some(reason)),
             RejoinStatus::HasRejoined => (true, None),
         };
         Some(ReadinessCheck { name: "rejoined", is_required, problem })
@@ -78,7 +78,7 @@ impl RejoinTracker {
 
     /// Waits until a readiness request asks for a new evaluation of whether this node has rejoined its cluster since it
     /// started.
-    pub async fn evaluation_requested(&self) {
+    pub async fn wait_for_evaluation_request(&self) {
         self.evaluation_requested.notified().await;
     }
 
@@ -91,7 +91,7 @@ impl RejoinTracker {
     /// Returns `None` if it has rejoined, or no check has run.
     pub fn why_not_rejoined(&self) -> Option<String> {
         match &*lock(&self.state) {
-            RejoinStatus::NotRejoined(reason) | RejoinStatus::ReadyAsFallback(reason) => Some(reason.clone()),
+            RejoinStatus::NotRejoined(reason) | RejoinStatus::ReadyWithoutRejoining(reason) => Some(reason.clone()),
             RejoinStatus::Unknown | RejoinStatus::HasRejoined => None,
         }
     }

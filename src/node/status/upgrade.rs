@@ -25,14 +25,14 @@ enum UpgradeHoldPhase {
     /// The node does not keep the cluster at an old version: it reports the newest cluster version that its build
     /// supports.
     #[default]
-    NotHolding,
+    NotHoldingBackVersion,
     /// The node reports the current cluster version as the newest one that its build supports. That keeps Prophet from
     /// raising the cluster version.
     HoldingBackVersion,
     /// An administrator has asked this node to finish the upgrade. It reports the newest cluster version that its build
     /// supports, and asks the nodes that have `hold-upgrade` set to report theirs too, so that Prophet can raise the
     /// cluster version.
-    Finishing,
+    FinishingUpgrade,
 }
 
 impl UpgradeHold {
@@ -42,7 +42,7 @@ impl UpgradeHold {
         planted!(IgnoreHoldUpgrade, let holds = false);
         *lock(&self.0) = UpgradeHoldState {
             build_version,
-            phase: if holds { UpgradeHoldPhase::HoldingBackVersion } else { UpgradeHoldPhase::NotHolding },
+            phase: if holds { UpgradeHoldPhase::HoldingBackVersion } else { UpgradeHoldPhase::NotHoldingBackVersion },
         };
     }
 
@@ -54,18 +54,18 @@ impl UpgradeHold {
     /// Finishes the upgrade at an administrator's request. This node's heartbeats then ask all other nodes to stop
     /// holding back the cluster version.
     pub fn finish_upgrade(&self) {
-        lock(&self.0).phase = UpgradeHoldPhase::Finishing;
+        lock(&self.0).phase = UpgradeHoldPhase::FinishingUpgrade;
     }
 
     /// Returns whether an administrator has asked this node to finish the upgrade.
     pub fn is_finish_requested(&self) -> bool {
-        lock(&self.0).phase == UpgradeHoldPhase::Finishing
+        lock(&self.0).phase == UpgradeHoldPhase::FinishingUpgrade
     }
 
     /// Adjusts this node's heartbeat `info` during an upgrade. While the node holds back the upgrade, it reports an
     /// older supported version, so that the cluster version cannot rise. While it finishes the upgrade, it sets
     /// `upgrade_target`, which tells the other nodes to stop holding back. `version` is the current cluster version.
-    pub fn adjust_reported_version(&self, info: &mut StoreInfo, version: ClusterVersion) {
+    pub fn apply_to_store_heartbeat(&self, info: &mut StoreInfo, version: ClusterVersion) {
         let UpgradeHoldState { build_version, phase } = *lock(&self.0);
         // To hold back an upgrade, the node reports the current cluster version instead of the newest that its build
         // supports. Never report less than the data directory's version, because an upgraded data directory cannot be
@@ -74,9 +74,9 @@ impl UpgradeHold {
         match phase {
             UpgradeHoldPhase::HoldingBackVersion if kept < build_version => {
                 info.supported_cluster_version = kept;
-                info.held_back_cluster_version = Some(build_version);
+                info.supported_version_without_hold = Some(build_version);
             }
-            UpgradeHoldPhase::Finishing if version < build_version => info.upgrade_target = Some(build_version),
+            UpgradeHoldPhase::FinishingUpgrade if version < build_version => info.upgrade_target = Some(build_version),
             _ => {}
         }
     }
@@ -91,7 +91,7 @@ impl UpgradeHold {
         {
             probe!(Upgrades, "a node ends its hold of an upgrade");
             log::info!("an administrator is finishing the upgrade: releasing hold-upgrade on this node");
-            state.phase = UpgradeHoldPhase::NotHolding;
+            state.phase = UpgradeHoldPhase::NotHoldingBackVersion;
         }
     }
 }

@@ -20,7 +20,7 @@ pub(super) struct LeaderChanges {
 impl LeaderChanges {
     /// Counts the shards in `change` whose leader has moved to a different store.
     pub fn record(&mut self, change: &StoreStatusDelta) {
-        for shard in &change.removed {
+        for shard in &change.removed_shards {
             self.leaders.remove(shard);
         }
         for route in &change.changed_routes {

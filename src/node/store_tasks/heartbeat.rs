@@ -8,8 +8,8 @@ use matrixkv_base::{
     log, planted,
     types::{ClusterId, ClusterVersion, NodeComponent, ShardId, StoreId, TraceEvent},
     wire::{
-        EtcdPort, MembershipQuery, ProphetReply, ProphetRequest, ShardHeartbeat, StoreActivityReport, StoreHeartbeat,
-        StoreInfo,
+        EtcdPortStatus, MembershipQuery, ProphetReply, ProphetRequest, ShardHeartbeat, StoreActivityReport,
+        StoreHeartbeat, StoreInfo,
     },
 };
 use matrixkv_core::store::{self, StoreStats};
@@ -22,7 +22,7 @@ use crate::{
     context::Context,
     data::{ballast, data_dir::SharedDataDir},
     driver::mailbox::StoreMailbox,
-    join::{address_change, peer_list, prophet::check_cluster},
+    join::{address_change, peer_list, prophet::ensure_same_cluster},
     router::AddressBook,
 };
 
@@ -88,14 +88,14 @@ impl HeartbeatClient {
                             "{old}. Start this node with the others, or run `matrixkv ctl remove-store {id}`"
                         ))
                     })?;
-                    check_cluster(self.data_dir.lock().await.node_record.cluster, cluster)?;
+                    ensure_same_cluster(self.data_dir.lock().await.node_record.cluster, cluster)?;
                     // Set the cluster id before fetching anything, because Prophet responds only to nodes of its own
                     // cluster. This does not expose the node to clients: it admits none until it has fetched the users.
                     self.context.identity.set_cluster(cluster);
                     // Persist the cluster version before the users and the store id. The node serves clients as soon as
                     // it knows the users, and skips registration after a restart once it has a store id. In both cases
                     // it must already know the version.
-                    self.save_version(version).await?;
+                    self.raise_known_cluster_version(version).await?;
                     // If fetching the users or the addresses fails, register again. Prophet may have lost its quorum
                     // meanwhile, and be rebuilt from a surviving member that never received this registration.
                     if self.policy_sync.refresh().await?
@@ -174,7 +174,7 @@ impl HeartbeatClient {
             available_disk_bytes: stats.available_disk_bytes,
             shard_count: stats.shard_count,
             leader_count: stats.leader_count,
-            heartbeat_ms: stats.heartbeat_interval.as_millis() as u64,
+            heartbeat_interval_ms: stats.heartbeat_interval.as_millis() as u64,
             ..StoreInfo::default()
         };
         self.context.status().set_disk_full(info.disk_capacity_bytes > 0 && info.available_disk_bytes == 0);
@@ -183,11 +183,11 @@ impl HeartbeatClient {
         // report the very first version, which Prophet rejects.
         if !store.is_none() {
             let version = self.context.address_book().version;
-            self.context.status().upgrade_hold.adjust_reported_version(&mut info, version);
+            self.context.status().upgrade_hold.apply_to_store_heartbeat(&mut info, version);
             for protocol in self.context.protocols {
                 protocol.annotate_store_info(&self.context.config, &mut info);
             }
-            info.first_id_after_restore = self.context.address_book().last_restore_first_id();
+            info.first_id_after_restore = self.context.address_book().first_id_after_last_restore();
         }
         info
     }
@@ -201,10 +201,10 @@ impl HeartbeatClient {
             let data_dir_version = self.data_dir.lock().await.node_record.version;
             let info = self.store_info(self.context.identity.get().store, data_dir_version, &stats);
             let StoreStats {
-                quarantined,
+                quarantined_replicas: quarantined,
                 leaderless_replicas,
                 orphaned_ranges,
-                queried_shards_without_data: missing_shards,
+                recovering_shards_without_data: missing_shards,
                 ..
             } = stats;
             let heartbeat = StoreHeartbeat { info, quarantined, leaderless_replicas, missing_shards };
@@ -225,7 +225,7 @@ impl HeartbeatClient {
                 }
             }
             if let Ok(ProphetReply::StoreHeartbeatWithServedOrphans(_, served)) = &response {
-                self.store_mailbox.send(store::Input::OrphanedKeysServed(served.clone()));
+                self.store_mailbox.send(store::Input::OrphanedKeysServedElsewhere(served.clone()));
             }
             match response {
                 Ok(
@@ -233,14 +233,14 @@ impl HeartbeatClient {
                     | ProphetReply::StoreHeartbeatWithServedOrphans(mut reply, _),
                 ) => {
                     self.context.router.record_prophet_contact();
-                    self.policy_sync.substitute_confirmed_settings(&mut reply).await?;
+                    self.policy_sync.overwrite_with_confirmed_settings(&mut reply).await?;
                     self.warn_overridden_settings(&reply.settings, &mut warned);
                     self.context.address_book().apply_heartbeat_response(&reply);
                     self.context.update_old_build_lockout();
                     buggify!(Upgrades, "cluster-version-late");
-                    self.save_version(reply.version).await?;
+                    self.raise_known_cluster_version(reply.version).await?;
                     self.context.router.record_peer_liveness(&reply.stores);
-                    if reply.stores.iter().any(|store| matches!(store.etcd_port, EtcdPort::ServedAt(_))) {
+                    if reply.stores.iter().any(|store| matches!(store.etcd_port, EtcdPortStatus::ServedAt(_))) {
                         self.context.status().record_etcd_api_discovered();
                     }
                     self.context.status().upgrade_hold.on_heartbeat_response(&reply.stores);
@@ -260,7 +260,7 @@ impl HeartbeatClient {
     /// Raises the known cluster version to `version`. It is never lowered, since a new Prophet leader may not know the
     /// latest one yet. A new version is persisted immediately, so that a restarted node serves the same requests before
     /// Prophet responds.
-    async fn save_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
+    async fn raise_known_cluster_version(&self, version: ClusterVersion) -> Result<(), NodeError> {
         let has_risen = {
             let mut address_book = self.context.address_book();
             let has_risen = address_book.version < version;
@@ -308,7 +308,9 @@ impl HeartbeatClient {
             ("calls of other nodes", self.store_mailbox.pending_count()),
         ];
         let counts = counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, count)| (what, count as u64));
-        self.context.env.observe(&TraceEvent::PendingWork { component: NodeComponent::Rpcs, counts: counts.collect() });
+        self.context
+            .env
+            .observe(&TraceEvent::PendingWorkCounts { component: NodeComponent::Rpcs, counts: counts.collect() });
     }
 
     /// Sends the heartbeats of the shards that this store leads.
@@ -390,7 +392,7 @@ impl HeartbeatClient {
         if self.context.env.is_simulated() {
             self.context.env.observe(&TraceEvent::FencingStatePersisted {
                 own: self.context.identity.get().incarnation,
-                admitted: written.versions.data_dirs.values().map(|version| version.incarnation).collect(),
+                admitted: written.versions.peer_data_dir_versions.values().map(|version| version.incarnation).collect(),
                 gone: written
                     .stores
                     .values()
@@ -403,7 +405,7 @@ impl HeartbeatClient {
 
     /// Periodically persists the address book, the fencing state and the data directory's fingerprint if they have
     /// changed.
-    pub async fn run_housekeeping(self) -> Result<(), NodeError> {
+    pub async fn persist_node_state_periodically(self) -> Result<(), NodeError> {
         let mut fingerprint = address_change::DataDirFingerprint::new(&self.context)?;
         loop {
             let routes = self.context.router.routes_and_stores().0;

@@ -42,7 +42,7 @@ pub(super) struct Outbox {
     pub disk_state: Arc<DiskState>,
     pub stats_sender: mpsc::Sender<StoreStats>,
     pub shard_heartbeat_sender: mpsc::Sender<Vec<ShardHeartbeat>>,
-    pub queries: mpsc::Sender<ProphetQuery>,
+    pub prophet_query_sender: mpsc::Sender<ProphetQuery>,
     pub leader_changes: LeaderChanges,
     pub readers: ReaderPool,
     pub scan_runner: ScanRunner,
@@ -98,11 +98,11 @@ impl Outbox {
             Send::Raft { to, bulk, message } => {
                 self.send_to_store(if bulk { Channel::Bulk } else { Channel::Raft }, to, Body::Raft(message));
             }
-            Send::Chunk { to, chunk } => self.send_to_store(Channel::Bulk, to, Body::SnapshotChunk(chunk)),
-            Send::ChunkAck { to, ack } => self.send_to_store(Channel::Raft, to, Body::ChunkAck(ack)),
+            Send::SnapshotChunk { to, chunk } => self.send_to_store(Channel::Bulk, to, Body::SnapshotChunk(chunk)),
+            Send::SnapshotChunkAck { to, ack } => self.send_to_store(Channel::Raft, to, Body::ChunkAck(ack)),
             Send::Reply { ticket: store::Ticket(ticket), reply } => self.reply(ticket, reply),
             Send::HealthReport { ticket, report: health_report } => {
-                self.health_reporter.respond(ticket.0, Some(*health_report))
+                self.health_reporter.respond_with_report(ticket.0, Some(*health_report))
             }
             // A full queue means that Prophet is slow. Dropping either kind of heartbeat is fine, since it is soon sent
             // again.
@@ -114,26 +114,34 @@ impl Outbox {
                     available_disk_bytes: available,
                     ..
                 } = stats;
-                self.context.metrics.set_replica_counts(shard_count, leader_count, stats.quarantined.len() as u64);
+                self.context.metrics.set_replica_counts(
+                    shard_count,
+                    leader_count,
+                    stats.quarantined_replicas.len() as u64,
+                );
                 self.context.metrics.set_disk_usage(capacity, available);
                 self.context.metrics.set_stored_bytes(stats.stored_bytes);
                 let _ = self.stats_sender.try_send(stats);
                 self.log_elections();
             }
             Send::ShardHeartbeats(heartbeats) => drop(self.shard_heartbeat_sender.try_send(heartbeats)),
-            Send::CheckMembership(queries) => drop(self.queries.try_send(ProphetQuery::Membership(queries))),
-            Send::RequestSplitIds { shard, replicas } => {
-                drop(self.queries.try_send(ProphetQuery::SplitIds { shard, replicas }))
+            Send::CheckMembership(queries) => {
+                drop(self.prophet_query_sender.try_send(ProphetQuery::Membership(queries)))
             }
-            Send::ReplicaRemovedNotice { to, removal } => self.send_to_store(Channel::Raft, to, Body::Removed(removal)),
-            Send::Alive { to, without: excluded_shards, wall_clock } => {
+            Send::RequestSplitIds { shard, replicas } => {
+                drop(self.prophet_query_sender.try_send(ProphetQuery::SplitIds { shard, replicas }))
+            }
+            Send::ReplicaRemovedNotice { to, removal } => {
+                self.send_to_store(Channel::Raft, to, Body::ReplicaRemoved(removal))
+            }
+            Send::StoreAlive { to, without: excluded_shards, wall_clock } => {
                 let body = match wall_clock {
                     Some(unix_millis) => Body::AliveWithWallClock { excluded_shards, unix_millis },
                     None => Body::StoreAlive { excluded_shards },
                 };
                 self.send_to_store(Channel::Raft, to, body);
             }
-            Send::DiskFullness { to, fullness } => self.send_to_store(Channel::Raft, to, Body::Fullness(fullness)),
+            Send::DiskFullness { to, fullness } => self.send_to_store(Channel::Raft, to, Body::DiskFullness(fullness)),
             Send::LeadershipConfirmations { to, confirmations } => {
                 self.send_to_store(Channel::Raft, to, Body::LeadershipChecks(confirmations))
             }
@@ -149,13 +157,19 @@ impl Outbox {
                 self.store_mailbox.respond(ticket.0, Response::WatchUpdates(polled));
             }
             Send::DiskResponse { ticket, reply } => self.disk_requests.respond(ticket.0, reply),
-            Send::LoadReport(activity) => drop(self.queries.try_send(ProphetQuery::ActivityReport(activity))),
+            Send::LoadReport(activity) => {
+                drop(self.prophet_query_sender.try_send(ProphetQuery::ActivityReport(activity)))
+            }
             Send::AbsorbRequest { shard, start, right, is_status_check } => {
                 ranges::spawn_merge(&self.context, &self.store_mailbox, shard, &start, *right, is_status_check)
             }
             Send::ReplicaStatusChanges(change) => {
                 self.leader_changes.record(&change);
-                self.context.router.update_local_replicas(change.changed_routes, &change.removed, change.quarantined);
+                self.context.router.update_local_replicas(
+                    change.changed_routes,
+                    &change.removed_shards,
+                    change.quarantined,
+                );
             }
         }
     }

@@ -1,5 +1,5 @@
 //! Runs the reads that would make the store's event loop wait for the disk; see `matrixkv_core::store::ReadJob`. Each
-//! [`ReadQueue`] has its own permits, so thousands of uncached gets do not delay log entries, and a backup delays
+//! [`ReadQueueKind`] has its own permits, so thousands of uncached gets do not delay log entries, and a backup delays
 //! neither.
 
 use std::{
@@ -11,7 +11,7 @@ use std::{
 };
 
 use matrixkv_base::{buggify::buggify, types::Instant};
-use matrixkv_core::store::{Input, ReadJob, ReadQueue};
+use matrixkv_core::store::{Input, ReadJob, ReadQueueKind};
 use matrixkv_env::BlockingPool;
 use tokio::sync::Semaphore;
 
@@ -30,7 +30,7 @@ const CONCURRENT_BULK_READS_MAX: usize = 4;
 /// during the job, such background reads pause for as long as the job took, up to this limit.
 const PAUSE_AFTER_BULK_READ_MAX: Duration = Duration::from_millis(100);
 
-/// Runs a store's disk reads in the background, with separate permits for each [`ReadQueue`]. The store bounds the
+/// Runs a store's disk reads in the background, with separate permits for each [`ReadQueueKind`]. The store bounds the
 /// queue lengths.
 #[derive(Clone)]
 pub(super) struct ReaderPool {
@@ -72,14 +72,17 @@ impl ReaderPool {
             let queue = job.queue;
             let _permit = pool.queue_permits(queue).acquire().await;
             match queue {
-                ReadQueue::ClientReadPrefetches | ReadQueue::CommittedEntries => buggify!(Overload, "cold-read-late"),
-                ReadQueue::Bulk => buggify!(Snapshots, "snapshot-read-late"),
+                ReadQueueKind::ClientReadPrefetches | ReadQueueKind::CommittedEntries => {
+                    buggify!(Overload, "cold-read-late")
+                }
+                ReadQueueKind::Bulk => buggify!(Snapshots, "snapshot-read-late"),
             }
             let began = env.now();
             let foreground_jobs_before = pool.foreground_jobs_started.load(Ordering::Relaxed);
             let result = pool.offload(queue, move || job.run(began.since(queued))).await;
             pool.store_mailbox.send_reliably(Input::ReadJobFinished(result)).await;
-            if queue == ReadQueue::Bulk && pool.foreground_jobs_started.load(Ordering::Relaxed) > foreground_jobs_before
+            if queue == ReadQueueKind::Bulk
+                && pool.foreground_jobs_started.load(Ordering::Relaxed) > foreground_jobs_before
             {
                 let _all_permits =
                     pool.bulk_read_permits.try_acquire_many(pool.bulk_read_permits.available_permits() as u32);
@@ -90,7 +93,7 @@ impl ReaderPool {
 
     /// Runs `read` for a long scan once permits are available. Returns `None` if the deadline `until` has passed by
     /// then.
-    pub async fn run_scan_read<T: Send + 'static>(
+    pub async fn run_read_for_long_scan<T: Send + 'static>(
         &self,
         until: Instant,
         read: impl FnOnce() -> T + Send + 'static,
@@ -99,20 +102,20 @@ impl ReaderPool {
         if self.context.env.now() >= until {
             None
         } else {
-            Some(self.offload(ReadQueue::ClientReadPrefetches, read).await)
+            Some(self.offload(ReadQueueKind::ClientReadPrefetches, read).await)
         }
     }
 
-    fn queue_permits(&self, queue: ReadQueue) -> &Semaphore {
+    fn queue_permits(&self, queue: ReadQueueKind) -> &Semaphore {
         match queue {
-            ReadQueue::ClientReadPrefetches => &self.request_permits,
-            ReadQueue::CommittedEntries => &self.entry_prefetch_permits,
-            ReadQueue::Bulk => &self.bulk_read_permits,
+            ReadQueueKind::ClientReadPrefetches => &self.request_permits,
+            ReadQueueKind::CommittedEntries => &self.entry_prefetch_permits,
+            ReadQueueKind::Bulk => &self.bulk_read_permits,
         }
     }
 
-    async fn offload<T: Send + 'static>(&self, queue: ReadQueue, read: impl FnOnce() -> T + Send + 'static) -> T {
-        self.foreground_jobs_started.fetch_add(u64::from(queue != ReadQueue::Bulk), Ordering::Relaxed);
+    async fn offload<T: Send + 'static>(&self, queue: ReadQueueKind, read: impl FnOnce() -> T + Send + 'static) -> T {
+        self.foreground_jobs_started.fetch_add(u64::from(queue != ReadQueueKind::Bulk), Ordering::Relaxed);
         let _guard = self.watchdog.begin_cycle();
         let result = self.context.env.offload_to(BlockingPool::Reads, read).await;
         if self.context.engine.take_has_new_corruption() {

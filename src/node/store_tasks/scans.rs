@@ -10,10 +10,10 @@ use matrixkv_base::{
     wire::{DataReply, Refusal, Response},
 };
 use matrixkv_core::{
-    engine::{BlockingMode, rows_scanned},
+    engine::{ReadBlockingMode, rows_scanned},
     store::{Input, OffloadedScan, ScanResult, Ticket},
 };
-use matrixkv_env::CpuWork;
+use matrixkv_env::CpuWorkAmount;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::readers::ReaderPool;
@@ -82,13 +82,13 @@ impl ScanRunner {
     }
 
     /// Reads the scan's page on the current thread. Returns [`ScanResult::NotCached`] if its rows are not cached.
-    async fn read_cached(&self, scan: &OffloadedScan) -> ScanResult {
+    async fn read_page_if_cached(&self, scan: &OffloadedScan) -> ScanResult {
         let guard = self.watchdog.begin_cycle();
         let scanned_before = rows_scanned();
-        let page = scan.read(BlockingMode::NonBlocking);
+        let page = scan.read(ReadBlockingMode::NonBlocking);
         let rows_scanned = rows_scanned() - scanned_before;
         drop(guard);
-        self.context.env.simulate_cpu_work(CpuWork { rows_scanned, ..CpuWork::default() }).await;
+        self.context.env.simulate_cpu_work(CpuWorkAmount { rows_scanned, ..CpuWorkAmount::default() }).await;
         page
     }
 
@@ -100,7 +100,7 @@ impl ScanRunner {
         if context.env.now() >= until {
             return self.refuse(ticket, Refusal::deadline_exceeded());
         }
-        let mut page = self.read_cached(&scan).await;
+        let mut page = self.read_page_if_cached(&scan).await;
         if let ScanResult::NotCached = page {
             probe!(Reads, "a scan beside the turns waits until its cold rows are read");
             drop(running);
@@ -108,17 +108,18 @@ impl ScanRunner {
                 scan.prefetch();
                 scan
             };
-            let Some(prefetched) = readers.run_scan_read(until, prefetch).await else {
+            let Some(prefetched) = readers.run_read_for_long_scan(until, prefetch).await else {
                 return self.refuse(ticket, Refusal::deadline_exceeded());
             };
             scan = prefetched;
             running = self.running_permits.acquire().await;
-            page = self.read_cached(&scan).await;
+            page = self.read_page_if_cached(&scan).await;
         }
         if let ScanResult::NotCached = page {
             // The scan still hits uncached data after prefetching, which means that its rows do not all fit in the
             // caches. Fall back to a blocking read on a reader thread.
-            let read = readers.run_scan_read(until, move || (scan.read(BlockingMode::Blocking), scan)).await;
+            let read =
+                readers.run_read_for_long_scan(until, move || (scan.read(ReadBlockingMode::Blocking), scan)).await;
             let Some(read) = read else { return self.refuse(ticket, Refusal::deadline_exceeded()) };
             (page, scan) = read;
         }

@@ -65,8 +65,8 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     let (cluster, id) = client.register().await?;
     let incarnation = context.identity.get().incarnation;
     let mut config = StoreConfig::new(&context.config, last_known_cluster_settings(&context));
-    if let Some(plan) = &context.status().restore_state().persisted_record.plan {
-        config.first_replica_after_restore = ReplicaId(plan.first_allocated_id());
+    if let Some(plan) = &context.status().lock_restore_state().persisted_record.plan {
+        config.first_replica_id_after_restore = ReplicaId(plan.first_allocated_id());
     }
     let readers = ReaderPool::new(context.clone(), mailbox.clone(), disk_state.clone());
     let scan_runner = ScanRunner::new(
@@ -78,7 +78,7 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     );
     let mut store = Store::open(id, incarnation, config, context.env.rng(), &context.engine.view())?;
     if let Some(marker) = corruption_marker.filter(CorruptionMarker::must_stop_applying_entries) {
-        store.stop_applying_corrupt_shards(marker.shards(), marker.adjacent_replicas_to_suspend());
+        store.stop_applying_corrupt_shards(marker.shards_with_read_faults(), marker.adjacent_replicas_to_suspend());
     } else {
         // Enable reader threads only if no replica is suspended because of a corrupt page. A reader thread also
         // prefetches the rows of neighbouring shards, so it could hit that page.
@@ -103,7 +103,7 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
         disk_state: disk_state.clone(),
         stats_sender,
         shard_heartbeat_sender,
-        queries,
+        prophet_query_sender: queries,
         leader_changes: LeaderChanges::default(),
         readers,
         scan_runner,
@@ -114,14 +114,14 @@ pub(crate) async fn run_store(task: StoreTask) -> Result<(), NodeError> {
     context.env.spawn("ask Prophet", client.clone().send_queries(query_inbox));
     context.spawn("watch disk space", client.clone().watch_disk_space());
     context.spawn("users", client.policy_sync.clone().run());
-    context.spawn("repair values", repair::run(context.clone(), disk_state.clone(), mailbox.clone()));
+    context.spawn("repair values", repair::run_repair_task(context.clone(), disk_state.clone(), mailbox.clone()));
     context.spawn("scrub", scrub::run(context.clone(), disk_state.clone(), mailbox, client.data_dir.clone()));
     context.spawn("keep contacts", contacts::maintain_peers_file(context.clone()));
     disk_state.on_store_started();
     let (measured, reported) = mpsc::channel(1);
     context.env.spawn("measure delays", condition::sample_node_delays(context.clone(), disk_state.clone(), measured));
     context.env.spawn("report delays", condition::report_condition_to_prophet(context.clone(), reported));
-    context.spawn("keep house", client.run_housekeeping());
+    context.spawn("keep house", client.persist_node_state_periodically());
     let options = DriverOptions {
         tick_interval: context.config.raft.tick_interval,
         watchdog: context.start_watchdog("the store's disk"),
@@ -219,7 +219,7 @@ impl DrivenMachine for Store {
         Store::set_background_io_paused(self, is_paused)
     }
 
-    fn has_background_work_under_load(&self) -> bool {
+    fn has_background_work_while_serving(&self) -> bool {
         Store::has_bulk_writes_under_load(self)
     }
 
@@ -236,7 +236,7 @@ impl DrivenMachine for Store {
     }
 
     fn report_reclaimable_space(&mut self, bytes: u64, flush_bytes: u64) {
-        self.set_next_flush_bytes(flush_bytes);
+        self.set_bytes_needed_for_flush(flush_bytes);
         Store::set_reusable_bytes(self, bytes);
     }
 }

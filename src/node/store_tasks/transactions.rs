@@ -40,14 +40,14 @@ pub(crate) fn submit_consistent_snapshot_step(
     if let ConsistentSnapshotStep::PauseWrites(length, _) | ConsistentSnapshotStep::PauseForSharedSnapshot(length) =
         &mut step
     {
-        *length = context.config.limits.longest_write_pause().min(*length);
+        *length = context.config.limits.write_pause_max().min(*length);
         let half = *length / 2;
         let env = context.env.clone();
         let store = store.clone();
         context.env.spawn("time a pause", async move {
             for has_expired in [false, true] {
                 env.sleep(half).await;
-                store.send(Input::WritePauseTimer { snapshot, has_expired });
+                store.send(Input::WritePauseTimerFired { snapshot, has_expired });
             }
         });
     }

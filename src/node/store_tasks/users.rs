@@ -24,7 +24,9 @@ use matrixkv_base::{
 use matrixkv_env::within;
 use tokio::sync::Mutex as AsyncMutex;
 
-use crate::{NodeError, access::AccessControl, context::Context, data::data_dir::save_policy, join::setup_checks};
+use crate::{
+    NodeError, access::AccessControl, context::Context, data::data_dir::save_cluster_policy, join::setup_checks,
+};
 
 /// The interval at which Prophet is polled for changes to the users and settings.
 const POLICY_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -65,7 +67,7 @@ impl ClusterPolicySyncer {
 
     /// Returns whether the users and settings with this `version`, or later ones, are in effect on this node. If not,
     /// triggers an immediate fetch from Prophet.
-    pub fn check_policy_version(&self, version: u64) -> bool {
+    pub fn is_enforced_or_trigger_fetch(&self, version: u64) -> bool {
         let is_enforced = self.enforced_policy_version.load(Ordering::Acquire) >= version;
         if !is_enforced {
             self.access.user_refresh_needed.notify_one();
@@ -104,7 +106,10 @@ impl ClusterPolicySyncer {
     /// Replaces the cluster settings in a heartbeat `response` with those of this node's policy, which Prophet's leader
     /// confirmed with a quorum. A heartbeat response may come from a deposed leader, so different settings in it only
     /// trigger a fetch of the policy.
-    pub async fn substitute_confirmed_settings(&self, response: &mut StoreHeartbeatResponse) -> Result<(), NodeError> {
+    pub async fn overwrite_with_confirmed_settings(
+        &self,
+        response: &mut StoreHeartbeatResponse,
+    ) -> Result<(), NodeError> {
         if self.policy().is_none_or(|policy| policy.settings != *response.settings) {
             self.refresh().await?;
         }
@@ -158,7 +163,7 @@ impl ClusterPolicySyncer {
         // Update the in-memory policy before writing it to disk. This node is about to enforce it, so if Prophet
         // recovers its state from the nodes during the write, it must get this version.
         *self.policy.lock().expect("lock poisoned") = Some(policy.clone());
-        save_policy(&self.context.env, &self.context.engine, &policy).await?;
+        save_cluster_policy(&self.context.env, &self.context.engine, &policy).await?;
         self.context.env.observe(&TraceEvent::PolicyPersisted { stamp: policy.version });
         Ok(policy.users)
     }

@@ -30,7 +30,7 @@ pub(super) struct TxnAttempt {
     pub owner: LockOwner,
     /// The attempt's keys, including the primary key, in sorted order. The flag is set if the attempt may have locked
     /// the key.
-    pub keys: Vec<(Bytes, bool)>,
+    pub keys_with_lock_flags: Vec<(Bytes, bool)>,
     /// The shard that holds the transaction's primary lock had at least this revision after the commit. Zero if
     /// unknown.
     pub revision: u64,
@@ -44,7 +44,10 @@ pub(super) struct TxnAttempt {
 impl TxnAttempt {
     /// Returns the keys that the attempt may have locked, excluding the primary key.
     fn locked_keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.keys.iter().filter(|(key, may_be_locked)| *may_be_locked && *key != self.owner.primary).map(|(key, _)| key)
+        self.keys_with_lock_flags
+            .iter()
+            .filter(|(key, may_be_locked)| *may_be_locked && *key != self.owner.primary)
+            .map(|(key, _)| key)
     }
 
     fn submit_cleanup(&mut self, cleanup: AttemptCleanup) {
@@ -59,7 +62,11 @@ impl Drop for TxnAttempt {
         if self.cleanup_sender.is_none() {
             return;
         }
-        let keys = self.keys.drain(..).filter_map(|(key, may_be_locked)| may_be_locked.then_some(key)).collect();
+        let keys = self
+            .keys_with_lock_flags
+            .drain(..)
+            .filter_map(|(key, may_be_locked)| may_be_locked.then_some(key))
+            .collect();
         planted!(UnlockOnUnknownCommit, self.may_have_committed = false);
         self.submit_cleanup(if self.may_have_committed {
             AttemptCleanup::ResolveUnknownOutcome(keys)
@@ -88,7 +95,7 @@ impl Transactions {
         let owner = lock(&self.active_attempts).begin(store, keys, index, primary_bytes_max);
         TxnAttempt {
             owner,
-            keys: Vec::new(),
+            keys_with_lock_flags: Vec::new(),
             revision: 0,
             may_have_committed: false,
             cleanup_sender: Some(self.cleanup_worker.cleanup_sender()),

@@ -26,12 +26,12 @@ use matrixkv_base::{
     },
 };
 
-use super::{Transactions, commit::TxnAttempt, settle::CONCURRENT_SHARDS_MAX, unexpected_reply};
+use super::{Transactions, commit::TxnAttempt, settle::CONCURRENT_SHARD_REQUESTS_MAX, unexpected_reply};
 use crate::{budget::Reservation, error::Error};
 
 /// The bytes of values that a transaction may read without reserving memory, so that small transactions still work when
 /// the pool is exhausted.
-const UNCHARGED_READ_BYTES_MAX: usize = 16 << 10;
+const UNRESERVED_READ_BYTES_MAX: usize = 16 << 10;
 
 /// The keys that a transaction needs to lock, and how to request the locks.
 #[derive(Clone, Copy)]
@@ -52,7 +52,7 @@ pub(super) enum LockOutcome {
     /// The attempt has locked and read all keys.
     Locked(AttemptHoldingLocks, Vec<ObservedKey>),
     /// A shard has already recorded the transaction's write id (its idempotency key), so this request is a retry.
-    AlreadyExecuted(EarlierExecutionResult),
+    AlreadyExecuted(StoredTxnOutcome),
 }
 
 /// A transaction attempt that has acquired its locks, with the memory reserved for the values that it has read.
@@ -64,13 +64,13 @@ pub(super) struct AttemptHoldingLocks {
 
 /// The stored outcome of a transaction that has already run, returned when it is retried with the same write id
 /// (idempotency key).
-pub(super) struct EarlierExecutionResult {
+pub(super) struct StoredTxnOutcome {
     pub conditions_held: bool,
     pub stored_results: Option<StoredTxnResults>,
 }
 
 /// The result of reading keys once, without locks.
-pub struct UnlockedRead {
+pub struct ReadWithoutLocks {
     /// The state of each key, in the order of the request.
     pub key_states: Vec<ObservedKey>,
     /// Whether all keys came from a single response, which makes the read atomic.
@@ -115,14 +115,14 @@ impl Transactions {
         wants_time: bool,
         bytes_max: usize,
         deadline: Instant,
-    ) -> Result<UnlockedRead, Error> {
-        let mut reading = self.new_key_fetch_state(keys, CONCURRENT_SHARDS_MAX.get(), deadline);
+    ) -> Result<ReadWithoutLocks, Error> {
+        let mut reading = self.new_key_fetch_state(keys, CONCURRENT_SHARD_REQUESTS_MAX.get(), deadline);
         reading.bytes_max = reading.bytes_max.min(bytes_max);
-        let has_time = wants_time && self.router.supports_version(ClusterVersion::SAFE_DEFAULTS);
+        let has_time = wants_time && self.router.supports_version(ClusterVersion::RELEASE_0_2_0);
         let op = if has_time { TxnOp::ReadWithUnixTime } else { TxnOp::Read };
         let observed =
             self.scatter_gather(&mut reading, op, |_, _| {}).await?.map_err(|_| unexpected_reply().mark_not_done())?;
-        Ok(UnlockedRead { key_states: observed, is_atomic: reading.requests_sent <= 1 })
+        Ok(ReadWithoutLocks { key_states: observed, is_atomic: reading.requests_sent <= 1 })
     }
 
     /// Reads sorted keys atomically without locks, by reading them twice and comparing. One read suffices if a single
@@ -133,7 +133,7 @@ impl Transactions {
         wants_time: bool,
         deadline: Instant,
     ) -> Result<Option<Vec<ObservedKey>>, Error> {
-        let UnlockedRead { key_states: first, is_atomic } =
+        let ReadWithoutLocks { key_states: first, is_atomic } =
             self.read_without_locking(keys, wants_time, usize::MAX, deadline).await?;
         buggify!(Transactions, "txn-second-read-late");
         let mut is_consistent = !first.iter().any(|observed| observed.may_be_stale);
@@ -150,7 +150,7 @@ impl Transactions {
     }
 
     /// Locks and reads all keys like [`Self::lock_all`], for a transaction without a write id, which cannot be a retry.
-    pub(super) async fn lock_all_without_id(
+    pub(super) async fn lock_all_without_write_id(
         &self,
         plan: LockPlan<'_>,
     ) -> Result<(AttemptHoldingLocks, Vec<ObservedKey>), Error> {
@@ -191,7 +191,7 @@ impl Transactions {
                     waits_for_locks = true;
                 }
                 Err(KeyFetchStopReason::OtherReply(TxnReply::AlreadyExecuted(recorded))) => {
-                    return Ok(LockOutcome::AlreadyExecuted(EarlierExecutionResult {
+                    return Ok(LockOutcome::AlreadyExecuted(StoredTxnOutcome {
                         conditions_held: recorded.is_applied,
                         stored_results: None,
                     }));
@@ -201,7 +201,7 @@ impl Transactions {
                     stored_results,
                 ))) => {
                     probe!(Transactions, "the retry of a transaction meets the result of its first try");
-                    return Ok(LockOutcome::AlreadyExecuted(EarlierExecutionResult {
+                    return Ok(LockOutcome::AlreadyExecuted(StoredTxnOutcome {
                         conditions_held,
                         stored_results: Some(stored_results),
                     }));
@@ -264,7 +264,9 @@ impl Transactions {
             // transaction's next attempt reports it.
             self.router.send_txn_op(TxnOp::Run(program, None), until).map(drop)
         };
-        stream::iter(self.router.group_by_shard(key_uses)).for_each_concurrent(CONCURRENT_SHARDS_MAX.get(), wait).await;
+        stream::iter(self.router.group_by_shard(key_uses))
+            .for_each_concurrent(CONCURRENT_SHARD_REQUESTS_MAX.get(), wait)
+            .await;
     }
 
     /// Returns the deadline for a request that may wait for a lock, which also determines its position in the wait
@@ -283,13 +285,13 @@ impl Transactions {
         aborts_if_shard_stalls: bool,
     ) -> Result<(KeyFetchResult, Reservation), Error> {
         if self.stall_detector.has_down_shards() {
-            Box::pin(self.stall_detector.wait_for_shards(key_uses, self.lock_wait_deadline(deadline))).await?;
+            Box::pin(self.stall_detector.wait_for_down_shards(key_uses, self.lock_wait_deadline(deadline))).await?;
         }
         let owner = &attempt.owner;
-        attempt.keys = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
+        attempt.keys_with_lock_flags = keys.iter().map(|(key, _)| (key.clone(), false)).collect();
         let mut locking = self.new_key_fetch_state(
             keys,
-            if waits_for_locks { 1 } else { CONCURRENT_SHARDS_MAX.get() },
+            if waits_for_locks { 1 } else { CONCURRENT_SHARD_REQUESTS_MAX.get() },
             self.lock_wait_deadline(deadline),
         );
         locking.aborts_if_shard_stalls = aborts_if_shard_stalls;
@@ -305,16 +307,17 @@ impl Transactions {
                 owner: owner.clone(),
                 keys,
                 waits_on_conflict: waits_for_locks,
-                write_id,
+                key_and_write_id: write_id,
                 may_use_more_disk,
             })
         };
         let mark_locked = |part: Range<usize>, is_requested| {
             invariant!(
-                !waits_for_locks || attempt.keys[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
+                !waits_for_locks
+                    || attempt.keys_with_lock_flags[part.end..].iter().all(|(_, may_be_locked)| !may_be_locked),
                 "an attempt waits for a lock while it may hold one on a later key"
             );
-            attempt.keys[part].iter_mut().for_each(|(_, may_be_locked)| *may_be_locked = is_requested)
+            attempt.keys_with_lock_flags[part].iter_mut().for_each(|(_, may_be_locked)| *may_be_locked = is_requested)
         };
         let gathered = self.scatter_gather(&mut locking, op, mark_locked).await.map_err(Error::mark_not_done)?;
         Ok((gathered, locking.memory))
@@ -391,7 +394,7 @@ impl Transactions {
                 Ok(Some((TxnReply::ObservedKeys(observed), _))) if (1..=part.len()).contains(&observed.len()) => {
                     let rest = part.start + observed.len()..part.end;
                     (!rest.is_empty()).then(|| gathering.unrequested_index_ranges.push_front(rest));
-                    bytes += observed.iter().map(ObservedKey::bytes).sum::<usize>();
+                    bytes += observed.iter().map(ObservedKey::value_bytes).sum::<usize>();
                     let counted = self.reserve_for_values(&mut gathering.memory, bytes, gathering.bytes_max);
                     all[part]
                         .iter_mut()
@@ -415,8 +418,13 @@ impl Transactions {
         );
         invariant!(
             stop.is_some()
-                || gathering.memory.size() + UNCHARGED_READ_BYTES_MAX
-                    >= all.iter().flatten().map(ObservedKey::bytes).sum::<usize>().min(self.response_pool.size() / 2),
+                || gathering.memory.reserved_units() + UNRESERVED_READ_BYTES_MAX
+                    >= all
+                        .iter()
+                        .flatten()
+                        .map(ObservedKey::value_bytes)
+                        .sum::<usize>()
+                        .min(self.response_pool.size() / 2),
             "a transaction has not reserved memory for the values that it read"
         );
         stop.unwrap_or_else(|| Ok(Ok(all.into_iter().flatten().collect())))
@@ -450,7 +458,7 @@ impl Transactions {
                 "a transaction reads more than {max} bytes of values (limits.memory-max)"
             )));
         }
-        let counted = bytes.saturating_sub(UNCHARGED_READ_BYTES_MAX).min(self.response_pool.size() / 2);
+        let counted = bytes.saturating_sub(UNRESERVED_READ_BYTES_MAX).min(self.response_pool.size() / 2);
         self.response_pool.resize(memory, counted).map_err(Error::from)
     }
 }

@@ -18,10 +18,10 @@ const ACCESSES_PER_COUNTER_HALVING: usize = 1024;
 /// By default, the shard with a transaction's lowest key commits it. A later shard takes over if its hottest key has
 /// more than this many times the recent accesses of the chosen shard's hottest key. Without this margin, nodes with
 /// slightly different counts would commit identical transactions in different shards, and those would all conflict.
-const HOT_KEY_ACCESS_RATIO: Threshold<u32> = threshold!("hot-key-factor", 2);
+const HOTTER_SHARD_TAKEOVER_RATIO: Threshold<u32> = threshold!("hot-key-factor", 2);
 /// When choosing the shard that commits a transaction, this is added to the access count of the best shard so far
 /// before a later shard is compared with it. This keeps random variation at low access counts from changing the choice.
-const CHOSEN_SHARD_BONUS: u32 = 2;
+const ACCESS_COUNT_NOISE_MARGIN: u32 = 2;
 
 /// Approximate counts of recent key accesses by this node's multi-shard transactions.
 pub(super) struct HotKeys {
@@ -46,7 +46,7 @@ impl HotKeys {
         let mut hottest = (first, heat(first));
         for shard in later {
             let uses = heat(shard);
-            if uses > HOT_KEY_ACCESS_RATIO.get() * (hottest.1 + CHOSEN_SHARD_BONUS) {
+            if uses > HOTTER_SHARD_TAKEOVER_RATIO.get() * (hottest.1 + ACCESS_COUNT_NOISE_MARGIN) {
                 hottest = (shard, uses);
             }
         }

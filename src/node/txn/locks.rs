@@ -32,7 +32,7 @@ impl Transactions {
         Box::pin(async move {
             let may_use_more_disk = key_uses.iter().any(|(_, key_use)| key_use.may_write);
             let (txn_attempt, observed) = self
-                .lock_all_without_id(LockPlan {
+                .lock_all_without_write_id(LockPlan {
                     key_uses: &key_uses,
                     key_index_and_write_id: None,
                     may_use_more_disk,

@@ -31,7 +31,7 @@ use matrixkv_base::{
     wire::{KeyUse, Program, TxnOp, WriteId, check_value_size},
 };
 
-pub use self::gather::UnlockedRead;
+pub use self::gather::ReadWithoutLocks;
 use self::{
     active::ActiveAttempts,
     hot_keys::HotKeys,
@@ -41,7 +41,7 @@ use self::{
     strategy::{CommitStrategy, CommitStrategyInputs},
 };
 pub(crate) use self::{locks::HeldLocks, strategy::FastPathSizeLimit};
-use crate::{budget::Pool, error::Error, metrics::Metrics, router::Router};
+use crate::{budget::PermitPool, error::Error, metrics::Metrics, router::Router};
 
 /// A node's transaction coordinator. There must be exactly one per node, because it issues the transaction ids.
 pub(crate) struct Transactions {
@@ -55,7 +55,7 @@ pub(crate) struct Transactions {
     stall_detector: LockStallDetector,
     limits: Limits,
     /// The memory pool for responses, to which the values read by transactions are charged.
-    response_pool: Pool,
+    response_pool: PermitPool,
     metrics: Arc<Metrics>,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct PreparedTxn {
     /// The transaction's conditions and steps, stored as the shard operation that is sent if all of its keys lie in a
     /// single shard.
     op: Arc<TxnOp>,
-    id: Option<WriteId>,
+    write_id: Option<WriteId>,
     strategy: CommitStrategy,
     /// The size limit in bytes for the multi-shard fast path, in which one of the transaction's shards evaluates and
     /// commits it in a single raft command. See [`FastPathSizeLimit`].
@@ -96,7 +96,7 @@ impl PreparedTxn {
 }
 
 impl Transactions {
-    pub fn new(router: Router, limits: &Limits, response_pool: Pool, metrics: Arc<Metrics>) -> Transactions {
+    pub fn new(router: Router, limits: &Limits, response_pool: PermitPool, metrics: Arc<Metrics>) -> Transactions {
         let active_attempts = Arc::<Mutex<ActiveAttempts>>::default();
         Transactions {
             cleanup_worker: Arc::new(TxnCleanupWorker::new(router.clone(), active_attempts.clone())),
@@ -149,7 +149,7 @@ impl Transactions {
         let in_one_shard = id.map(|id| id.with_stored_results(true));
         Ok(PreparedTxn {
             op: Arc::new(TxnOp::Run(program, in_one_shard)),
-            id,
+            write_id: id,
             strategy,
             commit_command_bytes_max: commit_bytes_max,
             uses_disk_reserve: false,

@@ -12,7 +12,7 @@ use matrixkv_base::{
 
 use super::{
     PreparedTxn, Transactions,
-    gather::{LockPlan, UnlockedRead},
+    gather::{LockPlan, ReadWithoutLocks},
     run::FastPathOutcome,
     strategy::CommitStrategy,
     unexpected_reply,
@@ -30,19 +30,23 @@ impl Transactions {
         &'a self,
         keys: &'a [(Bytes, bool)],
         bytes_max: usize,
-    ) -> BoxFuture<'a, Result<UnlockedRead, Error>> {
+    ) -> BoxFuture<'a, Result<ReadWithoutLocks, Error>> {
         Box::pin(async move { self.read_without_locking(keys, false, bytes_max, self.single_attempt_deadline()).await })
     }
 
     /// Attempts a transaction once, without retries, and returns the results of the steps that were executed. The list
     /// is empty after a conflict or a failed condition. If `is_stepwise` is set, a single-shard transaction applies
-    /// each step as a separate write ([`TxnOp::RunSteps`]).
-    pub fn run_once(&self, txn: PreparedTxn, is_stepwise: bool) -> BoxFuture<'_, Result<Vec<StepResult>, Error>> {
+    /// each step as a separate write ([`TxnOp::RunStepsNonAtomically`]).
+    pub fn run_without_retries(
+        &self,
+        txn: PreparedTxn,
+        is_stepwise: bool,
+    ) -> BoxFuture<'_, Result<Vec<StepResult>, Error>> {
         Box::pin(async move {
             let result = match &txn.strategy {
                 CommitStrategy::OneShard => {
                     let op = match Arc::unwrap_or_clone(txn.op) {
-                        TxnOp::Run(program, _) if is_stepwise => TxnOp::RunSteps(program),
+                        TxnOp::Run(program, _) if is_stepwise => TxnOp::RunStepsNonAtomically(program),
                         op => op,
                     };
                     match self.router.send_txn_op(op, self.deadline()).await?.0 {

@@ -31,7 +31,7 @@ const LONG_HELD_LOCKS_MAX: usize = 256;
 /// The destination of a lock resolution request. Each destination has its own queue, so one that is down does not delay
 /// the others.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum LockResolutionTarget {
+pub(super) enum LockResolutionRecipient {
     Coordinator(StoreId),
     /// The request goes to the shard that holds the transaction's primary lock. `None` if this node does not know which
     /// shard that is.
@@ -43,7 +43,7 @@ pub(super) enum LockResolutionTarget {
 pub(super) struct OverdueLocks {
     /// The transactions being resolved, each with its reported keys from all shards.
     resolving: BTreeMap<TxnId, BTreeSet<Bytes>>,
-    permits_by_target: BTreeMap<LockResolutionTarget, Weak<Semaphore>>,
+    permits_by_target: BTreeMap<LockResolutionRecipient, Weak<Semaphore>>,
     /// The coordinators whose latest status query got no response, each with the time at which that query failed.
     coordinator_query_failed_at: BTreeMap<StoreId, Instant>,
     /// The long-held locks to show in health checks, each with the time of its latest report.
@@ -77,7 +77,7 @@ impl OverdueLocks {
 
     /// Returns the semaphore that limits how many requests this node sends to `target` concurrently while it resolves
     /// transactions with overdue locks.
-    pub fn request_semaphore_for(&mut self, target: LockResolutionTarget) -> Arc<Semaphore> {
+    pub fn request_semaphore_for(&mut self, target: LockResolutionRecipient) -> Arc<Semaphore> {
         if let Some(semaphore) = self.permits_by_target.get(&target).and_then(Weak::upgrade) {
             return semaphore;
         }
@@ -137,11 +137,11 @@ mod tests {
         let other = StoreId(2);
         let at = |seconds| Instant::default() + Duration::from_secs(seconds);
         let mut overdue = OverdueLocks::default();
-        let semaphore = overdue.request_semaphore_for(LockResolutionTarget::Coordinator(paused));
+        let semaphore = overdue.request_semaphore_for(LockResolutionRecipient::Coordinator(paused));
         let _permits = semaphore.try_acquire_many(RESOLVE_REQUESTS_PER_TARGET_MAX.get() as u32).unwrap();
-        assert_eq!(overdue.request_semaphore_for(LockResolutionTarget::Coordinator(paused)).available_permits(), 0);
+        assert_eq!(overdue.request_semaphore_for(LockResolutionRecipient::Coordinator(paused)).available_permits(), 0);
         assert_eq!(
-            overdue.request_semaphore_for(LockResolutionTarget::Coordinator(other)).available_permits(),
+            overdue.request_semaphore_for(LockResolutionRecipient::Coordinator(other)).available_permits(),
             RESOLVE_REQUESTS_PER_TARGET_MAX.get()
         );
         overdue.record_coordinator_query(paused, false, at(2));

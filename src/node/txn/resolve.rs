@@ -12,7 +12,7 @@ use matrixkv_base::{
 };
 use matrixkv_env::Channel;
 
-use super::{Transactions, overdue::LockResolutionTarget};
+use super::{Transactions, overdue::LockResolutionRecipient};
 
 /// How long to wait for a transaction's coordinating node to confirm that it is still running the transaction.
 const COORDINATOR_TIMEOUT: Duration = Duration::from_millis(600);
@@ -40,7 +40,7 @@ impl Transactions {
         let is_active = self.is_active_on_coordinator(id).await;
         buggify!(Transactions, "txn-resolution-late");
         probe!(Transactions, is_active, "a resolver spares a coordinator that works");
-        let is_committed = if is_active { None } else { self.resolve(&owner).await };
+        let is_committed = if is_active { None } else { self.resolve_abandoned_txn(&owner).await };
         lock(&self.overdue_locks).finish_resolving_txn(id);
         is_committed
     }
@@ -54,7 +54,7 @@ impl Transactions {
         let Some(address) = address else { return false };
         buggify!(Transactions, "txn-coordinator-check-refused", return false);
         let queued = self.router.env().now();
-        let semaphore = lock(&self.overdue_locks).request_semaphore_for(LockResolutionTarget::Coordinator(id.store));
+        let semaphore = lock(&self.overdue_locks).request_semaphore_for(LockResolutionRecipient::Coordinator(id.store));
         let _permit = semaphore.acquire().await;
         if lock(&self.overdue_locks).is_unresponsive_since(id.store, queued) {
             return false;
@@ -73,8 +73,8 @@ impl Transactions {
 
     /// Finishes or aborts an abandoned transaction that this task has claimed with `begin_resolving_txn`. Returns
     /// whether it has committed, or `None` on an error.
-    async fn resolve(&self, owner: &LockOwner) -> Option<bool> {
-        let target = LockResolutionTarget::PrimaryLock(self.router.shard_of(&owner.primary));
+    async fn resolve_abandoned_txn(&self, owner: &LockOwner) -> Option<bool> {
+        let target = LockResolutionRecipient::PrimaryLock(self.router.shard_of(&owner.primary));
         let semaphore = lock(&self.overdue_locks).request_semaphore_for(target);
         let _permit = semaphore.acquire().await;
         let keys = lock(&self.overdue_locks).keys_of(owner.id);

@@ -11,14 +11,14 @@ use matrixkv_base::{
     types::{Instant, WriteAttemptHistory},
     wire::{
         Change, CommittedKeyChange, KeyEvaluationState, KeyUse, KeysToUnlock, ObservedKey, Program, ProgramResult,
-        RetryRecord, StoredTxnResults, TxnReply, WriteId, encoded_bytes,
+        StoredTxnResults, TxnDedupRecord, TxnReply, WriteId, encoded_size_bytes,
     },
 };
 
 use super::{
     PreparedTxn, Transactions,
     commit::CommitOutcome,
-    gather::{AttemptHoldingLocks, EarlierExecutionResult, LockOutcome, LockPlan},
+    gather::{AttemptHoldingLocks, LockOutcome, LockPlan, StoredTxnOutcome},
     strategy::{CommitStrategy, fits_fast_path},
     unexpected_reply,
 };
@@ -44,11 +44,11 @@ impl Transactions {
         Box::pin(async move {
             let deadline = self.deadline();
             if txn.strategy != CommitStrategy::OneShard {
-                return Box::pin(self.run_with_multiple_commands(txn, None, deadline)).await;
+                return Box::pin(self.run_slow_path(txn, None, deadline)).await;
             }
             match self.router.send_txn_op(txn.op.clone(), deadline).await? {
                 (TxnReply::ProgramEvaluated(result), _) => Ok(result),
-                first_response => Box::pin(self.run_with_multiple_commands(txn, Some(first_response), deadline)).await,
+                first_response => Box::pin(self.run_slow_path(txn, Some(first_response), deadline)).await,
             }
         })
     }
@@ -66,7 +66,7 @@ impl Transactions {
 
     /// Runs a transaction that cannot be executed by a single raft command in one shard. If it was first tried as such
     /// a command, `first_response` is the shard's response to that attempt.
-    async fn run_with_multiple_commands(
+    async fn run_slow_path(
         &self,
         txn: &PreparedTxn,
         first_response: Option<(TxnReply, WriteAttemptHistory)>,
@@ -80,8 +80,8 @@ impl Transactions {
             return Ok(self.evaluate(program, &keys, &observed)?.0);
         };
         let may_use_more_disk = !txn.uses_disk_reserve
-            && (txn.id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_deletes_keys());
-        let id = txn.id.map(|id| (id_index, id));
+            && (txn.write_id.is_some_and(WriteId::is_stored_in_key_row) || !program.only_deletes_keys());
+        let id = txn.write_id.map(|id| (id_index, id));
         let mut plan = LockPlan {
             key_uses: &key_uses,
             key_index_and_write_id: id,
@@ -149,7 +149,7 @@ impl Transactions {
         let Some((secondary, observed)) = self.lock_secondary_keys(plan, commit_range.start, &others).await? else {
             return Ok(FastPathOutcome::Conflict);
         };
-        let found_bytes = observed.iter().map(ObservedKey::bytes).sum();
+        let found_bytes = observed.iter().map(ObservedKey::value_bytes).sum();
         if !fits_fast_path(program, plan.key_uses, found_bytes, txn.commit_command_bytes_max) {
             return Ok(FastPathOutcome::CommitTooLarge);
         }
@@ -181,7 +181,7 @@ impl Transactions {
         loop {
             let (locked, observed) = match self.lock_all(plan).await? {
                 LockOutcome::Locked(locked, observed) => (locked, observed),
-                LockOutcome::AlreadyExecuted(EarlierExecutionResult { conditions_held, stored_results }) => {
+                LockOutcome::AlreadyExecuted(StoredTxnOutcome { conditions_held, stored_results }) => {
                     return Ok(ProgramResult {
                         conditions_held,
                         results: stored_results.and_then(|stored_results| stored_results.results(program)),
@@ -210,8 +210,9 @@ impl Transactions {
                     |(of, id): &(usize, WriteId)| *of == index || !id.is_stored_in_key_row() && slot.change.is_some();
                 let id = plan.key_index_and_write_id.filter(is_wanted);
                 let is_changed = slot.change.is_some() || id.is_some();
-                let retry_record = id
-                    .map_or(RetryRecord::NoRecord, |(_, id)| RetryRecord::ConditionOutcome(id, result.conditions_held));
+                let retry_record = id.map_or(TxnDedupRecord::NoRecord, |(_, id)| {
+                    TxnDedupRecord::ConditionOutcome(id, result.conditions_held)
+                });
                 (
                     slot.key,
                     is_changed.then_some(CommittedKeyChange {
@@ -226,7 +227,7 @@ impl Transactions {
                 && let Some(stored_results) = self.results_to_store(&settlements, program, &result)
                 && let Some(effect) = &mut settlements[index].1
             {
-                effect.retry_record = RetryRecord::OutcomeAndStepResults(id, result.conditions_held, stored_results);
+                effect.retry_record = TxnDedupRecord::OutcomeAndStepResults(id, result.conditions_held, stored_results);
             }
             match self.commit_locked_attempt(locked, settlements).await? {
                 CommitOutcome::Committed => return Ok(result),
@@ -248,8 +249,8 @@ impl Transactions {
         result: &ProgramResult,
     ) -> Option<StoredTxnResults> {
         let stored_results = StoredTxnResults::new(program, result)?;
-        let bytes = encoded_bytes(settlements)
-            + stored_results.bytes()
+        let bytes = encoded_size_bytes(settlements)
+            + stored_results.encoded_len()
             + self.limits.key_bytes_max
             + COMMIT_COMMAND_OVERHEAD_BYTES;
         (bytes as u64 <= self.router.entry_bytes_max()).then_some(stored_results)
@@ -269,7 +270,7 @@ impl Transactions {
 
     /// Reads `keys` atomically. They must be sorted, and each has a flag that says whether its value is needed. Tries
     /// without locks first, and locks the keys if they change during that read. If `wants_time` is set, the results
-    /// include [`ObservedKey::unix_time`].
+    /// include [`ObservedKey::unix_time_millis`].
     pub fn read_atomically<'a>(
         &'a self,
         keys: &'a [(Bytes, bool)],
@@ -293,7 +294,7 @@ impl Transactions {
                     waits_for_locks: false,
                     deadline,
                 };
-                let (locked, observed) = Box::pin(self.lock_all_without_id(plan)).await?;
+                let (locked, observed) = Box::pin(self.lock_all_without_write_id(plan)).await?;
                 if let CommitOutcome::Committed = self
                     .commit_locked_attempt(locked, keys_to_unlock_without_writes(keys))
                     .await
@@ -334,7 +335,7 @@ impl Transactions {
         let result = self.commit_locked_attempt(locked, settlements).await.and_then(|decision| match decision {
             CommitOutcome::Committed => Ok(()),
             CommitOutcome::Aborted => {
-                Err(Error::new(Cause::Contended, "the transaction took too long, and was aborted"))
+                Err(Error::new(Cause::KeyContended, "the transaction took too long, and was aborted"))
             }
             CommitOutcome::Unknown => Err(lost_commit_response_error()),
         });

@@ -25,7 +25,7 @@ use matrixkv_base::{
     planted,
     probe::probe,
     threshold::{Threshold, threshold},
-    wire::{Change, KeysToUnlock, LockOwner, PROGRAM_KEYS_MAX, TxnId, TxnOp, TxnReply, encoded_bytes},
+    wire::{Change, KeysToUnlock, LockOwner, PROGRAM_KEYS_MAX, TxnId, TxnOp, TxnReply, encoded_size_bytes},
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -33,7 +33,7 @@ use super::{active::ActiveAttempts, unexpected_reply};
 use crate::{error::Error, router::Router};
 
 /// The maximum number of shards to which a transaction sends requests concurrently.
-pub(super) const CONCURRENT_SHARDS_MAX: Threshold<usize> = threshold!("transaction-shards", 64);
+pub(super) const CONCURRENT_SHARD_REQUESTS_MAX: Threshold<usize> = threshold!("transaction-shards", 64);
 /// How long the writes to a committed transaction's secondary keys wait for the node's next request, in order to share
 /// its disk sync. If they were sent immediately, that request would have to wait for their sync.
 const SECONDARY_WRITE_BATCH_DELAY: Duration = Duration::from_millis(1);
@@ -122,7 +122,7 @@ impl TxnCleanupWorker {
                 let mut pending = lock(&self.pending_settlements);
                 pending.push((keys[0].0.clone(), (owner, keys)));
                 if pending.len() == 1 {
-                    self.router.env().spawn("end of a transaction", self.clone().apply_and_unlock_pending());
+                    self.router.env().spawn("end of a transaction", self.clone().commit_queued_secondaries());
                 }
             }
             cleanup => self.router.env().spawn("end of a transaction", self.clone().clean_up(owner, cleanup)),
@@ -152,7 +152,7 @@ impl TxnCleanupWorker {
 
     /// Waits briefly for the node's next request, in order to share its disk sync. Then writes and unlocks the
     /// secondary keys of the queued committed transactions, in batches per shard.
-    async fn apply_and_unlock_pending(self: Arc<Self>) {
+    async fn commit_queued_secondaries(self: Arc<Self>) {
         self.router.next_request_notifier().wait_for_next_request(self.router.env(), SECONDARY_WRITE_BATCH_DELAY).await;
         buggify!(Transactions, "txn-secondaries-late");
         let mut all = std::mem::take(&mut *lock(&self.pending_settlements));
@@ -180,7 +180,7 @@ impl TxnCleanupWorker {
         }
         keys.sort_by(|(a, _), (b, _)| a.cmp(b));
         // Ignore errors: the leaders of the locked keys will resolve the transactions.
-        let _ = self.remove_primary_locks_after(self.release_locks(&keys, TxnOp::SettleMany), primaries).await;
+        let _ = self.remove_primary_locks_after(self.release_locks(&keys, TxnOp::ApplyAndUnlockMany), primaries).await;
         let mut active = lock(&self.active_attempts);
         for number in numbers {
             active.end(number);
@@ -219,7 +219,7 @@ impl TxnCleanupWorker {
         // Collect all results first, so that an error in one shard does not cancel the requests to the others.
         stream::iter(parts)
             .map(release)
-            .buffer_unordered(CONCURRENT_SHARDS_MAX.get())
+            .buffer_unordered(CONCURRENT_SHARD_REQUESTS_MAX.get())
             .collect::<Vec<_>>()
             .await
             .into_iter()
@@ -294,7 +294,7 @@ fn split_into_batches(
     let mut commands = Vec::<Vec<_>>::new();
     let mut sum = 0;
     for (owner, keys) in all {
-        let bytes = encoded_bytes(&keys) + keys.len() * encoded_bytes(&owner.id);
+        let bytes = encoded_size_bytes(&keys) + keys.len() * encoded_size_bytes(&owner.id);
         sum += bytes;
         match commands.last_mut().filter(|_| sum <= bytes_max) {
             Some(last) => last.push((owner, keys)),

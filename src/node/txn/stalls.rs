@@ -94,7 +94,7 @@ impl LockStallDetector {
     }
 
     /// Waits until each shard of the sorted `keys` that is marked as down responds again.
-    pub async fn wait_for_shards<T>(&self, keys: &[(Bytes, T)], deadline: Instant) -> Result<(), Error> {
+    pub async fn wait_for_down_shards<T>(&self, keys: &[(Bytes, T)], deadline: Instant) -> Result<(), Error> {
         for part in self.router.group_by_shard(keys) {
             let key = &keys[part.start].0;
             if self.is_shard_down(key) {

@@ -39,8 +39,8 @@ pub(super) enum CommitStrategy {
 pub(crate) enum FastPathSizeLimit {
     /// The usual size limit of the fast path. It is low because the whole transaction is sent again after each
     /// conflict.
-    Lowest,
-    /// The limit for a transaction that is [attempted only once](super::once). It is higher than [`Self::Lowest`],
+    Standard,
+    /// The limit for a transaction that is [attempted only once](super::once). It is higher than [`Self::Standard`],
     /// because such a transaction is not sent again after a conflict.
     SingleAttempt,
     /// The highest size limit, three quarters of the maximum size of a raft entry. It is for a writer whose keys nobody
@@ -52,7 +52,7 @@ pub(crate) enum FastPathSizeLimit {
 impl FastPathSizeLimit {
     pub(super) fn bytes_max(self, entry_bytes_max: u64) -> u64 {
         match self {
-            FastPathSizeLimit::Lowest => FAST_PATH_BYTES_MAX.get().min(entry_bytes_max / 2),
+            FastPathSizeLimit::Standard => FAST_PATH_BYTES_MAX.get().min(entry_bytes_max / 2),
             FastPathSizeLimit::SingleAttempt => SINGLE_ATTEMPT_COMMIT_BYTES_MAX.min(entry_bytes_max / 2),
             FastPathSizeLimit::WholeRaftEntry => entry_bytes_max / 4 * 3,
         }
@@ -122,7 +122,7 @@ mod tests {
             has_write_id,
             is_one_shard,
             find_committing_shard: || committing_shard,
-            commit_bytes_max: FastPathSizeLimit::Lowest.bytes_max(8 << 20),
+            commit_bytes_max: FastPathSizeLimit::Standard.bytes_max(8 << 20),
         };
         CommitStrategy::choose(&program, &program.keys(), inputs)
     }

@@ -28,7 +28,7 @@ const TOKEN_FORMAT_VERSION: u8 = 2;
 const NOT_YET_LISTED_REVISION: u64 = UNKNOWN_POSITION_REVISION - 1;
 /// Sentinel revision in a compressed resume token, for a group of adjacent key ranges whose revisions are stored only
 /// as a hash, in [`CompressedResumeToken::digests`].
-const HASHED_GROUP_REVISION: u64 = UNKNOWN_POSITION_REVISION - 2;
+const HASHED_RANGES_SENTINEL_REVISION: u64 = UNKNOWN_POSITION_REVISION - 2;
 
 /// The revision that a watcher has reached for each key range, or `None` for keys that still have to be listed.
 type RevisionsByRange = RangeMap<Option<u64>>;
@@ -122,7 +122,7 @@ impl CompressedResumeToken {
             let mut revision = first.unwrap_or(NOT_YET_LISTED_REVISION);
             if group.len() > 1 {
                 compressed.digests.push(hash_revision_spans(group.iter().copied()).to_le_bytes());
-                revision = HASHED_GROUP_REVISION;
+                revision = HASHED_RANGES_SENTINEL_REVISION;
             }
             compressed.revisions.push(revision.wrapping_sub(before).cast_signed());
             before = revision;
@@ -177,14 +177,16 @@ impl CompressedResumeToken {
         let mut revision = 0_u64;
         for (ends, difference) in self.find_boundaries(token, current).windows(2).zip(&self.revisions) {
             revision = revision.wrapping_add_signed(*difference);
-            let expected = if revision == HASHED_GROUP_REVISION { digests.next() } else { None };
+            let expected = if revision == HASHED_RANGES_SENTINEL_REVISION { digests.next() } else { None };
             let [Some(start), Some(end)] = *ends else { continue };
             match revision {
-                HASHED_GROUP_REVISION if expected == Some(hash_revision_spans(current_spans.within(start, end))) => {
+                HASHED_RANGES_SENTINEL_REVISION
+                    if expected == Some(hash_revision_spans(current_spans.within(start, end))) =>
+                {
                     current_spans.within(start, end).for_each(|(start, end, position)| spans.set(start, end, position));
                 }
                 NOT_YET_LISTED_REVISION if token.is_listing => spans.set(start, end, None),
-                HASHED_GROUP_REVISION | NOT_YET_LISTED_REVISION => {}
+                HASHED_RANGES_SENTINEL_REVISION | NOT_YET_LISTED_REVISION => {}
                 _ => spans.set(start, end, Some(revision)),
             }
         }
@@ -259,7 +261,7 @@ mod tests {
         (0..count).map(|shard| RevisionSpan { range: range(shard), revision: shard * 77_773 % 1_000_000 }).collect()
     }
 
-    fn token_at(current: &[RevisionSpan]) -> Token {
+    fn token_from_spans(current: &[RevisionSpan]) -> Token {
         let start = current[0].range.start.clone();
         let end = current[current.len() - 1].range.end.clone();
         let mut spans = RevisionsByRange::default();
@@ -300,7 +302,7 @@ mod tests {
     #[test]
     fn hundreds_of_shards_resume_exactly_unless_they_were_merged() {
         let mut current = shard_revision_spans(700);
-        let mut token = token_at(&current);
+        let mut token = token_from_spans(&current);
         token.delivered_revisions_by_range.set(&[&key(698)[..], b"page"].concat(), &key(700), None);
         current.iter_mut().for_each(|span| span.revision += 1);
         assert_eq!(round_trip_token(&token, &current), token);
@@ -312,7 +314,7 @@ mod tests {
     fn changed_shard_invalidates_only_its_own_group_of_a_compressed_token() {
         for count in [1000, 20_000] {
             let mut current = shard_revision_spans(count);
-            let token = token_at(&current);
+            let token = token_from_spans(&current);
             assert_eq!(round_trip_token(&token, &current), token);
             current[500].revision += 1;
             let lost = shards_with_lost_position(&token, &current, count);
@@ -324,7 +326,7 @@ mod tests {
     fn only_keys_that_were_never_watched_stay_unwatched() {
         let mut current = shard_revision_spans(2000);
         current.remove(500);
-        let token = token_at(&current);
+        let token = token_from_spans(&current);
         current.iter_mut().for_each(|span| span.revision += 1);
         assert_eq!(
             round_trip_token(&token, &current).delivered_revisions_by_range.get(&key(500)),
@@ -340,7 +342,7 @@ mod tests {
     #[test]
     fn resume_token_for_the_longest_key_fits_the_id_limit() {
         let current = [RevisionSpan { range: KeyRange::of_key(&[b'k'; 4096]), revision: 5 }];
-        assert_eq!(round_trip_token(&token_at(&current), &current), token_at(&current));
+        assert_eq!(round_trip_token(&token_from_spans(&current), &current), token_from_spans(&current));
     }
 
     proptest! {
@@ -352,7 +354,7 @@ mod tests {
                 boundaries: groups[1..].iter().map(|(shard, _)| hash_boundary_key(&key(*shard))).collect(),
                 keys: vec![Vec::new(), key(5)],
                 revisions: groups.iter().map(|(_, difference)| *difference).collect(),
-                ..CompressedResumeToken::new(&token_at(&current), 1, &|_| true)
+                ..CompressedResumeToken::new(&token_from_spans(&current), 1, &|_| true)
             };
             let (decoded, _) = CompressedResumeToken::decode(&encode_with_checksum(TOKEN_FORMAT_VERSION, &compressed)).unwrap();
             let token = Token { delivered_revisions_by_range: compressed.reconstruct_range_revisions(&decoded, &current), ..decoded };

@@ -10,7 +10,7 @@ use matrixkv_base::{config::Limits, types::KeyRange};
 
 use super::{Subscriber, Watches};
 use crate::{
-    budget::{Pool, Reservation},
+    budget::{PermitPool, Reservation},
     error::{Cause, Error},
     router::WATCH_LIST_PAGE_BYTES,
 };
@@ -19,7 +19,7 @@ use crate::{
 /// keys.
 const TOKEN_SPAN_OVERHEAD_BYTES: usize = 80;
 /// How many copies of each span (a key range with its revision) of its resume token a watcher holds in memory.
-const SPAN_COPIES_PER_WATCHER: usize = 3;
+const RESUME_TOKEN_COPIES_PER_WATCHER: usize = 3;
 /// Bytes of memory that each watcher may use for its resume token without being charged. `limits.watchers-max` already
 /// bounds this memory.
 const UNCHARGED_RESUME_TOKEN_BYTES: usize = 2 << 10;
@@ -32,33 +32,33 @@ const VALUE_COPIES_PER_FETCH: usize = 2;
 
 /// The permit and memory pools that all watchers of a node share.
 pub(super) struct WatchResourcePools {
-    watcher_slots: Pool,
+    watcher_slots: PermitPool,
     /// Bytes of the watchers' resume tokens, which hold a revision per key range and so are large if a watch covers
     /// many shards.
-    resume_token_memory: Pool,
+    resume_token_memory: PermitPool,
     /// One permit for each page of keys or changes that a watcher has fetched from a store itself, rather than through
     /// the node's shared change feed, and has not yet sent to its client.
-    pub unsent_page_slots: Pool,
+    pub unsent_page_slots: PermitPool,
     /// The memory pool, in bytes, for large values that watchers have fetched. A value counts as large if it alone
     /// exceeds the target size of a page of results.
-    pub large_value_bytes: Pool,
+    pub large_value_bytes: PermitPool,
     /// Limits the number of requests for pages of watch events that are in flight to the stores. Each request holds one
     /// permit. There are few permits, because any response may contain a value of the maximum size.
-    pub page_request_permits: Pool,
+    pub page_request_permits: PermitPool,
 }
 
 impl WatchResourcePools {
     /// Sizes the pools. `event_bytes` is the node's memory limit for queued events.
     pub fn new(limits: &Limits, event_bytes: usize) -> WatchResourcePools {
         WatchResourcePools {
-            watcher_slots: Pool::new("places of watchers", limits.watchers_max),
-            resume_token_memory: Pool::new("bytes of positions", limits.request_bodies_bytes_max() / 2),
-            unsent_page_slots: Pool::new(
+            watcher_slots: PermitPool::new("places of watchers", limits.watchers_max),
+            resume_token_memory: PermitPool::new("bytes of positions", limits.request_bodies_bytes_max() / 2),
+            unsent_page_slots: PermitPool::new(
                 "pages of watchers",
                 (event_bytes / 2 / (EVENT_ENCODING_GROWTH_FACTOR * WATCH_LIST_PAGE_BYTES.get())).max(4),
             ),
-            large_value_bytes: Pool::new("bytes reserved for long values", event_bytes),
-            page_request_permits: Pool::new(
+            large_value_bytes: PermitPool::new("bytes reserved for long values", event_bytes),
+            page_request_permits: PermitPool::new(
                 "fetches of watchers",
                 (limits.request_bodies_bytes_max() / (VALUE_COPIES_PER_FETCH * limits.value_bytes_max).max(1)).max(1),
             ),
@@ -103,14 +103,15 @@ impl WatcherPermit {
     /// Resizes the watcher's memory reservation for a resume token with `spans` key ranges. Their boundary keys are
     /// assumed to be about as long as those of `range`.
     pub fn reserve_resume_token_memory(&mut self, range: &KeyRange, spans: usize) -> Result<(), Error> {
-        let bytes = SPAN_COPIES_PER_WATCHER * spans * (TOKEN_SPAN_OVERHEAD_BYTES + range.start.len() + range.end.len());
+        let bytes =
+            RESUME_TOKEN_COPIES_PER_WATCHER * spans * (TOKEN_SPAN_OVERHEAD_BYTES + range.start.len() + range.end.len());
         let reason = "overloaded: the node has no memory for the resume tokens of more watchers (limits.memory-max)";
         let counted = self
             .watches
             .pools
             .resume_token_memory
             .resize(&mut self.resume_token_memory, bytes.saturating_sub(UNCHARGED_RESUME_TOKEN_BYTES));
-        counted.map_err(|_| Error::new(Cause::NoMemory, reason))
+        counted.map_err(|_| Error::new(Cause::MemoryPoolExhausted, reason))
     }
 }
 

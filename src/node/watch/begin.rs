@@ -38,7 +38,7 @@ impl Watches {
         let is_reserved =
             overlaps_reserved(&caller.readable_ranges(whole.clone())?) && self.router.is_etcd_range_reserved().await?;
         if is_reserved && part_before_reserved(&whole).is_none() {
-            self.router.require_unreserved().await?;
+            self.router.require_etcd_range_unreserved().await?;
         }
         let (mut token, issuer) = self.initial_token(caller, start).await?;
         for keys in self.newly_readable_ranges(caller, &token) {
@@ -60,10 +60,10 @@ impl Watches {
         buggify!(Watches, "watch-start-late");
         // A resume token records the node incarnation that issued it. If no node knows that incarnation, the cluster
         // was restored from earlier copies, and the token's revisions are invalid. Discard them before
-        // `set_token_issuer` below makes this node the issuer. Otherwise the watch would send tokens with invalid
+        // `update_token_issuer` below makes this node the issuer. Otherwise the watch would send tokens with invalid
         // revisions that pass this check.
         if let Some(issuer) = issuer
-            && !self.is_issuer_known_in_cluster(issuer).await
+            && !self.cluster_knows_token_issuer(issuer).await
         {
             for keys in matching_ranges(&token.delivered_revisions_by_range, &whole, |position| {
                 position.is_some_and(|position| position != UNWATCHED_REVISION)
@@ -72,11 +72,11 @@ impl Watches {
             }
         }
         let mut cursor = WatchCursor::new(token, feed_positions.clone());
-        self.set_token_issuer(&mut cursor, token_format);
+        self.update_token_issuer(&mut cursor, token_format);
         if !is_resumed {
             current.iter().chain(&feed_positions).for_each(|span| cursor.advance(&span.range, span.revision));
         }
-        cursor.send_with_full_token(&Event::Position, true);
+        cursor.send_with_full_resume_token(&Event::Position, true);
         if is_resumed {
             if cursor.token.has_initial_list {
                 // Send a `read-again` event for the ranges whose position in the resume token is lost. A watch that
@@ -91,7 +91,7 @@ impl Watches {
                     position > *revision && position != UNWATCHED_REVISION
                 });
             }
-            cursor.send_listed_event_if_due();
+            cursor.notify_if_listing_finished();
         }
         probe!(Watches, cursor.needs_catch_up(), "a watcher resumes behind the feed of its node");
         Ok(Watcher::new(self.clone(), subscriber, subscription, cursor, permit, token_format))
@@ -99,7 +99,7 @@ impl Watches {
 
     /// Records in the watcher's resume token that this node's current incarnation issued it. Also enables the
     /// compression of long tokens if `token_format` requires it. Returns whether the token changed.
-    pub(super) fn set_token_issuer(&self, cursor: &mut WatchCursor, token_format: TokenFormat) -> bool {
+    pub(super) fn update_token_issuer(&self, cursor: &mut WatchCursor, token_format: TokenFormat) -> bool {
         let cluster = self.cluster_id_with_issuer_hash();
         if token_format == TokenFormat::LengthLimited && cursor.is_shard_boundary.is_none() {
             let router = self.router.clone();
@@ -120,7 +120,7 @@ impl Watches {
             WatchStart::ChangesFromNow(range) => (range, false),
             WatchStart::ListThenChanges(range) => (range, true),
             WatchStart::Resume(mut token, compressed) => {
-                let issuer = TokenIssuer::from_cluster_field(token.cluster, cluster)?;
+                let issuer = TokenIssuer::from_token_cluster_field(token.cluster, cluster)?;
                 if let Some(compressed) = compressed {
                     let mut current = Vec::new();
                     for range in

@@ -25,7 +25,7 @@ use super::{
 };
 
 /// Events up to this size are copied into a watcher's output. Larger ones are shared with other watchers by reference.
-const COPIED_EVENT_BYTES_MAX: Threshold<usize> = threshold!("copied-event-bytes", 2 << 10);
+const INLINE_EVENT_BYTES_MAX: Threshold<usize> = threshold!("copied-event-bytes", 2 << 10);
 /// Maximum number of changed key ranges that an event reports as a delta of the resume token (its `step` field). Beyond
 /// that, the event carries the full token.
 const TOKEN_DELTA_RANGES_MAX: Threshold<usize> = threshold!("token-step-ranges", 256);
@@ -45,7 +45,7 @@ pub(super) struct WatchCursor {
     pub is_shard_boundary: Option<Box<ShardBoundaryFn>>,
     /// Whether the resume token was short enough to be sent in full, rather than as a delta, with the previous event.
     /// Used to detect the event at which the token becomes long.
-    last_token_was_short: bool,
+    was_last_token_sent_whole: bool,
     pub encoded_events: EventBuffer,
 }
 
@@ -82,7 +82,7 @@ impl EventBuffer {
         if let Some(large_value) = &event.large_value {
             self.put_without_copy(Bytes::from_owner(LargeValueBytes(large_value.clone())));
         }
-        if event.lines.len() <= COPIED_EVENT_BYTES_MAX.get() {
+        if event.lines.len() <= INLINE_EVENT_BYTES_MAX.get() {
             self.unfinished_chunk.reserve(event.lines.len() + 128);
             return self.append_bytes(&event.lines);
         }
@@ -125,7 +125,7 @@ impl WatchCursor {
             catch_up_targets,
             ranges_advanced_since_event: None,
             is_shard_boundary: None,
-            last_token_was_short: false,
+            was_last_token_sent_whole: false,
             encoded_events: EventBuffer::default(),
         }
     }
@@ -189,7 +189,7 @@ impl WatchCursor {
     pub fn apply_entry(&mut self, entry: &QueueEntry) {
         match entry {
             QueueEntry::Change(event) => self.apply_change(event),
-            QueueEntry::Row(row) => {
+            QueueEntry::ListedKey(row) => {
                 self.set_position(
                     KeyRange { start: row.polled_key_range.start.clone(), end: row.affected_range.end.clone() },
                     Some(row.revision),
@@ -199,7 +199,7 @@ impl WatchCursor {
             }
             QueueEntry::ListPageEnd(page) => {
                 self.set_position(page.range.clone(), Some(page.revision));
-                self.send_listed_event_if_due();
+                self.notify_if_listing_finished();
             }
             QueueEntry::Progress(spans) => spans.iter().for_each(|span| self.advance(&span.range, span.revision)),
             QueueEntry::Gap(gap) => self.apply_gap(gap),
@@ -207,7 +207,7 @@ impl WatchCursor {
     }
 
     /// Sends the `listed` event if the watch was listing its existing keys and has finished.
-    pub fn send_listed_event_if_due(&mut self) {
+    pub fn notify_if_listing_finished(&mut self) {
         if self.token.is_listing && self.next_unlisted_range().is_none() {
             self.token.is_listing = false;
             self.ranges_advanced_since_event = None;
@@ -220,7 +220,7 @@ impl WatchCursor {
         for part in self.watched_ranges_where(range, |_| true) {
             self.set_position(part, Some(UNWATCHED_REVISION));
         }
-        self.send_listed_event_if_due();
+        self.notify_if_listing_finished();
     }
 
     fn apply_change(&mut self, event: &Arc<EncodedEvent>) {
@@ -334,7 +334,7 @@ impl WatchCursor {
     /// Sends `event` with the full resume token in its `id` field, for clients that read only that field. A long token
     /// is omitted if its revisions have not advanced since the last event and `has_moved` is false. The caller must set
     /// `has_moved` if the token has changed in another way, and for the last event of a stream.
-    pub fn send_with_full_token(&mut self, event: &Event, has_moved: bool) {
+    pub fn send_with_full_resume_token(&mut self, event: &Event, has_moved: bool) {
         self.ranges_advanced_since_event.take_if(|changed| has_moved || !changed.is_empty());
         self.send_event(event);
     }
@@ -348,14 +348,14 @@ impl WatchCursor {
     /// either in full, in the `id` field, or as the difference from the previous token, in the `step` field.
     fn end_event_with_resume_token(&mut self) {
         let is_short = self.token.fits_in_event_id();
-        let was_short = mem::replace(&mut self.last_token_was_short, is_short);
+        let was_short = mem::replace(&mut self.was_last_token_sent_whole, is_short);
         // Decide whether this event carries the full resume token in its `id` field, or only a delta. A short token is
         // always sent in full. A token that has just become long is sent in full once more if the watch is still
-        // listing its existing keys. The rest of the listing carries no `id`, so `write_event_id` marks the unlisted
-        // ranges as lost in this one. A client that resumes from it then discards its rows for those ranges.
+        // listing its existing keys. The rest of the listing carries no `id`, so `append_resume_token_lines` marks the
+        // unlisted ranges as lost in this one. A client that resumes from it then discards its rows for those ranges.
         let needs_id = is_short || was_short && self.token.is_listing && self.is_shard_boundary.is_some();
         match self.ranges_advanced_since_event.replace(Vec::new()).filter(|_| !needs_id) {
-            None => self.write_event_id(is_short),
+            None => self.append_resume_token_lines(is_short),
             Some(changed) if changed.is_empty() => {}
             Some(changed) => {
                 let step = self.token.encode_delta(changed.iter().map(|range| (&*range.start, &*range.end)));
@@ -365,7 +365,7 @@ impl WatchCursor {
         self.encoded_events.append_bytes(b"\n");
     }
 
-    fn write_event_id(&mut self, is_short: bool) {
+    fn append_resume_token_lines(&mut self, is_short: bool) {
         let whole = self.token.encode();
         let is_long_list = self.token.is_listing && !is_short;
         let Some(is_shard_boundary) =

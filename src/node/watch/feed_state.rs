@@ -39,7 +39,7 @@ pub(super) struct FeedState {
     watchers: RangeIndex<Arc<WatcherQueue>>,
     /// For each key, the revision up to which its changes have been queued. `None` if the feed does not follow the key.
     last_queued_revision_by_range: RangeMap<Option<u64>>,
-    assignments: RangeMap<RangeFetchTask>,
+    fetch_task_by_range: RangeMap<RangeFetchTask>,
     /// Watched key ranges that are waiting for their next poll for changes.
     pub ranges_to_poll: Vec<KeyRange>,
     /// Sequence number of the store response that is being dispatched. See [`WatcherQueue::push`].
@@ -53,7 +53,7 @@ impl FeedState {
         FeedState {
             watchers: RangeIndex::default(),
             last_queued_revision_by_range,
-            assignments,
+            fetch_task_by_range: assignments,
             ranges_to_poll: Vec::new(),
             current_store_response_seq: 0,
             event_memory,
@@ -120,7 +120,7 @@ impl FeedState {
         if wanted.len() < WATCHED_RANGES_PER_SHARD_MAX.get() {
             for KeyRange { start, end } in shard.subtract(wanted) {
                 self.last_queued_revision_by_range.set(&start, &end, None);
-                self.assignments.set(&start, &end, RangeFetchTask::Unassigned);
+                self.fetch_task_by_range.set(&start, &end, RangeFetchTask::Unassigned);
             }
         }
         invariant!(
@@ -130,14 +130,15 @@ impl FeedState {
                 .all(|own| self.has_known_revisions(&own)),
             "the change feed has no revision for some watched keys"
         );
-        let free = matching_ranges(&self.assignments, shard, |task| task != RangeFetchTask::ReplicaSearch);
+        let free = matching_ranges(&self.fetch_task_by_range, shard, |task| task != RangeFetchTask::ReplicaSearch);
         free.iter().flat_map(|range| self.revision_spans(range)).collect()
     }
 
     /// Returns whether every key that the change feed follows is either waiting for a poll or assigned to a task in
     /// flight.
-    pub fn are_all_ranges_scheduled(&self) -> bool {
-        let idle = matching_ranges(&self.assignments, &KeyRange::all(), |task| task == RangeFetchTask::Unassigned);
+    pub fn are_all_range_fetches_scheduled(&self) -> bool {
+        let idle =
+            matching_ranges(&self.fetch_task_by_range, &KeyRange::all(), |task| task == RangeFetchTask::Unassigned);
         idle.iter()
             .flat_map(|range| self.revision_spans(range))
             .all(|span| span.range.subtract(self.ranges_to_poll.clone()).is_empty())
@@ -148,13 +149,13 @@ impl FeedState {
     }
 
     pub fn assign_range_to_task(&mut self, range: &KeyRange, task: RangeFetchTask) {
-        self.assignments.set(&range.start, &range.end, task);
+        self.fetch_task_by_range.set(&range.start, &range.end, task);
     }
 
     /// Releases the parts of `range` that the change feed's `task` is still responsible for, so that they belong to no
     /// task, and returns them.
     pub fn unassign_range_from_task(&mut self, range: &KeyRange, task: RangeFetchTask) -> Vec<KeyRange> {
-        let own = matching_ranges(&self.assignments, range, |other| other == task);
+        let own = matching_ranges(&self.fetch_task_by_range, range, |other| other == task);
         own.iter().for_each(|range| self.assign_range_to_task(range, RangeFetchTask::Unassigned));
         own
     }

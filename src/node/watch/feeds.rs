@@ -37,7 +37,7 @@ const LONG_POLL_WAIT: Duration = Duration::from_secs(1);
 /// The number of underfilled polls in flight at which batching starts. A poll for changes is underfilled if it has room
 /// for more key ranges. While batching, the key ranges that need a new poll are collected for one
 /// [`POLL_BATCH_INTERVAL`], and then polled together.
-const POLL_BATCHING_THRESHOLD: Threshold<usize> = threshold!("short-polls", 64);
+const UNDERFILLED_POLLS_BEFORE_BATCHING: Threshold<usize> = threshold!("short-polls", 64);
 /// While many polls for changes are in flight, the watched key ranges that need a new poll are collected for this long,
 /// and then polled together.
 const POLL_BATCH_INTERVAL: Duration = Duration::from_millis(20);
@@ -225,7 +225,7 @@ impl FeedWorker {
                 let busy = done.take().map(|done| self.handle_task_result(state, done)).unwrap_or_default();
                 self.send_polls(state, busy);
                 invariant!(
-                    state.are_all_ranges_scheduled(),
+                    state.are_all_range_fetches_scheduled(),
                     "watched keys are neither queued for a poll nor being fetched"
                 );
                 if self.in_flight.is_empty() {
@@ -256,7 +256,7 @@ impl FeedWorker {
     fn send_polls(&mut self, state: &mut FeedState, mut busy: Vec<KeyRange>) {
         let router = self.change_feed.router.clone();
         let now = router.env().now();
-        if self.underfilled_polls_in_flight < POLL_BATCHING_THRESHOLD.get()
+        if self.underfilled_polls_in_flight < UNDERFILLED_POLLS_BEFORE_BATCHING.get()
             || now.since(self.last_batch_at) >= POLL_BATCH_INTERVAL
         {
             self.last_batch_at = now;

@@ -55,7 +55,7 @@ impl TokenIssuer {
     /// Extracts the id of the node incarnation that issued a resume token from the token's `cluster` field, which it
     /// shares with the cluster id. Returns `None` if the field holds only the cluster id. Fails if the token belongs to
     /// a cluster other than `own`.
-    pub fn from_cluster_field(cluster: u64, own: ClusterId) -> Result<Option<TokenIssuer>, Error> {
+    pub fn from_token_cluster_field(cluster: u64, own: ClusterId) -> Result<Option<TokenIssuer>, Error> {
         if cluster == own.0 {
             Ok(None)
         } else if cluster & TOKEN_ISSUER_MARKER_BIT == 0 {
@@ -129,7 +129,7 @@ impl Watches {
 
     /// Returns whether this node or any reachable store recognises `issuer`, the node incarnation that issued a watch's
     /// resume token.
-    pub(super) async fn is_issuer_known_in_cluster(&self, issuer: TokenIssuer) -> bool {
+    pub(super) async fn cluster_knows_token_issuer(&self, issuer: TokenIssuer) -> bool {
         if self.knows_issuer(issuer) {
             return true;
         }

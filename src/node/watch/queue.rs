@@ -118,7 +118,7 @@ impl EncodedEvent {
         event_memory: &Arc<QueuedEventMemory>,
     ) -> EncodedEvent {
         let affected_range = KeyRange::of_key(&key);
-        let FoundValue { value, version, millis_left } = found;
+        let FoundValue { value, version, remaining_ttl_millis: millis_left } = found;
         let event = Event::Put { key, value, version, ttl_ms: millis_left, listed: true };
         EncodedEvent::new(&event, affected_range, page, revision, false, event_memory)
     }
@@ -144,20 +144,20 @@ impl EncodedEvent {
             lines,
             event_memory: event_memory.clone(),
         };
-        event_memory.used_bytes.fetch_add(encoded.bytes(), Relaxed);
+        event_memory.used_bytes.fetch_add(encoded.charged_memory_bytes(), Relaxed);
         encoded
     }
 
     /// Returns the memory in bytes that this event counts against the limit for queued watch events. This excludes its
     /// `large_value`, which is shared and counted separately.
-    fn bytes(&self) -> usize {
+    fn charged_memory_bytes(&self) -> usize {
         EVENT_OVERHEAD_BYTES + self.affected_range.start.len() + self.affected_range.end.len() + self.lines.len()
     }
 }
 
 impl Drop for EncodedEvent {
     fn drop(&mut self) {
-        self.event_memory.used_bytes.fetch_sub(self.bytes(), Relaxed);
+        self.event_memory.used_bytes.fetch_sub(self.charged_memory_bytes(), Relaxed);
     }
 }
 
@@ -184,7 +184,7 @@ pub(crate) struct MissedRevisions {
 pub(crate) enum QueueEntry {
     Change(Arc<EncodedEvent>),
     /// An existing key and its value, sent while a watch lists its keys at the start.
-    Row(Arc<EncodedEvent>),
+    ListedKey(Arc<EncodedEvent>),
     /// Marks the end of a page of listed keys: all its rows have been delivered.
     ListPageEnd(Arc<RevisionSpan>),
     /// Marks progress: all changes to these key ranges up to their revisions have been delivered.
@@ -195,8 +195,8 @@ pub(crate) enum QueueEntry {
 impl QueueEntry {
     fn bytes(&self) -> usize {
         match self {
-            QueueEntry::Change(encoded) | QueueEntry::Row(encoded) => {
-                encoded.bytes()
+            QueueEntry::Change(encoded) | QueueEntry::ListedKey(encoded) => {
+                encoded.charged_memory_bytes()
                     + encoded.large_value.as_ref().map_or(0, |large_value| large_value.encoded_event_bytes().len())
             }
             _ => EVENT_OVERHEAD_BYTES,
@@ -217,7 +217,7 @@ struct WatcherQueueState {
     bytes: usize,
     /// The sequence number of the poll response, from a store to this node's change feed, that produced the newest
     /// entry in the queue.
-    response_seq: u64,
+    last_poll_response_seq: u64,
     /// The error code and message with which the queue was closed. A closed queue accepts no more entries.
     close_reason: Option<(Code, Arc<str>)>,
 }
@@ -228,11 +228,11 @@ impl WatcherQueue {
     }
 
     /// Appends an entry, or evicts the watcher if its backlog from earlier store responses exceeds the limit.
-    /// `response_seq` is the sequence number of the response that produced `entry`. The limit is not checked within one
-    /// response, because even the fastest watcher receives a whole response at once.
+    /// `last_poll_response_seq` is the sequence number of the response that produced `entry`. The limit is not checked
+    /// within one response, because even the fastest watcher receives a whole response at once.
     pub(super) fn push(&self, entry: QueueEntry, response_seq: u64) {
         let mut state = lock(&self.state);
-        let is_first = std::mem::replace(&mut state.response_seq, response_seq) != response_seq;
+        let is_first = std::mem::replace(&mut state.last_poll_response_seq, response_seq) != response_seq;
         if is_first && state.bytes > self.event_memory.queue_bytes_max {
             drop(state);
             return self.evict();

@@ -18,7 +18,7 @@ use super::{
     *,
 };
 
-const KEYS: u8 = 40;
+const KEY_COUNT: u8 = 40;
 
 fn range(start: u8, end: u8) -> KeyRange {
     KeyRange { start: vec![start], end: vec![end] }
@@ -31,11 +31,11 @@ fn new_event_memory() -> Arc<QueuedEventMemory> {
 /// Returns a resume token in which the changes to key `[n]` have been delivered up to the n-th of `revisions`.
 fn token(revisions: impl IntoIterator<Item = Option<u64>>, has_initial_list: bool) -> Token {
     let mut spans = RangeMap::default();
-    (0..KEYS).zip(revisions).for_each(|(key, revision)| spans.set(&[key], &[key + 1], revision));
+    (0..KEY_COUNT).zip(revisions).for_each(|(key, revision)| spans.set(&[key], &[key + 1], revision));
     Token {
         cluster: 1,
         start: vec![0],
-        end: vec![KEYS],
+        end: vec![KEY_COUNT],
         has_initial_list,
         is_listing: has_initial_list,
         delivered_revisions_by_range: spans,
@@ -44,9 +44,9 @@ fn token(revisions: impl IntoIterator<Item = Option<u64>>, has_initial_list: boo
 
 /// Returns the messages that `entries` produce in a watch that starts at `token`, each with the client's resulting
 /// token. Omits the initial `position` event.
-fn messages(token: Token, entries: &[QueueEntry]) -> Vec<(EventWithResumeToken, Token)> {
+fn messages_with_resume_tokens(token: Token, entries: &[QueueEntry]) -> Vec<(EventWithResumeToken, Token)> {
     let mut cursor = WatchCursor::new(token, Vec::new());
-    cursor.send_with_full_token(&Event::Position, true);
+    cursor.send_with_full_resume_token(&Event::Position, true);
     entries.iter().for_each(|entry| cursor.apply_entry(entry));
     let mut parser = Parser::default();
     parser.push(&cursor.encoded_events.into_chunks().concat());
@@ -59,25 +59,25 @@ fn messages(token: Token, entries: &[QueueEntry]) -> Vec<(EventWithResumeToken, 
 }
 
 fn events(token: Token, entries: &[QueueEntry]) -> Vec<Event> {
-    messages(token, entries).into_iter().map(|(message, _)| message.event).collect()
+    messages_with_resume_tokens(token, entries).into_iter().map(|(message, _)| message.event).collect()
 }
 
 fn entries(changes: &[ChangeEvent]) -> Vec<QueueEntry> {
-    let part = Arc::new(range(0, KEYS));
+    let part = Arc::new(range(0, KEY_COUNT));
     let item = |(index, change)| EncodedEvent::from_change(change, changes.get(index + 1), &part, &new_event_memory());
     changes.iter().enumerate().map(|change| QueueEntry::Change(Arc::new(item(change)))).collect()
 }
 
 /// Generates the changes of one revision: either a transaction's deletes or a range deletion.
 fn any_command() -> impl Strategy<Value = Vec<(u8, ChangeKind)>> {
-    let keys = proptest::collection::btree_set(0..KEYS, 1..4);
+    let keys = proptest::collection::btree_set(0..KEY_COUNT, 1..4);
     let transaction = keys.prop_map(|keys| keys.into_iter().map(|key| (key, ChangeKind::Delete)).collect());
-    let deletion = (0..KEYS / 2, KEYS / 2..KEYS);
+    let deletion = (0..KEY_COUNT / 2, KEY_COUNT / 2..KEY_COUNT);
     prop_oneof![transaction, deletion.prop_map(|(start, end)| vec![(start, ChangeKind::DeleteRange(vec![end].into()))])]
 }
 
 /// Returns the keys that `events` delete, including duplicates.
-fn removed(events: &[Event]) -> Vec<u8> {
+fn deleted_keys(events: &[Event]) -> Vec<u8> {
     let keys = events.iter().flat_map(|event| match event {
         Event::Delete { key } => key[0]..key[0] + 1,
         Event::DeleteRange { start, end } => start[0]..end[0],
@@ -91,7 +91,7 @@ proptest! {
 
     #[test]
     fn the_token_of_any_event_resumes_without_a_gap_or_a_duplicate(
-        commands in vec(any_command(), 1..6), revisions in vec(0..5_u64, KEYS as usize), is_short in any::<bool>()
+        commands in vec(any_command(), 1..6), revisions in vec(0..5_u64, KEY_COUNT as usize), is_short in any::<bool>()
     ) {
         let revisions: Vec<_> = revisions.iter().map(|own| if is_short { revisions[0] } else { *own }).collect();
         let changes = (1..).zip(commands).flat_map(|(revision, command)| {
@@ -100,15 +100,15 @@ proptest! {
         let changes: Vec<_> = changes.collect();
         let expected = changes.iter().flat_map(|change| {
             let is_new = |key: &u8| revisions[usize::from(*key)] < change.revision;
-            (0..KEYS).filter(move |key| change.within(&range(*key, key + 1)).is_some()).filter(is_new)
+            (0..KEY_COUNT).filter(move |key| change.within(&range(*key, key + 1)).is_some()).filter(is_new)
         });
         let expected: Vec<_> = expected.collect();
         let entries = entries(&changes);
-        let (all, tokens): (Vec<_>, Vec<_>) = messages(token(revisions.iter().copied().map(Some), false), &entries)
+        let (all, tokens): (Vec<_>, Vec<_>) = messages_with_resume_tokens(token(revisions.iter().copied().map(Some), false), &entries)
             .into_iter().map(|(message, token)| (message.event, token)).unzip();
-        prop_assert_eq!(removed(&all), expected.clone());
+        prop_assert_eq!(deleted_keys(&all), expected.clone());
         for (index, token) in tokens.into_iter().enumerate() {
-            prop_assert_eq!([removed(&all[..=index]), removed(&events(token, &entries))].concat(), expected.clone());
+            prop_assert_eq!([deleted_keys(&all[..=index]), deleted_keys(&events(token, &entries))].concat(), expected.clone());
         }
     }
 }
@@ -116,18 +116,18 @@ proptest! {
 #[test]
 fn long_resume_token_is_sent_as_deltas_until_it_is_short_again() {
     let change = |revision, key| ChangeEvent { revision, key: vec![key].into(), kind: ChangeKind::Expire };
-    let sent = messages(token((0..).map(Some), false), &entries(&[change(50, 1), change(50, 2)]));
+    let sent = messages_with_resume_tokens(token((0..).map(Some), false), &entries(&[change(50, 1), change(50, 2)]));
     let forms: Vec<_> = sent.iter().map(|(message, _)| (message.id.is_some(), message.token_delta.is_some())).collect();
     assert_eq!(forms, [(false, true), (true, false)]);
-    assert_eq!(sent[1].1, token([Some(50); KEYS as usize], false));
+    assert_eq!(sent[1].1, token([Some(50); KEY_COUNT as usize], false));
 }
 
 #[test]
 fn initial_list_resumes_after_its_last_row_and_skips_older_changes() {
-    let page = Arc::new(range(0, KEYS));
-    let found = FoundValue { version: 3, millis_left: None, value: "v".into() };
+    let page = Arc::new(range(0, KEY_COUNT));
+    let found = FoundValue { version: 3, remaining_ttl_millis: None, value: "v".into() };
     let row = |key| {
-        QueueEntry::Row(Arc::new(EncodedEvent::from_row(
+        QueueEntry::ListedKey(Arc::new(EncodedEvent::from_row(
             vec![key].into(),
             found.clone(),
             &page,
@@ -136,9 +136,10 @@ fn initial_list_resumes_after_its_last_row_and_skips_older_changes() {
         )))
     };
     let change = |revision| ChangeEvent { revision, key: vec![5].into(), kind: ChangeKind::Delete };
-    let list = [row(5), row(9), QueueEntry::ListPageEnd(Arc::new(RevisionSpan { range: range(0, KEYS), revision: 7 }))];
+    let list =
+        [row(5), row(9), QueueEntry::ListPageEnd(Arc::new(RevisionSpan { range: range(0, KEY_COUNT), revision: 7 }))];
     let all = [entries(&[change(6)]), list.into(), entries(&[change(7), change(8)])].concat();
-    let sent = messages(token([], true), &all);
+    let sent = messages_with_resume_tokens(token([], true), &all);
     assert_eq!(
         sent.iter().map(|(message, _)| message.event.name()).collect::<Vec<_>>(),
         ["put", "put", "listed", "delete"]
@@ -159,11 +160,17 @@ fn read_again_is_sent_only_for_keys_that_missed_changes() {
         }))]
     };
     let read_again = |start, end| Event::ReadAgain { start: vec![start].into(), end: vec![end].into() };
-    let revisions = || [3, 5, UNWATCHED_REVISION].into_iter().chain([9; KEYS as usize]).map(Some);
+    let revisions = || [3, 5, UNWATCHED_REVISION].into_iter().chain([9; KEY_COUNT as usize]).map(Some);
     assert_eq!(events(token(revisions(), false), &gap(5, 9)), [read_again(0, 2)]);
     assert_eq!(events(token(revisions(), false), &gap(5, 5)), []);
-    assert_eq!(events(token(revisions(), false), &gap(9, 2)), [read_again(0, 2), read_again(3, KEYS)], "a recovery");
-    let (_, listing) = messages(Token { has_initial_list: true, ..token(revisions(), false) }, &gap(5, 9)).remove(0);
+    assert_eq!(
+        events(token(revisions(), false), &gap(9, 2)),
+        [read_again(0, 2), read_again(3, KEY_COUNT)],
+        "a recovery"
+    );
+    let (_, listing) =
+        messages_with_resume_tokens(Token { has_initial_list: true, ..token(revisions(), false) }, &gap(5, 9))
+            .remove(0);
     assert_eq!(WatchCursor::new(listing, Vec::new()).next_unlisted_range(), Some(range(0, 2)));
 }
 
@@ -187,13 +194,13 @@ fn read_again_up_to_the_etcd_range_reports_the_end_key_of_the_watch() {
 
 #[test]
 fn listed_rows_and_changes_share_the_encoding_of_a_large_value() {
-    let page = Arc::new(range(0, KEYS));
+    let page = Arc::new(range(0, KEY_COUNT));
     let memory = new_event_memory();
     let key = Bytes::from(vec![5]);
     let value = Bytes::from([&[0xff][..], &vec![b'v'; 200_000]].concat());
     let row = |millis_left| {
-        let found = FoundValue { version: 3, millis_left, value: value.clone() };
-        QueueEntry::Row(Arc::new(EncodedEvent::from_row(key.clone(), found, &page, 1, &memory)))
+        let found = FoundValue { version: 3, remaining_ttl_millis: millis_left, value: value.clone() };
+        QueueEntry::ListedKey(Arc::new(EncodedEvent::from_row(key.clone(), found, &page, 1, &memory)))
     };
     let change = |version| {
         let kind = ChangeKind::Put { value: value.clone(), version, millis_left: None };
@@ -216,8 +223,8 @@ fn latest_event_id_never_marks_a_delivered_row_as_unlisted() {
     let mut cursor = WatchCursor::new(token([], true), Vec::new());
     cursor.is_shard_boundary = Some(Box::new(|_| true));
     let mut last_id = String::new();
-    for key in 0..KEYS {
-        let found = FoundValue { version: 1, millis_left: None, value: "v".into() };
+    for key in 0..KEY_COUNT {
+        let found = FoundValue { version: 1, remaining_ttl_millis: None, value: "v".into() };
         let row = EncodedEvent::from_row(
             vec![key].into(),
             found,
@@ -225,7 +232,7 @@ fn latest_event_id_never_marks_a_delivered_row_as_unlisted() {
             key.into(),
             &new_event_memory(),
         );
-        cursor.apply_entry(&QueueEntry::Row(Arc::new(row)));
+        cursor.apply_entry(&QueueEntry::ListedKey(Arc::new(row)));
         let text = String::from_utf8(std::mem::take(&mut cursor.encoded_events).into_chunks().concat()).unwrap();
         if let Some(id) = text.lines().find_map(|line| line.strip_prefix("id: ")) {
             last_id = id.into();

@@ -36,7 +36,7 @@ use crate::{
 /// Interval between the `position` events that a watcher sends as keep-alives.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
 /// The approximate number of bytes of encoded watch events that are sent to the client in one socket write.
-const WRITE_BATCH_BYTES: Threshold<usize> = threshold!("watch-output-bytes", 16 << 10);
+const BYTES_PER_SOCKET_WRITE: Threshold<usize> = threshold!("watch-output-bytes", 16 << 10);
 /// Maximum number of rows in one page of a watch's initial list.
 const INITIAL_LIST_PAGE_ROWS: Threshold<u32> = threshold!("list-page-rows", 1000);
 /// A page fetch that takes longer than this releases its permit from [`WatchResourcePools::page_request_permits`], so
@@ -81,7 +81,7 @@ fn reveals_reserved_key(entry: &QueueEntry) -> bool {
         QueueEntry::Change(event) => is_reserved_key(&event.affected_range.start),
         QueueEntry::Progress(spans) => spans.iter().any(|span| starts_or_ends_in_reserved_range(&span.range)),
         QueueEntry::Gap(gap) => starts_or_ends_in_reserved_range(&gap.range),
-        QueueEntry::Row(_) | QueueEntry::ListPageEnd(_) => false,
+        QueueEntry::ListedKey(_) | QueueEntry::ListPageEnd(_) => false,
     }
 }
 
@@ -144,7 +144,7 @@ impl Watcher {
             if code == Code::Stopping && self.subscription.queue.entry_count() == 0 && !self.cursor.needs_catch_up() {
                 self.advance_to_feed_position();
             }
-            self.cursor.send_with_full_token(&Event::Error { code, error }, true);
+            self.cursor.send_with_full_resume_token(&Event::Error { code, error }, true);
         }
         let output = mem::take(&mut self.cursor.encoded_events);
         self.has_resume_token_changed |= output.key_event_count > 0;
@@ -189,7 +189,7 @@ impl Watcher {
             if is_position_due {
                 self.subscription.request_progress_event();
             }
-            while !self.encode_entries() {
+            while !self.encode_pending_entries() {
                 Box::pin(self.unwatch_etcd_range_if_reserved()).await?;
                 let checked = self.fetched_entries.pop_front().expect("the entry was put back");
                 self.cursor.apply_entry(&checked);
@@ -242,8 +242,8 @@ impl Watcher {
 
     /// Encodes pending entries until the output is full or none are left. Returns `false` if it stopped at an entry
     /// that needs [`Self::unwatch_etcd_range_if_reserved`] first, which it leaves at the front of `fetched_entries`.
-    fn encode_entries(&mut self) -> bool {
-        while self.cursor.encoded_events.total_bytes < WRITE_BATCH_BYTES.get() {
+    fn encode_pending_entries(&mut self) -> bool {
+        while self.cursor.encoded_events.total_bytes < BYTES_PER_SOCKET_WRITE.get() {
             let Some(entry) = self.fetched_entries.pop_front().or_else(|| self.pop_queue()) else { break };
             if self.overlaps_etcd_range && reveals_reserved_key(&entry) {
                 self.fetched_entries.push_front(entry);
@@ -277,8 +277,8 @@ impl Watcher {
     /// key ranges it tracks, so this also adjusts the memory reserved for it.
     fn send_position_event(&mut self, now: Instant) -> Result<(), Error> {
         self.next_position_event_at = now + KEEP_ALIVE_INTERVAL;
-        self.has_resume_token_changed |= self.watches.set_token_issuer(&mut self.cursor, self.token_format);
-        self.cursor.send_with_full_token(&Event::Position, mem::take(&mut self.has_resume_token_changed));
+        self.has_resume_token_changed |= self.watches.update_token_issuer(&mut self.cursor, self.token_format);
+        self.cursor.send_with_full_resume_token(&Event::Position, mem::take(&mut self.has_resume_token_changed));
         let token = &self.cursor.token;
         self.permit.reserve_resume_token_memory(
             &KeyRange { start: token.start.clone(), end: token.end.clone() },
@@ -331,7 +331,7 @@ impl Watcher {
         // memory.
         self.bytes_needed_to_refetch_page =
             if bytes > 2 * pool.size() { pool.size() } else { bytes.min(pool.size() / 2) };
-        if pool.resize(reserved, self.bytes_needed_to_refetch_page.max(reserved.size())).is_err() {
+        if pool.resize(reserved, self.bytes_needed_to_refetch_page.max(reserved.reserved_units())).is_err() {
             return false;
         }
         self.bytes_needed_to_refetch_page = 0;
@@ -341,12 +341,12 @@ impl Watcher {
     /// Attaches `reserved` to the fetched large values that have no memory reservation yet, so that it is held until
     /// they are dropped.
     fn attach_reservation(&self, reserved: Reservation) {
-        if reserved.size() == 0 {
+        if reserved.reserved_units() == 0 {
             return;
         }
         let reserved = Arc::new(reserved);
         for entry in &self.fetched_entries {
-            if let QueueEntry::Row(event) | QueueEntry::Change(event) = entry
+            if let QueueEntry::ListedKey(event) | QueueEntry::Change(event) = entry
                 && let Some(large_value) = &event.large_value
             {
                 large_value.memory_reservation.get_or_init(|| reserved.clone());
@@ -379,7 +379,7 @@ impl Watcher {
                 let rows = rows
                     .into_iter()
                     .map(|(key, found)| EncodedEvent::from_row(key, found, &page, span.revision, memory));
-                self.fetched_entries.extend(rows.map(|row| QueueEntry::Row(Arc::new(row))));
+                self.fetched_entries.extend(rows.map(|row| QueueEntry::ListedKey(Arc::new(row))));
                 self.fetched_entries.push_back(QueueEntry::ListPageEnd(Arc::new(span)));
                 self.attach_reservation(reserved);
             }

@@ -11,8 +11,8 @@
 //!    of the [`Caller`]. `Session::handle_unary_call` decodes the put into a transaction with one operation, which
 //!    `Session::transact` validates and wraps in a `Command::Put`.
 //! 2. **Route.** One node runs the keyspace's *sequencer*, which orders all its writes. `routing::send_to_sequencer`
-//!    queues the command there as a `SequencerJob`. If that is another node, the command travels through [`Host::call`]
-//!    to [`EtcdLayer::handle_call`].
+//!    queues the command there as a `SequencerJob`. If that is another node, the command travels through
+//!    [`Host::call_node`] to [`EtcdLayer::handle_call`].
 //! 3. **Evaluate.** `Sequencer::commit_job_batch` runs a batch of jobs against an `UncommittedKeyspace`, which holds
 //!    uncommitted changes on top of revision 7. Its method `put` records an event with revision 8 and the previous
 //!    value of `k`.
@@ -47,12 +47,12 @@ mod write;
 
 pub use api::{Caller, ConnectedClient, Connection, EtcdLayer, KeyspaceReport, KeyspaceSizes, client};
 pub use format::{
-    Cause, Code, Error, Status, fence_off_log_appliers,
+    Code, Error, ErrorCause, Status, fence_off_log_appliers,
     grpc::{Socket, Spawner},
     proto, rows,
 };
 pub use host::{
-    DiskSpacePolicy, Host, MemoryPoolKind, Node, Permit, ResultFuture, RowPage, Scan, ScanQueue, StaleRead,
+    DiskSpacePolicy, Host, MemoryPoolKind, Node, Permit, ResultFuture, RowPage, Scan, ScanQueueChoice, StaleRead,
     StalenessBound, Storage, WRITE_REQUEST_BYTES_MAX,
 };
 pub use prost::Message;

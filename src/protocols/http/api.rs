@@ -15,13 +15,15 @@ use matrixkv_node::{
 
 use super::{
     admission,
-    authorized::{Authorized, authorize, unauthorized},
+    authorized::{AuthorizedGateway, authorize, unauthorized},
     batch, consistent_snapshots, console,
     error::ApiError,
     event_source::{self, EventSource},
     export, export_changes, json_keys, kv, monitor, operate, parse, ranges, recovery,
     request::ignored_params,
-    responses::{add_route_hint, error_response, failure_response, json, json_body, key_read_error, wants_route_hint},
+    responses::{
+        add_route_hint, encoded_json_response, error_response, failure_response, json, key_read_error, wants_route_hint,
+    },
     restored,
     routing::{
         Endpoint, dispatch, endpoints, finish_response, head_as_get, is_success_or_redirect, unknown_path, wrong_method,
@@ -34,14 +36,14 @@ enum Route {
     /// A path that operates on a key and accepts a single HTTP method, such as `POST /set`. Its handler is called
     /// directly rather than through an [`Endpoint`], which avoids allocating a future.
     Key(Method, KeyEndpoint),
-    /// The path is a prefix that is followed by a key. [`kv::kv`] handles all methods.
+    /// The path is a prefix that is followed by a key. [`kv::handle_kv_request`] handles all methods.
     KeyInPath,
     /// A path with one endpoint per HTTP method. The request's method is checked first. The caller's role is checked
     /// afterwards, when the handler's arguments are extracted from the request.
     MethodCheckedFirst(&'static [Endpoint<Gateway>]),
     /// A path with one endpoint per HTTP method. Unlike in `MethodCheckedFirst`, the caller's role is checked before
     /// the method, so an unauthorized caller gets 401 or 403 rather than 405.
-    RoleCheckedFirst(&'static [Endpoint<Gateway>]),
+    RoleCheckedBeforeMethod(&'static [Endpoint<Gateway>]),
 }
 
 /// Identifies the handler of a [`Route::Key`].
@@ -68,24 +70,24 @@ static ROUTES: &[(&str, Route)] = &[
     ("/txn", Route::Key(Method::POST, KeyEndpoint::Txn)),
     ("/batch", Route::Key(Method::POST, KeyEndpoint::Batch)),
     (kv::PATH, Route::KeyInPath),
-    route!(MethodCheckedFirst "/scan": GET scan::scan(Authorized, Uri, HeaderMap)),
-    route!(MethodCheckedFirst "/cuts": POST consistent_snapshots::create(Authorized),
-        DELETE consistent_snapshots::release(Authorized, Uri)),
+    route!(MethodCheckedFirst "/scan": GET scan::scan(AuthorizedGateway, Uri, HeaderMap)),
+    route!(MethodCheckedFirst "/cuts": POST consistent_snapshots::create(AuthorizedGateway),
+        DELETE consistent_snapshots::release(AuthorizedGateway, Uri)),
     route!(MethodCheckedFirst "/export": GET export::export(Exporter, Uri), POST export::export_from_body(Exporter, Uri, Body)),
-    route!(MethodCheckedFirst "/export/metadata": GET export::metadata(Exporter)),
+    route!(MethodCheckedFirst "/export/metadata": GET export::export_metadata(Exporter)),
     route!(MethodCheckedFirst "/export/revisions": POST export_changes::export_shard_revisions(Exporter, Body)),
     route!(MethodCheckedFirst "/export/changes": POST export_changes::export_changed_keys(Exporter, Body)),
     route!(MethodCheckedFirst "/export/rows": POST export_changes::export_snapshot_rows(Exporter, Body)),
-    route!(MethodCheckedFirst "/time": GET export::get_cluster_time(Authorized)),
-    route!(MethodCheckedFirst "/backups": POST export::backup_command(Exporter, Body)),
-    route!(MethodCheckedFirst "/import": POST kv::import(Authorized, Uri, HeaderMap, Body)),
+    route!(MethodCheckedFirst "/time": GET export::get_cluster_time(AuthorizedGateway)),
+    route!(MethodCheckedFirst "/backups": POST export::handle_backup_command(Exporter, Body)),
+    route!(MethodCheckedFirst "/import": POST kv::import(AuthorizedGateway, Uri, HeaderMap, Body)),
     route!(MethodCheckedFirst "/split": POST operate::split(AdminGateway, Body)),
     route!(MethodCheckedFirst "/presplit": POST ranges::presplit(AdminGateway, Body)),
     route!(MethodCheckedFirst "/merge": POST ranges::merge(AdminGateway, Body)),
-    route!(MethodCheckedFirst "/delete-range": POST ranges::delete_range(Authorized, Body)),
-    route!(MethodCheckedFirst "/watch": GET ranges::watch(Authorized, Method, Uri, HeaderMap, Body),
-        POST ranges::watch(Authorized, Method, Uri, HeaderMap, Body)),
-    route!(MethodCheckedFirst "/explain": GET operate::explain(ViewerGateway, Uri)),
+    route!(MethodCheckedFirst "/delete-range": POST ranges::delete_range(AuthorizedGateway, Body)),
+    route!(MethodCheckedFirst "/watch": GET ranges::watch(AuthorizedGateway, Method, Uri, HeaderMap, Body),
+        POST ranges::watch(AuthorizedGateway, Method, Uri, HeaderMap, Body)),
+    route!(MethodCheckedFirst "/explain": GET operate::explain_shard_placement(ViewerGateway, Uri)),
     route!(MethodCheckedFirst "/recovery": GET recovery::preview(ViewerGateway, Uri)),
     route!(MethodCheckedFirst "/restored": GET restored::get_restore_status(ViewerGateway), POST restored::confirm(AdminGateway, Body)),
     route!(MethodCheckedFirst "/verify": GET verify::get_verification_progress(ViewerGateway), POST verify::start_verification(AdminGateway, Body)),
@@ -97,17 +99,17 @@ static ROUTES: &[(&str, Route)] = &[
     route!(MethodCheckedFirst "/status": GET get_cluster_status(ViewerGateway, Uri)),
     route!(MethodCheckedFirst "/stores": GET list_stores(ViewerGateway)),
     route!(MethodCheckedFirst "/health": GET monitor::health()),
-    route!(MethodCheckedFirst "/ready": GET get_readiness(Authorized, Uri, HeaderMap)),
-    route!(MethodCheckedFirst "/metrics": GET get_metrics_text(Authorized)),
-    route!(MethodCheckedFirst "/version": GET get_version(Authorized)),
+    route!(MethodCheckedFirst "/ready": GET get_readiness(AuthorizedGateway, Uri, HeaderMap)),
+    route!(MethodCheckedFirst "/metrics": GET get_metrics_text(AuthorizedGateway)),
+    route!(MethodCheckedFirst "/version": GET get_version(AuthorizedGateway)),
     route!(MethodCheckedFirst "/openapi.json": GET get_openapi_spec()),
-    route!(RoleCheckedFirst "/operators": GET operate::operators(ViewerGateway), POST operate::submit_command(AdminGateway, Body)),
-    route!(RoleCheckedFirst "/config": GET settings::show(ViewerGateway), POST settings::set(AdminGateway, Body)),
-    route!(RoleCheckedFirst "/users": GET users::list_users(AdminGateway), POST users::handle_user_change(AdminGateway, Body)),
-    route!(RoleCheckedFirst "/prophet": GET get_prophet_status(ViewerGateway), POST operate::recover_prophet(AdminGateway, Body)),
+    route!(RoleCheckedBeforeMethod "/operators": GET operate::operators(ViewerGateway), POST operate::submit_command(AdminGateway, Body)),
+    route!(RoleCheckedBeforeMethod "/config": GET settings::show(ViewerGateway), POST settings::set(AdminGateway, Body)),
+    route!(RoleCheckedBeforeMethod "/users": GET users::list_users(AdminGateway), POST users::handle_user_change(AdminGateway, Body)),
+    route!(RoleCheckedBeforeMethod "/prophet": GET get_prophet_status(ViewerGateway), POST operate::recover_prophet(AdminGateway, Body)),
     route!(MethodCheckedFirst "/": GET console::redirect_from_root()),
-    route!(MethodCheckedFirst "/ui": GET console::add_trailing_slash()),
-    route!(MethodCheckedFirst "/ui/": GET console::serve_console_html(Authorized)),
+    route!(MethodCheckedFirst "/ui": GET console::redirect_to_trailing_slash()),
+    route!(MethodCheckedFirst "/ui/": GET console::serve_console_html(AuthorizedGateway)),
     route!(MethodCheckedFirst "/ui/app.js": GET console::serve_console_script()),
     route!(MethodCheckedFirst "/ui/style.css": GET console::serve_console_stylesheet()),
     route!(MethodCheckedFirst "/ui/icon.svg": GET console::serve_console_icon()),
@@ -181,7 +183,9 @@ impl ApiHandler {
             Ok(gateway) => gateway,
             Err(error) => return unauthorized(&error),
         };
-        let Some(Route::Key(method, handler)) = route else { return Box::pin(kv::kv(gateway, head, body)).await };
+        let Some(Route::Key(method, handler)) = route else {
+            return Box::pin(kv::handle_kv_request(gateway, head, body)).await;
+        };
         let response = match handler {
             KeyEndpoint::Set => {
                 json_keys::set(&gateway, &head, body).await.unwrap_or_else(|error| error_response(&error))
@@ -210,7 +214,7 @@ impl ApiHandler {
         let method = request.method().clone();
         let response = match route {
             Some(Route::MethodCheckedFirst(endpoints)) => dispatch(endpoints, &self.gateway, request).await,
-            Some(Route::RoleCheckedFirst(endpoints)) => {
+            Some(Route::RoleCheckedBeforeMethod(endpoints)) => {
                 let (head, body) = request.into_parts();
                 if let Err(error) = authorize(&head, &self.gateway) {
                     return finish_response(&method, unauthorized(&error));
@@ -257,7 +261,7 @@ impl Handler for ApiHandler {
 }
 
 async fn get_openapi_spec() -> Response {
-    json_body(StatusCode::OK, OPENAPI.into())
+    encoded_json_response(StatusCode::OK, OPENAPI.into())
 }
 
 async fn list_shards(gateway: ViewerGateway, uri: Uri) -> Response {
@@ -277,7 +281,7 @@ async fn list_shards(gateway: ViewerGateway, uri: Uri) -> Response {
 }
 
 async fn get_cluster_status(gateway: ViewerGateway, uri: Uri) -> Response {
-    let to_stop = match parse::parse_can_stop_node(&uri) {
+    let to_stop = match parse::parse_can_stop_parameter(&uri) {
         Ok(node) => node,
         Err(error) => return error_response(&error),
     };
@@ -303,7 +307,7 @@ async fn get_prophet_status(gateway: ViewerGateway) -> Response {
     json(StatusCode::OK, &views::prophet_status_json(&gateway.cluster_status().await))
 }
 
-async fn get_readiness(Authorized(gateway): Authorized, uri: Uri, headers: HeaderMap) -> Response {
+async fn get_readiness(AuthorizedGateway(gateway): AuthorizedGateway, uri: Uri, headers: HeaderMap) -> Response {
     let mut response = monitor::readiness(&gateway, &uri, MetricsAudience::Clients).await;
     if wants_route_hint(&headers) {
         add_route_hint(&mut response, gateway.route_hint(None));
@@ -311,11 +315,11 @@ async fn get_readiness(Authorized(gateway): Authorized, uri: Uri, headers: Heade
     response
 }
 
-async fn get_metrics_text(Authorized(gateway): Authorized) -> Response {
+async fn get_metrics_text(AuthorizedGateway(gateway): AuthorizedGateway) -> Response {
     monitor::metrics_text(&gateway, MetricsAudience::Clients)
 }
 
-async fn get_version(Authorized(gateway): Authorized) -> Response {
+async fn get_version(AuthorizedGateway(gateway): AuthorizedGateway) -> Response {
     let cluster_version = gateway.cluster_version().map_or(0, |version| version.0);
     json(StatusCode::OK, &views::version_json(cluster_version))
 }

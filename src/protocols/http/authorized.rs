@@ -18,7 +18,7 @@ use super::{
 };
 
 /// A handler's argument that holds a gateway acting as the request's sender, once [`authorize`] has accepted it.
-pub(super) struct Authorized(pub Gateway);
+pub(super) struct AuthorizedGateway(pub Gateway);
 
 /// Returns a gateway that acts as the sender of `request`. Fails if the sender lacks the required role, or if the
 /// request has a header that its route cannot honour.

@@ -69,8 +69,10 @@ pub(super) async fn batch(gateway: Gateway, head: &Parts, body: Body) -> Result<
     let parts = BatchParser { body: &body.bytes, limits, caller, unix_time, read_detail }.parse_parts()?;
     let mut line_memory = Reservation::default();
     let line_bytes = parts.len() * LINE_OVERHEAD_BYTES;
-    let reserved =
-        gateway.budget.response_bytes.resize(&mut line_memory, line_bytes.saturating_sub(UNCHARGED_RESPONSE_BYTES_MAX));
+    let reserved = gateway
+        .resource_pools
+        .response_bytes
+        .resize(&mut line_memory, line_bytes.saturating_sub(UNCHARGED_RESPONSE_BYTES_MAX));
     reserved.map_err(|full| ApiError::for_key("", full))?;
     let wants_route_hints = wants_route_hint(&head.headers);
     let writer = BatchResponseWriter {
@@ -117,7 +119,7 @@ async fn run_parts(
         let mut next = Some(first);
         // Operations that complete together share a response chunk, and thus a single socket write.
         while let Some(completed) = next.take() {
-            planted!(NumberResponsesByCompletion, let completed = CompletedPart { part_index: count - running.len() - 1, ..completed });
+            planted!(NumberResponsesByCompletion, let completed = CompletedBatchOp { part_index: count - running.len() - 1, ..completed });
             writer.write_part(&gateway, completed);
             if writer.json.len() < RESPONSE_CHUNK_BYTES {
                 next = running.next().now_or_never().flatten();
@@ -128,14 +130,14 @@ async fn run_parts(
 }
 
 /// The result of one get, set or delete of a batch.
-struct CompletedPart {
+struct CompletedBatchOp {
     part_index: usize,
     /// The key of the operation. Empty if the operation failed validation.
     key: Bytes,
     result: Result<OpResult, ApiError>,
 }
 
-async fn execute(gateway: &Gateway, part_index: usize, op: Result<Op, ApiError>) -> CompletedPart {
+async fn execute(gateway: &Gateway, part_index: usize, op: Result<Op, ApiError>) -> CompletedBatchOp {
     let key = match &op {
         Ok(Op::Read(read)) => read.key.clone(),
         Ok(Op::Write(write)) => write.key.clone(),
@@ -146,7 +148,7 @@ async fn execute(gateway: &Gateway, part_index: usize, op: Result<Op, ApiError>)
         let _in_flight = gateway.admit(op.name()).map_err(|full| ApiError::for_key("", full))?;
         Ok(gateway.execute(op).await?)
     };
-    CompletedPart { part_index, result: result.await, key }
+    CompletedBatchOp { part_index, result: result.await, key }
 }
 
 /// Builds the chunks of a batch response, with one [`matrixkv_client::api::batch::BatchOperationResponse`] per line.
@@ -163,7 +165,7 @@ struct BatchResponseWriter {
 
 impl BatchResponseWriter {
     /// Appends the response line for a completed operation of the batch.
-    fn write_part(&mut self, gateway: &Gateway, CompletedPart { part_index, key, result }: CompletedPart) {
+    fn write_part(&mut self, gateway: &Gateway, CompletedBatchOp { part_index, key, result }: CompletedBatchOp) {
         self.write_formatted(format_args!(r#"{{"part":{part_index}"#));
         match result {
             Ok(OpResult::Found(Some(found), _)) => {
@@ -191,7 +193,7 @@ impl BatchResponseWriter {
         self.json.extend_from_slice(b"}\n");
     }
 
-    fn write_value(&mut self, FoundValue { value, version, millis_left }: &FoundValue) {
+    fn write_value(&mut self, FoundValue { value, version, remaining_ttl_millis: millis_left }: &FoundValue) {
         self.json.reserve(value.len() + LINE_OVERHEAD_BYTES);
         self.write_formatted(format_args!(r#","status":200,"version":"{version}""#));
         if let Some(millis) = millis_left {
@@ -212,7 +214,7 @@ impl BatchResponseWriter {
         }
     }
 
-    fn write_error(&mut self, ApiError { status, code, error, next_sequence_number, .. }: &ApiError) {
+    fn write_error(&mut self, ApiError { status, code, message: error, next_sequence_number, .. }: &ApiError) {
         self.write_formatted(format_args!(r#","status":{}"#, status.as_u16()));
         append_field(&mut self.json, "error", error.as_bytes());
         append_field(&mut self.json, "code", <&str>::from(code).as_bytes());
@@ -233,8 +235,8 @@ impl BatchResponseWriter {
             self.uncharged_bytes_left = rest;
             return Ok(());
         }
-        let total = self.reservation.size() + bytes;
-        gateway.budget.response_bytes.resize(&mut self.reservation, total)
+        let total = self.reservation.reserved_units() + bytes;
+        gateway.resource_pools.response_bytes.resize(&mut self.reservation, total)
     }
 
     /// Removes and returns the JSON that has been buffered for the response so far. Its memory stays reserved until the

@@ -34,11 +34,11 @@ pub(super) async fn charge_response(
     }
     // A value near the size limit can exceed the whole pool once it is encoded as JSON. Cap the reservation, so that
     // such a response succeeds when the pool is otherwise unused.
-    attach_to_response(budget.response_bytes.try_reserve_capped(bytes as usize)?, response).await
+    attach_reservation_to_response(budget.response_bytes.try_reserve_capped(bytes as usize)?, response).await
 }
 
 /// Attaches a memory reservation to a response, to be released when the client has read the body or disconnected.
-pub(super) async fn attach_to_response(
+pub(super) async fn attach_reservation_to_response(
     reservation: impl Send + 'static,
     response: Response,
 ) -> Result<Response, PoolExhausted> {
@@ -125,7 +125,7 @@ async fn read_body_limited(
     too_long: impl FnOnce() -> ApiError,
 ) -> Result<RequestBody, ApiError> {
     let timeout = gateway.limits.request_deadline;
-    let Some(read) = within(&gateway.env, timeout, collect_body(body, max, &gateway.budget)).await else {
+    let Some(read) = within(&gateway.env, timeout, collect_body(body, max, &gateway.resource_pools)).await else {
         let reason = format!("the body did not arrive within {timeout:?} (limits.request-deadline)");
         return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "", reason));
     };

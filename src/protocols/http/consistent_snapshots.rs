@@ -7,14 +7,14 @@ use matrixkv_base::{log, wire::ConsistentSnapshotId};
 use matrixkv_client::api::{Outcome, keys::Cut};
 
 use super::{
-    authorized::Authorized,
+    authorized::AuthorizedGateway,
     error::ApiError,
     parse,
     responses::{error_response, failure_response, json},
 };
 
 /// Handles `POST /cuts`: takes a consistent snapshot and returns its id.
-pub(super) async fn create(Authorized(gateway): Authorized) -> Response {
+pub(super) async fn create(AuthorizedGateway(gateway): AuthorizedGateway) -> Response {
     let _in_flight = match gateway.admit("scan") {
         Ok(in_flight) => in_flight,
         Err(full) => return error_response(&ApiError::for_key("", full)),
@@ -34,7 +34,7 @@ pub(super) async fn create(Authorized(gateway): Authorized) -> Response {
 }
 
 /// Handles `DELETE /cuts?cut=`: releases a consistent snapshot. Also succeeds if the snapshot has already expired.
-pub(super) async fn release(Authorized(gateway): Authorized, uri: Uri) -> Response {
+pub(super) async fn release(AuthorizedGateway(gateway): AuthorizedGateway, uri: Uri) -> Response {
     match parse_snapshot_id(&uri) {
         Ok(snapshot) => match gateway.release_consistent_snapshot(snapshot).await {
             Ok(()) => json(StatusCode::OK, &Outcome::default()),
@@ -45,7 +45,7 @@ pub(super) async fn release(Authorized(gateway): Authorized, uri: Uri) -> Respon
 }
 
 fn parse_snapshot_id(uri: &Uri) -> Result<ConsistentSnapshotId, ApiError> {
-    let mut parameters = parse::parameters(uri)?;
+    let mut parameters = parse::unique_query_parameters(uri)?;
     let snapshot = parameters.remove("cut");
     if let Some(other) = parameters.keys().next() {
         return Err(ApiError::bad_request("", format!("unknown parameter {other:?}; DELETE /cuts takes cut")));

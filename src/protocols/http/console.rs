@@ -15,7 +15,7 @@ use futures_util::{
 use http::{StatusCode, header};
 use matrixkv_base::{
     types::{Role, ShardId, StoreId},
-    wire::{TelemetryCursor, Traffic},
+    wire::{ClientRequestCounters, TelemetryCursor},
 };
 use matrixkv_client::api::timeline::TimelineEvent;
 use matrixkv_env::within;
@@ -23,7 +23,7 @@ use matrixkv_node::gateway::{AdminGateway, ViewerGateway};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{authorized::Authorized, event_source, operate, samples::SamplesEvent, timeline, top, views};
+use super::{authorized::AuthorizedGateway, event_source, operate, samples::SamplesEvent, timeline, top, views};
 
 /// How often the cluster state is polled for each open console.
 const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,13 +61,13 @@ pub(super) async fn redirect_from_root() -> Response {
 }
 
 /// Handles `GET /ui`.
-pub(super) async fn add_trailing_slash() -> Response {
+pub(super) async fn redirect_to_trailing_slash() -> Response {
     (StatusCode::PERMANENT_REDIRECT, [(header::LOCATION, "/ui/")]).into_response()
 }
 
 /// Serves the console's HTML. The page requires authorization so that the browser prompts for a token here, and then
 /// sends it with the page's other requests.
-pub(super) async fn serve_console_html(_: Authorized) -> Response {
+pub(super) async fn serve_console_html(_: AuthorizedGateway) -> Response {
     static_file("text/html; charset=utf-8", include_str!("ui/index.html"))
 }
 
@@ -127,7 +127,7 @@ struct NodeTraffic {
     counts: Option<RequestCountsJson>,
 }
 
-/// The JSON form of a node's request counters ([`Traffic`]), with times in milliseconds.
+/// The JSON form of a node's request counters ([`ClientRequestCounters`]), with times in milliseconds.
 #[derive(Serialize)]
 struct RequestCountsJson {
     incarnation: u64,
@@ -138,17 +138,18 @@ struct RequestCountsJson {
 }
 
 impl NodeTraffic {
-    fn new((store, traffic): (StoreId, Option<Traffic>)) -> NodeTraffic {
+    fn new((store, traffic): (StoreId, Option<ClientRequestCounters>)) -> NodeTraffic {
         let millis = |time: Duration| time.as_micros() as f64 / 1000.0;
-        let counts =
-            traffic.map(|Traffic { incarnation, monotonic_time: clock, requests, latency_buckets, .. }| {
+        let counts = traffic.map(
+            |ClientRequestCounters { incarnation, monotonic_time: clock, requests, latency_buckets, .. }| {
                 RequestCountsJson {
                     incarnation: incarnation.0,
                     clock: millis(clock),
                     requests,
                     within: latency_buckets.into_iter().map(|(limit, count)| (millis(limit), count)).collect(),
                 }
-            });
+            },
+        );
         NodeTraffic { store_id: store.0, counts }
     }
 }
@@ -201,7 +202,7 @@ async fn cluster_state_events(gateway: &ViewerGateway, sent: &mut SentEventHashe
     )
     .await;
     append_event_if_changed(&mut text, sent, "stores", &views::stores_json(&cluster));
-    append_event_if_changed(&mut text, sent, "consoles", &diagnosis.other_console_addresses(cluster.store));
+    append_event_if_changed(&mut text, sent, "consoles", &diagnosis.other_console_addresses(cluster.local_store));
     append_event_if_changed(&mut text, sent, "shards", &views::cluster_shards_json(cluster, &diagnosis));
     let sizes: BTreeMap<_, _> = diagnosis.shard_sizes().map(|(shard, size)| (shard.0, size)).collect();
     append_event_if_changed(&mut text, sent, "sizes", &sizes);

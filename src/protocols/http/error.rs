@@ -2,7 +2,7 @@
 
 use http::StatusCode;
 use matrixkv_client::api::ErrorCode;
-use matrixkv_node::error::{Cause, Error, Outcome};
+use matrixkv_node::error::{Cause, Error, FailureOutcome};
 
 /// A failed HTTP request, with everything that its error response reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,11 +14,11 @@ pub struct ApiError {
     /// The key of the request. Empty if there is none or it is unknown.
     pub key: String,
     /// The error message: what went wrong and, for invalid input, what would be valid.
-    pub error: String,
+    pub message: String,
     /// The next valid sequence number of the client's session, if the request had a stale one.
     pub next_sequence_number: Option<u64>,
     /// Seconds until a retry can succeed, if known. Sent as the `Retry-After` header.
-    pub retry_after: Option<u64>,
+    pub retry_after_secs: Option<u64>,
 }
 
 impl ApiError {
@@ -39,9 +39,9 @@ impl ApiError {
             status,
             code,
             key: key.to_owned(),
-            error: error.into(),
+            message: error.into(),
             next_sequence_number: None,
-            retry_after: None,
+            retry_after_secs: None,
         }
     }
 
@@ -73,9 +73,9 @@ impl ApiError {
             Cause::NoMajority => (UNAVAILABLE, ErrorCode::NoMajority),
             Cause::Unavailable => (UNAVAILABLE, ErrorCode::Unavailable),
             Cause::ProphetUnavailable => (UNAVAILABLE, ErrorCode::NoProphet),
-            Cause::Contended | Cause::IdempotencyLimitReached { .. } => (UNAVAILABLE, ErrorCode::Contended),
+            Cause::KeyContended | Cause::IdempotencyLimitReached { .. } => (UNAVAILABLE, ErrorCode::Contended),
             Cause::Overloaded => (UNAVAILABLE, ErrorCode::Overloaded),
-            Cause::NoMemory => (UNAVAILABLE, ErrorCode::NoMemory),
+            Cause::MemoryPoolExhausted => (UNAVAILABLE, ErrorCode::NoMemory),
             Cause::DiskFull { .. } => (UNAVAILABLE, ErrorCode::DiskFull),
             Cause::ValueLost => (UNAVAILABLE, ErrorCode::ValueLost),
             Cause::Internal => (UNAVAILABLE, ErrorCode::Internal),
@@ -83,13 +83,20 @@ impl ApiError {
         let (status, next_sequence_number) = match (error.outcome(), error.cause()) {
             // If the outcome is unknown, leave the session's next sequence number out of the response. The client would
             // resend the write under that number, and so might apply it twice.
-            (Outcome::Unknown, _) => (StatusCode::GATEWAY_TIMEOUT, None),
-            (Outcome::NotDone, Cause::StaleSequenceNumber { next }) => (status, Some(next)),
-            (Outcome::NotDone, _) => (status, None),
+            (FailureOutcome::Unknown, _) => (StatusCode::GATEWAY_TIMEOUT, None),
+            (FailureOutcome::NotDone, Cause::StaleSequenceNumber { next }) => (status, Some(next)),
+            (FailureOutcome::NotDone, _) => (status, None),
         };
         let retry_after =
             if let Cause::IdempotencyLimitReached { seconds } = error.cause() { Some(seconds) } else { None };
-        ApiError { status, code, key: key.to_owned(), error: error.to_string(), next_sequence_number, retry_after }
+        ApiError {
+            status,
+            code,
+            key: key.to_owned(),
+            message: error.to_string(),
+            next_sequence_number,
+            retry_after_secs: retry_after,
+        }
     }
 }
 

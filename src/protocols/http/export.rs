@@ -22,7 +22,7 @@ use matrixkv_node::{
 };
 
 use super::{
-    authorized::Authorized,
+    authorized::AuthorizedGateway,
     bodies::{read_body, read_json},
     error::ApiError,
     json_builder::{JsonBuilder, StringEncoding},
@@ -69,13 +69,14 @@ async fn export_page(gateway: &Exporter, params: Result<ExportParams, ApiError>)
         Ok(page) => page,
         Err(failure) => return failure_response(&failure),
     };
-    write_page(gateway, page, snapshot.is_some()).unwrap_or_else(|full| error_response(&ApiError::for_key("", full)))
+    export_page_response(gateway, page, snapshot.is_some())
+        .unwrap_or_else(|full| error_response(&ApiError::for_key("", full)))
 }
 
 /// Encodes an export page as a JSON response. A page normally has the id of the point-in-time view that the store keeps
 /// open for the next page. Pages of a cluster-wide consistent snapshot omit it, since the snapshot's id already selects
 /// that view.
-pub(super) fn write_page(
+pub(super) fn export_page_response(
     gateway: &Gateway,
     mut page: ExportedPage,
     is_from_snapshot: bool,
@@ -103,7 +104,7 @@ pub(super) fn write_page(
 }
 
 /// Handles `GET /export/metadata`: returns the cluster's users and settings.
-pub(super) async fn metadata(gateway: Exporter) -> Result<Response, ApiError> {
+pub(super) async fn export_metadata(gateway: Exporter) -> Result<Response, ApiError> {
     let stored = gateway.metadata().await?;
     let users = stored.users.iter().map(exported_user).collect();
     let settings =
@@ -121,8 +122,8 @@ pub(super) async fn metadata(gateway: Exporter) -> Result<Response, ApiError> {
 }
 
 /// Handles `GET /time`: returns the latest Unix time that the clocks of a majority of the nodes have reached.
-pub(super) async fn get_cluster_time(Authorized(gateway): Authorized) -> Result<Response, ApiError> {
-    if gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS) {
+pub(super) async fn get_cluster_time(AuthorizedGateway(gateway): AuthorizedGateway) -> Result<Response, ApiError> {
+    if gateway.is_cluster_version_below(ClusterVersion::RELEASE_0_2_0) {
         return Err(ApiError::needs_newer_cluster_version(
             "some nodes run a build without /time, or hold the upgrade open",
         ));
@@ -131,12 +132,12 @@ pub(super) async fn get_cluster_time(Authorized(gateway): Authorized) -> Result<
 }
 
 /// Handles `POST /backups`: records a completed backup or a restore point, or prepares the cluster for a restore.
-pub(super) async fn backup_command(gateway: Exporter, body: Body) -> Result<Response, ApiError> {
+pub(super) async fn handle_backup_command(gateway: Exporter, body: Body) -> Result<Response, ApiError> {
     let command = read_json(&gateway, body, "the body is not a command").await?;
     match command {
         BackupCommand::Done {} => gateway.record_backup().await?,
         BackupCommand::Point { age_ms } => gateway.record_restore_point(Duration::from_millis(age_ms)).await?,
-        BackupCommand::Restore { .. } if gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS) => {
+        BackupCommand::Restore { .. } if gateway.is_cluster_version_below(ClusterVersion::RELEASE_0_2_0) => {
             return Err(ApiError::needs_newer_cluster_version(
                 "some nodes run a build without this command, or hold the upgrade open",
             ));
@@ -149,7 +150,7 @@ pub(super) async fn backup_command(gateway: Exporter, body: Body) -> Result<Resp
 fn parse_export_params(uri: &Uri, mut start_key: Bytes, gateway: &Gateway) -> Result<ExportParams, ApiError> {
     let mut view = None;
     let mut bytes_max = BYTES_MAX;
-    let mut parameters = parse::parameters(uri)?;
+    let mut parameters = parse::unique_query_parameters(uri)?;
     let snapshot = parameters.remove("cut").map(|cut| parse::snapshot_id(&cut)).transpose()?;
     for (name, value) in parameters {
         let invalid = |valid: &str| ApiError::bad_request("", format!("{name}={value}: expected {valid}"));

@@ -14,7 +14,7 @@ use matrixkv_client::{
 use matrixkv_node::gateway::Exporter;
 use serde::de::DeserializeOwned;
 
-use super::{bodies::read_json_with_keys, error::ApiError, export::write_page, parse, responses::json};
+use super::{bodies::read_json_with_keys, error::ApiError, export::export_page_response, parse, responses::json};
 
 async fn read_request<T: DeserializeOwned>(gateway: &Exporter, body: Body) -> Result<T, ApiError> {
     let request = read_json_with_keys(gateway, body, "the body is not valid").await?;
@@ -41,8 +41,8 @@ pub(super) async fn export_shard_revisions(gateway: Exporter, body: Body) -> Res
         revision: entry.revision,
         locked: escape_all(&entry.locked_keys),
     });
-    let times = found.shard_clock_times.iter().map(|entry| (entry.shard.0, entry.shard_time_millis)).collect();
-    let stamp = found.shard_clock_times.iter().map(|entry| entry.ttl_base_unix_millis).max();
+    let times = found.ttl_clock_times.iter().map(|entry| (entry.shard.0, entry.shard_time_millis)).collect();
+    let stamp = found.ttl_clock_times.iter().map(|entry| entry.ttl_base_unix_millis).max();
     let cluster_id = gateway.cluster().0;
     Ok(json(
         StatusCode::OK,
@@ -81,5 +81,5 @@ pub(super) async fn export_snapshot_rows(gateway: Exporter, body: Body) -> Resul
         }
         _ => return Err(ApiError::bad_request("", "the body needs either keys or range")),
     };
-    write_page(&gateway, page, true).map_err(|full| ApiError::for_key("", full))
+    export_page_response(&gateway, page, true).map_err(|full| ApiError::for_key("", full))
 }

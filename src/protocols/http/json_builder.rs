@@ -18,13 +18,13 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use matrixkv_base::threshold::{Threshold, threshold};
 use matrixkv_client::row_format;
 use matrixkv_node::{
-    budget::{CHARGED_RESPONSE_BYTES_MIN, Pool, PoolExhausted, Reservation},
+    budget::{CHARGED_RESPONSE_BYTES_MIN, PermitPool, PoolExhausted, Reservation},
     gateway::Gateway,
 };
 use serde::Serialize;
 use serde_json::ser::Formatter;
 
-use super::{bodies::attach_reservation, responses::json_body};
+use super::{bodies::attach_reservation, responses::encoded_json_response};
 
 /// How many bytes of a large value are escaped at a time. Must be a multiple of three, so that base64 chunks need no
 /// padding.
@@ -42,7 +42,7 @@ pub(super) enum StringEncoding {
 
 /// Builds a JSON response incrementally, and reserves memory for it as it grows.
 pub(super) struct JsonBuilder<'a> {
-    pool: &'a Pool,
+    pool: &'a PermitPool,
     /// How many more bytes of this response may be charged to the memory pool. Bytes beyond the cap are not charged, so
     /// that a response larger than the whole pool can still succeed when the pool is otherwise unused.
     chargeable_bytes_left: usize,
@@ -65,7 +65,7 @@ pub(super) struct JsonBuilder<'a> {
 impl JsonBuilder<'_> {
     pub fn new(gateway: &Gateway) -> JsonBuilder<'_> {
         JsonBuilder {
-            pool: &gateway.budget.response_bytes,
+            pool: &gateway.resource_pools.response_bytes,
             chargeable_bytes_left: gateway.limits.request_bodies_bytes_max(),
             buffered_bytes_max: gateway.limits.header_bytes_max + 7 * ESCAPE_CHUNK_BYTES.get(),
             reservations: Vec::new(),
@@ -92,7 +92,12 @@ impl JsonBuilder<'_> {
     }
 
     /// Appends `json`, which must end in a field name, and then `bytes` as that field's string value.
-    pub fn field(&mut self, json: &str, encoding: StringEncoding, bytes: &Bytes) -> Result<(), PoolExhausted> {
+    pub fn push_string_field(
+        &mut self,
+        json: &str,
+        encoding: StringEncoding,
+        bytes: &Bytes,
+    ) -> Result<(), PoolExhausted> {
         self.push_raw(json);
         self.push_raw(":\"");
         self.push_escaped(encoding, bytes)?;
@@ -100,17 +105,17 @@ impl JsonBuilder<'_> {
         Ok(())
     }
 
-    /// Appends a base64 field like [`Self::field`], but only if `bytes` are not UTF-8.
+    /// Appends a base64 field like [`Self::push_string_field`], but only if `bytes` are not UTF-8.
     pub fn base64_field_if_binary(&mut self, json: &str, bytes: &Bytes) -> Result<(), PoolExhausted> {
-        if is_text(bytes) { Ok(()) } else { self.field(json, StringEncoding::Base64, bytes) }
+        if is_text(bytes) { Ok(()) } else { self.push_string_field(json, StringEncoding::Base64, bytes) }
     }
 
     /// Appends a comma and the field `value`, or `value-base64` if `bytes` are not UTF-8.
     pub fn append_value_field(&mut self, bytes: &Bytes) -> Result<(), PoolExhausted> {
         if is_text(bytes) {
-            self.field(r#","value""#, StringEncoding::Text, bytes)
+            self.push_string_field(r#","value""#, StringEncoding::Text, bytes)
         } else {
-            self.field(r#","value-base64""#, StringEncoding::Base64, bytes)
+            self.push_string_field(r#","value-base64""#, StringEncoding::Base64, bytes)
         }
     }
 
@@ -149,7 +154,7 @@ impl JsonBuilder<'_> {
     /// Returns the finished response, with status 200.
     pub fn finish(mut self) -> Result<Response, PoolExhausted> {
         if self.segments.is_empty() && (self.trailing_json.len() as u64) < CHARGED_RESPONSE_BYTES_MIN {
-            return Ok(json_body(StatusCode::OK, self.trailing_json.into()));
+            return Ok(encoded_json_response(StatusCode::OK, self.trailing_json.into()));
         }
         self.flush_trailing_json()?;
         let body = StreamedJsonBody {
@@ -157,7 +162,7 @@ impl JsonBuilder<'_> {
             remaining_bytes: self.length,
             reservations: Arc::new(self.reservations),
         };
-        Ok(json_body(StatusCode::OK, Body::new(body)))
+        Ok(encoded_json_response(StatusCode::OK, Body::new(body)))
     }
 
     /// Reserves memory for `trailing_json`, and moves it into `segments`.

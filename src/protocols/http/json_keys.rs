@@ -22,16 +22,16 @@ use super::{
 
 pub(super) async fn set(gateway: &Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let ttl = parse::parse_query_ttl(&head.uri, true, "/set takes ttl=DURATION; key and value are in its body")?;
-    write(gateway, head, ttl, body, parse::parse_set_body).await
+    handle_set_or_delete(gateway, head, ttl, body, parse::parse_set_body).await
 }
 
 pub(super) async fn delete(gateway: &Gateway, head: &Parts, body: Body) -> Result<Response, ApiError> {
     let ttl = parse::parse_query_ttl(&head.uri, false, "/delete takes no parameters; the key is in its body")?;
-    write(gateway, head, ttl, body, parse::parse_delete_body).await
+    handle_set_or_delete(gateway, head, ttl, body, parse::parse_delete_body).await
 }
 
 /// Handles `/set` and `/delete`. `parse` extracts the key and the change from the body.
-async fn write(
+async fn handle_set_or_delete(
     gateway: &Gateway,
     head: &Parts,
     ttl: Ttl,
@@ -79,7 +79,7 @@ fn value_response(gateway: &Gateway, name: &str, value: Option<Bytes>) -> Result
     let mut json = JsonBuilder::new(gateway);
     let outcome = if value.is_some() { r#","error":"","found":true"# } else { r#","error":"","found":false"# };
     let value = value.unwrap_or_default();
-    json.field(r#"{"key""#, StringEncoding::Text, &Bytes::copy_from_slice(name.as_bytes()))?;
+    json.push_string_field(r#"{"key""#, StringEncoding::Text, &Bytes::copy_from_slice(name.as_bytes()))?;
     json.append_value_field(&value)?;
     json.push_raw(outcome);
     json.push_raw("}");

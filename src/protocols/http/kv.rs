@@ -17,7 +17,7 @@ use matrixkv_node::gateway::Gateway;
 use percent_encoding::percent_decode_str;
 
 use super::{
-    authorized::{Authorized, require_any_write_access},
+    authorized::{AuthorizedGateway, require_any_write_access},
     bodies::{charge_response, read_body},
     error::ApiError,
     parse::{self, TTL_HEADER, check_key_bytes, check_value_bytes},
@@ -38,7 +38,11 @@ const EMPTY_BODIES: [&[u8]; 4] = [b"", b"{}", b"null", b"\"\""];
 static METHODS: [Method; 5] = [Method::GET, Method::HEAD, Method::PUT, Method::POST, Method::DELETE];
 
 /// Handles any request for `/kv/KEY`.
-pub(super) async fn kv(gateway: Gateway, Parts { method, uri, headers, .. }: Parts, body: Body) -> Response {
+pub(super) async fn handle_kv_request(
+    gateway: Gateway,
+    Parts { method, uri, headers, .. }: Parts,
+    body: Body,
+) -> Response {
     let (key, ttl) = match parse_key(&uri).and_then(|key| Ok((key, parse_ttl(&uri, &method)?))) {
         Ok(parsed) => parsed,
         Err(error) => return error_response(&error),
@@ -92,12 +96,17 @@ fn parse_ttl(uri: &Uri, method: &Method) -> Result<Ttl, ApiError> {
 
 /// Handles `POST /import?key-bytes=&ttl=`, which is a `PUT` for keys too long for a URL. The body is the key followed
 /// by the value.
-pub(super) async fn import(Authorized(gateway): Authorized, uri: Uri, headers: HeaderMap, body: Body) -> Response {
+pub(super) async fn import(
+    AuthorizedGateway(gateway): AuthorizedGateway,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
     let written = async {
         require_any_write_access(gateway.caller())?;
         let mut key_bytes = None;
         let mut ttl = Ttl::Forever;
-        for (name, value) in parse::parameters(&uri)? {
+        for (name, value) in parse::unique_query_parameters(&uri)? {
             match name.as_str() {
                 "key-bytes" => key_bytes = value.parse().ok(),
                 "ttl" => ttl = parse::parse_ttl_duration(&value)?,
@@ -137,7 +146,7 @@ async fn get(
     };
     // Respond in the JSON format of a read. Its `found` field lets a client tell a missing key from an unknown path,
     // which also gets a 404.
-    let Some(FoundValue { version, millis_left, value }) = found else {
+    let Some(FoundValue { version, remaining_ttl_millis: millis_left, value }) = found else {
         return Ok(key_read_error(&ApiError::new(StatusCode::NOT_FOUND, name, "the key is missing")));
     };
     let tag = format_etag(version);
@@ -147,7 +156,7 @@ async fn get(
         None if method == Method::HEAD => ([(header::CONTENT_LENGTH, value.len())], Bytes::new()).into_response(),
         None => {
             let response = value_or_range_response(name, headers, &tag, value);
-            charge_response(&gateway.budget, response).await.map_err(|full| ApiError::for_key(name, full))?
+            charge_response(&gateway.resource_pools, response).await.map_err(|full| ApiError::for_key(name, full))?
         }
     };
     let ttl = millis_left.map(|millis| [(TTL_HEADER, format!("{millis}ms"))]);
@@ -206,7 +215,7 @@ mod tests {
 
     #[test]
     fn the_key_is_percent_decoded_from_the_path() {
-        let key = |path: &str| parse_key(&path.parse().unwrap()).map_err(|error| error.error);
+        let key = |path: &str| parse_key(&path.parse().unwrap()).map_err(|error| error.message);
         assert_eq!(key("/kv/a%00%FF/b+c"), Ok(Bytes::from_static(b"a\0\xff/b+c")));
         for (path, part) in [("/kv/a%2", "hexadecimal"), ("/kv/%%", "hexadecimal")] {
             assert!(key(path).unwrap_err().contains(part), "{path}");
@@ -215,7 +224,7 @@ mod tests {
 
     #[test]
     fn a_write_may_have_a_ttl() {
-        let ttl = |path: &str, method| parse_ttl(&path.parse().unwrap(), &method).map_err(|error| error.error);
+        let ttl = |path: &str, method| parse_ttl(&path.parse().unwrap(), &method).map_err(|error| error.message);
         assert_eq!(ttl("/kv/a", Method::GET), Ok(Ttl::Forever));
         assert_eq!(ttl("/kv/a?ttl=1m30s", Method::PUT), Ok(Ttl::Millis(90_000)));
         assert!(ttl("/kv/a?b=1", Method::PUT).unwrap_err().contains("%3F"));

@@ -97,6 +97,6 @@ pub(super) async fn readiness(gateway: &Gateway, uri: &Uri, audience: MetricsAud
 
 /// Builds the response to `GET /metrics`, in OpenMetrics text format.
 pub(super) fn metrics_text(gateway: &Gateway, audience: MetricsAudience) -> Response {
-    const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([(header::CONTENT_TYPE, OPEN_METRICS)], gateway.metrics_text(audience)).into_response()
+    const OPEN_METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    ([(header::CONTENT_TYPE, OPEN_METRICS_CONTENT_TYPE)], gateway.metrics_text(audience)).into_response()
 }

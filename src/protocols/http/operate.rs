@@ -30,7 +30,7 @@ pub(super) async fn split(gateway: AdminGateway, body: Body) -> Result<Response,
     Ok(key_response(&key, gateway.split(key.clone().into(), true).await, false))
 }
 
-fn admin_request(admin: Command) -> AdminRequest {
+fn to_admin_request(admin: Command) -> AdminRequest {
     match admin {
         Command::TransferLeader { shard, store } => AdminRequest::TransferLeader(ShardId(shard), StoreId(store)),
         Command::AddReplica { shard, store } => AdminRequest::AddReplica(ShardId(shard), StoreId(store)),
@@ -47,7 +47,7 @@ fn admin_request(admin: Command) -> AdminRequest {
 /// that it has finished.
 pub(super) async fn submit_command(gateway: AdminGateway, body: Body) -> Result<Response, ApiError> {
     let command: Command = read_json(&gateway, body, "the body is not a command").await?;
-    gateway.submit_command(admin_request(command)).await?;
+    gateway.submit_to_prophet(to_admin_request(command)).await?;
     probe_each!(true, "POST /operators accepts", command, Command::VARIANTS);
     Ok(ok_response())
 }
@@ -71,15 +71,15 @@ pub(super) async fn fetch_operators(gateway: &ViewerGateway) -> Result<Operators
     let listed = gateway.operators().await?;
     let decision = |wire::SchedulingDecision { description: what, age_ms }| Decision { what, age_ms };
     Ok(Operators {
-        running: listed.running.into_iter().map(operator).collect(),
-        recent: listed.recently_finished.into_iter().map(operator).collect(),
+        running: listed.running_operators.into_iter().map(operator_json).collect(),
+        recent: listed.recently_finished.into_iter().map(operator_json).collect(),
         decisions: listed.recent_store_decisions.into_iter().map(decision).collect(),
         total: listed.started_operator_count,
     })
 }
 
-fn operator(
-    OperatorInfo { shard, kind, steps, completed_steps: done, reason, outcome, age_ms, end }: OperatorInfo,
+fn operator_json(
+    OperatorInfo { shard, kind, steps, completed_steps: done, reason, outcome, age_ms, outcome_kind: end }: OperatorInfo,
 ) -> Operator {
     let end = end.map_or("", <&str>::from).into();
     Operator { shard: shard.0, kind, steps, done, reason, outcome, end, age_ms }
@@ -87,7 +87,7 @@ fn operator(
 
 /// Handles `GET /explain?shard=ID`: returns Prophet's explanation of why the shard's replicas are placed where they
 /// are.
-pub(super) async fn explain(gateway: ViewerGateway, uri: Uri) -> Result<Response, ApiError> {
+pub(super) async fn explain_shard_placement(gateway: ViewerGateway, uri: Uri) -> Result<Response, ApiError> {
     let explanation = gateway.explain_shard(parse::parse_shard_id(&uri)?).await?;
     Ok(json(StatusCode::OK, &Explained { explanation, error: String::new() }))
 }

@@ -24,7 +24,7 @@ pub(super) const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 /// Parses the body of `POST /set` into the key and the change.
 pub(super) fn parse_set_body(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiError> {
     let mut fields = parse_object_fields(body, &["key", "value"])?;
-    let key = key_field(&mut fields, limits)?;
+    let key = take_key_field(&mut fields, limits)?;
     let value = take_string_field(&mut fields, "value", &key)?;
     check_value_bytes(&key, value.len(), limits)?;
     Ok((key, Edit::Put(value.into())))
@@ -32,14 +32,14 @@ pub(super) fn parse_set_body(body: &[u8], limits: &Limits) -> Result<(String, Ed
 
 /// Parses the body of `POST /delete` into the key and the change.
 pub(super) fn parse_delete_body(body: &[u8], limits: &Limits) -> Result<(String, Edit), ApiError> {
-    Ok((key_field(&mut parse_object_fields(body, &["key"])?, limits)?, Edit::Remove))
+    Ok((take_key_field(&mut parse_object_fields(body, &["key"])?, limits)?, Edit::Remove))
 }
 
 /// Parses the `ttl` query parameter of a write. Rejects every other parameter, and also `ttl` unless `takes_ttl` is
 /// set. `hint` is included in the error message.
 pub(super) fn parse_query_ttl(uri: &Uri, takes_ttl: bool, hint: &str) -> Result<Ttl, ApiError> {
     let mut parsed = Ttl::Forever;
-    for (name, value) in parameters(uri)? {
+    for (name, value) in unique_query_parameters(uri)? {
         if name != "ttl" || !takes_ttl {
             return Err(ApiError::bad_request("", format!("?{name}: {hint}")));
         }
@@ -83,13 +83,13 @@ pub(super) fn snapshot_id(value: &str) -> Result<ConsistentSnapshotId, ApiError>
 
 /// Parses the body of `POST /split`, and returns the split key.
 pub(super) fn parse_split_key(body: &[u8], limits: &Limits) -> Result<String, ApiError> {
-    key_field(&mut parse_object_fields(body, &["key"])?, limits)
+    take_key_field(&mut parse_object_fields(body, &["key"])?, limits)
 }
 
 /// Parses the shard id from `GET /explain?shard=ID`.
 pub(super) fn parse_shard_id(uri: &Uri) -> Result<ShardId, ApiError> {
     let mut shard = None;
-    for (name, value) in parameters(uri)? {
+    for (name, value) in unique_query_parameters(uri)? {
         match name.as_str() {
             "shard" => {
                 let reason = || ApiError::bad_request("", format!("shard={value}: expected a shard id"));
@@ -121,7 +121,7 @@ pub(super) fn parse_key_param(uri: &Uri, limits: &Limits) -> Result<String, ApiE
 /// Returns whether `GET /shards` requests only this node's shards (`local=true`).
 pub(super) fn requests_only_local_shards(uri: &Uri) -> Result<bool, ApiError> {
     let mut local = false;
-    for (name, value) in parameters(uri)? {
+    for (name, value) in unique_query_parameters(uri)? {
         local = match (name.as_str(), value.as_str()) {
             ("local", "true") => true,
             ("local", "false") => false,
@@ -159,7 +159,7 @@ pub(super) fn parse_readiness_params(uri: &Uri) -> Result<ReadinessParams, ApiEr
 }
 
 /// Parses the optional node name from `GET /status?can-stop=NODE`.
-pub(super) fn parse_can_stop_node(uri: &Uri) -> Result<Option<String>, ApiError> {
+pub(super) fn parse_can_stop_parameter(uri: &Uri) -> Result<Option<String>, ApiError> {
     let mut node = None;
     for (name, value) in decode_query_parameters(uri)? {
         match name.as_str() {
@@ -177,7 +177,7 @@ pub(super) fn parse_can_stop_node(uri: &Uri) -> Result<Option<String>, ApiError>
 
 /// Returns the decoded query parameters by name. Unlike [`decode_query_parameters`], rejects a parameter that is
 /// repeated with different values.
-pub(super) fn parameters(uri: &Uri) -> Result<BTreeMap<String, String>, ApiError> {
+pub(super) fn unique_query_parameters(uri: &Uri) -> Result<BTreeMap<String, String>, ApiError> {
     let mut parameters = BTreeMap::new();
     for (name, value) in decode_query_parameters(uri)? {
         if parameters.get(&name).is_some_and(|first| *first != value) {
@@ -236,7 +236,7 @@ fn take_string_field(fields: &mut Map<String, Value>, name: &str, key: &str) -> 
     }
 }
 
-fn key_field(fields: &mut Map<String, Value>, limits: &Limits) -> Result<String, ApiError> {
+fn take_key_field(fields: &mut Map<String, Value>, limits: &Limits) -> Result<String, ApiError> {
     let key = take_string_field(fields, "key", "")?;
     check_key(&key, limits)?;
     Ok(key)
@@ -275,7 +275,7 @@ mod tests {
 
     fn error_of(result: Result<(String, Edit), ApiError>) -> (u16, String, String) {
         let error = result.unwrap_err();
-        (error.status.as_u16(), error.key, error.error)
+        (error.status.as_u16(), error.key, error.message)
     }
 
     #[test]
@@ -328,7 +328,7 @@ mod tests {
         ] {
             let error = key(uri).unwrap_err();
             assert_eq!(error.status, StatusCode::BAD_REQUEST);
-            assert!(error.error.contains(part), "{uri}: {}", error.error);
+            assert!(error.message.contains(part), "{uri}: {}", error.message);
         }
     }
 }

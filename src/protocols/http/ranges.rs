@@ -13,7 +13,7 @@ use matrixkv_node::{
 use serde::de::DeserializeOwned;
 
 use super::{
-    authorized::{Authorized, require_any_write_access},
+    authorized::{AuthorizedGateway, require_any_write_access},
     bodies::read_body,
     error::ApiError,
     event_source,
@@ -24,7 +24,7 @@ use super::{
 
 /// Handles `GET /watch`, and `POST /watch`, which takes the same parameters as a JSON body.
 pub(super) async fn watch(
-    Authorized(gateway): Authorized,
+    AuthorizedGateway(gateway): AuthorizedGateway,
     method: Method,
     uri: Uri,
     headers: HeaderMap,
@@ -36,7 +36,7 @@ pub(super) async fn watch(
         } else {
             keys::parse_watch_query(&uri)?
         };
-        let start = keys::watch_start(request, &headers, &gateway.limits)?;
+        let start = keys::parse_watch_start(request, &headers, &gateway.limits)?;
         let _in_flight = gateway.admit("watch").map_err(|full| ApiError::for_key("", full))?;
         let token_format = if method == Method::POST { TokenFormat::Full } else { TokenFormat::LengthLimited };
         let watcher = gateway.watch(start, token_format).await?;
@@ -50,7 +50,7 @@ pub(super) async fn watch(
 }
 
 /// Handles `POST /delete-range`: deletes all keys in a range or with a prefix.
-pub(super) async fn delete_range(Authorized(gateway): Authorized, body: Body) -> Response {
+pub(super) async fn delete_range(AuthorizedGateway(gateway): AuthorizedGateway, body: Body) -> Response {
     let deleted = async {
         require_any_write_access(gateway.caller())?;
         let range = keys::range_to_delete(read_json_object(&gateway, body).await?, &gateway.limits)?;

@@ -46,7 +46,7 @@ pub(super) fn condition_failed_message(version: Option<u64>) -> String {
 pub(super) fn conditional_read_response(key: &str, status: StatusCode, version: Option<u64>) -> Response {
     match status {
         StatusCode::NOT_MODIFIED => status.into_response(),
-        _ => read_error_response(&ApiError::new(status, key, condition_failed_message(version)), version.is_some()),
+        _ => error_response_for_read(&ApiError::new(status, key, condition_failed_message(version)), version.is_some()),
     }
 }
 
@@ -70,7 +70,7 @@ pub(super) fn format_etag(version: u64) -> String {
 }
 
 /// Builds an error response in the JSON format of a read, with an empty `value`.
-fn read_error_response(ApiError { status, code, key, error, .. }: &ApiError, found: bool) -> Response {
+fn error_response_for_read(ApiError { status, code, key, message: error, .. }: &ApiError, found: bool) -> Response {
     let key = key.into();
     let error = error.into();
     json(*status, &Read { key, value: "".into(), error, code: Some(*code), found, value_base64: None })
@@ -78,7 +78,7 @@ fn read_error_response(ApiError { status, code, key, error, .. }: &ApiError, fou
 
 /// Builds the error response for any request other than a key read.
 pub(super) fn error_response(error: &ApiError) -> Response {
-    let ApiError { status, code, key, error, next_sequence_number, retry_after } = error;
+    let ApiError { status, code, key, message: error, next_sequence_number, retry_after_secs: retry_after } = error;
     let mut response = json(*status, &Written { key, error, code: Some(*code), next_number: *next_sequence_number });
     if let Some(seconds) = retry_after {
         response.headers_mut().insert(header::RETRY_AFTER, (*seconds).into());
@@ -100,18 +100,18 @@ pub(super) fn ok_response() -> Response {
 /// Builds the error response for a failed read of a key. Unlike other error responses, it has an empty `value` field
 /// and `found: false`.
 pub(super) fn key_read_error(error: &ApiError) -> Response {
-    read_error_response(error, false)
+    error_response_for_read(error, false)
 }
 
 /// Builds a response by serializing a value as JSON.
 pub(super) fn json<T: Serialize>(status: StatusCode, value: &T) -> Response {
     let mut body = Vec::with_capacity(INITIAL_BUFFER_BYTES);
     serde_json::to_writer(&mut body, value).expect("responses serialize to JSON");
-    json_body(status, body.into())
+    encoded_json_response(status, body.into())
 }
 
 /// Builds a response from a body that is already encoded as JSON.
-pub(super) fn json_body(status: StatusCode, body: Body) -> Response {
+pub(super) fn encoded_json_response(status: StatusCode, body: Body) -> Response {
     let mut response = Response::new(body);
     *response.status_mut() = status;
     response.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static("application/json"));

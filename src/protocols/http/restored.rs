@@ -34,7 +34,7 @@ fn describe_restore_state(restore: &NodeRestoreState) -> Restored {
         range: Range::new(&loss.range.start, &loss.range.end),
         is_empty: loss.is_entirely_lost,
     };
-    match (&restore.wait_for_plan, &restore.persisted_record.plan) {
+    match (&restore.plan_waiter, &restore.persisted_record.plan) {
         (Some(wait), _) => Restored {
             name: wait.restore_name().into(),
             state: RestoreState::Waiting,
@@ -47,7 +47,7 @@ fn describe_restore_state(restore: &NodeRestoreState) -> Restored {
             name: plan.restore_name.clone(),
             state: RestoreState::Decided,
             given_up: plan
-                .cluster_knowledge
+                .restored_cluster_state
                 .stores
                 .iter()
                 .filter(|store| store.state == StoreState::Lost)

@@ -13,7 +13,7 @@ use hyper::body::Body as _;
 use matrixkv_node::gateway::{AdminGateway, Exporter, Gateway, ViewerGateway};
 
 use super::{
-    authorized::{Authorized, authorize, unauthorized},
+    authorized::{AuthorizedGateway, authorize, unauthorized},
     error::ApiError,
     request::{conditions::Conditions, head::is_read_only_method},
     responses::error_response,
@@ -91,9 +91,9 @@ request_arguments! {
     Body: |_, body| mem::take(body);
 }
 
-impl HandlerArgument<Gateway> for Authorized {
+impl HandlerArgument<Gateway> for AuthorizedGateway {
     fn extract(head: &Parts, _: &mut Body, gateway: &Gateway) -> Result<Self, ApiError> {
-        authorize(head, gateway).map(Authorized)
+        authorize(head, gateway).map(AuthorizedGateway)
     }
 }
 

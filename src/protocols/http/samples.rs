@@ -69,7 +69,7 @@ impl SamplesEvent {
             let mut samples = Vec::new();
             for record in records {
                 cursor.insert(info.id, record.sequence_number);
-                if let RecordContent::Sample(sample) = record.content {
+                if let RecordContent::LoadSample(sample) = record.content {
                     let LoadSample {
                         window_ms,
                         requests_by_latency_bucket: requests,

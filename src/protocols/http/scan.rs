@@ -14,7 +14,7 @@ use matrixkv_client::api::keys::{Scanned, WANT_TTLS_HEADER};
 use matrixkv_node::{error::Error, gateway::Gateway};
 
 use super::{
-    authorized::Authorized,
+    authorized::AuthorizedGateway,
     error::ApiError,
     json_builder::{JsonBuilder, StringEncoding},
     parse,
@@ -29,7 +29,7 @@ const SCAN_ROWS_MAX: usize = 10_000;
 /// Approximate maximum size of the keys and values in a scan page, in bytes.
 const SCAN_BYTES_MAX: Threshold<usize> = threshold!("scan-page-bytes", 1 << 20);
 /// Default and maximum number of keys that one request counts. The limit lets a count finish within a client's timeout.
-const COUNT_KEYS_MAX: usize = 1_000_000;
+const KEYS_COUNTED_PER_REQUEST_MAX: usize = 1_000_000;
 
 /// Returns the start key of the next page as text. If `next` is not UTF-8, falls back to `last` (the last key of this
 /// page) followed by a zero byte, which resumes the scan at the same row.
@@ -54,7 +54,7 @@ fn encode_page(
     );
     json.push_raw(RESPONSE_PREFIX);
     for (index, (key, value)) in rows.iter().enumerate() {
-        json.field(if index == 0 { r#"{"key""# } else { r#",{"key""# }, StringEncoding::Text, key)?;
+        json.push_string_field(if index == 0 { r#"{"key""# } else { r#",{"key""# }, StringEncoding::Text, key)?;
         if detail == ScanDetail::Values {
             json.append_value_field(value)?;
         } else if detail == ScanDetail::ValuesWithTtls {
@@ -119,13 +119,13 @@ enum ScanConsistency {
 
 /// Handles `GET /scan?prefix=&start=&end=&limit=&reverse=&consistent=&cut=&keys-only=&count-only=`. The key parameters
 /// also have `-base64` forms.
-pub(super) async fn scan(Authorized(gateway): Authorized, uri: Uri, headers: HeaderMap) -> Response {
+pub(super) async fn scan(AuthorizedGateway(gateway): AuthorizedGateway, uri: Uri, headers: HeaderMap) -> Response {
     let ScanParams { range, order, rows_max, consistency, detail } = match parse_scan_params(&uri, &gateway.limits) {
         Ok(params) => params,
         Err(error) => return error_response(&error),
     };
     let wants_ttls =
-        headers.contains_key(WANT_TTLS_HEADER.0) && !gateway.is_below_version(ClusterVersion::SAFE_DEFAULTS);
+        headers.contains_key(WANT_TTLS_HEADER.0) && !gateway.is_cluster_version_below(ClusterVersion::RELEASE_0_2_0);
     let detail = if wants_ttls && detail == ScanDetail::Values { ScanDetail::ValuesWithTtls } else { detail };
     let bytes_max = SCAN_BYTES_MAX.get();
     // A consistent snapshot cannot count keys without returning them. Fetch the keys instead, and cap their number,
@@ -177,7 +177,7 @@ fn parse_scan_params(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError>
     let mut is_count_only = false;
     let mut is_consistent = None;
     let mut snapshot = None;
-    for (name, value) in parse::parameters(uri)? {
+    for (name, value) in parse::unique_query_parameters(uri)? {
         match name.as_str() {
             "start" => range.start = value.into_bytes(),
             "start-base64" => {
@@ -222,7 +222,7 @@ fn parse_scan_params(uri: &Uri, limits: &Limits) -> Result<ScanParams, ApiError>
         (false, true) if order == Order::Descending => {
             return Err(ApiError::bad_request("", "count-only and reverse exclude each other"));
         }
-        (false, true) => (ScanDetail::Count, COUNT_KEYS_MAX, COUNT_KEYS_MAX),
+        (false, true) => (ScanDetail::Count, KEYS_COUNTED_PER_REQUEST_MAX, KEYS_COUNTED_PER_REQUEST_MAX),
         (true, true) => return Err(ApiError::bad_request("", "keys-only and count-only exclude each other")),
     };
     let rows_max = limit.map_or(Ok(limit_default), |value| {

@@ -44,7 +44,7 @@ pub(super) async fn collect_usage_report(gateway: &AdminGateway) -> Top {
         };
         let seconds = window.max(RATE_WINDOW_MIN).as_secs_f64();
         for (rates, busiest) in rates.iter_mut().zip(busiest) {
-            for wire::TopEntry { name, requests, transferred_bytes: bytes } in busiest {
+            for wire::TopEntry { name, request_count: requests, transferred_bytes: bytes } in busiest {
                 let rate = rates.entry(name).or_default();
                 *rate = (rate.0 + requests as f64 / seconds, rate.1 + bytes as f64 / seconds);
             }
@@ -97,7 +97,7 @@ fn to_api_slow_request(node: &str, slow: wire::SlowRequest, names: &BTreeMap<Sto
 fn describe_latency_breakdown(attempts: SlowAttempts, names: &BTreeMap<StoreId, String>) -> String {
     let SlowAttempts {
         queue_time: queued,
-        earlier_count_and_duration: (count, before),
+        earlier_attempts: (count, before),
         retry_reason,
         last_attempt: (store, waited),
     } = attempts;

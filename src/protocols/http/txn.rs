@@ -36,15 +36,19 @@ pub(super) async fn txn(gateway: &Gateway, head: &Parts, body: Body) -> Result<R
     // pool, so reserve no more than the pool's capacity minus that amount. Otherwise the two reservations of a large
     // transaction could never fit together, even in an otherwise unused pool.
     let charged_bytes = capacity_beyond_body.min(entries * ENTRY_OVERHEAD_BYTES);
-    let _entries =
-        gateway.budget.request_body_bytes.try_reserve(charged_bytes).map_err(|full| ApiError::for_key("", full))?;
+    let _entries = gateway
+        .resource_pools
+        .request_body_bytes
+        .try_reserve(charged_bytes)
+        .map_err(|full| ApiError::for_key("", full))?;
     let _in_flight = gateway.admit("txn").map_err(|full| ApiError::for_key("", full))?;
     let then = TxnBranchSummary::from_steps(then);
     let otherwise = TxnBranchSummary::from_steps(otherwise);
     let id = match session {
-        Some(session) => {
-            Some(WriteId::in_session(session.to_write_sequence(gateway.caller(), gateway.env.unix_time())?, &program))
-        }
+        Some(session) => Some(WriteId::from_session_sequence(
+            session.to_write_sequence(gateway.caller(), gateway.env.unix_time())?,
+            &program,
+        )),
         None => idempotency_key.map(|idempotency_key| {
             program.deduplication_id(idempotency_key.as_bytes()).with_idempotency_key(idempotency_key.as_bytes())
         }),
@@ -103,7 +107,7 @@ fn encode_response(
 fn write_result(json: &mut JsonBuilder<'_>, result: StepResult, has_number: bool) -> Result<(), PoolExhausted> {
     match result {
         StepResult::Found(None) => write_found_and_version(json, false, None),
-        StepResult::Found(Some(FoundValue { value, version, millis_left })) => {
+        StepResult::Found(Some(FoundValue { value, version, remaining_ttl_millis: millis_left })) => {
             write_found_and_version(json, true, Some(version));
             json.append_value_field(&value)?;
             if let Some(millis) = millis_left {

@@ -74,7 +74,7 @@ fn upgrade_status(gateway: &ViewerGateway, status: &ClusterStatus) -> Result<Upg
         name: store.name.clone(),
         build: store.newest_supported_version().0,
         folder: store.data_dir_version.0,
-        holds: store.held_back_cluster_version.is_some(),
+        holds: store.supported_version_without_hold.is_some(),
     };
     let nodes: Vec<_> = status.stores.iter().filter(|store| !store.state.is_lost_or_removed()).map(node).collect();
     let newest_version =

@@ -94,7 +94,10 @@ fn parse_user_change(change: Change, now: Duration) -> Result<ParsedUserChange, 
         Change::Rotate { name, token_hash, keep_old } => {
             let keep_old = parse_user_duration(&keep_old)
                 .map_err(|reason| ApiError::bad_request("", format!("keep-old: {reason}")))?;
-            ParsedUserChange::Edit(name, UserEdit::Rotate { token_hash: parse_token_hash(&token_hash)?, now, keep_old })
+            ParsedUserChange::Edit(
+                name,
+                UserEdit::RotateToken { token_hash: parse_token_hash(&token_hash)?, now, keep_old },
+            )
         }
         Change::Grant { name, rights } => ParsedUserChange::Edit(name, UserEdit::Grant(non_empty_rights(rights)?)),
         Change::Revoke { name, rights } => ParsedUserChange::Edit(name, UserEdit::Revoke(non_empty_rights(rights)?)),

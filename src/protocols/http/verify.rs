@@ -15,17 +15,17 @@ use matrixkv_node::{
 use super::{error::ApiError, ranges::read_json_object, responses::json};
 
 pub(super) async fn get_verification_progress(gateway: ViewerGateway) -> Result<Response, ApiError> {
-    require_registered(&gateway)?;
+    require_node_registered(&gateway)?;
     Ok(progress_response(&gateway, gateway.disk_reports().await).await)
 }
 
 pub(super) async fn start_verification(gateway: AdminGateway, body: Body) -> Result<Response, ApiError> {
     let Verify { delete_lost } = read_json_object(&gateway, body).await?;
-    require_registered(&gateway)?;
-    Ok(progress_response(&gateway, gateway.verify(delete_lost).await).await)
+    require_node_registered(&gateway)?;
+    Ok(progress_response(&gateway, gateway.scrub_or_discard_lost_values(delete_lost).await).await)
 }
 
-fn require_registered(gateway: &Gateway) -> Result<(), ApiError> {
+fn require_node_registered(gateway: &Gateway) -> Result<(), ApiError> {
     if gateway.cluster_version().is_none() {
         return Err(Error::new(Cause::Starting, "this node has not registered with Prophet yet").into());
     }
@@ -57,7 +57,7 @@ fn store_verification_progress((info, report): (StoreInfo, Option<DiskReport>)) 
         Some(_) => ScrubState::Reading,
     };
     let DiskReport {
-        corrupt_values,
+        corrupt_value_count: corrupt_values,
         corrupt_keys: keys,
         repaired_value_count: repaired,
         corrupt_file,

@@ -36,7 +36,9 @@ pub(super) fn readiness_json<'a>(
             let code = match state {
                 NodeState::Stopping => ErrorCode::Stopping,
                 NodeState::Starting(_) => ErrorCode::Starting,
-                _ if checks.iter().any(|check| check.name == "store" && check.fails()) => ErrorCode::Starting,
+                _ if checks.iter().any(|check| check.name == "store" && check.blocks_readiness()) => {
+                    ErrorCode::Starting
+                }
                 NodeState::Isolated | NodeState::DiskFull | NodeState::Serving => ErrorCode::Unavailable,
             };
             (StatusCode::SERVICE_UNAVAILABLE, Ready { status: "not ready", error, code: Some(code), checks: views })
@@ -66,8 +68,8 @@ pub(super) fn store_shards_json(store: StoreId, routes: Vec<ShardRoute>, quarant
 
 /// Lists all shards of the cluster. A shard that `diagnosis` reports as unavailable is shown without a leader.
 pub(super) fn cluster_shards_json(mut cluster: ClusterStatus, diagnosis: &Diagnosis) -> Shards {
-    cluster.routes.iter_mut().for_each(|route| diagnosis.correct_leader(route));
-    let mut shards = store_shards_json(cluster.store, cluster.routes, &cluster.quarantined_replicas);
+    cluster.routes.iter_mut().for_each(|route| diagnosis.fix_stale_leader(route));
+    let mut shards = store_shards_json(cluster.local_store, cluster.routes, &cluster.quarantined_replicas);
     for shard in shards.shards.iter_mut().flatten() {
         shard.unserved = diagnosis.unavailable_reason(ShardId(shard.shard_id)).map(|reason| match reason {
             health::UnavailableReason::NoMajority => Unserved::NoMajority,
@@ -159,7 +161,7 @@ fn store_json(store: &StoreInfo) -> Store {
         leader_count: store.leader_count,
         state,
         last_heartbeat_ms_ago: store.heartbeat_age_ms,
-        silent: store.is_silent(),
+        silent: store.is_down_or_unresponsive(),
     }
 }
 
@@ -173,5 +175,10 @@ pub(super) fn prophet_status_json(status: &ClusterStatus) -> Prophet {
         voter: member.voter,
     };
     let members = status.members.iter().map(member).collect();
-    Prophet { fresh: status.is_fresh_from_prophet, cluster_id: status.cluster.0, leader: status.leader.0, members }
+    Prophet {
+        fresh: status.is_fresh_from_prophet,
+        cluster_id: status.cluster.0,
+        leader: status.prophet_leader.0,
+        members,
+    }
 }

@@ -43,7 +43,7 @@ impl WriteOptions {
         let session = ClientSession::from_headers(headers)?;
         // A client session stores only one result for each write. Reject conditions that may take several write
         // attempts to evaluate, such as a list of several ETags.
-        if session.is_some() && !conditions.fit_one_conditional_write() {
+        if session.is_some() && !conditions.can_check_in_one_write() {
             let reason = "client-session: a session supports only if-match with one ETag or *, and if-none-match: *";
             return Err(ApiError::bad_request("", reason));
         }
@@ -66,12 +66,12 @@ impl WriteOptions {
             Some(session) => write.in_session(session.to_write_sequence(gateway.caller(), gateway.env.unix_time())?),
             None => write,
         };
-        let _in_flight = gateway.admit(write.name()).map_err(|full| ApiError::for_key(name, full))?;
+        let _in_flight = gateway.admit(write.operation_name()).map_err(|full| ApiError::for_key(name, full))?;
         planted!(CheckConditionBeforeProposal, let write = {
             let read = wire::Read { key: write.key.clone(), requested_fields: wire::ReadDetail::Version };
             let found = if write.needs_shard_time() { None } else { gateway.read(read).await.ok() };
-            let holds = found.is_some_and(|found| write.when.holds(found.map(|found| found.version)));
-            wire::Write { when: if holds { When::Always } else { write.when }, ..write }
+            let holds = found.is_some_and(|found| write.precondition.holds(found.map(|found| found.version)));
+            wire::Write { precondition: if holds { When::Always } else { write.precondition }, ..write }
         });
         let deadline = gateway.env.now() + gateway.limits.request_deadline;
         let mut result = gateway.write(write).await;
@@ -97,7 +97,7 @@ impl WriteOptions {
         }
         Err(ApiError::for_key(
             name,
-            Error::new(Cause::Contended, "the key was not changed in time; If-Match with one ETag is faster"),
+            Error::new(Cause::KeyContended, "the key was not changed in time; If-Match with one ETag is faster"),
         ))
     }
 
@@ -106,7 +106,7 @@ impl WriteOptions {
     /// the same result as before.
     fn build_attempt(&self, key: &Bytes, edit: &Edit, when: When, attempt: u8) -> wire::Write {
         let plain = wire::Write::unconditional(key.clone(), edit.clone());
-        let write = wire::Write { when, ttl: self.ttl, reply_detail: WriteReplyDetail::Version, ..plain };
+        let write = wire::Write { precondition: when, ttl: self.ttl, reply_detail: WriteReplyDetail::Version, ..plain };
         match &self.idempotency_key {
             // Give each attempt its own idempotency key, by appending `attempt` zero bytes to the client's. Header
             // values cannot contain zero bytes, so the result cannot collide with another request's idempotency key.

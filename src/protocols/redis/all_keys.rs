@@ -17,7 +17,7 @@ use matrixkv_node::{
 };
 
 use super::{
-    batch::{CommandBatch, CommandError, ReservedReply},
+    batch::{CommandBatch, CommandError, ReplyWithReservation},
     empty_key,
     glob::GlobPattern,
     resp::Reply,
@@ -48,7 +48,7 @@ pub(super) async fn scan_page(
     start: Bytes,
     rows_max: usize,
 ) -> Result<(Vec<Bytes>, Option<Bytes>), Error> {
-    let wanted = pattern.map_or_else(KeyRange::all, |pattern| pattern.range(gateway.limits.key_bytes_max));
+    let wanted = pattern.map_or_else(KeyRange::all, |pattern| pattern.covering_key_range(gateway.limits.key_bytes_max));
     let Some(range) = wanted.intersection(&KeyRange { start: start.to_vec(), end: Vec::new() }) else {
         return Ok((Vec::new(), None));
     };
@@ -87,7 +87,7 @@ pub(super) async fn count_all_keys(gateway: &Gateway) -> Result<Reply, Error> {
 
 /// Statistics for `INFO keyspace`, covering the keys that the caller may read.
 pub(super) struct KeyspaceStats {
-    pub keys: usize,
+    pub key_count: usize,
     /// The number of keys with a TTL. This number and the mean TTL are estimated from a sample.
     pub keys_with_ttl: usize,
     pub mean_ttl_millis: u64,
@@ -121,10 +121,14 @@ pub(super) async fn keyspace_stats(gateway: &Gateway) -> Result<Option<KeyspaceS
     let mut ttls = Vec::new();
     for key in &sample {
         let found = gateway.read(Read { key: key.clone(), requested_fields: ReadDetail::VersionAndTtl }).await?;
-        ttls.extend(found.and_then(|found| found.millis_left));
+        ttls.extend(found.and_then(|found| found.remaining_ttl_millis));
     }
     let mean_ttl_millis = ttls.iter().sum::<u64>() / ttls.len().max(1) as u64;
-    Ok(Some(KeyspaceStats { keys: count, keys_with_ttl: count * ttls.len() / sample.len().max(1), mean_ttl_millis }))
+    Ok(Some(KeyspaceStats {
+        key_count: count,
+        keys_with_ttl: count * ttls.len() / sample.len().max(1),
+        mean_ttl_millis,
+    }))
 }
 
 /// A scan filter that keeps the keys matching a pattern, and reserves memory for them.
@@ -147,7 +151,7 @@ impl KeyFilter for MatchingKeys<'_> {
 
     fn reserve_memory(&self, keys: usize, bytes: usize) -> Result<(), Error> {
         let bytes = bytes + keys * KEY_OVERHEAD_BYTES;
-        if bytes > KEYS_REPLY_BYTES_MAX.min(self.batch.gateway.budget.response_bytes.size()) {
+        if bytes > KEYS_REPLY_BYTES_MAX.min(self.batch.gateway.resource_pools.response_bytes.size()) {
             return Err(Error::invalid("too many keys match; use SCAN instead"));
         }
         let mut memory = lock(&self.memory_reservation);
@@ -161,12 +165,12 @@ impl KeyFilter for MatchingKeys<'_> {
 }
 
 /// Handles `KEYS`.
-pub(super) async fn keys(batch: &CommandBatch, pattern: &GlobPattern) -> Result<ReservedReply, CommandError> {
+pub(super) async fn keys(batch: &CommandBatch, pattern: &GlobPattern) -> Result<ReplyWithReservation, CommandError> {
     let matching = MatchingKeys { batch, pattern, memory_reservation: Mutex::new(Ok(Reservation::default())) };
-    let found = batch.gateway.all_keys(pattern.range(batch.gateway.limits.key_bytes_max), &matching).await;
+    let found = batch.gateway.all_keys(pattern.covering_key_range(batch.gateway.limits.key_bytes_max), &matching).await;
     let memory = matching.memory_reservation.into_inner().expect("lock poisoned")?;
-    let keys = found?.into_iter().map(empty_key::to_client_key).map(Reply::Text);
-    Ok(ReservedReply { reply: Reply::List(keys.collect()), memory })
+    let keys = found?.into_iter().map(empty_key::to_client_key).map(Reply::BulkString);
+    Ok(ReplyWithReservation { reply: Reply::List(keys.collect()), memory })
 }
 
 /// Handles `FLUSHDB` and `FLUSHALL`, by deleting all keys that the caller may write.

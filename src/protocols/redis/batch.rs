@@ -12,7 +12,7 @@ use matrixkv_base::{
 };
 use matrixkv_env::within;
 use matrixkv_node::{
-    budget::{Pool, PoolExhausted, Reservation},
+    budget::{PermitPool, PoolExhausted, Reservation},
     error::{Cause, Error},
     gateway::{Gateway, InFlightRequestGuard},
 };
@@ -67,15 +67,15 @@ pub(super) struct CommandBatch {
 }
 
 /// A reply, together with the memory reserved for it.
-pub(super) struct ReservedReply {
+pub(super) struct ReplyWithReservation {
     pub reply: Reply,
     pub memory: Reservation,
 }
 
-impl From<Reply> for ReservedReply {
+impl From<Reply> for ReplyWithReservation {
     /// Wraps a reply without reserving memory. The reply must be small, or share its bytes with the request.
-    fn from(reply: Reply) -> ReservedReply {
-        ReservedReply { reply, memory: Reservation::default() }
+    fn from(reply: Reply) -> ReplyWithReservation {
+        ReplyWithReservation { reply, memory: Reservation::default() }
     }
 }
 
@@ -172,11 +172,11 @@ impl CommandBatch {
     }
 
     /// Counts the hits and misses in the reply to `GET` or `MGET`.
-    pub fn record_hits(&mut self, reply: &Reply) {
+    pub fn record_hits_and_misses(&mut self, reply: &Reply) {
         match reply {
-            Reply::Text(_) => self.keyspace_hits += 1,
+            Reply::BulkString(_) => self.keyspace_hits += 1,
             Reply::Nil => self.keyspace_misses += 1,
-            Reply::List(replies) => replies.iter().for_each(|reply| self.record_hits(reply)),
+            Reply::List(replies) => replies.iter().for_each(|reply| self.record_hits_and_misses(reply)),
             _ => {}
         }
     }
@@ -266,20 +266,27 @@ impl CommandBatch {
     /// Resizes `memory` to cover a reply of `bytes` bytes, without waiting.
     pub fn try_reserve_reply(&self, memory: &mut Reservation, bytes: usize) -> Result<(), CommandError> {
         let charged_bytes = if self.needs_memory_reservation(bytes) { bytes } else { 0 };
-        let more = charged_bytes.saturating_sub(memory.size());
+        let more = charged_bytes.saturating_sub(memory.reserved_units());
         // Leave half of the memory pool free while several lanes of a pipeline run concurrently. Replies are sent in
         // order, so this reply keeps its memory until all earlier commands have replied. If it took the last memory, an
         // earlier command in another lane could never get any.
-        if self.parallel_lane_count > 1 && more > 0 && !self.gateway.budget.response_bytes.would_stay_half_free(more) {
+        if self.parallel_lane_count > 1
+            && more > 0
+            && !self.gateway.resource_pools.response_bytes.would_stay_half_free(more)
+        {
             return Err(CommandError::NeedsMemory(bytes));
         }
-        self.gateway.budget.response_bytes.resize(memory, charged_bytes).map_err(|_| CommandError::NeedsMemory(bytes))
+        self.gateway
+            .resource_pools
+            .response_bytes
+            .resize(memory, charged_bytes)
+            .map_err(|_| CommandError::NeedsMemory(bytes))
     }
 
     /// Resizes `memory` to `bytes` in `pool`, waiting for other commands to free memory if necessary.
     pub async fn wait_to_reserve_memory(
         &self,
-        pool: &Pool,
+        pool: &PermitPool,
         memory: &mut Reservation,
         bytes: usize,
     ) -> Result<(), Error> {
@@ -297,9 +304,9 @@ impl CommandBatch {
 
     /// Runs `work`, and retries it whenever it lacks the memory for its reply. The connection must not hold another
     /// large reply meanwhile.
-    pub async fn retry_on_memory_shortage<F>(&self, work: impl Fn() -> F) -> Result<ReservedReply, Error>
+    pub async fn retry_on_memory_shortage<F>(&self, work: impl Fn() -> F) -> Result<ReplyWithReservation, Error>
     where
-        F: Future<Output = Result<ReservedReply, CommandError>>,
+        F: Future<Output = Result<ReplyWithReservation, CommandError>>,
     {
         loop {
             match work().await {
@@ -309,8 +316,12 @@ impl CommandBatch {
                     return Err(Error::from(PoolExhausted));
                 }
                 Err(CommandError::NeedsMemory(bytes)) => {
-                    self.wait_to_reserve_memory(&self.gateway.budget.response_bytes, &mut Reservation::default(), bytes)
-                        .await?
+                    self.wait_to_reserve_memory(
+                        &self.gateway.resource_pools.response_bytes,
+                        &mut Reservation::default(),
+                        bytes,
+                    )
+                    .await?
                 }
             }
         }

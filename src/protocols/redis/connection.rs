@@ -28,10 +28,10 @@ use super::{
     cursors::ScanCursors,
     draft::KeyCommand,
     group_limits::{PipelineLimits, PipelineOrder},
-    info::PortStats,
+    info::RedisPortStats,
     parse::{Command, parse},
     pipeline::Pipeline,
-    resp::{ProtocolError, Reply, Request, RequestLimits, RequestParser, SkipReason},
+    resp::{ArgsDiscardReason, ProtocolError, Reply, Request, RequestLimits, RequestParser},
     sentinel::SentinelAddresses,
     session::{ServerState, Session},
     socket::{IDLE_TIMEOUT, Socket},
@@ -42,7 +42,7 @@ const BATCH_REQUESTS_MAX: Threshold<usize> = threshold!("pipeline-requests", 102
 /// The memory in bytes of pending requests at which a batch stops reading more from the socket.
 const BATCH_BYTES_MAX: Threshold<usize> = threshold!("pipeline-bytes", 1 << 20);
 /// The maximum number of arguments in one request.
-const ARGS_MAX: usize = 65_536;
+const ARGS_PER_REQUEST_MAX: usize = 65_536;
 /// The request limits for unauthenticated clients, which must not be able to exhaust the node's memory.
 const UNAUTHENTICATED_LIMITS: RequestLimits = RequestLimits { arg_bytes_max: 16 << 10, arg_count_max: 64 };
 /// How long a node that is shutting down continues to execute the commands of a pipeline.
@@ -71,7 +71,8 @@ pub(crate) async fn serve(
 ) {
     let addresses =
         SentinelAddresses::new(port.address(), &config.addr_advertise_client, config.redis_advertise_addr.as_deref());
-    let stats = PortStats { started_at: gateway.env.now(), port: addresses.direct.port, ..PortStats::default() };
+    let stats =
+        RedisPortStats { started_at: gateway.env.now(), port: addresses.listening.port, ..RedisPortStats::default() };
     let (scripts, connections) = Default::default();
     let shared = Arc::new(ServerState {
         cursors,
@@ -122,7 +123,7 @@ impl UnansweredRequests {
         let bytes = (self.buffered_request_bytes + self.parser.partial_request_bytes())
             .saturating_sub(UNCHARGED_BUFFER_BYTES_MAX);
         gateway
-            .budget
+            .resource_pools
             .request_body_bytes
             .resize(&mut self.memory, bytes.next_multiple_of(UNCHARGED_BUFFER_BYTES_MAX))
             .is_ok()
@@ -132,7 +133,7 @@ impl UnansweredRequests {
     fn read_batch(&mut self, gateway: &Gateway, socket: &mut Socket) -> Result<(), ProtocolError> {
         let is_authenticated = gateway.caller().require_role(Role::Client).is_ok();
         let allowed = if is_authenticated {
-            RequestLimits { arg_bytes_max: gateway.limits.body_bytes_max, arg_count_max: ARGS_MAX }
+            RequestLimits { arg_bytes_max: gateway.limits.body_bytes_max, arg_count_max: ARGS_PER_REQUEST_MAX }
         } else {
             UNAUTHENTICATED_LIMITS
         };
@@ -146,12 +147,12 @@ impl UnansweredRequests {
             let fits = self.reserve_memory(gateway);
             match request {
                 Some(request) if !fits && bytes > UNCHARGED_BUFFER_BYTES_MAX => {
-                    self.requests.push(request.skip(SkipReason::NoMemory))
+                    self.requests.push(request.skip(ArgsDiscardReason::NoMemory))
                 }
                 Some(request) => self.requests.push(request),
                 None if self.requests.is_empty() => {
                     if !fits && self.parser.partial_request_bytes() > UNCHARGED_BUFFER_BYTES_MAX {
-                        self.parser.skip(SkipReason::NoMemory);
+                        self.parser.skip(ArgsDiscardReason::NoMemory);
                         self.reserve_memory(gateway);
                     }
                     break;
@@ -161,7 +162,7 @@ impl UnansweredRequests {
                         self.buffered_request_bytes + self.parser.partial_request_bytes() < BATCH_BYTES_MAX.get();
                     if !(fits
                         && is_short
-                        && gateway.budget.request_body_bytes.would_stay_half_free(0)
+                        && gateway.resource_pools.request_body_bytes.would_stay_half_free(0)
                         && socket.try_read())
                     {
                         break;
@@ -204,14 +205,14 @@ async fn serve_requests(session: &mut Session, socket: &mut Socket) -> Result<()
         if requests.is_empty() && parse_result.is_ok() {
             probe!(Protocols, pending.parser.has_partial_request(), "a Redis request arrives in parts");
             socket.mark_waiting_for_request(pending.parser.has_partial_request());
-            let is_open = match pending.memory.size() {
+            let is_open = match pending.memory.reserved_units() {
                 0 => socket.read().await?,
                 _ => within(&gateway.env, IDLE_TIMEOUT, socket.read()).await.ok_or(DisconnectReason::IdleTimeout)??,
             };
             // After a script with an unknown outcome, keep the connection open briefly. The django-redis client
             // increments with a Lua script, and on an error repeats the increment with plain commands, which could
-            // count twice. `Session::reject_script_fallback` can reject these commands only if they arrive on this
-            // connection.
+            // count twice. `Session::reject_exists_after_uncertain_script` can reject these commands only if they
+            // arrive on this connection.
             let expects_more = is_pipeline || session.is_script_outcome_unknown();
             if !(is_open || expects_more && socket.read_with_short_timeout().await) {
                 return Ok(());
@@ -256,7 +257,7 @@ async fn execute_batch(
 ) -> io::Result<()> {
     let mut pipeline = Pipeline::default();
     for request in requests {
-        if matches!(request, Request::ArgsDiscarded(_, SkipReason::NoMemory)) {
+        if matches!(request, Request::ArgsDiscarded(_, ArgsDiscardReason::NoMemory)) {
             // This request was skipped for lack of memory, and may have been a write. Record it as a failed write,
             // which makes the pipeline's later writes fail too. The commands queued before it must not be affected, so
             // run them first.
@@ -264,7 +265,7 @@ async fn execute_batch(
             batch.record_failed_write(&Error::from(PoolExhausted));
         }
         let command = parse_request(request, session, batch).inspect(|command| session.record_command(command));
-        match command.and_then(|command| session.reject_script_fallback(command)) {
+        match command.and_then(|command| session.reject_exists_after_uncertain_script(command)) {
             Ok(Command::OnKeys(name, KeyCommand::PerKey(on_keys))) if !session.is_queueing() => {
                 pipeline.add(name, on_keys);
             }
@@ -297,10 +298,10 @@ fn parse_request(request: Request, session: &mut Session, batch: &CommandBatch) 
         Request::ArgsDiscarded(name, reason) => (name, reason),
     };
     let failure = match reason {
-        SkipReason::TooLong => Error::invalid(format!(
-            "the request has more than {max} bytes (limits.body-bytes-max) or {ARGS_MAX} arguments"
+        ArgsDiscardReason::TooLong => Error::invalid(format!(
+            "the request has more than {max} bytes (limits.body-bytes-max) or {ARGS_PER_REQUEST_MAX} arguments"
         )),
-        SkipReason::NoMemory => Error::from(PoolExhausted),
+        ArgsDiscardReason::NoMemory => Error::from(PoolExhausted),
     };
     session.record_failure(name, &failure);
     Err(batch.error_reply(&batch.gateway.caller().require_role(Role::Client).err().unwrap_or(failure)))

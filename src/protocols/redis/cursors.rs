@@ -18,7 +18,7 @@ use matrixkv_node::gateway::Gateway;
 const CURSORS_MAX: usize = 16_384;
 /// A `SCAN` cursor counts as stale once this many newer cursors have been issued to the same connection. Stale cursors
 /// are evicted first, so a long scan evicts its own old cursors rather than those of other connections.
-const RECENT_CURSORS_MAX: usize = 8;
+const FRESH_CURSORS_PER_CONNECTION_MAX: usize = 8;
 /// The maximum total size in bytes of the keys in the cursor table.
 const CURSOR_TABLE_BYTES_MAX: usize = 4 << 20;
 /// How often a scan may restart after losing its position. Without a limit, a scan that alternates between nodes that
@@ -36,7 +36,7 @@ const CURSOR_NUMBER_MIN: u64 = 1 << 52;
 struct ScanCursorFields {
     restart_count: u64,
     /// The low bits of the store id of the node that issued this cursor.
-    issuer: u64,
+    issuer_store_id_bits: u64,
     /// The serial number under which the issuing node has stored the key at which the scan resumes.
     resume_key_serial: u64,
 }
@@ -46,19 +46,19 @@ impl ScanCursorFields {
         let rest = cursor_number.checked_sub(CURSOR_NUMBER_MIN).filter(|rest| *rest < CURSOR_NUMBER_MIN)?;
         Some(ScanCursorFields {
             restart_count: rest / CURSOR_SERIAL_MODULUS / CURSOR_STORE_ID_MODULUS,
-            issuer: rest / CURSOR_SERIAL_MODULUS % CURSOR_STORE_ID_MODULUS,
+            issuer_store_id_bits: rest / CURSOR_SERIAL_MODULUS % CURSOR_STORE_ID_MODULUS,
             resume_key_serial: rest % CURSOR_SERIAL_MODULUS,
         })
     }
 
     fn to_cursor_number(self) -> u64 {
         CURSOR_NUMBER_MIN
-            + (self.restart_count * CURSOR_STORE_ID_MODULUS + self.issuer) * CURSOR_SERIAL_MODULUS
+            + (self.restart_count * CURSOR_STORE_ID_MODULUS + self.issuer_store_id_bits) * CURSOR_SERIAL_MODULUS
             + self.resume_key_serial
     }
 
     fn may_be_issued_by(self, store: StoreId) -> bool {
-        self.issuer == store.0 % CURSOR_STORE_ID_MODULUS
+        self.issuer_store_id_bits == store.0 % CURSOR_STORE_ID_MODULUS
     }
 }
 
@@ -94,7 +94,7 @@ impl CursorTable {
             *self = CursorTable::default();
         }
         let mut recent = lock(&recent.0);
-        if recent.len() == RECENT_CURSORS_MAX {
+        if recent.len() == FRESH_CURSORS_PER_CONNECTION_MAX {
             self.stale_cursor_serials
                 .extend(recent.pop_front().filter(|oldest| self.resume_keys_by_serial.contains_key(oldest)));
         }
@@ -127,7 +127,7 @@ impl ScanCursors {
         let serial = lock(&self.0).add_cursor(key, gateway.random_below(CURSOR_SERIAL_MODULUS), recent);
         ScanCursorFields {
             restart_count,
-            issuer: gateway.store().0 % CURSOR_STORE_ID_MODULUS,
+            issuer_store_id_bits: gateway.store().0 % CURSOR_STORE_ID_MODULUS,
             resume_key_serial: serial,
         }
         .to_cursor_number()
@@ -195,7 +195,7 @@ mod tests {
     fn the_highest_cursor_is_exact_as_a_floating_point_number() {
         let highest = ScanCursorFields {
             restart_count: SCAN_RESTARTS_MAX,
-            issuer: CURSOR_STORE_ID_MODULUS - 1,
+            issuer_store_id_bits: CURSOR_STORE_ID_MODULUS - 1,
             resume_key_serial: CURSOR_SERIAL_MODULUS - 1,
         };
         assert_eq!(ScanCursorFields::parse(highest.to_cursor_number() as f64 as u64), Some(highest));

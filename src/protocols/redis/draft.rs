@@ -94,7 +94,7 @@ impl KeyCommand {
     }
 
     /// Returns the total size of the command's keys and values, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn key_and_value_bytes(&self) -> usize {
         self.key_uses()
             .map(|(key, _)| key.len())
             .chain(self.single_key_commands().iter().map(|(_, command)| command.value_argument_bytes()))
@@ -188,7 +188,7 @@ impl TxnWorkingSet {
     }
 
     /// Returns the net change to each key that the commands have written.
-    pub fn changes(self) -> BTreeMap<Bytes, Change> {
+    pub fn into_changes(self) -> BTreeMap<Bytes, Change> {
         self.working_keys
             .into_iter()
             .filter_map(|(key, working_key)| Some((key, working_key.into_net_change()?)))
@@ -229,9 +229,9 @@ impl TxnWorkingSet {
     fn edit<T>(&mut self, key: &Bytes, edit: impl FnOnce(&mut WorkingKey) -> T) -> T {
         let working_key =
             self.working_keys.get_mut(key).expect("the working copy contains every key that its commands use");
-        self.written_bytes -= working_key.written_bytes();
+        self.written_bytes -= working_key.value_bytes_to_write();
         let result = edit(working_key);
-        self.written_bytes += working_key.written_bytes();
+        self.written_bytes += working_key.value_bytes_to_write();
         result
     }
 }

@@ -1,6 +1,6 @@
 //! The errors of commands, and their Redis error replies. Clients act on the first word of a reply.
 
-use matrixkv_node::error::{Cause, Error, Outcome};
+use matrixkv_node::error::{Cause, Error, FailureOutcome};
 
 use super::resp::Reply;
 
@@ -34,7 +34,7 @@ impl From<InvalidCommand> for Reply {
 /// Returns the error reply for a failed command. `is_unpipelined` is whether the client waits for this reply before it
 /// sends anything else.
 pub(super) fn to_error_reply(error: &Error, is_unpipelined: bool) -> Reply {
-    if error.outcome() == Outcome::Unknown {
+    if error.outcome() == FailureOutcome::Unknown {
         return Reply::Error(format!("UNKNOWN the command may have happened: {error}"));
     }
     Reply::Error(match error.cause() {
@@ -47,10 +47,10 @@ pub(super) fn to_error_reply(error: &Error, is_unpipelined: bool) -> Reply {
         | Cause::NoMajority
         | Cause::Unavailable
         | Cause::ProphetUnavailable
-        | Cause::Contended
+        | Cause::KeyContended
         | Cause::IdempotencyLimitReached { .. }
         | Cause::Overloaded
-        | Cause::NoMemory
+        | Cause::MemoryPoolExhausted
         | Cause::DiskFull { .. }
         | Cause::ValueLost
         | Cause::Internal => {

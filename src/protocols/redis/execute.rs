@@ -5,11 +5,11 @@ use matrixkv_base::wire::{Op, Write, WriteReplyDetail};
 use matrixkv_node::{budget::Reservation, error::Error};
 
 use super::{
-    batch::{CommandBatch, CommandError, ReservedReply},
+    batch::{CommandBatch, CommandError, ReplyWithReservation},
     draft::{KeyCommand, PerKeyCommand, ReplyCombiner, check_part_sizes},
     resp::Reply,
     single_key::SingleKeyCommand,
-    transaction::{TxnCommand, plain_read},
+    transaction::{TxnCommand, read_without_shard_revision},
 };
 
 impl CommandBatch {
@@ -17,7 +17,7 @@ impl CommandBatch {
     pub async fn run_per_key_command(
         &self,
         on_keys @ (keys, combiner): &PerKeyCommand,
-    ) -> Result<ReservedReply, CommandError> {
+    ) -> Result<ReplyWithReservation, CommandError> {
         keys.iter().try_for_each(|(key, command)| self.gateway.caller().require_key_access(key, command.is_read()))?;
         check_part_sizes(keys, &self.gateway.limits).map_err(|error| Error::invalid(error.to_string()))?;
         let [(key, command)] = &keys[..] else {
@@ -29,7 +29,7 @@ impl CommandBatch {
         // a write has already taken effect, and its memory was reserved beforehand.
         self.try_reserve_reply(&mut memory, reply.bytes())
             .or_else(|error| if command.is_read() { Err(error) } else { Ok(()) })?;
-        Ok(ReservedReply { reply: combiner.merge(vec![reply]), memory })
+        Ok(ReplyWithReservation { reply: combiner.merge(vec![reply]), memory })
     }
 
     /// Runs a command on one key. Any memory reserved for the reply is stored in `memory`.
@@ -66,12 +66,12 @@ impl CommandBatch {
         write: &Write,
         memory: &mut Reservation,
     ) -> Result<Option<Reply>, CommandError> {
-        let pool = &self.gateway.budget.response_bytes;
+        let pool = &self.gateway.resource_pools.response_bytes;
         let longest = self.gateway.limits.value_bytes_max;
         if pool.would_stay_half_free(longest) && pool.resize(memory, longest).is_ok() {
             return Ok(None);
         }
-        let found = plain_read(&self.gateway, &write.key).await?.found_value;
+        let found = read_without_shard_revision(&self.gateway, &write.key).await?.found_value;
         let (version, old) = found.map(|found| (found.version, found.value)).unzip();
         let reply = Reply::text_or_nil(old);
         // Reserve memory only if no other commands of the pipeline are running concurrently. Replies are sent in order,
@@ -82,7 +82,7 @@ impl CommandBatch {
             return Err(CommandError::NeedsMemory(reply.bytes()));
         }
         self.try_reserve_reply(memory, reply.bytes())?;
-        if !write.when.holds(version) || self.write_if_version(version, write.clone()).await? {
+        if !write.precondition.holds(version) || self.write_if_version(version, write.clone()).await? {
             return Ok(Some(reply));
         }
         // Another client changed the key between the read and the conditional write, and that could happen again on
@@ -93,7 +93,7 @@ impl CommandBatch {
         if !may_reserve {
             return Err(CommandError::NeedsMemory(longest));
         }
-        self.wait_to_reserve_memory(&self.gateway.budget.response_bytes, memory, longest).await?;
+        self.wait_to_reserve_memory(&self.gateway.resource_pools.response_bytes, memory, longest).await?;
         Ok(None)
     }
 }

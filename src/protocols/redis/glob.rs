@@ -71,7 +71,7 @@ impl GlobPattern {
     }
 
     /// Returns a key range that contains all matching keys of at most `key_bytes_max` bytes.
-    pub fn range(&self, key_bytes_max: usize) -> KeyRange {
+    pub fn covering_key_range(&self, key_bytes_max: usize) -> KeyRange {
         KeyRange::of_prefix(&self.prefix[..self.prefix.len().min(key_bytes_max)])
     }
 
@@ -143,7 +143,7 @@ mod tests {
 
     fn matches(pattern: &[u8], text: &[u8]) -> bool {
         let pattern = GlobPattern::new(pattern).unwrap();
-        assert!(!pattern.matches(text) || pattern.range(200).contains(text), "a scan would miss the key");
+        assert!(!pattern.matches(text) || pattern.covering_key_range(200).contains(text), "a scan would miss the key");
         pattern.matches(text)
     }
 

@@ -18,7 +18,7 @@ const KEY_COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The statistics of the Redis port, as reported by `INFO`.
 #[derive(Default)]
-pub(super) struct PortStats {
+pub(super) struct RedisPortStats {
     pub started_at: Instant,
     pub port: u16,
     /// The total number of connections accepted.
@@ -37,7 +37,7 @@ fn contains_any(wanted: &[Bytes], names: &[&str]) -> bool {
 
 /// Returns the reply to `INFO` with the `wanted` sections. Keys are counted only on explicit request, since clients
 /// send `INFO` whenever they connect.
-pub(super) async fn info(wanted: &[Bytes], gateway: &Gateway, stats: &PortStats, scripts: &Scripts) -> Reply {
+pub(super) async fn info(wanted: &[Bytes], gateway: &Gateway, stats: &RedisPortStats, scripts: &Scripts) -> Reply {
     let is_wanted = |name| wanted.is_empty() || contains_any(wanted, &["all", "default", "everything", name]);
     let mut sections = Vec::from(build_info_sections(gateway, stats, scripts));
     sections.retain(|(name, _)| is_wanted(name));
@@ -50,7 +50,11 @@ pub(super) async fn info(wanted: &[Bytes], gateway: &Gateway, stats: &PortStats,
     Reply::text(sections.into_iter().map(text).collect::<Vec<_>>().join("\r\n"))
 }
 
-fn build_info_sections(gateway: &Gateway, stats: &PortStats, scripts: &Scripts) -> [(&'static str, Vec<String>); 7] {
+fn build_info_sections(
+    gateway: &Gateway,
+    stats: &RedisPortStats,
+    scripts: &Scripts,
+) -> [(&'static str, Vec<String>); 7] {
     let count = |name: &str, count: &AtomicU64| format!("{name}:{}", count.load(Ordering::Relaxed));
     let uptime = gateway.env.now().since(stats.started_at).as_secs();
     let memory = gateway.env.resident_bytes();
@@ -98,8 +102,8 @@ fn build_info_sections(gateway: &Gateway, stats: &PortStats, scripts: &Scripts) 
 /// Returns the `db0` line of the keyspace section, or `None` if there are no keys or they cannot be counted.
 async fn keyspace(gateway: &Gateway) -> Option<String> {
     let mut page = Reservation::default();
-    gateway.budget.request_body_bytes.resize(&mut page, all_keys::SCAN_PAGE_BYTES_MAX).ok()?;
+    gateway.resource_pools.request_body_bytes.resize(&mut page, all_keys::SCAN_PAGE_BYTES_MAX).ok()?;
     let stats = within(&gateway.env, KEY_COUNT_TIMEOUT, all_keys::keyspace_stats(gateway)).await?.ok()??;
-    let all_keys::KeyspaceStats { keys, keys_with_ttl, mean_ttl_millis } = stats;
+    let all_keys::KeyspaceStats { key_count: keys, keys_with_ttl, mean_ttl_millis } = stats;
     (keys > 0).then(|| format!("db0:keys={keys},expires={keys_with_ttl},avg_ttl={mean_ttl_millis}"))
 }

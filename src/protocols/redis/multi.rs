@@ -34,7 +34,7 @@ impl MultiQueue {
         // Do not keep commands for a transaction that `EXEC` is going to abort.
         if !self.is_aborted {
             let (args, bytes) = match &command {
-                Command::OnKeys(_, command) => (command.key_uses().count(), command.bytes()),
+                Command::OnKeys(_, command) => (command.key_uses().count(), command.key_and_value_bytes()),
                 Command::Invalid(reason) => (1, reason.to_string().len()),
                 Command::Other(_, args) => (args.len().max(1), args.iter().map(Bytes::len).sum()),
             };
@@ -50,7 +50,7 @@ impl MultiQueue {
         *self = MultiQueue { is_aborted: true, ..MultiQueue::default() };
     }
 
-    pub fn memory(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         self.bytes + self.argument_count * ARG_OVERHEAD_BYTES
     }
 

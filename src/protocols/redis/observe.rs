@@ -18,7 +18,7 @@ use super::{error::InvalidCommand, name::CommandName, parse::to_keyword, resp::R
 /// The number of entries that `SLOWLOG GET` returns by default.
 const SLOWLOG_DEFAULT_COUNT: usize = 10;
 /// The maximum number of bytes of a client's name that `CLIENT LIST` shows.
-const NAME_BYTES_SHOWN: usize = 128;
+const SHOWN_CLIENT_NAME_BYTES_MAX: usize = 128;
 
 /// A connection's entry in `CLIENT LIST`, updated after each batch of requests.
 pub(super) struct ClientEntry {
@@ -99,7 +99,7 @@ impl ClientEntry {
         let idle = now.since(self.last_active_at).as_secs();
         let command = self.last_command.filter(|name| *name != CommandName::Unknown);
         let command = command.map_or("NULL".into(), |name| name.to_string().to_lowercase());
-        let name = escape_field(&self.name[..self.name.len().min(NAME_BYTES_SHOWN)]);
+        let name = escape_field(&self.name[..self.name.len().min(SHOWN_CLIENT_NAME_BYTES_MAX)]);
         let user = if self.user.is_empty() { "default".into() } else { escape_field(self.user.as_bytes()) };
         format!(
             "id={id} addr={} name={name} age={age} idle={idle} flags=N db=0 cmd={command} user={user} resp={resp_version} \
@@ -133,7 +133,7 @@ pub(super) fn slowlog(args: &[Bytes], gateway: &Gateway) -> Reply {
     };
     let entry = |SlowRequest { id, started_at, took, kind, user, address, key, .. }| {
         let numbers = [id, started_at.as_secs(), took.as_micros() as u64].map(|number| Reply::Number(number as i64));
-        let request = Reply::List(vec![Reply::text(kind), Reply::Text(key)]);
+        let request = Reply::List(vec![Reply::text(kind), Reply::BulkString(key)]);
         Reply::List(
             numbers
                 .into_iter()

@@ -191,7 +191,7 @@ impl CommandArgs<'_> {
             ..=0 if may_be_in_past => Ok(Expiry::AlreadyExpired),
             ..=0 => Err(invalid()),
             _ if is_absolute || millis as u64 > Ttl::MILLIS_MAX => Ok(Expiry::At(end as u64)),
-            _ => Ok(Expiry::Millis(millis as u64)),
+            _ => Ok(Expiry::AfterMillis(millis as u64)),
         }
     }
 
@@ -361,7 +361,7 @@ mod tests {
             other => panic!("{other:?}"),
         };
         assert_eq!(expiry("set k v"), Expiry::Forever);
-        assert_eq!(expiry("SET k v ex 5"), Expiry::Millis(5000));
+        assert_eq!(expiry("SET k v ex 5"), Expiry::AfterMillis(5000));
         assert_eq!(expiry("SET k v PXAT 1000007"), Expiry::At(1_000_007));
         assert_eq!(expiry("SET k v EXAT 7"), Expiry::At(7000));
         assert_eq!(expiry("SET k v KEEPTTL GET XX"), Expiry::Keep);
@@ -397,7 +397,7 @@ mod tests {
             on_key("EXPIREAT k 1003 GT"),
             SingleKeyCommand::Expire(Expiry::At(1_003_000), ExpireCondition::NewTtlIsLonger)
         );
-        assert_eq!(on_key("PEXPIRE k 30"), SingleKeyCommand::Expire(Expiry::Millis(30), ExpireCondition::Always));
+        assert_eq!(on_key("PEXPIRE k 30"), SingleKeyCommand::Expire(Expiry::AfterMillis(30), ExpireCondition::Always));
         assert_eq!(on_key("GETEX k PERSIST"), SingleKeyCommand::GetAndExpire(Expiry::Forever));
     }
 }

@@ -46,6 +46,8 @@ impl Service for RedisService {
     /// A client may continue a `SCAN` on another node, which then asks this one for the position of the cursor.
     fn handle_peer_request(self: Arc<Self>, request: &Request) -> Option<PeerResponse> {
         let Request::ResolveScanCursor(cursor) = request else { return None };
-        Some(PeerResponse::Ready(Response::ScanCursor(self.cursors.lookup_local(self.gateway.store(), *cursor))))
+        Some(PeerResponse::Ready(Response::ResolvedScanCursor(
+            self.cursors.lookup_local(self.gateway.store(), *cursor),
+        )))
     }
 }

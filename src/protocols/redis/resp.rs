@@ -57,12 +57,12 @@ pub(super) enum Request {
     /// A command with its arguments.
     Args(Vec<Bytes>),
     /// A command whose arguments were discarded, with the reason.
-    ArgsDiscarded(CommandName, SkipReason),
+    ArgsDiscarded(CommandName, ArgsDiscardReason),
 }
 
 /// The reason why a request's arguments are discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SkipReason {
+pub(super) enum ArgsDiscardReason {
     /// The request exceeds the limit on bytes or arguments.
     TooLong,
     /// The node has no free memory for the request.
@@ -71,7 +71,7 @@ pub(super) enum SkipReason {
 
 impl Request {
     /// Discards the request's arguments, keeping only the command name and the `reason` why the request will not run.
-    pub fn skip(self, reason: SkipReason) -> Request {
+    pub fn skip(self, reason: ArgsDiscardReason) -> Request {
         let Request::Args(args) = &self else { return self };
         Request::ArgsDiscarded(args.first().map_or(CommandName::Unknown, |word| CommandName::from_bytes(word)), reason)
     }
@@ -98,9 +98,9 @@ pub(super) struct RequestParser {
     /// The estimated memory used by `args`, in bytes.
     args_memory_bytes: usize,
     /// The reason why the current request is being discarded, if it is.
-    skip_reason: Option<SkipReason>,
+    skip_reason: Option<ArgsDiscardReason>,
     /// The command name of a request that is being discarded, once its first argument has arrived.
-    name: Option<CommandName>,
+    skipped_command_name: Option<CommandName>,
 }
 
 impl RequestParser {
@@ -115,9 +115,9 @@ impl RequestParser {
     }
 
     /// Discards the partly received request and its remaining arguments, keeping only the command name.
-    pub fn skip(&mut self, reason: SkipReason) {
+    pub fn skip(&mut self, reason: ArgsDiscardReason) {
         if self.has_partial_request() && self.skip_reason.is_none() {
-            self.name = self.args.first().map(|word| CommandName::from_bytes(word));
+            self.skipped_command_name = self.args.first().map(|word| CommandName::from_bytes(word));
             self.partial_arg = self.partial_arg[..self.partial_arg.len().min(COMMAND_NAME_BYTES_MAX)].to_vec();
             (self.args, self.args_memory_bytes, self.skip_reason) = (Vec::new(), 0, Some(reason));
         }
@@ -134,7 +134,7 @@ impl RequestParser {
                     let count = count.ok_or_else(|| protocol_error("invalid multibulk length"))?;
                     (self.missing_args, self.declared_arg_bytes) = (count.max(0) as usize, 0);
                     if self.missing_args > limits.arg_count_max {
-                        self.skip(SkipReason::TooLong);
+                        self.skip(ArgsDiscardReason::TooLong);
                     }
                 }
                 None if is_http(&line) => {
@@ -146,7 +146,7 @@ impl RequestParser {
                     if !words.is_empty() {
                         let is_long = words.len() > limits.arg_count_max || line.len() > limits.arg_bytes_max;
                         let request = Request::Args(words);
-                        return Ok(Some(if is_long { request.skip(SkipReason::TooLong) } else { request }));
+                        return Ok(Some(if is_long { request.skip(ArgsDiscardReason::TooLong) } else { request }));
                     }
                 }
             }
@@ -159,7 +159,9 @@ impl RequestParser {
         }
         self.args_memory_bytes = 0;
         Ok(Some(match self.skip_reason.take() {
-            Some(reason) => Request::ArgsDiscarded(self.name.take().unwrap_or(CommandName::Unknown), reason),
+            Some(reason) => {
+                Request::ArgsDiscarded(self.skipped_command_name.take().unwrap_or(CommandName::Unknown), reason)
+            }
             None => Request::Args(std::mem::take(&mut self.args)),
         }))
     }
@@ -180,7 +182,7 @@ impl RequestParser {
                 let length = length.ok_or_else(|| protocol_error("invalid bulk length"))? as usize;
                 self.declared_arg_bytes += length;
                 if self.declared_arg_bytes > bytes_max {
-                    self.skip(SkipReason::TooLong);
+                    self.skip(ArgsDiscardReason::TooLong);
                 }
                 length + 2
             }
@@ -188,7 +190,11 @@ impl RequestParser {
         let available = left.min(input.len());
         let mut wanted = left.saturating_sub(2);
         if self.skip_reason.is_some() {
-            wanted = if self.name.is_some() { 0 } else { wanted.min(COMMAND_NAME_BYTES_MAX - self.partial_arg.len()) };
+            wanted = if self.skipped_command_name.is_some() {
+                0
+            } else {
+                wanted.min(COMMAND_NAME_BYTES_MAX - self.partial_arg.len())
+            };
         }
         self.append_to_arg(&input[..available.min(wanted)], wanted);
         input.advance(available);
@@ -196,7 +202,7 @@ impl RequestParser {
         if self.arg_bytes_left.is_none() {
             let arg = std::mem::take(&mut self.partial_arg);
             if self.skip_reason.is_some() {
-                self.name.get_or_insert_with(|| CommandName::from_bytes(&arg));
+                self.skipped_command_name.get_or_insert_with(|| CommandName::from_bytes(&arg));
             } else {
                 self.args_memory_bytes += ARG_OVERHEAD_BYTES + arg.len();
                 self.args.push(arg.into());
@@ -237,7 +243,7 @@ pub(super) enum Reply {
     /// An error message, whose first word is the error code.
     Error(String),
     Number(i64),
-    Text(Bytes),
+    BulkString(Bytes),
     Nil,
     /// The null array, which RESP2 encodes differently from the null string.
     NilList,
@@ -253,17 +259,17 @@ impl Reply {
     }
 
     pub fn text(text: impl Into<String>) -> Reply {
-        Reply::Text(text.into().into())
+        Reply::BulkString(text.into().into())
     }
 
     pub fn text_or_nil(text: Option<Bytes>) -> Reply {
-        text.map_or(Reply::Nil, Reply::Text)
+        text.map_or(Reply::Nil, Reply::BulkString)
     }
 
     /// Returns the approximate size of the reply in bytes: the length of its strings, plus an overhead per list item.
     pub fn bytes(&self) -> usize {
         match self {
-            Reply::Text(text) => text.len(),
+            Reply::BulkString(text) => text.len(),
             Reply::Error(text) | Reply::Status(Cow::Owned(text)) => text.len(),
             Reply::List(items) => items.iter().map(|item| REPLY_ITEM_OVERHEAD_BYTES + item.bytes()).sum(),
             Reply::Map(pairs) => {
@@ -282,7 +288,7 @@ impl Reply {
             Reply::Status(text) => out.push_line(b'+', &text.replace(['\r', '\n'], " ")),
             Reply::Error(reason) => out.push_line(b'-', &reason.replace(['\r', '\n'], " ")),
             Reply::Number(number) => out.push_line(b':', &number.to_string()),
-            Reply::Text(text) => out.push_bulk_string(text),
+            Reply::BulkString(text) => out.push_bulk_string(text),
             Reply::Nil | Reply::NilList if is_resp3 => out.push_line(b'_', ""),
             Reply::Nil => out.push_line(b'$', "-1"),
             Reply::NilList => out.push_line(b'*', "-1"),
@@ -337,7 +343,7 @@ mod tests {
                 [
                     words(&[b"GET", b"a\r\nb\0"]),
                     words(&[b"PING", b"x"]),
-                    Request::ArgsDiscarded(CommandName::Unknown, SkipReason::TooLong),
+                    Request::ArgsDiscarded(CommandName::Unknown, ArgsDiscardReason::TooLong),
                     words(&[b""])
                 ],
                 "{split}"
@@ -368,11 +374,11 @@ mod tests {
             let mut input = BytesMut::from(&whole[..split]);
             assert_eq!(read(&mut parser, &mut input), Ok(None));
             assert!(split != 19 || parser.partial_request_bytes() == ARG_OVERHEAD_BYTES + 5);
-            parser.skip(SkipReason::NoMemory);
+            parser.skip(ArgsDiscardReason::NoMemory);
             input.extend_from_slice(&[&whole[split..], b"del b c d\r\nPING\r\n"].concat());
             for expected in [
-                Request::ArgsDiscarded(CommandName::Set, SkipReason::NoMemory),
-                Request::ArgsDiscarded(CommandName::Del, SkipReason::TooLong),
+                Request::ArgsDiscarded(CommandName::Set, ArgsDiscardReason::NoMemory),
+                Request::ArgsDiscarded(CommandName::Del, ArgsDiscardReason::TooLong),
                 Request::Args(vec!["PING".into()]),
             ] {
                 assert_eq!(

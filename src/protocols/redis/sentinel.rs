@@ -32,7 +32,7 @@ impl RedisAddress {
 /// The addresses that this node may report to Sentinel clients.
 pub(super) struct SentinelAddresses {
     /// The address on which the Redis port listens, with this node's host in place of a wildcard.
-    pub direct: RedisAddress,
+    pub listening: RedisAddress,
     /// The address configured as `redis.advertise-addr`, if any.
     advertised: Option<RedisAddress>,
 }
@@ -45,7 +45,7 @@ impl SentinelAddresses {
         if direct.host.is_empty() || direct.host.parse::<IpAddr>().is_ok_and(|host| host.is_unspecified()) {
             direct.host = RedisAddress::parse(peer_address).host;
         }
-        SentinelAddresses { direct, advertised: advertised.map(RedisAddress::parse) }
+        SentinelAddresses { listening: direct, advertised: advertised.map(RedisAddress::parse) }
     }
 
     /// Returns the address to report to this client. A client on the local subnet gets the direct address instead of an
@@ -56,16 +56,16 @@ impl SentinelAddresses {
             Some(advertised)
                 if advertised.is_loopback() && gateway.env.network().is_in_local_subnet(gateway.client_address()) =>
             {
-                &self.direct
+                &self.listening
             }
             Some(advertised) => advertised,
-            None => &self.direct,
+            None => &self.listening,
         }
     }
 }
 
 /// Returns the reply to `ROLE`.
-pub(super) fn role() -> Reply {
+pub(super) fn role_reply() -> Reply {
     Reply::List(vec![Reply::text("master"), Reply::Number(0), Reply::List(Vec::new())])
 }
 
@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn wildcard_bind_reports_the_host_that_other_nodes_use() {
         for (bound, host) in [("0.0.0.0:7", "node1"), ("[::]:7", "node1"), ("[::1]:7", "::1"), ("web:7", "web")] {
-            let address = SentinelAddresses::new(bound, "node1:20002", None).direct;
+            let address = SentinelAddresses::new(bound, "node1:20002", None).listening;
             assert_eq!((&address.host[..], address.port), (host, 7));
         }
     }

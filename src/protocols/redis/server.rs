@@ -19,7 +19,7 @@ pub(super) const REDIS_VERSION_NUMBER: u32 = 0x07_00_00;
 pub(super) fn stateless_reply(name: CommandName, args: &[Bytes], unix_time: Duration) -> Option<Reply> {
     Some(match (name, args) {
         (CommandName::Ping, []) => Reply::status("PONG"),
-        (CommandName::Ping | CommandName::Echo, [text]) => Reply::Text(text.clone()),
+        (CommandName::Ping | CommandName::Echo, [text]) => Reply::BulkString(text.clone()),
         (CommandName::Ping, _) => wrong_arity_error(name).into(),
         (CommandName::Select, [database]) => check_database(database).map_or_else(Reply::from, |()| Reply::OK),
         (CommandName::Time, _) => Reply::List(vec![

@@ -13,14 +13,14 @@ use matrixkv_node::{
 
 use super::{
     all_keys,
-    batch::{CommandBatch, CommandError, ReservedReply, UNCHARGED_BUFFER_BYTES_MAX},
+    batch::{CommandBatch, CommandError, ReplyWithReservation, UNCHARGED_BUFFER_BYTES_MAX},
     cursors::{RecentCursors, ScanCursors, ScanPosition},
     database::DatabaseSelection,
     empty_key,
     error::InvalidCommand,
     glob::GlobPattern,
     group_limits::PipelineOrder,
-    info::{self, PortStats},
+    info::{self, RedisPortStats},
     multi::{MultiQueue, WatchedKeys},
     name::CommandName,
     observe::{self, ClientEntry, ClientList},
@@ -42,7 +42,7 @@ pub(super) struct ServerState {
     pub cursors: Arc<ScanCursors>,
     pub scripts: Scripts,
     pub addresses: SentinelAddresses,
-    pub stats: PortStats,
+    pub stats: RedisPortStats,
     pub connections: ClientList,
     pub pipeline_order: PipelineOrder,
 }
@@ -59,7 +59,7 @@ pub(super) struct Session {
     resp_version: u8,
     queue: Option<MultiQueue>,
     /// The credentials supplied by `AUTH`.
-    token: Option<Token>,
+    auth_token: Option<Token>,
     watched_keys: WatchedKeys,
     database: DatabaseSelection,
     cursors: RecentCursors,
@@ -91,7 +91,7 @@ impl Session {
             name: Bytes::new(),
             resp_version: 2,
             queue: None,
-            token: None,
+            auth_token: None,
             watched_keys: WatchedKeys::default(),
             database: DatabaseSelection::default(),
             cursors: RecentCursors::default(),
@@ -106,7 +106,7 @@ impl Session {
         planted!(KeepPermissionsFromLogin if self.has_token() && matches!(self.gateway.caller(), Caller::User(_)), {
             return self.gateway.clone();
         });
-        self.gateway.for_token(self.token.as_ref())
+        self.gateway.for_token(self.auth_token.as_ref())
     }
 
     /// Records `command` as the connection's most recent command, for `CLIENT LIST`.
@@ -128,7 +128,7 @@ impl Session {
         }
     }
 
-    pub fn stats(&self) -> &PortStats {
+    pub fn stats(&self) -> &RedisPortStats {
         &self.shared.stats
     }
 
@@ -139,7 +139,7 @@ impl Session {
 
     /// Returns whether `AUTH` has accepted a token.
     pub fn has_token(&self) -> bool {
-        self.token.is_some()
+        self.auth_token.is_some()
     }
 
     /// Returns whether the previous command was a script that failed with `UNKNOWN`.
@@ -164,7 +164,7 @@ impl Session {
 
     /// Returns the memory in bytes used by the queued commands and the watched keys.
     pub fn queued_memory(&self) -> usize {
-        self.queue.as_ref().map_or(0, MultiQueue::memory) + self.watched_keys.memory_bytes()
+        self.queue.as_ref().map_or(0, MultiQueue::memory_bytes) + self.watched_keys.memory_bytes()
     }
 
     /// Rejects a request with `error`. Inside `MULTI`, this also makes `EXEC` abort the transaction.
@@ -197,7 +197,7 @@ impl Session {
     /// Rejects `EXISTS` directly after a script with an unknown outcome. When its increment script returns any error,
     /// django-redis increments again with `EXISTS`, `GET` and `SET`, which can count twice and lose concurrent updates.
     /// Closing the connection would also prevent that, but would make redis-py resend the script.
-    pub fn reject_script_fallback(&mut self, command: Command) -> Result<Command, Reply> {
+    pub fn reject_exists_after_uncertain_script(&mut self, command: Command) -> Result<Command, Reply> {
         if std::mem::take(&mut self.is_script_outcome_unknown)
             && matches!(command, Command::OnKeys(CommandName::Exists, _))
         {
@@ -219,7 +219,7 @@ impl Session {
     }
 
     /// Runs a command that cannot be batched with others, or queues it if the connection is inside `MULTI`.
-    pub async fn run(&mut self, command: Command, batch: &mut CommandBatch) -> ReservedReply {
+    pub async fn run(&mut self, command: Command, batch: &mut CommandBatch) -> ReplyWithReservation {
         use CommandName::{Discard, Exec, Multi, Quit, Reset};
         if let Command::Other(CommandName::Select, args) = &command {
             self.database.record_select_request(&args[0], &batch.gateway);
@@ -267,7 +267,7 @@ impl Session {
         name: CommandName,
         args: &[Bytes],
         batch: &CommandBatch,
-    ) -> Result<ReservedReply, Error> {
+    ) -> Result<ReplyWithReservation, Error> {
         // Close the connection on HTTP input: a web page may be using the browser to send commands to this port.
         if name == CommandName::Unknown && matches!(&to_keyword(&args[0])[..], "POST" | "HOST:") {
             self.should_close = true;
@@ -283,7 +283,7 @@ impl Session {
             }
             _ if name.covers_all_keys() => self.run_keyspace_command(name, args, batch).await,
             _ => match self.prepare_txn_command(name, args, batch).await? {
-                TxnCommand::Replied(reply) => Ok(reply.into()),
+                TxnCommand::PrecomputedReply(reply) => Ok(reply.into()),
                 txn_command => batch.retry_on_memory_shortage(|| batch.run_command_as_txn(txn_command.clone())).await,
             },
         }
@@ -301,9 +301,9 @@ impl Session {
             self.database.select(&args[0], &batch.gateway);
         }
         let ServerState { scripts, addresses, stats, connections, .. } = &*self.shared;
-        Ok(TxnCommand::Replied(match name {
+        Ok(TxnCommand::PrecomputedReply(match name {
             _ if name.runs_script() => {
-                match scripts.call(name, args, batch).await.map_err(CommandError::into_failure)? {
+                match scripts.prepare_call(name, args, batch).await.map_err(CommandError::into_failure)? {
                     Ok(call) => return Ok(TxnCommand::Script(call)),
                     Err(reason) => reason.into(),
                 }
@@ -354,7 +354,7 @@ impl Session {
         self.reject_command(error)
     }
 
-    async fn exec(&mut self, batch: &CommandBatch) -> Result<ReservedReply, Error> {
+    async fn exec(&mut self, batch: &CommandBatch) -> Result<ReplyWithReservation, Error> {
         let watched = std::mem::take(&mut self.watched_keys).into_observed();
         let Some(commands) = self.queue.take().and_then(MultiQueue::into_commands) else {
             return Ok(Reply::Error("EXECABORT Transaction discarded because of previous errors.".into()).into());
@@ -382,7 +382,7 @@ impl Session {
             batch.retry_on_memory_shortage(|| batch.transact(&transaction)).await
         };
         let result = result.await;
-        if !matches!(result, Ok(ReservedReply { reply: Reply::List(_), .. })) {
+        if !matches!(result, Ok(ReplyWithReservation { reply: Reply::List(_), .. })) {
             self.name = name;
             self.database.is_other_database_selected = is_other_database;
         }
@@ -402,20 +402,20 @@ impl Session {
         for command in commands {
             let txn_command = match command {
                 Command::OnKeys(_, command) => TxnCommand::OnKeys(command),
-                Command::Invalid(reason) => TxnCommand::Replied(reason.into()),
+                Command::Invalid(reason) => TxnCommand::PrecomputedReply(reason.into()),
                 Command::Other(name, args) => batch
                     .with_deadline(true, self.prepare_txn_command(name, &args, batch))
                     .await
                     .map_err(CommandError::into_failure)?,
             };
-            if let TxnCommand::Replied(reply) = &txn_command {
+            if let TxnCommand::PrecomputedReply(reply) = &txn_command {
                 bytes += reply.bytes();
                 if bytes > self.gateway.limits.body_bytes_max {
                     return Err(replies_too_long_error(self.gateway.limits.body_bytes_max));
                 }
                 batch
                     .wait_to_reserve_memory(
-                        &batch.gateway.budget.request_body_bytes,
+                        &batch.gateway.resource_pools.request_body_bytes,
                         memory,
                         bytes.saturating_sub(UNCHARGED_BUFFER_BYTES_MAX),
                     )
@@ -431,15 +431,19 @@ impl Session {
         name: CommandName,
         args: &[Bytes],
         batch: &CommandBatch,
-    ) -> Result<ReservedReply, Error> {
+    ) -> Result<ReplyWithReservation, Error> {
         batch.ensure_port_open()?;
         let mut page = Reservation::default();
         batch
-            .wait_to_reserve_memory(&batch.gateway.budget.request_body_bytes, &mut page, all_keys::SCAN_PAGE_BYTES_MAX)
+            .wait_to_reserve_memory(
+                &batch.gateway.resource_pools.request_body_bytes,
+                &mut page,
+                all_keys::SCAN_PAGE_BYTES_MAX,
+            )
             .await?;
         let is_mode = |mode: &Bytes| mode.eq_ignore_ascii_case(b"SYNC") || mode.eq_ignore_ascii_case(b"ASYNC");
         match (name, args) {
-            (CommandName::DbSize, _) => all_keys::count_all_keys(&batch.gateway).await.map(ReservedReply::from),
+            (CommandName::DbSize, _) => all_keys::count_all_keys(&batch.gateway).await.map(ReplyWithReservation::from),
             (CommandName::Keys, [pattern]) => {
                 let pattern = GlobPattern::new(pattern)?;
                 batch.retry_on_memory_shortage(|| all_keys::keys(batch, &pattern)).await
@@ -449,7 +453,7 @@ impl Session {
             }
             (CommandName::FlushDb | CommandName::FlushAll, [] | [_]) if args.iter().all(is_mode) => {
                 batch.ensure_no_failed_write()?;
-                all_keys::flush_db(&batch.gateway).await.map(ReservedReply::from)
+                all_keys::flush_db(&batch.gateway).await.map(ReplyWithReservation::from)
             }
             _ => Ok(Reply::from(InvalidCommand::Syntax).into()),
         }
@@ -469,7 +473,7 @@ impl Session {
             }
             (CommandName::Reset, _) => {
                 (self.queue, self.watched_keys) = (None, WatchedKeys::default());
-                (self.token, self.resp_version, self.name) = (None, 2, Bytes::new());
+                (self.auth_token, self.resp_version, self.name) = (None, 2, Bytes::new());
                 self.database.is_other_database_selected = false;
                 Reply::status("RESET")
             }
@@ -477,7 +481,7 @@ impl Session {
             // `READONLY` and `READWRITE` are no-ops: every node serves reads and writes, and every read is
             // linearizable.
             (CommandName::ReadOnly | CommandName::ReadWrite, _) => Reply::OK,
-            (CommandName::Role, _) => sentinel::role(),
+            (CommandName::Role, _) => sentinel::role_reply(),
             (CommandName::Command, _) => server::command_reply(args),
             (CommandName::Config, _) => Reply::Map(Vec::new()),
             (CommandName::Multi, _) if self.is_queueing() => Reply::Error("ERR MULTI calls can not be nested".into()),
@@ -513,8 +517,8 @@ impl Session {
         if !matches!(caller, Caller::Unauthenticated(_)) {
             // Keep the token even if the cluster has no users: the first user may be added while this connection is
             // open.
-            self.token = Some(token);
-            planted!(KeepPermissionsFromLogin, self.gateway = self.gateway.for_token(self.token.as_ref()));
+            self.auth_token = Some(token);
+            planted!(KeepPermissionsFromLogin, self.gateway = self.gateway.for_token(self.auth_token.as_ref()));
         }
         match caller {
             Caller::User(_) => {}
@@ -547,7 +551,7 @@ impl Session {
             let syntax_error =
                 || Reply::Error(format!("ERR Syntax error in HELLO option '{}'", printable_prefix(option, 64)));
             match (&option.to_ascii_uppercase()[..], args.next()) {
-                (b"SETNAME", Some(text)) if text.len() > NAME_BYTES_MAX => return name_too_long(text),
+                (b"SETNAME", Some(text)) if text.len() > NAME_BYTES_MAX => return name_too_long_error(text),
                 (b"SETNAME", Some(text)) => name = Some(text.clone()),
                 (b"AUTH", Some(user)) => {
                     let Some(secret) = args.next() else { return syntax_error() };
@@ -565,7 +569,7 @@ impl Session {
 
     fn client_command(&mut self, subcommand: &str, args: &[Bytes]) -> Reply {
         match (subcommand, args) {
-            ("SETNAME", [name]) if name.len() > NAME_BYTES_MAX => name_too_long(name),
+            ("SETNAME", [name]) if name.len() > NAME_BYTES_MAX => name_too_long_error(name),
             ("SETNAME", [name]) => {
                 self.name = name.clone();
                 Reply::OK
@@ -583,7 +587,7 @@ impl Session {
         batch: &CommandBatch,
         cursor: &Bytes,
         options: &[Bytes],
-    ) -> Result<ReservedReply, CommandError> {
+    ) -> Result<ReplyWithReservation, CommandError> {
         let invalid = |reason: &str| Error::invalid(reason);
         let cursors = &self.shared.cursors;
         let cursor =
@@ -617,11 +621,11 @@ impl Session {
         let next = next.map_or(0, |key| {
             cursors.issue(&batch.gateway, ScanPosition { key, restart_count: start.restart_count }, &self.cursors)
         });
-        let keys = Reply::List(keys.into_iter().map(Reply::Text).collect());
-        Ok(ReservedReply { reply: Reply::List(vec![Reply::text(next.to_string()), keys]), memory })
+        let keys = Reply::List(keys.into_iter().map(Reply::BulkString).collect());
+        Ok(ReplyWithReservation { reply: Reply::List(vec![Reply::text(next.to_string()), keys]), memory })
     }
 }
 
-fn name_too_long(name: &Bytes) -> Reply {
+fn name_too_long_error(name: &Bytes) -> Reply {
     Reply::Error(format!("ERR name: {} bytes; the maximum is {NAME_BYTES_MAX}", name.len()))
 }

@@ -90,7 +90,7 @@ pub(super) enum SingleKeyCommand {
     InvalidGetEx(InvalidCommand),
 }
 
-fn error(reason: impl Display) -> Reply {
+fn error_reply(reason: impl Display) -> Reply {
     Reply::Error(format!("ERR {reason}"))
 }
 
@@ -158,8 +158,8 @@ impl SingleKeyCommand {
     pub fn to_op(&self, key: &Bytes, clock: impl FnOnce() -> WallClockReading) -> Option<Op> {
         use WriteReplyDetail::{NumericResult, OldValue, Version};
         let write = |when, edit, expiry: Expiry, reply_detail| {
-            let (edit, ttl) = expiry.with_edit(edit, clock())?;
-            Some(Op::Write(Write { key: key.clone(), when, edit, ttl, id: None, reply_detail }))
+            let (edit, ttl) = expiry.to_edit_and_ttl(edit, clock())?;
+            Some(Op::Write(Write { key: key.clone(), precondition: when, edit, ttl, id: None, reply_detail }))
         };
         match self.clone() {
             SingleKeyCommand::Get => Some(Op::get(key.clone())),
@@ -207,7 +207,7 @@ impl SingleKeyCommand {
                 SingleKeyCommand::Set { .. } | SingleKeyCommand::GetAndRemove | SingleKeyCommand::GetAndExpire(_),
                 OpResult::Written(written),
             ) => Reply::text_or_nil(written.old_value),
-            _ => error("the cluster sent a reply of an unexpected type"),
+            _ => error_reply("the cluster sent a reply of an unexpected type"),
         }
     }
 
@@ -216,10 +216,10 @@ impl SingleKeyCommand {
     pub fn to_txn_step(&self, key: &Bytes, clock: WallClockReading) -> Option<Step> {
         let (edit, ttl) = match self.clone() {
             SingleKeyCommand::Set { value, when: When::Always, expiry, reply: SetReplyKind::Ok } => {
-                expiry.with_edit(Edit::Put(value), clock)?
+                expiry.to_edit_and_ttl(Edit::Put(value), clock)?
             }
             SingleKeyCommand::Add(by) => (Edit::Add(by), Ttl::Keep),
-            SingleKeyCommand::Expire(expiry, ExpireCondition::Always) => expiry.with_edit(Edit::Keep, clock)?,
+            SingleKeyCommand::Expire(expiry, ExpireCondition::Always) => expiry.to_edit_and_ttl(Edit::Keep, clock)?,
             SingleKeyCommand::Remove => (Edit::Remove, Ttl::Forever),
             _ => return None,
         };
@@ -242,7 +242,7 @@ impl SingleKeyCommand {
         match self {
             SingleKeyCommand::Get => Reply::text_or_nil(working_key.value().cloned()),
             SingleKeyCommand::GetRange(from, to) => {
-                Reply::Text(value_substring(working_key.value().map_or(&[], |value| value), *from, *to))
+                Reply::BulkString(value_substring(working_key.value().map_or(&[], |value| value), *from, *to))
             }
             SingleKeyCommand::Length => Reply::Number(working_key.value_length() as i64),
             SingleKeyCommand::Exists => Reply::Number(exists.into()),
@@ -266,12 +266,12 @@ impl SingleKeyCommand {
                     working_key.put(sum.clone().into(), Some(Ttl::Keep));
                     Reply::text(sum)
                 }
-                Err(reason) => error(reason),
+                Err(reason) => error_reply(reason),
             },
             SingleKeyCommand::Expire(expiry, condition) => {
                 let is_done = exists && condition.holds(working_key.ttl(), expiry.ttl(clock), clock);
                 if is_done {
-                    working_key.expire(expiry.ttl(clock));
+                    working_key.set_ttl_or_delete(expiry.ttl(clock));
                 }
                 Reply::Number(is_done.into())
             }
@@ -285,7 +285,7 @@ impl SingleKeyCommand {
                 if *expiry == Expiry::Forever {
                     persist(working_key);
                 } else if exists {
-                    working_key.expire(expiry.ttl(clock));
+                    working_key.set_ttl_or_delete(expiry.ttl(clock));
                 }
                 Reply::text_or_nil(old)
             }
@@ -331,7 +331,7 @@ fn apply_set_command(
 fn persist(working_key: &mut WorkingKey) -> bool {
     let had_ttl = working_key.ttl() != Ttl::Forever;
     if had_ttl {
-        working_key.expire(Some(Ttl::Forever));
+        working_key.set_ttl_or_delete(Some(Ttl::Forever));
     }
     had_ttl
 }
@@ -344,7 +344,7 @@ fn increment_by(working_key: &mut WorkingKey, by: i64, value_bytes_max: usize) -
             working_key.put(value.unwrap_or_default(), Some(Ttl::Keep));
             Reply::Number(sum)
         }
-        Err(reason) => error(reason),
+        Err(reason) => error_reply(reason),
     }
 }
 
@@ -352,7 +352,7 @@ fn write_at(working_key: &mut WorkingKey, at: usize, part: &[u8], value_bytes_ma
     let length = working_key.value_length().max(at.saturating_add(part.len()));
     if let Err(reason) = check_value_size(length, value_bytes_max) {
         // Include the Redis wording, which clients recognise.
-        return error(format_args!("{reason} (string exceeds maximum allowed size)"));
+        return error_reply(format_args!("{reason} (string exceeds maximum allowed size)"));
     }
     working_key.write_at(at, part);
     Reply::Number(length as i64)
@@ -382,14 +382,14 @@ mod tests {
     const CLOCK: WallClockReading = WallClockReading { unix_millis: 400 };
 
     fn working_key(value: &'static str, millis_left: Option<u64>, expires_at_ms: Option<u64>) -> WorkingKey {
-        let found_value = Some(FoundValue { value: value.into(), version: 1, millis_left });
+        let found_value = Some(FoundValue { value: value.into(), version: 1, remaining_ttl_millis: millis_left });
         WorkingKey::new(&ObservedKey {
             found_value,
             expires_at_ms,
             revision: 1,
             last_removal_revision: 0,
             may_be_stale: false,
-            unix_time: None,
+            unix_time_millis: None,
         })
     }
 
@@ -435,7 +435,7 @@ mod tests {
     fn expire_honours_its_conditions() {
         let expire = |condition, before| {
             let (reply, change) =
-                apply_to(SingleKeyCommand::Expire(Expiry::Millis(50), condition), working_key("v", before, None));
+                apply_to(SingleKeyCommand::Expire(Expiry::AfterMillis(50), condition), working_key("v", before, None));
             assert_eq!(change, (reply == Reply::Number(1)).then_some(Change::KeepValue(Ttl::Millis(50))));
             reply == Reply::Number(1)
         };

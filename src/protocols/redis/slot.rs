@@ -16,7 +16,7 @@ pub(super) struct WallClockReading {
 pub(super) enum Expiry {
     Keep,
     Forever,
-    Millis(u64),
+    AfterMillis(u64),
     /// The key expires at this Unix time, in milliseconds.
     At(u64),
     /// The expiry time that the command requests is already in the past, so the command deletes the key.
@@ -29,7 +29,7 @@ impl Expiry {
         match self {
             Expiry::Keep => Some(Ttl::Keep),
             Expiry::Forever => Some(Ttl::Forever),
-            Expiry::Millis(millis) => Some(Ttl::Millis(millis)),
+            Expiry::AfterMillis(millis) => Some(Ttl::Millis(millis)),
             Expiry::At(expires_at_ms) if expires_at_ms > clock.unix_millis => {
                 let millis = (expires_at_ms - clock.unix_millis).min(Ttl::MILLIS_MAX);
                 Some(Ttl::ExpiresAt { millis, expires_at_ms })
@@ -41,7 +41,7 @@ impl Expiry {
     /// Returns the edit and TTL with which the store applies `edit` with this expiry. If the expiry is in the past,
     /// `Edit::Keep` becomes a delete, and any other edit yields `None`: `WATCH` must notice that the key was written
     /// and then deleted, which a single edit cannot express.
-    pub fn with_edit(self, edit: Edit, clock: WallClockReading) -> Option<(Edit, Ttl)> {
+    pub fn to_edit_and_ttl(self, edit: Edit, clock: WallClockReading) -> Option<(Edit, Ttl)> {
         match self.ttl(clock) {
             Some(ttl) => Some((edit, ttl)),
             None => (edit == Edit::Keep).then_some((Edit::Remove, Ttl::Forever)),
@@ -66,7 +66,7 @@ impl WorkingKey {
 
     pub fn new(observed: &ObservedKey) -> WorkingKey {
         let Some(found) = &observed.found_value else { return WorkingKey::MISSING };
-        let ttl = match (found.millis_left, observed.expires_at_ms) {
+        let ttl = match (found.remaining_ttl_millis, observed.expires_at_ms) {
             (Some(millis), Some(expires_at_ms)) => Ttl::ExpiresAt { millis, expires_at_ms },
             (Some(millis), None) => Ttl::Millis(millis),
             (None, _) => Ttl::Forever,
@@ -88,7 +88,7 @@ impl WorkingKey {
     }
 
     /// Returns the length in bytes of the value to be written, or zero if the value is unchanged.
-    pub fn written_bytes(&self) -> usize {
+    pub fn value_bytes_to_write(&self) -> usize {
         if self.has_new_value { self.value_length() } else { 0 }
     }
 
@@ -99,12 +99,12 @@ impl WorkingKey {
     /// Sets the value and the TTL. A `ttl` of `None` stands for an expiry time in the past, and deletes the key.
     pub fn put(&mut self, value: Bytes, ttl: Option<Ttl>) {
         (self.value, self.has_new_value) = (Some(value), true);
-        self.expire(ttl);
+        self.set_ttl_or_delete(ttl);
     }
 
     /// Sets the TTL of this key, which must exist. A `ttl` of `None` stands for an expiry time in the past, and deletes
     /// the key.
-    pub fn expire(&mut self, ttl: Option<Ttl>) {
+    pub fn set_ttl_or_delete(&mut self, ttl: Option<Ttl>) {
         match ttl {
             Some(Ttl::Keep) => {}
             Some(ttl) => (self.ttl, self.has_new_ttl) = (ttl, true),

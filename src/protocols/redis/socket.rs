@@ -14,7 +14,7 @@ use matrixkv_node::{budget::Reservation, gateway::Gateway, port::Connection};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use super::{
-    batch::{CommandBatch, ReservedReply, UNCHARGED_BUFFER_BYTES_MAX},
+    batch::{CommandBatch, ReplyWithReservation, UNCHARGED_BUFFER_BYTES_MAX},
     output::ReplyBuffer,
 };
 
@@ -26,7 +26,7 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// delay before it tries again to reserve memory for such a buffer.
 const MEMORY_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The idle time after which a client is assumed not to be in the middle of a pipeline.
-const PIPELINE_GAP_MAX: Duration = Duration::from_millis(100);
+const PIPELINE_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The bytes received from the client while sending replies to it was blocked. They are kept in chunks, each with its
 /// memory reservation.
 type ReadAheadChunks = VecDeque<(BytesMut, Reservation)>;
@@ -98,12 +98,12 @@ impl Socket {
     }
 
     /// Reads from the socket into `input`, even if the Redis port is shutting down. Returns whether any bytes arrived
-    /// within [`PIPELINE_GAP_MAX`].
+    /// within [`PIPELINE_IDLE_TIMEOUT`].
     pub async fn read_with_short_timeout(&mut self) -> bool {
         assert!(self.read_ahead_chunks.is_empty(), "read-ahead chunks must be consumed before reading from the socket");
         self.input.reserve(READ_BUFFER_BYTES);
         matches!(
-            within(&self.gateway.env, PIPELINE_GAP_MAX, self.connection.stream.read_buf(&mut self.input)).await,
+            within(&self.gateway.env, PIPELINE_IDLE_TIMEOUT, self.connection.stream.read_buf(&mut self.input)).await,
             Some(Ok(1..))
         )
     }
@@ -114,9 +114,9 @@ impl Socket {
     }
 
     /// Encodes a reply in the given RESP version, and appends it to the output buffer.
-    pub fn push_reply(&mut self, ReservedReply { reply, memory }: ReservedReply, resp_version: u8) {
+    pub fn push_reply(&mut self, ReplyWithReservation { reply, memory }: ReplyWithReservation, resp_version: u8) {
         reply.write(resp_version, &mut self.output);
-        self.reply_memory.extend(Some(memory).filter(|memory| memory.size() > 0));
+        self.reply_memory.extend(Some(memory).filter(|memory| memory.reserved_units() > 0));
     }
 
     /// Prepares for the next commands of `batch`, and renews their deadline. Flushes the buffered replies first if they
@@ -176,7 +176,7 @@ async fn read_ahead(
 ) -> io::Result<()> {
     if chunks.back().is_none_or(|(bytes, _)| bytes.len() >= READ_BUFFER_BYTES) {
         let mut memory = Reservation::default();
-        while gateway.budget.queued_response_bytes.resize(&mut memory, READ_BUFFER_BYTES).is_err() {
+        while gateway.resource_pools.queued_response_bytes.resize(&mut memory, READ_BUFFER_BYTES).is_err() {
             gateway.env.sleep(MEMORY_RETRY_DELAY).await;
         }
         chunks.push_back((BytesMut::with_capacity(READ_BUFFER_BYTES), memory));

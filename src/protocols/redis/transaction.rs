@@ -22,7 +22,7 @@ use matrixkv_node::{
 };
 
 use super::{
-    batch::{CommandBatch, CommandError, ReservedReply, UNCHARGED_BUFFER_BYTES_MAX},
+    batch::{CommandBatch, CommandError, ReplyWithReservation, UNCHARGED_BUFFER_BYTES_MAX},
     draft::{KeyCommand, TxnWorkingSet, is_storable},
     resp::Reply,
     script::{self, ScriptCall},
@@ -41,7 +41,7 @@ pub(super) enum TxnCommand {
     OnKeys(KeyCommand),
     Script(ScriptCall),
     /// A command that depends on no key, and whose reply is already known.
-    Replied(Reply),
+    PrecomputedReply(Reply),
 }
 
 impl TxnCommand {
@@ -108,18 +108,18 @@ impl Transaction {
 
 impl CommandBatch {
     /// Runs one command as a transaction.
-    pub async fn run_command_as_txn(&self, txn_command: TxnCommand) -> Result<ReservedReply, CommandError> {
-        let reply_bytes_max = self.gateway.budget.response_bytes.size();
+    pub async fn run_command_as_txn(&self, txn_command: TxnCommand) -> Result<ReplyWithReservation, CommandError> {
+        let reply_bytes_max = self.gateway.resource_pools.response_bytes.size();
         let transaction =
             Transaction { txn_commands: vec![txn_command], watched: ObservedKeys::new(), reply_bytes_max };
-        let ReservedReply { reply, memory } = self.transact(&transaction).await?;
+        let ReplyWithReservation { reply, memory } = self.transact(&transaction).await?;
         let reply = if let Reply::List(mut replies) = reply { replies.pop() } else { None };
-        Ok(ReservedReply { reply: reply.expect("a transaction without watched keys is never aborted"), memory })
+        Ok(ReplyWithReservation { reply: reply.expect("a transaction without watched keys is never aborted"), memory })
     }
 
     /// Runs a transaction, and returns the list of its replies. If a watched key was written, returns nil and changes
     /// nothing.
-    pub async fn transact(&self, transaction: &Transaction) -> Result<ReservedReply, CommandError> {
+    pub async fn transact(&self, transaction: &Transaction) -> Result<ReplyWithReservation, CommandError> {
         let mut keys = transaction.keys();
         keys.iter().try_for_each(|(key, key_use)| self.gateway.caller().require_key_access(key, !key_use.may_write))?;
         keys.retain(|key, _| is_storable(key, &self.gateway.limits));
@@ -134,7 +134,7 @@ impl CommandBatch {
             self.run_write_transaction(transaction, keys, &mut memory).await?
         };
         probe!(Transactions, replies.is_none(), "EXEC finds that its watched key has changed");
-        Ok(ReservedReply { reply: replies.map_or(Reply::NilList, Reply::List), memory })
+        Ok(ReplyWithReservation { reply: replies.map_or(Reply::NilList, Reply::List), memory })
     }
 
     /// Rejects a transaction with `count` distinct keys if that is more than can be committed atomically.
@@ -169,9 +169,10 @@ impl CommandBatch {
             if is_optimistic {
                 let mut observed = self.with_precommit_deadline(Box::pin(self.read_keys(transaction, &keys))).await?;
                 let outcome = self.evaluate(transaction, &observed, memory).await?;
-                if let Err(bytes) = self.reserve_generated_values(transaction, &outcome, &mut values) {
+                if let Err(bytes) = self.reserve_memory_for_generated_values(transaction, &outcome, &mut values) {
                     drop((observed, outcome));
-                    self.wait_to_reserve_memory(&self.gateway.budget.request_body_bytes, &mut values, bytes).await?;
+                    self.wait_to_reserve_memory(&self.gateway.resource_pools.request_body_bytes, &mut values, bytes)
+                        .await?;
                     continue;
                 }
                 let Some((key, change)) = outcome.changes.into_iter().next() else { return Ok(outcome.replies) };
@@ -188,7 +189,8 @@ impl CommandBatch {
                 let write = to_write(key, change);
                 // If the transaction runs a script, write with `compare_and_swap`, which can determine whether the
                 // write took effect even after a lost response. An unknown outcome must be avoided here, because some
-                // clients react to it by repeating the script's write, see `Session::reject_script_fallback`.
+                // clients react to it by repeating the script's write, see
+                // `Session::reject_exists_after_uncertain_script`.
                 let is_done = if transaction.script_calls().next().is_some() {
                     self.with_deadline(false, Box::pin(self.gateway.compare_and_swap(version, revision, write))).await?
                 } else {
@@ -206,16 +208,17 @@ impl CommandBatch {
                     .await
                     .map_err(|error| self.make_memory_error_retryable(error))?;
                 let outcome = self.evaluate(transaction, locked.observed_key_states(), memory).await?;
-                if let Err(bytes) = self.reserve_generated_values(transaction, &outcome, &mut values) {
+                if let Err(bytes) = self.reserve_memory_for_generated_values(transaction, &outcome, &mut values) {
                     drop((locked, outcome));
-                    self.wait_to_reserve_memory(&self.gateway.budget.request_body_bytes, &mut values, bytes).await?;
+                    self.wait_to_reserve_memory(&self.gateway.resource_pools.request_body_bytes, &mut values, bytes)
+                        .await?;
                     continue;
                 }
                 self.with_deadline(outcome.changes.is_empty(), locked.commit(outcome.changes)).await?;
                 return Ok(outcome.replies);
             }
         }
-        Err(Error::new(Cause::Contended, "too many conflicts with concurrent writes to this key").into())
+        Err(Error::new(Cause::KeyContended, "too many conflicts with concurrent writes to this key").into())
     }
 
     /// Compiles all commands into one `Program` (a conditional transaction that the shards evaluate themselves).
@@ -232,7 +235,7 @@ impl CommandBatch {
         for txn_command in &transaction.txn_commands {
             let parts = match txn_command {
                 TxnCommand::OnKeys(KeyCommand::PerKey((parts, _))) => parts,
-                TxnCommand::Replied(_) => continue,
+                TxnCommand::PrecomputedReply(_) => continue,
                 _ => return None,
             };
             for (key, command) in parts {
@@ -248,8 +251,9 @@ impl CommandBatch {
         program: Program,
         memory: &mut Reservation,
     ) -> Result<Option<Vec<Reply>>, CommandError> {
-        let known =
-            |txn_command: &TxnCommand| if let TxnCommand::Replied(reply) = txn_command { reply.bytes() } else { 0 };
+        let known = |txn_command: &TxnCommand| {
+            if let TxnCommand::PrecomputedReply(reply) = txn_command { reply.bytes() } else { 0 }
+        };
         self.try_reserve_reply(memory, transaction.txn_commands.iter().map(known).sum())?;
         let ran = self.with_deadline(false, self.gateway.transact_large(program)).await?;
         let mut results = ran.results.into_iter().flatten();
@@ -257,7 +261,7 @@ impl CommandBatch {
             TxnCommand::OnKeys(KeyCommand::PerKey((parts, combiner))) => {
                 combiner.merge(parts.iter().map(|(_, command)| command.step_result_to_reply(results.next())).collect())
             }
-            TxnCommand::Replied(reply) => reply.clone(),
+            TxnCommand::PrecomputedReply(reply) => reply.clone(),
             _ => unreachable!("compile_txn_program rejects this kind of command"),
         };
         Ok(ran.conditions_held.then(|| transaction.txn_commands.iter().map(reply).collect()))
@@ -273,10 +277,11 @@ impl CommandBatch {
         // If the transaction needs only one key, prefer an ordinary read to a transactional one, because a follower can
         // serve it.
         if keys.len() == 1 && transaction.can_use_plain_read() {
-            let observed = self.with_deadline(true, plain_read(&self.gateway, key)).await?;
+            let observed = self.with_deadline(true, read_without_shard_revision(&self.gateway, key)).await?;
             // The plain read returns only the remaining TTL, which the store caps. If that TTL is very long, the real
             // expiry may be later, so use `read_atomic` below, which also returns the absolute expiry time.
-            let is_far = observed.found_value.as_ref().and_then(|found| found.millis_left) > Some(Ttl::MILLIS_MAX / 2);
+            let is_far =
+                observed.found_value.as_ref().and_then(|found| found.remaining_ttl_millis) > Some(Ttl::MILLIS_MAX / 2);
             if !is_far {
                 return Ok(ObservedKeys::from([(key.clone(), observed)]));
             }
@@ -292,8 +297,8 @@ impl CommandBatch {
     /// command is then retried once there is enough memory for the largest read that a transaction may make.
     fn make_memory_error_retryable(&self, error: CommandError) -> CommandError {
         match error {
-            CommandError::Failed(failure) if failure.is(Cause::NoMemory) => {
-                CommandError::NeedsMemory(self.gateway.budget.response_bytes.size() / 2)
+            CommandError::Failed(failure) if failure.is(Cause::MemoryPoolExhausted) => {
+                CommandError::NeedsMemory(self.gateway.resource_pools.response_bytes.size() / 2)
             }
             other => other,
         }
@@ -320,7 +325,7 @@ impl CommandBatch {
                 let txn_commands = transaction.txn_commands.clone();
                 // Give scripts the time reported by the keys' shards rather than this node's clock. Scripts such as
                 // rate limiters compare timestamps across calls, and those calls may run on nodes whose clocks differ.
-                let unix_time = observed.values().filter_map(|observed| observed.unix_time).max();
+                let unix_time = observed.values().filter_map(|observed| observed.unix_time_millis).max();
                 planted!(ScriptTimeOfNode, let unix_time = None::<u64>);
                 let unix_time = unix_time.unwrap_or(working_set.clock.unix_millis);
                 let work = move |budget| {
@@ -340,17 +345,17 @@ impl CommandBatch {
     /// Reserves memory in the node's request pool for the values that the commands have generated, as if the client had
     /// sent them, since a small command can produce a large value. `values` holds the reservation. If the pool lacks
     /// the memory, returns the number of bytes that are needed.
-    fn reserve_generated_values(
+    fn reserve_memory_for_generated_values(
         &self,
         transaction: &Transaction,
         outcome: &EvaluatedTransaction,
         values: &mut Reservation,
     ) -> Result<(), usize> {
         let sent = UNCHARGED_BUFFER_BYTES_MAX / self.parallel_lane_count
-            + transaction.commands().map(KeyCommand::bytes).sum::<usize>();
+            + transaction.commands().map(KeyCommand::key_and_value_bytes).sum::<usize>();
         let generated_bytes =
             outcome.changes.values().map(Change::written_value_bytes).sum::<usize>().saturating_sub(sent);
-        self.gateway.budget.request_body_bytes.resize(values, generated_bytes).map_err(|_| {
+        self.gateway.resource_pools.request_body_bytes.resize(values, generated_bytes).map_err(|_| {
             *values = Reservation::default();
             generated_bytes
         })
@@ -362,7 +367,7 @@ impl CommandBatch {
         let when = version.map_or(When::Absent, When::Version);
         Ok(self
             .gateway
-            .write(Write { when, reply_detail: WriteReplyDetail::NumericResult, ..write })
+            .write(Write { precondition: when, reply_detail: WriteReplyDetail::NumericResult, ..write })
             .await?
             .condition_result
             .is_applied)
@@ -381,7 +386,7 @@ fn evaluate_commands(
         let reply = match txn_command {
             TxnCommand::OnKeys(command) => working_set.run(command)?,
             TxnCommand::Script(call) => run_script(call, &mut working_set)?,
-            TxnCommand::Replied(reply) => reply.clone(),
+            TxnCommand::PrecomputedReply(reply) => reply.clone(),
         };
         bytes += reply.bytes();
         if bytes > reply_bytes_max {
@@ -389,7 +394,7 @@ fn evaluate_commands(
         }
         replies.push(reply);
     }
-    Ok(EvaluatedTransaction { replies: Some(replies), changes: working_set.changes() })
+    Ok(EvaluatedTransaction { replies: Some(replies), changes: working_set.into_changes() })
 }
 
 pub(super) fn replies_too_long_error(bytes_max: usize) -> Error {
@@ -412,7 +417,7 @@ fn to_write(key: Bytes, change: Change) -> Write {
 
 /// Reads `key` with an ordinary single-key read. The result has the key's version and remaining TTL, but no information
 /// about its shard, such as the revision.
-pub(super) async fn plain_read(gateway: &Gateway, key: &Bytes) -> Result<ObservedKey, Error> {
+pub(super) async fn read_without_shard_revision(gateway: &Gateway, key: &Bytes) -> Result<ObservedKey, Error> {
     let found_value = gateway.read(Read { key: key.clone(), requested_fields: ReadDetail::VersionAndTtl }).await?;
     Ok(ObservedKey {
         found_value,
@@ -420,6 +425,6 @@ pub(super) async fn plain_read(gateway: &Gateway, key: &Bytes) -> Result<Observe
         revision: 0,
         last_removal_revision: 0,
         may_be_stale: false,
-        unix_time: None,
+        unix_time_millis: None,
     })
 }

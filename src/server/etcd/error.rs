@@ -1,10 +1,10 @@
 //! Converts between the node's errors and those of the etcd layer.
 
 use matrixkv_etcd::{self as layer, Code, Status};
-use matrixkv_node::error::{Cause, Error, Outcome};
+use matrixkv_node::error::{Cause, Error, FailureOutcome};
 
 pub(super) fn to_etcd_error(error: Error) -> layer::Error {
-    if error.outcome() == Outcome::Unknown {
+    if error.outcome() == FailureOutcome::Unknown {
         return layer::Error::UNKNOWN;
     }
     match error.cause() {
@@ -15,17 +15,17 @@ pub(super) fn to_etcd_error(error: Error) -> layer::Error {
         | Cause::IdempotencyKeyReused
         | Cause::Unauthenticated
         | Cause::Denied => layer::Error::refused(Code::FAILED_PRECONDITION, error),
-        Cause::DiskFull { .. } => layer::Cause::NoSpace.into(),
+        Cause::DiskFull { .. } => layer::ErrorCause::NoSpace.into(),
         Cause::Starting
         | Cause::Stopping
         | Cause::ClusterVersionTooOld { .. }
         | Cause::NoMajority
         | Cause::Unavailable
         | Cause::ProphetUnavailable
-        | Cause::Contended
+        | Cause::KeyContended
         | Cause::IdempotencyLimitReached { .. }
         | Cause::Overloaded
-        | Cause::NoMemory
+        | Cause::MemoryPoolExhausted
         | Cause::ValueLost
         | Cause::Internal => layer::Error::unavailable(error),
     }

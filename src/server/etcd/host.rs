@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use matrixkv_base::{
     types::{Instant, KeyRange, StoreId},
-    wire::{EtcdMessage, EtcdPort, ForwardedRequest, Response, StoreInfo},
+    wire::{EtcdMessage, EtcdPortStatus, ForwardedRequest, Response, StoreInfo},
 };
 use matrixkv_etcd::{Error, Host, MemoryPoolKind, Node, Permit, ResultFuture, rows::RESERVED_RANGE_START};
 use matrixkv_node::{
@@ -70,7 +70,7 @@ impl Host for NodeHost {
     fn check_readiness(&self) -> ResultFuture<'_, ()> {
         let to_result = |checks: Vec<ReadinessCheck>| match checks
             .into_iter()
-            .find(ReadinessCheck::fails)
+            .find(ReadinessCheck::blocks_readiness)
             .and_then(|check| check.problem)
         {
             Some(problem) => Err(Error::unavailable(problem)),
@@ -81,12 +81,14 @@ impl Host for NodeHost {
 
     fn reserve_memory(&self, pool: MemoryPoolKind, bytes: usize) -> Option<Permit<'static>> {
         let pool = match pool {
-            MemoryPoolKind::Requests => &self.gateway.budget.request_body_bytes,
-            MemoryPoolKind::RangeReads if !self.gateway.budget.response_bytes.would_stay_quarter_free(bytes) => {
+            MemoryPoolKind::Requests => &self.gateway.resource_pools.request_body_bytes,
+            MemoryPoolKind::RangeReads
+                if !self.gateway.resource_pools.response_bytes.would_stay_quarter_free(bytes) =>
+            {
                 return None;
             }
-            MemoryPoolKind::Responses | MemoryPoolKind::RangeReads => &self.gateway.budget.response_bytes,
-            MemoryPoolKind::Events => &self.gateway.budget.queued_response_bytes,
+            MemoryPoolKind::Responses | MemoryPoolKind::RangeReads => &self.gateway.resource_pools.response_bytes,
+            MemoryPoolKind::Events => &self.gateway.resource_pools.queued_response_bytes,
         };
         Some(Box::new(pool.try_reserve_capped(bytes).ok()?))
     }
@@ -95,26 +97,26 @@ impl Host for NodeHost {
         self.gateway.record_watch_metrics(watchers, events);
     }
 
-    fn require_registered(&self) -> Result<(), Error> {
+    fn require_node_registered(&self) -> Result<(), Error> {
         self.router.require_registered().map(drop).map_err(to_etcd_error)
     }
 
     fn restore_generation(&self) -> u64 {
-        self.router.address_book().last_restore_first_id().unwrap_or(0)
+        self.router.address_book().first_id_after_last_restore().unwrap_or(0)
     }
 
     fn quorum_loss_recovery_count(&self, key: &[u8]) -> Option<u64> {
         self.router.routes().find(key).map(|route| route.shard.epoch.quorum_losses_including_merged())
     }
 
-    fn is_key_range_reserved(&self) -> ResultFuture<'_, bool> {
+    fn is_etcd_key_range_reserved(&self) -> ResultFuture<'_, bool> {
         self.router.is_etcd_range_reserved().map(|is_reserved| is_reserved.map_err(to_etcd_error)).boxed()
     }
 
     fn reserve_etcd_key_range(&self) -> ResultFuture<'_, ()> {
         // The etcd layer reserves its key range before it executes the client's write. So if reserving fails, even with
         // an unknown outcome, the client's write has certainly not happened.
-        async move { self.gateway.reserve_etcd_range().await.map_err(|error| to_etcd_error(error.mark_not_done())) }
+        async move { self.gateway.reserve_etcd_key_range().await.map_err(|error| to_etcd_error(error.mark_not_done())) }
             .boxed()
     }
 
@@ -149,9 +151,9 @@ impl Host for NodeHost {
             name: store.name.clone(),
             peer_url: format!("http://{}", store.raft_address),
             client_url: match &store.etcd_port {
-                EtcdPort::Unknown => None,
-                EtcdPort::Closed => Some(String::new()),
-                EtcdPort::ServedAt(url) => Some(url.clone()),
+                EtcdPortStatus::Unknown => None,
+                EtcdPortStatus::Closed => Some(String::new()),
+                EtcdPortStatus::ServedAt(url) => Some(url.clone()),
             },
             auto_compaction_retention: store.etcd_retention,
         };
@@ -166,15 +168,15 @@ impl Host for NodeHost {
         self.router.has_led_since(key, time)
     }
 
-    fn leadership_change_stamp(&self) -> u64 {
+    fn local_leadership_version(&self) -> u64 {
         self.router.etcd_leadership_fingerprint()
     }
 
-    fn scale_timeout(&self, usual: Duration) -> Duration {
+    fn add_round_trip_margin(&self, usual: Duration) -> Duration {
         self.router.rpc().add_round_trip_margin(usual)
     }
 
-    fn call(&self, node: u64, message: Bytes, timeout: Duration) -> ResultFuture<'_, Bytes> {
+    fn call_node(&self, node: u64, message: Bytes, timeout: Duration) -> ResultFuture<'_, Bytes> {
         let reply = move |response| match response {
             Ok(Response::Etcd(EtcdMessage(reply))) => Ok(reply),
             Err(CallError::NotSent) | Ok(Response::NotForwarded) => {

@@ -19,7 +19,7 @@ use matrixkv_node::{
 pub(super) struct EtcdKeyspacesHandle(pub Weak<EtcdLayer>);
 
 impl Keyspaces for EtcdKeyspacesHandle {
-    fn report(&self) -> BoxFuture<'_, Result<Vec<Keyspace>, Error>> {
+    fn cluster_wide_report(&self) -> BoxFuture<'_, Result<Vec<Keyspace>, Error>> {
         Box::pin(async {
             let Some(layer) = self.0.upgrade() else { return Ok(Vec::new()) };
             let reports = layer.keyspace_reports().await.map_err(to_unavailable_error)?;
@@ -27,7 +27,7 @@ impl Keyspaces for EtcdKeyspacesHandle {
         })
     }
 
-    fn local_report(&self) -> Vec<Keyspace> {
+    fn local_stats(&self) -> Vec<Keyspace> {
         self.0.upgrade().iter().flat_map(|layer| layer.local_report()).map(keyspace_stats).collect()
     }
 

@@ -15,7 +15,7 @@ use futures_util::future::{BoxFuture, join, select};
 use http::Method;
 use matrixkv_base::{
     config::Config,
-    wire::{self, EtcdMessage, EtcdPort, StoreInfo},
+    wire::{self, EtcdMessage, EtcdPortStatus, StoreInfo},
 };
 use matrixkv_env::Task;
 use matrixkv_etcd::{Connection, EtcdLayer};
@@ -26,7 +26,7 @@ use matrixkv_node::{
     port::{DynHandler, Port, PortContext, PortType},
 };
 
-use self::{error::to_etcd_error, host::NodeHost, keyspaces::EtcdKeyspacesHandle, peer::Client};
+use self::{error::to_etcd_error, host::NodeHost, keyspaces::EtcdKeyspacesHandle, peer::EtcdPortClient};
 
 /// The delay between attempts to start the tasks that expire etcd leases, when the node starts.
 const LEASE_RESUME_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ impl Protocol for Etcd {
     /// Adds this node's etcd client URL and its retention period for the etcd revision history to the store's
     /// heartbeat, so that other nodes know them even while this node is down.
     fn annotate_store_info(&self, config: &Config, info: &mut StoreInfo) {
-        info.etcd_port = client_url(config).map_or(EtcdPort::Closed, EtcdPort::ServedAt);
+        info.etcd_port = client_url(config).map_or(EtcdPortStatus::Closed, EtcdPortStatus::ServedAt);
         if config.etcd_addr.is_some() {
             info.etcd_retention = Some(Duration::from_millis(config.etcd_retention.as_millis() as u64));
         }
@@ -114,16 +114,16 @@ async fn supervise_lease_timers(gateway: &Gateway, layer: &EtcdLayer) {
 async fn serve_clients(gateway: Gateway, port: Port, port_context: &PortContext, layer: Arc<EtcdLayer>) {
     gateway.env.spawn("prepare the etcd layer", resume_lease_expiry(gateway.clone(), layer.clone()));
     port.serve_grpc(port_context, move |client| {
-        let connected_client = Client::new(gateway.for_client(client.address), client.common_name);
-        Arc::new(Handler(Arc::new(Connection::new(layer.clone(), Box::new(connected_client)))))
+        let connected_client = EtcdPortClient::new(gateway.for_client(client.address), client.common_name);
+        Arc::new(EtcdConnectionHandler(Arc::new(Connection::new(layer.clone(), Box::new(connected_client)))))
     })
     .await;
 }
 
 /// Handles the HTTP requests of one client connection.
-struct Handler(Arc<Connection>);
+struct EtcdConnectionHandler(Arc<Connection>);
 
-impl DynHandler for Handler {
+impl DynHandler for EtcdConnectionHandler {
     fn handle(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
         Box::pin(self.0.clone().respond(request))
     }

@@ -18,7 +18,7 @@ use matrixkv_node::{
 use super::error::to_node_error_for_metrics;
 
 /// The client of one connection to the etcd port.
-pub(super) struct Client {
+pub(super) struct EtcdPortClient {
     gateway: Gateway,
     /// The common name in the client's TLS certificate, if it has one.
     certified_name: Option<String>,
@@ -58,9 +58,9 @@ impl EtcdCaller {
     }
 }
 
-impl Client {
-    pub fn new(gateway: Gateway, certified_name: Option<String>) -> Client {
-        Client { gateway, certified_name, has_checked_users_exist: AtomicBool::new(false) }
+impl EtcdPortClient {
+    pub fn new(gateway: Gateway, certified_name: Option<String>) -> EtcdPortClient {
+        EtcdPortClient { gateway, certified_name, has_checked_users_exist: AtomicBool::new(false) }
     }
 
     /// Asks Prophet whether the cluster has users, and if so waits until this node has the user list. The first users
@@ -88,7 +88,7 @@ impl Client {
     }
 }
 
-impl ConnectedClient for Client {
+impl ConnectedClient for EtcdPortClient {
     fn sign_in<'a>(
         &'a self,
         login: Option<(&'a str, &'a [u8])>,

@@ -10,7 +10,9 @@ use matrixkv_base::{
     types::{KeyRange, Order},
     wire::{Edit, Op, OpResult, Program, ProgramResult, ScanDetail},
 };
-use matrixkv_etcd::{DiskSpacePolicy, ResultFuture, RowPage, Scan, ScanQueue, StaleRead, StalenessBound, Storage};
+use matrixkv_etcd::{
+    DiskSpacePolicy, ResultFuture, RowPage, Scan, ScanQueueChoice, StaleRead, StalenessBound, Storage,
+};
 use matrixkv_node::{
     budget::PAGE_BYTES_MAX,
     error::Error,
@@ -19,14 +21,14 @@ use matrixkv_node::{
 
 use super::{error::to_etcd_error, faults, host::NodeHost};
 
-fn request_origin_for(queue: ScanQueue) -> RequestOrigin {
+fn request_origin_for(queue: ScanQueueChoice) -> RequestOrigin {
     match queue {
-        ScanQueue::Unqueued => RequestOrigin::BYPASSES_ADMISSION,
-        ScanQueue::Background => RequestOrigin::default(),
+        ScanQueueChoice::Unqueued => RequestOrigin::BYPASSES_ADMISSION,
+        ScanQueueChoice::Background => RequestOrigin::default(),
         // Scans are queued fairly by origin, so give the clients of each keyspace an origin of their own, derived from
         // the keyspace's number. These small numbers do not collide with the origins of other protocols' clients, which
         // are hashes.
-        ScanQueue::ClientScansOfKeyspace(number) => RequestOrigin(number + 1),
+        ScanQueueChoice::ClientScansOfKeyspace(number) => RequestOrigin(number + 1),
     }
 }
 

@@ -144,7 +144,7 @@ fn a_rescue_goes_on_behind_damaged_pages_and_names_the_gaps() {
     let disk = MemoryDisk::default();
     let engine = Engine::open(&disk, Path::new(FILE)).unwrap();
     change(&engine, Table::Data, 0..3000, Some(&row(100)));
-    engine.close_segment().unwrap();
+    engine.close_wal_segment().unwrap();
     while engine.flush().unwrap() {}
     drop(engine);
     // Branch pages have only some of the keys.
@@ -197,7 +197,7 @@ fn outlasts_a_lack_of_space() -> bool {
         LiveDataSize { user_data_bytes: 0, raft_log_bytes: 1 << 30 },
         3,
     );
-    engine.space_needed_for_rewrite().is_some() && !engine.is_scrub_repair_pending()
+    engine.space_needed_for_repair().is_some() && !engine.is_scrub_repair_pending()
 }
 
 #[test]

@@ -18,7 +18,7 @@ fn row(head: &str, fill: u8) -> Bytes {
 }
 
 fn flush(engine: &Engine) {
-    engine.close_segment().unwrap();
+    engine.close_wal_segment().unwrap();
     while engine.flush().unwrap() {}
 }
 
@@ -44,7 +44,7 @@ fn a_head_costs_no_value_in_the_full_layout() {
 #[test]
 fn rows_read_as_they_were_written_over_flushes_and_starts() {
     let (mut disk, path) = (MemoryDisk::default(), Path::new(FILE));
-    let sizes = EngineOptions { segment_bytes: 32 << 10, ..EngineOptions::default() };
+    let sizes = EngineOptions { wal_segment_bytes: 32 << 10, ..EngineOptions::default() };
     let mut engine = Engine::open_with(&disk, path, &sizes).unwrap();
     engine.upgrade_format(&disk, path).unwrap();
     let (mut rows, mut rng) = (BTreeMap::<Vec<u8>, Bytes>::new(), Rng::new(1));

@@ -212,7 +212,7 @@ fn a_start_leaves_the_rows_of_both_segments_to_the_flush() {
     let (disk, path) = (MemoryDisk::default(), Path::new(FILE));
     let engine = Engine::open(&disk, path).unwrap();
     commit(&engine, 0, 100, false);
-    engine.close_segment().unwrap();
+    engine.close_wal_segment().unwrap();
     commit(&engine, 1, 100, false);
     for checkpoint_on_open in [false, true] {
         let engine =

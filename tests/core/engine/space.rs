@@ -16,7 +16,7 @@ const VALUES: &str = "/data/store.values";
 const SLACK_MAX: u64 = 256 << 10;
 
 pub(super) fn raised(disk: &MemoryDisk) -> Engine {
-    let sizes = EngineOptions { segment_bytes: 256 << 10, rows_per_flush_max: 8192, ..EngineOptions::default() };
+    let sizes = EngineOptions { wal_segment_bytes: 256 << 10, rows_per_flush_max: 8192, ..EngineOptions::default() };
     let engine = Engine::open_with(disk, Path::new(FILE), &sizes).unwrap();
     engine.upgrade_format(disk, Path::new(FILE)).unwrap();
     engine

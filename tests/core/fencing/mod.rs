@@ -6,13 +6,13 @@ use std::{collections::VecDeque, time::Duration};
 
 use matrixkv::{
     fencing::{
-        Caller, CallerStatus, FenceReason, Fencing, FencingDecision, IgnoreReason, LocalDataDir, MessageDisposition,
+        Caller, FenceReason, Fencing, FencingDecision, IgnoreReason, LocalDataDir, MessageDisposition, SenderMembership,
     },
     types::{CallId, DataDirVersion, Incarnation, Instant, NodeToken, StoreId},
     wire::{Body, Request, Response},
 };
 
-const KNOWN: CallerStatus = CallerStatus { is_removed_or_lost: false, is_known_to_cluster: true };
+const KNOWN: SenderMembership = SenderMembership { is_removed_or_lost: false, is_known_to_cluster: true };
 const STEP: Duration = Duration::from_millis(100);
 
 fn version(incarnation: u64, batch: u64) -> DataDirVersion {
@@ -50,7 +50,7 @@ fn receive(
     admission: &mut Fencing,
     now: Instant,
     from: &Caller,
-    standing: &CallerStatus,
+    standing: &SenderMembership,
     body: &Body,
 ) -> FencingDecision {
     if !standing.is_removed_or_lost && admission.accepts_on_fast_path(from, body) {
@@ -63,16 +63,16 @@ struct Node {
     admission: Fencing,
     caller: Caller,
     /// That of the other node.
-    standing: CallerStatus,
+    standing: SenderMembership,
     now: Instant,
 }
 
 impl Node {
     /// Node 1 or 2, which has `saved` a version of the other's folder.
-    fn new(own: LocalDataDir, saved: Option<DataDirVersion>, standing: CallerStatus) -> Node {
+    fn new(own: LocalDataDir, saved: Option<DataDirVersion>, standing: SenderMembership) -> Node {
         let caller = caller(own.node.0, *own.version_history.last().unwrap());
         let data_dirs = saved.into_iter().map(|version| (NodeToken(3 - own.node.0), version)).collect();
-        let saved = matrixkv::fencing::SavedFencingState { data_dirs, fence_reason: None };
+        let saved = matrixkv::fencing::SavedFencingState { peer_data_dir_versions: data_dirs, fence_reason: None };
         Node { admission: Fencing::new(own, &saved, None), caller, standing, now: Instant::default() }
     }
 
@@ -113,7 +113,7 @@ fn a_restarted_node_is_admitted_and_an_old_copy_exits() {
         returning.caller.durable_batch_count = 10_000;
         assert_eq!(greet(&mut returning, &mut witness), [refusal, None]);
         assert_eq!(
-            witness.admission.to_saved_state().data_dirs[&NodeToken(2)],
+            witness.admission.to_saved_state().peer_data_dir_versions[&NodeToken(2)],
             version(1, 512),
             "greetings move no memory"
         );
@@ -123,7 +123,7 @@ fn a_restarted_node_is_admitted_and_an_old_copy_exits() {
 
 #[test]
 fn admission_needs_no_memory_and_no_address() {
-    let stranger = CallerStatus { is_known_to_cluster: false, ..KNOWN };
+    let stranger = SenderMembership { is_known_to_cluster: false, ..KNOWN };
     for saved in [None, Some(version(1, 512))] {
         let mut node = Node::new(restarted(1, 9), saved, stranger);
         let mut returning = Node::new(restarted(2, 600), None, stranger);
@@ -154,7 +154,7 @@ fn an_administrator_vouches_for_a_folder() {
 
 #[test]
 fn a_store_that_is_gone_gets_a_proof_and_ends_no_other() {
-    let mut survivor = Node::new(restarted(1, 9), None, CallerStatus { is_removed_or_lost: true, ..KNOWN });
+    let mut survivor = Node::new(restarted(1, 9), None, SenderMembership { is_removed_or_lost: true, ..KNOWN });
     let mut lost = Node::new(restarted(2, 9), Some(version(1, 9)), KNOWN);
     survivor.receive(lost.caller, Body::Response { call: CallId(1), response: Response::RequesterDeclaredLost });
     let refusal = Some(FenceReason::RemovedOrDeclaredLost(Incarnation(2)));
@@ -178,7 +178,7 @@ fn given_up_needs_a_proof() {
 fn a_refusal_does_not_strike_a_new_folder_at_the_same_address() {
     for is_gone in [false, true] {
         let mut witness =
-            Node::new(fresh(1), Some(version(9, 9)), CallerStatus { is_removed_or_lost: is_gone, ..KNOWN });
+            Node::new(fresh(1), Some(version(9, 9)), SenderMembership { is_removed_or_lost: is_gone, ..KNOWN });
         let objection = witness.receive(caller(2, version(2, 0)), alive()).replies.remove(0);
         let mut successor = Node::new(fresh(77), None, KNOWN);
         assert_eq!(successor.receive(witness.caller, objection).disposition, MessageDisposition::Drop);

@@ -145,7 +145,7 @@ impl World {
         if !self.runs.contains_key(&id) || self.folders[&id].version().incarnation != incarnation {
             return Ok(false);
         }
-        let standing = CallerStatus {
+        let standing = SenderMembership {
             is_removed_or_lost: self.folders[&id].gone.contains(&from),
             is_known_to_cluster: from != STRANGER,
         };

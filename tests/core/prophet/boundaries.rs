@@ -75,7 +75,7 @@ impl Cluster {
             measurement_period: Duration::from_secs(2),
             request_count: 8000,
             sampled_keys: keys.iter().map(|key| (shard_of(key), Bytes::from(key.to_string()))).collect(),
-            idle_shards: idle.iter().map(|n| (self.shards[*n].id, self.shards[*n].epoch.version)).collect(),
+            idle_shard_versions: idle.iter().map(|n| (self.shards[*n].id, self.shards[*n].epoch.version)).collect(),
         };
         match self.prophet.ask(10, ProphetRequest::ReportStoreActivity(Box::new(activity))) {
             ProphetReply::SplitsAndMerges(orders) => orders,
@@ -141,7 +141,7 @@ fn idle_neighbours_are_merged_in_pairs_and_first_boundaries_stay() {
     assert_eq!(cluster.merged(&[1, 2, 3]), [""; 0], "these are under way");
     assert_eq!(cluster.prophet.ask(1, ProphetRequest::CheckMergeAllowed("m".into())), ProphetReply::Accepted);
     let inside = cluster.prophet.ask(1, ProphetRequest::CheckMergeAllowed("n".into()));
-    assert_eq!(inside, ProphetReply::key_is_not_boundary(cluster.shards[2].id));
+    assert_eq!(inside, ProphetReply::key_is_not_shard_boundary(cluster.shards[2].id));
     cluster.set("merge-after", "0s");
     (0..5).for_each(|_| cluster.pass(2));
     assert_eq!(cluster.merged(&[1, 3]), [""; 0]);
@@ -293,7 +293,7 @@ fn a_command_about_a_shard_that_has_not_reported_yet_may_be_repeated() {
     let (shard, store) = (cluster.new_id(), cluster.stores[0]);
     let commands = [AdminRequest::TransferLeader, AdminRequest::AddReplica, AdminRequest::RemoveReplica];
     let mut requests = commands.map(|command| ProphetRequest::Admin(command(shard, store))).to_vec();
-    requests.push(ProphetRequest::Explain(shard));
+    requests.push(ProphetRequest::ExplainScheduling(shard));
     for request in &requests {
         assert_matches!(cluster.prophet.ask(1, request.clone()), ProphetReply::RetryLater(_), "{request:?}");
     }

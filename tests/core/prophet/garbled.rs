@@ -61,7 +61,7 @@ fn healthy() -> (Member, Vec<Body>) {
         }]),
         ProphetRequest::Settings,
         ProphetRequest::Operators,
-        ProphetRequest::Explain(left.id),
+        ProphetRequest::ExplainScheduling(left.id),
         ProphetRequest::PutUser(user("root", Role::Admin)),
         ProphetRequest::Users { known: None },
         ProphetRequest::RemoveUser("root".into()),
@@ -108,7 +108,7 @@ fn take(member: &mut Member, body: Body) {
         }
         Body::Request { request: Request::Join(request), .. } => Input::Join { ticket, request },
         Body::MemberAnnouncement { from, is_forwarded } => Input::AddressAnnouncement { from, is_forwarded },
-        Body::MemberRemoved(id) => Input::Removed(id),
+        Body::MemberRemoved(id) => Input::MemberRemovedNotice(id),
         // It was garbled into a message for a store.
         _ => return,
     };
@@ -210,7 +210,7 @@ fn one_message_does_not_end_prophet() {
     for body in [
         heartbeats(vec![heartbeat_of(&never_given, 0)]),
         heartbeats((100..300).map(huge).collect()),
-        request(ProphetRequest::Explain(ShardId(100))),
+        request(ProphetRequest::ExplainScheduling(ShardId(100))),
         set_setting("max-peer-down-time", "18446744073709551615s 1000ms"),
         Body::MemberRemoved(ReplicaId(1)),
     ] {

@@ -18,7 +18,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// Members by their peer addresses. A message to any other address is lost.
 struct Group {
     members: BTreeMap<String, Member>,
-    answers: Vec<Send>,
+    answers: Vec<OutgoingMessage>,
 }
 
 impl Group {
@@ -54,15 +54,17 @@ impl Group {
         }
     }
 
-    fn deliver(&mut self, mut sent: VecDeque<Send>) {
+    fn deliver(&mut self, mut sent: VecDeque<OutgoingMessage>) {
         while let Some(send) = sent.pop_front() {
             let (address, input) = match send {
-                Send::Raft { address, from, message } => (address, Input::Raft { cluster: CLUSTER, from, message }),
-                Send::AnnounceAddresses { address, from, is_forwarded } => {
+                OutgoingMessage::Raft { address, from, message } => {
+                    (address, Input::Raft { cluster: CLUSTER, from, message })
+                }
+                OutgoingMessage::AnnounceAddresses { address, from, is_forwarded } => {
                     (address, Input::AddressAnnouncement { from, is_forwarded })
                 }
-                Send::MemberRemovedNotice { address, id } => (address, Input::Removed(id)),
-                Send::MemberReplacedNotice { address, id } => (address, Input::MemberReplacedNotice(id)),
+                OutgoingMessage::MemberRemovedNotice { address, id } => (address, Input::MemberRemovedNotice(id)),
+                OutgoingMessage::MemberReplacedNotice { address, id } => (address, Input::MemberReplacedNotice(id)),
                 answer => {
                     self.answers.push(answer);
                     continue;
@@ -95,7 +97,7 @@ impl Group {
     }
 
     /// The leader's answer.
-    fn ask(&mut self, input: impl Fn(ReplyTicket) -> Input) -> Send {
+    fn ask(&mut self, input: impl Fn(ReplyTicket) -> Input) -> OutgoingMessage {
         let leader = self.leader();
         leader.prophet.step(leader.now, input(ReplyTicket(0)));
         let sent = leader.turn().into();
@@ -117,7 +119,7 @@ impl Group {
                 supported_cluster_version: ClusterVersion::NEWEST_SUPPORTED,
             },
         }) {
-            Send::JoinReply { reply, .. } => reply,
+            OutgoingMessage::JoinReply { reply, .. } => reply,
             other => panic!("{other:?}"),
         }
     }
@@ -145,7 +147,7 @@ impl Group {
     /// The leader's reply to a request of that node.
     fn request(&mut self, node: u64, request: ProphetRequest) -> ProphetReply {
         match self.ask(|ticket| Input::Request { ticket, node: NodeToken(node), request: request.clone() }) {
-            Send::Reply { reply, .. } => reply,
+            OutgoingMessage::Reply { reply, .. } => reply,
             other => panic!("{other:?}"),
         }
     }
@@ -214,11 +216,11 @@ fn a_replaced_member_joins_again_unless_an_administrator_removes_its_node() {
         group.run(40);
         let ended = group.members["third:1"].prophet.exit_reason();
         if is_removed {
-            assert_eq!(ended, Some(MemberExit::Removed));
+            assert_eq!(ended, Some(MemberExitReason::Removed));
             assert_eq!(group.ask_to_join(3, "third"), JoinReply::removed());
             continue;
         }
-        assert_eq!(ended, Some(MemberExit::Replaced));
+        assert_eq!(ended, Some(MemberExitReason::Replaced));
         let id = group.join(3, "third");
         group.run(30);
         assert!(id > successor && group.voters()[2..] == [id]);
@@ -239,7 +241,11 @@ pub(super) fn a_member_is_removed_only_where_the_others_are_a_quorum() {
     assert!(why.contains("has no member"), "{why}");
     assert_eq!(group.remove(third), ProphetReply::Accepted);
     group.run(1);
-    assert_eq!(group.members["third:1"].prophet.exit_reason(), Some(MemberExit::Removed), "a live member is notified");
+    assert_eq!(
+        group.members["third:1"].prophet.exit_reason(),
+        Some(MemberExitReason::Removed),
+        "a live member is notified"
+    );
     let ProphetReply::Refused(_) = group.remove(first) else { panic!("the last member was removed") };
 }
 
@@ -314,7 +320,7 @@ pub(super) fn a_deposed_leader_refuses_no_store() {
     group.deliver(sent);
     group.run(30);
     let answers = &group.answers[..];
-    assert_matches!(answers, [Send::Reply { reply: ProphetReply::NotLeader(_), .. }]);
+    assert_matches!(answers, [OutgoingMessage::Reply { reply: ProphetReply::NotLeader(_), .. }]);
 }
 
 /// Only the leader's own messages tell the member where that leader is.
@@ -348,7 +354,7 @@ fn a_removed_member_that_returns_is_notified() {
     group.run(1);
     assert_eq!(group.members["third:1"].prophet.exit_reason(), None, "it has not been notified yet");
     group.run(40);
-    assert_eq!(group.members["third:1"].prophet.exit_reason(), Some(MemberExit::Removed));
+    assert_eq!(group.members["third:1"].prophet.exit_reason(), Some(MemberExitReason::Removed));
 }
 
 /// Seen to fail when a founder never ends, and when it ends although its cluster is established.
@@ -362,7 +368,7 @@ fn a_founder_that_another_cluster_calls_ends_unless_it_has_three_stores() {
         assert_eq!(founder.prophet.exit_reason(), None, "{cluster} is no other one");
     }
     founder.prophet.step(founder.now, Input::MessageFromForeignCluster(ClusterId(5)));
-    assert_eq!(founder.prophet.exit_reason(), Some(MemberExit::BootstrappedSecondCluster(ClusterId(5))));
+    assert_eq!(founder.prophet.exit_reason(), Some(MemberExitReason::BootstrappedSecondCluster(ClusterId(5))));
     for (nodes, ends) in [(&[own, other][..], true), (&[own, other, other + 1], false)] {
         let mut founder = Member::found();
         nodes.iter().for_each(|node| _ = founder.register(*node));
@@ -456,7 +462,7 @@ fn a_new_member_of_an_old_cluster_ends_before_it_acknowledges_anything() {
     for _ in 0..2 {
         group.run(60);
         let second = group.members.get_mut("second:1").unwrap();
-        assert_eq!(second.prophet.exit_reason(), Some(MemberExit::ClusterRunsOlderRelease));
+        assert_eq!(second.prophet.exit_reason(), Some(MemberExitReason::ClusterRunsOlderRelease));
         second.restart();
         assert_eq!(second.prophet.status().members, [], "it has kept no metadata");
     }

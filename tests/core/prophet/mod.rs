@@ -16,7 +16,7 @@ use matrixkv::{
     config::{ClusterSettings, Config},
     engine::{Batch, Engine, Table},
     env::MemoryDisk,
-    prophet::{Input, MemberExit, Prophet, ProphetConfig, ReplyTicket, Send},
+    prophet::{Input, MemberExitReason, OutgoingMessage, Prophet, ProphetConfig, ReplyTicket},
     types::{
         ClusterId, ClusterVersion, Incarnation, Instant, NodeToken, Peer, PeerRole, ReplicaId, Rng, Shard, ShardRoute,
         StoreId,
@@ -44,7 +44,7 @@ fn config() -> ProphetConfig {
         initial_split_keys: vec![b"m".to_vec()],
         store_heartbeat_interval: HEARTBEAT,
         shard_heartbeat_interval: Duration::from_secs(2),
-        trusts_peers: true,
+        is_peer_network_trusted: true,
         ..ProphetConfig::new(&Config::default())
     }
 }
@@ -80,7 +80,7 @@ pub fn store(id: u64, node: u64, incarnation: u64) -> StoreInfo {
         available_disk_bytes: 0,
         shard_count: 0,
         leader_count: 0,
-        heartbeat_ms: HEARTBEAT.as_millis() as u64,
+        heartbeat_interval_ms: HEARTBEAT.as_millis() as u64,
         state: StoreState::Up,
         heartbeat_age_ms: None,
         ..StoreInfo::default()
@@ -113,9 +113,9 @@ impl Member {
         self.turn();
     }
 
-    fn turn(&mut self) -> Vec<Send> {
+    fn turn(&mut self) -> Vec<OutgoingMessage> {
         let mut sends = Vec::new();
-        while self.prophet.has_work() && self.prophet.exit_reason() != Some(MemberExit::ClusterRunsOlderRelease) {
+        while self.prophet.has_work() && self.prophet.exit_reason() != Some(MemberExitReason::ClusterRunsOlderRelease) {
             let mut batch = Batch::new(self.engine.view());
             let ready = self.prophet.ready(&mut batch).unwrap();
             self.engine.commit(batch).unwrap();
@@ -137,7 +137,7 @@ impl Member {
         let ticket = ReplyTicket(self.tickets);
         self.prophet.step(self.now, Input::Request { ticket, node: NodeToken(node), request });
         let replies = self.turn().into_iter().filter_map(|send| match send {
-            Send::Reply { ticket: t, reply } if t == ticket => Some(reply),
+            OutgoingMessage::Reply { ticket: t, reply } if t == ticket => Some(reply),
             _ => None,
         });
         let replies: Vec<_> = replies.collect();
@@ -195,7 +195,7 @@ impl Member {
         let request = JoinRequest { member, supported_cluster_version: ClusterVersion::NEWEST_SUPPORTED };
         self.prophet.step(self.now, Input::Join { ticket: ReplyTicket(0), request });
         self.turn().into_iter().find_map(|send| match send {
-            Send::JoinReply { reply, .. } => Some(reply),
+            OutgoingMessage::JoinReply { reply, .. } => Some(reply),
             _ => None,
         })
     }
@@ -469,7 +469,7 @@ fn three_stores(prophet: &mut Member) -> ([StoreId; 3], Shard, Shard) {
 }
 
 fn explain(prophet: &mut Member, shard: &Shard) -> String {
-    match prophet.ask(10, ProphetRequest::Explain(shard.id)) {
+    match prophet.ask(10, ProphetRequest::ExplainScheduling(shard.id)) {
         ProphetReply::ShardExplanation(text) => text.join("\n"),
         other => panic!("{other:?}"),
     }
@@ -723,7 +723,7 @@ fn a_shorter_down_time_counts_once_a_store_reports_often_enough() {
     // The first store learns of the change, and promises more frequent heartbeats.
     let soon = prophet.heartbeat(first, 10, 1).unwrap().settings.heartbeat_interval(HEARTBEAT);
     assert_eq!(soon, Duration::from_millis(400));
-    let info = StoreInfo { heartbeat_ms: soon.as_millis() as u64, ..store(first.0, 10, 1) };
+    let info = StoreInfo { heartbeat_interval_ms: soon.as_millis() as u64, ..store(first.0, 10, 1) };
     prophet.ask(
         10,
         ProphetRequest::StoreHeartbeat(Box::new(StoreHeartbeat {

@@ -97,7 +97,7 @@ fn a_shard_goes_on_with_the_longest_log() {
     let [ShardRecoveryCommand { shard: source, replica, new_shards }] = &ordered[..] else { panic!("{ordered:?}") };
     assert_eq!((*source, *replica), (shard.id, peer(4).replica));
     let [recovered] = &new_shards[..] else { panic!("{new_shards:?}") };
-    assert_eq!((&recovered.range, recovered.epoch.quorum_losses(), recovered.peers.len()), (&shard.range, 1, 1));
+    assert_eq!((&recovered.range, recovered.epoch.quorum_loss_count(), recovered.peers.len()), (&shard.range, 1, 1));
     assert_eq!(recovered.peers[0].store, stores[4]);
 
     // Until the recovered shard is there, its data are in a replica that its membership lacks.
@@ -292,7 +292,7 @@ fn an_order_that_is_not_carried_out_is_reported_once() {
         LeaderlessReplica { replica: unsplit.peers[2].replica, shard: unsplit, last_log_term_and_index: (7, 100) };
     let recovered = order_for_last(&mut prophet, &stores, &last).remove(0).new_shards.remove(0);
     let is_named = |line: &String| line.contains("node30") && line.contains("has not carried out the recovery");
-    let is_explained = |prophet: &mut Member| match prophet.ask(1, ProphetRequest::Explain(recovered.id)) {
+    let is_explained = |prophet: &mut Member| match prophet.ask(1, ProphetRequest::ExplainScheduling(recovered.id)) {
         ProphetReply::ShardExplanation(lines) => lines.iter().any(is_named),
         other => panic!("{other:?}"),
     };

@@ -43,7 +43,7 @@ fn restored(shards: &[(u64, KeyRange, u64)]) -> (Member, Vec<Folder>) {
     prophet.prophet =
         Prophet::open_without_campaign(prophet.now, Incarnation(2), config(), Rng::new(1), &prophet.engine.view())
             .unwrap();
-    prophet.prophet.resume_idle_member(NodeToken(1), Some(&plan));
+    prophet.prophet.resume_member_after_open(NodeToken(1), Some(&plan));
     prophet.turn();
     (prophet, folders)
 }

@@ -48,7 +48,7 @@ fn users_outlive_their_leader_and_one_of_them_is_an_administrator() {
 const FOUNDER: u64 = 1;
 
 fn default_settings() -> ProphetConfig {
-    ProphetConfig { trusts_peers: false, ..config() }
+    ProphetConfig { is_peer_network_trusted: false, ..config() }
 }
 
 fn with_secret() -> ProphetConfig {
@@ -78,10 +78,10 @@ impl Member {
             self.prophet.step(self.now, input(ReplyTicket(number as u64)));
         }
         let outcome = |send| match send {
-            Send::Reply { ticket, reply } => {
+            OutgoingMessage::Reply { ticket, reply } => {
                 Some((ticket.0, matches!(reply, ProphetReply::Accepted | ProphetReply::Registered { .. })))
             }
-            Send::JoinReply { ticket, reply } => Some((ticket.0, matches!(reply, JoinReply::Joined { .. }))),
+            OutgoingMessage::JoinReply { ticket, reply } => Some((ticket.0, matches!(reply, JoinReply::Joined { .. }))),
             _ => None,
         };
         let outcomes: BTreeMap<_, _> = self.turn().into_iter().filter_map(outcome).collect();
@@ -197,7 +197,7 @@ fn the_first_administrator_is_added_once_and_replaces_nobody() {
     let mut prophet = Member::single(ClusterVersion(17), with_secret());
     prophet.wait(1);
     assert_eq!(prophet.users(), std::slice::from_ref(&admin));
-    let rotation = UserEdit::Rotate { token_hash: [8; 32], now: Duration::ZERO, keep_old: Duration::ZERO };
+    let rotation = UserEdit::RotateToken { token_hash: [8; 32], now: Duration::ZERO, keep_old: Duration::ZERO };
     assert_eq!(prophet.ask(FOUNDER, ProphetRequest::EditUser(admin.name.clone(), rotation)), ProphetReply::Accepted);
     prophet.reopen(with_secret());
     prophet.wait(1);
@@ -226,7 +226,7 @@ fn a_user_whose_prefixes_apply_waits_for_its_cluster_version_and_is_stored() {
     let put = ProphetRequest::PutUser(limited.clone());
     let mut held = Member::single(ClusterVersion(17), config());
     assert_matches!(held.ask(FOUNDER, put.clone()), ProphetReply::Refused(why) if why.contains("version 18"));
-    let mut prophet = Member::single(ClusterVersion::SAFE_DEFAULTS, config());
+    let mut prophet = Member::single(ClusterVersion::RELEASE_0_2_0, config());
     assert_eq!(prophet.ask(FOUNDER, put), ProphetReply::Accepted);
     prophet.restart();
     assert_eq!(prophet.users(), [limited]);

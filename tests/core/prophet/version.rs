@@ -4,7 +4,7 @@ use std::assert_matches;
 
 use matrixkv::{
     types::{Role, User},
-    wire::ClusterKnowledge,
+    wire::KnownClusterMetadata,
 };
 
 use super::*;
@@ -92,8 +92,10 @@ fn only_stores_in_use_count() {
 /// The version of release 0.1.1, in which a change of the users takes no id.
 const UNSTAMPED: ClusterVersion = ClusterVersion(6);
 
-fn knowledge(prophet: &mut Member) -> ClusterKnowledge {
-    let ProphetReply::ClusterKnowledge(knowledge) = prophet.ask(10, ProphetRequest::ClusterKnowledge) else { panic!() };
+fn knowledge(prophet: &mut Member) -> KnownClusterMetadata {
+    let ProphetReply::ClusterKnowledge(knowledge) = prophet.ask(10, ProphetRequest::KnownClusterMetadata) else {
+        panic!()
+    };
     *knowledge
 }
 

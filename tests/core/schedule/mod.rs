@@ -51,7 +51,7 @@ fn info(id: u64) -> StoreInfo {
         available_disk_bytes: 100 * GB,
         shard_count: 0,
         leader_count: 0,
-        heartbeat_ms: 10_000,
+        heartbeat_interval_ms: 10_000,
         state: StoreState::Up,
         heartbeat_age_ms: None,
         ..StoreInfo::default()

@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::{
     config::{ClusterSettings, Config},
-    stored::saved_versions::{SavedFenceReason, SavedFencingState},
+    stored::saved_versions::{SavedDataDirFenceReason, SavedFencingState},
     types::{ClusterVersion, DataDirVersion, Incarnation, NodeToken, ShardId, StoreId},
-    wire::{EtcdPort, HealthReport, OperatorInfo, SelfReportedCondition, StoreInfo, StoreState, decode, encode},
+    wire::{EtcdPortStatus, HealthReport, OperatorInfo, SelfReportedCondition, StoreInfo, StoreState, decode, encode},
 };
 use proptest::{collection::vec, option, prelude::*, sample::subsequence};
 
@@ -61,14 +61,14 @@ proptest! {
             id: StoreId(id), node: NodeToken(node), incarnation: Incarnation(incarnation),
             name: "name".into(), raft_address: "raft".into(), client_address: "client".into(),
             supported_cluster_version: ClusterVersion(16), data_dir_version: ClusterVersion(15), labels,
-            disk_capacity_bytes: capacity, available_disk_bytes: available, shard_count, leader_count, heartbeat_ms,
+            disk_capacity_bytes: capacity, available_disk_bytes: available, shard_count, leader_count, heartbeat_interval_ms: heartbeat_ms,
             state: StoreState::Draining, heartbeat_age_ms: Some(heard),
-            held_back_cluster_version: held.map(ClusterVersion), upgrade_target: finishes.map(ClusterVersion),
+            supported_version_without_hold: held.map(ClusterVersion), upgrade_target: finishes.map(ClusterVersion),
             etcd_retention: retention.map(Duration::from_millis), first_id_after_restore: restore_first_id,
             ..StoreInfo::default()
         };
         if let Some(url) = url {
-            store.etcd_port = if url.is_empty() { EtcdPort::Closed } else { EtcdPort::ServedAt(url) };
+            store.etcd_port = if url.is_empty() { EtcdPortStatus::Closed } else { EtcdPortStatus::ServedAt(url) };
         }
         assert_form(&store, &released_store(numbers, &released));
     }
@@ -114,10 +114,10 @@ proptest! {
         notes in subsequence(&NOTES[..], 0..=NOTES.len()),
     ) {
         let (mut entries, node) = (unreachable.clone(), NodeToken(node));
-        let mut checkup = HealthReport { name: "a".into(), node, runs_prophet, unreachable, certificate_expires_in, ..HealthReport::default() };
+        let mut checkup = HealthReport { name: "a".into(), node, runs_prophet, unreachable_addresses: unreachable, certificate_expires_in, ..HealthReport::default() };
         for (note, topic) in notes {
             let (own, theirs) = if note == SelfReportedCondition::ProtectedMode { ("", "protected mode") } else { ("why", "why") };
-            checkup.notes.push(note.with_message(own));
+            checkup.self_reported_conditions.push(note.with_message(own));
             entries.push((topic.into(), theirs.into()));
         }
         assert_form(&checkup, &("a", node, runs_prophet, None::<u8>, entries, certificate_expires_in));
@@ -126,7 +126,7 @@ proptest! {
     #[test]
     fn an_operator_has_the_released_bytes((shard, done, age_ms) in any::<(u64, u32, u64)>(), steps in vec(".{0,9}", 0..3)) {
         let (kind, reason, outcome) = ("admin".into(), "why".into(), "done".into());
-        let operator = OperatorInfo { shard: ShardId(shard), kind, steps, completed_steps: done, reason, outcome, age_ms, end: None };
+        let operator = OperatorInfo { shard: ShardId(shard), kind, steps, completed_steps: done, reason, outcome, age_ms, outcome_kind: None };
         assert_form(&operator, &(shard, "admin", &operator.steps, done, "why", "done", age_ms));
     }
 
@@ -136,12 +136,12 @@ proptest! {
         let folders = BTreeMap::from([(NodeToken(node), DataDirVersion { incarnation: run, batch_count: batch })]);
         for (refusal, entry) in [
             (None, None),
-            (Some(SavedFenceReason::StaleCopy(run)), Some((run.0, 0))),
-            (Some(SavedFenceReason::StoreRemoved(Some(run))), Some((0, run.0))),
-            (Some(SavedFenceReason::StoreRemoved(None)), Some((0, 0))),
+            (Some(SavedDataDirFenceReason::StaleCopy(run)), Some((run.0, 0))),
+            (Some(SavedDataDirFenceReason::StoreRemoved(Some(run))), Some((0, run.0))),
+            (Some(SavedDataDirFenceReason::StoreRemoved(None)), Some((0, 0))),
         ] {
             let released = entry.map(|entry| (0, entry)).into_iter().chain([(node, (run.0, batch))]);
-            assert_form(&SavedFencingState { data_dirs: folders.clone(), fence_reason: refusal }, &BTreeMap::from_iter(released));
+            assert_form(&SavedFencingState { peer_data_dir_versions: folders.clone(), fence_reason: refusal }, &BTreeMap::from_iter(released));
         }
     }
 }

@@ -38,11 +38,11 @@ proptest! {
     fn each_kind_of_id_has_the_released_bytes(name in ".{1,9}", number in any::<u64>(), keeps in any::<bool>()) {
         let anyone = Write::unconditional("key".into(), Edit::Remove).with_deduplication_id(name.as_bytes()).id.unwrap();
         let (of_user, sequence) = (anyone.scoped_to_user(&name), SessionSequence::new(&name, b"session", number));
-        let (hash, user, in_session) = (anyone.bytes(), of_user.user_hash(), WriteId::in_session(sequence, &name));
+        let (hash, user, in_session) = (anyone.request_hash(), of_user.user_hash(), WriteId::from_session_sequence(sequence, &name));
         assert_form(&anyone, &hash);
         assert_form(&anyone.with_stored_results(true), &([0xfe_u8; 16], hash, None::<u8>));
-        assert_form(&in_session, &([0xff_u8; 16], in_session.bytes(), sequence));
-        assert_form(&in_session.with_stored_results(true), &([0xfe_u8; 16], in_session.bytes(), Some(sequence)));
+        assert_form(&in_session, &([0xff_u8; 16], in_session.request_hash(), sequence));
+        assert_form(&in_session.with_stored_results(true), &([0xfe_u8; 16], in_session.request_hash(), Some(sequence)));
         assert_form(&of_user.with_stored_results(keeps), &([0xfd_u8; 16], hash, user.unwrap(), keeps));
         assert_form(&of_user.with_stored_results(keeps).with_overflow_bucket_allowed(true), &([0xfc_u8; 16], hash, user, keeps));
         assert_form(&anyone.with_stored_results(keeps).with_overflow_bucket_allowed(true), &([0xfc_u8; 16], hash, None::<u8>, keeps));

@@ -32,7 +32,7 @@ impl ReleasedUser {
     /// `None` if the edit is refused.
     fn edited(mut self, edit: &UserEdit) -> Option<ReleasedUser> {
         match edit {
-            UserEdit::Rotate { token_hash, now, keep_old } => {
+            UserEdit::RotateToken { token_hash, now, keep_old } => {
                 let last_end = *now + *keep_old;
                 let old = self.grants.iter().filter_map(|grant| {
                     let (hash, millis) = grant.prefix.strip_prefix(OLD_TOKEN)?.split_first_chunk::<32>()?;
@@ -92,7 +92,7 @@ fn edit() -> impl Strategy<Value = UserEdit> {
     let time = || (0..5_000_u64).prop_map(Duration::from_micros);
     let rotation = (0..4_u8, time(), time());
     prop_oneof![
-        rotation.prop_map(|(token, now, keep_old)| UserEdit::Rotate { token_hash: [token; 32], now, keep_old }),
+        rotation.prop_map(|(token, now, keep_old)| UserEdit::RotateToken { token_hash: [token; 32], now, keep_old }),
         rights().prop_map(UserEdit::Grant),
         rights().prop_map(UserEdit::Revoke),
     ]

@@ -224,7 +224,7 @@ impl Machine {
                 self.report(Operation::Read, path, "fails for now");
                 // The words of Linux, which a mark of the folder keeps.
                 let why = format!("cannot read {}: Input/output error (os error 5)", path.display());
-                return Err(ReadFault::Unreadable.error(why));
+                return Err(ReadFault::Unreadable.into_io_error(why));
             }
             _ => {}
         }

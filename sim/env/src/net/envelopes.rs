@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use matrixkv::{
-    env::{NetworkEvent, ReplyPath, SharedIdentity},
+    env::{NetworkEvent, ReplyPath, SharedNodeIdentity},
     wire::Body,
 };
 use tokio::sync::mpsc;
@@ -29,7 +29,7 @@ impl Net {
     pub(crate) fn intercept(
         &self,
         node: usize,
-        identity: SharedIdentity,
+        identity: SharedNodeIdentity,
         mut incoming: mpsc::Receiver<NetworkEvent>,
     ) -> (mpsc::Receiver<NetworkEvent>, impl Future<Output = ()> + Send + use<>) {
         let (events, seen) = mpsc::channel(incoming.max_capacity());
@@ -57,7 +57,7 @@ impl Net {
 }
 
 impl Fabric {
-    fn open_inbox(&mut self, node: usize, identity: SharedIdentity, events: mpsc::Sender<NetworkEvent>) -> u64 {
+    fn open_inbox(&mut self, node: usize, identity: SharedNodeIdentity, events: mpsc::Sender<NetworkEvent>) -> u64 {
         let (number, own) = (self.id(), identity.get());
         self.senders.insert((own.node, own.incarnation), node);
         let old = OldEnvelopes::new(rng_for(self.seed, "old envelopes", &[node as u64, number]));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use matrixkv::{
-    env::{NetworkEvent, ReplyPath, SharedIdentity},
+    env::{NetworkEvent, ReplyPath, SharedNodeIdentity},
     types::{Incarnation, NodeToken},
 };
 use tokio::sync::mpsc;
@@ -13,7 +13,7 @@ use super::old::OldEnvelopes;
 /// The events of one network of one node.
 pub(super) struct Inbox {
     pub node: usize,
-    pub identity: SharedIdentity,
+    pub identity: SharedNodeIdentity,
     pub events: mpsc::Sender<NetworkEvent>,
     /// The latest incarnation of each peer that has been heard.
     pub incarnations: BTreeMap<NodeToken, Incarnation>,

@@ -135,9 +135,9 @@ fn topic(from: usize, Arrival { channel, body, .. }: &Arrival) -> Option<Topic> 
         }
         Body::SnapshotChunk(_) => (ShardId::METADATA, Kind::Chunk),
         Body::ChunkAck(_) => (ShardId::METADATA, Kind::ChunkAck),
-        Body::Removed(removal) => (removal.shard, Kind::Removal),
+        Body::ReplicaRemoved(removal) => (removal.shard, Kind::Removal),
         Body::MemberRemoved(_) | Body::MemberReplaced(_) => (ShardId::METADATA, Kind::Removal),
-        Body::StoreAlive { .. } | Body::AliveWithWallClock { .. } | Body::Fullness(_) => {
+        Body::StoreAlive { .. } | Body::AliveWithWallClock { .. } | Body::DiskFullness(_) => {
             (ShardId::METADATA, Kind::Alive)
         }
         Body::Request { request: Request::Data(request), .. } => {

@@ -8,7 +8,7 @@ use madsim::{
 use matrixkv::{
     env::{
         Channel, Identity, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup, PeerIdentityMatch, Platform,
-        PortKind, SharedIdentity, Transport, failures,
+        PortKind, SharedNodeIdentity, Transport, failures,
     },
     types::{CallId, ClusterId, Incarnation, NodeToken},
     wire::{Body, Request, Response},
@@ -78,8 +78,8 @@ impl World {
                 queued_events_max: 100,
                 connections_max: 10,
             };
-            let identity = SharedIdentity::new(identity);
-            Transport::start(env.clone(), NetworkSetup { identity, listen, limits }).await.unwrap()
+            let identity = SharedNodeIdentity::new(identity);
+            Transport::start(env.clone(), NetworkSetup { identity, listen_addresses: listen, limits }).await.unwrap()
         });
         let (network, events) = start.await.unwrap();
         TestNode { network, events }
@@ -131,8 +131,10 @@ impl TestNode {
             NetworkEvent::PeerLost { .. } => "lost".into(),
             NetworkEvent::RequestsNotAccepted { calls } => format!("not taken: {calls:?}"),
             NetworkEvent::PeerGone { .. } => "gone".into(),
-            NetworkEvent::Dropped { body: Body::Request { call, .. }, .. } => format!("dropped {}", call.0),
-            NetworkEvent::Dropped { .. } => "dropped a message that expects no answer".into(),
+            NetworkEvent::DroppedBeforeSending { body: Body::Request { call, .. }, .. } => {
+                format!("dropped {}", call.0)
+            }
+            NetworkEvent::DroppedBeforeSending { .. } => "dropped a message that expects no answer".into(),
             NetworkEvent::ContactedByCluster { peer } => format!("contact {}", peer.cluster),
             NetworkEvent::RaftMessageFromOtherCluster { peer } => format!("a member of {}", peer.cluster),
             NetworkEvent::ConnectionRejected { reason, .. } => format!("refused: {reason}"),

@@ -29,7 +29,7 @@ pub async fn set(client: &mut Client<impl Cluster>, node: usize, ask: Ask) -> (O
     let other = (node + 1) % client.cluster.knobs().nodes;
     client.cluster.sleep(BACK_OFF.1).await;
     let is_changed = number.is_none() && client.cluster.now().as_micros().is_multiple_of(3);
-    if is_changed && client.cluster.knobs().all_know(ClusterVersion::SAFE_DEFAULTS) {
+    if is_changed && client.cluster.knobs().all_know(ClusterVersion::RELEASE_0_2_0) {
         demand_refusal_of_change(client, other, &ask).await;
     } else {
         client.exchange(other, &ask).await;

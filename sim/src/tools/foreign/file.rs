@@ -126,7 +126,8 @@ fn usual_start() -> Duration {
 
 impl TargetFile {
     fn parse(text: &str) -> Result<Self, String> {
-        let file: TargetFile = toml::from_str(text).map_err(|error| matrixkv::config::toml_error(text, &error))?;
+        let file: TargetFile =
+            toml::from_str(text).map_err(|error| matrixkv::config::describe_toml_error(text, &error))?;
         if !(1..=NODES_MAX).contains(&file.nodes) {
             return Err(format!("nodes: {}, must be 1 to {NODES_MAX}", file.nodes));
         }

@@ -6,7 +6,7 @@ use matrixkv::{
     config::{ClusterSettings, Config},
     engine::{Batch, Engine},
     env::Disk,
-    prophet::{Input, Prophet, ProphetConfig, ReplyTicket, Send},
+    prophet::{Input, OutgoingMessage, Prophet, ProphetConfig, ReplyTicket},
     types::{ClusterId, ClusterVersion, Incarnation, Instant, NodeToken, ReplicaId, Rng},
     wire::{MemberInfo, ProphetReply, ProphetRequest},
 };
@@ -72,7 +72,7 @@ impl Member {
         self.busy += took;
         self.longest = self.longest.max(took);
         let replies = sends.into_iter().filter_map(|send| match send {
-            Send::Reply { reply, .. } => Some(reply),
+            OutgoingMessage::Reply { reply, .. } => Some(reply),
             _ => None,
         });
         Ok(replies.collect())

@@ -56,7 +56,7 @@ pub fn info(id: StoreId, node: NodeToken) -> StoreInfo {
         available_disk_bytes: 1 << 39,
         shard_count: 0,
         leader_count: 0,
-        heartbeat_ms: STORE_HEARTBEAT_TICKS * super::TICK.as_millis() as u64,
+        heartbeat_interval_ms: STORE_HEARTBEAT_TICKS * super::TICK.as_millis() as u64,
         state: StoreState::Up,
         heartbeat_age_ms: None,
         ..StoreInfo::default()

@@ -7,7 +7,7 @@ use matrixkv::types::TraceEvent;
 
 use crate::show;
 
-/// The fault of `fact`, if there is one. `down_time` is `max-container-down-time`.
+/// The fault of `fact`, if there is one. `down_time_before_replacement` is `max-container-down-time`.
 pub fn judge(down_time: Duration, fact: &TraceEvent) -> Option<String> {
     let TraceEvent::StoreDownProposed { store, led_for } = fact else { return None };
     (*led_for < down_time).then(|| {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use matrixkv::{
-    read_trace::ReadTrace,
+    read_trace::ReadTraceEvent,
     types::{ShardId, TraceEvent},
 };
 
@@ -101,12 +101,12 @@ impl Observer {
     }
 
     /// `node` makes `claim` at `at`.
-    pub fn claim(&self, node: usize, at: Duration, claim: &ReadTrace) {
+    pub fn claim(&self, node: usize, at: Duration, claim: &ReadTraceEvent) {
         let mut checks = self.checks();
         let mut model = self.model_mut();
         let past = model.intents.past;
         checks.judging(past, |check| self.report(past, at, check.claim(node, claim, &model)));
-        if let ReadTrace::OrphanedRangeDropped(range) = claim {
+        if let ReadTraceEvent::OrphanedRangeDropped(range) = claim {
             model.drop_remnants(node, range);
         }
     }

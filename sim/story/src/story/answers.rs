@@ -417,8 +417,13 @@ impl History {
 
     /// The TTL that is left fits a write of that value.
     fn judge_ttl(&mut self, call: &Call, calls: &[Call]) {
-        let Some((at, OpResult::Found(Some(FoundValue { millis_left, value, .. }), ReadDetail::VersionAndTtl))) =
-            call.answer
+        let Some((
+            at,
+            OpResult::Found(
+                Some(FoundValue { remaining_ttl_millis: millis_left, value, .. }),
+                ReadDetail::VersionAndTtl,
+            ),
+        )) = call.answer
         else {
             return;
         };
@@ -436,7 +441,7 @@ impl History {
         }
     }
 
-    fn write(&mut self, call: &Call, Write { when, edit, ttl, .. }: &Write) {
+    fn write(&mut self, call: &Call, Write { precondition: when, edit, ttl, .. }: &Write) {
         let key = text(call.key());
         if call.change().is_none() {
             return self.void_write(call, *when);

@@ -4,7 +4,7 @@
 use std::{cell::RefCell, time::Duration};
 
 use matrixkv::{
-    read_trace::{self, ReadTrace},
+    read_trace::{self, ReadTraceEvent},
     store::inspect,
     types::TraceEvent,
 };
@@ -26,7 +26,7 @@ pub(super) struct Checks {
 
 thread_local! {
     /// The claims of the store that is being called.
-    static CLAIMS: RefCell<Vec<ReadTrace>> = const { RefCell::new(Vec::new()) };
+    static CLAIMS: RefCell<Vec<ReadTraceEvent>> = const { RefCell::new(Vec::new()) };
 }
 
 impl Cluster {

@@ -44,7 +44,7 @@ impl Coordinator {
                 owner: owner.clone(),
                 keys: vec![key],
                 waits_on_conflict: waits,
-                write_id: None,
+                key_and_write_id: None,
                 may_use_more_disk: true,
             })
         };

@@ -39,7 +39,7 @@ impl Cuts {
     ) -> ConsistentSnapshotId {
         let (store, cut, step) = self.steps[ticket as usize].clone();
         match (step, reply, self.pauses.get(&(store, cut))) {
-            (_, ConsistentSnapshotReply::Paused, _) => drop(self.pauses.insert((store, cut), (now, None))),
+            (_, ConsistentSnapshotReply::WritesPaused, _) => drop(self.pauses.insert((store, cut), (now, None))),
             (
                 ConsistentSnapshotStep::ReadPage { range, .. },
                 ConsistentSnapshotReply::Page(page) | ConsistentSnapshotReply::PageWithTimestamp(page, _),
@@ -90,7 +90,7 @@ impl Cluster {
         }
         let step = match words.word(2) {
             time @ ("hurry" | "lapse") => {
-                return self.input(store, Input::WritePauseTimer { snapshot, has_expired: time == "lapse" });
+                return self.input(store, Input::WritePauseTimerFired { snapshot, has_expired: time == "lapse" });
             }
             "pause" => ConsistentSnapshotStep::PauseWrites(SELDOM, words.get(4) != Some("scan")),
             "resume" => ConsistentSnapshotStep::ResumeWrites,
@@ -118,7 +118,8 @@ impl Cluster {
     /// The time of every pause is over. The views stay, and the stores must give them up by themselves.
     pub(super) fn lapse_pauses(&mut self) {
         let cuts: BTreeSet<_> = self.requests.cuts.steps.iter().map(|(store, cut, _)| (*store, *cut)).collect();
-        cuts.into_iter()
-            .for_each(|(store, snapshot)| self.input(store, Input::WritePauseTimer { snapshot, has_expired: true }));
+        cuts.into_iter().for_each(|(store, snapshot)| {
+            self.input(store, Input::WritePauseTimerFired { snapshot, has_expired: true })
+        });
     }
 }

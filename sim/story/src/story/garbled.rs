@@ -15,9 +15,9 @@ const BYTES_MAX: u64 = 3;
 pub(super) fn copies(input: &Input, rng: &mut Rng) -> Vec<Input> {
     let body = match input {
         Input::Raft(message) => Body::Raft(message.clone()),
-        Input::Chunk(chunk) => Body::SnapshotChunk(chunk.clone()),
+        Input::SnapshotChunk(chunk) => Body::SnapshotChunk(chunk.clone()),
         Input::SnapshotChunkAck(ack) => Body::ChunkAck(*ack),
-        Input::RemovedByPeer(removal) => Body::Removed(*removal),
+        Input::RemovedByPeer(removal) => Body::ReplicaRemoved(*removal),
         _ => return Vec::new(),
     };
     let bytes = encode(&body);
@@ -30,9 +30,9 @@ pub(super) fn copies(input: &Input, rng: &mut Rng) -> Vec<Input> {
         }
         match decode(&bytes).ok().filter(Body::is_valid)? {
             Body::Raft(message) => Some(Input::Raft(message)),
-            Body::SnapshotChunk(chunk) => Some(Input::Chunk(chunk)),
+            Body::SnapshotChunk(chunk) => Some(Input::SnapshotChunk(chunk)),
             Body::ChunkAck(ack) => Some(Input::SnapshotChunkAck(ack)),
-            Body::Removed(removal) => Some(Input::RemovedByPeer(removal)),
+            Body::ReplicaRemoved(removal) => Some(Input::RemovedByPeer(removal)),
             _ => None,
         }
     });

@@ -34,7 +34,7 @@ impl Cluster {
         observer.ask_for_leaks(&self.stores().iter().map(|id| *id as usize).collect::<Vec<_>>());
         // Stores that are turned by hand make no calls.
         self.stores().iter().for_each(|id| {
-            self.observe(*id, &TraceEvent::PendingWork { component: NodeComponent::Rpcs, counts: vec![] })
+            self.observe(*id, &TraceEvent::PendingWorkCounts { component: NodeComponent::Rpcs, counts: vec![] })
         });
         self.demand(|cluster| cluster.unfinished(&observer));
         let written = self.requests.all.iter().filter(|request| !request.op.is_read());
@@ -75,7 +75,7 @@ impl Cluster {
         // The connections to a store that restarted are broken, and the others notice that sooner or later.
         for restarted in self.stores().into_iter().filter(|id| self.nodes[id].incarnation > 1).collect::<Vec<_>>() {
             let others = self.stores().into_iter().filter(|id| *id != restarted);
-            others.for_each(|id| self.input(id, Input::Unreachable(StoreId(restarted))));
+            others.for_each(|id| self.input(id, Input::StoreUnreachable(StoreId(restarted))));
         }
         self.deliver(WAVES_MAX, &[]);
     }
@@ -110,7 +110,9 @@ impl Cluster {
         let found = self.serve(&fetch);
         self.stores().into_iter().for_each(|id| self.ask(id, read(ReadDetail::Version)));
         self.deliver(WAVES_MAX, &[]);
-        let Some(OpResult::Found(Some(FoundValue { millis_left: Some(millis), .. }), _)) = found else { return };
+        let Some(OpResult::Found(Some(FoundValue { remaining_ttl_millis: Some(millis), .. }), _)) = found else {
+            return;
+        };
         self.now += millis * 1_000_000;
         let end = self.now + GRACE_MILLIS * 1_000_000;
         while !self.is_violated() && self.serve(&fetch) != Some(OpResult::Found(None, ReadDetail::VersionAndTtl)) {

@@ -48,7 +48,7 @@ impl Kind {
     fn of(input: &Input) -> Kind {
         match input {
             Input::Raft(message) => Kind::of_raft(&message.message),
-            Input::Chunk(_) => Kind::Chunk,
+            Input::SnapshotChunk(_) => Kind::Chunk,
             Input::SnapshotChunkAck(_) => Kind::ChunkAck,
             Input::RemovedByPeer(_) | Input::RemovedByProphet(_) => Kind::Removed,
             Input::StoreAlive { .. } => Kind::Alive,
@@ -136,7 +136,7 @@ impl Message {
     fn copy(&self) -> Option<Message> {
         let input = match &self.input {
             Input::Raft(message) => Input::Raft(message.clone()),
-            Input::Chunk(chunk) => Input::Chunk(chunk.clone()),
+            Input::SnapshotChunk(chunk) => Input::SnapshotChunk(chunk.clone()),
             Input::SnapshotChunkAck(ack) => Input::SnapshotChunkAck(*ack),
             Input::RemovedByPeer(removal) => Input::RemovedByPeer(*removal),
             Input::LeadershipConfirmations { store, confirmations } => {
@@ -236,7 +236,7 @@ impl Network {
     /// The name of a snapshot's message, if it is one to be lost.
     pub fn loses(&mut self, input: &Input) -> Option<&'static str> {
         match input {
-            Input::Chunk(chunk) => self.lost_chunk.take_if(|lost| *lost == chunk.number).map(|_| "chunk"),
+            Input::SnapshotChunk(chunk) => self.lost_chunk.take_if(|lost| *lost == chunk.number).map(|_| "chunk"),
             Input::SnapshotChunkAck(SnapshotAck { receiver_state: SnapshotState::ChunksStaged(number), .. }) => {
                 self.deaf_from.filter(|from| number >= from).map(|_| "acknowledgement")
             }

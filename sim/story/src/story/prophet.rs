@@ -6,7 +6,7 @@ use matrixkv::{
     store::{Input, Send, stored_orphaned_ranges},
     types::{ClusterVersion, Epoch, KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{
-        LeaderlessReplica, MembershipQuery, OperatorCommand, OrphanedKeysServedElsewhere, RemovalNotice,
+        LeaderlessReplica, MembershipQuery, OperatorCommand, OrphanedKeysServedElsewhere, ReplicaRemovalNotice,
         ShardRecoveryCommand, ShardStep, StoreHeartbeatResponse,
     },
 };
@@ -46,16 +46,16 @@ impl Prophet {
         }
     }
 
-    fn removal(&self, MembershipQuery { shard, replica, conf_ver }: MembershipQuery) -> Option<RemovalNotice> {
+    fn removal(&self, MembershipQuery { shard, replica, conf_ver }: MembershipQuery) -> Option<ReplicaRemovalNotice> {
         let known = self.shards.get(&shard)?;
         // A shard keeps its first key for as long as it exists.
         let has_absorbed =
             |left: &Shard| left.epoch.version > known.epoch.version && left.range.contains(&known.range.start);
         if self.shards.values().any(has_absorbed) {
-            return Some(RemovalNotice { shard, replica, epoch: Epoch::MERGED });
+            return Some(ReplicaRemovalNotice { shard, replica, epoch: Epoch::MERGED });
         }
         let is_removed = known.peer(replica).is_none() && known.epoch.conf_ver > conf_ver;
-        is_removed.then_some(RemovalNotice { shard, replica, epoch: known.epoch })
+        is_removed.then_some(ReplicaRemovalNotice { shard, replica, epoch: known.epoch })
     }
 }
 
@@ -140,7 +140,10 @@ impl Cluster {
     pub(super) fn serve_keys(&mut self, id: u64, range: KeyRange) {
         self.input(
             id,
-            Input::OrphanedKeysServed(vec![OrphanedKeysServedElsewhere { replica: ReplicaId(id * 10), range }]),
+            Input::OrphanedKeysServedElsewhere(vec![OrphanedKeysServedElsewhere {
+                replica: ReplicaId(id * 10),
+                range,
+            }]),
         );
     }
 
@@ -252,7 +255,7 @@ impl Cluster {
                     .into_iter()
                     .map(|kept| OrphanedKeysServedElsewhere { replica: kept.replica, range: kept.shard.range });
                 if served.len() > 0 {
-                    self.network.send(PROPHET, id, Input::OrphanedKeysServed(served.collect()));
+                    self.network.send(PROPHET, id, Input::OrphanedKeysServedElsewhere(served.collect()));
                 }
                 self.network.send(PROPHET, id, Input::StoreHeartbeatResponse(self.orders()));
             }

@@ -46,7 +46,7 @@ impl Cluster {
             "list" => {
                 RangeOp::ListForWatch { range: range(words, 2), rows_max: words.number(4) as u32, bytes_max: u32::MAX }
             }
-            "merge" => RangeOp::Merge(key()),
+            "merge" => RangeOp::MergeIntoLeftNeighbour(key()),
             "absorb" => {
                 let (count, ticket) = (self.requests.offers.len(), self.requests.next_ticket());
                 let nth = words.optional(3).map_or(count, |nth| nth as usize);

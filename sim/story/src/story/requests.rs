@@ -94,7 +94,7 @@ impl Cluster {
             "local" => {
                 let mut input = self.new_request(words.number(1), Op::get(bytes(words.word(2))));
                 if let Input::Request { request, .. } = &mut input {
-                    request.is_local_read = true;
+                    request.is_stale_local_read = true;
                 }
                 self.requests.all.last_mut().expect("it was just added").is_local = true;
                 self.input(words.number(1), input);
@@ -123,7 +123,14 @@ impl Cluster {
         // No store reads the named end, so any will do.
         let ttl =
             ttl.or(words.after("until").map(|place| Ttl::ExpiresAt { millis: words.number(place), expires_at_ms: 1 }));
-        let write = |edit, ttl, detail| Write { key: key.clone(), when, edit, ttl, id: None, reply_detail: detail };
+        let write = |edit, ttl, detail| Write {
+            key: key.clone(),
+            precondition: when,
+            edit,
+            ttl,
+            id: None,
+            reply_detail: detail,
+        };
         let put = || Edit::Put(bytes(words.word(3)));
         Some(match words.word(0) {
             "get" => Op::get(key),

@@ -66,7 +66,7 @@ impl Default for Settings {
             ..Config::default().cluster
         };
         let config = StoreConfig {
-            first_replica_after_restore: Default::default(),
+            first_replica_id_after_restore: Default::default(),
             group,
             store_heartbeat_interval: SELDOM,
             shard_heartbeat_interval: SELDOM,
@@ -81,7 +81,7 @@ impl Default for Settings {
             snapshot_chunks_in_flight_max: 4,
             disk_reserve: RESERVE,
             membership_check_interval: SELDOM,
-            history_bytes_max: 1 << 20,
+            watch_history_bytes_max: 1 << 20,
             backup_history_bytes_max: 1 << 20,
         };
         Settings { config, seed: 0, skew: 0, loses_unsynced: false }
@@ -114,7 +114,7 @@ impl Settings {
             "chunk" => config.snapshot_chunk_bytes = value,
             "chunks" => config.snapshot_chunks_in_flight_max = value as u32,
             "snapshots" => config.outgoing_snapshots_max = value as usize,
-            "history" => config.history_bytes_max = value as usize,
+            "history" => config.watch_history_bytes_max = value as usize,
             "capacity" => config.settings.shard_capacity = value,
             other => panic!("no such knob: {other}"),
         }

@@ -60,7 +60,7 @@ impl Cluster {
     }
 
     pub(super) fn add(&mut self, id: u64) {
-        let history_bytes = self.settings.config.history_bytes_max as u64;
+        let history_bytes = self.settings.config.watch_history_bytes_max as u64;
         self.checks.iter().for_each(|checks| checks.observer.set_retention(history_bytes, None));
         let disk = Disk::new(self.settings.loses_unsynced);
         let store = self.open(id, 1, &disk);
@@ -228,11 +228,11 @@ impl Cluster {
         }
         let (to, input) = match send {
             Send::Raft { to, message, .. } => (to, Input::Raft(message)),
-            Send::Chunk { to, chunk } => (to, Input::Chunk(chunk)),
-            Send::ChunkAck { to, ack } => (to, Input::SnapshotChunkAck(ack)),
+            Send::SnapshotChunk { to, chunk } => (to, Input::SnapshotChunk(chunk)),
+            Send::SnapshotChunkAck { to, ack } => (to, Input::SnapshotChunkAck(ack)),
             Send::ReplicaRemovedNotice { to, removal } => (to, Input::RemovedByPeer(removal)),
             // Other stories tick a few stores at a time, and show what quiet groups do without these messages.
-            Send::Alive { to, without, wall_clock } if self.checks.is_some() => {
+            Send::StoreAlive { to, without, wall_clock } if self.checks.is_some() => {
                 (to, Input::StoreAlive { store: StoreId(id), without, wall_clock })
             }
             Send::DiskFullness { to, fullness } => (to, Input::PeerDiskFullness(StoreId(id), fullness)),

@@ -37,7 +37,7 @@ pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
                 owner: named(),
                 keys,
                 waits_on_conflict: kind == "await",
-                write_id: None,
+                key_and_write_id: None,
                 may_use_more_disk: true,
             })
         }

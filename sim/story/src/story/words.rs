@@ -24,11 +24,13 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
                 writeln!(out, "  {id} -> {}: {step:?} in term {term}", to.0).unwrap();
             }
         }
-        Send::Chunk { to, chunk } => {
+        Send::SnapshotChunk { to, chunk } => {
             let last = if chunk.is_last { ", the last one" } else { "" };
             writeln!(out, "  {id} -> {}: chunk {}{last}", to.0, chunk.number).unwrap();
         }
-        Send::ChunkAck { to, ack } => writeln!(out, "  {id} -> {}: snapshot {:?}", to.0, ack.receiver_state).unwrap(),
+        Send::SnapshotChunkAck { to, ack } => {
+            writeln!(out, "  {id} -> {}: snapshot {:?}", to.0, ack.receiver_state).unwrap()
+        }
         Send::Reply { ticket, reply } => writeln!(out, "  {id}: request {} {}", ticket.0, answer(reply)).unwrap(),
         Send::ReplicaRemovedNotice { to, removal } => {
             writeln!(out, "  {id} tells {}: {} is removed", to.0, removal.replica).unwrap()
@@ -40,7 +42,7 @@ pub(super) fn write_send(id: u64, send: &Send, out: &mut String) {
             }
         }
         Send::StoreHeartbeat(_) | Send::CheckMembership(_) | Send::ReplicaStatusChanges(_) => {}
-        Send::Alive { .. } | Send::DiskFullness { .. } => {}
+        Send::StoreAlive { .. } | Send::DiskFullness { .. } => {}
         Send::OverdueLocks(overdue) => writeln!(out, "  {id} reports holds of {}", overdue.owner.id).unwrap(),
         Send::ConsistentSnapshotResponse { ticket, reply } => {
             writeln!(out, "  {id}: cut {} {}", ticket.0, cut(reply)).unwrap()
@@ -194,7 +196,7 @@ fn cut(reply: &ConsistentSnapshotReply) -> String {
     }
 }
 
-fn found(FoundValue { value, version, millis_left }: &FoundValue, detail: ReadDetail) -> String {
+fn found(FoundValue { value, version, remaining_ttl_millis: millis_left }: &FoundValue, detail: ReadDetail) -> String {
     let value = value.escape_ascii();
     match detail {
         ReadDetail::ValueOnly => format!("read {value}"),

@@ -117,7 +117,7 @@ fn left_after_interrupted_flush(restarts: bool, bug: Option<Bug>) -> usize {
         let engine = open();
         engine.upgrade_format(&disk.mount(), &path()).unwrap();
         commit(&engine, |batch, key| batch.put_new(Table::Log, &key, vec![7; 1000].into()));
-        engine.close_segment().unwrap();
+        engine.close_wal_segment().unwrap();
         assert!(engine.flush().unwrap(), "the flush has more parts");
         let engine = restart(engine);
         commit(&engine, |batch, key| batch.delete(Table::Log, key.into()));

@@ -20,7 +20,7 @@ fn failed_repair(arm: impl FnOnce(&SimDisk)) -> EngineError {
     let mut batch = Batch::new(engine.view());
     batch.put(Table::Data, b"key".to_vec(), value.clone());
     engine.commit(batch).unwrap();
-    engine.close_segment().unwrap();
+    engine.close_wal_segment().unwrap();
     while engine.flush().unwrap() {}
     assert!(disk.flip_bit(".values", Some(disk.find(".values", &value).unwrap())));
     assert_matches!(engine.view().get(Table::Data, b"key"), Err(EngineError::CorruptValue(_)));

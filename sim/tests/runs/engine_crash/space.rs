@@ -17,7 +17,7 @@ const VALUES: &str = "/data/store.values";
 
 /// With the proportions of a node that has 512 MB, at a sixteenth of its size.
 fn raised(disk: &SimDisk) -> Engine {
-    let sizes = EngineOptions { cache_bytes: 8 << 20, segment_bytes: 1 << 20, ..EngineOptions::default() };
+    let sizes = EngineOptions { cache_bytes: 8 << 20, wal_segment_bytes: 1 << 20, ..EngineOptions::default() };
     let engine = Engine::open_with(&disk.mount(), &path(), &sizes).unwrap();
     engine.upgrade_format(&disk.mount(), &path()).unwrap();
     engine
@@ -175,7 +175,7 @@ fn a_start_that_is_short_of_space_changes_few_pages() {
     let (disk, mut rng) = (powered(1, Trace::new()), Rng::new(1));
     let engine = raised(&disk);
     change(&engine, 0..KEYS, Some(200));
-    engine.close_segment().unwrap();
+    engine.close_wal_segment().unwrap();
     change(&engine, (0..4000).map(|_| rng.below(KEYS)), Some(199));
     let expected = rows(&engine).unwrap();
     drop(engine);

@@ -25,5 +25,5 @@ fn the_manual_explains_each_error_code() {
 
 #[test]
 fn admin_api_page_is_up_to_date() {
-    keep_current("tests/snapshots/admin-api.md", &page::page(&routes::openapi_document()));
+    keep_current("tests/snapshots/admin-api.md", &page::render_reference_page(&routes::openapi_document()));
 }

@@ -32,15 +32,15 @@ pub(super) struct OpenApiBuilder {
 /// A builder for one operation: an HTTP method on a path.
 pub(super) struct Route<'a> {
     request_schemas: &'a mut SchemaGenerator,
-    responses: &'a mut SchemaGenerator,
+    response_schemas: &'a mut SchemaGenerator,
     operation: &'a mut Value,
 }
 
 impl OpenApiBuilder {
     pub fn new() -> OpenApiBuilder {
         let mut settings = SchemaSettings::draft2020_12()
-            .with_transform(RecursiveTransform(unwrap_lines))
-            .with_transform(RecursiveTransform(constants_as_enum))
+            .with_transform(RecursiveTransform(join_description_lines))
+            .with_transform(RecursiveTransform(rewrite_one_of_as_enum))
             .with_transform(RecursiveTransform(integers_as_int64));
         settings.definitions_path = "/components/schemas".into();
         OpenApiBuilder {
@@ -62,7 +62,7 @@ impl OpenApiBuilder {
         let operation = &mut self.paths[path][method.to_lowercase()];
         let tag = &self.tags.last().unwrap()["name"];
         *operation = json!({ "operationId": id, "summary": summary, "tags": [tag], "security": [] });
-        Route { request_schemas: &mut self.request_schemas, responses: &mut self.response_schemas, operation }
+        Route { request_schemas: &mut self.request_schemas, response_schemas: &mut self.response_schemas, operation }
     }
 
     pub fn finish(mut self, text: &str) -> Value {
@@ -97,7 +97,7 @@ impl OpenApiBuilder {
 }
 
 /// Joins the wrapped lines of a doc comment in the schema's description.
-fn unwrap_lines(schema: &mut Schema) {
+fn join_description_lines(schema: &mut Schema) {
     if let Some(Value::String(text)) = schema.get_mut("description") {
         *text = text.replace('\n', " ");
     }
@@ -105,7 +105,7 @@ fn unwrap_lines(schema: &mut Schema) {
 
 /// Rewrites a `oneOf` of string constants as a plain `enum`. schemars emits the `oneOf` for a documented enum, but
 /// generated clients accept only its first choice.
-fn constants_as_enum(schema: &mut Schema) {
+fn rewrite_one_of_as_enum(schema: &mut Schema) {
     let Some(Value::Array(choices)) = schema.get("oneOf") else { return };
     if !choices.iter().all(|choice| choice["const"].is_string()) {
         return;
@@ -157,8 +157,7 @@ impl Route<'_> {
     /// Declares errors like [`Self::with_error_statuses`], but with a `T` as their body, unless the request was
     /// rejected before it reached the route.
     pub fn fails_with<T: JsonSchema>(self, statuses: &[u16]) -> Self {
-        let schema =
-            json!({ "anyOf": [self.responses.subschema_for::<T>(), self.responses.subschema_for::<Written>()] });
+        let schema = json!({ "anyOf": [self.response_schemas.subschema_for::<T>(), self.response_schemas.subschema_for::<Written>()] });
         for (status, _, text) in SHARED_ERROR_RESPONSES.iter().filter(|error| statuses.contains(&error.0)) {
             let response = json!({ "description": text, "content": { "application/json": { "schema": schema } } });
             self.operation["responses"][status.to_string()] = response;
@@ -219,7 +218,7 @@ impl Route<'_> {
 
     /// Declares a JSON response of type `T`.
     pub fn responds_json<T: JsonSchema>(self, status: u16, text: &str) -> Self {
-        let content = json!({ "application/json": { "schema": self.responses.subschema_for::<T>() } });
+        let content = json!({ "application/json": { "schema": self.response_schemas.subschema_for::<T>() } });
         self.response(status, json!({ "description": text, "content": content }))
     }
 

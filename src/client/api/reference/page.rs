@@ -19,7 +19,7 @@ Each node describes all its routes in OpenAPI 3.1 at `/openapi.json`, for genera
 Later releases may add fields to an answer.
 ";
 
-struct Page<'a> {
+struct ReferencePage<'a> {
     schemas: &'a Value,
     text: String,
     /// The schemas that the page links to. Each is rendered below the first route that uses it.
@@ -28,10 +28,14 @@ struct Page<'a> {
     unrendered_schemas: Vec<&'a str>,
 }
 
-pub(super) fn page(api: &Value) -> String {
+pub(super) fn render_reference_page(api: &Value) -> String {
     let schemas = &api["components"]["schemas"];
-    let mut page =
-        Page { schemas, text: PAGE_PREAMBLE.into(), linked_schemas: BTreeSet::new(), unrendered_schemas: Vec::new() };
+    let mut page = ReferencePage {
+        schemas,
+        text: PAGE_PREAMBLE.into(),
+        linked_schemas: BTreeSet::new(),
+        unrendered_schemas: Vec::new(),
+    };
     for tag in array_items(&api["tags"]).iter().filter(|tag| tag["name"] != KEYS_GROUP) {
         page.text += &format!("\n## {}\n\n{}\n", expect_str(&tag["name"]), expect_str(&tag["description"]));
         for (path, methods) in json_object_entries(&api["paths"]) {
@@ -45,7 +49,7 @@ pub(super) fn page(api: &Value) -> String {
     page.text
 }
 
-impl<'a> Page<'a> {
+impl<'a> ReferencePage<'a> {
     fn render_route(&mut self, route: &str, operation: &'a Value) {
         let role = operation["security"][0]["token"][0].as_str();
         let role = role.map_or("It needs no token.".into(), |role| format!("It needs the role `{role}`."));
@@ -56,22 +60,22 @@ impl<'a> Page<'a> {
             [name, self.type_name(&one["schema"]), expect_str(&one["description"]).into()]
         };
         let parameters = array_items(&operation["parameters"]).iter().map(parameter).collect();
-        self.table(["parameter", "type", "meaning"], parameters);
-        self.request_body(&operation["requestBody"]);
+        self.render_table(["parameter", "type", "meaning"], parameters);
+        self.render_request_body(&operation["requestBody"]);
         // Skip the errors that all routes share, which appear as references.
         let own = json_object_entries(&operation["responses"]).filter(|(_, response)| response["$ref"].is_null());
         let response_row = |(status, response): (&String, &'a Value)| {
             [status.clone(), self.describe_body_type(&response["content"]), expect_str(&response["description"]).into()]
         };
         let response_rows = own.map(response_row).collect();
-        self.table(["status", "body", "meaning"], response_rows);
+        self.render_table(["status", "body", "meaning"], response_rows);
         while !self.unrendered_schemas.is_empty() {
             let name = self.unrendered_schemas.remove(0);
             self.render_schema(name);
         }
     }
 
-    fn request_body(&mut self, body: &'a Value) {
+    fn render_request_body(&mut self, body: &'a Value) {
         if let Some(json) = body["content"].get("application/json") {
             let kind = self.type_name(&json["schema"]);
             self.text += &format!("\nBody: {kind}, such as `{}`.\n", json["example"]);
@@ -91,18 +95,18 @@ impl<'a> Page<'a> {
     fn render_schema(&mut self, name: &str) {
         let schema = &self.schemas[name];
         self.text += &format!("\n#### {name}\n\n{}\n", expect_str(&schema["description"]));
-        self.fields(schema);
+        self.write_field_table(schema);
         let words = array_items(&schema["enum"]).iter().zip(array_items(&schema["x-enum-descriptions"]));
         let rows = words.map(|(word, meaning)| [format!("`{word}`"), expect_str(meaning).into()]).collect();
-        self.table(["value", "meaning"], rows);
+        self.render_table(["value", "meaning"], rows);
         for command in array_items(&schema["oneOf"]) {
             let tag = &command["properties"]["command"]["const"];
             self.text += &format!("\n`\"command\":{tag}`: {}\n", expect_str(&command["description"]));
-            self.fields(command);
+            self.write_field_table(command);
         }
     }
 
-    fn fields(&mut self, object: &'a Value) {
+    fn write_field_table(&mut self, object: &'a Value) {
         // Sort by position in `required`, the only list that preserves the declaration order of the fields.
         let position = |field: &str| array_items(&object["required"]).iter().position(|other| other == field);
         let mut fields: Vec<_> =
@@ -116,7 +120,7 @@ impl<'a> Page<'a> {
             ]
         };
         let rows = fields.into_iter().map(row).collect();
-        self.table(["field", "type", "meaning"], rows);
+        self.render_table(["field", "type", "meaning"], rows);
     }
 
     /// Describes the type of `schema` in words, with a link if it is a named schema.
@@ -149,7 +153,7 @@ impl<'a> Page<'a> {
         }
     }
 
-    fn table<const COLUMNS: usize>(&mut self, head: [&str; COLUMNS], rows: Vec<[String; COLUMNS]>) {
+    fn render_table<const COLUMNS: usize>(&mut self, head: [&str; COLUMNS], rows: Vec<[String; COLUMNS]>) {
         if !rows.is_empty() {
             self.text += &format!("\n| {} |\n{}|\n", head.join(" | "), "|---".repeat(COLUMNS));
             self.text.extend(rows.into_iter().map(|row| format!("| {} |\n", row.map(|text| cell(&text)).join(" | "))));

@@ -7,7 +7,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{Engine, Inner, lock};
+use super::{Engine, EngineInner, lock};
 use crate::{
     engine::{
         Batch, EngineError,
@@ -20,12 +20,12 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// The maximum size in bytes of a write batch whose commit counts as fast, see [`Engine::is_fast_commit`]. Writing a
-/// batch of this size takes a fraction of a millisecond.
+/// The maximum size in bytes of a write batch whose commit counts as fast, see [`Engine::can_commit_quickly`]. Writing
+/// a batch of this size takes a fraction of a millisecond.
 const FAST_COMMIT_BYTES_MAX: Threshold<u64> = threshold!("brief-batch-bytes", 256 << 10);
 
 /// Writes any staged batches on shutdown, so that `matrixkv inspect` sees the rows that the node has applied.
-impl Drop for Inner {
+impl Drop for EngineInner {
     fn drop(&mut self) {
         if let (Ok(WalState::Idle(wal)), None) = (self.wal.get_mut(), self.health.error()) {
             // Ignore a failure to write the batches. They were never reported as durable, so nothing depends on them.
@@ -88,7 +88,7 @@ impl Engine {
     }
 
     /// Returns whether committing `batch` would only append a short record to the WAL, without a sync.
-    pub fn is_fast_commit(&self, batch: &Batch) -> bool {
+    pub fn can_commit_quickly(&self, batch: &Batch) -> bool {
         !batch.must_sync()
             && batch.bytes() <= FAST_COMMIT_BYTES_MAX.get()
             && self.0.wal_write_lock.try_lock().is_ok()
@@ -107,7 +107,7 @@ impl Engine {
 
     /// Closes the active WAL segment before it is full, so that the next flush writes all rows in the memtable. Blocks
     /// like [`Self::commit`]. After an error, all commits fail.
-    pub fn close_segment(&self) -> Result<(), EngineError> {
+    pub fn close_wal_segment(&self) -> Result<(), EngineError> {
         self.with_wal_file(|wal| {
             if !self.must_flush() && self.memtable().estimated_flush_pages() > 0 {
                 wal.switch_segment().map_err(EngineError::from_redb)?;

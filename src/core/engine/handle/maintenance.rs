@@ -105,17 +105,17 @@ impl Engine {
         let is_past = |(first, last): (f64, f64)| used > first + (last - first) * done;
         match (is_past(LATE_FLUSH_WAL_FILL_LEVELS), is_past(OVERDUE_FLUSH_WAL_FILL_LEVELS)) {
             (_, true) => FlushLag::Overdue,
-            (true, false) => FlushLag::Late,
+            (true, false) => FlushLag::FallingBehind,
             (false, false) => FlushLag::None,
         }
     }
 
     /// Returns how full the active WAL segment is, from 0 to 1.
     fn wal_segment_fill_ratio(&self) -> f64 {
-        let by_bytes = self.wal().idle_file().map_or(1.0, |wal| wal.segment_fill());
+        let by_bytes = self.wal().idle_file().map_or(1.0, |wal| wal.segment_fill_ratio());
         let memtable = self.memtable();
         let options = &self.0.options;
-        let in_memory = memtable.bytes() as f64 / options.segment_bytes as f64;
+        let in_memory = memtable.bytes() as f64 / options.wal_segment_bytes as f64;
         by_bytes.max(in_memory).max(memtable.estimated_flush_pages() as f64 / options.rows_per_flush_max as f64)
     }
 
@@ -140,7 +140,7 @@ impl Engine {
     /// Returns whether the index of rows with locks and TTLs still lacks rows that were written before
     /// [`Self::upgrade_format`]. Never blocks.
     pub fn is_row_metadata_index_incomplete(&self) -> bool {
-        self.memtable().flushed_tables().index.as_ref().is_some_and(|index| !index.is_fully_built())
+        self.memtable().flushed_tables().row_metadata_index.as_ref().is_some_and(|index| !index.is_fully_built())
     }
 
     /// Runs one step of building the index of rows with locks and TTLs, by adding some of the rows that predate the
@@ -203,7 +203,7 @@ impl Engine {
             return Ok(job);
         }
         if job.needs_wal_segment_closed() {
-            self.close_segment()?;
+            self.close_wal_segment()?;
             job.on_wal_segment_closed();
             return Ok(job);
         }
@@ -291,18 +291,17 @@ impl Engine {
 
     /// Returns whether a scrub has found a corrupt block, and the file has yet to be rewritten to repair it.
     pub fn needs_repair_rewrite(&self) -> bool {
-        self.0.scrub_repairs.pending_repair() == ScrubRepairAction::RewriteFile
+        self.0.scrub_repairs.action() == ScrubRepairAction::RewriteFile
     }
 
     /// Returns whether a flush or rewrite requested by a scrub is still pending, and is not waiting for disk space.
     pub fn is_scrub_repair_pending(&self) -> bool {
-        self.0.scrub_repairs.pending_repair() != ScrubRepairAction::None
-            && self.0.scrub_repairs.required_free_bytes() == 0
+        self.0.scrub_repairs.action() != ScrubRepairAction::None && self.0.scrub_repairs.required_free_bytes() == 0
     }
 
     /// Returns the free disk space in bytes that is needed to repair a corrupt block, or `None` if no repair is waiting
     /// for space.
-    pub fn space_needed_for_rewrite(&self) -> Option<u64> {
+    pub fn space_needed_for_repair(&self) -> Option<u64> {
         Some(self.0.scrub_repairs.required_free_bytes()).filter(|bytes| *bytes > 0 && self.needs_repair_rewrite())
     }
 
@@ -328,7 +327,7 @@ impl Engine {
 
     /// Returns whether the corrupt value is still the current value of its key. If not, only older views need it.
     pub fn is_current_value(&self, corrupt: &CorruptValue) -> Result<bool, EngineError> {
-        self.repair_view().is_current(corrupt)
+        self.repair_view().is_current_value(corrupt)
     }
 
     /// Rereads a value from the engine's list of corrupt values, and returns whether the read proves that the value is
@@ -339,7 +338,7 @@ impl Engine {
 
     /// Removes a value from the list of corrupt values. A later failed read lists it again.
     pub fn forget_corrupt_value(&self, corrupt: &CorruptValue) {
-        self.0.health.corrupt_values.remove_range(corrupt.offset()..corrupt.offset() + 1);
+        self.0.health.corrupt_values.remove_in_offset_range(corrupt.offset()..corrupt.offset() + 1);
     }
 
     /// Returns the value of `key` with this hash, so that another store can repair its copy. An overwritten value is

@@ -1,5 +1,5 @@
 //! The [`Engine`] handle, which coordinates the engine's components. This is the only module that holds several locks
-//! at a time, and [`Inner`] defines their order. This file opens an engine, [`commit`] writes batches, and
+//! at a time, and [`EngineInner`] defines their order. This file opens an engine, [`commit`] writes batches, and
 //! [`maintenance`] contains the background work.
 //!
 //! On startup, some batches may exist only in the WAL. Their rows are replayed into the memtable and flushed later.
@@ -56,10 +56,10 @@ const BACKGROUND_FLUSH_WAL_FILL_MAX: f64 = 0.75;
 
 /// A handle to an open storage engine: a data file of ordered tables, and its WAL. Cheap to clone.
 #[derive(Clone)]
-pub struct Engine(Arc<Inner>);
+pub struct Engine(Arc<EngineInner>);
 
 /// The state shared by all clones of an [`Engine`]. Locks must be acquired in field order.
-struct Inner {
+struct EngineInner {
     /// Held while the WAL file is being written.
     wal_write_lock: Mutex<()>,
     /// The B-tree and the value log, which hold the flushed rows. This lock is held across disk I/O, during a step of a
@@ -112,7 +112,7 @@ impl Engine {
         options: &EngineOptions,
         health: Arc<DiskHealth>,
     ) -> Result<Engine, EngineError> {
-        prepare_files(disk, path, options.segment_bytes)?;
+        prepare_files(disk, path, options.wal_segment_bytes)?;
         let file = disk.open(path).map_err(EngineError::from_redb)?;
         if backend::has_older_layout(&*file).map_err(EngineError::from_redb)? {
             return Err(EngineError::UnsupportedFormat {
@@ -130,13 +130,13 @@ impl Engine {
         }
         let (mut wal, batches) = WalFile::open(disk, &wal_path(path), read_wal_position(&read)?)?;
         drop(read);
-        wal.limit_segment_size(options.segment_bytes);
-        let options = EngineOptions { segment_bytes: wal.usable_segment_bytes(), ..*options };
+        wal.limit_segment_size(options.wal_segment_bytes);
+        let options = EngineOptions { wal_segment_bytes: wal.usable_segment_bytes(), ..*options };
         let mut tree = Tree::open_btree_only(database, options, health.clone())?;
         if format > REDB_ONLY_FORMAT_VERSION {
             tree.open_value_log(disk, path)?;
         }
-        let engine = Engine(Arc::new(Inner {
+        let engine = Engine(Arc::new(EngineInner {
             wal_write_lock: Mutex::default(),
             memtable: Mutex::new(Memtable::new(tree.flushed_tables().clone())),
             tree: Mutex::new(tree),
@@ -186,7 +186,7 @@ impl Engine {
 
     fn increment_start_count(&self) -> Result<u64, EngineError> {
         let mut tree = self.lock_tree();
-        let start_count = tree.increment_start_count()?;
+        let start_count = tree.increment_startup_count()?;
         self.publish_tree_to_views(&tree);
         Ok(start_count)
     }
@@ -220,12 +220,12 @@ impl Engine {
 
     /// Returns the size of a WAL segment in bytes.
     pub fn wal_segment_bytes(&self) -> usize {
-        self.0.options.segment_bytes
+        self.0.options.wal_segment_bytes
     }
 
     /// Returns how many commits since the engine was opened did not fit in the WAL, and so wrote the whole memtable to
     /// redb synchronously.
-    pub fn wal_bypass_count(&self) -> u64 {
+    pub fn commits_bypassing_wal(&self) -> u64 {
         self.0.wal_bypass_count.load(Ordering::Relaxed)
     }
 
@@ -310,7 +310,7 @@ fn can_keep_recovered_batches(
     let has_time = match recovered {
         [] => return false,
         [_] => true,
-        [.., last] => row_fill(last).max(wal.segment_fill()) < BACKGROUND_FLUSH_WAL_FILL_MAX,
+        [.., last] => row_fill(last).max(wal.segment_fill_ratio()) < BACKGROUND_FLUSH_WAL_FILL_MAX,
     };
     has_time
         && !options.checkpoint_on_open

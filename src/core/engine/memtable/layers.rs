@@ -80,7 +80,7 @@ pub fn sorted_rows<'a>(layers: impl IntoIterator<Item = &'a Layer>) -> Vec<Row> 
 }
 
 /// Returns the size in bytes of the changes in a layer.
-pub fn bytes(layer: &Layer) -> usize {
+pub fn layer_bytes(layer: &Layer) -> usize {
     layer.values().flat_map(TableChanges::iter).map(|(key, value)| row_bytes(key, value)).sum()
 }
 
@@ -133,7 +133,7 @@ struct LayerCursor {
 
 /// Maximum number of changes that a cursor fetches per range lookup. A lookup costs as much as reading several rows, so
 /// each one fetches twice as many as the last, up to this limit.
-const ROWS_PER_LOOKUP_MAX: usize = 32;
+const ROWS_PER_CURSOR_FETCH_MAX: usize = 32;
 
 impl Iterator for LayerCursor {
     type Item = (Vec<u8>, Option<Bytes>);
@@ -149,7 +149,7 @@ impl Iterator for LayerCursor {
                 Order::Ascending => self.from = Bound::Excluded(last),
                 Order::Descending => self.to = Bound::Excluded(last),
             }
-            self.next_fetch_rows = ROWS_PER_LOOKUP_MAX.min(2 * self.next_fetch_rows);
+            self.next_fetch_rows = ROWS_PER_CURSOR_FETCH_MAX.min(2 * self.next_fetch_rows);
         }
         self.fetched.pop_front()
     }
@@ -228,7 +228,7 @@ impl<T: From<Bytes>, I: Iterator<Item = Result<(Vec<u8>, T), EngineError>>> Iter
             if let Some(value) = value {
                 return Some(Ok((key, value.into())));
             }
-            self.tables.record_skipped_deletion();
+            self.tables.record_deleted_row_skipped();
         }
     }
 }

@@ -92,7 +92,7 @@ impl Memtable {
     /// Adds the changes of a committed batch.
     pub fn add(&mut self, changes: BatchChanges) {
         let is_frozen = self.frozen.is_some_and(|frozen| frozen.layer_count == self.layers.len());
-        self.bytes += layers::bytes(&changes);
+        self.bytes += layers::layer_bytes(&changes);
         self.deleted_key_gaps.on_commit(&changes);
         match self.layers.last_mut().filter(|_| !is_frozen).and_then(Arc::get_mut) {
             Some(newest) => self.bytes -= layers::merge(newest, changes),

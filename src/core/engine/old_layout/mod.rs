@@ -25,7 +25,7 @@ use super::{
     EngineError, OLD_LAYOUT_FORMAT, Table, View,
     tree::{
         backend::has_older_layout,
-        files::{create_temp, rename_temp, temp_path},
+        files::{create_temp_database, rename_temp, temp_path},
         wal_position::initialise_redb_file,
     },
 };
@@ -38,7 +38,7 @@ const TRANSACTION_ROW_BYTES_MAX: usize = 64 << 20;
 const FILE_TO_ROW_BYTES_RATIO: u64 = 2;
 
 /// The approximate size in bytes of a new, empty file.
-const EMPTY_FILE_BYTES: u64 = 1 << 20;
+const INITIAL_FILE_SIZE_BYTES: u64 = 1 << 20;
 
 /// An iterator over the rows of a table, in ascending key order.
 pub type Rows<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), EngineError>> + 'a>;
@@ -99,7 +99,7 @@ fn space_needed(old: &[(Format6File, &FileToMigrate)]) -> Result<(u64, u64), Eng
     old.iter().try_fold((0, 0), |(bytes_min, bytes_max), (file, spec)| {
         let rows = file.bytes_of_rows()?;
         let wal = file::wal_growth_bytes(spec.wal_segment_bytes);
-        Ok((bytes_min + rows + wal, bytes_max + FILE_TO_ROW_BYTES_RATIO * rows + wal + EMPTY_FILE_BYTES))
+        Ok((bytes_min + rows + wal, bytes_max + FILE_TO_ROW_BYTES_RATIO * rows + wal + INITIAL_FILE_SIZE_BYTES))
     })
 }
 
@@ -114,7 +114,7 @@ fn discard_partial_copy(disk: &dyn Disk, old: &Format6File) {
 /// has to rename that file over the old one.
 fn write_converted_copy(disk: &dyn Disk, old: &Format6File, spec: &FileToMigrate) -> Result<(), EngineError> {
     old.grow_wal(disk, spec.wal_segment_bytes).map_err(EngineError::from_redb)?;
-    create_temp(disk, &old.path, |database| {
+    create_temp_database(disk, &old.path, |database| {
         for &table in Table::ALL {
             copy_table(database, table, spec.converter.converted_rows(&old.view, table)?)?;
         }

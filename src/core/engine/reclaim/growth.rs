@@ -13,7 +13,7 @@ use crate::{
 
 /// The limit on the keys per flush is multiplied by a factor that grows with the data file. The factor increases by one
 /// each time the file grows by this many bytes.
-const FLUSH_LIMIT_STEP_FILE_BYTES: Threshold<u64> = threshold!("flush-growth-bytes", 2 << 30);
+const FILE_BYTES_PER_FLUSH_INCREASE: Threshold<u64> = threshold!("flush-growth-bytes", 2 << 30);
 /// The key limit of a WAL segment is never raised above the segment's size in bytes divided by this value. This keeps
 /// the memory overhead of the keys in a flush from greatly exceeding the size of a segment.
 const SEGMENT_BYTES_PER_KEY_MIN: usize = 64;
@@ -26,9 +26,10 @@ const FREE_PAGES_PER_ROW_MIN: u64 = 16;
 /// flush. The factor grows with `file_bytes`, the size of the data file. `spare_bytes` is the free disk space beyond
 /// the disk reserve.
 pub fn keys_per_flush_multiplier(options: &EngineOptions, file_bytes: u64, spare_bytes: u64) -> usize {
-    let by_file = 1 + file_bytes / FLUSH_LIMIT_STEP_FILE_BYTES.get();
+    let by_file = 1 + file_bytes / FILE_BYTES_PER_FLUSH_INCREASE.get();
     let by_space =
         spare_bytes / (options.rows_per_flush_max as u64).saturating_mul(FREE_PAGES_PER_ROW_MIN * BLOCK_BYTES as u64);
-    let by_memory = options.segment_bytes / options.rows_per_flush_max.saturating_mul(2 * SEGMENT_BYTES_PER_KEY_MIN);
+    let by_memory =
+        options.wal_segment_bytes / options.rows_per_flush_max.saturating_mul(2 * SEGMENT_BYTES_PER_KEY_MIN);
     (by_file.min(by_space) as usize).min(by_memory).max(1)
 }

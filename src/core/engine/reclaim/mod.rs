@@ -19,7 +19,7 @@ use super::{
     memtable::FlushBacklog,
     repair::scrub::{PendingScrubRepair, ScrubRepairAction},
     tree::{
-        FILE_TO_ROW_RATIO, Tree,
+        FILE_BYTES_PER_ROW_BYTE, Tree,
         files::{occupied_bytes, parent_dir},
     },
 };
@@ -33,17 +33,17 @@ use crate::{
 const SHRINK_GC_LIVE_RATIO_MAX: f64 = 0.75;
 /// Limits how often the data files are shrunk. Since the last shrink, their reclaimable space must have grown by more
 /// than `occupied space / this number`.
-const REPEAT_SHRINK_FILE_SIZE_DIVISOR: u64 = 16;
+const REPEAT_SHRINK_THRESHOLD_DIVISOR: u64 = 16;
 /// A bulk deletion is assumed to be in progress if the live bytes fall by more than one part in this many between two
 /// calls of [`Reclaimer::check_reclaimable_space`].
-const BULK_DELETE_LIVE_BYTES_DIVISOR: u64 = 256;
+const BULK_DELETE_THRESHOLD_DIVISOR: u64 = 256;
 /// The number of consecutive calls of [`Reclaimer::check_reclaimable_space`] (about one per second) over which an
 /// engine's activity is judged. If no flush has run during that many calls, the engine counts as lightly loaded. If the
 /// number of rows that are not merged into the B-tree has not changed, it counts as idle.
 const ACTIVITY_WINDOW_CHECKS: u32 = 3;
 /// An idle engine is flushed once this many deletions have not reached the B-tree yet, because until then every scan
 /// has to skip over them.
-const DELETIONS_FOR_FLUSH_MIN: Threshold<u64> = threshold!("flushed-removals", 1024);
+const DELETIONS_FOR_IDLE_FLUSH_MIN: Threshold<u64> = threshold!("flushed-removals", 1024);
 /// Skipping this many deleted rows in a scan costs about as much as flushing one row.
 const SKIPPED_DELETIONS_PER_FLUSHED_ROW: u64 = 8;
 
@@ -65,10 +65,10 @@ pub struct Reclaimer {
     disk_reserve_bytes: u64,
     /// The lowest slack (reclaimable bytes) seen since the last shrink job. That job left this much behind, so only
     /// slack above it justifies another one.
-    lowest_reclaimable_bytes: u64,
+    reclaimable_bytes_baseline: u64,
     /// The sequence number of the last flush, and how many calls of [`Self::check_reclaimable_space`] have passed
     /// without a new one.
-    flush_idle_tracker: (u64, u32),
+    last_flush_and_idle_checks: (u64, u32),
     /// The number of rows that had not reached the B-tree at the last call of [`Self::check_reclaimable_space`], and
     /// for how many calls that number has stayed the same.
     backlog_idle_tracker: (u64, u32),
@@ -90,8 +90,8 @@ impl Reclaimer {
         Reclaimer {
             reclaimable_bytes_max,
             disk_reserve_bytes,
-            lowest_reclaimable_bytes: 0,
-            flush_idle_tracker: (0, 0),
+            reclaimable_bytes_baseline: 0,
+            last_flush_and_idle_checks: (0, 0),
             backlog_idle_tracker: (0, 0),
             live_size_at_last_shrink: None,
             is_file_rewrite_postponed: false,
@@ -121,7 +121,7 @@ impl Reclaimer {
         let spare_bytes = available.saturating_sub(self.disk_reserve_bytes);
         self.keys_per_flush_multiplier =
             growth::keys_per_flush_multiplier(inputs.tree.engine_options(), inputs.tree.file_bytes(), spare_bytes);
-        let repair = inputs.scrub_repairs.pending_repair();
+        let repair = inputs.scrub_repairs.action();
         let needed = inputs.scrub_repairs.required_free_bytes().max(self.disk_reserve_bytes / 2);
         let has_space = available >= needed;
         inputs.scrub_repairs.set_required_free_bytes(if has_space || repair == ScrubRepairAction::None {
@@ -149,11 +149,11 @@ impl Reclaimer {
     ) -> Result<(u64, Option<ShrinkJob>), EngineError> {
         let is_low_on_space = available_bytes < self.disk_reserve_bytes;
         let file_bytes = occupied_bytes(disk, path)?;
-        let previous_file_bytes = tree.record_file_bytes(file_bytes);
+        let previous_file_bytes = tree.replace_file_bytes(file_bytes);
         let live = match live {
             Some(live) => live,
             None if file_bytes > self.reclaimable_bytes_max => {
-                LiveDataSize { user_data_bytes: 0, raft_log_bytes: tree.bytes_used()? / FILE_TO_ROW_RATIO }
+                LiveDataSize { user_data_bytes: 0, raft_log_bytes: tree.bytes_used()? / FILE_BYTES_PER_ROW_BYTE }
             }
             None => return Ok((0, None)),
         };
@@ -171,19 +171,20 @@ impl Reclaimer {
         // the live size from the job's start, so that rows deleted during the job count as growth and can trigger
         // another job.
         if let Some(earlier) = self.live_size_at_last_shrink.take() {
-            self.lowest_reclaimable_bytes =
+            self.reclaimable_bytes_baseline =
                 DiskUsage::estimate(tree, disk, path, earlier, file_bytes)?.reclaimable_bytes;
         }
         let DiskUsage { occupied_bytes: occupied, reclaimable_bytes: slack } =
             DiskUsage::estimate(tree, disk, path, live, file_bytes)?;
-        self.lowest_reclaimable_bytes = self.lowest_reclaimable_bytes.min(slack);
+        self.reclaimable_bytes_baseline = self.reclaimable_bytes_baseline.min(slack);
         let is_lightly_loaded =
-            count_calls_since_change(&mut self.flush_idle_tracker, tree.last_flush().0) >= ACTIVITY_WINDOW_CHECKS;
-        let is_idle = count_calls_since_change(&mut self.backlog_idle_tracker, backlog.rows) == ACTIVITY_WINDOW_CHECKS;
+            update_unchanged_streak(&mut self.last_flush_and_idle_checks, tree.last_flush_number().0)
+                >= ACTIVITY_WINDOW_CHECKS;
+        let is_idle = update_unchanged_streak(&mut self.backlog_idle_tracker, backlog.rows) == ACTIVITY_WINDOW_CHECKS;
         let shrink_job = |gc_live_ratio_max| {
             Some(ShrinkJob::new(live, self.reclaimable_bytes_max, self.disk_reserve_bytes, gc_live_ratio_max))
         };
-        let growth = slack - self.lowest_reclaimable_bytes;
+        let growth = slack - self.reclaimable_bytes_baseline;
         // When the disk is low on space, always run a shrink job, unless less than half of the disk reserve is free.
         // The store then accepts no log entries, so rows are rarely deleted and a job has little to gain. In that case,
         // run one only if the reclaimable space has grown, and the disk has room for the job's own flush.
@@ -194,7 +195,7 @@ impl Reclaimer {
         }
         // Start a postponed file rewrite as soon as it can no longer wait. The `growth` check below might never start
         // it, because `growth` counts only the space that became reclaimable since the last shrink job. The space that
-        // this rewrite would free is older, and is part of the baseline (`lowest_reclaimable_bytes`).
+        // this rewrite would free is older, and is part of the baseline (`reclaimable_bytes_baseline`).
         if self.is_file_rewrite_postponed
             && !may_postpone_file_rewrite(tree, file_bytes, available_bytes, self.disk_reserve_bytes)
         {
@@ -203,16 +204,16 @@ impl Reclaimer {
         // Detect whether a bulk deletion is in progress. Rewriting the data file at such a time would waste work on
         // copying rows that are about to be deleted.
         let live_before = std::mem::replace(&mut self.last_live_size, live).user_data_bytes;
-        let is_falling = live.user_data_bytes < live_before - live_before / BULK_DELETE_LIVE_BYTES_DIVISOR;
+        let is_falling = live.user_data_bytes < live_before - live_before / BULK_DELETE_THRESHOLD_DIVISOR;
         // Under load, start a shrink job only if over half of the occupied space is reclaimable. Otherwise leave the
         // work to regular flushes, which reclaim space at a third of the cost.
-        if growth > self.reclaimable_bytes_max.max(occupied / REPEAT_SHRINK_FILE_SIZE_DIVISOR)
+        if growth > self.reclaimable_bytes_max.max(occupied / REPEAT_SHRINK_THRESHOLD_DIVISOR)
             && (is_lightly_loaded || slack > occupied / 2 && !is_falling)
         {
             return Ok((slack, shrink_job(SHRINK_GC_LIVE_RATIO_MAX)));
         }
-        let is_due = is_idle && count_unflushed_deletions() >= DELETIONS_FOR_FLUSH_MIN.get()
-            || take_slow_scan_trigger(health, *backlog);
+        let is_due = is_idle && count_unflushed_deletions() >= DELETIONS_FOR_IDLE_FLUSH_MIN.get()
+            || take_flush_request_from_scans(health, *backlog);
         probe!(DiskSpace, is_due, "removed rows are flushed early, since scans pass over them");
         Ok((slack, is_due.then(ShrinkJob::flush_only)))
     }
@@ -220,7 +221,7 @@ impl Reclaimer {
     /// Records that a shrink job has finished. The next [`Self::check_reclaimable_space`] measures the reclaimable
     /// space that the job left.
     pub fn on_shrink_done(&mut self, job: &ShrinkJob) {
-        self.live_size_at_last_shrink = job.collects_garbage().then_some(job.live_bytes);
+        self.live_size_at_last_shrink = job.collects_garbage().then_some(job.live_data_size);
         if job.collects_garbage() {
             self.is_file_rewrite_postponed = job.is_postponed();
         }
@@ -229,17 +230,17 @@ impl Reclaimer {
 
 /// Counts for how many consecutive calls `value` has stayed the same. `last` is the value from the previous call.
 /// Returns the updated `count`, which is zero if the value has just changed.
-fn count_calls_since_change((last, count): &mut (u64, u32), value: u64) -> u32 {
+fn update_unchanged_streak((last, count): &mut (u64, u32), value: u64) -> u32 {
     *count = if std::mem::replace(last, value) == value { count.saturating_add(1) } else { 0 };
     *count
 }
 
 /// Returns whether scans have spent more time skipping deleted rows than flushing the whole backlog would take. If so,
 /// resets the count of skipped rows.
-fn take_slow_scan_trigger(health: &DiskHealth, backlog: FlushBacklog) -> bool {
+fn take_flush_request_from_scans(health: &DiskHealth, backlog: FlushBacklog) -> bool {
     let skipped = &health.deleted_rows_skipped_by_scans;
     let are_slow = skipped.load(Ordering::Relaxed)
-        > SKIPPED_DELETIONS_PER_FLUSHED_ROW * (backlog.rows + DELETIONS_FOR_FLUSH_MIN.get());
+        > SKIPPED_DELETIONS_PER_FLUSHED_ROW * (backlog.rows + DELETIONS_FOR_IDLE_FLUSH_MIN.get());
     if are_slow {
         skipped.store(0, Ordering::Relaxed);
     }

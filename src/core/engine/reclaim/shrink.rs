@@ -18,7 +18,7 @@ use crate::{
         reclaim::usage::{LiveDataSize, live_tree_bytes, space_needed_for_flush},
         repair::scrub::{PendingScrubRepair, ScrubRepairAction},
         tree::{
-            FILE_TO_ROW_RATIO, Tree,
+            FILE_BYTES_PER_ROW_BYTE, Tree,
             files::{occupied_bytes, parent_dir, temp_path},
         },
     },
@@ -50,13 +50,13 @@ pub(super) fn may_postpone_file_rewrite(
 /// one step.
 #[derive(Clone, Copy, Debug)]
 pub struct ShrinkJob {
-    pub(super) live_bytes: LiveDataSize,
+    pub(super) live_data_size: LiveDataSize,
     reclaimable_bytes_max: u64,
     disk_reserve_bytes: u64,
     /// The job garbage-collects each extent of the value log in which live values make up at most this fraction of the
     /// bytes. `None` if the job only flushes rows into the B-tree, and collects no garbage.
     gc_live_ratio_max: Option<f64>,
-    scrub_repair: ScrubRepairAction,
+    scrub_repair_action: ScrubRepairAction,
     step: ShrinkStep,
 }
 
@@ -71,7 +71,7 @@ enum ShrinkStep {
         /// the B-tree.
         awaited_flush: FlushNumber,
     },
-    Rewrite,
+    RewriteFile,
     /// The job has finished, but its rewrite of the file was postponed.
     Postponed,
     Done,
@@ -89,11 +89,11 @@ impl ShrinkJob {
         gc_live_ratio_max: f64,
     ) -> ShrinkJob {
         ShrinkJob {
-            live_bytes: live,
+            live_data_size: live,
             reclaimable_bytes_max,
             disk_reserve_bytes,
             gc_live_ratio_max: Some(gc_live_ratio_max),
-            scrub_repair: ScrubRepairAction::None,
+            scrub_repair_action: ScrubRepairAction::None,
             step: ShrinkStep::CloseSegment,
         }
     }
@@ -105,7 +105,7 @@ impl ShrinkJob {
 
     /// Makes the job also perform the repair that a scrub has requested.
     pub(super) fn with_scrub_repair(self, scrub_repair: ScrubRepairAction) -> ShrinkJob {
-        ShrinkJob { scrub_repair, ..self }
+        ShrinkJob { scrub_repair_action: scrub_repair, ..self }
     }
 
     pub(super) fn collects_garbage(&self) -> bool {
@@ -143,11 +143,13 @@ impl ShrinkJob {
         scrub_repairs: &PendingScrubRepair,
     ) -> Result<(), EngineError> {
         self.step = match self.step {
-            ShrinkStep::Begin => self.collect_garbage(tree, (disk, path), tree.last_flush(), tree.last_flush())?,
+            ShrinkStep::Begin => {
+                self.collect_garbage(tree, (disk, path), tree.last_flush_number(), tree.last_flush_number())?
+            }
             ShrinkStep::CollectGarbage { flush_at_start, awaited_flush } => {
                 self.collect_garbage(tree, (disk, path), flush_at_start, awaited_flush)?
             }
-            ShrinkStep::Rewrite => self.rewrite(
+            ShrinkStep::RewriteFile => self.rewrite(
                 tree,
                 (disk, path),
                 space_needed_for_flush(backlog, self.disk_reserve_bytes),
@@ -163,12 +165,16 @@ impl ShrinkJob {
         // If the scrub requested a rewrite of the file instead of a flush, do not mark its request as done here: this
         // job may have skipped the rewrite for lack of disk space. That request is marked as done when the file is
         // replaced.
-        if self.is_done() && self.scrub_repair == ScrubRepairAction::FlushWal {
+        if self.is_done() && self.scrub_repair_action == ScrubRepairAction::FlushWal {
             scrub_repairs.mark_repair_done(ScrubRepairAction::FlushWal);
         }
         planted!(
             ScrubReportsFalseRepair,
-            scrub_repairs.mark_repair_done(if self.is_done() { self.scrub_repair } else { ScrubRepairAction::None })
+            scrub_repairs.mark_repair_done(if self.is_done() {
+                self.scrub_repair_action
+            } else {
+                ScrubRepairAction::None
+            })
         );
     }
 
@@ -182,8 +188,8 @@ impl ShrinkJob {
         // Collecting garbage copies live values to new extents, and may free no space in return: an old view may still
         // pin the collected extents, and a file system that cannot punch holes never releases them. So skip it if space
         // is short. The remaining space is needed to flush the deletes with which clients can free more.
-        let needed =
-            self.disk_reserve_bytes / 4 + (tree.engine_options().segment_bytes as u64).min(self.disk_reserve_bytes / 4);
+        let needed = self.disk_reserve_bytes / 4
+            + (tree.engine_options().wal_segment_bytes as u64).min(self.disk_reserve_bytes / 4);
         let has_space = disk.space(parent_dir(path)).map_err(EngineError::from_redb)?.available_bytes >= needed;
         planted!(GcUsesLastSpace, let has_space = true);
         let awaited_flush = if tree.flushed_tables().deferred_rows.oldest_flush.is_some_and(|oldest| oldest <= awaited)
@@ -191,9 +197,9 @@ impl ShrinkJob {
             tree.begin_merging_deferred_rows();
             awaited
         } else if tree.begin_garbage_collection(self.gc_live_ratio_max.filter(|_| has_space), flush_at_start.next()) {
-            tree.last_flush()
+            tree.last_flush_number()
         } else {
-            return Ok(if self.collects_garbage() { ShrinkStep::Rewrite } else { ShrinkStep::Done });
+            return Ok(if self.collects_garbage() { ShrinkStep::RewriteFile } else { ShrinkStep::Done });
         };
         probe!(DiskSpace, "a flush runs without a full segment, to give space back");
         Ok(ShrinkStep::CollectGarbage { flush_at_start, awaited_flush })
@@ -210,22 +216,22 @@ impl ShrinkJob {
     ) -> Result<ShrinkStep, EngineError> {
         let before = occupied_bytes(disk, path)?;
         let available = disk.space(parent_dir(path)).map_err(EngineError::from_redb)?.available_bytes;
-        if !tree.is_rewriting() {
+        if !tree.is_rewriting_file() {
             // Decide how much disk space the rewrite must leave free: normally half of the disk reserve. But with less
             // than five eighths of the reserve free, the store rejects writes even if its file has many free pages, and
             // only a rewrite returns those pages to the disk. The rewrite may then use all free space except what a
             // flush needs.
             let kept =
                 if available < self.disk_reserve_bytes / 8 * 5 { flush_bytes } else { self.disk_reserve_bytes / 2 };
-            let rows = live_tree_bytes(tree, self.live_bytes)?;
-            let needed = FILE_TO_ROW_RATIO * rows;
+            let rows = live_tree_bytes(tree, self.live_data_size)?;
+            let needed = FILE_BYTES_PER_ROW_BYTE * rows;
             // Estimate the size of the rewritten file from the lowest ratio of file bytes to row bytes seen so far. A
             // rewrite fills every leaf page, so its result is at least that dense.
             let copy = (rows as f64 * tree.lowest_file_to_row_ratio()) as u64;
             let slack_max = if available < self.disk_reserve_bytes { self.disk_reserve_bytes / 16 } else { u64::MAX };
             let is_wasteful = before.saturating_sub(copy)
                 > self.reclaimable_bytes_max.min(slack_max).max(copy / REWRITE_WASTE_THRESHOLD_DIVISOR);
-            let is_repair = self.scrub_repair == ScrubRepairAction::RewriteFile;
+            let is_repair = self.scrub_repair_action == ScrubRepairAction::RewriteFile;
             let is_postponed = is_wasteful
                 && !is_repair
                 && may_postpone_file_rewrite(tree, before, available, self.disk_reserve_bytes);
@@ -239,11 +245,11 @@ impl ShrinkJob {
                 removed.map_err(EngineError::from_redb)?;
                 return Ok(if is_postponed { ShrinkStep::Postponed } else { ShrinkStep::Done });
             }
-            return tree.begin_rewrite(disk, path).map(|()| ShrinkStep::Rewrite);
+            return tree.begin_rewrite(disk, path).map(|()| ShrinkStep::RewriteFile);
         }
         if available < flush_bytes {
             tree.abandon_rewrite();
-            if self.scrub_repair == ScrubRepairAction::RewriteFile {
+            if self.scrub_repair_action == ScrubRepairAction::RewriteFile {
                 // The rewrite ran out of disk space, so the estimate was too low. Make the next attempt wait for more
                 // free space than this one had.
                 scrub_repairs.set_required_free_bytes(
@@ -253,9 +259,9 @@ impl ShrinkJob {
             return disk.remove(&temp_path(path)).map(|()| ShrinkStep::Done).map_err(EngineError::from_redb);
         }
         if !tree.rewrite_step(disk, path, before)? {
-            return Ok(ShrinkStep::Rewrite);
+            return Ok(ShrinkStep::RewriteFile);
         }
-        scrub_repairs.mark_repair_done(self.scrub_repair);
+        scrub_repairs.mark_repair_done(self.scrub_repair_action);
         let after = occupied_bytes(disk, path)?;
         let path = path.display();
         log::info!(%path, before, after, "compacted a file that was mostly free");

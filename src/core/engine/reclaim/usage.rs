@@ -9,7 +9,7 @@ use crate::{
     engine::{
         EngineError,
         memtable::FlushBacklog,
-        tree::{FILE_TO_ROW_RATIO, Tree, backend::BLOCK_BYTES, files::occupied_bytes, rows::ROW_OVERHEAD_BYTES},
+        tree::{FILE_BYTES_PER_ROW_BYTE, Tree, backend::BLOCK_BYTES, files::occupied_bytes, rows::ROW_OVERHEAD_BYTES},
         value_log,
     },
     env::Disk,
@@ -89,7 +89,7 @@ pub fn calibrate_file_to_row_ratio(
     live: LiveDataSize,
     file_bytes: u64,
 ) -> Result<(), EngineError> {
-    let frozen = if backlog.has_frozen_segment { tree.engine_options().segment_bytes } else { 0 };
+    let frozen = if backlog.has_frozen_segment { tree.engine_options().wal_segment_bytes } else { 0 };
     let unflushed = tree.flushed_tables().deferred_rows.encoded_bytes() + frozen + backlog.bytes;
     let flushed = live_tree_bytes(tree, live)?.saturating_sub(unflushed as u64);
     tree.record_file_to_row_ratio(file_bytes as f64 / flushed.max(1) as f64);
@@ -101,6 +101,6 @@ pub fn calibrate_file_to_row_ratio(
 pub fn space_needed_for_flush(backlog: FlushBacklog, reserve: u64) -> u64 {
     planted!(OverestimateFlushSpace, return reserve / 4);
     let pages = (backlog.rows + METADATA_PAGES_PER_FLUSH) * BLOCK_BYTES as u64;
-    let rows = FILE_TO_ROW_RATIO * backlog.bytes as u64;
+    let rows = FILE_BYTES_PER_ROW_BYTE * backlog.bytes as u64;
     if backlog.has_frozen_segment { reserve / 4 } else { (pages + rows).min(reserve / 4) }
 }

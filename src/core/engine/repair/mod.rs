@@ -103,7 +103,7 @@ impl<'a> RepairView<'a> {
         HeaderUpdate::parse(&header?)?.value_summary()
     }
 
-    pub fn is_current(&self, corrupt: &CorruptValue) -> Result<bool, EngineError> {
+    pub fn is_current_value(&self, corrupt: &CorruptValue) -> Result<bool, EngineError> {
         let is_changed = layers::find(&self.layers, Table::Data, &corrupt.key).is_some();
         let pointer = self.tables.value_log_pointer(Table::Data, &Key::new(&corrupt.key))?;
         Ok(!is_changed && pointer.is_some_and(|pointer| pointer.offset == corrupt.offset()))
@@ -141,6 +141,6 @@ pub fn repair_value(
     let Some(value) = value.filter(|value| pointer.matches_hash(key, value)) else { return Ok(false) };
     probe!(Engine, "a damaged value is repaired");
     values.rewrite_record(key, &value, pointer)?;
-    health.corrupt_values.remove_range(pointer.offset..pointer.offset + 1);
+    health.corrupt_values.remove_in_offset_range(pointer.offset..pointer.offset + 1);
     Ok(true)
 }

@@ -72,7 +72,7 @@ pub struct PendingScrubRepair {
 }
 
 impl PendingScrubRepair {
-    pub fn pending_repair(&self) -> ScrubRepairAction {
+    pub fn action(&self) -> ScrubRepairAction {
         [ScrubRepairAction::None, ScrubRepairAction::FlushWal, ScrubRepairAction::RewriteFile]
             [usize::from(self.pending_repair.load(Ordering::Acquire))]
     }

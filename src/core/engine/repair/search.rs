@@ -29,7 +29,7 @@ pub struct RowKeyAndHash {
     pub hash: u64,
     /// The row's current header, or empty if it is unknown. The value log may hold the same value under [a different
     /// header](crate::engine::headers), so this one replaces the stored header before a candidate is hashed.
-    pub header: Bytes,
+    pub current_row_header: Bytes,
 }
 
 /// A search for a set of values in a value log.
@@ -60,7 +60,10 @@ impl ValueSearch {
     pub fn find(&self, file: &dyn File, range: Range<u64>) -> io::Result<Vec<(RowKeyAndHash, Range<u64>)>> {
         let length = file.len()?;
         let longest_key = self.wanted_key_lengths.last().copied().unwrap_or(0);
-        let bytes = read(file, range.start..length.min(range.end + (RECORD_HEADER_BYTES + longest_key) as u64))?;
+        let bytes = read_zeroing_bad_sectors(
+            file,
+            range.start..length.min(range.end + (RECORD_HEADER_BYTES + longest_key) as u64),
+        )?;
         let mut found = Vec::new();
         // Try every offset as the start of a record: following the lengths would lose all records after a corrupt one.
         for (at, header) in bytes.windows(RECORD_HEADER_BYTES).take((range.end - range.start) as usize).enumerate() {
@@ -74,10 +77,11 @@ impl ValueSearch {
                 bytes.get(at + RECORD_HEADER_BYTES..key_end).and_then(|key| self.wanted_values_by_key.get(key));
             let value = range.start + key_end as u64..range.start + (key_end + number(5)) as u64;
             let Some(ids) = wanted.filter(|_| value.end <= length) else { continue };
-            let row = read(file, value.clone())?;
+            let row = read_zeroing_bad_sectors(file, value.clone())?;
             for id in ids {
-                let stored_header_bytes = if id.header.is_empty() { 0 } else { (self.extract_row_header)(&row).len() };
-                if row_hash(&id.key, &[&id.header[..], &row[stored_header_bytes..]].concat()) == id.hash {
+                let stored_header_bytes =
+                    if id.current_row_header.is_empty() { 0 } else { (self.extract_row_header)(&row).len() };
+                if row_hash(&id.key, &[&id.current_row_header[..], &row[stored_header_bytes..]].concat()) == id.hash {
                     found.push((id.clone(), value.start + stored_header_bytes as u64..value.end));
                 }
             }
@@ -87,7 +91,7 @@ impl ValueSearch {
 }
 
 /// Reads `range` from `file`, substituting zeros for bad sectors.
-fn read(file: &dyn File, range: Range<u64>) -> io::Result<Vec<u8>> {
+fn read_zeroing_bad_sectors(file: &dyn File, range: Range<u64>) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; range.end.saturating_sub(range.start) as usize];
     if file.read_at(range.start, &mut bytes).is_ok() {
         return Ok(bytes);
@@ -116,9 +120,9 @@ mod tests {
         let file = MemoryDisk::default().create("/values".as_ref()).unwrap();
         file.write_at(0, &records).unwrap();
         let found = |header: &'static str, row: &[u8]| {
-            let id = RowKeyAndHash { key: "k".into(), hash: row_hash(b"k", row), header: header.into() };
+            let id = RowKeyAndHash { key: "k".into(), hash: row_hash(b"k", row), current_row_header: header.into() };
             let found = ValueSearch::new([id], |row| &row[..4]).find(&*file, 0..100).unwrap();
-            Some([header.as_bytes(), &read(&*file, found.first()?.1.clone()).unwrap()].concat())
+            Some([header.as_bytes(), &read_zeroing_bad_sectors(&*file, found.first()?.1.clone()).unwrap()].concat())
         };
         assert_eq!(found("", b"old:value").unwrap(), b"old:value");
         assert_eq!(found("newer:", b"newer:value").unwrap(), b"newer:value");

@@ -53,12 +53,12 @@ impl Tree {
                 );
             }
         }
-        let Some(index) = &self.flushed_tables.index else { return Ok(()) };
+        let Some(index) = &self.flushed_tables.row_metadata_index else { return Ok(()) };
         let flagged = collect_matching_keys(
             self.flushed_tables.btree_table(Table::Data).cursor(&[], &[]),
             index::stored_row_needs_indexing,
         )?;
-        let listed = collect_matching_keys(index.keys().cursor(&[], &[]), |_| true)?;
+        let listed = collect_matching_keys(index.indexed_keys_table().cursor(&[], &[]), |_| true)?;
         assert!(listed.is_subset(&flagged), "the index has a row without a flag");
         assert!(listed == flagged || !index.is_fully_built(), "the index lacks a flagged row");
         Ok(())

@@ -104,7 +104,7 @@ fn file_length(blocks: usize) -> usize {
 }
 
 /// Converts a size as redb sees it to the size on disk, including checksums.
-pub fn size_on_disk(bytes: u64) -> u64 {
+pub fn size_with_checksums(bytes: u64) -> u64 {
     file_length(bytes as usize / BLOCK_BYTES) as u64
 }
 
@@ -166,7 +166,9 @@ pub fn verify_checksums(first: usize, blocks: &[u8], sums: &[u8], unwritten: Unw
             return Err(crate::env::ZeroedBlockError(format!("block {block} of the file has only zeros")).into());
         }
         if !is_unwritten && found != checksum(block, bytes) {
-            return Err(ReadFault::WrongBytes.error(format!("block {block} of the file is not what was written there")));
+            return Err(
+                ReadFault::WrongBytes.into_io_error(format!("block {block} of the file is not what was written there"))
+            );
         }
     }
     Ok(())
@@ -225,7 +227,7 @@ impl ChecksummedFileBackend {
             + full_regions * (header_pages + data_pages)
             + if last_region_pages > 0 { header_pages + last_region_pages } else { 0 };
         if blocks < needed {
-            return Err(ReadFault::WrongBytes.error(format!("the file is truncated after {blocks} blocks")));
+            return Err(ReadFault::WrongBytes.into_io_error(format!("the file is truncated after {blocks} blocks")));
         }
         Ok(())
     }
@@ -277,7 +279,7 @@ impl ChecksummedFileBackend {
         if CacheMissPolicy::current().reads_ahead() {
             needed.iter().for_each(|(offset, bytes)| self.file.read_ahead(*offset, *bytes as u64));
         }
-        if CacheMissPolicy::current() != CacheMissPolicy::Wait {
+        if CacheMissPolicy::current() != CacheMissPolicy::BlockUntilRead {
             cold_pages::unwind_out_of_redb();
         }
     }
@@ -396,7 +398,9 @@ impl StorageBackend for ChecksummedFileBackend {
                 self.write_blocks(first, blocks)
             })
         };
-        self.record_error(CacheMissPolicy::Wait.run_read_with_policy(write).expect("a read that waits does not unwind"))
+        self.record_error(
+            CacheMissPolicy::BlockUntilRead.run_read_with_policy(write).expect("a read that waits does not unwind"),
+        )
     }
 }
 

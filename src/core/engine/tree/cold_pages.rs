@@ -38,13 +38,13 @@ const PREFETCH_ROUNDS_MAX: usize = 8;
 const CACHED_LOOKUPS_PER_LEAF_READ: usize = 32;
 /// Once a scan reads ahead by at least this many B-tree leaves, each of its disk reads fetches a large block of
 /// adjacent pages instead of a single page. A shorter scan would not use most of those pages.
-const WIDE_READ_LEAVES_MIN: usize = 8;
+const LEAVES_FOR_BLOCK_READS_MIN: usize = 8;
 /// Read-ahead in large blocks of adjacent pages stops after about this many consecutive B-tree leaves that are already
 /// cached, because stepping through them costs one lookup per row.
 const CACHED_LEAVES_MAX: usize = 2;
 
 thread_local! {
-    static CACHE_MISS_POLICY: Cell<CacheMissPolicy> = const { Cell::new(CacheMissPolicy::Wait) };
+    static CACHE_MISS_POLICY: Cell<CacheMissPolicy> = const { Cell::new(CacheMissPolicy::BlockUntilRead) };
     /// Selects which neighbouring key a B-tree lookup through [`PageLoader`] records in [`NEAREST_COMPARED_KEY`]: the
     /// nearest greater key if ascending, and the nearest smaller key if descending.
     static NEAREST_KEY_DIRECTION: Cell<Order> = const { Cell::new(Order::Ascending) };
@@ -57,7 +57,7 @@ thread_local! {
 #[derive(Clone, Copy, PartialEq)]
 pub enum CacheMissPolicy {
     /// Block until the page has been read.
-    Wait,
+    BlockUntilRead,
     /// Abort the read by unwinding out of redb.
     AbortRead,
     /// Start reading the page in the background, and unwind out of redb.
@@ -103,9 +103,9 @@ pub fn unwind_out_of_redb() -> ! {
 /// A key type that redb treats as `&[u8]`. During a lookup, its comparisons record in [`NEAREST_COMPARED_KEY`] the
 /// stored key that is nearest to the searched one.
 #[derive(Debug)]
-struct InstrumentedRedbKey;
+struct ComparisonRecordingKey;
 
-impl redb::Value for InstrumentedRedbKey {
+impl redb::Value for ComparisonRecordingKey {
     type SelfType<'a> = &'a [u8];
     type AsBytes<'a> = &'a [u8];
 
@@ -132,7 +132,7 @@ impl redb::Value for InstrumentedRedbKey {
     }
 }
 
-impl redb::Key for InstrumentedRedbKey {
+impl redb::Key for ComparisonRecordingKey {
     fn compare(wanted: &[u8], stored: &[u8]) -> Ordering {
         let order = wanted.cmp(stored);
         // Record `stored` if it lies ahead of `wanted` in the scan's direction. Each comparison narrows redb's B-tree
@@ -146,7 +146,7 @@ impl redb::Key for InstrumentedRedbKey {
 
 /// A handle to a redb table that is used only for prefetching: it loads the table's B-tree pages into the caches, so
 /// that later reads do not block on the disk.
-pub struct PageLoader(ReadOnlyTable<InstrumentedRedbKey, &'static [u8]>);
+pub struct PageLoader(ReadOnlyTable<ComparisonRecordingKey, &'static [u8]>);
 
 /// The result of looking up a key in the B-tree using only cached pages, without waiting for the disk.
 struct CacheLookupResult {
@@ -184,7 +184,7 @@ impl PageLoader {
     /// Starts background reads of the first B-tree leaf pages that a scan of `range` needs. `leaves` is the approximate
     /// number of pages to read.
     pub fn read_ahead(&self, range: &KeyRange, order: Order, leaves: usize) -> Result<(), EngineError> {
-        let on_miss = if leaves >= WIDE_READ_LEAVES_MIN {
+        let on_miss = if leaves >= LEAVES_FOR_BLOCK_READS_MIN {
             CacheMissPolicy::ReadWithNeighbours
         } else {
             CacheMissPolicy::ReadPageInBackground

@@ -25,16 +25,16 @@ use crate::{
     threshold::{Threshold, threshold},
 };
 
-/// A key range given by its first and last key, both inclusive. It describes the keys of a [`RowsToMerge`], the rows
-/// that one flush merges from the sorted runs into the B-tree. If those rows wrap around the end of the key space, they
-/// have two such ranges.
+/// A key range given by its first and last key, both inclusive. It describes the keys of a [`RowsToMergeIntoTree`], the
+/// rows that one flush merges from the sorted runs into the B-tree. If those rows wrap around the end of the key space,
+/// they have two such ranges.
 pub type InclusiveKeyRange = (Key, Key);
 
 /// The value length that marks a deletion.
 const DELETION_MARKER_LENGTH: u32 = u32::MAX;
 /// The sparse index over the rows in the sorted runs holds one key for every this many rows. A search starts in that
 /// index, which is small enough to stay in the CPU cache.
-const ROWS_PER_INDEX_KEY: Threshold<usize> = threshold!("fence-rows", 32);
+const ROWS_PER_SPARSE_INDEX_KEY: Threshold<usize> = threshold!("fence-rows", 32);
 
 /// A row that has been flushed to a sorted run, but not yet merged into the B-tree.
 #[derive(Clone, Copy, PartialEq)]
@@ -69,7 +69,7 @@ impl<'a> DeferredRow<'a> {
 pub struct SortedRun {
     flush_number: FlushNumber,
     encoded_rows: Vec<u8>,
-    /// The offset of every [`ROWS_PER_INDEX_KEY`]-th row, for binary search.
+    /// The offset of every [`ROWS_PER_SPARSE_INDEX_KEY`]-th row, for binary search.
     sampled_row_offsets: Vec<u32>,
 }
 
@@ -90,7 +90,11 @@ impl SortedRun {
         bytes.shrink_to_fit();
         let run = SortedRun { flush_number, encoded_rows: bytes, sampled_row_offsets: Vec::new() };
         SortedRun {
-            sampled_row_offsets: run.rows().step_by(ROWS_PER_INDEX_KEY.get()).map(|(offset, _)| offset).collect(),
+            sampled_row_offsets: run
+                .rows()
+                .step_by(ROWS_PER_SPARSE_INDEX_KEY.get())
+                .map(|(offset, _)| offset)
+                .collect(),
             ..run
         }
     }
@@ -107,10 +111,10 @@ impl SortedRun {
 
     /// Returns the rows of the run, each with its byte offset.
     fn rows(&self) -> impl Iterator<Item = (u32, DeferredRow<'_>)> {
-        self.rows_at(0)
+        self.rows_from_offset(0)
     }
 
-    fn rows_at(&self, offset: u32) -> impl Iterator<Item = (u32, DeferredRow<'_>)> {
+    fn rows_from_offset(&self, offset: u32) -> impl Iterator<Item = (u32, DeferredRow<'_>)> {
         let mut rest = &self.encoded_rows[offset as usize..];
         std::iter::from_fn(move || {
             Some(((self.encoded_rows.len() - rest.len()) as u32, DeferredRow::decode(&mut rest)?))
@@ -119,12 +123,12 @@ impl SortedRun {
 
     /// Returns the keys of the run that are at least `first`, in ascending order.
     fn keys_from<'a>(&'a self, first: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
-        let is_before = |offset: &u32| self.rows_at(*offset).next().is_some_and(|(_, row)| row.key < first);
+        let is_before = |offset: &u32| self.rows_from_offset(*offset).next().is_some_and(|(_, row)| row.key < first);
         let offset = self.sampled_row_offsets[..self.sampled_row_offsets.partition_point(is_before)]
             .last()
             .copied()
             .unwrap_or(0);
-        self.rows_at(offset).map(|(_, row)| row.key).skip_while(move |key| *key < first)
+        self.rows_from_offset(offset).map(|(_, row)| row.key).skip_while(move |key| *key < first)
     }
 }
 
@@ -154,7 +158,7 @@ pub struct DeferredRows {
     /// The number of the first run in `runs`. Runs are numbered consecutively, starting from zero at each startup.
     first_run_number: u32,
     row_locations: Vec<RowLocation>,
-    /// A sparse index for binary search: the key of every [`ROWS_PER_INDEX_KEY`]-th entry of `row_locations`.
+    /// A sparse index for binary search: the key of every [`ROWS_PER_SPARSE_INDEX_KEY`]-th entry of `row_locations`.
     sparse_index_keys: Vec<Key>,
     /// The total encoded size in bytes of the rows that wait in sorted runs to be merged into the B-tree.
     encoded_bytes: usize,
@@ -162,11 +166,11 @@ pub struct DeferredRows {
     pub oldest_flush: Option<FlushNumber>,
     /// The flush that started the current sweep. A sweep is one pass over the key space, in which successive flushes
     /// merge into the B-tree all rows that were in the sorted runs when it began.
-    pub sweep_first_flush: FlushNumber,
+    pub current_sweep_first_flush: FlushNumber,
 }
 
 /// A slice: the adjacent rows that one flush merges from the sorted runs into the B-tree.
-pub struct RowsToMerge {
+pub struct RowsToMergeIntoTree {
     pub rows: Vec<(Key, Option<Bytes>)>,
     pub merged_key_ranges: Vec<InclusiveKeyRange>,
 }
@@ -174,8 +178,8 @@ pub struct RowsToMerge {
 impl DeferredRows {
     /// Rebuilds the deferred rows from the sorted `runs`, which must be ordered oldest first. Keeps the newest row of
     /// each key, unless that row was already merged into the B-tree. `slices` lists the merged key ranges, each with
-    /// the flush that merged it. `sweep_first_flush` is the flush that began the current pass of merges over the key
-    /// space.
+    /// the flush that merged it. `current_sweep_first_flush` is the flush that began the current pass of merges over
+    /// the key space.
     pub fn from_runs(
         runs: Vec<SortedRun>,
         slices: &[(FlushNumber, InclusiveKeyRange)],
@@ -183,7 +187,7 @@ impl DeferredRows {
     ) -> DeferredRows {
         let mut all = DeferredRows {
             runs: runs.into_iter().map(Arc::new).collect(),
-            sweep_first_flush,
+            current_sweep_first_flush: sweep_first_flush,
             ..DeferredRows::default()
         };
         let mut locations = Vec::new();
@@ -213,7 +217,7 @@ impl DeferredRows {
         locations.shrink_to_fit();
         self.sparse_index_keys = locations
             .iter()
-            .step_by(ROWS_PER_INDEX_KEY.get())
+            .step_by(ROWS_PER_SPARSE_INDEX_KEY.get())
             .map(|location| Key::new(self.row_at(*location).key))
             .collect();
         let first_run_number = locations
@@ -284,15 +288,15 @@ impl DeferredRows {
 
     /// Returns the range of indices in `row_locations` that contains `key` if it is present. The range is found by a
     /// binary search in `sparse_index_keys`.
-    fn candidate_location_range(&self, key: &Key) -> Range<usize> {
+    fn search_range_for_key(&self, key: &Key) -> Range<usize> {
         let from = self.sparse_index_keys.partition_point(|index_key| index_key <= key).saturating_sub(1)
-            * ROWS_PER_INDEX_KEY.get();
-        from..self.len().min(from + ROWS_PER_INDEX_KEY.get())
+            * ROWS_PER_SPARSE_INDEX_KEY.get();
+        from..self.len().min(from + ROWS_PER_SPARSE_INDEX_KEY.get())
     }
 
     /// Returns the number of deferred rows whose keys are less than `key`.
     fn count_rows_before(&self, key: &[u8]) -> usize {
-        let near = self.candidate_location_range(&Key::new(key));
+        let near = self.search_range_for_key(&Key::new(key));
         near.start + self.row_locations[near].partition_point(|location| self.row_at(*location).key < key)
     }
 
@@ -304,7 +308,7 @@ impl DeferredRows {
     pub fn find(&self, key: &Key) -> Option<DeferredRow<'_>> {
         let hash = xxh3_64(key) as u8;
         let candidates =
-            self.row_locations[self.candidate_location_range(key)].iter().filter(|location| location.key_hash == hash);
+            self.row_locations[self.search_range_for_key(key)].iter().filter(|location| location.key_hash == hash);
         candidates.map(|location| self.row_at(*location)).find(|row| row.key == &key[..])
     }
 
@@ -317,7 +321,7 @@ impl DeferredRows {
         run: Arc<SortedRun>,
         share: f64,
         (rows_min, rows_max): (usize, usize),
-    ) -> (DeferredRows, RowsToMerge) {
+    ) -> (DeferredRows, RowsToMergeIntoTree) {
         let flush = run.flush_number;
         let run_number = self.first_run_number + self.runs.len() as u32;
         let mut all = Vec::with_capacity(self.len() + run.rows().count());
@@ -343,14 +347,15 @@ impl DeferredRows {
 
         let count = ((all.len() as f64 * share).ceil() as usize).max(rows_min).min(rows_max).min(all.len());
         let first_later = remaining.first_run_number
-            + remaining.runs.partition_point(|run| run.flush_number <= self.sweep_first_flush) as u32;
+            + remaining.runs.partition_point(|run| run.flush_number <= self.current_sweep_first_flush) as u32;
         let next = all.iter().position(|location| location.run_number < first_later);
         let first = next.unwrap_or(0);
         let end = all.len().min(first + count);
         let wrapped = (first + count).saturating_sub(all.len());
-        remaining.sweep_first_flush = if next.is_some() && end < all.len() { self.sweep_first_flush } else { flush };
+        remaining.current_sweep_first_flush =
+            if next.is_some() && end < all.len() { self.current_sweep_first_flush } else { flush };
 
-        let mut slice = RowsToMerge { rows: Vec::with_capacity(count), merged_key_ranges: Vec::new() };
+        let mut slice = RowsToMergeIntoTree { rows: Vec::with_capacity(count), merged_key_ranges: Vec::new() };
         for part in [&all[..wrapped], &all[first..end]] {
             let key = |location: &RowLocation| Key::new(remaining.row_at(*location).key);
             slice.merged_key_ranges.extend(part.first().map(key).zip(part.last().map(key)));

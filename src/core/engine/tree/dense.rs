@@ -42,7 +42,7 @@ pub fn classify_rows_by_density(rows: &[Row], before: &FlushedTables) -> Result<
         // This covers the last few rows of a bulk load, which would split a full leaf later if they went into a sorted
         // run.
         follows_dense = (group.len() == length || follows_dense)
-            && rewrites_most_of_range(&group[..group.len().min(DENSITY_CHECK_SAMPLE_ROWS)], before)?;
+            && changes_most_rows_in_range(&group[..group.len().min(DENSITY_CHECK_SAMPLE_ROWS)], before)?;
         if !follows_dense {
             continue;
         }
@@ -59,7 +59,7 @@ pub fn classify_rows_by_density(rows: &[Row], before: &FlushedTables) -> Result<
 
 /// Returns whether the sorted rows in `group` are dense: whether they change most of the B-tree rows that lie between
 /// their first and last key.
-fn rewrites_most_of_range(group: &[Row], before: &FlushedTables) -> Result<bool, EngineError> {
+fn changes_most_rows_in_range(group: &[Row], before: &FlushedTables) -> Result<bool, EngineError> {
     let end = KeyRange::of_key(&group[group.len() - 1].1).end;
     let mut tree = before.btree_table(Table::Data).cursor(&group[0].1, &end);
     let mut changed = group.iter().map(|(_, key, _)| &key[..]).peekable();

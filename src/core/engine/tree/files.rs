@@ -53,7 +53,7 @@ pub fn create_atomically(
     path: &Path,
     fill: impl FnOnce(&WriteTransaction) -> Result<(), EngineError>,
 ) -> Result<(), EngineError> {
-    create_temp(disk, path, |database| {
+    create_temp_database(disk, path, |database| {
         let mut transaction = database.begin_write().map_err(EngineError::from_redb)?;
         transaction.set_quick_repair(true);
         fill(&transaction)?;
@@ -64,7 +64,7 @@ pub fn create_atomically(
 
 /// Durably creates a temporary redb file with the content that `fill` commits. [`rename_temp`] then renames it to
 /// `path`.
-pub fn create_temp(
+pub fn create_temp_database(
     disk: &dyn Disk,
     path: &Path,
     fill: impl FnOnce(&Database) -> Result<(), EngineError>,
@@ -85,7 +85,7 @@ pub fn close(disk: &dyn Disk, path: &Path, database: Database, health: &Arc<Disk
     disk.open(path).and_then(|file| file.sync()).map_err(EngineError::from_redb)
 }
 
-/// Durably renames the temporary file created by [`create_temp`] to `path`.
+/// Durably renames the temporary file created by [`create_temp_database`] to `path`.
 pub fn rename_temp(disk: &dyn Disk, path: &Path) -> Result<(), EngineError> {
     disk.rename(&temp_path(path), path).map_err(EngineError::from_redb)?;
     disk.sync_dir(parent_dir(path)).map_err(EngineError::from_redb)

@@ -44,7 +44,7 @@ use crate::{
 /// The approximate number of steps into which the flush of one WAL segment is divided.
 const FLUSH_STEPS_PER_SEGMENT: usize = 8;
 /// Maximum bytes of rows that one step writes to redb.
-const TREE_STEP_BYTES_MAX: usize = 256 << 10;
+const TREE_BYTES_PER_STEP_MAX: usize = 256 << 10;
 /// The approximate limit in bytes on a single read or write of the value log. A buffer this small stays in the CPU
 /// cache.
 const VALUE_LOG_IO_BYTES_MAX: usize = 120 << 10;
@@ -61,13 +61,13 @@ const GC_LIVE_RATIO_MAX: f64 = 0.375;
 const TREE_KEYS_PER_DEFERRED_KEY: f64 = 6.0;
 /// Flushed rows wait in sorted runs until they are merged into the B-tree. However small the B-tree is, the runs may
 /// hold at least this many flushes' worth of rows.
-const SORTED_RUN_CAPACITY_FLUSHES_MIN: f64 = 3.0;
+const DEFERRABLE_FLUSHES_MIN: f64 = 3.0;
 /// Value log extents cannot be freed while rows in the sorted runs may point into them. Once such extents exceed the
 /// size of this many WAL segments plus half of the value log's live bytes, each flush merges more of those rows into
 /// the B-tree.
 const PINNED_VALUE_LOG_SEGMENTS_MAX: u64 = 8;
 /// The approximate ratio of the file size to the size of redb's allocator state, which every durable commit writes.
-const FILE_TO_ALLOCATOR_STATE_RATIO: u64 = 8192;
+const FILE_BYTES_PER_ALLOCATOR_BYTE: u64 = 8192;
 
 /// A flush in progress.
 pub struct Flush {
@@ -79,7 +79,7 @@ pub struct Flush {
     rows: Vec<Row>,
     /// Whether each row is [`dense`], that is, adjacent to other changed rows so that it bypasses the sorted run. Set
     /// before the rows are written to redb. Rows beyond the end of this list are not dense.
-    is_dense_by_row: Vec<bool>,
+    is_row_in_dense_range: Vec<bool>,
     /// The index in `rows` of the first row that the next step of this flush processes.
     next_row_index: usize,
     phase: FlushPhase,
@@ -88,7 +88,7 @@ pub struct Flush {
     /// The offset and length in bytes of each value log extent that this flush garbage-collects.
     extents_to_collect: Vec<(u64, u64)>,
     /// Minimum number of rows that this flush merges from the sorted runs into the B-tree.
-    pub(super) merged_rows_min: usize,
+    pub(super) rows_to_merge_min: usize,
     /// The maximum number of rows that this flush writes to redb's B-tree, which limits its disk usage because each row
     /// may need a new page. To stay within the limit, the flush leaves more rows in the sorted runs.
     pub(super) btree_row_writes_max: usize,
@@ -112,7 +112,7 @@ enum FlushPhase {
 
 /// Returns the cost of flushing a row, in bytes: its key, its value and a fixed overhead. A flush is divided into steps
 /// by this cost.
-fn row_cost((_, key, value): &Row) -> usize {
+fn row_flush_cost_bytes((_, key, value): &Row) -> usize {
     ROW_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len)
 }
 
@@ -130,7 +130,7 @@ impl Flush {
             FlushPhase::WriteTree(Arc::default(), Vec::new(), Arc::default())
         };
         tree.last_flush = tree.last_flush.next();
-        let segment_bytes = tree.options.segment_bytes;
+        let segment_bytes = tree.options.wal_segment_bytes;
         // Force a large merge from the sorted runs into the B-tree if the runs keep too much of the value log from
         // being freed. A flush with few keys would otherwise merge only a few rows, however long its values are.
         let pinned_bytes_max =
@@ -141,20 +141,20 @@ impl Flush {
             number: tree.last_flush,
             base_tables,
             rows: layers::sorted_rows(layers),
-            is_dense_by_row: Vec::new(),
+            is_row_in_dense_range: Vec::new(),
             next_row_index: 0,
             phase,
             wal_position,
             extents_to_collect: Vec::new(),
-            merged_rows_min: if pins_too_much { tree.options.rows_per_flush_max } else { 0 },
+            rows_to_merge_min: if pins_too_much { tree.options.rows_per_flush_max } else { 0 },
             btree_row_writes_max: usize::MAX,
             replaced_page_bytes: 0,
             steps_done_and_total: (0, 0),
             wal_segment_bytes: segment_bytes,
         };
         let (long, short): (Vec<_>, Vec<_>) = flush.rows.iter().partition(|row| flush.belongs_in_value_log(row));
-        let in_tree = short.into_iter().map(row_cost).sum::<usize>() + long.len() * 2 * ROW_OVERHEAD_BYTES;
-        let in_value_log = long.into_iter().map(row_cost).sum::<usize>();
+        let in_tree = short.into_iter().map(row_flush_cost_bytes).sum::<usize>() + long.len() * 2 * ROW_OVERHEAD_BYTES;
+        let in_value_log = long.into_iter().map(row_flush_cost_bytes).sum::<usize>();
         flush.steps_done_and_total.1 =
             in_value_log.div_ceil(flush.step_bytes()) + in_tree.div_ceil(flush.btree_bytes_per_step());
         flush
@@ -166,7 +166,7 @@ impl Flush {
     }
 
     /// Returns the estimated progress of the flush, which is at least 0 and less than 1.
-    pub fn progress(&self) -> f64 {
+    pub fn fraction_done(&self) -> f64 {
         let (done, all) = self.steps_done_and_total;
         done as f64 / all.max(done + 1) as f64
     }
@@ -180,7 +180,7 @@ impl Flush {
     }
 
     fn btree_bytes_per_step(&self) -> usize {
-        self.step_bytes().min(TREE_STEP_BYTES_MAX)
+        self.step_bytes().min(TREE_BYTES_PER_STEP_MAX)
     }
 
     fn belongs_in_value_log(&self, (table, _, value): &Row) -> bool {
@@ -361,12 +361,12 @@ impl Flush {
         if self.base_tables.deferred_rows.retained_run_bytes() > bytes_max {
             by_bytes *= 2.0;
         }
-        let share = by_rows.min(1.0 / SORTED_RUN_CAPACITY_FLUSHES_MIN).max(by_bytes);
+        let share = by_rows.min(1.0 / DEFERRABLE_FLUSHES_MIN).max(by_bytes);
         let slice_max = self.btree_row_writes_max.saturating_sub(self.rows.len() - keys.len());
         let (remaining, slice) = self.base_tables.deferred_rows.add_run_and_take_slice(
             run.clone(),
             share,
-            (self.merged_rows_min, slice_max),
+            (self.rows_to_merge_min, slice_max),
         );
         probe!(
             Engine,
@@ -376,8 +376,8 @@ impl Flush {
         let mut moved = Vec::from_iter(self.rows.drain(keys.clone()).zip(are_dense).filter(|(_, is_dense)| *is_dense));
         moved.extend(slice.rows.into_iter().map(|(key, value)| ((Table::Data, key, value), false)));
         moved.sort_by(|(a, _), (b, _)| a.1.cmp(&b.1));
-        self.is_dense_by_row = vec![false; keys.start];
-        self.is_dense_by_row.extend(moved.iter().map(|(_, is_dense)| is_dense));
+        self.is_row_in_dense_range = vec![false; keys.start];
+        self.is_row_in_dense_range.extend(moved.iter().map(|(_, is_dense)| is_dense));
         self.rows.splice(keys.start..keys.start, moved.into_iter().map(|(row, _)| row));
         (self.next_row_index, self.phase) =
             (0, FlushPhase::WriteTree(run, slice.merged_key_ranges, Arc::new(remaining)));
@@ -391,7 +391,7 @@ impl Flush {
         };
         let fits = |row: &&Row| {
             let fits = bytes > 0;
-            bytes = bytes.saturating_sub(row_cost(row));
+            bytes = bytes.saturating_sub(row_flush_cost_bytes(row));
             fits
         };
         let part =
@@ -401,7 +401,7 @@ impl Flush {
         self.next_row_index = part.end;
         let mut transaction = tree.database.begin_write().map_err(EngineError::from_redb)?;
         let has_pointers = self.base_tables.value_log.is_some();
-        let rows = (&self.rows[part.clone()], self.is_dense_by_row.get(part.start..).unwrap_or_default());
+        let rows = (&self.rows[part.clone()], self.is_row_in_dense_range.get(part.start..).unwrap_or_default());
         self.replaced_page_bytes +=
             prefetch_and_write_rows(&transaction, rows, &self.base_tables, &mut tree.value_log_extents, &tree.health)?;
         planted!(MarkFlushCompleteEarly if !is_last, self.wal_position.into_iter().try_for_each(|position| put_wal_position(&transaction, position))?);
@@ -411,8 +411,13 @@ impl Flush {
         let mut free = Vec::new();
         if has_pointers && is_last {
             let oldest = remaining.oldest_flush.unwrap_or(FlushNumber::MAX);
-            runs::save_sorted_run(self.number, run, (remaining.sweep_first_flush, merged_key_ranges), &transaction)
-                .map_err(EngineError::from_redb)?;
+            runs::save_sorted_run(
+                self.number,
+                run,
+                (remaining.current_sweep_first_flush, merged_key_ranges),
+                &transaction,
+            )
+            .map_err(EngineError::from_redb)?;
             planted!(
                 DeleteDeferredRowsEarly,
                 runs::remove_sorted_runs_before(self.number, &transaction).map_err(EngineError::from_redb)?
@@ -428,7 +433,7 @@ impl Flush {
             tree.value_log_extents.save(&transaction).map_err(EngineError::from_redb)?;
         }
         let frees_much =
-            is_first && tree.last_flush_replaced_bytes as u64 >= tree.file_bytes / FILE_TO_ALLOCATOR_STATE_RATIO;
+            is_first && tree.last_flush_replaced_bytes as u64 >= tree.file_bytes / FILE_BYTES_PER_ALLOCATOR_BYTE;
         planted!(MarkFlushCompleteEarly, let frees_much = true);
         match frees_much || is_last {
             // Enable redb's quick repair, which saves the allocator state with the commit. After a crash, redb can then
@@ -443,7 +448,7 @@ impl Flush {
         tree.last_flush_replaced_bytes = self.replaced_page_bytes;
         tree.file_rewrite.iter().try_for_each(|rewrite| {
             planted!(RewriteWithoutFlushes, return Ok(()));
-            rewrite.write(&self.rows, &self.base_tables)
+            rewrite.write_to_new_file(&self.rows, &self.base_tables)
         })?;
         let tables = FlushedTables::open(&tree.database, remaining.clone(), self.base_tables.value_log.clone())?;
         tree.install_flushed_tables(tables, free);

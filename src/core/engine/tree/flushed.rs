@@ -31,7 +31,7 @@ pub struct FlushedTables {
     /// The number of rows in [`Table::Headers`], or `None` if the file does not have that table.
     pub header_count: Option<u64>,
     /// The index of rows with locks and TTLs, or `None` if the file does not have one.
-    pub index: Option<RowMetadataIndex>,
+    pub row_metadata_index: Option<RowMetadataIndex>,
     /// Whether the file has the current format, [`FORMAT_VERSION`]. Only in that format can a batch update a row's
     /// header (the metadata before its value) without rewriting the value, by storing the header in a separate table.
     pub has_current_format: bool,
@@ -109,7 +109,14 @@ impl FlushedTables {
         let header_count = tree_tables.get(Table::Headers as usize).map(|headers| headers.len()).transpose()?;
         let index = RowMetadataIndex::open(&transaction)?;
         let has_current_format = read_format(&transaction)? == FORMAT_VERSION;
-        Ok(Arc::new(FlushedTables { tree_tables, deferred_rows, value_log, header_count, index, has_current_format }))
+        Ok(Arc::new(FlushedTables {
+            tree_tables,
+            deferred_rows,
+            value_log,
+            header_count,
+            row_metadata_index: index,
+            has_current_format,
+        }))
     }
 
     /// Opens the tables of an older format, whose table names are given by `definition`.
@@ -124,7 +131,7 @@ impl FlushedTables {
             deferred_rows: Arc::default(),
             value_log: None,
             header_count: None,
-            index: None,
+            row_metadata_index: None,
             has_current_format: false,
         }))
     }
@@ -154,8 +161,10 @@ impl FlushedTables {
                     true
                 })?;
         }
-        match self.index.as_ref().filter(|index| index.is_fully_built()) {
-            Some(index) => found.add_keys_from_cursor(index.keys().cursor(start, found.search_end_key()), |_| true),
+        match self.row_metadata_index.as_ref().filter(|index| index.is_fully_built()) {
+            Some(index) => {
+                found.add_keys_from_cursor(index.indexed_keys_table().cursor(start, found.search_end_key()), |_| true)
+            }
             None => found.add_keys_from_cursor(
                 self.btree_table(Table::Data).cursor(start, found.search_end_key()),
                 index::stored_row_needs_indexing,
@@ -179,14 +188,14 @@ impl FlushedTables {
         key: &Key,
         take: impl FnOnce(StoredValue) -> Result<T, EngineError>,
     ) -> Result<Option<T>, EngineError> {
-        let take = |row: &[u8]| take(self.parse(table, row)?);
+        let take = |row: &[u8]| take(self.parse_stored_value(table, row)?);
         match (table == Table::Data).then(|| self.deferred_rows.find(key)).flatten() {
             Some(row) => row.value.map(take).transpose(),
             None => self.btree_table(table).get(key)?.map(|row| take(row.value())).transpose(),
         }
     }
 
-    fn parse<'a>(&self, table: Table, row: &'a [u8]) -> Result<StoredValue<'a>, EngineError> {
+    fn parse_stored_value<'a>(&self, table: Table, row: &'a [u8]) -> Result<StoredValue<'a>, EngineError> {
         if self.value_log.is_some() && table.uses_value_log() {
             StoredValue::parse(row)
         } else {
@@ -205,7 +214,7 @@ impl FlushedTables {
         let in_tree = self.btree_table(Table::Data).get(key)?;
         let deferred = self.deferred_rows.find(key).and_then(|row| row.value);
         for row in deferred.into_iter().chain(in_tree.as_ref().map(|row| row.value())) {
-            let row = self.parse(Table::Data, row)?;
+            let row = self.parse_stored_value(Table::Data, row)?;
             let own_hash = match &row {
                 StoredValue::Inline(value) => crate::engine::row_hash(key, value),
                 StoredValue::Pointer(pointer) => pointer.summary().hash,
@@ -218,8 +227,8 @@ impl FlushedTables {
     }
 
     /// Records that a scan has skipped a deleted row.
-    pub fn record_skipped_deletion(&self) {
-        self.value_log.iter().for_each(|values| values.record_skipped_deletion());
+    pub fn record_deleted_row_skipped(&self) {
+        self.value_log.iter().for_each(|values| values.record_deleted_row_skipped());
     }
 
     /// Returns the flushed rows with `start <= key < end` in `order`. An empty `end` means unbounded.
@@ -230,11 +239,12 @@ impl FlushedTables {
         end: &[u8],
         order: Order,
     ) -> Result<impl Iterator<Item = Result<(Vec<u8>, T), EngineError>> + use<T>, EngineError> {
-        let mut tree = self.btree_table(table).cursor_in(order, start, end);
+        let mut tree = self.btree_table(table).cursor_with_order(order, start, end);
         let mut deferred = if table == Table::Data { self.deferred_rows.index_range(start, end) } else { 0..0 };
         Ok(std::iter::from_fn(move || {
-            let read =
-                |key: &[u8], row: &[u8]| Ok((key.to_vec(), T::read(&self, table, key, self.parse(table, row)?)?));
+            let read = |key: &[u8], row: &[u8]| {
+                Ok((key.to_vec(), T::read(&self, table, key, self.parse_stored_value(table, row)?)?))
+            };
             loop {
                 let newer = order.next(&mut deferred.clone()).map(|nth| self.deferred_rows.row(nth));
                 match tree.peek() {
@@ -252,7 +262,7 @@ impl FlushedTables {
                 if let Some(row) = newer.value {
                     return Some(read(newer.key, row));
                 }
-                self.record_skipped_deletion();
+                self.record_deleted_row_skipped();
             }
         }))
     }

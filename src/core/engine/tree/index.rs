@@ -76,7 +76,7 @@ impl RowMetadataIndex {
         self.first_unindexed_key.is_none()
     }
 
-    pub fn keys(&self) -> &Arc<TreeTable> {
+    pub fn indexed_keys_table(&self) -> &Arc<TreeTable> {
         &self.indexed_keys_table
     }
 

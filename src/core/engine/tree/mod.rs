@@ -26,7 +26,7 @@ use std::{path::Path, sync::Arc};
 use redb::{Database, ReadableDatabase as _, WriteTransaction};
 
 use self::{
-    backend::size_on_disk,
+    backend::size_with_checksums,
     files::{close, open_database, parent_dir, rename_temp, temp_path},
     flush::Flush,
     flushed::FlushedTables,
@@ -56,7 +56,7 @@ use crate::{
 };
 
 /// The assumed ratio between the size of a new file and the size of its rows, given that pages may be half empty.
-pub const FILE_TO_ROW_RATIO: u64 = 2;
+pub const FILE_BYTES_PER_ROW_BYTE: u64 = 2;
 
 /// When the redb file is rewritten, each step copies as many bytes as the size of a WAL segment divided by this number.
 const FILE_REWRITE_STEPS_PER_SEGMENT: usize = 16;
@@ -68,7 +68,7 @@ const INDEX_BUILD_STEPS_PER_SEGMENT: usize = 4;
 // file from an older release may have any of them.
 const VALUE_LOG_FORMAT_VERSION: u64 = 12;
 const ROW_HEADERS_FORMAT_VERSION: u64 = 13;
-const INDEX_FORMAT_VERSION: u64 = 14;
+const ROW_INDEX_FORMAT_VERSION: u64 = 14;
 /// At startup, the sorted runs (flushed rows not yet merged into the B-tree) are loaded into memory up to this multiple
 /// of [`EngineOptions::sorted_run_bytes_max`], because flushes may overshoot that limit.
 const SORTED_RUN_STARTUP_MEMORY_FACTOR: Threshold<usize> = threshold!("runs-at-start", 2);
@@ -84,7 +84,7 @@ pub struct Tree {
     file_rewrite: Option<FileRewrite>,
     storage_pending_release: StoragePendingRelease,
     /// The lowest observed ratio of redb file bytes to row bytes, that is, the ratio when the file was fullest.
-    lowest_file_to_row_ratio: f64,
+    lowest_space_amplification: f64,
     /// The size of the redb file in bytes when it was last measured.
     file_bytes: u64,
     /// A rough upper bound on the bytes of the pages that the last flush replaced.
@@ -129,7 +129,7 @@ impl Tree {
             flush: None,
             file_rewrite: None,
             storage_pending_release: StoragePendingRelease::default(),
-            lowest_file_to_row_ratio: FILE_TO_ROW_RATIO as f64,
+            lowest_space_amplification: FILE_BYTES_PER_ROW_BYTE as f64,
             file_bytes: 0,
             last_flush_replaced_bytes: 0,
             options,
@@ -235,7 +235,7 @@ impl Tree {
 
     /// Increments the startup counter with [`wal_position::increment_start_count`]. Then reopens the flushed tables,
     /// because the old handles would keep redb from freeing the pages of earlier commits.
-    pub fn increment_start_count(&mut self) -> Result<u64, EngineError> {
+    pub fn increment_startup_count(&mut self) -> Result<u64, EngineError> {
         let start_count = wal_position::increment_start_count(&self.database).map_err(EngineError::from_redb)?;
         self.reopen_tables().map(|()| start_count)
     }
@@ -266,9 +266,9 @@ impl Tree {
             self.upgrade_to(ROW_HEADERS_FORMAT_VERSION, |transaction| {
                 Ok(transaction.open_table(Table::Headers.definition()).map(drop)?)
             })
-        } else if self.flushed_tables.index.is_none() {
+        } else if self.flushed_tables.row_metadata_index.is_none() {
             let has_rows = self.flushed_tables.keys_in_tree()? > 0;
-            self.upgrade_to(INDEX_FORMAT_VERSION, |transaction| RowMetadataIndex::create(transaction, has_rows))
+            self.upgrade_to(ROW_INDEX_FORMAT_VERSION, |transaction| RowMetadataIndex::create(transaction, has_rows))
         } else {
             self.upgrade_to(FORMAT_VERSION, |_| Ok(()))
         }
@@ -293,7 +293,8 @@ impl Tree {
     /// Continues building the [`index`] of rows with locks and TTLs, by one portion of rows. Does nothing if the index
     /// is complete.
     pub fn continue_row_metadata_index_build(&mut self) -> Result<(), EngineError> {
-        let Some(index) = self.flushed_tables.index.as_ref().filter(|index| !index.is_fully_built()) else {
+        let Some(index) = self.flushed_tables.row_metadata_index.as_ref().filter(|index| !index.is_fully_built())
+        else {
             return Ok(());
         };
         probe!(Engine, "rows from before format 14 are added to the index");
@@ -301,7 +302,7 @@ impl Tree {
         transaction.set_quick_repair(true);
         index.continue_index_build(
             self.flushed_tables.btree_table(Table::Data),
-            self.options.segment_bytes / INDEX_BUILD_STEPS_PER_SEGMENT + 1,
+            self.options.wal_segment_bytes / INDEX_BUILD_STEPS_PER_SEGMENT + 1,
             &transaction,
         )?;
         transaction.commit().map_err(EngineError::from_redb)?;
@@ -311,7 +312,7 @@ impl Tree {
 
 /// Methods for flushing the memtable's layers to the redb file.
 impl Tree {
-    pub fn last_flush(&self) -> FlushNumber {
+    pub fn last_flush_number(&self) -> FlushNumber {
         self.last_flush
     }
 
@@ -321,7 +322,7 @@ impl Tree {
 
     /// Returns the progress of the current flush from 0 to 1, or `None` if there is none.
     pub fn flush_progress(&self) -> Option<f64> {
-        self.flush.as_ref().map(Flush::progress)
+        self.flush.as_ref().map(Flush::fraction_done)
     }
 
     /// Starts a flush of `layers`, which must be ordered oldest first. `position` is the WAL position of their last
@@ -354,7 +355,7 @@ impl Tree {
     fn new_empty_flush(&mut self) -> Flush {
         assert!(!self.is_flushing(), "a flush is already in progress");
         let mut flush = Flush::begin(self, [], None);
-        flush.merged_rows_min = self.options.rows_per_flush_max;
+        flush.rows_to_merge_min = self.options.rows_per_flush_max;
         flush
     }
 
@@ -425,11 +426,11 @@ impl Tree {
         let transaction = self.database.begin_write().map_err(EngineError::from_redb)?;
         let stats = transaction.stats().map_err(EngineError::from_redb)?;
         transaction.abort().map_err(EngineError::from_redb)?;
-        Ok(size_on_disk(stats.allocated_pages() * stats.page_size() as u64))
+        Ok(size_with_checksums(stats.allocated_pages() * stats.page_size() as u64))
     }
 
     pub fn lowest_file_to_row_ratio(&self) -> f64 {
-        self.lowest_file_to_row_ratio
+        self.lowest_space_amplification
     }
 
     pub fn file_bytes(&self) -> u64 {
@@ -437,19 +438,19 @@ impl Tree {
     }
 
     /// Records the measured size of the redb file. Returns the previous measurement, or zero if there was none.
-    pub fn record_file_bytes(&mut self, bytes: u64) -> u64 {
+    pub fn replace_file_bytes(&mut self, bytes: u64) -> u64 {
         std::mem::replace(&mut self.file_bytes, bytes)
     }
 
     /// Records a measured ratio of the data file's size to the size of the rows in it. Only the lowest ratio seen so
     /// far is kept.
     pub fn record_file_to_row_ratio(&mut self, ratio: f64) {
-        self.lowest_file_to_row_ratio = self.lowest_file_to_row_ratio.min(ratio);
+        self.lowest_space_amplification = self.lowest_space_amplification.min(ratio);
     }
 
     /// Returns whether [`Self::free_unreferenced_space`] would free any space.
     pub fn has_unreferenced_space(&self) -> bool {
-        !self.is_flushing() && self.storage_pending_release.has_unreferenced()
+        !self.is_flushing() && self.storage_pending_release.has_unreferenced_storage()
     }
 
     /// Frees the disk space of value log extents and replaced data files that no view can read any more. Does nothing
@@ -468,7 +469,7 @@ impl Tree {
         Ok(())
     }
 
-    pub fn is_rewriting(&self) -> bool {
+    pub fn is_rewriting_file(&self) -> bool {
         self.file_rewrite.is_some()
     }
 
@@ -490,7 +491,7 @@ impl Tree {
         assert!(!self.is_flushing(), "cannot copy rows for a rewrite during a flush");
         let mut rewrite = self.file_rewrite.take().expect("a rewrite is in progress");
         if rewrite
-            .copy_step(&self.flushed_tables, (self.options.segment_bytes / FILE_REWRITE_STEPS_PER_SEGMENT).max(1))?
+            .copy_step(&self.flushed_tables, (self.options.wal_segment_bytes / FILE_REWRITE_STEPS_PER_SEGMENT).max(1))?
         {
             self.file_rewrite = Some(rewrite);
             return Ok(false);
@@ -504,7 +505,7 @@ impl Tree {
         let old = std::mem::replace(&mut self.database, database);
         self.reopen_tables()?;
         self.storage_pending_release.retire_file(old, file_bytes);
-        self.lowest_file_to_row_ratio = FILE_TO_ROW_RATIO as f64;
+        self.lowest_space_amplification = FILE_BYTES_PER_ROW_BYTE as f64;
         Ok(true)
     }
 }

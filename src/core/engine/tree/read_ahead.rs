@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::{
     engine::{
-        BlockingMode, EngineError, Table,
+        EngineError, ReadBlockingMode, Table,
         tree::flushed::{FlushedTables, FromStoredValue},
         value_log::{StoredValue, pointer::ValuePointer},
     },
@@ -118,7 +118,7 @@ impl<I: Iterator<Item = Row<ValueOrPointer>>> ReadAhead<I> {
                 cold_runs.push(run);
             }
         }
-        if cold_runs.is_empty() || BlockingMode::for_table(self.table) != BlockingMode::Blocking {
+        if cold_runs.is_empty() || ReadBlockingMode::for_table(self.table) != ReadBlockingMode::Blocking {
             return Ok(());
         }
         self.next_window_rows = (2 * self.next_window_rows).clamp(READ_AHEAD_ROWS_MAX, UNCACHED_READ_AHEAD_ROWS_MAX);

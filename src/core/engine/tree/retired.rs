@@ -95,7 +95,7 @@ impl StoragePendingRelease {
 
     /// Returns whether there is an obsolete value log extent or a replaced data file that no open read view can reach
     /// any more. [`Self::take_unreferenced_extents`] would release it.
-    pub fn has_unreferenced(&self) -> bool {
+    pub fn has_unreferenced_storage(&self) -> bool {
         let mut versions = self.extents.values().chain(self.replaced_files.iter().map(|file| &file.tree_versions));
         versions.any(|versions| !is_any_version_in_use(&self.tables_by_tree_version, versions))
     }

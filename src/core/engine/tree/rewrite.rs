@@ -58,9 +58,9 @@ impl FileRewrite {
 
     /// Writes `rows` to the new redb file that will replace the current one. While the rows of the current file are
     /// being copied, every flush must pass its rows here too, because the copying may already have passed their keys.
-    pub fn write(&self, rows: &[Row], old: &FlushedTables) -> Result<(), EngineError> {
+    pub fn write_to_new_file(&self, rows: &[Row], old: &FlushedTables) -> Result<(), EngineError> {
         let transaction = self.new_database.begin_write().map_err(EngineError::from_redb)?;
-        write_rows(&transaction, rows, old.index.as_ref(), |_, _, _, _| Ok(()))?;
+        write_rows(&transaction, rows, old.row_metadata_index.as_ref(), |_, _, _, _| Ok(()))?;
         transaction.commit().map_err(EngineError::from_redb)
     }
 
@@ -80,7 +80,7 @@ impl FileRewrite {
                 None => (self.next_table_and_key.0 + 1, Vec::new()),
             };
         }
-        self.write(&rows, old).map(|()| self.next_table_and_key.0 < tables.len())
+        self.write_to_new_file(&rows, old).map(|()| self.next_table_and_key.0 < tables.len())
     }
 
     /// Copies the engine's internal tables from `old`, commits the new file durably, and returns it.

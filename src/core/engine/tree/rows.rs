@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The number of rows whose leaves a flush prefetches concurrently.
-const PREFETCHED_ROWS: Threshold<usize> = threshold!("flush-prefetch-rows", 256);
+const ROWS_PER_PREFETCH: Threshold<usize> = threshold!("flush-prefetch-rows", 256);
 
 /// Minimum number of rows that must be adjacent in the B-tree to be worth a bulk insert or removal.
 const BULK_WRITE_ROWS_MIN: Threshold<usize> = threshold!("cursor-rows", 16);
@@ -175,7 +175,7 @@ pub fn prefetch_and_write_rows(
 ) -> Result<usize, EngineError> {
     let mut replaced_bytes = 0;
     let mut are_dense = are_dense.iter();
-    for rows in rows.chunk_by(|a, b| a.0 == b.0).flat_map(|rows| rows.chunks(PREFETCHED_ROWS.get())) {
+    for rows in rows.chunk_by(|a, b| a.0 == b.0).flat_map(|rows| rows.chunks(ROWS_PER_PREFETCH.get())) {
         let scattered = rows.iter().filter(|_| are_dense.next() != Some(&true));
         let scattered = Vec::from_iter(scattered.map(|(_, key, _)| &key[..]));
         // Prefetch only after a recent cache miss: it costs an extra lookup per key, which is wasted on cached data.
@@ -183,7 +183,7 @@ pub fn prefetch_and_write_rows(
             probe!(Engine, "a flush reads the leaves of many rows side by side");
             before.btree_table(rows[0].0).prefetch(scattered)?;
         }
-        replaced_bytes += write_rows(transaction, rows, before.index.as_ref(), |table, key, old, new| {
+        replaced_bytes += write_rows(transaction, rows, before.row_metadata_index.as_ref(), |table, key, old, new| {
             if before.value_log.is_some() && table.uses_value_log() {
                 new.map_or(Ok(()), |row| extents.update_live_bytes(key, row, 1))?;
                 old.map_or(Ok(()), |row| extents.update_live_bytes(key, row, -1))?;

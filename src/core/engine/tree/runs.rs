@@ -36,7 +36,7 @@ use crate::{
 pub const SORTED_RUNS_TABLE: TableDefinition<(u64, u32), &[u8]> = TableDefinition::new("runs");
 /// The redb table that records how far the sorted runs have been merged into the B-tree. Flushes merge them piece by
 /// piece, in a sweep over the key space. The table's key is a flush number. Its value is the number of the flush that
-/// started the current sweep ([`DeferredRows::sweep_first_flush`]), and the key ranges that this flush merged.
+/// started the current sweep ([`DeferredRows::current_sweep_first_flush`]), and the key ranges that this flush merged.
 pub const RUN_MERGE_PROGRESS_TABLE: TableDefinition<u64, (u64, Vec<KeySpanBounds>)> = TableDefinition::new("slices");
 
 type KeySpanBounds = (&'static [u8], &'static [u8]);

@@ -1,4 +1,4 @@
-//! One redb table as of one commit. Reads follow the [`BlockingMode`] of the current thread, and scans read ahead.
+//! One redb table as of one commit. Reads follow the [`ReadBlockingMode`] of the current thread, and scans read ahead.
 
 use std::{
     ops::Bound,
@@ -12,7 +12,7 @@ use redb::{
 
 use crate::{
     engine::{
-        BlockingMode, CacheMiss, EngineError, Table,
+        CacheMiss, EngineError, ReadBlockingMode, Table,
         key::end_bound,
         tree::{
             backend::BLOCK_BYTES,
@@ -81,8 +81,8 @@ impl TreeTable {
 
     #[inline]
     pub fn get(&self, key: &[u8]) -> Result<Option<ValueGuard>, EngineError> {
-        let on_miss = if BlockingMode::for_table(self.logical_table) == BlockingMode::Blocking {
-            CacheMissPolicy::Wait
+        let on_miss = if ReadBlockingMode::for_table(self.logical_table) == ReadBlockingMode::Blocking {
+            CacheMissPolicy::BlockUntilRead
         } else {
             CacheMissPolicy::AbortRead
         };
@@ -93,7 +93,7 @@ impl TreeTable {
 
     #[cold]
     fn get_after_cache_miss(&self, key: &[u8]) -> Result<Option<ValueGuard>, EngineError> {
-        BlockingMode::ensure_may_block(CacheMiss {
+        ReadBlockingMode::ensure_may_block(CacheMiss {
             table: self.logical_table,
             key: key.to_vec(),
             is_in_value_log: false,
@@ -104,11 +104,11 @@ impl TreeTable {
 
     /// Returns an ascending cursor over the rows with `start <= key < end`. An empty `end` means unbounded.
     pub fn cursor(self: &Arc<Self>, start: &[u8], end: &[u8]) -> Cursor {
-        self.cursor_in(Order::Ascending, start, end)
+        self.cursor_with_order(Order::Ascending, start, end)
     }
 
     /// Returns a cursor over the rows with `start <= key < end` in the given `order`. An empty `end` means unbounded.
-    pub fn cursor_in(self: &Arc<Self>, order: Order, start: &[u8], end: &[u8]) -> Cursor {
+    pub fn cursor_with_order(self: &Arc<Self>, order: Order, start: &[u8], end: &[u8]) -> Cursor {
         let start = start.to_vec();
         let end = end.to_vec();
         Cursor {
@@ -206,7 +206,12 @@ impl Cursor {
         }
         let table = self.table.logical_table;
         let scan_end = Some(rest.end.clone());
-        BlockingMode::ensure_may_block(CacheMiss { table, key: rest.start.clone(), is_in_value_log: false, scan_end })?;
+        ReadBlockingMode::ensure_may_block(CacheMiss {
+            table,
+            key: rest.start.clone(),
+            is_in_value_log: false,
+            scan_end,
+        })?;
         self.table.with_page_loader(|pages| pages.read_ahead(&rest, self.order, self.read_ahead_leaves))?;
         self.read_ahead_leaves = READ_AHEAD_LEAVES.1.min(2 * self.read_ahead_leaves);
         self.read_next()

@@ -30,7 +30,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use self::pointer::ValuePointer;
 use crate::{
     engine::{
-        BlockingMode, CacheMiss, EngineError, Table, health::DiskHealth, value_log::pointer::INLINE_VALUE_PREFIX_BYTES,
+        CacheMiss, EngineError, ReadBlockingMode, Table, health::DiskHealth,
+        value_log::pointer::INLINE_VALUE_PREFIX_BYTES,
     },
     env::{File, ReadFault},
     types::abbreviate_key,
@@ -42,7 +43,7 @@ const POINTER_OR_ESCAPE_PREFIX: [u8; 2] = [0xff, 0];
 /// The byte after [`POINTER_OR_ESCAPE_PREFIX`] that marks the row as an escaped inline value rather than a
 /// pointer into the value log. A pointer starts with the value's offset, which is never zero, so it never starts with
 /// this byte.
-const ESCAPED_VALUE_BYTE: u8 = 0;
+const ESCAPED_VALUE_MARKER: u8 = 0;
 /// The size of a record's header: table id, key length and value length.
 pub const RECORD_HEADER_BYTES: usize = 1 + 4 + 4;
 
@@ -122,7 +123,7 @@ impl StoredValue<'_> {
     pub fn parse(row: &[u8]) -> Result<StoredValue<'_>, EngineError> {
         match row.strip_prefix(&POINTER_OR_ESCAPE_PREFIX) {
             None => Ok(StoredValue::Inline(row)),
-            Some([ESCAPED_VALUE_BYTE, value @ ..]) => Ok(StoredValue::Inline(value)),
+            Some([ESCAPED_VALUE_MARKER, value @ ..]) => Ok(StoredValue::Inline(value)),
             Some(pointer) => postcard::from_bytes(pointer)
                 .map(StoredValue::Pointer)
                 .map_err(|error| EngineError::CorruptRow(format!("invalid value log pointer: {error}"))),
@@ -133,7 +134,7 @@ impl StoredValue<'_> {
 /// Encodes a value for inline storage in redb, escaping it if it could be mistaken for a pointer.
 pub fn escape_inline_value(value: Bytes) -> Bytes {
     if value.starts_with(&POINTER_OR_ESCAPE_PREFIX) {
-        [&POINTER_OR_ESCAPE_PREFIX[..], &[ESCAPED_VALUE_BYTE], &value].concat().into()
+        [&POINTER_OR_ESCAPE_PREFIX[..], &[ESCAPED_VALUE_MARKER], &value].concat().into()
     } else {
         value
     }
@@ -212,7 +213,7 @@ impl ValueLog {
         let mut value = vec![0; pointer.value_bytes as usize];
         let read = match self.file.read_cached_at(pointer.offset, &mut value) {
             Ok(false) => {
-                BlockingMode::ensure_may_block(CacheMiss {
+                ReadBlockingMode::ensure_may_block(CacheMiss {
                     table,
                     key: key.to_vec(),
                     is_in_value_log: true,
@@ -331,10 +332,9 @@ impl ValueLog {
         // read it. A bad sector may also fail the write, because the kernel reads a page before it changes part of it.
         // Only this read distinguishes that case from a full or failing disk.
         match self.file.read_at(offset, &mut record) {
-            Err(error) if ReadFault::from_error(&error) == Some(ReadFault::Unreadable) => {
-                Err(self
-                    .record_fatal_error(ReadFault::Unreadable.error(format!("a value cannot be repaired: {error}"))))
-            }
+            Err(error) if ReadFault::from_error(&error) == Some(ReadFault::Unreadable) => Err(self.record_fatal_error(
+                ReadFault::Unreadable.into_io_error(format!("a value cannot be repaired: {error}")),
+            )),
             read => written.and(read).map_err(|error| self.record_fatal_error(error)),
         }
     }
@@ -352,7 +352,7 @@ impl ValueLog {
     /// Returns the range `bytes` to the file system, by truncating the file or punching a hole. `end` is the end of the
     /// last extent that is still needed.
     pub fn release_disk_space(&self, bytes: Range<u64>, end: u64) -> io::Result<()> {
-        self.health.corrupt_values.remove_range(bytes.clone());
+        self.health.corrupt_values.remove_in_offset_range(bytes.clone());
         if end <= bytes.start {
             self.file.set_len(end)
         } else {
@@ -392,7 +392,7 @@ impl ValueLog {
     }
 
     /// Increments the engine's count of deleted rows that scans have skipped.
-    pub fn record_skipped_deletion(&self) {
+    pub fn record_deleted_row_skipped(&self) {
         self.health.deleted_rows_skipped_by_scans.fetch_add(1, Ordering::Relaxed);
     }
 

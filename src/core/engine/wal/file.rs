@@ -213,7 +213,7 @@ impl WalFile {
                 layers::merge(&mut rows, batch);
                 wal.last_position =
                     WalPosition { last_batch_number: BatchNumber(record.batch_number), checksum: record.checksum };
-                wal.offset += record.bytes();
+                wal.offset += record.encoded_len();
                 if record.batch_number <= durable {
                     synced = wal.offset;
                 }
@@ -262,7 +262,7 @@ impl WalFile {
     }
 
     /// Returns how full the active segment is, from 0 to 1.
-    pub fn segment_fill(&self) -> f64 {
+    pub fn segment_fill_ratio(&self) -> f64 {
         self.offset as f64 / self.usable_segment_bytes as f64
     }
 

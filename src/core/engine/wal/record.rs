@@ -21,7 +21,7 @@ const TABLE_HEADER_BYTES: usize = 1 + 4;
 const ROW_HEADER_BYTES: usize = 4 + 4;
 
 /// The value length that marks a deletion.
-const DELETION_MARKER_LENGTH: u32 = u32::MAX;
+const TOMBSTONE_VALUE_LENGTH: u32 = u32::MAX;
 
 /// Flag in the encoded key length: the row did not exist before. Only written by an engine with a value log.
 const NEW_KEY_FLAG: u32 = 1 << 31;
@@ -31,7 +31,7 @@ const NEW_KEY_FLAG: u32 = 1 << 31;
 const RAFT_ENTRY_REFERENCE_FLAG: u32 = 1 << 30;
 /// The number of leading bytes of a row that are always stored inline and never referenced, because they contain the
 /// row's header.
-pub const INLINE_PREFIX_BYTES: usize = 32;
+pub const INLINE_ROW_PREFIX_BYTES: usize = 32;
 
 /// The key prefix in the [`startup_marker_batch`], a batch without effect that marks each startup in the WAL.
 const STARTUP_MARKER_PREFIX: &[u8] = b"start ";
@@ -119,14 +119,14 @@ pub fn encode(
             let flags = if key.is_new_row { NEW_KEY_FLAG } else { 0 }
                 | if reference.is_some() { RAFT_ENTRY_REFERENCE_FLAG } else { 0 };
             record.put_u32_le(key.len() as u32 | flags);
-            record.put_u32_le(value.as_ref().map_or(DELETION_MARKER_LENGTH, |value| value.len() as u32));
+            record.put_u32_le(value.as_ref().map_or(TOMBSTONE_VALUE_LENGTH, |value| value.len() as u32));
             record.put_slice(key);
             let value = value.as_deref().unwrap_or_default();
             let Some((_, EntryPosition { entry_key, bytes_to_entry_end })) = reference else {
                 record.put_slice(value);
                 continue;
             };
-            record.put_slice(&value[..INLINE_PREFIX_BYTES]);
+            record.put_slice(&value[..INLINE_ROW_PREFIX_BYTES]);
             record.put_slice(entry_key);
             record.put_u32_le(*bytes_to_entry_end);
         }
@@ -159,7 +159,7 @@ pub fn valid_records(mut bytes: &[u8], mut seed: u64) -> Vec<Record<'_>> {
 
 impl Record<'_> {
     /// Returns the size of this record in the WAL, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn encoded_len(&self) -> usize {
         RECORD_HEADER_BYTES + self.changes.len()
     }
 
@@ -179,16 +179,16 @@ impl Record<'_> {
                     flags & NEW_KEY_FLAG != 0,
                 );
                 if flags & RAFT_ENTRY_REFERENCE_FLAG != 0 {
-                    let prefix = take_prefix(&mut bytes, INLINE_PREFIX_BYTES as u32)?;
+                    let prefix = take_prefix(&mut bytes, INLINE_ROW_PREFIX_BYTES as u32)?;
                     let entry = take_prefix(&mut bytes, 16)?.try_into().ok()?;
                     let source = EntryPosition { entry_key: entry, bytes_to_entry_end: bytes.try_get_u32_le().ok()? };
                     let entry = source.find_raft_entry(&changes, |key| earlier.get(&Table::Log)?.get(key))?;
                     let referenced =
-                        source.referenced_bytes(entry, (value as usize).checked_sub(INLINE_PREFIX_BYTES)?)?;
+                        source.referenced_bytes(entry, (value as usize).checked_sub(INLINE_ROW_PREFIX_BYTES)?)?;
                     rows.insert(key, Some([prefix, referenced].concat().into()));
                     continue;
                 }
-                let is_removed = value == DELETION_MARKER_LENGTH;
+                let is_removed = value == TOMBSTONE_VALUE_LENGTH;
                 planted!(ReplayEmptyAsRemoved, let is_removed = is_removed || value == 0);
                 let value =
                     if is_removed { None } else { Some(Bytes::copy_from_slice(take_prefix(&mut bytes, value)?)) };

@@ -12,13 +12,13 @@ use bytes::Bytes;
 use crate::{
     engine::{
         Table,
-        wal::record::{BatchChanges, EntryPosition, INLINE_PREFIX_BYTES, RaftLogKey},
+        wal::record::{BatchChanges, EntryPosition, INLINE_ROW_PREFIX_BYTES, RaftLogKey},
     },
     probe::probe,
 };
 
 /// Minimum size in bytes of a row that is worth storing as a reference.
-pub const REFERENCED_ROW_BYTES_MIN: usize = 4 * INLINE_PREFIX_BYTES;
+pub const REFERENCED_ROW_BYTES_MIN: usize = 4 * INLINE_ROW_PREFIX_BYTES;
 /// The maximum number of bytes that may follow a value within its command in a raft entry. Only the position of the
 /// command's end is known, so the search for the value's end goes back this far from there.
 const TRAILER_BYTES_MAX: usize = 256;
@@ -48,7 +48,7 @@ pub fn locate_values_in_raft_entries<'a>(
             .and_then(|(_, row)| row.as_deref().filter(|row| row.len() >= REFERENCED_ROW_BYTES_MIN));
         let exact = entry
             .zip(value)
-            .and_then(|(entry, row)| find_value_end_in_entry(&row[INLINE_PREFIX_BYTES..], entry, *source));
+            .and_then(|(entry, row)| find_value_end_in_entry(&row[INLINE_ROW_PREFIX_BYTES..], entry, *source));
         exact.map(|exact| *source = exact).is_some()
     });
     hints.sort_by_key(|(index, _)| *index);

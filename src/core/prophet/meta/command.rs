@@ -70,13 +70,13 @@ pub enum Command {
     /// Edits the user with the given name.
     EditUser(String, UserEdit),
     /// Records the completion time of a backup, in Unix seconds.
-    RecordBackup(u64),
+    RecordBackupTime(u64),
     /// Records the latest restore point of a continuous backup, in Unix seconds.
     RecordRestorePoint(u64),
     /// Raises [`ClusterSettings::first_generation`] to at least this value. A generation is the high bits of a key's
     /// version, and a shard that is recovered after a quorum loss gets a generation above `first_generation`. Requires
-    /// `ClusterVersion::SAFE_DEFAULTS`.
-    RaiseGeneration(u64),
+    /// `ClusterVersion::RELEASE_0_2_0`.
+    RaiseKeyVersionGeneration(u64),
 }
 
 /// The result of a command.
@@ -85,9 +85,9 @@ pub enum Reply {
     /// The id of the registered store.
     StoreRegistered(StoreId),
     /// The range of ids reserved for the proposer.
-    Ids(Range<u64>),
+    IdsReserved(Range<u64>),
     /// The result of a command that changes the members of Prophet's raft group.
-    Member {
+    MemberChangeResult {
         /// False if the command had no effect.
         changed: bool,
     },

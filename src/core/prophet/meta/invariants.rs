@@ -10,14 +10,14 @@ use crate::{
 };
 
 /// A copy of the metadata taken before a command, for checking invariants afterwards.
-pub(super) struct MetaBeforeCommand {
+pub(super) struct MetadataBeforeCommand {
     machine: MetaMachine,
     command_sets_store_state: bool,
 }
 
-impl MetaBeforeCommand {
-    pub fn new(machine: &MetaMachine, command: &Command) -> MetaBeforeCommand {
-        MetaBeforeCommand {
+impl MetadataBeforeCommand {
+    pub fn new(machine: &MetaMachine, command: &Command) -> MetadataBeforeCommand {
+        MetadataBeforeCommand {
             machine: machine.clone(),
             command_sets_store_state: matches!(command, Command::SetStoreState { .. }),
         }
@@ -25,7 +25,7 @@ impl MetaBeforeCommand {
 
     /// Checks the invariants of Prophet's metadata by comparing its state before a command (`self`) with its state
     /// after that command (`new`).
-    pub fn check(&self, new: &MetaMachine) {
+    pub fn check_invariants(&self, new: &MetaMachine) {
         let old = &self.machine;
         new.verify_checksum();
         invariant!(old.header.next_id <= new.header.next_id, "Prophet's id counter decreased");

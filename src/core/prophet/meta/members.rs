@@ -24,7 +24,7 @@ impl MetaMachine {
             self.put_row(MEMBER_ROW_PREFIX, member.id.0, &member, batch)?;
             self.members.insert(member.id, member);
         }
-        Ok(Reply::Member { changed })
+        Ok(Reply::MemberChangeResult { changed })
     }
 
     pub(super) fn update_member_addresses(
@@ -49,7 +49,7 @@ impl MetaMachine {
         batch: &mut Batch,
     ) -> Result<Reply, EngineError> {
         let reply = self.remove_member(id, batch)?;
-        if reply == (Reply::Member { changed: true }) {
+        if reply == (Reply::MemberChangeResult { changed: true }) {
             self.put_row(REPLACED_MEMBER_ROW_PREFIX, id.0, &id, batch)?;
             self.replaced_members.insert(id);
         }
@@ -59,12 +59,12 @@ impl MetaMachine {
     pub(super) fn remove_member(&mut self, id: ReplicaId, batch: &mut Batch) -> Result<Reply, EngineError> {
         let has_other_voter = self.members.values().any(|member| member.voter && member.id != id);
         let Some(member) = self.members.get(&id).filter(|_| has_other_voter).cloned() else {
-            return Ok(Reply::Member { changed: false });
+            return Ok(Reply::MemberChangeResult { changed: false });
         };
         self.delete_row(MEMBER_ROW_PREFIX, id.0, batch)?;
         self.put_row(REMOVED_MEMBER_ROW_PREFIX, id.0, &member, batch)?;
         self.members.remove(&id);
         self.removed_members.insert(id, member);
-        Ok(Reply::Member { changed: true })
+        Ok(Reply::MemberChangeResult { changed: true })
     }
 }

@@ -29,10 +29,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 pub use command::{Command, Reply};
-use invariants::MetaBeforeCommand;
+use invariants::MetadataBeforeCommand;
 use rows::{LAST_BACKUP_ROW_PREFIX, LAST_RESTORE_POINT_ROW_PREFIX, MEMBER_ROW_PREFIX};
 use serde::{Deserialize, Serialize};
-pub(super) use stores::build_too_old_error;
+pub(super) use stores::outdated_build_error;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{by_store::ShardsByStore, locations};
@@ -92,7 +92,7 @@ pub struct MetaMachine {
     initial_shards_by_store: ShardsByStore,
     /// Element `n` is the number of distinct store locations if only the first `n` location labels are considered.
     /// Cached from [`locations::count_locations_by_depth`].
-    location_counts_by_depth: Vec<usize>,
+    location_counts_by_label_depth: Vec<usize>,
     /// Whether the settings still come from this member's own configuration file, as they do after a migration from
     /// data format 6.
     uses_config_file_settings: bool,
@@ -143,13 +143,13 @@ impl MetaMachine {
             last_backup_unix_secs: None,
             last_restore_point_unix_secs: None,
             initial_shards_by_store: ShardsByStore::default(),
-            location_counts_by_depth: Vec::new(),
+            location_counts_by_label_depth: Vec::new(),
             uses_config_file_settings: false,
         }
     }
 
     /// Returns the cluster id.
-    pub fn cluster(&self) -> ClusterId {
+    pub fn cluster_id(&self) -> ClusterId {
         self.header.cluster
     }
 
@@ -248,11 +248,11 @@ impl MetaMachine {
     /// Returns how many distinct locations the stores in the state Up have, at each depth of the location labels (such
     /// as zone, then rack). Element `n` is the count when only the first `n` labels are compared.
     pub fn location_counts_by_depth(&self) -> &[usize] {
-        &self.location_counts_by_depth
+        &self.location_counts_by_label_depth
     }
 
-    fn recount_locations(&mut self) {
-        self.location_counts_by_depth = locations::count_locations_by_depth(&self.header.settings, &self.stores);
+    fn recount_store_locations(&mut self) {
+        self.location_counts_by_label_depth = locations::count_locations_by_depth(&self.header.settings, &self.stores);
     }
 
     fn allocate_id(&mut self) -> u64 {
@@ -272,7 +272,7 @@ impl Machine for MetaMachine {
             let (key, value) = row?;
             machine.load_row(&key, &value)?;
         }
-        machine.recount_locations();
+        machine.recount_store_locations();
         machine.verify_checksum();
         Ok(machine)
     }
@@ -282,18 +282,18 @@ impl Machine for MetaMachine {
     }
 
     fn apply(&mut self, command: Command, batch: &mut Batch) -> Result<Reply, EngineError> {
-        // These commands are frequent and cannot change the stores' location labels, so `recount_locations` is skipped
-        // for them.
+        // These commands are frequent and cannot change the stores' location labels, so `recount_store_locations` is
+        // skipped for them.
         let is_frequent =
             matches!(command, Command::PutShards(_) | Command::DropShards(_) | Command::ReserveIds { .. });
-        let before = invariant::are_invariants_enabled().then(|| MetaBeforeCommand::new(self, &command));
+        let before = invariant::are_invariants_enabled().then(|| MetadataBeforeCommand::new(self, &command));
         let reply = match command {
             Command::RegisterStore { info, split_keys } => self.register_store(info, &split_keys, batch),
             Command::PutStores(infos) => self.put_stores(infos, batch),
             Command::PutShards(shards) => self.put_shards(shards, batch),
             Command::DropShards(shards) => self.drop_shards(shards, batch),
             Command::SetStoreState { store, state } => self.set_store_state(store, state, batch),
-            Command::Recover(recovery) => self.recover(recovery, batch),
+            Command::Recover(recovery) => self.apply_shard_recovery(recovery, batch),
             Command::SetSetting { key, value } => match self.header.settings.set(&key, &value) {
                 Ok(()) => {
                     self.bump_policy_version();
@@ -308,19 +308,19 @@ impl Machine for MetaMachine {
                 self.delete_row(format6::UNSYNCED_SETTINGS_MARKER_PREFIX, 0, batch).map(|()| Reply::Done)
             }
             Command::InitializeSharedSettings(_) => Ok(Reply::NoChange),
-            Command::RaiseGeneration(generation) => {
+            Command::RaiseKeyVersionGeneration(generation) => {
                 self.header.settings.first_generation = generation.max(self.header.settings.first_generation);
                 self.bump_policy_version();
                 Ok(Reply::Done)
             }
             Command::RaiseClusterVersion => {
-                self.header.version = self.next_version().unwrap_or(self.header.version);
+                self.header.version = self.next_cluster_version().unwrap_or(self.header.version);
                 Ok(Reply::Done)
             }
             Command::ReserveIds { count } => {
                 let first = self.header.next_id;
                 self.header.next_id += count;
-                Ok(Reply::Ids(first..first + count))
+                Ok(Reply::IdsReserved(first..first + count))
             }
             Command::PutMember(member) => self.put_member(member, batch),
             Command::UpdateMemberAddresses(member) => self.update_member_addresses(&member, batch),
@@ -336,16 +336,16 @@ impl Machine for MetaMachine {
                 self.last_restore_point_unix_secs = Some(time);
                 self.put_row(LAST_RESTORE_POINT_ROW_PREFIX, 0, &time, batch).map(|()| Reply::Done)
             }
-            Command::RecordBackup(time) => {
+            Command::RecordBackupTime(time) => {
                 self.last_backup_unix_secs = Some(time);
                 self.put_row(LAST_BACKUP_ROW_PREFIX, 0, &time, batch).map(|()| Reply::Done)
             }
         }?;
         if !is_frequent {
-            self.recount_locations();
+            self.recount_store_locations();
         }
         if let Some(before) = before {
-            before.check(self);
+            before.check_invariants(self);
         }
         Ok(reply)
     }
@@ -370,7 +370,7 @@ impl Machine for MetaMachine {
     }
 
     fn is_conf_change_accepted(reply: &Reply) -> bool {
-        matches!(reply, Reply::Member { changed: true })
+        matches!(reply, Reply::MemberChangeResult { changed: true })
     }
 
     fn peer(&self, replica: ReplicaId) -> Option<Peer> {
@@ -404,7 +404,7 @@ impl Machine for MetaMachine {
             machine.load_row(&key, &value)?;
             batch.put(Table::Data, key, value);
         }
-        machine.recount_locations();
+        machine.recount_store_locations();
         machine.verify_checksum();
         Ok(machine)
     }

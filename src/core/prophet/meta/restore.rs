@@ -37,20 +37,22 @@ impl MetaMachine {
         for id in std::mem::take(&mut self.recoveries).into_keys() {
             self.delete_row(RECOVERY_ROW_PREFIX, id.0, batch)?;
         }
-        for shard in KeySpaceLayout::new(&plan.cluster_knowledge.shards).shards {
+        for shard in KeySpaceLayout::new(&plan.restored_cluster_state.shards).shards {
             if self.dropped_shards.remove(&shard.id).is_some() {
                 self.delete_row(DROPPED_SHARD_ROW_PREFIX, shard.id.0, batch)?;
             }
         }
         // A store whose registration is only in the unapplied tail of this member's log is missing from the plan. The
         // restore did not wait for that store's data, so mark it as lost.
-        let unknown =
-            self.stores.values().filter(|store| plan.cluster_knowledge.stores.iter().all(|known| known.id != store.id));
+        let unknown = self
+            .stores
+            .values()
+            .filter(|store| plan.restored_cluster_state.stores.iter().all(|known| known.id != store.id));
         let lost: Vec<_> = unknown.map(|store| StoreInfo { state: StoreState::Lost, ..store.clone() }).collect();
-        for store in plan.cluster_knowledge.stores.iter().cloned().chain(lost) {
+        for store in plan.restored_cluster_state.stores.iter().cloned().chain(lost) {
             self.put_store(store, batch)?;
         }
-        self.merge_cluster_knowledge(plan.cluster_knowledge.clone(), batch)?;
+        self.merge_cluster_knowledge(plan.restored_cluster_state.clone(), batch)?;
         assert!(self.header.next_id <= plan.first_allocated_id(), "a restore's first id must exceed all allocated ids");
         self.header.next_id = plan.first_allocated_id() + 1;
         self.first_id_after_restore = Some(plan.survivor.id);

@@ -106,10 +106,14 @@ impl MetaMachine {
         Ok(Reply::Done)
     }
 
-    pub(super) fn recover(&mut self, recovery: ShardRecoveryCommand, batch: &mut Batch) -> Result<Reply, EngineError> {
+    pub(super) fn apply_shard_recovery(
+        &mut self,
+        recovery: ShardRecoveryCommand,
+        batch: &mut Batch,
+    ) -> Result<Reply, EngineError> {
         let is_decided = |shard: &Shard| {
             let known = self.shards.get(&shard.id);
-            known.is_some_and(|known| known.epoch.quorum_losses() >= shard.epoch.quorum_losses())
+            known.is_some_and(|known| known.epoch.quorum_loss_count() >= shard.epoch.quorum_loss_count())
                 || self.dropped_shards.contains_key(&shard.id)
         };
         if recovery.new_shards.iter().any(is_decided) {
@@ -127,8 +131,9 @@ impl MetaMachine {
     /// Marks `shard` as recovered if its epoch counts at least as many quorum losses as the epoch that its pending
     /// recovery assigned to it. Deletes the record of that recovery once all of its shards are recovered.
     fn confirm_recovery(&mut self, shard: &Shard, batch: &mut Batch) -> Result<(), EngineError> {
-        let is_confirmed =
-            |target: &Shard| target.id == shard.id && target.epoch.quorum_losses() <= shard.epoch.quorum_losses();
+        let is_confirmed = |target: &Shard| {
+            target.id == shard.id && target.epoch.quorum_loss_count() <= shard.epoch.quorum_loss_count()
+        };
         let Some(recovery_entry) =
             self.recoveries.values_mut().find(|recovery| recovery.new_shards.iter().any(is_confirmed))
         else {

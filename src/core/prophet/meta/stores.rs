@@ -20,7 +20,7 @@ impl MetaMachine {
 
     /// Returns the next cluster version to switch to: the lowest data directory version among the stores that are not
     /// lost or removed. Returns `None` unless that is newer than the current cluster version.
-    pub(in crate::prophet) fn next_version(&self) -> Option<ClusterVersion> {
+    pub(in crate::prophet) fn next_cluster_version(&self) -> Option<ClusterVersion> {
         let ready = self.lowest_store_version(|store| store.data_dir_version);
         (ready > self.version()).then_some(ready)
     }
@@ -38,7 +38,7 @@ impl MetaMachine {
         // raised its data directory. Once one store has done so, the upgrade cannot be rolled back.
         let in_use = self.stores.values().filter(|store| !store.state.is_lost_or_removed());
         let newest = in_use.map(|store| store.data_dir_version).max().unwrap_or_default().max(self.header.version);
-        if let Some(reason) = build_too_old_error(info.supported_cluster_version, newest) {
+        if let Some(reason) = outdated_build_error(info.supported_cluster_version, newest) {
             return Ok(Reply::Refused(reason));
         }
         let id = StoreId(self.allocate_id());
@@ -98,7 +98,7 @@ impl MetaMachine {
 
 /// Returns an error message if `supported_version`, the newest cluster version that a node's build supports, is below
 /// `required_version`.
-pub(in crate::prophet) fn build_too_old_error(
+pub(in crate::prophet) fn outdated_build_error(
     supported_version: ClusterVersion,
     required_version: ClusterVersion,
 ) -> Option<String> {

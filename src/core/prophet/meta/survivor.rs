@@ -7,7 +7,7 @@ use crate::{
     migrate,
     probe::probe,
     types::KeySpaceLayout,
-    wire::{ClusterKnowledge, ClusterPolicy, MemberInfo, StoreInfo, StoreState},
+    wire::{ClusterPolicy, KnownClusterMetadata, MemberInfo, StoreInfo, StoreState},
 };
 
 /// Number of ids to skip when one surviving member rebuilds Prophet after a quorum loss. More than the lost members can
@@ -36,8 +36,8 @@ impl MetaMachine {
 
     /// Returns this member's record of the stores, shards, members, users and settings, for rebuilding Prophet after a
     /// quorum loss.
-    pub(in crate::prophet) fn export_cluster_knowledge(&self) -> ClusterKnowledge {
-        ClusterKnowledge {
+    pub(in crate::prophet) fn export_cluster_knowledge(&self) -> KnownClusterMetadata {
+        KnownClusterMetadata {
             stores: self.stores.values().cloned().collect(),
             shards: self.shards.values().cloned().collect(),
             members: self.members(),
@@ -76,7 +76,7 @@ impl MetaMachine {
     /// after Prophet has lost its quorum, when this member may have missed updates.
     pub(in crate::prophet) fn merge_cluster_knowledge(
         &mut self,
-        from_nodes: ClusterKnowledge,
+        from_nodes: KnownClusterMetadata,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
         let mut known = self.export_cluster_knowledge();
@@ -86,7 +86,7 @@ impl MetaMachine {
             "a member of Prophet that goes on alone gets a newer policy"
         );
         known.merge(from_nodes);
-        let ClusterKnowledge { stores, mut shards, version, policy, .. } = known;
+        let KnownClusterMetadata { stores, mut shards, version, policy, .. } = known;
         self.header.version = version;
         let is_draining = |store: &StoreInfo| match &policy {
             Some(policy) => policy.draining_stores.contains(&store.id),
@@ -118,7 +118,7 @@ impl MetaMachine {
             self.header.settings = settings;
             self.header.next_id = self.header.next_id.max(policy_version);
         }
-        self.recount_locations();
+        self.recount_store_locations();
         Ok(())
     }
 }

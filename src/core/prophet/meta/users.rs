@@ -8,8 +8,8 @@ use crate::{
 
 /// Maximum number of users. Limited because every node keeps all users in memory.
 const USERS_MAX: usize = 1000;
-const GRANTS_MAX: usize = 100;
-const PREFIX_BYTES_MAX: usize = 4096;
+const GRANTS_PER_USER_MAX: usize = 100;
+const GRANT_PREFIX_BYTES_MAX: usize = 4096;
 
 impl MetaMachine {
     pub(super) fn put_user(&mut self, user: User, batch: &mut Batch) -> Result<Reply, EngineError> {
@@ -67,11 +67,14 @@ fn validation_error(user: &User) -> Option<String> {
         let valid = format!("{}, but not \"default\"", User::VALID_NAME_HINT);
         return Some(format!("the name {:?}: {valid}", user.name));
     }
-    let is_long = user.grants.iter().any(|grant| grant.prefix.len() > PREFIX_BYTES_MAX);
+    let is_long = user.grants.iter().any(|grant| grant.prefix.len() > GRANT_PREFIX_BYTES_MAX);
     // Count the user's etcd keyspace as one prefix towards the limit. Older builds do so, and all Prophet members must
     // reject the same commands whatever their build.
     let counted = user.grants.len() + usize::from(user.keyspace.is_some());
-    let exceeds_limits = is_long || counted > GRANTS_MAX;
-    exceeds_limits
-        .then(|| format!("a user may have at most {GRANTS_MAX} prefixes, of at most {PREFIX_BYTES_MAX} bytes each"))
+    let exceeds_limits = is_long || counted > GRANTS_PER_USER_MAX;
+    exceeds_limits.then(|| {
+        format!(
+            "a user may have at most {GRANTS_PER_USER_MAX} prefixes, of at most {GRANT_PREFIX_BYTES_MAX} bytes each"
+        )
+    })
 }

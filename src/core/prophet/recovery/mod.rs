@@ -65,7 +65,7 @@ impl Prophet {
         // Wait long enough for every store to report which shards it leads, and which of its replicas have no leader.
         let longest_silence =
             self.leader_state.view().stores.values().map(|report| report.info.heartbeat_timeout()).max();
-        if self.now.since(started_at) < self.warmup_timeout().max(longest_silence.unwrap_or_default()) {
+        if self.now.since(started_at) < self.leader_warmup_timeout().max(longest_silence.unwrap_or_default()) {
             return;
         }
         let has_no_pending_recovery = self.pending_recoveries().next().is_none();
@@ -107,7 +107,7 @@ impl Prophet {
         // planned recoveries have finished. A recovered replica applies the rest of its log, which may split off a
         // shard that Prophet did not know of, and that needs a recovery too.
         if is_restoring && has_no_pending_recovery && is_every_key_recovered {
-            self.leader_state.get_mut().has_recovered_all_shards = true;
+            self.leader_state.get_mut().is_post_restore_recovery_done = true;
             self.record_decision("every shard has been recovered after the restore from snapshots".into());
         }
         for store in lost.into_iter().filter(|_| has_no_pending_recovery && is_every_key_recovered) {
@@ -124,7 +124,7 @@ impl Prophet {
     /// shard has been recovered from them.
     pub(super) fn is_restoring(&self) -> bool {
         self.cluster_metadata().is_some_and(|meta| meta.is_restoring())
-            && !self.leader_state.get().has_recovered_all_shards
+            && !self.leader_state.get().is_post_restore_recovery_done
     }
 
     /// Marks the restore from volume snapshots as complete once all shards are fully replicated. Until then, Prophet
@@ -262,7 +262,9 @@ impl Prophet {
     /// Whether a leader has reported the shard with its post-recovery epoch.
     fn is_recovered(&self, target: &Shard) -> bool {
         let heartbeat = self.leader_state.view().shards.get(&target.id);
-        heartbeat.is_some_and(|heartbeat| heartbeat.route.shard.epoch.quorum_losses() >= target.epoch.quorum_losses())
+        heartbeat.is_some_and(|heartbeat| {
+            heartbeat.route.shard.epoch.quorum_loss_count() >= target.epoch.quorum_loss_count()
+        })
     }
 
     /// Returns the recoveries that `store` must execute, each of which recreates shards that have lost their quorum.

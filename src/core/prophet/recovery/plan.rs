@@ -88,7 +88,7 @@ impl Prophet {
         let mut without_quorum = BTreeSet::new();
         let mut previous = LeftNeighbourStatus::HasLeader;
         for shard in &shards {
-            let state = if shard.epoch.quorum_losses() > 0 {
+            let state = if shard.epoch.quorum_loss_count() > 0 {
                 LeftNeighbourStatus::QuorumLost
             } else {
                 LeftNeighbourStatus::HasLeader
@@ -283,7 +283,7 @@ impl Prophet {
         // were lost, they may have merged with the right neighbour and inherited its epoch counters. The new epoch must
         // be higher than those too, so derive it from the neighbour's epoch if that has the higher count.
         let next = meta.shard_of(&old.range.end).filter(|_| !old.range.end.is_empty());
-        let next = next.filter(|next| next.epoch.quorum_losses() > old.epoch.quorum_losses());
+        let next = next.filter(|next| next.epoch.quorum_loss_count() > old.epoch.quorum_loss_count());
         let epoch = next.map_or(old.epoch, |next| next.epoch);
         // The high bits of new key versions, called the generation, are taken from the epoch's count of quorum losses.
         // Increment that count, so that the recovered shard reuses no version. A restore from a backup may have raised
@@ -301,7 +301,7 @@ impl Prophet {
 /// in `others` with the most quorum losses. It has no replicas, and gets a new id when it is recovered.
 fn placeholder_shard(range: KeyRange, others: &[Shard]) -> Shard {
     let epoch =
-        others.iter().map(|shard| shard.epoch).max_by_key(|epoch| epoch.quorum_losses()).unwrap_or(Epoch::FIRST);
+        others.iter().map(|shard| shard.epoch).max_by_key(|epoch| epoch.quorum_loss_count()).unwrap_or(Epoch::FIRST);
     Shard { id: ShardId::METADATA, range, epoch, peers: Vec::new() }
 }
 
@@ -312,7 +312,7 @@ type RecoverySource<'a> = (StoreId, &'a LeaderlessReplica);
 /// Returns the most up-to-date of the given replicas, which must belong to one shard.
 fn most_up_to_date<'a>(reports: impl Iterator<Item = RecoverySource<'a>>) -> Option<RecoverySource<'a>> {
     reports.max_by_key(|(_, replica)| {
-        (replica.shard.epoch.quorum_losses(), replica.last_log_term_and_index, replica.replica)
+        (replica.shard.epoch.quorum_loss_count(), replica.last_log_term_and_index, replica.replica)
     })
 }
 

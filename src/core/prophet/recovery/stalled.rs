@@ -68,7 +68,7 @@ impl Prophet {
     /// recovery that would create `target`.
     pub(super) fn is_recovery_superseded(&self, target: &Shard) -> bool {
         let known = self.cluster_metadata().and_then(|meta| meta.shards().get(&target.id));
-        known.is_some_and(|known| known.epoch.quorum_losses() > target.epoch.quorum_losses())
+        known.is_some_and(|known| known.epoch.quorum_loss_count() > target.epoch.quorum_loss_count())
     }
 
     /// Reports to the administrator each shard whose recovery from quorum loss was already pending when `round` began,

@@ -20,16 +20,16 @@ pub(super) struct ReplicaTargetStore {
 }
 
 /// The stores that can accept replicas, in ascending order of load.
-pub(super) struct TargetCandidates {
+pub(super) struct ReplicaTargetCandidates {
     /// Short lists of target stores, so that a search need not examine every store. List `n` groups the stores by
     /// capacity and by their first `n + 1` location labels, and has only the least loaded store of each group. If that
     /// store may lack space for a shard, the next one of its group is listed too. The last list has all stores.
     shortlists_by_label_depth: Vec<Vec<ReplicaTargetStore>>,
 }
 
-impl TargetCandidates {
+impl ReplicaTargetCandidates {
     /// Builds the candidate lists from (store, load) pairs in ascending order of load.
-    pub fn new(cluster: &Cluster, stores: impl Iterator<Item = (StoreId, f64)>) -> TargetCandidates {
+    pub fn new(cluster: &Cluster, stores: impl Iterator<Item = (StoreId, f64)>) -> ReplicaTargetCandidates {
         let all: Vec<_> = stores
             .enumerate()
             .map(|(load_rank, (store, load))| ReplicaTargetStore { store, load, load_rank })
@@ -50,7 +50,7 @@ impl TargetCandidates {
         let mut shortlists_by_label_depth: Vec<Vec<_>> =
             (1..=cluster.location_labels().len()).map(one_of_each).collect();
         shortlists_by_label_depth.push(all);
-        TargetCandidates { shortlists_by_label_depth }
+        ReplicaTargetCandidates { shortlists_by_label_depth }
     }
 
     /// Returns a short list of stores to which the shard's replica on `source` could move. A move must not reduce the

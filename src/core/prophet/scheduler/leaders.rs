@@ -87,7 +87,7 @@ fn pick_leader_transfer_from(
     // still leads at least as many as the target.
     let eligible_count = |target| {
         counts.get(&target).copied().filter(|target_count| {
-            source_count - target_count > gap && cluster.leader_move_blocker(source, target).is_none()
+            source_count - target_count > gap && cluster.penalty_blocking_leader_move(source, target).is_none()
         })
     };
     let successors = cluster.view.led_by(source).flat_map(|heartbeat| {
@@ -123,8 +123,8 @@ pub fn explain_no_leader_transfer(cluster: &Cluster, heartbeat: &ShardHeartbeat)
         return "it is busy, so its leader is placed by the requests that each store leads".into();
     }
     let others = heartbeat.route.shard.voters().filter(|peer| peer.store != leader.store);
-    let reasons =
-        others.map(|peer| match (counts.get(&peer.store), cluster.leader_move_blocker(leader.store, peer.store)) {
+    let reasons = others.map(|peer| {
+        match (counts.get(&peer.store), cluster.penalty_blocking_leader_move(leader.store, peer.store)) {
             (None, _) => format!("{} is not in use", peer.store),
             (_, Some(penalty)) => penalty.describe(peer.store),
             (Some(target_count), _) if source_count - target_count <= gap => {
@@ -142,7 +142,8 @@ pub fn explain_no_leader_transfer(cluster: &Cluster, heartbeat: &ShardHeartbeat)
                     peer.store
                 )
             }
-        });
+        }
+    });
     reasons.collect::<Vec<_>>().join("; ")
 }
 

@@ -72,7 +72,7 @@ fn other_replica_stores(heartbeat: &ShardHeartbeat, source: StoreId) -> impl Ite
 
 /// Returns the reason why the shard's replica may not move from `source` to `target`, if any. `limit` is the worst
 /// space level that the target may reach.
-fn move_blocker(
+fn replica_move_blocker(
     cluster: &Cluster,
     heartbeat: &ShardHeartbeat,
     source: StoreId,

@@ -6,8 +6,8 @@ use std::{cmp::Reverse, collections::BTreeSet, iter::once};
 
 use super::{
     BALANCE_TOLERANCE, StoreScanProgress,
-    candidates::{ReplicaTargetStore, TargetCandidates},
-    is_movable, move_blocker, other_replica_stores,
+    candidates::{ReplicaTargetCandidates, ReplicaTargetStore},
+    is_movable, other_replica_stores, replica_move_blocker,
 };
 use crate::{
     prophet::{
@@ -56,7 +56,7 @@ pub fn schedule_replica_move(cluster: &Cluster, scan: &mut StoreScanProgress) ->
     let light =
         stores.iter().rev().copied().take_while(|(_, load)| highest - load > thresholds.tolerated_load_difference);
     let candidates =
-        TargetCandidates::new(cluster, light.filter(|(store, _)| cluster.move_target_blocker(*store).is_none()));
+        ReplicaTargetCandidates::new(cluster, light.filter(|(store, _)| cluster.move_target_blocker(*store).is_none()));
     let least = candidates.lowest_load()?;
     let sources = stores.iter().take_while(|(_, load)| load - least > thresholds.tolerated_load_difference);
     let sources = sources.map(|(store, _)| (*store, cluster.view.store_load(*store).replicas));
@@ -85,7 +85,7 @@ fn must_finish_started_moves(cluster: &Cluster, stores: &[(StoreId, f64)], avera
 fn pick_replica_move_from(
     cluster: &Cluster,
     source: StoreId,
-    candidates: &TargetCandidates,
+    candidates: &ReplicaTargetCandidates,
     thresholds: LoadThresholds,
     gain_min: i64,
 ) -> Option<(ShardId, OperatorDraft)> {
@@ -100,7 +100,7 @@ fn pick_replica_move_from(
         if movable_sets.contains(&others) {
             return None;
         }
-        let found = best_move(cluster, heartbeat, (source, load), &others, candidates, thresholds)?;
+        let found = best_replica_move(cluster, heartbeat, (source, load), &others, candidates, thresholds)?;
         movable_sets.insert(others);
         Some(found)
     };
@@ -126,12 +126,12 @@ fn pick_replica_move_from(
 
 /// Chooses the best store to which to move the shard's replica from the store `source`. `others` are the stores of the
 /// shard's other replicas.
-fn best_move(
+fn best_replica_move(
     cluster: &Cluster,
     heartbeat: &ShardHeartbeat,
     (source, load): (StoreId, f64),
     others: &[StoreId],
-    candidates: &TargetCandidates,
+    candidates: &ReplicaTargetCandidates,
     LoadThresholds { average_load, tolerated_load_difference: gap }: LoadThresholds,
 ) -> Option<ReplicaMove> {
     let weight = cluster.replica_weight(heartbeat.size_bytes);
@@ -146,7 +146,7 @@ fn best_move(
     let further = allowed
         .take(COMPARED_TARGET_STORES_MAX - 1)
         .take_while(|target| target.load + weight / cluster.view.capacity_share(target.store) <= average_load);
-    let affinity = |store| cluster.view.shared_shard_counts.total_shards_shared_with(store, others);
+    let affinity = |store| cluster.view.shard_counts_by_store_pair.total_shards_shared_with(store, others);
     let source_affinity = affinity(source);
     let moves = once(lowest)
         .chain(further)
@@ -200,7 +200,7 @@ fn balance_move_blocker(
     // The move must not leave the target store shorter of disk space than the source, as measured by their space
     // levels. Otherwise a store that has shed replicas for lack of space would get them back because of its low load.
     if let Some(reason) =
-        move_blocker(cluster, heartbeat, source, target, cluster.space_level(source).min(SpaceLevel::Tight))
+        replica_move_blocker(cluster, heartbeat, source, target, cluster.space_level(source).min(SpaceLevel::Tight))
     {
         return Some(reason);
     }

@@ -4,7 +4,7 @@
 
 use std::cmp::Reverse;
 
-use super::{StoreScanProgress, candidates::TargetCandidates, move_blocker, pending_conf_change_reason};
+use super::{StoreScanProgress, candidates::ReplicaTargetCandidates, pending_conf_change_reason, replica_move_blocker};
 use crate::{
     prophet::{
         checker::OperatorDraft,
@@ -26,7 +26,7 @@ pub fn schedule(cluster: &Cluster, scan: &mut StoreScanProgress) -> Option<(Shar
     });
     let mut targets: Vec<_> = targets.map(|store| (store, cluster.load_score_after_add(store, 1.0))).collect();
     targets.sort_by(|a, b| a.1.total_cmp(&b.1));
-    let candidates = TargetCandidates::new(cluster, targets.into_iter());
+    let candidates = ReplicaTargetCandidates::new(cluster, targets.into_iter());
     candidates.lowest_load()?;
     let sources = sources.into_iter().map(|store| (store, cluster.view.store_load(store).replicas));
     scan.find_first_move(sources, |source| pick_largest_move(cluster, source, &candidates))
@@ -38,15 +38,16 @@ pub fn schedule(cluster: &Cluster, scan: &mut StoreScanProgress) -> Option<(Shar
 fn pick_largest_move(
     cluster: &Cluster,
     source: StoreId,
-    candidates: &TargetCandidates,
+    candidates: &ReplicaTargetCandidates,
 ) -> Option<(ShardId, OperatorDraft)> {
     let mut shards: Vec<_> = cluster.view.shards_on(source).collect();
     shards.sort_by_key(|heartbeat| Reverse(heartbeat.size_bytes));
     shards.into_iter().filter(|heartbeat| pending_conf_change_reason(cluster, heartbeat).is_none()).find_map(
         |heartbeat| {
             let mut stores = candidates.for_shard(cluster, heartbeat, source).iter().map(|target| target.store);
-            let target =
-                stores.find(|target| move_blocker(cluster, heartbeat, source, *target, SpaceLevel::Ample).is_none())?;
+            let target = stores.find(|target| {
+                replica_move_blocker(cluster, heartbeat, source, *target, SpaceLevel::Ample).is_none()
+            })?;
             let shard = &heartbeat.route.shard;
             let reason = format!("the disk of {source} is above low-space-ratio, and {target} has space");
             let add_replica_on = Some(target);

@@ -11,16 +11,16 @@ impl<M: Machine> Group<M> {
         batch: &mut Batch,
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<bool, EngineError> {
-        let mut is_takeover_allowed = self.apply_queue.begin_cycle();
+        let mut is_takeover_allowed = self.apply_queue.begin_ready_cycle();
         if entries.is_empty() {
             return Ok(false);
         }
         let mut entries = entries.into_iter();
         if self.apply_queue.is_blocked() {
-            self.defer_entries(entries.collect());
+            self.defer_committed_entries(entries.collect());
             return Ok(false);
         }
-        let mut stall = self.apply_queue.take_stall();
+        let mut stall = self.apply_queue.take_corrupt_value_stall();
         while let Some(entry) = entries.next() {
             assert_eq!(entry.index, self.apply_state.applied + 1, "{}: applied out of order", self.shard);
             let savepoint = batch.savepoint();
@@ -32,7 +32,7 @@ impl<M: Machine> Group<M> {
             // - so is the retry of an entry that stalled at a corrupt value;
             // - a recovery from quorum loss must apply its whole log in one ready cycle.
             let must_block = is_takeover_allowed || stall.is_some() || self.has_left_group;
-            let mode = if must_block { BlockingMode::Blocking } else { self.apply_queue.blocking_mode() };
+            let mode = if must_block { ReadBlockingMode::Blocking } else { self.apply_queue.blocking_mode() };
             let applied = mode.run_in_this_mode(|| {
                 self.discard_corrupt_row(stall.as_deref(), batch)?;
                 self.apply_entry(&entry, std::mem::take(&mut is_takeover_allowed), batch, out)
@@ -51,17 +51,17 @@ impl<M: Machine> Group<M> {
                 self.machine
                     .as_mut()
                     .expect("only an initialised replica applies entries")
-                    .roll_back(&self.apply_state.machine_metadata, is_cache_miss)?;
+                    .roll_back_to_metadata(&self.apply_state.machine_metadata, is_cache_miss)?;
             } else {
                 stall = None;
                 self.apply_queue.reset_cache_misses();
             }
             if self.apply_queue.has_deferred_entry() {
-                self.defer_entries(std::iter::once(entry).chain(entries).collect());
+                self.defer_committed_entries(std::iter::once(entry).chain(entries).collect());
                 break;
             }
             if self.apply_queue.is_blocked() {
-                self.defer_entries(entries.collect());
+                self.defer_committed_entries(entries.collect());
                 break;
             }
         }
@@ -70,7 +70,7 @@ impl<M: Machine> Group<M> {
 
     /// Defers committed entries to the next call of [`Self::ready`].
     #[cold]
-    fn defer_entries(&mut self, entries: Vec<Entry>) {
+    fn defer_committed_entries(&mut self, entries: Vec<Entry>) {
         self.apply_queue.defer(entries, self.config.compact_bytes.min(APPLY_BYTES_MAX.get()));
     }
 
@@ -93,7 +93,7 @@ impl<M: Machine> Group<M> {
         if let [command] = commands[..]
             && let Some(taken_over) = machine.shard_taken_over_by(command).filter(|_| !is_takeover_allowed)
         {
-            self.apply_queue.wait_for_free_range(taken_over);
+            self.apply_queue.wait_for_range_takeover(taken_over);
             return Ok(());
         }
         // Leave the proposals registered until the whole entry is applied, because a later command of the entry may
@@ -147,8 +147,8 @@ impl<M: Machine> Group<M> {
         // Charge the ready cycle's budget for reading rows only with the bytes read in excess of the entry's own size.
         // The budget then does not keep a follower from applying plain writes as fast as it receives them.
         let extra_bytes = machine.take_bytes_read().saturating_sub(entry.data.len() as u64);
-        self.apply_queue.count_row_reads(extra_bytes);
-        if machine.take_has_applied_timestamp() {
+        self.apply_queue.consume_row_read_budget(extra_bytes);
+        if machine.take_timestamp_applied_flag() {
             out.last_timestamped_entry =
                 Some(TimestampedEntry { index: entry.index, term: entry.term, is_from_snapshot: false });
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
 
 use crate::{
-    engine::{BlockingMode, CacheMiss},
+    engine::{CacheMiss, ReadBlockingMode},
     probe::probe,
     types::Shard,
 };
@@ -16,7 +16,7 @@ use crate::{
 /// because the caches may be too small for all its rows.
 const CACHE_MISSES_MAX: u8 = 3;
 /// The maximum number of entries whose rows are prefetched together.
-const PREFETCH_WINDOW_MAX: usize = 1024;
+const ENTRIES_PER_PREFETCH_MAX: usize = 1024;
 
 pub(super) struct ApplyQueue {
     /// The entries to apply: those deferred by the last ready cycle, followed by those committed since.
@@ -29,9 +29,9 @@ pub(super) struct ApplyQueue {
     has_backlog: bool,
     /// Set if the next entry would take over a key range, as a merge with a neighbour does. Holds the shard with that
     /// range. The entry is not applied until the store confirms that the range is free.
-    shard_to_take_over: Option<Box<Shard>>,
-    /// Whether the store has confirmed that the key range of `shard_to_take_over` is free, so that the next entry may
-    /// be applied. Valid for the group's next ready cycle only.
+    pending_range_takeover: Option<Box<Shard>>,
+    /// Whether the store has confirmed that the key range of `pending_range_takeover` is free, so that the next entry
+    /// may be applied. Valid for the group's next ready cycle only.
     is_range_takeover_allowed: bool,
     stall: Option<Box<CorruptValueStall>>,
     /// Whether entries that need uncached rows are deferred while the store prefetches them. Otherwise applying blocks
@@ -95,13 +95,13 @@ impl ApplyQueue {
             entries: Vec::new(),
             row_read_bytes_left: u64::MAX,
             has_backlog: false,
-            shard_to_take_over: None,
+            pending_range_takeover: None,
             is_range_takeover_allowed: false,
             stall: None,
             defers_entries_on_cache_miss: false,
             row_prefetch: RowPrefetchState::Idle,
             cache_misses: 0,
-            entries_per_prefetch: PREFETCH_WINDOW_MAX,
+            entries_per_prefetch: ENTRIES_PER_PREFETCH_MAX,
         }
     }
 
@@ -125,7 +125,7 @@ impl ApplyQueue {
     /// a value.
     #[inline]
     fn is_next_entry_blocked(&self) -> bool {
-        self.shard_to_take_over.is_some()
+        self.pending_range_takeover.is_some()
             || self.needs_row_prefetch()
             || self.stall.as_ref().is_some_and(|stall| !stall.may_retry_entry)
     }
@@ -140,7 +140,7 @@ impl ApplyQueue {
     /// become free, needs an uncached row, or needs a corrupt value.
     #[inline]
     pub fn has_deferred_entry(&self) -> bool {
-        self.shard_to_take_over.is_some() || self.needs_row_prefetch() || self.stall.is_some()
+        self.pending_range_takeover.is_some() || self.needs_row_prefetch() || self.stall.is_some()
     }
 
     #[inline]
@@ -152,7 +152,7 @@ impl ApplyQueue {
     /// over](crate::raft::Machine::shard_taken_over_by) another shard's key range in a merge, because the store has
     /// confirmed that the range is free. That confirmation is valid for one ready cycle only.
     #[inline]
-    pub fn begin_cycle(&mut self) -> bool {
+    pub fn begin_ready_cycle(&mut self) -> bool {
         self.has_backlog = false;
         std::mem::take(&mut self.is_range_takeover_allowed)
     }
@@ -175,7 +175,7 @@ impl ApplyQueue {
     /// Drops the first `covered` entries, which a snapshot has replaced, and clears whatever they were waiting for.
     pub fn drop_entries_covered_by_snapshot(&mut self, covered: usize) {
         self.entries.drain(..covered);
-        (self.shard_to_take_over, self.stall, self.row_prefetch) = (None, None, RowPrefetchState::Idle);
+        (self.pending_range_takeover, self.stall, self.row_prefetch) = (None, None, RowPrefetchState::Idle);
     }
 
     /// Returns whether a follower must drop incoming entries, which would otherwise pile up in memory. The leader
@@ -194,12 +194,12 @@ impl ApplyQueue {
     }
 
     #[inline]
-    pub fn limit_row_reads(&mut self, bytes: u64) {
+    pub fn set_row_read_budget(&mut self, bytes: u64) {
         self.row_read_bytes_left = bytes;
     }
 
     #[inline]
-    pub fn count_row_reads(&mut self, bytes: u64) {
+    pub fn consume_row_read_budget(&mut self, bytes: u64) {
         self.row_read_bytes_left = self.row_read_bytes_left.saturating_sub(bytes);
     }
 }
@@ -231,11 +231,11 @@ impl ApplyQueue {
 
     /// Returns whether the next entry's reads wait for the disk on a cache miss, or fail so that the entry is deferred.
     #[inline]
-    pub fn blocking_mode(&self) -> BlockingMode {
+    pub fn blocking_mode(&self) -> ReadBlockingMode {
         if self.defers_entries_on_cache_miss && self.cache_misses < CACHE_MISSES_MAX {
-            BlockingMode::NonBlocking
+            ReadBlockingMode::NonBlocking
         } else {
-            BlockingMode::Blocking
+            ReadBlockingMode::Blocking
         }
     }
 
@@ -253,7 +253,7 @@ impl ApplyQueue {
         // Prefetch for fewer entries if the same entry misses the cache again. A prefetch that is larger than the
         // caches evicts its own first rows, and would be repeated for every entry of a backlog.
         self.entries_per_prefetch = if self.cache_misses == 0 {
-            PREFETCH_WINDOW_MAX.min(2 * self.entries_per_prefetch)
+            ENTRIES_PER_PREFETCH_MAX.min(2 * self.entries_per_prefetch)
         } else {
             self.entries_per_prefetch.div_ceil(4)
         };
@@ -287,15 +287,15 @@ impl ApplyQueue {
 impl ApplyQueue {
     #[inline]
     pub fn shard_to_take_over(&self) -> Option<&Shard> {
-        self.shard_to_take_over.as_deref()
+        self.pending_range_takeover.as_deref()
     }
 
-    pub fn wait_for_free_range(&mut self, shard: Shard) {
-        self.shard_to_take_over = Some(Box::new(shard));
+    pub fn wait_for_range_takeover(&mut self, shard: Shard) {
+        self.pending_range_takeover = Some(Box::new(shard));
     }
 
     pub fn allow_range_takeover(&mut self) {
-        self.is_range_takeover_allowed = self.shard_to_take_over.take().is_some();
+        self.is_range_takeover_allowed = self.pending_range_takeover.take().is_some();
     }
 }
 
@@ -320,7 +320,7 @@ impl ApplyQueue {
 
     /// Clears and returns the record of the corrupt value that blocks the next entry, so that the entry can be retried.
     #[inline]
-    pub fn take_stall(&mut self) -> Option<Box<CorruptValueStall>> {
+    pub fn take_corrupt_value_stall(&mut self) -> Option<Box<CorruptValueStall>> {
         self.stall.take()
     }
 
@@ -367,7 +367,8 @@ mod tests {
 
     #[test]
     fn prefetch_window_shrinks_on_repeated_misses_and_recovers() {
-        let mut queue = ApplyQueue { entries: vec![Entry::default(); 2 * PREFETCH_WINDOW_MAX], ..ApplyQueue::new() };
+        let mut queue =
+            ApplyQueue { entries: vec![Entry::default(); 2 * ENTRIES_PER_PREFETCH_MAX], ..ApplyQueue::new() };
         let mut window_after = |entries: usize, misses: u8| {
             for _ in 0..entries {
                 for _ in 0..misses {
@@ -380,8 +381,8 @@ mod tests {
             }
             queue.entries_to_prefetch().count()
         };
-        assert_eq!(window_after(4, 1), PREFETCH_WINDOW_MAX);
+        assert_eq!(window_after(4, 1), ENTRIES_PER_PREFETCH_MAX);
         assert_eq!(window_after(4, CACHE_MISSES_MAX), 1);
-        assert_eq!(window_after(10, 1), PREFETCH_WINDOW_MAX);
+        assert_eq!(window_after(10, 1), ENTRIES_PER_PREFETCH_MAX);
     }
 }

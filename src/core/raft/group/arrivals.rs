@@ -16,7 +16,7 @@ impl<M: Machine> Group<M> {
     /// Records that `message` arrived at `now`, if it is a `MsgAppend` with entries. The arrival times of the last two
     /// such messages are kept, because a follower usually learns that the entries of one are committed only from the
     /// next.
-    pub fn record_arrival(&mut self, message: &Message, now: Instant) {
+    pub fn record_append_arrival(&mut self, message: &Message, now: Instant) {
         if let Some(last) = message.entries.last().filter(|_| message.get_msg_type() == MessageType::MsgAppend) {
             self.recent_append_arrivals =
                 [self.recent_append_arrivals[1], AppendArrival { term: message.term, index: last.index, at: now }];
@@ -27,7 +27,7 @@ impl<M: Machine> Group<M> {
     /// Returns the time at which the append that carried the given entry arrived, which is an upper bound on when the
     /// entry was proposed. Returns `None` if that time is unknown, for example if the replica had the entry before it
     /// was opened.
-    pub fn arrival_time(&self, index: u64, term: u64) -> Option<Instant> {
+    pub fn entry_arrival_time(&self, index: u64, term: u64) -> Option<Instant> {
         if index < self.lowest_received_log_index {
             return None;
         }

@@ -9,11 +9,11 @@ use crate::probe::probe;
 const PREFETCH_ENTRY_BYTES_MAX: usize = 256 << 10;
 
 /// The state of the prefetch of uncached log entries for a lagging follower.
-pub(super) enum LogPrefetch {
+pub(super) enum LogPrefetchState {
     Idle,
     /// Log entries for a lagging follower are being prefetched from disk. Holds raft-rs's request for them, and the
     /// cache miss to load, which becomes `None` once the store has started the prefetch.
-    Reading(Box<FetchRequest>, Option<Box<CacheMiss>>),
+    Reading(Box<EntryFetchRequest>, Option<Box<CacheMiss>>),
     /// The prefetch of old log entries has finished. If they are still not cached, the next read blocks on the disk
     /// instead of prefetching again.
     Done,
@@ -50,33 +50,38 @@ impl<M: Machine> Group<M> {
     /// Returns whether the next read of old raft log entries blocks on the disk after a cache miss, or fails instead.
     /// The first call after a prefetch always returns `Blocking`, so that the read succeeds even if the entries are
     /// still not cached.
-    pub(super) fn take_log_read_blocking_mode(&mut self) -> BlockingMode {
-        if matches!(self.log_prefetch, LogPrefetch::Done) {
-            self.log_prefetch = LogPrefetch::Idle;
-            return BlockingMode::Blocking;
+    pub(super) fn take_log_read_blocking_mode(&mut self) -> ReadBlockingMode {
+        if matches!(self.log_prefetch, LogPrefetchState::Done) {
+            self.log_prefetch = LogPrefetchState::Idle;
+            return ReadBlockingMode::Blocking;
         }
-        if self.apply_queue.defers_entries_on_cache_miss() { BlockingMode::NonBlocking } else { BlockingMode::Blocking }
+        if self.apply_queue.defers_entries_on_cache_miss() {
+            ReadBlockingMode::NonBlocking
+        } else {
+            ReadBlockingMode::Blocking
+        }
     }
 
     /// Defers a read of old log entries for a lagging follower until they have been prefetched from disk. Only one
     /// prefetch runs at a time. If one is already running, `request` is dropped, and the next heartbeat triggers it
     /// again.
-    pub(super) fn wait_for_log_prefetch(&mut self, request: FetchRequest, miss: Box<CacheMiss>) {
+    pub(super) fn wait_for_log_prefetch(&mut self, request: EntryFetchRequest, miss: Box<CacheMiss>) {
         probe!(Raft, "a follower waits until the old entries of its leader are read");
-        if matches!(self.log_prefetch, LogPrefetch::Idle) {
-            self.log_prefetch = LogPrefetch::Reading(Box::new(request), Some(miss));
+        if matches!(self.log_prefetch, LogPrefetchState::Idle) {
+            self.log_prefetch = LogPrefetchState::Reading(Box::new(request), Some(miss));
         }
     }
 
     /// Takes the cache miss of this ready cycle's read of old log entries, if there was one.
     #[inline]
     pub(crate) fn take_log_cache_miss(&mut self) -> Option<Box<CacheMiss>> {
-        if let LogPrefetch::Reading(_, miss) = &mut self.log_prefetch { miss.take() } else { None }
+        if let LogPrefetchState::Reading(_, miss) = &mut self.log_prefetch { miss.take() } else { None }
     }
 
     /// Retries the read of old log entries after the prefetch for [`Self::take_log_cache_miss`] has finished.
     pub(crate) fn retry_log_read(&mut self) {
-        if let LogPrefetch::Reading(request, _) = std::mem::replace(&mut self.log_prefetch, LogPrefetch::Done) {
+        if let LogPrefetchState::Reading(request, _) = std::mem::replace(&mut self.log_prefetch, LogPrefetchState::Done)
+        {
             self.raft.mut_store().requeue_fetch(*request);
         }
     }
@@ -84,20 +89,20 @@ impl<M: Machine> Group<M> {
     /// Parks a read that [`Self::ready`] has just returned, while its rows are read from disk. The read stays parked
     /// until [`Self::resume_read`] or a role change. Returns false, and does not park the read, on a candidate: it can
     /// serve [stale reads](Self::queue_stale_read), but must have no pending reads during an election.
-    pub(crate) fn park_read_awaiting_disk(&mut self, token: Token) -> bool {
+    pub(crate) fn park_read_awaiting_disk(&mut self, token: RequestToken) -> bool {
         matches!(self.raft.state, StateRole::Leader | StateRole::Follower)
             && self.pending_reads.waiting_for_disk.insert(token)
     }
 
     /// Removes a read that was waiting for its rows to be read from disk. Returns false if the read was already
     /// aborted.
-    pub(crate) fn remove_read_awaiting_disk(&mut self, token: Token) -> bool {
+    pub(crate) fn remove_read_awaiting_disk(&mut self, token: RequestToken) -> bool {
         self.pending_reads.waiting_for_disk.remove(&token)
     }
 
     /// Makes a later ready cycle return a read that was waiting for its rows to be read from disk. Its read index is
     /// already applied, so serving it from any later state is still linearizable.
-    pub(crate) fn resume_read(&mut self, token: Token) {
+    pub(crate) fn resume_read(&mut self, token: RequestToken) {
         let index = self.apply_state.applied;
         let now = self.now();
         self.pending_reads.resume_after_disk_read(token, index, now);

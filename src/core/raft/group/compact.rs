@@ -4,7 +4,7 @@ use super::*;
 
 /// The factor by which a leader raises the usual limits on its raft log, in entries and in bytes, while lagging
 /// followers still need the entries.
-const LEADER_LOG_RETENTION_FACTOR: u64 = 4;
+const LEADER_LOG_LIMIT_MULTIPLIER: u64 = 4;
 /// The minimum number of applied entries to retain when the log is over its byte limit.
 const RETAINED_ENTRIES_MIN: u64 = 4;
 /// The number of election timeouts that a follower has after a snapshot to fetch the entries written in the meantime.
@@ -31,7 +31,7 @@ impl<M: Machine> Group<M> {
             //
             // A match index below the start of the log may simply be out of date, so treat such a follower as if it had
             // all compacted entries.
-            let window = self.compaction_limit(applied, LEADER_LOG_RETENTION_FACTOR);
+            let window = self.compaction_limit(applied, LEADER_LOG_LIMIT_MULTIPLIER);
             let is_waited_for = |(id, progress): &(&u64, &raft::Progress)| {
                 progress.matched.max(log.truncated_index()) >= window || self.is_catching_up(**id, progress)
             };
@@ -67,7 +67,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Makes the next call of [`Self::ready`] remove applied entries until the log is at most `bytes` long.
-    pub(crate) fn compact_log_to(&mut self, bytes: u64) {
+    pub(crate) fn request_compaction_to_size(&mut self, bytes: u64) {
         self.log_bytes_max = bytes;
     }
 
@@ -112,7 +112,7 @@ impl<M: Machine> Group<M> {
                 self.peers.retain_log_until(*id, until);
                 Some(progress.pending_snapshot)
             } else {
-                let is_recovering = self.peers.is_log_retained(*id, self.ticks);
+                let is_recovering = self.peers.is_log_retained_for(*id, self.ticks);
                 let is_reachable = progress.matched >= truncated && !self.is_peer_unresponsive(*id);
                 (is_recovering && is_reachable).then_some(progress.matched)
             };

@@ -27,7 +27,7 @@ impl<M: Machine> Group<M> {
     /// retried on its successor.
     pub fn fence_reads(&mut self) {
         self.read_index_fence.must_raise_read_index = true;
-        if self.is_transferring() {
+        if self.is_transferring_leadership() {
             self.next_ready.refused_reads.extend(self.pending_reads.abort_all());
             self.raft.drop_messages(MessageType::MsgReadIndexResp);
         }

@@ -19,7 +19,7 @@ use crate::{
 /// The maximum bytes of entries in an append to a follower in the probe state.
 const PROBE_BYTES_MAX: Threshold<u64> = threshold!("probe-bytes", 16 << 10);
 /// A follower counts as catching up for this many election timeouts after it last acknowledged a new entry.
-const CATCH_UP_ELECTION_TIMEOUTS: u64 = 3;
+const CATCH_UP_IDLE_ELECTION_TIMEOUTS: u64 = 3;
 /// Log compaction keeps the entries that a follower needs to catch up, until the log reaches this multiple of
 /// `compact_bytes`.
 const CATCH_UP_LOG_RETENTION_FACTOR: u64 = 16;
@@ -144,7 +144,7 @@ impl<M: Machine> Group<M> {
     /// Returns whether a follower is catching up fast enough that the log should be retained for it.
     pub(super) fn is_catching_up(&self, id: u64, progress: &Progress) -> bool {
         let log = self.raft.store();
-        let timeout_ticks = CATCH_UP_ELECTION_TIMEOUTS * self.config.election_ticks as u64;
+        let timeout_ticks = CATCH_UP_IDLE_ELECTION_TIMEOUTS * self.config.election_ticks as u64;
         let last_progress_tick = self.peers.flow_control(id).and_then(|flow| flow.last_progress_tick);
         last_progress_tick.is_some_and(|tick| self.ticks < tick + timeout_ticks)
             && progress.matched >= log.truncated_index()

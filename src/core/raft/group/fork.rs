@@ -30,7 +30,7 @@ pub(super) struct LogForkCheck {
     /// diverged. A pre-vote request can advance this replica's commit index without advancing its term. A leader with a
     /// lower term than that request's sender may then legitimately have a different entry at that index (Raft, figure
     /// 8).
-    conclusive_conflict_term_min: u64,
+    fork_proving_term_min: u64,
 }
 
 impl<M: Machine> Group<M> {
@@ -51,12 +51,12 @@ impl<M: Machine> Group<M> {
                 // The pre-vote may advance this replica's commit index. From then on, a conflicting append proves
                 // divergence only if its term is at least the current term of the pre-vote's sender. That is
                 // `message.term - 1`, because a pre-vote request carries the next term.
-                self.log_fork_check.conclusive_conflict_term_min =
-                    self.log_fork_check.conclusive_conflict_term_min.max(message.term - 1);
+                self.log_fork_check.fork_proving_term_min =
+                    self.log_fork_check.fork_proving_term_min.max(message.term - 1);
             }
             MessageType::MsgAppend
                 if message.index <= committed
-                    && message.term >= self.raft.term.max(self.log_fork_check.conclusive_conflict_term_min) =>
+                    && message.term >= self.raft.term.max(self.log_fork_check.fork_proving_term_min) =>
             {
                 let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
                 let mut leader_entries = [(message.index, message.log_term)].into_iter().chain(entries);

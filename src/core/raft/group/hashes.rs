@@ -11,9 +11,9 @@ const STATE_HASH_INDEX_INTERVALS: [u64; 3] = [32, 512, 8192];
 /// One log index and state hash for each interval in [`STATE_HASH_INDEX_INTERVALS`], recorded at the last applied index
 /// that was a multiple of that interval. Both are zero until such an index has been applied.
 #[derive(Default)]
-pub(super) struct RecentHashes([(u64, u64); STATE_HASH_INDEX_INTERVALS.len()]);
+pub(super) struct RecentStateHashes([(u64, u64); STATE_HASH_INDEX_INTERVALS.len()]);
 
-impl RecentHashes {
+impl RecentStateHashes {
     /// Records the state hash after the entry at `index` is applied, if `index` is a multiple of one of the
     /// [`STATE_HASH_INDEX_INTERVALS`].
     #[inline]

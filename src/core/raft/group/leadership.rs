@@ -1,12 +1,12 @@
 //! Leadership: elections, the first term of a new group, leadership transfers, and completing pending requests when the
 //! role changes.
 
-use super::{leader_change::PendingTransfer, *};
+use super::{leader_change::PendingLeaderTransfer, *};
 use crate::probe::probe;
 
 impl<M: Machine> Group<M> {
     /// Returns the leader's id, which is zero if no leader is known, and the current term.
-    pub fn leadership(&self) -> (ReplicaId, u64) {
+    pub fn leader_and_term(&self) -> (ReplicaId, u64) {
         (ReplicaId(self.raft.leader_id), self.raft.term)
     }
 
@@ -14,7 +14,7 @@ impl<M: Machine> Group<M> {
     /// last log entry, because only a term that had a leader may be published. The term of a failed campaign can be
     /// lost with the replicas that know it, and a router would then reject a later leader with a lower term as stale.
     pub(crate) fn publishable_leader_and_term(&self) -> (ReplicaId, u64) {
-        let (leader, term) = self.leadership();
+        let (leader, term) = self.leader_and_term();
         (leader, if leader.is_none() { self.last_log_position().0 } else { term })
     }
 
@@ -69,7 +69,7 @@ impl<M: Machine> Group<M> {
         // Ignore the leadership transfer during shutdown, because this node could depose the leader and then exit as a
         // candidate. The leader aborts the transfer when this node exits. Also ignore it on a witness (a replica that
         // votes but applies no entries), which should not lead.
-        if self.leader_change.is_stopping() || self.is_witness {
+        if self.leader_change.is_shutting_down() || self.is_witness {
             return;
         }
         self.raft.step(message);
@@ -143,7 +143,9 @@ impl<M: Machine> Group<M> {
 
     /// Passes a pending leadership transfer to raft-rs once all proposals have completed.
     pub(super) fn start_pending_transfer(&mut self) {
-        let Some(PendingTransfer { to, deadline }) = self.leader_change.pending_transfer() else { return };
+        let Some(PendingLeaderTransfer { to, deadline_tick: deadline }) = self.leader_change.pending_transfer() else {
+            return;
+        };
         if !self.is_leader() || self.ticks >= deadline {
             self.leader_change.clear_transfer();
             return;
@@ -200,21 +202,21 @@ impl<M: Machine> Group<M> {
 
     /// Transfers leadership like [`Self::transfer_to_best_voter`], for a node that calls this repeatedly while it shuts
     /// down. Returns whether a transfer started. From the first call on, this replica ignores transfers to itself.
-    pub fn transfer_for_shutdown(&mut self) -> bool {
+    pub fn transfer_leadership_for_shutdown(&mut self) -> bool {
         let may_transfer = self.leader_change.begin_shutdown();
         // Do not pick a second successor, which would split the vote with the first.
-        if self.is_transferring() || !may_transfer {
+        if self.is_transferring_leadership() || !may_transfer {
             return false;
         }
         self.transfer_to_best_voter();
-        if self.is_transferring() {
+        if self.is_transferring_leadership() {
             self.leader_change.count_shutdown_transfer();
         }
-        self.is_transferring()
+        self.is_transferring_leadership()
     }
 
     /// Returns whether a leadership transfer is pending or in progress.
-    pub(super) fn is_transferring(&self) -> bool {
+    pub(super) fn is_transferring_leadership(&self) -> bool {
         self.leader_change.pending_transfer().is_some() || self.raft.lead_transferee.is_some()
     }
 
@@ -235,7 +237,7 @@ impl<M: Machine> Group<M> {
             return;
         }
         self.last_term_and_role = current;
-        self.role_changed_at = self.ticks;
+        self.role_changed_tick = self.ticks;
         self.election_timeout_ticks = random_election_ticks(&mut self.rng, self.config.election_ticks);
         self.peers.on_role_change();
         (self.read_index_fence, self.log_growth) = Default::default();

@@ -197,7 +197,7 @@ impl<M: Machine> Group<M> {
                     message = response;
                 }
                 MessageType::MsgSnapshot => {
-                    self.unfilled_snapshot_messages.push(message);
+                    self.snapshot_messages_awaiting_data.push(message);
                     continue;
                 }
                 _ => {}

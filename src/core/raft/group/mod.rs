@@ -6,7 +6,6 @@ mod apply_queue;
 mod arrivals;
 mod cold;
 mod compact;
-mod direct_reads;
 mod fence;
 mod flow;
 mod fork;
@@ -15,6 +14,7 @@ mod heartbeat_suppression;
 mod invariants;
 mod leader_change;
 mod leadership;
+mod leadership_checks;
 mod majority;
 mod messages;
 mod peers;
@@ -46,17 +46,17 @@ pub use snapshot::SnapshotVerdict;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::{
-    apply_queue::ApplyQueue, arrivals::AppendArrival, cold::LogPrefetch, fence::ReadIndexFence, hashes::RecentHashes,
-    leader_change::LeaderChange, peers::Peers, quiescence::Quiescence, rounds::QuorumCheck,
+    apply_queue::ApplyQueue, arrivals::AppendArrival, cold::LogPrefetchState, fence::ReadIndexFence,
+    hashes::RecentStateHashes, leader_change::LeaderChange, peers::Peers, quiescence::Quiescence, rounds::QuorumCheck,
 };
 use super::{
-    ApplyState, GroupConfig, Machine, MemberChange, ProposalOutcome, RejectionReason, RowAccess,
-    log::{FetchRequest, Log},
+    ApplyState, CommandRowAccess, GroupConfig, Machine, MemberChange, ProposalOutcome, RejectionReason,
+    log::{EntryFetchRequest, Log},
     node::{APPLY_BYTES_MAX, Node},
-    pending::{PendingReads, Proposals, Token},
+    pending::{PendingReads, Proposals, RequestToken},
 };
 use crate::{
-    engine::{Batch, BlockingMode, CacheMiss, EngineError, Table, View, group_key, log_key_array},
+    engine::{Batch, CacheMiss, EngineError, ReadBlockingMode, Table, View, group_key, log_key_array},
     migrate::format6,
     planted,
     threshold::{Threshold, threshold},
@@ -105,12 +105,12 @@ pub struct GroupReady<R, E> {
     /// clients before the ready cycle's write batch is committed. If `events` is not empty, they must wait for that
     /// commit: an entry such as a split has changed the shard, and the client's next request may depend on the new
     /// replicas.
-    pub outcomes: Vec<(Token, ProposalOutcome<R>)>,
+    pub outcomes: Vec<(RequestToken, ProposalOutcome<R>)>,
     /// Reads that can now be served, from the engine view (read snapshot) on which this ready cycle's write batch is
     /// based.
-    pub ready_reads: Vec<Token>,
+    pub ready_reads: Vec<RequestToken>,
     /// Reads that were rejected.
-    pub refused_reads: Vec<Token>,
+    pub refused_reads: Vec<RequestToken>,
     /// The events that the state machine emitted while it applied entries. The store must handle them in the same write
     /// batch as those entries.
     pub events: Vec<E>,
@@ -180,8 +180,8 @@ pub struct Group<M: Machine> {
     proposals: Proposals,
     pending_reads: PendingReads,
     apply_queue: ApplyQueue,
-    log_prefetch: LogPrefetch,
-    recent_state_hashes: RecentHashes,
+    log_prefetch: LogPrefetchState,
+    recent_state_hashes: RecentStateHashes,
     /// The size in bytes to which the next call of [`Self::ready`] must compact the log, to meet the store's budget for
     /// all its raft logs. `u64::MAX` means no limit.
     log_bytes_max: u64,
@@ -198,7 +198,7 @@ pub struct Group<M: Machine> {
     /// The time of the last tick, if there was one.
     now: Option<Instant>,
     /// The tick at which the role or term last changed.
-    role_changed_at: u64,
+    role_changed_tick: u64,
     leader_change: LeaderChange,
     /// The maximum bytes of entries that one ready cycle reads from disk for a lagging follower.
     log_read_bytes_max: u64,
@@ -229,7 +229,7 @@ pub struct Group<M: Machine> {
     log_fork_check: fork::LogForkCheck,
     /// Snapshot messages that raft-rs has created without content. The next call of [`Self::ready`] fills them in from
     /// the stored state.
-    unfilled_snapshot_messages: Vec<Message>,
+    snapshot_messages_awaiting_data: Vec<Message>,
     quorum_check: QuorumCheck,
     quiescence: Quiescence,
 }
@@ -262,7 +262,7 @@ impl<M: Machine> Group<M> {
 
     /// Deletes the log, hard state and apply state of a replica that cannot be opened.
     pub fn erase_unopened(shard: ShardId, batch: &mut Batch) -> Result<(), EngineError> {
-        Log::erase_unopened(shard, batch)?;
+        Log::erase_without_opening(shard, batch)?;
         batch.delete(Table::Group, group_key(shard));
         Ok(())
     }
@@ -275,7 +275,7 @@ impl<M: Machine> Group<M> {
     /// Limits the bytes of existing rows that the next call of [`Self::ready`] reads while applying entries. The last
     /// entry may exceed the limit.
     pub(crate) fn limit_row_reads(&mut self, bytes: u64) {
-        self.apply_queue.limit_row_reads(bytes);
+        self.apply_queue.set_row_read_budget(bytes);
     }
 
     /// Returns how many bytes of the budget from [`Self::limit_row_reads`] are still unused.
@@ -355,15 +355,15 @@ impl<M: Machine> Group<M> {
             proposals: Proposals::default(),
             pending_reads: PendingReads::default(),
             apply_queue: ApplyQueue::new(),
-            log_prefetch: LogPrefetch::Idle,
-            recent_state_hashes: RecentHashes::default(),
+            log_prefetch: LogPrefetchState::Idle,
+            recent_state_hashes: RecentStateHashes::default(),
             log_bytes_max: u64::MAX,
             pending_ready: None,
             next_ready,
             unknown_senders: BTreeMap::new(),
             ticks,
             now: None,
-            role_changed_at: ticks,
+            role_changed_tick: ticks,
             leader_change: LeaderChange::default(),
             log_read_bytes_max: u64::MAX,
             is_witness: false,
@@ -377,7 +377,7 @@ impl<M: Machine> Group<M> {
             peers: Peers::default(),
             read_index_fence: ReadIndexFence::default(),
             log_fork_check: fork::LogForkCheck::default(),
-            unfilled_snapshot_messages: Vec::new(),
+            snapshot_messages_awaiting_data: Vec::new(),
             quorum_check: QuorumCheck::default(),
             quiescence: Quiescence::default(),
             has_left_group: false,
@@ -396,7 +396,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Returns the applied index and the state machine, or `None` before the first snapshot.
-    pub(crate) fn applied_machine(&self) -> Option<(u64, &M)> {
+    pub(crate) fn applied_index_and_machine(&self) -> Option<(u64, &M)> {
         Some((self.apply_state.applied, self.machine.as_ref()?))
     }
 
@@ -444,7 +444,7 @@ impl<M: Machine> Group<M> {
 
     /// Returns whether the epoch, leader or term has changed since the last call.
     pub(crate) fn take_has_route_changed(&mut self) -> bool {
-        let (leader, term) = self.leadership();
+        let (leader, term) = self.leader_and_term();
         let current = self.machine.as_ref().map(|machine| (machine.epoch(), leader, term));
         std::mem::replace(&mut self.reported_leadership, current) != current
     }
@@ -497,7 +497,7 @@ impl<M: Machine> Group<M> {
         if self.now.replace(now).is_none() {
             self.pending_reads.reset_timers(now);
         }
-        self.expire_direct_read_rounds();
+        self.expire_leadership_checks();
         if self.quiescence.is_quiesced || self.has_left_group || self.witness_skips_tick() {
             return;
         }

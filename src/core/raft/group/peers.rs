@@ -3,7 +3,7 @@
 //! | field | on a role or term change | on the peer's removal |
 //! |---|---|---|
 //! | `flow_control`, `heartbeat_round_trip` | cleared | cleared |
-//! | `last_message_tick`, `contact_resumed_tick`, `retain_log_until` | | cleared |
+//! | `last_message_tick`, `contact_resumed_tick`, `retain_log_until_tick` | | cleared |
 //! | `is_unreachable`, `was_absent_when_quiesced`, `snapshot_idle_ticks` | | |
 //!
 //! The last three fields are cleared by their own events: the peer's next message, the next quiescence, and the end of
@@ -31,7 +31,7 @@ struct PeerState {
     snapshot_idle_ticks: Option<usize>,
     /// If the peer is receiving a snapshot or did so recently: the tick until which the log retains the entries after
     /// that snapshot.
-    retain_log_until: Option<u64>,
+    retain_log_until_tick: Option<u64>,
 }
 
 /// The state of each peer, sorted by replica id. A vector is used instead of a tree because a group has few peers and a
@@ -187,7 +187,7 @@ impl Peers {
 
     /// Advances the idle timer of each snapshot transfer. Returns the receivers whose transfer has been idle for more
     /// than `timeout` ticks.
-    pub fn tick_snapshots(&mut self, timeout: usize) -> Vec<u64> {
+    pub fn tick_snapshot_timeouts(&mut self, timeout: usize) -> Vec<u64> {
         let mut late = Vec::new();
         for (id, peer) in &mut self.0 {
             if let Some(ticks) = &mut peer.snapshot_idle_ticks {
@@ -200,23 +200,23 @@ impl Peers {
         late
     }
 
-    pub fn clear_snapshots(&mut self) {
+    pub fn clear_snapshot_timers(&mut self) {
         for peer in self.all() {
             peer.snapshot_idle_ticks = None;
         }
     }
 
     pub fn retain_log_until(&mut self, id: u64, tick: u64) {
-        self.get_or_insert(id).retain_log_until = Some(tick);
+        self.get_or_insert(id).retain_log_until_tick = Some(tick);
     }
 
-    pub fn is_log_retained(&self, id: u64, now: u64) -> bool {
-        self.get(id).and_then(|peer| peer.retain_log_until).is_some_and(|until| now < until)
+    pub fn is_log_retained_for(&self, id: u64, now: u64) -> bool {
+        self.get(id).and_then(|peer| peer.retain_log_until_tick).is_some_and(|until| now < until)
     }
 
     pub fn stop_retaining_log(&mut self) {
         for peer in self.all() {
-            peer.retain_log_until = None;
+            peer.retain_log_until_tick = None;
         }
     }
 }

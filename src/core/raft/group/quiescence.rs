@@ -4,9 +4,9 @@
 //! heartbeat announces this, and followers whose log ends at the same committed entry quiesce too. A follower that
 //! missed the heartbeat keeps ticking and eventually campaigns, which wakes the group.
 //!
-//! A group wakes on a proposal, on a read that is not [confirmed directly](super::direct_reads), and on any message
-//! that is not stale. Stores monitor each other on behalf of their groups ([`crate::store`]). When a store is lost, the
-//! groups that it led wake up, and so do the leaders that have a follower on it.
+//! A group wakes on a proposal, on a read that is not [confirmed directly](super::leadership_checks), and on any
+//! message that is not stale. Stores monitor each other on behalf of their groups ([`crate::store`]). When a store is
+//! lost, the groups that it led wake up, and so do the leaders that have a follower on it.
 //!
 //! Safety does not depend on quiescence. A quiesced replica behaves like one whose clock has stopped.
 
@@ -21,7 +21,7 @@ pub(super) struct Quiescence {
     /// Whether the heartbeats that announce quiescence are still queued in raft-rs.
     pub has_unsent_quiesce_heartbeats: bool,
     /// The tick since which the group has been idle.
-    pub idle_since: u64,
+    pub idle_since_tick: u64,
 }
 
 impl<M: Machine> Group<M> {
@@ -33,7 +33,7 @@ impl<M: Machine> Group<M> {
     /// Wakes a quiesced group and resets its idle timer. A leader gives its followers a full election timeout before it
     /// considers them silent.
     pub fn wake(&mut self) {
-        self.quiescence.idle_since = self.ticks;
+        self.quiescence.idle_since_tick = self.ticks;
         self.resume_ticking();
     }
 
@@ -89,12 +89,12 @@ impl<M: Machine> Group<M> {
         let after = self.config.quiesce_after_ticks;
         if after == 0
             || !self.is_leader()
-            || self.ticks - self.quiescence.idle_since < after
+            || self.ticks - self.quiescence.idle_since_tick < after
             || !self.can_quiesce(lost_stores)
         {
             return;
         }
-        let absent = self.replicas_on(lost_stores);
+        let absent = self.replicas_on_stores(lost_stores);
         planted!(StayUnreachableWhenQuiesced, let absent = {
             let members = self.raft.prs().iter().map(|(id, _)| *id);
             members.filter(|id| self.peers.was_absent_when_quiesced(*id)).chain(absent).collect()
@@ -116,14 +116,14 @@ impl<M: Machine> Group<M> {
         let last = raft.raft_log.last_index();
         let is_done =
             raft.raft_log.committed == last && self.apply_state.applied == last && self.apply_queue.len() == 0;
-        let has_no_reads = self.pending_reads.len() == self.pending_reads.direct_read_count()
+        let has_no_reads = self.pending_reads.len() == self.pending_reads.reads_in_leadership_checks()
             && self.pending_reads.oldest_round_started_at().is_none();
         let is_idle = self.proposals.len() == 0 && has_no_reads && raft.lead_transferee.is_none();
         let is_member = self.machine.as_ref().is_some_and(|machine| machine.peer(self.apply_state.replica).is_some());
-        if !is_done || !is_idle || !is_member || !self.unfilled_snapshot_messages.is_empty() {
+        if !is_done || !is_idle || !is_member || !self.snapshot_messages_awaiting_data.is_empty() {
             return false;
         }
-        let absent = self.replicas_on(lost_stores);
+        let absent = self.replicas_on_stores(lost_stores);
         let mut complete = 1;
         let mut voters = 1;
         for (id, progress) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
@@ -143,7 +143,7 @@ impl<M: Machine> Group<M> {
         2 * complete > voters
     }
 
-    fn replicas_on(&self, stores: &BTreeSet<StoreId>) -> BTreeSet<u64> {
+    fn replicas_on_stores(&self, stores: &BTreeSet<StoreId>) -> BTreeSet<u64> {
         let store_of = |id: u64| self.machine.as_ref()?.peer(ReplicaId(id)).map(|peer| peer.store);
         let all = self.raft.prs().iter().map(|(id, _)| *id);
         all.filter(|id| store_of(*id).is_some_and(|store| stores.contains(&store))).collect()
@@ -152,7 +152,7 @@ impl<M: Machine> Group<M> {
     /// Returns the number of ticks since the leader last heard from `id`. While the group is quiesced no messages are
     /// expected, so the result is zero unless the replica's store had already stopped responding.
     pub(super) fn silent_ticks(&self, id: u64) -> u64 {
-        let heard = self.peers.last_message_tick(id).unwrap_or(0).max(self.role_changed_at);
+        let heard = self.peers.last_message_tick(id).unwrap_or(0).max(self.role_changed_tick);
         if self.quiescence.is_quiesced && !self.peers.was_absent_when_quiesced(id) { 0 } else { self.ticks - heard }
     }
 

@@ -10,23 +10,23 @@ use crate::probe::probe;
 impl<M: Machine> Group<M> {
     /// Queues a command, which the next call of [`Self::ready`] appends to the log. A membership change is appended
     /// immediately. A later call of `ready` reports the outcome under `token`.
-    pub fn propose(&mut self, token: Token, command: &M::Command) -> Result<(), RejectionReason> {
+    pub fn propose(&mut self, token: RequestToken, command: &M::Command) -> Result<(), RejectionReason> {
         // Wake a quiesced group even if this replica rejects the proposal. The router may have sent it to a follower
         // because the leader is down, and the group must then be awake to elect a new one.
         self.wake_for_request();
         if !self.is_leader() {
             return Err(RejectionReason::NotLeader);
         }
-        if self.is_transferring() {
+        if self.is_transferring_leadership() {
             probe!(Raft, "a write reaches a leader that hands over");
-            return Err(RejectionReason::Transferring);
+            return Err(RejectionReason::TransferringLeadership);
         }
         if self.proposals.len() >= self.config.pending_proposals_max {
             return Err(RejectionReason::Overloaded);
         }
         let encoded = encode(command);
         let row_access = M::row_access(command);
-        if encoded.len() as u64 > self.config.max_entry_bytes && row_access != RowAccess::ImportsShardRows {
+        if encoded.len() as u64 > self.config.max_entry_bytes && row_access != CommandRowAccess::ImportsShardRows {
             return Err(RejectionReason::TooLarge);
         }
         match M::membership_change(command) {
@@ -40,7 +40,7 @@ impl<M: Machine> Group<M> {
 
     fn propose_membership(
         &mut self,
-        token: Token,
+        token: RequestToken,
         change: MemberChange,
         encoded: Vec<u8>,
     ) -> Result<(), RejectionReason> {
@@ -85,12 +85,12 @@ impl<M: Machine> Group<M> {
     }
 
     fn has_servable_reads_or_work(&self) -> bool {
-        self.pending_reads.has_ready(self.servable_read_index_max()) || self.has_non_read_work()
+        self.pending_reads.has_ready_reads(self.servable_read_index_max()) || self.has_non_read_work()
     }
 
     /// Takes the reads that can be served, as a fast path that replaces [`Self::ready`]. Returns `None` if the group
     /// has other work too.
-    pub(crate) fn take_ready_reads_if_idle(&mut self) -> Option<Vec<Token>> {
+    pub(crate) fn take_ready_reads_if_idle(&mut self) -> Option<Vec<RequestToken>> {
         let has_only_reads = self.pending_ready.is_none() && !self.has_non_read_work();
         has_only_reads.then(|| self.pending_reads.take_ready(self.servable_read_index_max()))
     }
@@ -102,7 +102,7 @@ impl<M: Machine> Group<M> {
             || !self.proposals.awaiting_append.is_empty()
             || self.can_start_read_index()
             || self.raft.store().has_fetch_requests()
-            || !self.unfilled_snapshot_messages.is_empty()
+            || !self.snapshot_messages_awaiting_data.is_empty()
             || !self.next_ready.outcomes.is_empty()
             || !self.next_ready.refused_reads.is_empty()
             || !self.next_ready.trace_events.is_empty()
@@ -120,8 +120,8 @@ impl<M: Machine> Group<M> {
         self.advance_read_index_fence();
         self.flush_reads();
         let mut out = std::mem::take(&mut self.next_ready);
-        out.trace_events.extend(self.commit_trace_event());
-        self.read_entries(batch.view())?;
+        out.trace_events.extend(self.trace_event_for_new_commit());
+        self.fetch_entries_for_followers(batch.view())?;
         self.fill_snapshot_messages(batch.view(), &mut out)?;
         let mut ready = self.raft.ready();
         for state in ready.take_read_states() {
@@ -134,7 +134,7 @@ impl<M: Machine> Group<M> {
         }
         probe!(
             Raft,
-            !ready.snapshot().is_empty() && self.pending_reads.has_ready(applied_in_view),
+            !ready.snapshot().is_empty() && self.pending_reads.has_ready_reads(applied_in_view),
             "a confirmed read waits while a snapshot is installed"
         );
         out.ready_reads.extend(self.pending_reads.take_ready(self.servable_read_index_max()));
@@ -246,7 +246,7 @@ impl<M: Machine> Group<M> {
     /// Returns a trace event if the leader's commit index has advanced. Call this at the start of a ready cycle, before
     /// entries are applied. Applying an entry may change the voters, and the event must list the voters that raft-rs
     /// used for the quorum.
-    fn commit_trace_event(&mut self) -> Option<TraceEvent> {
+    fn trace_event_for_new_commit(&mut self) -> Option<TraceEvent> {
         let raft = &self.raft;
         let index = raft.raft_log.committed;
         let term = raft.term;
@@ -279,13 +279,13 @@ impl<M: Machine> Group<M> {
             while let Some((token, command, row_access)) = queued.next_if(|(_, command, row_access)| {
                 bytes == 0
                     || bytes + command.len() as u64 <= self.config.proposal_batch_bytes_max
-                        && *row_access != RowAccess::ImportsShardRows
+                        && *row_access != CommandRowAccess::ImportsShardRows
             }) {
                 bytes += command.len() as u64;
                 tokens.push(token);
                 commands.push(Bytes::from(command));
-                reads += u32::from(row_access == RowAccess::ReadsRow);
-                if matches!(row_access, RowAccess::CopiesOldValue | RowAccess::ImportsShardRows)
+                reads += u32::from(row_access == CommandRowAccess::MayLeaveRowUnchanged);
+                if matches!(row_access, CommandRowAccess::CopiesOldValue | CommandRowAccess::ImportsShardRows)
                     || reads == ROW_READS_PER_ENTRY_MAX.get()
                 {
                     break;
@@ -302,13 +302,13 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    fn record_appended_proposals(&mut self, tokens: Vec<Token>) {
+    fn record_appended_proposals(&mut self, tokens: Vec<RequestToken>) {
         let index = self.raft.raft_log.last_index();
         self.proposals.record_appended(index, self.raft.term, tokens);
     }
 
     /// Reads the entries that lagging followers need, and lets raft-rs send them.
-    fn read_entries(&mut self, view: &View) -> Result<(), EngineError> {
+    fn fetch_entries_for_followers(&mut self, view: &View) -> Result<(), EngineError> {
         for request in self.raft.mut_store().take_fetch_requests() {
             // Skip a follower whose flow control window is full. When it next acknowledges an append, raft-rs requests
             // the entries again.

@@ -55,7 +55,7 @@ impl<M: Machine> Group<M> {
 
     /// Transfers leadership like [`Self::transfer_leadership`], unless `to` was silent until recently. Its links may be
     /// flapping, and as leader it would be available only part of the time.
-    pub fn transfer_leadership_if_stable(&mut self, to: ReplicaId) {
+    pub fn transfer_leadership_unless_peer_flapping(&mut self, to: ReplicaId) {
         // Wake the group first. The check below measures time in ticks, and a quiesced group does not tick.
         self.wake();
         let steady_ticks = TRANSFER_COOLDOWN_ELECTION_TIMEOUTS * self.config.election_ticks as u64;
@@ -78,7 +78,11 @@ impl<M: Machine> Group<M> {
     /// Queues a linearizable read. A later call of [`Self::ready`] returns `token` once the read can be served. A
     /// follower accepts the read only if `may_ask_leader` lets it request a read index. A [witness] (a replica that
     /// does not apply entries) rejects the read, because it would never reach that index.
-    pub fn read(&mut self, token: Token, may_ask_leader: bool) -> Result<(), RejectionReason> {
+    pub fn queue_linearizable_read(
+        &mut self,
+        token: RequestToken,
+        may_ask_leader: bool,
+    ) -> Result<(), RejectionReason> {
         let asks_leader = may_ask_leader && !self.is_witness;
         planted!(WitnessServesReads, let asks_leader = may_ask_leader);
         if !self.can_bypass_read_index() || !self.is_leader() && !asks_leader {
@@ -113,7 +117,7 @@ impl<M: Machine> Group<M> {
     /// Queues a read that is served from the state that this replica has applied, without first getting a read index
     /// from the leader. The result may be stale, so the node that sent the read must itself limit how far this replica
     /// may lag.
-    pub fn queue_stale_read(&mut self, token: Token) -> Result<(), RejectionReason> {
+    pub fn queue_stale_read(&mut self, token: RequestToken) -> Result<(), RejectionReason> {
         if self.is_witness {
             return Err(RejectionReason::NotLeader);
         }
@@ -128,7 +132,7 @@ impl<M: Machine> Group<M> {
 
     /// Returns the reads that a read index with this context would confirm. The result is empty if a read index has
     /// already arrived for them.
-    pub fn unconfirmed_reads(&self, context: &[u8]) -> &[Token] {
+    pub fn unconfirmed_reads(&self, context: &[u8]) -> &[RequestToken] {
         let has_index = self.raft.read_states.iter().any(|state| state.request_ctx == context);
         if has_index { &[] } else { self.pending_reads.reads_in_round(context) }
     }

@@ -30,11 +30,11 @@ fn snapshot_metadata(message: &Message) -> &SnapshotMetadata {
 impl<M: Machine> Group<M> {
     /// Returns the state machine that installing the snapshot in `message` would produce.
     pub fn machine_from_snapshot(message: &RaftMessage, view: &View) -> Result<M, EngineError> {
-        M::open(&Self::snapshot_machine_row(message)?, view)
+        M::open(&Self::metadata_row_from_snapshot(message)?, view)
     }
 
     /// Extracts the state machine's metadata row from the snapshot in `message`.
-    pub(crate) fn snapshot_machine_row(message: &RaftMessage) -> Result<Vec<u8>, EngineError> {
+    pub(crate) fn metadata_row_from_snapshot(message: &RaftMessage) -> Result<Vec<u8>, EngineError> {
         let message =
             Message::parse_from_bytes(&message.message).map_err(|e| EngineError::CorruptRow(e.to_string()))?;
         Ok(decode::<(u64, Vec<u8>)>(&message.get_snapshot().data)?.1)
@@ -95,11 +95,11 @@ impl<M: Machine> Group<M> {
     /// Fails snapshot transfers that have stopped making progress, so that they are retried. raft-rs would wait forever
     /// for a lost snapshot.
     pub(super) fn retry_snapshots(&mut self) {
-        let lost = self.peers.tick_snapshots(SNAPSHOT_STALL_ELECTION_TIMEOUTS * self.config.election_ticks);
+        let lost = self.peers.tick_snapshot_timeouts(SNAPSHOT_STALL_ELECTION_TIMEOUTS * self.config.election_ticks);
         probe!(Snapshots, !lost.is_empty(), "a leader gives up a snapshot without progress");
         lost.into_iter().for_each(|id| self.on_snapshot_finished(ReplicaId(id), false));
         if !self.is_leader() {
-            self.peers.clear_snapshots();
+            self.peers.clear_snapshot_timers();
         }
     }
 
@@ -110,7 +110,7 @@ impl<M: Machine> Group<M> {
         view: &View,
         out: &mut GroupReady<M::Reply, M::Event>,
     ) -> Result<(), EngineError> {
-        let placeholders = std::mem::take(&mut self.unfilled_snapshot_messages);
+        let placeholders = std::mem::take(&mut self.snapshot_messages_awaiting_data);
         if placeholders.is_empty() || !self.is_leader() {
             return Ok(());
         }

@@ -30,7 +30,7 @@ impl<M: Machine> Group<M> {
     /// Skips the entry that needs a corrupt value by installing a snapshot. Called when no repair is possible, because
     /// the other replicas have applied the entry and overwritten the value. A follower requests the snapshot. A leader
     /// transfers leadership first.
-    pub(crate) fn catch_up_by_snapshot(&mut self) {
+    pub(crate) fn skip_stalled_entry_via_snapshot(&mut self) {
         if self.apply_queue.blocking_corrupt_key().is_none() {
             return;
         }

@@ -24,8 +24,8 @@
 //! - during a recovery the persisted commit index stays at the applied index, so that a restart cancels the recovery.
 //!
 //! Some decisions are made outside of raft-rs. Each module's documentation argues why that is safe:
-//! - `group::direct_reads` confirms most reads with its own ReadIndex protocol. The requesting follower counts towards
-//!   the quorum, so with three voters the leader responds without a heartbeat round;
+//! - `group::leadership_checks` confirms most reads with its own ReadIndex protocol. The requesting follower counts
+//!   towards the quorum, so with three voters the leader responds without a heartbeat round;
 //! - `group::rounds` makes a leader step down if its quorum responds too late. raft-rs would consider that quorum live;
 //! - `group::apply` does not pass a membership change to raft-rs if the state machine rejects it. All replicas reject
 //!   the same changes;
@@ -210,7 +210,7 @@ impl Node {
         let index = self.prs().get(to).expect("only a member gets appends").next_idx - 1;
         // The entry may have been compacted, in which case its term is unknown.
         if let Ok(log_term @ 1..) = self.raft_log.term(index) {
-            let append = self.message(MessageType::MsgAppend, to);
+            let append = self.new_message(MessageType::MsgAppend, to);
             let commit = self.raft_log.committed;
             self.raw.raft.msgs.push(Message { index, log_term, commit, ..append });
         }
@@ -244,11 +244,11 @@ impl Node {
     /// confirms no read. It only states that this follower is in the leader's term, which is true.
     pub fn wake_leader(&mut self) {
         assert!(self.has_leader());
-        let response = self.message(MessageType::MsgHeartbeatResponse, self.leader_id);
+        let response = self.new_message(MessageType::MsgHeartbeatResponse, self.leader_id);
         self.raw.raft.msgs.push(response);
     }
 
-    fn message(&self, msg_type: MessageType, to: u64) -> Message {
+    fn new_message(&self, msg_type: MessageType, to: u64) -> Message {
         Message { msg_type, from: self.id, to, term: self.term, ..Message::default() }
     }
 }
@@ -264,7 +264,7 @@ impl Node {
     /// arrival.
     pub fn request_snapshot_once(&mut self) {
         assert!(self.has_leader());
-        let response = self.message(MessageType::MsgAppendResponse, self.leader_id);
+        let response = self.new_message(MessageType::MsgAppendResponse, self.leader_id);
         let last = self.raft_log.last_index();
         let request = Message { index: last, reject: true, reject_hint: last, request_snapshot: last, ..response };
         self.raw.raft.msgs.push(request);

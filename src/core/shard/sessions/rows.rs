@@ -19,7 +19,7 @@ fn session_row_key(shard: ShardId, session_key: SessionKey) -> Vec<u8> {
         .concat()
 }
 
-fn parse(key: &[u8]) -> Result<(ShardId, SessionKey), EngineError> {
+fn parse_session_row_key(key: &[u8]) -> Result<(ShardId, SessionKey), EngineError> {
     let Some((&[shard, session, user_hash], [])) = key.strip_prefix(SESSION_KEY_PREFIX).map(<[u8]>::as_chunks) else {
         return Err(EngineError::CorruptRow(format!(
             "the key of a client session has an invalid length of {} bytes",
@@ -75,7 +75,7 @@ pub(super) fn load(shard: ShardId, batch: &Batch) -> Result<SessionTable, Engine
     let mut table = SessionTable::default();
     for row in batch.scan(Table::Meta, &start, &end)? {
         let (key, row) = row?;
-        table.0.insert(parse(&key)?.1, decode(&row)?);
+        table.0.insert(parse_session_row_key(&key)?.1, decode(&row)?);
     }
     Ok(table)
 }
@@ -94,7 +94,7 @@ pub(in crate::shard) fn delete_session_rows(shard: ShardId, batch: &mut Batch) -
 pub(in crate::shard) fn shards_with_session_rows(view: &View) -> Result<Vec<ShardId>, EngineError> {
     let mut shards = Vec::new();
     for row in view.scan(Table::Meta, SESSION_KEY_PREFIX, &session_row_key_range(ShardId(u64::MAX))[1])? {
-        let (shard, _) = parse(&row?.0)?;
+        let (shard, _) = parse_session_row_key(&row?.0)?;
         if shards.last() != Some(&shard) {
             shards.push(shard);
         }

@@ -17,7 +17,7 @@ pub(super) const SESSION_ENTRIES_MAX: u32 = 4096;
 pub(super) const SESSIONS_AFTER_PRUNING_MAX: usize = 3072;
 /// The maximum number of per-user floors left after pruning. A floor is the highest sequence number of a user's expired
 /// sessions.
-const USER_SEQUENCE_FLOORS_KEPT: usize = 512;
+const FLOORS_AFTER_PRUNING_MAX: usize = 512;
 
 /// The key of an entry in the session table: a user and a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -78,7 +78,9 @@ impl SessionTable {
     pub(super) fn prune(&mut self, time: u64) -> u64 {
         let mut count_by_user = BTreeMap::new();
         let mut sessions = Vec::new();
-        for (session_key, entry) in self.newest_first(|session_key| session_key != session_key.expired_sessions_key()) {
+        for (session_key, entry) in
+            self.entries_newest_first(|session_key| session_key != session_key.expired_sessions_key())
+        {
             let rank: &mut usize = count_by_user.entry(session_key.user_hash).or_default();
             *rank += 1;
             let is_idle = entry.last_change_millis.saturating_add(IDLE_TIMEOUT_MILLIS) < time;
@@ -98,9 +100,9 @@ impl SessionTable {
         }
         let mut shared_floor = 0;
         for (session_key, entry) in self
-            .newest_first(|session_key| session_key == session_key.expired_sessions_key())
+            .entries_newest_first(|session_key| session_key == session_key.expired_sessions_key())
             .into_iter()
-            .skip(USER_SEQUENCE_FLOORS_KEPT)
+            .skip(FLOORS_AFTER_PRUNING_MAX)
         {
             self.0.remove(&session_key);
             shared_floor = shared_floor.max(entry.last_sequence_number);
@@ -109,7 +111,7 @@ impl SessionTable {
         shared_floor
     }
 
-    fn newest_first(&self, is_wanted: fn(SessionKey) -> bool) -> Vec<(SessionKey, SessionWatermark)> {
+    fn entries_newest_first(&self, is_wanted: fn(SessionKey) -> bool) -> Vec<(SessionKey, SessionWatermark)> {
         let mut entries: Vec<_> =
             self.0.clone().into_iter().filter(|(session_key, _)| is_wanted(*session_key)).collect();
         entries.sort_by_key(|(_, entry)| Reverse((entry.last_change_millis, entry.last_sequence_number)));

@@ -22,11 +22,13 @@ impl Shard {
         sequence: SessionSequence,
         batch: &Batch,
     ) -> Result<Option<ConditionalWriteResult>, StaleSequenceNumber> {
-        self.sessions.find_earlier_result(self.id, sequence, WriteId::in_session(sequence, &()).bytes(), batch).unwrap()
+        self.sessions
+            .find_earlier_result(self.id, sequence, WriteId::from_session_sequence(sequence, &()).request_hash(), batch)
+            .unwrap()
     }
 
     fn record(&mut self, sequence: SessionSequence, time: u64, batch: &mut Batch) {
-        let hash = WriteId::in_session(sequence, &()).bytes();
+        let hash = WriteId::from_session_sequence(sequence, &()).request_hash();
         self.sessions.record_write_result(self.id, sequence, (hash, DONE), time, batch).unwrap();
     }
 }

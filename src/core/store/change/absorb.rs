@@ -29,32 +29,32 @@ use crate::{
 pub struct ReplicasAwaitingMerge {
     /// The shards whose replica is about to absorb its right neighbour in a merge, and is waiting for this store to
     /// free the neighbour's key range. Each maps to the neighbour for which a trace event was last emitted, if any.
-    shards_awaiting_free_range: BTreeMap<ShardId, Option<ShardId>>,
+    shards_awaiting_neighbour_range: BTreeMap<ShardId, Option<ShardId>>,
 }
 
 impl ReplicasAwaitingMerge {
     pub fn len(&self) -> usize {
-        self.shards_awaiting_free_range.len()
+        self.shards_awaiting_neighbour_range.len()
     }
 
     /// Records that the replica of `shard` has paused before an `Absorb` entry, and is waiting for this store to free
     /// the absorbed shard's keys.
     pub fn record_awaiting_free_range(&mut self, shard: ShardId) {
-        self.shards_awaiting_free_range.entry(shard).or_default();
+        self.shards_awaiting_neighbour_range.entry(shard).or_default();
     }
 
     /// Returns the shards whose replicas cannot apply a merge yet, because this store has not freed the right
     /// neighbour's key range. Stops tracking the shards that no longer wait for that.
     pub fn shards_awaiting_free_range(&mut self, replicas: &Replicas) -> Vec<ShardId> {
-        self.shards_awaiting_free_range
+        self.shards_awaiting_neighbour_range
             .retain(|shard, _| replicas.group(*shard).is_some_and(|group| group.shard_to_take_over().is_some()));
-        self.shards_awaiting_free_range.keys().copied().collect()
+        self.shards_awaiting_neighbour_range.keys().copied().collect()
     }
 
     /// Emits a trace event that the replica of `shard` cannot apply its merge with `right` until this store has freed
     /// the key range of `right`. Emits it only once for each merge.
     pub fn trace_merge_awaiting_range(&mut self, shard: ShardId, right: &Shard, out: &mut StoreReady) {
-        let reported = self.shards_awaiting_free_range.get_mut(&shard).expect("shard is waiting for merge keys");
+        let reported = self.shards_awaiting_neighbour_range.get_mut(&shard).expect("shard is waiting for merge keys");
         if reported.replace(right.id) != Some(right.id) {
             out.trace_events.push(TraceEvent::ShardMerging { shard, right: right.clone() });
         }
@@ -66,9 +66,9 @@ impl ReplicasAwaitingMerge {
     #[inline]
     pub fn has_work(&self, checker: &RangeTakeoverChecker) -> bool {
         let can_proceed = |shard, right| {
-            checker.is_merged_range_free(shard, right) || !checker.replicas_to_destroy_for(right).is_empty()
+            checker.is_merged_range_free(shard, right) || !checker.stale_replicas_overlapping(right).is_empty()
         };
-        self.shards_awaiting_free_range
+        self.shards_awaiting_neighbour_range
             .keys()
             .any(|shard| checker.awaited_merge_source(*shard).is_some_and(|right| can_proceed(*shard, right)))
     }
@@ -131,7 +131,7 @@ impl RangeTakeoverChecker<'_> {
     /// Returns the shards whose local replicas must be destroyed to free the key range of `right`, the shard that a
     /// merge absorbs. These replicas overlap `right`, have an epoch version no newer than that of `right`, and are not
     /// needed by a recovery from quorum loss.
-    pub fn replicas_to_destroy_for(&self, right: &Shard) -> Vec<ShardId> {
+    pub fn stale_replicas_overlapping(&self, right: &Shard) -> Vec<ShardId> {
         let version = |owner: ShardId| match self.replicas.state(owner)? {
             ReplicaState::Serving(open) => Some(open.group.machine()?.shard().epoch.version),
             ReplicaState::Quarantined(quarantined) if !quarantined.is_removed && !quarantined.replica.is_none() => {

@@ -7,7 +7,7 @@ use super::{
     split,
 };
 use crate::{
-    engine::{Batch, BlockingMode, EngineError, Table, View},
+    engine::{Batch, EngineError, ReadBlockingMode, Table, View},
     planted,
     probe::probe,
     raft::Group,
@@ -21,7 +21,7 @@ use crate::{
         tokens::InternalProposer,
     },
     types::{Epoch, Shard, ShardId, TraceEvent},
-    wire::{FrozenShard, RangeReply, RemovalNotice, SplitOrMergeCommand},
+    wire::{FrozenShard, RangeReply, ReplicaRemovalNotice, SplitOrMergeCommand},
 };
 
 impl Store {
@@ -51,7 +51,7 @@ impl Store {
             match self
                 .jobs
                 .background_reads
-                .try_work_without_blocking(BackgroundWork::Splits, rows, advance)
+                .try_run_background_work(BackgroundWork::SplitScans, rows, advance)
                 .map(Option::flatten)
             {
                 Ok(Some(command)) => {
@@ -160,7 +160,7 @@ impl Store {
             let time = leader.map(|replica| replica.ttl.time_at(self.cx.now));
             let end = self.replicas.descriptor(shard).map_or(&[][..], |shard| &shard.range.end);
             let advance = || self.jobs.merges.advance(shard, time, view, &mut budget, &self.replicas, &mut self.cx);
-            match self.jobs.background_reads.try_work_without_blocking(
+            match self.jobs.background_reads.try_run_background_work(
                 BackgroundWork::Merges,
                 (view, end, FrozenShard::MERGEABLE_BYTES_MAX),
                 advance,
@@ -199,7 +199,7 @@ impl Store {
         // replica must keep the rows of the split-off keys, which were not part of the merge.
         let epoch = Epoch { version: frozen.epoch.version, ..Epoch::MERGED };
         for peer in frozen.peers {
-            let removal = RemovalNotice { shard, replica: peer.replica, epoch };
+            let removal = ReplicaRemovalNotice { shard, replica: peer.replica, epoch };
             match peer.store == self.cx.store_id {
                 true => self.on_peer_removal_notice(removal),
                 false => self
@@ -215,19 +215,19 @@ impl Store {
         RangeTakeoverChecker {
             replicas: &self.replicas,
             key_space: &self.cx.key_space,
-            quorum_loss_recoveries: &self.jobs.recoveries,
+            quorum_loss_recoveries: &self.jobs.quorum_loss_recoveries,
         }
     }
 
     /// Frees the key ranges that replicas need in order to apply a merge, by removing this store's replicas of the
     /// shard that is merged away. Once a range is free, the waiting replica applies its merge in the same write batch.
-    pub(in crate::store) fn free_ranges_for_merges(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+    pub(in crate::store) fn remove_merge_source_replicas(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         let mut budget = CycleWorkBudget::with_bytes(self.cx.config.snapshot_chunk_bytes);
         for shard in self.jobs.replicas_awaiting_merge.shards_awaiting_free_range(&self.replicas) {
             let Some(right) = self.range_takeover_checker().awaited_merge_source(shard).cloned() else {
                 continue;
             };
-            let owners = self.range_takeover_checker().replicas_to_destroy_for(&right);
+            let owners = self.range_takeover_checker().stale_replicas_overlapping(&right);
             probe!(SplitsAndMerges, !owners.is_empty(), "a store destroys the replica of a shard that is merged");
             self.jobs.replicas_awaiting_merge.trace_merge_awaiting_range(shard, &right, &mut self.cx.pending_output);
             owners.into_iter().for_each(|owner| self.mark_replica_removed(owner, Some(right.range.clone())));
@@ -246,7 +246,7 @@ impl Store {
             // Delete any rows left in the merged range, for example by a destroyed replica whose key range was
             // unreadable. Usually there are none, so this blocks on the disk for only one lookup.
             let clear = || delete_within_budget(Table::Data, &right.range.start, &right.range.end, batch, &mut budget);
-            if BlockingMode::Blocking.run_in_this_mode(clear)?.is_none() {
+            if ReadBlockingMode::Blocking.run_in_this_mode(clear)?.is_none() {
                 self.with_group(shard, Group::allow_range_takeover);
                 self.mark_dirty(shard);
             }
@@ -263,7 +263,7 @@ impl Store {
         self.cx.key_space.set_owner(left.id, &left.range);
         let merged = &mut self.replicas[left.id];
         merged.change_histories.record_shard_merge(&right.range.start, revision);
-        self.jobs.ttls.scan_merged_rows_for_ttls(merged, &right.range.start, &self.cx);
+        self.jobs.ttl_scheduler.scan_merged_rows_for_ttls(merged, &right.range.start, &self.cx);
         // A merge changes the shard's stats, which normally counts as activity. Forget the old stats, so that the shard
         // stays idle and can be merged again.
         if let Some(idle) = &mut merged.idle_period {

@@ -21,7 +21,7 @@ use crate::{
 const EARLY_MESSAGES_PER_REPLICA_MAX: Threshold<usize> = threshold!("early-messages", 8);
 /// Raft messages that arrive before their replica exists on this store are buffered. This is the maximum number of such
 /// replicas for which messages are kept.
-const UNCREATED_REPLICAS_MAX: Threshold<usize> = threshold!("missing-replicas", 1024);
+const REPLICAS_WITH_EARLY_MESSAGES_MAX: Threshold<usize> = threshold!("missing-replicas", 1024);
 /// The maximum size of a buffered append, in bytes. A new leader's first append holds only an empty entry. Larger
 /// appends are dropped and resent.
 const BUFFERED_APPEND_BYTES_MAX: usize = 1 << 10;
@@ -44,7 +44,7 @@ pub fn could_be_first_append(message: &RaftMessage) -> bool {
 impl EarlyMessages {
     /// Buffers a message, replacing any earlier one of the same sender and type.
     pub fn buffer(&mut self, message: RaftMessage) {
-        if !self.0.contains_key(&message.shard) && self.0.len() >= UNCREATED_REPLICAS_MAX.get() {
+        if !self.0.contains_key(&message.shard) && self.0.len() >= REPLICAS_WITH_EARLY_MESSAGES_MAX.get() {
             self.0.pop_first();
         }
         let buffered = self.0.entry(message.shard).or_default();
@@ -92,11 +92,11 @@ mod tests {
     #[test]
     fn memory_is_bounded() {
         let mut buffered = EarlyMessages::default();
-        for shard in 0..2 * UNCREATED_REPLICAS_MAX.get() as u64 {
+        for shard in 0..2 * REPLICAS_WITH_EARLY_MESSAGES_MAX.get() as u64 {
             (0..2 * EARLY_MESSAGES_PER_REPLICA_MAX.get() as u64)
                 .for_each(|from| buffered.buffer(message(shard, from, MessageType::MsgRequestVote, 5)));
         }
-        assert_eq!(buffered.0.len(), UNCREATED_REPLICAS_MAX.get());
+        assert_eq!(buffered.0.len(), REPLICAS_WITH_EARLY_MESSAGES_MAX.get());
         assert!(buffered.0.values().all(|messages| messages.len() == EARLY_MESSAGES_PER_REPLICA_MAX.get()));
     }
 }

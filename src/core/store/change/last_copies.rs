@@ -23,7 +23,7 @@ use crate::{
 /// A leader's scan of its shard's rows for corrupt values. It must finish before the leader removes a voter, which may
 /// hold the last intact copy of such a value. `conf_ver` identifies the membership from which the voter is to be
 /// removed.
-struct VoterRemovalScan {
+struct CorruptionScanBeforeRemoval {
     conf_ver: u64,
     /// Prophet's command to remove the voter, and the time at which this leader last received it.
     voter_removal_command: (OperatorCommand, Instant),
@@ -41,7 +41,7 @@ enum VoterRemovalScanProgress {
 
 /// The scans that leaders run before removing a voter that may hold the last intact copy of a value, by shard.
 #[derive(Default)]
-pub struct VoterRemovalScans(BTreeMap<ShardId, VoterRemovalScan>);
+pub struct VoterRemovalScans(BTreeMap<ShardId, CorruptionScanBeforeRemoval>);
 
 impl VoterRemovalScans {
     /// Returns whether the shard's leader may remove a voter as Prophet's `order` demands. It must first scan all its
@@ -50,14 +50,14 @@ impl VoterRemovalScans {
     pub fn may_remove_voter(&mut self, order: OperatorCommand, now: Instant) -> bool {
         let OperatorCommand { shard, conf_ver, .. } = order;
         let progress = match self.0.remove(&shard).filter(|scan| scan.conf_ver == conf_ver) {
-            Some(VoterRemovalScan { progress: VoterRemovalScanProgress::Done, .. }) => return true,
-            Some(VoterRemovalScan {
+            Some(CorruptionScanBeforeRemoval { progress: VoterRemovalScanProgress::Done, .. }) => return true,
+            Some(CorruptionScanBeforeRemoval {
                 progress: VoterRemovalScanProgress::ResumeAt(key) | VoterRemovalScanProgress::PausedAtKey(key),
                 ..
             }) => VoterRemovalScanProgress::ResumeAt(key),
             None => VoterRemovalScanProgress::ResumeAt(Vec::new()),
         };
-        self.0.insert(shard, VoterRemovalScan { conf_ver, voter_removal_command: (order, now), progress });
+        self.0.insert(shard, CorruptionScanBeforeRemoval { conf_ver, voter_removal_command: (order, now), progress });
         false
     }
 
@@ -94,7 +94,7 @@ impl VoterRemovalScans {
             };
             let rows = (view, &range.end[..], cx.config.snapshot_chunk_bytes);
             scan.progress = match readers
-                .try_work_without_blocking(BackgroundWork::LastCopyChecks, rows, || catch_replica_fault(read))
+                .try_run_background_work(BackgroundWork::VoterRemovalScans, rows, || catch_replica_fault(read))
             {
                 Ok(None) => break,
                 Ok(Some(Ok(progress))) => progress,
@@ -117,7 +117,7 @@ impl VoterRemovalScans {
     #[inline]
     pub fn has_work(&self, readers: &ReadJobScheduler) -> bool {
         !self.0.is_empty()
-            && !readers.is_waiting_for_prefetch(BackgroundWork::LastCopyChecks)
+            && !readers.is_waiting_for_prefetch(BackgroundWork::VoterRemovalScans)
             && self.0.values().any(|scan| matches!(scan.progress, VoterRemovalScanProgress::ResumeAt(_)))
     }
 }

@@ -26,12 +26,12 @@ use crate::{
     store::{
         Send, Store,
         lifecycle::{
-            PendingCreation,
+            ReplicaToCreate,
             replica::{ReplicaState, StateKind},
         },
     },
     types::{Epoch, Instant, KeyRange, Peer, Shard, ShardId, StaleMessageKind},
-    wire::{MembershipQuery, RaftMessage, RemovalNotice},
+    wire::{MembershipQuery, RaftMessage, ReplicaRemovalNotice},
 };
 
 impl Store {
@@ -41,7 +41,7 @@ impl Store {
             self.cx.key_space.range_of(shard.id).is_none() && self.cx.key_space.is_range_free(shard.id, &shard.range);
         let is_new = shard.peer_on(self.cx.store_id).is_some_and(|peer| !self.was_destroyed(shard.id, peer.replica));
         if free && is_new {
-            self.replica_lifecycle.pending_creations.push(PendingCreation::FirstReplicaOfShard(shard));
+            self.replica_lifecycle.pending_creations.push(ReplicaToCreate::FirstReplicaOfShard(shard));
         }
     }
 
@@ -60,14 +60,14 @@ impl Store {
         }
         if self.reject_removed_sender(message) {
             probe!(Membership, "a removed replica sends a message");
-            self.trace_stale_message(shard, StaleMessageKind::Removed);
+            self.trace_stale_message(shard, StaleMessageKind::FromRemovedReplica);
             return false;
         }
         if let Some(replica) = self.replicas.get_mut(shard)
             && let Some(group) = replica.group().filter(|group| group.replica() == message.to.replica)
         {
             if group.machine().is_some() {
-                replica.max_peer_epoch_version = replica.max_peer_epoch_version.max(message.epoch.version);
+                replica.highest_peer_epoch_version = replica.highest_peer_epoch_version.max(message.epoch.version);
             }
             return true;
         }
@@ -92,14 +92,14 @@ impl Store {
     fn handle_message_for_absent_replica(&mut self, message: &RaftMessage) {
         let RaftMessage { shard, to, epoch, .. } = *message;
         let is_range_free = message.range.as_ref().is_some_and(|range| self.cx.key_space.is_range_free(shard, range));
-        let creation = PendingCreation::AwaitingSnapshot { shard, replica: to.replica, first_conf_ver: epoch.conf_ver };
+        let creation = ReplicaToCreate::AwaitingSnapshot { shard, replica: to.replica, first_conf_ver: epoch.conf_ver };
         // The leader of a shard that a split has just created may send its first append before this store has applied
         // the split, or while it is creating the replica. Such an append is buffered.
         let is_too_early = early_messages::could_be_first_append(message)
             && (!is_range_free || self.replicas.is_in_state(shard, StateKind::Creating));
         let kind = early_messages::message_type(message);
         if matches!(kind, Some(MessageType::MsgAppend | MessageType::MsgHeartbeat)) {
-            self.jobs.recoveries.record_live_leader(message, self.cx.now, &self.cx.config);
+            self.jobs.quorum_loss_recoveries.record_live_leader(message, self.cx.now, &self.cx.config);
             if !is_range_free {
                 self.check_membership_soon();
             }
@@ -112,7 +112,7 @@ impl Store {
             // Ignore the vote request instead of creating a replica for it. The shard has lost its quorum, and Prophet
             // is planning its recovery based on the report that this store has no replica.
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote)
-                if self.jobs.recoveries.shards_without_quorum().contains(&shard) => {}
+                if self.jobs.quorum_loss_recoveries.shards_without_quorum().contains(&shard) => {}
             Some(MessageType::MsgRequestPreVote | MessageType::MsgRequestVote) => {
                 planted!(LoseVoteOnSplit, let is_range_free = true);
                 planted!(CandidateCreatesNoVoter, let is_range_free = false);
@@ -140,14 +140,18 @@ impl Store {
 
     /// Handles another replica's report that a replica on this store was removed from its shard. The reporting replica
     /// has data, so the report also proves that a copy of its keys exists on another store.
-    pub(in crate::store) fn on_peer_removal_notice(&mut self, removal: RemovalNotice) {
+    pub(in crate::store) fn on_peer_removal_notice(&mut self, removal: ReplicaRemovalNotice) {
         self.on_replica_removal_notice(removal, self.shard_range_at_epoch(removal.shard, removal.epoch));
     }
 
     /// Marks the local replica as removed, if `removal` applies to it. `copied` is the part of its key range of which
     /// another replica is known to have a copy, so that the rows in it are safe to delete.
-    pub(in crate::store) fn on_replica_removal_notice(&mut self, removal: RemovalNotice, copied: Option<KeyRange>) {
-        let RemovalNotice { shard, replica, epoch } = removal;
+    pub(in crate::store) fn on_replica_removal_notice(
+        &mut self,
+        removal: ReplicaRemovalNotice,
+        copied: Option<KeyRange>,
+    ) {
+        let ReplicaRemovalNotice { shard, replica, epoch } = removal;
         let was_destroyed = self.was_destroyed(shard, replica);
         if let Some(group) = self.replicas.active(shard) {
             let is_target = group.replica() == replica && epoch.conf_ver > group.conf_ver();
@@ -161,7 +165,7 @@ impl Store {
             // at most one replica per shard, so the notice refers either to this replica or to a newer one on this
             // store.
             let is_target = quarantined.replica == replica || quarantined.replica.is_none();
-            if is_target && !was_destroyed && epoch.conf_ver > quarantined.first_conf_ver {
+            if is_target && !was_destroyed && epoch.conf_ver > quarantined.conf_ver_at_creation {
                 probe!(Membership, "a quarantined replica hears of its removal");
                 quarantined.replica = replica;
                 self.mark_replica_removed(shard, copied);
@@ -179,7 +183,7 @@ impl Store {
         if is_member || !is_older {
             return false;
         }
-        let removal = RemovalNotice { shard: shard.id, replica: message.from.replica, epoch: shard.epoch };
+        let removal = ReplicaRemovalNotice { shard: shard.id, replica: message.from.replica, epoch: shard.epoch };
         self.cx.pending_output.send_before_commit.push(Send::ReplicaRemovedNotice { to: message.from.store, removal });
         true
     }
@@ -195,13 +199,13 @@ impl Store {
                 // Assume that another copy of this replica's rows exists only if the group knows a leader. Applying the
                 // entry that removes this replica does not prove it: after a restart, that entry may be replayed from
                 // the local log although the other replicas no longer exist.
-                let has_leader = !group.leadership().0.is_none();
+                let has_leader = !group.leader_and_term().0.is_none();
                 self.mark_replica_removed(shard, has_leader.then(KeyRange::all));
             }
         } else if group.is_leader() {
             planted!(LingeringLearner if removed.role == crate::types::PeerRole::Learner, return);
             let epoch = group.machine().expect("replica has data after a membership change").shard().epoch;
-            let removal = RemovalNotice { shard, replica: removed.replica, epoch };
+            let removal = ReplicaRemovalNotice { shard, replica: removed.replica, epoch };
             self.cx.pending_output.send_after_commit.push(Send::ReplicaRemovedNotice { to: removed.store, removal });
         }
     }
@@ -222,7 +226,7 @@ impl Store {
     /// Followers are checked, because a removed learner, or a replica whose peers have all moved, would never find out
     /// otherwise. So are the leaders of frozen shards, and quiesced leaders, which contact no follower and would not
     /// notice that the group has moved on without them.
-    pub(in crate::store) fn check_membership(&mut self, now: Instant) {
+    pub(in crate::store) fn check_membership_with_prophet(&mut self, now: Instant) {
         if now < self.status_reporting_state.timers.next_membership_check_at {
             return;
         }
@@ -254,7 +258,7 @@ fn is_superseded(ours: &ReplicaState, RaftMessage { to, epoch, .. }: &RaftMessag
         ReplicaState::Quarantined(quarantined) => {
             !quarantined.replica.is_none()
                 && to.replica > quarantined.replica
-                && epoch.conf_ver > quarantined.first_conf_ver
+                && epoch.conf_ver > quarantined.conf_ver_at_creation
         }
         ReplicaState::Creating(_) | ReplicaState::Installing(..) | ReplicaState::Removing(..) => false,
     }

@@ -51,7 +51,7 @@ enum MergeStage {
     /// Waiting for the store's next ready cycle to send the frozen shard to its left neighbour.
     SendingFrozenShard,
     /// Waiting for the left neighbour's response to [`Send::AbsorbRequest`].
-    AwaitingResponse,
+    AwaitingAbsorbResponse,
     /// The merge job waits for a retry delay before it sends its request to the left neighbour again.
     BackingOff,
 }
@@ -64,21 +64,21 @@ struct MergeJob {
     stage_started_at: Instant,
     /// A copy of the merging shard's state machine, as last seen. The merge job needs its own copy because the local
     /// replica may be destroyed before the job finishes.
-    machine: KvMachine,
+    source_shard_machine: KvMachine,
     /// The time at which the left neighbour first reported that it has absorbed this shard's rows.
     absorbed_at: Option<Instant>,
     /// The request to respond to, if an administrator started the merge.
     ticket: Option<Ticket>,
 }
 
-/// The action that the store must take after [`Merges::advance`].
+/// The action that the store must take after [`MergeJobs::advance`].
 pub enum MergeAction {
     /// The store needs to take no action for this merge at the moment.
     Done,
     /// The shard is too large to merge, and its merge job was dropped. The store should wait a while before it reports
     /// the shard to Prophet as idle (a candidate for merging) again.
     TooLarge,
-    /// The store must propose a `Freeze` command, and then call [`Merges::on_proposed`].
+    /// The store must propose a `Freeze` command, and then call [`MergeJobs::on_proposed`].
     Freeze { epoch_version: u64, stats: ShardStats },
 }
 
@@ -86,11 +86,11 @@ pub enum MergeAction {
 /// that shard when the merge began drives the merge. The job may outlive the store's replica of the shard, which the
 /// merge itself may destroy.
 #[derive(Default)]
-pub struct Merges {
+pub struct MergeJobs {
     jobs: BTreeMap<ShardId, MergeJob>,
 }
 
-impl Merges {
+impl MergeJobs {
     pub fn len(&self) -> usize {
         self.jobs.len()
     }
@@ -132,7 +132,10 @@ impl Merges {
         };
         probe!(SplitsAndMerges, machine.is_frozen(), "a leader goes on with a merge that another one has begun");
         let stage = if machine.is_frozen() { MergeStage::SendingFrozenShard } else { MergeStage::CheckingSize };
-        self.jobs.insert(shard, MergeJob { stage, stage_started_at: cx.now, machine, absorbed_at: None, ticket });
+        self.jobs.insert(
+            shard,
+            MergeJob { stage, stage_started_at: cx.now, source_shard_machine: machine, absorbed_at: None, ticket },
+        );
     }
 
     fn set_stage(&mut self, shard: ShardId, stage: MergeStage, now: Instant) {
@@ -169,7 +172,9 @@ impl Merges {
         let runnable = self.jobs.iter().filter(move |(shard, job)| match job.stage {
             MergeStage::CheckingSize => !are_writes_paused && (job.ticket.is_none() || !has_writes(**shard)),
             MergeStage::SendingFrozenShard => true,
-            MergeStage::AwaitingFreezeProposal(_) | MergeStage::AwaitingResponse | MergeStage::BackingOff => false,
+            MergeStage::AwaitingFreezeProposal(_) | MergeStage::AwaitingAbsorbResponse | MergeStage::BackingOff => {
+                false
+            }
         });
         runnable.map(|(shard, _)| *shard)
     }
@@ -191,11 +196,14 @@ impl Merges {
             "{shard}: merge job is not runnable"
         );
         if job.absorbed_at.is_some() {
-            let right = FrozenShard { encoded_state_machine: job.machine.encode_metadata().into(), rows: Vec::new() };
+            let right = FrozenShard {
+                encoded_state_machine: job.source_shard_machine.encode_metadata().into(),
+                rows: Vec::new(),
+            };
             self.send_absorb_request(shard, right, true, cx);
             return Ok(MergeAction::Done);
         }
-        let epoch_version = job.machine.shard().epoch.version;
+        let epoch_version = job.source_shard_machine.shard().epoch.version;
         let Some(machine) =
             replicas.machine_if_leader(shard).filter(|own| own.shard().epoch.version == epoch_version).cloned()
         else {
@@ -232,7 +240,7 @@ impl Merges {
         if KvMachine::from_frozen(&right).is_none() {
             return Err(EngineError::CorruptRow(format!("the rows of {shard} do not match its checksum")));
         }
-        self.jobs.get_mut(&shard).expect("merge job exists").machine = machine;
+        self.jobs.get_mut(&shard).expect("merge job exists").source_shard_machine = machine;
         self.send_absorb_request(shard, right, false, cx);
         Ok(MergeAction::Done)
     }
@@ -247,15 +255,18 @@ impl Merges {
     }
 
     fn send_absorb_request(&mut self, shard: ShardId, right: FrozenShard, is_status_check: bool, cx: &mut Context) {
-        assert!(self.jobs[&shard].machine.is_frozen(), "{shard} is sent to its neighbour before it is frozen");
-        let start = Bytes::from(self.jobs[&shard].machine.shard().range.start.clone());
+        assert!(
+            self.jobs[&shard].source_shard_machine.is_frozen(),
+            "{shard} is sent to its neighbour before it is frozen"
+        );
+        let start = Bytes::from(self.jobs[&shard].source_shard_machine.shard().range.start.clone());
         cx.pending_output.send_before_commit.push(Send::AbsorbRequest {
             shard,
             start,
             right: Box::new(right),
             is_status_check,
         });
-        self.set_stage(shard, MergeStage::AwaitingResponse, cx.now);
+        self.set_stage(shard, MergeStage::AwaitingAbsorbResponse, cx.now);
     }
 
     /// Handles the outcome of a `Freeze` proposal.
@@ -290,10 +301,10 @@ impl Merges {
         replicas: &Replicas,
         cx: &mut Context,
     ) -> Option<Shard> {
-        let job = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, MergeStage::AwaitingResponse))?;
+        let job = self.jobs.get_mut(&shard).filter(|job| matches!(job.stage, MergeStage::AwaitingAbsorbResponse))?;
         let is_absorbed = matches!(response, Some(RangeReply::Done | RangeReply::MergeUnconfirmed));
         job.absorbed_at = is_absorbed.then(|| job.absorbed_at.unwrap_or(cx.now));
-        let frozen = replicas.descriptor(shard).unwrap_or(job.machine.shard()).clone();
+        let frozen = replicas.descriptor(shard).unwrap_or(job.source_shard_machine.shard()).clone();
         let unknown =
             || DataReply::OutcomeUnknown(format!("{shard} is frozen, but its left neighbour has not responded yet"));
         self.respond(shard, if is_absorbed { RangeReply::Done.into() } else { unknown() }, &mut cx.pending_output);
@@ -323,7 +334,7 @@ impl Merges {
                 (MergeStage::AwaitingFreezeProposal(_), _) if replicas.group(*shard).is_none() => {
                     timed_out.push(*shard)
                 }
-                (MergeStage::AwaitingResponse, age) if age > ABSORB_RESPONSE_TIMEOUT => timed_out.push(*shard),
+                (MergeStage::AwaitingAbsorbResponse, age) if age > ABSORB_RESPONSE_TIMEOUT => timed_out.push(*shard),
                 _ => {}
             }
         }

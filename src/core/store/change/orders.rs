@@ -76,7 +76,7 @@ fn execute_step(group: &mut Group<KvMachine>, token: u64, conf_ver: u64, step: S
             let _ = group.propose(token, &Command::RemovePeer { conf_ver, replica: peer.replica });
         }
         ShardStep::TransferLeader(peer) if caught_up.contains(&peer.replica) => {
-            group.transfer_leadership_if_stable(peer.replica)
+            group.transfer_leadership_unless_peer_flapping(peer.replica)
         }
         ShardStep::TransferLeader(_) => {}
     }

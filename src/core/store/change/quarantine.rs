@@ -47,7 +47,7 @@ impl Store {
     }
 
     /// Quarantines a replica that could not be opened.
-    pub(in crate::store) fn quarantine_unopened(&mut self, shard: ShardId, reason: String, view: &View) {
+    pub(in crate::store) fn quarantine_unopened_replica(&mut self, shard: ShardId, reason: String, view: &View) {
         let row = ApplyState::read(view, shard).ok().flatten();
         let descriptor = row.as_ref().and_then(|row| decode_shard_descriptor(shard, row));
         let range = descriptor.as_ref().map(|shard| &shard.range);
@@ -61,7 +61,7 @@ impl Store {
         let quarantined = QuarantinedReplica {
             reason,
             replica,
-            first_conf_ver,
+            conf_ver_at_creation: first_conf_ver,
             epoch_version,
             peers,
             snapshot_staging_id: None,
@@ -110,7 +110,7 @@ impl Replicas {
         self.all_quarantined().map(|(shard, quarantined)| MembershipQuery {
             shard,
             replica: quarantined.replica,
-            conf_ver: quarantined.first_conf_ver,
+            conf_ver: quarantined.conf_ver_at_creation,
         })
     }
 }

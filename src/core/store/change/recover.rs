@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// A shard is considered alive for this many election timeouts after a message from its leader.
-const SHARD_LIVENESS_ELECTION_TIMEOUTS: u32 = 2;
+const LIVENESS_WINDOW_IN_ELECTION_TIMEOUTS: u32 = 2;
 /// The maximum number of shards that this store remembers as alive because their leader recently sent it a message,
 /// although the store has no replica of them.
 const TRACKED_LIVE_SHARDS_MAX: usize = 1024;
@@ -80,7 +80,7 @@ impl QuorumLossRecoveries {
     /// recovery from quorum loss on this store from taking over that shard's keys.
     pub fn record_live_leader(&mut self, message: &RaftMessage, now: Instant, config: &StoreConfig) {
         let group = &config.group;
-        let live_period = group.tick * group.election_ticks as u32 * SHARD_LIVENESS_ELECTION_TIMEOUTS;
+        let live_period = group.tick * group.election_ticks as u32 * LIVENESS_WINDOW_IN_ELECTION_TIMEOUTS;
         self.shards_with_live_leader.retain(|_, (_, until)| now < *until);
         if let Some(range) =
             message.range.clone().filter(|_| self.shards_with_live_leader.len() < TRACKED_LIVE_SHARDS_MAX)
@@ -106,7 +106,7 @@ impl Store {
     /// in raft. It is kept even if its own log removes it from its shard, because the replica that replaced it may be
     /// missing from the volume snapshots of the other nodes.
     pub(in crate::store) fn predates_last_restore(&self, replica: ReplicaId) -> bool {
-        replica < self.cx.config.first_replica_after_restore
+        replica < self.cx.config.first_replica_id_after_restore
     }
 
     /// Returns the local replicas that have data but know no leader, and the local learners of the shards that Prophet
@@ -118,7 +118,7 @@ impl Store {
     /// Returns the replicas that Prophet must know about to plan a recovery. These are the leaderless ones, and the
     /// followers that missed a split, since they may hold the last copy of the split-off keys.
     pub(in crate::store) fn recovery_candidates(&self) -> Vec<LeaderlessReplica> {
-        let is_recovery_planned = !self.jobs.recoveries.shards_without_quorum().is_empty();
+        let is_recovery_planned = !self.jobs.quorum_loss_recoveries.shards_without_quorum().is_empty();
         planted!(RecoveryIgnoresLaggingFollower, let is_recovery_planned = false);
         self.leaderless_or_matching_replicas(|shard| {
             is_recovery_planned && has_missed_range_change(&self.replicas[shard])
@@ -128,8 +128,9 @@ impl Store {
     fn leaderless_or_matching_replicas(&self, is_wanted: impl Fn(ShardId) -> bool) -> Vec<LeaderlessReplica> {
         let serving =
             self.replicas.groups().filter(|(shard, _)| !self.replicas.is_in_state(*shard, StateKind::Installing));
-        let is_sought =
-            |shard, group| is_learner(group) && self.jobs.recoveries.shards_without_quorum().contains(&shard);
+        let is_sought = |shard, group| {
+            is_learner(group) && self.jobs.quorum_loss_recoveries.shards_without_quorum().contains(&shard)
+        };
         let is_reported = |shard, group| self.is_leaderless(group) || is_sought(shard, group) || is_wanted(shard);
         let found = serving.filter(|(shard, group)| is_reported(*shard, group)).filter_map(|(_, group)| {
             let shard = group.machine()?.shard().clone();
@@ -144,7 +145,7 @@ impl Store {
 
     /// Returns whether the replica of `shard` has data, is about to receive some, or is in a state in which that cannot
     /// be determined.
-    pub(in crate::store) fn has_data(&self, shard: ShardId) -> bool {
+    pub(in crate::store) fn may_have_replica_data(&self, shard: ShardId) -> bool {
         match self.replicas.active(shard) {
             Some(group) => group.machine().is_some() || self.jobs.incoming_snapshots.is_receiving(shard),
             None => self.replicas.get(shard).is_some(),
@@ -154,13 +155,13 @@ impl Store {
     /// Returns whether `group` knows no leader, or the leader's store is unresponsive. The second case matters because
     /// a learner never campaigns, and so keeps its old leader.
     fn is_leaderless(&self, group: &Group<KvMachine>) -> bool {
-        let leader = group.machine().and_then(|machine| machine.shard().peer(group.leadership().0));
-        leader.is_none_or(|leader| self.peers.liveness.lost_stores.contains(&leader.store))
+        let leader = group.machine().and_then(|machine| machine.shard().peer(group.leader_and_term().0));
+        leader.is_none_or(|leader| self.peers.liveness.silent_stores.contains(&leader.store))
     }
 
     /// Starts the recovery that Prophet ordered. The order is idempotent.
-    pub(in crate::store) fn recover(&mut self, recovery: ShardRecoveryCommand) {
-        let live_shard = self.jobs.recoveries.conflicting_live_shard(&recovery, self.cx.now);
+    pub(in crate::store) fn start_shard_recovery(&mut self, recovery: ShardRecoveryCommand) {
+        let live_shard = self.jobs.quorum_loss_recoveries.conflicting_live_shard(&recovery, self.cx.now);
         planted!(RecoverOverLiveShard, let live_shard = None);
         if let Some(live_shard) = live_shard {
             log::warn!(shard = %recovery.shard, %live_shard, "rejected a recovery: its keys belong to a shard that has a leader");
@@ -180,7 +181,7 @@ impl Store {
         if !targets.is_empty() {
             return self
                 .jobs
-                .recoveries
+                .quorum_loss_recoveries
                 .orphaned_range_recoveries
                 .extend(targets.into_iter().map(|target| (recovery.replica, target)));
         }
@@ -201,7 +202,7 @@ impl Store {
             self.with_group(shard, Group::leave_group_and_force_commit);
             self.mark_dirty(shard);
         }
-        self.jobs.recoveries.pending_by_source_shard.insert(recovery.shard, recovery);
+        self.jobs.quorum_loss_recoveries.pending_by_source_shard.insert(recovery.shard, recovery);
     }
 
     /// Returns whether the replica of `shard` provides data for `recovery`: it is the replica that Prophet chose, or
@@ -209,7 +210,7 @@ impl Store {
     fn is_recovery_source(&self, shard: ShardId, recovery: &ShardRecoveryCommand) -> bool {
         let Some(group) = self.replicas.active(shard) else { return false };
         let Some(machine) = group.machine() else { return false };
-        let is_older = |target: &Shard| machine.shard().epoch.quorum_losses() < target.epoch.quorum_losses();
+        let is_older = |target: &Shard| machine.shard().epoch.quorum_loss_count() < target.epoch.quorum_loss_count();
         let is_chosen = shard != recovery.shard || group.replica() == recovery.replica;
         let target = recovery.new_shards.iter().find(|target| target.range.overlaps(&machine.shard().range));
         is_chosen && target.is_some_and(is_older) && (self.is_leaderless(group) || is_learner(group))
@@ -217,14 +218,14 @@ impl Store {
 
     /// Completes the recoveries from quorum loss whose source replicas have applied their logs, and those that rebuild
     /// a shard from the rows kept from a former replica.
-    pub(in crate::store) fn work_on_recoveries(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
-        for (replica, target) in std::mem::take(&mut self.jobs.recoveries.orphaned_range_recoveries) {
+    pub(in crate::store) fn advance_quorum_loss_recoveries(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
+        for (replica, target) in std::mem::take(&mut self.jobs.quorum_loss_recoveries.orphaned_range_recoveries) {
             self.recover_from_orphaned_range(replica, target, batch)?;
         }
-        for (id, recovery) in self.jobs.recoveries.pending_by_source_shard.clone() {
+        for (id, recovery) in self.jobs.quorum_loss_recoveries.pending_by_source_shard.clone() {
             if self.replicas.quarantined(id).is_some() {
                 // Abandon the recovery. Prophet will choose another replica.
-                self.jobs.recoveries.pending_by_source_shard.remove(&id);
+                self.jobs.quorum_loss_recoveries.pending_by_source_shard.remove(&id);
                 continue;
             }
             let is_unfinished = |shard: ShardId| match self.replicas.active(shard) {
@@ -240,7 +241,7 @@ impl Store {
             if is_splitting || recovery.new_shards.iter().map(|target| target.id).chain([id]).any(is_unfinished) {
                 continue;
             }
-            self.jobs.recoveries.pending_by_source_shard.remove(&id);
+            self.jobs.quorum_loss_recoveries.pending_by_source_shard.remove(&id);
             let mut by_source: BTreeMap<ShardId, Vec<Shard>> = BTreeMap::new();
             for target in &recovery.new_shards {
                 let holder = self.cx.key_space.shards_in(&target.range).first().copied();
@@ -261,7 +262,10 @@ impl Store {
         let replica = shard.peers[0].replica;
         let is_older = self.replicas.active(shard.id).is_some_and(|old| old.replica() < replica);
         let is_in_the_way = is_older && self.replicas.is_in_state(shard.id, StateKind::AwaitingSnapshot);
-        if is_in_the_way && shard.epoch.quorum_losses() > 0 && self.cx.key_space.is_range_free(shard.id, &shard.range) {
+        if is_in_the_way
+            && shard.epoch.quorum_loss_count() > 0
+            && self.cx.key_space.is_range_free(shard.id, &shard.range)
+        {
             self.cx.pending_output.trace_events.push(TraceEvent::DescriptorChanged {
                 replica,
                 shard: shard.clone(),
@@ -337,7 +341,7 @@ impl Store {
         Shard { id, range, epoch, peers }: Shard,
         batch: &mut Batch,
     ) -> Result<(), EngineError> {
-        let machine = &KvMachine::decode(&rows.encoded_machine)?;
+        let machine = &KvMachine::decode(&rows.encoded_state_machine)?;
         // Recover only the keys that the surviving replica has rows for. Its range may differ from the one that Prophet
         // planned, because its log may contain a split that Prophet did not know about, or may lack a merge.
         let shared = range.intersection(rows.range()).expect("source rows overlap the target range");
@@ -360,7 +364,7 @@ impl Store {
             self.write_tombstone(erased, batch);
         }
         let successor = KvMachine::new(shard.clone(), stats).with_clock_from(machine).with_txn_fence_from(machine);
-        let successor = successor.with_range_state_from(machine).with_expired_sessions_from(machine);
+        let successor = successor.with_range_state_from(machine).inherit_sessions_as_expired(machine);
         planted!(ReuseVersions, let successor = {
             let mut reusing = successor;
             reusing.revision = machine.revision;
@@ -380,7 +384,7 @@ impl Store {
 
 /// Returns whether a peer has shown a newer epoch version than `replica` has, because of a split or a merge.
 fn has_missed_range_change(replica: &Replica) -> bool {
-    replica.machine().is_some_and(|machine| machine.shard().epoch.version < replica.max_peer_epoch_version)
+    replica.machine().is_some_and(|machine| machine.shard().epoch.version < replica.highest_peer_epoch_version)
 }
 
 /// Returns whether the replica is not a voter. A learner does not notice that its leader has stepped down, because

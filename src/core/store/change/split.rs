@@ -21,7 +21,7 @@ use crate::{
     planted,
     probe::probe,
     raft::{ApplyState, Group, ProposalOutcome},
-    shard::{Command, KvMachine, Reply, RowHeader, ShardStats, valid_split_key},
+    shard::{Command, KvMachine, Reply, RowHeader, ShardStats, find_split_key_near},
     store::{
         Send, Ticket,
         budget::CycleWorkBudget,
@@ -49,7 +49,7 @@ type SplitIds = (ShardId, Vec<ReplicaId>);
 
 enum SplitStage {
     /// Scanning the shard for a split key near the middle of its data.
-    FindingSplitKey(Option<SplitScan>),
+    FindingSplitKey(Option<SplitStatsScan>),
     /// Prophet or a bulk load supplied the split key. The store's next ready cycle moves it, if necessary, to a key at
     /// which a split is allowed.
     KeyChosen,
@@ -63,7 +63,7 @@ enum SplitStage {
     /// The leader is scanning a view to compute the stats of the rows left of the split key. That view may include
     /// writes that were applied after `PrepareSplit`. The `ShardStats` hold the effect of those writes, which is
     /// subtracted from the scan's result to get the stats as of `PrepareSplit`.
-    ComputingLeftStats(SplitIds, Option<(SplitScan, ShardStats)>),
+    ComputingLeftStats(SplitIds, Option<(SplitStatsScan, ShardStats)>),
     /// The leader has proposed the `Split` command, and is waiting for its outcome. Holds the id of the new shard that
     /// the split creates.
     Splitting(ShardId),
@@ -78,7 +78,7 @@ struct SplitJob {
     /// The time from which the split job's timeout, [`SPLIT_STAGE_TIMEOUT`], is measured.
     stage_timer_started_at: Instant,
     /// The administrator's request to respond to, or `None` for an automatic split by size or load.
-    ticket: Option<Ticket>,
+    admin_request_ticket: Option<Ticket>,
     /// Whether the new boundary is pinned, so that it is never merged away automatically, however small the shards are.
     is_boundary_pinned: bool,
     /// The token of the proposal whose outcome the job is waiting for.
@@ -101,7 +101,7 @@ impl SplitJob {
 
 /// A scan that computes the stats of a key range to prepare a split. It runs in several steps, which all read from the
 /// same view of the storage engine.
-struct SplitScan {
+struct SplitStatsScan {
     view: View,
     range: KeyRange,
     stats: ShardStats,
@@ -113,7 +113,7 @@ struct SplitScan {
 
 /// The result of one step of the incremental scan over a shard's rows that prepares a split.
 #[derive(PartialEq)]
-enum ScanProgress {
+enum SplitScanOutcome {
     /// The ready cycle's budget is exhausted, and rows may remain.
     BudgetExhausted,
     /// The scan stopped because it found this split key.
@@ -123,16 +123,16 @@ enum ScanProgress {
 }
 
 /// A scan's stop condition. It is called with each client key, and returns a split boundary to stop the scan there.
-type ScanStopCondition<'a> = &'a dyn Fn(&SplitScan, &[u8]) -> Result<Option<Vec<u8>>, EngineError>;
+type ScanStopCondition<'a> = &'a dyn Fn(&SplitStatsScan, &[u8]) -> Result<Option<Vec<u8>>, EngineError>;
 
-impl SplitScan {
-    fn new(view: &View, range: KeyRange) -> SplitScan {
-        SplitScan { view: view.clone(), range, stats: ShardStats::default(), key_count: 0, last_key: Vec::new() }
+impl SplitStatsScan {
+    fn new(view: &View, range: KeyRange) -> SplitStatsScan {
+        SplitStatsScan { view: view.clone(), range, stats: ShardStats::default(), key_count: 0, last_key: Vec::new() }
     }
 
     /// Reads and counts the shard's rows until `stop` reports a key to stop at, this ready cycle's `budget` is
     /// exhausted, or the range ends.
-    fn read(&mut self, budget: &mut CycleWorkBudget, stop: ScanStopCondition) -> Result<ScanProgress, EngineError> {
+    fn read(&mut self, budget: &mut CycleWorkBudget, stop: ScanStopCondition) -> Result<SplitScanOutcome, EngineError> {
         let mut last_counted_key = None;
         let progress = self.read_rows(budget, stop, &mut last_counted_key);
         // Make the next call resume after the last key that was counted, even if this call failed because a row was not
@@ -151,15 +151,15 @@ impl SplitScan {
         budget: &mut CycleWorkBudget,
         stop: ScanStopCondition,
         last_counted_key: &mut Option<Vec<u8>>,
-    ) -> Result<ScanProgress, EngineError> {
+    ) -> Result<SplitScanOutcome, EngineError> {
         for row in RowHeader::scan(&self.view, &self.range.start, &self.range.end)? {
-            let (key, RowHeader { row_without_value: row, stats, encoded_row_bytes }) = row?;
+            let (key, RowHeader { row_without_value: row, stats_contribution: stats, encoded_row_bytes }) = row?;
             // Never choose the key of an internal row, such as a transaction's primary lock, as the split key. Each
             // transaction creates a new primary lock under a new key, so splitting at such keys would produce empty
             // shards endlessly.
             if !row.is_hidden_from_clients(&key) {
                 if let Some(boundary) = stop(self, &key)? {
-                    return Ok(ScanProgress::FoundSplitKey(boundary));
+                    return Ok(SplitScanOutcome::FoundSplitKey(boundary));
                 }
                 self.key_count += 1;
                 self.last_key.clone_from(&key);
@@ -169,10 +169,10 @@ impl SplitScan {
             budget.charge_row(key.len() + encoded_row_bytes);
             *last_counted_key = Some(key);
             if budget.is_exhausted() {
-                return Ok(ScanProgress::BudgetExhausted);
+                return Ok(SplitScanOutcome::BudgetExhausted);
             }
         }
-        Ok(ScanProgress::Finished)
+        Ok(SplitScanOutcome::Finished)
     }
 }
 
@@ -216,7 +216,8 @@ impl PendingSplits {
                 break;
             }
             let shard = replica.shard;
-            let Some(machine) = replica.machine().filter(|machine| machine.bytes() > cx.config.settings.shard_capacity)
+            let Some(machine) =
+                replica.machine().filter(|machine| machine.size_bytes() > cx.config.settings.shard_capacity)
             else {
                 continue;
             };
@@ -235,7 +236,7 @@ impl PendingSplits {
                     split_key: None,
                     stage,
                     stage_timer_started_at: now,
-                    ticket: None,
+                    admin_request_ticket: None,
                     is_boundary_pinned: false,
                     pending_proposal_token: None,
                 },
@@ -245,7 +246,7 @@ impl PendingSplits {
 
     /// Starts splitting the shard of `replica` at `key`. `ticket` identifies an administrator's request, and is `None`
     /// for a split that Prophet ordered. If `is_boundary_pinned` is set, the boundary is exactly `key`. Otherwise it is
-    /// adjusted to [a legal boundary](valid_split_key).
+    /// adjusted to [a legal boundary](find_split_key_near).
     pub fn split_at(
         &mut self,
         ticket: Option<Ticket>,
@@ -284,7 +285,7 @@ impl PendingSplits {
             split_key: Some(key),
             stage,
             stage_timer_started_at: cx.now,
-            ticket,
+            admin_request_ticket: ticket,
             is_boundary_pinned,
             pending_proposal_token: None,
         };
@@ -350,13 +351,13 @@ impl PendingSplits {
             }
             (SplitStage::Splitting(new), ProposalOutcome::Applied(Reply::DescriptorChanged(_))) => {
                 self.new_shards_proposed_locally.insert(new);
-                let ticket = self.jobs.remove(&shard).and_then(|job| job.ticket);
+                let ticket = self.jobs.remove(&shard).and_then(|job| job.admin_request_ticket);
                 let reply = DataReply::Done(OpResult::Written(WriteResult::APPLIED));
                 cx.pending_output.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
             }
             (_, ProposalOutcome::Unknown) => {
                 probe!(SplitsAndMerges, "leadership is lost in the middle of a split");
-                let ticket = self.jobs.remove(&shard).and_then(|job| job.ticket);
+                let ticket = self.jobs.remove(&shard).and_then(|job| job.admin_request_ticket);
                 let reply = DataReply::OutcomeUnknown("leadership was lost before the split was decided".into());
                 cx.pending_output.send_after_commit.extend(ticket.map(|ticket| Send::Reply { ticket, reply }));
             }
@@ -375,7 +376,9 @@ impl PendingSplits {
             }
             _ => DataReply::Refused(refusal),
         };
-        cx.pending_output.send_before_commit.extend(job.ticket.map(|ticket| Send::Reply { ticket, reply }));
+        cx.pending_output
+            .send_before_commit
+            .extend(job.admin_request_ticket.map(|ticket| Send::Reply { ticket, reply }));
     }
 
     /// Returns the shards whose split jobs have rows to read or a command to propose.
@@ -433,18 +436,20 @@ impl PendingSplits {
         let range = &machine.shard().range;
         let job = self.jobs.get_mut(&shard).expect("split job exists");
         let boundary = match &mut job.stage {
-            SplitStage::KeyChosen => valid_split_key(view, range, job.split_key.as_ref().expect("split key is set"))?,
+            SplitStage::KeyChosen => {
+                find_split_key_near(view, range, job.split_key.as_ref().expect("split key is set"))?
+            }
             SplitStage::FindingSplitKey(scan) => {
-                let scan = scan.get_or_insert_with(|| SplitScan::new(view, range.clone()));
-                let stop = |scan: &SplitScan, key: &[u8]| {
-                    let has_half = scan.key_count > 0 && scan.stats.bytes >= machine.bytes() / 2;
-                    if has_half { valid_split_key(&scan.view, range, key) } else { Ok(None) }
+                let scan = scan.get_or_insert_with(|| SplitStatsScan::new(view, range.clone()));
+                let stop = |scan: &SplitStatsScan, key: &[u8]| {
+                    let has_half = scan.key_count > 0 && scan.stats.bytes >= machine.size_bytes() / 2;
+                    if has_half { find_split_key_near(&scan.view, range, key) } else { Ok(None) }
                 };
                 let boundary = match scan.read(budget, &stop)? {
-                    ScanProgress::BudgetExhausted => return Ok(()),
-                    ScanProgress::FoundSplitKey(boundary) => Some(boundary),
-                    ScanProgress::Finished if scan.key_count < 2 => None,
-                    ScanProgress::Finished => valid_split_key(&scan.view, range, &scan.last_key)?,
+                    SplitScanOutcome::BudgetExhausted => return Ok(()),
+                    SplitScanOutcome::FoundSplitKey(boundary) => Some(boundary),
+                    SplitScanOutcome::Finished if scan.key_count < 2 => None,
+                    SplitScanOutcome::Finished => find_split_key_near(&scan.view, range, &scan.last_key)?,
                 };
                 if boundary.is_none() {
                     replica.stats_when_unsplittable = Some(scan.stats);
@@ -484,10 +489,10 @@ impl PendingSplits {
                 return Ok(None);
             };
             let left = KeyRange { start: machine.shard().range.start.clone(), end: ours.key.to_vec() };
-            *scan = Some((SplitScan::new(view, left), ours.left_half_stats_delta));
+            *scan = Some((SplitStatsScan::new(view, left), ours.left_half_stats_delta));
         }
         let (scan, changed) = scan.as_mut().expect("scan was just created");
-        if scan.read(budget, &|_, _| Ok(None))? == ScanProgress::BudgetExhausted {
+        if scan.read(budget, &|_, _| Ok(None))? == SplitScanOutcome::BudgetExhausted {
             return Ok(None);
         }
         let (left, epoch, (new, replicas)) = (scan.stats.minus(*changed), job.epoch, ids.clone());
@@ -506,6 +511,6 @@ impl PendingSplits {
     /// Returns whether a split job can advance in the next ready cycle, provided that writes are not paused.
     #[inline]
     pub fn has_work(&self, readers: &ReadJobScheduler) -> bool {
-        self.jobs.values().any(SplitJob::is_runnable) && !readers.is_waiting_for_prefetch(BackgroundWork::Splits)
+        self.jobs.values().any(SplitJob::is_runnable) && !readers.is_waiting_for_prefetch(BackgroundWork::SplitScans)
     }
 }

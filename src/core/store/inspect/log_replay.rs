@@ -78,7 +78,7 @@ pub fn find_row_in_log(
             Err(EngineError::CorruptValue(corrupt)) => {
                 blocked_by.insert(corrupt);
                 batch.roll_back(savepoint);
-                machine.roll_back(&before, false)?;
+                machine.roll_back_to_metadata(&before, false)?;
             }
             Err(error) => return Err(error),
         }

@@ -45,7 +45,7 @@ pub struct InspectionReport {
     /// The total size of the keys and values that belong to replicas, in bytes.
     pub key_value_bytes: u64,
     /// The number of ranges of destroyed replicas that still have to be deleted.
-    pub garbage_ranges: u64,
+    pub garbage_range_count: u64,
     /// The number of rows in ranges that still have to be deleted.
     pub garbage_rows: u64,
     /// The number of rows in orphaned ranges, which are kept because no other copy is known.
@@ -174,9 +174,9 @@ pub(super) fn collect_range_owners(
         owners.insert(range.start.clone(), (range, owner));
     }
     let garbage = GarbageRanges::open(view)?;
-    inspection.garbage_ranges += garbage.unknown_bounds_range_count() as u64;
+    inspection.garbage_range_count += garbage.unknown_bounds_range_count() as u64;
     for range in garbage.ranges() {
-        inspection.garbage_ranges += 1;
+        inspection.garbage_range_count += 1;
         if let Some(other) = held.overlapping(range).next() {
             inspection.record_inconsistency(format!("garbage range {range:?} overlaps {other}"));
             continue;

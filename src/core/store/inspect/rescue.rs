@@ -87,7 +87,8 @@ pub fn rescue_past_corrupt_pages(
             return;
         }
         let Row { content, lock, .. } = row;
-        committed.extend(lock.and_then(|lock| lock.unapplied_writes).into_iter().flat_map(unapplied_writes_of));
+        committed
+            .extend(lock.and_then(|lock| lock.unapplied_secondary_writes).into_iter().flat_map(unapplied_writes_of));
         let Some(VersionedValue { value, expiry, .. }) = content else { return };
         while remaining_owners.next_if(|(range, _)| !range.end.is_empty() && range.end <= key).is_some() {}
         match remaining_owners.peek().filter(|(range, _)| range.contains(&key)) {
@@ -119,18 +120,18 @@ pub fn rescue_past_corrupt_pages(
                     TxnOp::CommitPrimary(_, settlements) | TxnOp::ApplyAndUnlock(_, settlements) => {
                         unapplied_writes_of(settlements).for_each(&mut emit)
                     }
-                    TxnOp::SettleMany(keys) => {
+                    TxnOp::ApplyAndUnlockMany(keys) => {
                         unapplied_writes_of(keys.into_iter().map(|(key, (_, effect))| (key, effect)).collect())
                             .for_each(&mut emit)
                     }
-                    TxnOp::Run(program, _) | TxnOp::RunSteps(program) | TxnOp::Commit(_, program, _) => {
+                    TxnOp::Run(program, _) | TxnOp::RunStepsNonAtomically(program) | TxnOp::Commit(_, program, _) => {
                         program.then.into_iter().filter_map(unapplied_write_of).for_each(&mut emit)
                     }
                     _ => {}
                 },
                 // A merge command carries the rows of the shard that it absorbs. Rescue them too, because the store may
                 // already have destroyed its replica of that shard.
-                Command::Absorb { right, .. } => {
+                Command::AbsorbRightNeighbour { right, .. } => {
                     for (key, row) in right.rows {
                         Row::decode(&row)?
                             .content

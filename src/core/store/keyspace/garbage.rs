@@ -29,7 +29,7 @@ type GarbageId = (ShardId, GarbageOrigin);
 const GRACE_PERIOD_ELECTION_TIMEOUTS: u64 = 4;
 /// The grace period before unowned rows are deleted is multiplied by this factor while a replica is waiting for a
 /// snapshot, because the snapshot's sender may need those rows to repair a corrupt value first.
-const SNAPSHOT_WAIT_GRACE_FACTOR: u64 = 16;
+const GRACE_MULTIPLIER_WHILE_AWAITING_SNAPSHOT: u64 = 16;
 
 /// The key ranges whose rows still have to be deleted.
 #[derive(Default)]
@@ -41,7 +41,7 @@ pub struct GarbageRanges {
     /// scanning past the rows that were just deleted.
     sweep_cursor: Option<(GarbageId, Vec<u8>)>,
     /// The ticks left before the store deletes the rows that belong to no replica. Each tick subtracts one while a
-    /// replica is waiting for a raft snapshot, and `SNAPSHOT_WAIT_GRACE_FACTOR` otherwise.
+    /// replica is waiting for a raft snapshot, and `GRACE_MULTIPLIER_WHILE_AWAITING_SNAPSHOT` otherwise.
     grace_period_ticks_left: u64,
 }
 
@@ -101,7 +101,7 @@ impl GarbageRanges {
 
     /// Records that a replica with an unreadable key range is destroyed in this batch. Its rows can only be found by
     /// sweeping all keys without an owner.
-    pub fn add_unknown_range(&mut self, shard: ShardId, replica: ReplicaId, batch: &mut Batch) {
+    pub fn add_replica_with_unknown_range(&mut self, shard: ShardId, replica: ReplicaId, batch: &mut Batch) {
         self.add_with_unknown_bounds(shard, GarbageOrigin::Replica(replica), batch);
     }
 
@@ -138,7 +138,8 @@ impl GarbageRanges {
     /// nodes that need those rows may still be starting too.
     pub fn restart_grace_period(&mut self, election_ticks: u64) {
         if self.ranges.keys().any(|(_, origin)| *origin == GarbageOrigin::Unowned) {
-            self.grace_period_ticks_left = GRACE_PERIOD_ELECTION_TIMEOUTS * SNAPSHOT_WAIT_GRACE_FACTOR * election_ticks;
+            self.grace_period_ticks_left =
+                GRACE_PERIOD_ELECTION_TIMEOUTS * GRACE_MULTIPLIER_WHILE_AWAITING_SNAPSHOT * election_ticks;
         }
     }
 
@@ -158,8 +159,11 @@ impl GarbageRanges {
     }
 
     pub fn tick_grace_period(&mut self, is_data_awaited: bool) {
-        self.grace_period_ticks_left =
-            self.grace_period_ticks_left.saturating_sub(if is_data_awaited { 1 } else { SNAPSHOT_WAIT_GRACE_FACTOR });
+        self.grace_period_ticks_left = self.grace_period_ticks_left.saturating_sub(if is_data_awaited {
+            1
+        } else {
+            GRACE_MULTIPLIER_WHILE_AWAITING_SNAPSHOT
+        });
     }
 
     /// Returns the key ranges whose rows are waiting to be deleted. Omits pending deletions whose key range is unknown.
@@ -186,7 +190,7 @@ impl GarbageRanges {
 
     /// Returns whether rows remain to be deleted, but none in a known key range. [`Self::sweep`] then needs the list of
     /// all key ranges that have no owner on this store.
-    pub fn has_only_unknown_bounds(&self) -> bool {
+    pub fn has_only_unlocated_garbage(&self) -> bool {
         self.unknown_bounds_range_count() > 0 && self.ranges().next().is_none()
     }
 

@@ -23,7 +23,7 @@ use crate::{
     engine::{Batch, EngineError, View},
     log, planted,
     probe::probe,
-    read_trace::{self, ReadTrace},
+    read_trace::{self, ReadTraceEvent},
     store::readers::job::BackgroundWork,
     types::{KeyRange, ReplicaId, ShardId, TraceEvent},
     wire::{LeaderlessReplica, OrphanedKeysServedElsewhere},
@@ -37,7 +37,7 @@ pub struct KeySpace {
     pub orphaned_ranges: OrphanedRanges,
     /// The parts of `orphaned_ranges` (rows kept from former replicas) that other replicas now serve, according to
     /// Prophet. The next ready cycle drops their rows.
-    pub orphans_served_elsewhere: Vec<OrphanedKeysServedElsewhere>,
+    pub orphaned_keys_served_elsewhere: Vec<OrphanedKeysServedElsewhere>,
 }
 
 impl KeySpace {
@@ -49,7 +49,7 @@ impl KeySpace {
             reserved_ranges: BTreeMap::new(),
             garbage: GarbageRanges::open(view)?,
             orphaned_ranges: OrphanedRanges::open(view)?,
-            orphans_served_elsewhere: Vec::new(),
+            orphaned_keys_served_elsewhere: Vec::new(),
         })
     }
 
@@ -143,7 +143,7 @@ impl KeySpace {
     }
 
     /// Returns the shards that have a key range reserved for a snapshot.
-    pub fn shards_with_reserved_ranges(&self) -> impl ExactSizeIterator<Item = ShardId> {
+    pub fn shards_with_snapshot_reservations(&self) -> impl ExactSizeIterator<Item = ShardId> {
         self.reserved_ranges.keys().copied()
     }
 
@@ -185,11 +185,11 @@ impl Store {
     }
 
     /// Drops the rows kept from former replicas, wherever Prophet has reported that another replica serves their keys.
-    pub(super) fn drop_orphans_served_elsewhere(&mut self, batch: &mut Batch) {
+    pub(super) fn drop_orphaned_ranges_served_elsewhere(&mut self, batch: &mut Batch) {
         for OrphanedKeysServedElsewhere { replica, range } in
-            std::mem::take(&mut self.cx.key_space.orphans_served_elsewhere)
+            std::mem::take(&mut self.cx.key_space.orphaned_keys_served_elsewhere)
         {
-            read_trace::report_read_trace(|| ReadTrace::OrphanedRangeDropped(range.clone()));
+            read_trace::report_read_trace(|| ReadTraceEvent::OrphanedRangeDropped(range.clone()));
             self.cx.key_space.drop_orphaned_ranges(&range, Some(replica), batch);
         }
     }
@@ -203,16 +203,16 @@ impl Store {
     ///   if the snapshot were aborted.
     pub(super) fn can_sweep_garbage(&self) -> bool {
         let is_due = || {
-            self.cx.key_space.shards_with_reserved_ranges().len() == 0
+            self.cx.key_space.shards_with_snapshot_reservations().len() == 0
                 && !self.cx.key_space.garbage.is_in_grace_period()
         };
-        self.cx.key_space.garbage.ranges().next().is_some() || self.has_unowned_rows() && is_due()
+        self.cx.key_space.garbage.ranges().next().is_some() || self.needs_unowned_row_sweep() && is_due()
     }
 
     /// Returns whether the store may still hold rows that belong to no replica and whose key range is unknown. Such
     /// rows are deleted by a sweep over all keys that no replica owns. Returns false while any quarantined replica's
     /// range is unknown, because the sweep could not tell which keys that replica owns.
-    pub(super) fn has_unowned_rows(&self) -> bool {
+    pub(super) fn needs_unowned_row_sweep(&self) -> bool {
         let are_known =
             || self.replicas.all_quarantined().all(|(shard, _)| self.cx.key_space.range_of(shard).is_some());
         self.cx.key_space.garbage.unknown_bounds_range_count() > 0 && are_known()
@@ -231,7 +231,7 @@ impl Store {
             return Ok(());
         }
         let mut budget = CycleWorkBudget::with_bytes(self.cx.config.snapshot_chunk_bytes);
-        let unowned = if self.cx.key_space.garbage.has_only_unknown_bounds() {
+        let unowned = if self.cx.key_space.garbage.has_only_unlocated_garbage() {
             self.cx.key_space.unowned_ranges()
         } else {
             Vec::new()
@@ -239,7 +239,7 @@ impl Store {
         let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
         self.jobs
             .background_reads
-            .try_work_without_blocking(BackgroundWork::GarbageDeletion, rows, || {
+            .try_run_background_work(BackgroundWork::GarbageDeletion, rows, || {
                 self.cx.key_space.garbage.sweep(unowned, batch, &mut budget)
             })
             .map(drop)

@@ -37,7 +37,7 @@ pub struct OrphanedRange {
     pub former_replica: LeaderlessReplica,
     /// The encoded state machine of the replica that used to own these rows. A shard that is recovered from the rows
     /// takes over its counters and range tombstones.
-    pub encoded_machine: Bytes,
+    pub encoded_state_machine: Bytes,
 }
 
 impl OrphanedRange {
@@ -49,7 +49,7 @@ impl OrphanedRange {
             shard: machine.shard().clone(),
             last_log_term_and_index: group.last_applied_position(),
         };
-        OrphanedRange { former_replica, encoded_machine: machine.encode_metadata().into() }
+        OrphanedRange { former_replica, encoded_state_machine: machine.encode_metadata().into() }
     }
 
     pub fn range(&self) -> &KeyRange {
@@ -62,7 +62,7 @@ impl OrphanedRange {
         let shard = Shard { range, ..self.former_replica.shard.clone() };
         OrphanedRange {
             former_replica: LeaderlessReplica { shard, ..self.former_replica },
-            encoded_machine: self.encoded_machine.clone(),
+            encoded_state_machine: self.encoded_state_machine.clone(),
         }
     }
 }
@@ -99,7 +99,7 @@ impl OrphanedRanges {
 
     /// Returns descriptions of the first [`LeaderlessReplica::PER_HEARTBEAT_MAX`] orphaned ranges, for Prophet and for
     /// administrators.
-    pub fn range_reports(&self) -> Vec<LeaderlessReplica> {
+    pub fn former_replicas_to_report(&self) -> Vec<LeaderlessReplica> {
         self.by_start
             .values()
             .take(LeaderlessReplica::PER_HEARTBEAT_MAX)
@@ -159,7 +159,7 @@ impl OrphanedRanges {
 }
 
 /// Reads the orphaned ranges (rows that the store has kept from former replicas) from `view`, and describes each as the
-/// replica that it came from. See [`OrphanedRanges::range_reports`].
+/// replica that it came from. See [`OrphanedRanges::former_replicas_to_report`].
 pub fn stored_orphaned_ranges(view: &View) -> Result<Vec<LeaderlessReplica>, EngineError> {
-    Ok(OrphanedRanges::open(view)?.range_reports())
+    Ok(OrphanedRanges::open(view)?.former_replicas_to_report())
 }

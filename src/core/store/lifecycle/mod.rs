@@ -60,12 +60,12 @@ pub(super) struct ReplicaLifecycleState {
     /// For each shard whose replica was destroyed here, the lowest replica id that may still be created.
     min_replica_ids: BTreeMap<ShardId, ReplicaId>,
     /// Replicas that the next ready cycle creates on disk.
-    pub pending_creations: Vec<PendingCreation>,
+    pub pending_creations: Vec<ReplicaToCreate>,
     pub early_messages: EarlyMessages,
 }
 
 /// A replica that the next batch will create.
-pub(super) enum PendingCreation {
+pub(super) enum ReplicaToCreate {
     /// The first replica of a new shard. The shard starts empty, so the replica needs no snapshot.
     FirstReplicaOfShard(Shard),
     /// A replica that joins an existing shard, and has no data until its first snapshot.
@@ -92,24 +92,24 @@ impl Store {
     /// Writes the replicas whose creation was requested since the last ready cycle into `batch`.
     pub(super) fn write_pending_replicas(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for creation in std::mem::take(&mut self.replica_lifecycle.pending_creations) {
-            if let PendingCreation::FirstReplicaOfShard(shard) = &creation {
+            if let ReplicaToCreate::FirstReplicaOfShard(shard) = &creation {
                 // Do not create the replica until leftover rows are deleted, or the new, empty shard would serve them
                 // as its own. Prophet will repeat its order to create the replica.
                 self.cx.key_space.drop_orphaned_ranges(&shard.range, None, batch);
-                if self.has_unowned_rows() {
+                if self.needs_unowned_row_sweep() {
                     self.cx.key_space.garbage.end_grace_period();
                     continue;
                 }
                 self.destroy_stale_empty_replica(shard, batch);
             }
             match creation {
-                PendingCreation::FirstReplicaOfShard(Shard { id, .. })
-                | PendingCreation::AwaitingSnapshot { shard: id, .. }
+                ReplicaToCreate::FirstReplicaOfShard(Shard { id, .. })
+                | ReplicaToCreate::AwaitingSnapshot { shard: id, .. }
                     if self.replicas.get(id).is_some() => {}
                 // Another replica or a snapshot has taken the key range since the creation was ordered.
-                PendingCreation::FirstReplicaOfShard(shard)
+                ReplicaToCreate::FirstReplicaOfShard(shard)
                     if !self.cx.key_space.is_range_free(shard.id, &shard.range) => {}
-                PendingCreation::FirstReplicaOfShard(shard) => {
+                ReplicaToCreate::FirstReplicaOfShard(shard) => {
                     let replica = shard.peer_on(self.cx.store_id).expect("shard has a peer on this store").replica;
                     // The boundaries of a cluster's initial shards come from `initial-split-keys`. Pin them, so that
                     // they are never merged away automatically.
@@ -121,7 +121,7 @@ impl Store {
                     Group::write_initial_state(shard.id, replica, &shard.peers, &machine, batch)?;
                     self.create_replica_over_existing_rows(shard, None);
                 }
-                PendingCreation::AwaitingSnapshot { shard, replica, first_conf_ver } => {
+                ReplicaToCreate::AwaitingSnapshot { shard, replica, first_conf_ver } => {
                     Group::<KvMachine>::write_uninitialised(shard, replica, first_conf_ver, batch);
                     self.replicas.insert(shard, ReplicaState::Creating(Box::default()));
                 }
@@ -141,7 +141,10 @@ impl Store {
         let id = shard.id;
         self.jobs.incoming_snapshots.abort(id, &mut self.cx.key_space);
         self.cx.key_space.set_owner(id, &shard.range);
-        let state = ReplicaState::Creating(Box::new(ReplicaBeingCreated { shard: Some(shard), first_leader }));
+        let state = ReplicaState::Creating(Box::new(ReplicaBeingCreated {
+            shard: Some(shard),
+            initial_leadership: first_leader,
+        }));
         if self.replicas.get(id).is_some() {
             self.replicas.set_state(id, state);
         } else {
@@ -156,7 +159,7 @@ impl Store {
             let ReplicaState::Creating(creating) = self.replicas[shard].state() else {
                 unreachable!("replica is indexed as Creating")
             };
-            let first_leader = creating.first_leader;
+            let first_leader = creating.initial_leadership;
             let early = self.replica_lifecycle.early_messages.take(shard);
             self.open_replica(shard, view)?;
             self.with_group(shard, |group| {
@@ -200,7 +203,7 @@ impl Store {
         match opened?.and_then(|open| self.initial_replica_state(shard, open)) {
             Ok(state) => _ = self.replicas.set_state(shard, state),
             Err(ReplicaFault(reason)) => {
-                self.quarantine_unopened(shard, reason, view);
+                self.quarantine_unopened_replica(shard, reason, view);
                 return Ok(());
             }
         }
@@ -266,7 +269,7 @@ impl Store {
         let quarantined = QuarantinedReplica {
             reason,
             replica: group.replica(),
-            first_conf_ver: group.conf_ver_at_creation(),
+            conf_ver_at_creation: group.conf_ver_at_creation(),
             epoch_version: group.machine().map_or(0, |machine| machine.shard().epoch.version),
             peers: self.replicas.descriptor(shard).map(|shard| shard.peers.clone()).unwrap_or_default(),
             snapshot_staging_id: self.replicas.installing_mut(shard).map(|installing| installing.snapshot_staging_id),
@@ -314,7 +317,7 @@ impl Store {
     pub(super) fn destroy_removed_replicas(&mut self, batch: &mut Batch) -> Result<(), EngineError> {
         for shard in self.replicas.removed().collect::<BTreeSet<_>>() {
             // Keep a replica whose rows a recovery still needs, even if it has applied its own removal.
-            let must_keep = self.jobs.recoveries.needs_rows_of(shard);
+            let must_keep = self.jobs.quorum_loss_recoveries.needs_rows_of(shard);
             planted!(ReadAfterRemoval, let must_keep = {
                 // This bug is injected only to test the simulator's checks: keep the removed replica, and let it serve
                 // reads, until a newer replica replaces it.
@@ -386,7 +389,7 @@ impl Store {
         self.cx.key_space.convert_reservation_to_ownership(shard);
         match self.cx.key_space.release(shard) {
             Some(range) => self.cx.key_space.mark_as_garbage(shard, replica, range, batch),
-            None => self.cx.key_space.garbage.add_unknown_range(shard, replica, batch),
+            None => self.cx.key_space.garbage.add_replica_with_unknown_range(shard, replica, batch),
         }
         self.on_quarantine_changed();
         Ok(erased)
@@ -436,7 +439,7 @@ impl Store {
         self.jobs.incoming_snapshots.abort(shard, &mut self.cx.key_space);
         self.jobs.outgoing_snapshots.remove_shard(shard);
         self.jobs.splits.abort(shard, Refusal::unavailable(format!("the replica of {shard} is gone")), &mut self.cx);
-        self.jobs.ttls.remove_shard(shard);
+        self.jobs.ttl_scheduler.remove_shard(shard);
         self.jobs.watch_polls.mark_dirty(shard);
         replica.refuse_queued_requests(&mut self.cx);
         self.jobs.consistent_snapshots.fail_leadership_confirmations(shard, &mut self.cx.pending_output);
@@ -452,7 +455,7 @@ impl Store {
         // stop serving a quarantined replica, whose rows may be corrupt in those views too.
         if reason == RetireReason::Quarantined {
             self.jobs.consistent_snapshots.remove_shard(shard);
-            self.jobs.exports.abort_quarantined(shard, &mut self.cx.pending_output);
+            self.jobs.exports.abort_for_quarantined_replica(shard, &mut self.cx.pending_output);
         }
     }
 }

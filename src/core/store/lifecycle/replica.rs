@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The state of a shard as its leader last reported it to Prophet.
-pub struct LastHeartbeat {
+pub struct LastShardHeartbeat {
     /// The reported term, epoch and caught-up replicas. If the shard's current state differs, the next tick sends a
     /// heartbeat.
     pub reported_raft_state: (u64, Epoch, Vec<ReplicaId>),
@@ -56,7 +56,7 @@ pub struct Replica {
     pub member_epoch_versions: Option<BTreeMap<ReplicaId, u64>>,
     /// The highest epoch version seen in any peer's message while this replica had data. If that is above the
     /// replica's own version, the replica has missed a split or a merge.
-    pub max_peer_epoch_version: u64,
+    pub highest_peer_epoch_version: u64,
 }
 
 /// The period for which a shard's stats have not changed.
@@ -93,7 +93,7 @@ pub struct ReplicaBeingCreated {
     /// The shard descriptor, or `None` if the replica starts without data and waits for a snapshot.
     pub shard: Option<Shard>,
     /// How the replica becomes leader when it is opened, or `None` if it starts as a follower.
-    pub first_leader: Option<InitialLeadershipMode>,
+    pub initial_leadership: Option<InitialLeadershipMode>,
 }
 
 /// How a replica that a split created becomes the first leader of its new shard.
@@ -110,7 +110,7 @@ pub enum InitialLeadershipMode {
 pub struct OpenReplica {
     pub group: Group<KvMachine>,
     /// The shard's state as this replica last reported it in a heartbeat to Prophet. Only set on a leader.
-    pub last_heartbeat: Option<LastHeartbeat>,
+    pub last_heartbeat: Option<LastShardHeartbeat>,
 }
 
 /// The persisted record of a snapshot installation in progress, from which it resumes after a crash.
@@ -118,7 +118,7 @@ pub struct OpenReplica {
 pub struct SnapshotInstallRecord {
     /// The raft snapshot message. It is passed to raft once all of the snapshot's rows have been moved into the data
     /// table.
-    pub header: RaftMessage,
+    pub snapshot_message: RaftMessage,
     pub id: SnapshotId,
     /// The id under which the snapshot's rows are stored in the staging table.
     pub snapshot_staging_id: u64,
@@ -130,7 +130,7 @@ pub struct SnapshotInstallRecord {
     /// The key of the next row to move from the staging table to the data table. `None` starts at the first remaining
     /// one.
     #[serde(skip)]
-    pub next_key: Option<Vec<u8>>,
+    pub next_key_to_move: Option<Vec<u8>>,
 }
 
 /// A replica that was taken out of service because of corruption or a failed assertion.
@@ -141,7 +141,7 @@ pub struct QuarantinedReplica {
     pub replica: ReplicaId,
     /// The `conf_ver` of the first membership known to include the replica. A removal is honoured only if it has a
     /// higher one.
-    pub first_conf_ver: u64,
+    pub conf_ver_at_creation: u64,
     /// The epoch version of the replica's key range, or zero if unknown.
     pub epoch_version: u64,
     /// The members of the shard, or empty if they are unknown.
@@ -183,7 +183,7 @@ impl Replica {
             stats_when_unsplittable: None,
             idle_period: None,
             member_epoch_versions: None,
-            max_peer_epoch_version: 0,
+            highest_peer_epoch_version: 0,
         }
     }
 
@@ -235,7 +235,7 @@ impl Replica {
 
     /// Moves the key changes that the state machine applied in this ready cycle into the change histories for watches
     /// and backups. Returns `None` if there were none.
-    pub fn record_changes(&mut self) -> Option<AppendedChanges> {
+    pub fn move_changes_to_histories(&mut self) -> Option<AppendedChanges> {
         let changes = self.state.active_mut()?.group.machine_mut()?.take_watch_events();
         (changes.len() > 0).then(|| self.change_histories.append(self.shard, changes))
     }
@@ -243,7 +243,7 @@ impl Replica {
     /// Converts the error with which the raft group rejected a request into the error for the client.
     pub fn to_refusal(&self, refused: RejectionReason) -> Refusal {
         match self.group().and_then(shard_route_of) {
-            Some(local_route) => refusal(refused, local_route),
+            Some(local_route) => refusal_from_raft_rejection(refused, local_route),
             None => RefusalCause::NoSuchShard(self.shard).into(),
         }
     }
@@ -446,7 +446,7 @@ impl Replicas {
         let created = || {
             let Some(ReplicaState::Creating(creating)) = self.state(shard) else { return None };
             let shard = creating.shard.clone()?;
-            let leader = creating.first_leader.and_then(|_| shard.peer_on(store).copied());
+            let leader = creating.initial_leadership.and_then(|_| shard.peer_on(store).copied());
             Some(ShardRoute { shard, leader, term: 0 })
         };
         self.group(shard).and_then(shard_route_of).or_else(created)
@@ -461,11 +461,11 @@ impl Replicas {
     }
 }
 
-fn refusal(refused: RejectionReason, local_route: ShardRoute) -> Refusal {
+fn refusal_from_raft_rejection(refused: RejectionReason, local_route: ShardRoute) -> Refusal {
     match refused {
         RejectionReason::NotLeader => RefusalCause::NotLeader(Box::new(local_route)).into(),
         RejectionReason::Overloaded => Refusal::overloaded(refused.to_string()),
-        RejectionReason::Transferring
+        RejectionReason::TransferringLeadership
         | RejectionReason::ChangePending
         | RejectionReason::LeaderRemovesItself
         | RejectionReason::WouldLoseQuorum => Refusal::unavailable(refused.to_string()),

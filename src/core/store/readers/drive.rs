@@ -3,7 +3,7 @@
 //! jobs.
 
 use super::{
-    job::{ReadOutput, ReadQueue, ReadResult},
+    job::{ReadOutput, ReadQueueKind, ReadResult},
     prefetch,
 };
 use crate::{
@@ -16,13 +16,13 @@ use crate::{
 };
 
 /// The minimum bytes that prefetching one key loads into the caches: one disk page.
-const PAGE_BYTES: usize = 4096;
+const DISK_PAGE_BYTES: usize = 4096;
 
 impl Store {
     /// Makes the store hand its disk reads to background threads, so that ready cycles do not wait for the disk. The
     /// node must then run the read jobs that the store emits as [`Send::RunReadJob`] and [`Send::RunOffloadedScan`].
     pub fn enable_readers(&mut self) {
-        self.jobs.background_reads.enable(&self.cx.config, SCAN_BYTES_MAX.get() as u64);
+        self.jobs.background_reads.enable_reader_threads(&self.cx.config, SCAN_BYTES_MAX.get() as u64);
     }
 
     /// Suspends the read request `token`, whose read index is confirmed but which needs an uncached row of `view`, and
@@ -47,19 +47,21 @@ impl Store {
             };
             (ReadOutput::RequestPrefetched(shard, token), result)
         };
-        self.jobs.background_reads.submit(ReadQueue::ClientReadPrefetches, Some(shard), read).timeout_and_fallback =
-            Some((timeout, ReadOutput::ExpiredRequest(shard, token)));
+        self.jobs
+            .background_reads
+            .submit(ReadQueueKind::ClientReadPrefetches, Some(shard), read)
+            .timeout_and_fallback = Some((timeout, ReadOutput::ExpiredRequest(shard, token)));
         true
     }
 
     /// Starts a prefetch for the committed `entries` of `shard`, the first of which needs an uncached row of `view`.
-    pub(in crate::store) fn prefetch_entries(
+    pub(in crate::store) fn prefetch_for_committed_entries(
         &mut self,
         shard: ShardId,
         (miss, entries): (Box<CacheMiss>, Vec<bytes::Bytes>),
         view: &View,
     ) {
-        if self.throttle_entry_prefetch(shard) {
+        if self.delay_prefetch_if_flush_overdue(shard) {
             return;
         }
         self.jobs.background_reads.entry_prefetch_age_ticks.insert(shard, 0);
@@ -67,32 +69,35 @@ impl Store {
         // shards that are prefetching. A larger prefetch could evict pages from the cache before they are used, and
         // they would be read repeatedly.
         let keys_max = self.cx.config.response_bytes_max as usize
-            / PAGE_BYTES
+            / DISK_PAGE_BYTES
             / self.jobs.background_reads.entry_prefetch_age_ticks.len();
         let rows = view.prefetcher();
         let read = move || {
             (ReadOutput::EntryRowsPrefetched(shard), prefetch::prefetch_for_entries(&rows, &miss, &entries, keys_max))
         };
-        self.jobs.background_reads.submit(ReadQueue::CommittedEntries, Some(shard), read);
+        self.jobs.background_reads.submit(ReadQueueKind::CommittedEntries, Some(shard), read);
     }
 
     /// Starts a prefetch of about `bytes` of old log entries, which a follower of `shard` needs and which are not
     /// cached.
     pub(in crate::store) fn prefetch_log(&mut self, shard: ShardId, miss: Box<CacheMiss>, bytes: u64, view: &View) {
         let rows = view.prefetcher();
-        self.jobs.background_reads.submit(ReadQueue::Bulk, Some(shard), move || {
+        self.jobs.background_reads.submit(ReadQueueKind::Bulk, Some(shard), move || {
             (ReadOutput::LogEntriesPrefetched(shard), prefetch::prefetch_for_raft_log(&rows, &miss, bytes))
         });
     }
 
     /// Reads a page of `shard` from a pinned view, and sends the page. The read runs on a reader thread if reader
     /// threads are enabled.
-    pub(in crate::store) fn read_page(
+    pub(in crate::store) fn read_and_send_page(
         &mut self,
         shard: ShardId,
         read: impl FnOnce() -> ReadOutput + std::marker::Send + 'static,
     ) -> Result<(), EngineError> {
-        self.jobs.background_reads.read_page(shard, read).map_or(Ok(()), |output| self.handle_read_output(output))
+        self.jobs
+            .background_reads
+            .submit_or_run_page_read(shard, read)
+            .map_or(Ok(()), |output| self.handle_read_output(output))
     }
 
     /// Handles the result of a read job. An error is saved, and returned by the next ready cycle.

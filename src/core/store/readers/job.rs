@@ -15,7 +15,7 @@ use crate::{
 /// The queue in which a read job waits. The queues share the reader threads, but a backlog in one does not block the
 /// others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadQueue {
+pub enum ReadQueueKind {
     /// Jobs that prefetch the rows needed to serve the read requests of clients.
     ClientReadPrefetches,
     /// Jobs that prefetch the rows needed to apply committed raft entries.
@@ -29,12 +29,12 @@ pub enum ReadQueue {
 /// prefetch in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BackgroundWork {
-    Splits,
+    SplitScans,
     Merges,
     /// A new leader's scan for locks and TTLs.
     LockAndTtlScans,
     /// A leader's scan of its rows before it removes a voter that may hold the last intact copy of a value.
-    LastCopyChecks,
+    VoterRemovalScans,
     GarbageDeletion,
     /// The deletion of the staged rows of aborted snapshots.
     AbortedSnapshotCleanup,
@@ -64,7 +64,7 @@ type ReadJobFn = Box<dyn FnOnce() -> (ReadOutput, Result<(), EngineError>) + Sen
 /// [`Input::ReadJobFinished`](crate::store::Input::ReadJobFinished).
 pub struct ReadJob {
     /// The queue in which the job waits for a thread.
-    pub queue: ReadQueue,
+    pub queue: ReadQueueKind,
     shard: Option<ShardId>,
     /// For a job that serves a client request: the time left until the request times out, and the output to report
     /// instead of reading if the job waits in the queue for that long. `None` for other jobs.
@@ -81,7 +81,7 @@ pub struct ReadResult {
 }
 
 impl ReadJob {
-    pub(super) fn new(queue: ReadQueue, shard: Option<ShardId>, work: ReadJobFn) -> ReadJob {
+    pub(super) fn new(queue: ReadQueueKind, shard: Option<ShardId>, work: ReadJobFn) -> ReadJob {
         ReadJob { queue, shard, timeout_and_fallback: None, work }
     }
 

@@ -4,7 +4,7 @@
 //! - A page of a consistent snapshot or an export, and a chunk of a raft snapshot, depend only on a pinned view. The
 //!   job performs the whole read.
 //! - All other work needs the current state of the store, so it runs in a ready cycle with
-//!   [`BlockingMode::NonBlocking`]. On a cold row the work fails without changing anything, a job
+//!   [`ReadBlockingMode::NonBlocking`]. On a cold row the work fails without changing anything, a job
 //!   [prefetches](prefetch) the rows, and the work is retried. No result from another thread can therefore be stale.
 //!   Work that keeps missing eventually blocks on the disk, since the caches are evidently too small.
 //!
@@ -22,10 +22,10 @@ pub mod prefetch;
 
 use std::collections::BTreeMap;
 
-use self::job::{BackgroundWork, ReadJob, ReadOutput, ReadQueue};
+use self::job::{BackgroundWork, ReadJob, ReadOutput, ReadQueueKind};
 use super::StoreConfig;
 use crate::{
-    engine::{BlockingMode, EngineError, View},
+    engine::{EngineError, ReadBlockingMode, View},
     invariant::invariant,
     probe::probe,
     types::ShardId,
@@ -64,7 +64,7 @@ struct CacheMissState {
 }
 
 impl ReadJobScheduler {
-    fn enable(&mut self, config: &StoreConfig, page_bytes: u64) {
+    fn enable_reader_threads(&mut self, config: &StoreConfig, page_bytes: u64) {
         self.uses_reader_threads = true;
         self.pages_in_flight_max =
             ((config.response_bytes_max / page_bytes) as usize).clamp(1, CONCURRENT_PAGE_READS_MAX);
@@ -85,7 +85,7 @@ impl ReadJobScheduler {
     /// Queues `read` for a reader thread. An error of the read is attributed to `shard`.
     pub fn submit(
         &mut self,
-        queue: ReadQueue,
+        queue: ReadQueueKind,
         shard: Option<ShardId>,
         read: impl FnOnce() -> (ReadOutput, Result<(), EngineError>) + Send + 'static,
     ) -> &mut ReadJob {
@@ -102,13 +102,17 @@ impl ReadJobScheduler {
 
     /// Queues `read`, which reads one page of results, for a reader thread, and returns `None`. If reader threads are
     /// disabled, runs it on this thread instead and returns its output.
-    fn read_page(&mut self, shard: ShardId, read: impl FnOnce() -> ReadOutput + Send + 'static) -> Option<ReadOutput> {
+    fn submit_or_run_page_read(
+        &mut self,
+        shard: ShardId,
+        read: impl FnOnce() -> ReadOutput + Send + 'static,
+    ) -> Option<ReadOutput> {
         invariant!(self.has_room_for_page(), "over {} pages are read at once", self.pages_in_flight_max);
         if !self.uses_reader_threads {
             return Some(read());
         }
         self.pages_in_flight += 1;
-        self.submit(ReadQueue::Bulk, Some(shard), move || (read(), Ok(())));
+        self.submit(ReadQueueKind::Bulk, Some(shard), move || (read(), Ok(())));
         None
     }
 
@@ -125,7 +129,7 @@ impl ReadJobScheduler {
     /// `work` must return that error even if it has already processed some rows, because after
     /// `CONSECUTIVE_CACHE_MISSES_MAX` such errors in a row it is run with blocking reads. Without that fallback, each
     /// attempt would process only a row or two whenever a prefetch evicts its own rows from the cache.
-    pub fn try_work_without_blocking<T>(
+    pub fn try_run_background_work<T>(
         &mut self,
         kind: BackgroundWork,
         (view, end, bytes): (&View, &[u8], u64),
@@ -136,9 +140,9 @@ impl ReadJobScheduler {
         }
         let miss_count = self.cache_misses.remove(&kind).map_or(0, |missed| missed.consecutive_misses);
         let blocking_mode = if self.uses_reader_threads && miss_count < CONSECUTIVE_CACHE_MISSES_MAX {
-            BlockingMode::NonBlocking
+            ReadBlockingMode::NonBlocking
         } else {
-            BlockingMode::Blocking
+            ReadBlockingMode::Blocking
         };
         let miss = match blocking_mode.run_in_this_mode(work) {
             Err(EngineError::NotCached(miss)) => miss,
@@ -148,7 +152,7 @@ impl ReadJobScheduler {
         self.cache_misses.insert(kind, CacheMissState { consecutive_misses: miss_count + 1, is_prefetching: true });
         let rows = view.prefetcher();
         let end = end.to_vec();
-        self.submit(ReadQueue::Bulk, None, move || {
+        self.submit(ReadQueueKind::Bulk, None, move || {
             (ReadOutput::BackgroundWork(kind), prefetch::prefetch_for_background_work(&rows, kind, &miss, &end, bytes))
         });
         Ok(None)

@@ -26,7 +26,7 @@ pub fn prefetch_for_read(rows: &Prefetcher, op: &Op, page_bytes: usize) -> Resul
         // Prefetch one eighth more bytes than the page may hold, because its size limit does not count row headers.
         let bytes = page_bytes.min(bytes_max as usize);
         let limits = (rows_max as usize, bytes + bytes / 8);
-        rows.prefetch_range_in(scan_order_of(op), Table::Data, (&range.start, &range.end), limits, depth)
+        rows.prefetch_range_in_order(scan_order_of(op), Table::Data, (&range.start, &range.end), limits, depth)
     };
     ignore_non_fatal(|| match op {
         Op::Read(read) => rows.prefetch_keys(Table::Data, &[(&read.key, PrefetchDepth::WholeRow)]),
@@ -75,7 +75,7 @@ pub fn prefetch_after_cache_miss(
         (_, end) => (&miss.key[..], end.as_deref().unwrap_or_default()),
     };
     ignore_non_fatal(|| {
-        rows.prefetch_range_in(
+        rows.prefetch_range_in_order(
             scan_order_of(op),
             miss.table,
             range,
@@ -160,14 +160,16 @@ pub fn prefetch_for_background_work(
             BackgroundWork::Merges => {
                 rows.prefetch_range(miss.table, range, (usize::MAX, limits.1), PrefetchDepth::WholeRow)
             }
-            BackgroundWork::LastCopyChecks => rows.prefetch_range(miss.table, range, limits, PrefetchDepth::WholeRow),
+            BackgroundWork::VoterRemovalScans => {
+                rows.prefetch_range(miss.table, range, limits, PrefetchDepth::WholeRow)
+            }
             // Installing a raft snapshot first deletes the replica's old rows, and then moves the snapshot's rows out
             // of the staging table. Only the second step needs values, so prefetch whole rows only for the staging
             // table.
             BackgroundWork::SnapshotInstallations if miss.table == Table::Stage => {
                 rows.prefetch_range(miss.table, range, limits, PrefetchDepth::WholeRow)
             }
-            BackgroundWork::Splits
+            BackgroundWork::SplitScans
             | BackgroundWork::GarbageDeletion
             | BackgroundWork::AbortedSnapshotCleanup
             | BackgroundWork::SnapshotInstallations => {

@@ -43,7 +43,7 @@ use crate::{
     types::{Instant, KeyRange, ShardId, TraceEvent},
     wire::{
         ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotReply, ConsistentSnapshotStep, OperatorCommand,
-        RefusalCause, ShardViewRevision, ShardViewTime,
+        RefusalCause, ShardTtlClockReading, ShardViewRevision,
     },
 };
 
@@ -57,7 +57,7 @@ const WRITE_PAUSE_COOLDOWN_FACTOR: u32 = 9;
 
 /// The maximum number of locked keys that a consistent snapshot lists for each shard. If a shard has more, they are
 /// looked up in the snapshot's view of the storage engine.
-const LISTED_LOCKS_MAX: Threshold<usize> = threshold!("cut-locks", 256);
+const LISTED_LOCKS_PER_SHARD_MAX: Threshold<usize> = threshold!("cut-locks", 256);
 
 /// A pause of all writes on this store, during which it pins the view for a consistent snapshot.
 struct WritePause {
@@ -87,7 +87,7 @@ pub struct SnapshotShardView {
     /// The time on the shard's TTL clock when the view was pinned, in milliseconds.
     ttl_clock_millis: u64,
     /// An upper bound for the Unix time in milliseconds at which the shard's TTL clock read `ttl_clock_millis`, if
-    /// known. See [`ShardViewTime`].
+    /// known. See [`ShardTtlClockReading`].
     unix_millis: Option<u64>,
     /// The shard's revision when the read view was pinned. See [`ShardViewRevision`].
     revision: u64,
@@ -115,7 +115,7 @@ impl SnapshotShardView {
 pub struct QueuedPageRequest {
     ticket: Ticket,
     id: ConsistentSnapshotId,
-    step: ConsistentSnapshotStep,
+    requested_step: ConsistentSnapshotStep,
 }
 
 /// This store's part of a consistent snapshot: a pinned view, and the shards that are served from it.
@@ -126,7 +126,7 @@ struct PinnedSnapshot {
     pinned_at: Instant,
     /// The shards that become part of the snapshot if their raft logs do not change while writes are paused, and this
     /// store is then confirmed as their leader. `None` once the coordinator has ended the pause with `ResumeWrites`.
-    candidate_shards: Option<Vec<SnapshotShardView>>,
+    candidate_shard_views: Option<Vec<SnapshotShardView>>,
     /// The shards whose leadership is being confirmed, keyed by the token of the confirming read.
     awaiting_leader_confirmation: BTreeMap<u64, SnapshotShardView>,
     /// The shards that this store serves for the consistent snapshot, by start key. A shard is included only once a
@@ -163,7 +163,7 @@ pub struct ConsistentSnapshots {
     next_pause_allowed_at: Instant,
     /// Reserves the next write pause for an administrator's snapshot. Holds that snapshot's id, and the time until
     /// which other users' snapshots are rejected. Cleared when the snapshot reaches its `ResumeWrites` step.
-    admin_pause_reservation: Option<(ConsistentSnapshotId, Instant)>,
+    pause_reserved_for_admin: Option<(ConsistentSnapshotId, Instant)>,
     /// Until this time, all write pauses are reserved for the consistent snapshots that scans share
     /// ([`SnapshotPurpose::SharedByScans`]).
     reserved_for_scans_until: Instant,
@@ -216,7 +216,7 @@ impl ConsistentSnapshots {
     }
 
     /// Returns the key ranges that this store serves in a consistent snapshot.
-    pub fn served_ranges(&self, id: ConsistentSnapshotId) -> ConsistentSnapshotReply {
+    pub fn served_ranges_reply(&self, id: ConsistentSnapshotId) -> ConsistentSnapshotReply {
         self.pinned.get(&id).map_or(ConsistentSnapshotReply::NotFound, PinnedSnapshot::shard_ranges_reply)
     }
 
@@ -230,7 +230,7 @@ impl ConsistentSnapshots {
             more_locks_from: shard_view.more_locks_from.clone(),
         });
         let time_of = |shard_view: &SnapshotShardView| {
-            Some(ShardViewTime {
+            Some(ShardTtlClockReading {
                 shard: shard_view.shard,
                 shard_time_millis: shard_view.ttl_clock_millis,
                 ttl_base_unix_millis: shard_view.unix_millis?,
@@ -282,7 +282,7 @@ impl ConsistentSnapshots {
         cx: &Context,
     ) -> ConsistentSnapshotReply {
         if self.pinned.contains_key(&id) {
-            return self.served_ranges(id);
+            return self.served_ranges_reply(id);
         }
         let Some(original) = self.pinned.get(&shared) else { return ConsistentSnapshotReply::NotFound };
         if let Some(refusal) = self.check_view_limit(purpose, cx) {
@@ -293,14 +293,14 @@ impl ConsistentSnapshots {
             view: PinnedView::new(original.view.get()),
             purpose,
             pinned_at: cx.now,
-            candidate_shards: None,
+            candidate_shard_views: None,
             awaiting_leader_confirmation: BTreeMap::new(),
             shard_views: original.shard_views.clone(),
             resume_request_ticket: None,
             last_request_at: cx.now,
         };
         self.insert_pinned(id, copy, cx);
-        self.served_ranges(id)
+        self.served_ranges_reply(id)
     }
 
     fn insert_pinned(&mut self, id: ConsistentSnapshotId, snapshot: PinnedSnapshot, cx: &Context) {
@@ -331,7 +331,7 @@ impl ConsistentSnapshots {
         );
         invariant!(
             purpose == SnapshotPurpose::SharedByScans
-                || self.admin_pause_reservation.is_none_or(|(own, until)| own == snapshot_id || until <= now),
+                || self.pause_reserved_for_admin.is_none_or(|(own, until)| own == snapshot_id || until <= now),
             "consistent snapshot {snapshot_id} took a write pause reserved for an administrator"
         );
         self.write_pause = Some(WritePause {
@@ -357,7 +357,7 @@ impl ConsistentSnapshots {
 
     /// Returns the consistent snapshot whose write pause should have ended by `now`, which means that its timer was
     /// lost.
-    pub fn overdue_pause(&self, now: Instant) -> Option<ConsistentSnapshotId> {
+    pub fn snapshot_with_overdue_pause(&self, now: Instant) -> Option<ConsistentSnapshotId> {
         self.write_pause.as_ref().filter(|pause| pause.ends_at <= now).map(|pause| pause.snapshot_id)
     }
 
@@ -397,9 +397,9 @@ impl ConsistentSnapshots {
 
     /// Removes and returns this store's views of the shards that may become part of the consistent snapshot `id`.
     /// Called when the snapshot's coordinator sends `ResumeWrites` to end the write pause. Later calls return `None`.
-    pub fn take_candidate_shards(&mut self, id: ConsistentSnapshotId) -> Option<Vec<SnapshotShardView>> {
-        self.admin_pause_reservation.take_if(|(reserved_for, _)| *reserved_for == id);
-        self.pinned.get_mut(&id)?.candidate_shards.take()
+    pub fn take_candidate_shard_views(&mut self, id: ConsistentSnapshotId) -> Option<Vec<SnapshotShardView>> {
+        self.pause_reserved_for_admin.take_if(|(reserved_for, _)| *reserved_for == id);
+        self.pinned.get_mut(&id)?.candidate_shard_views.take()
     }
 
     /// Defers the response to a consistent snapshot's `ResumeWrites` request, which ends the write pause, until this
@@ -413,7 +413,7 @@ impl ConsistentSnapshots {
     ) -> Option<ConsistentSnapshotReply> {
         let snapshot = self.pinned.get_mut(&id).expect("consistent snapshot exists");
         assert!(
-            snapshot.candidate_shards.is_none() && snapshot.shard_views.is_empty(),
+            snapshot.candidate_shard_views.is_none() && snapshot.shard_views.is_empty(),
             "consistent snapshot {id} has shards before its Resume step"
         );
         snapshot.awaiting_leader_confirmation = confirming;
@@ -468,7 +468,7 @@ impl ConsistentSnapshots {
             let ttl_clock_millis = time_of(replica, pause.started_at)?.max(machine.shard_time_millis());
             let range = &machine.shard().range;
             let mut known = replica.locked_keys(range).cloned();
-            let locked_keys = known.by_ref().take(LISTED_LOCKS_MAX.get()).collect();
+            let locked_keys = known.by_ref().take(LISTED_LOCKS_PER_SHARD_MAX.get()).collect();
             // A new leader finds the locks taken under earlier leaders during its TTL scan of the shard's rows. Keys
             // that this scan has not reached may therefore have locks that are missing from `locked_keys`.
             let first_unscanned = ttls.first_key_awaiting_ttl_scan(replica).map(|key| key.max(&range.start));
@@ -489,7 +489,7 @@ impl ConsistentSnapshots {
             view: PinnedView::new(view),
             purpose: pause.purpose,
             pinned_at: cx.now,
-            candidate_shards: Some(candidates.collect()),
+            candidate_shard_views: Some(candidates.collect()),
             awaiting_leader_confirmation: BTreeMap::new(),
             shard_views: BTreeMap::new(),
             resume_request_ticket: None,
@@ -500,7 +500,7 @@ impl ConsistentSnapshots {
         self.insert_pinned(id, snapshot, cx);
         cx.pending_output
             .send_before_commit
-            .push(Send::ConsistentSnapshotResponse { ticket, reply: ConsistentSnapshotReply::Paused });
+            .push(Send::ConsistentSnapshotResponse { ticket, reply: ConsistentSnapshotReply::WritesPaused });
     }
 
     /// Queues a request for rows until the next ready cycle. Returns a rejection if the queue is full.
@@ -514,7 +514,7 @@ impl ConsistentSnapshots {
         if self.page_requests.len() >= queue_max {
             return Some(ConsistentSnapshotReply::RetryLater("too many page requests are queued".into()));
         }
-        self.page_requests.push_back(QueuedPageRequest { ticket, id, step });
+        self.page_requests.push_back(QueuedPageRequest { ticket, id, requested_step: step });
         None
     }
 
@@ -533,7 +533,7 @@ impl ConsistentSnapshots {
         view: Option<View>,
         out: &mut StoreReady,
     ) -> Option<SnapshotPageReadJob> {
-        let QueuedPageRequest { ticket, id, step } = request;
+        let QueuedPageRequest { ticket, id, requested_step: step } = request;
         let key = match &step {
             ConsistentSnapshotStep::ReadCommittedWrites(owner) => &owner.primary[..],
             ConsistentSnapshotStep::ReadPage { range, .. }
@@ -586,7 +586,7 @@ impl ConsistentSnapshots {
             }
             Ok(Err(EngineError::CorruptValue(key))) => match corrupt_values.corrupt_value_refusal(&key) {
                 refusal if refusal.cause == RefusalCause::ValueLost => {
-                    ConsistentSnapshotReply::Lost(refusal.to_string())
+                    ConsistentSnapshotReply::ValueLost(refusal.to_string())
                 }
                 refusal => ConsistentSnapshotReply::RetryLater(refusal.to_string()),
             },
@@ -608,7 +608,7 @@ impl ConsistentSnapshots {
         let expired = self.pinned.iter_mut().filter_map(|(id, snapshot)| {
             snapshot.view.tick();
             let timeout =
-                if snapshot.candidate_shards.is_some() { WRITE_PAUSE_IDLE_TIMEOUT } else { SNAPSHOT_IDLE_TIMEOUT };
+                if snapshot.candidate_shard_views.is_some() { WRITE_PAUSE_IDLE_TIMEOUT } else { SNAPSHOT_IDLE_TIMEOUT };
             // Release a snapshot for its age only if the disk is full. Its pinned view keeps disk space from being
             // reused, but a large backup legitimately needs its snapshot for a long time.
             (snapshot.view.is_expired() && is_disk_full || now.since(snapshot.last_request_at) > timeout).then_some(*id)
@@ -667,7 +667,7 @@ mod tests {
         let other = ConsistentSnapshotId(2);
         let pause = WritePause {
             snapshot_id,
-            purpose: SnapshotPurpose::User,
+            purpose: SnapshotPurpose::RequestedByUser,
             ticket: Some(Ticket(7)),
             must_pin_read_view_now: false,
             started_at: at(0),
@@ -680,7 +680,10 @@ mod tests {
 
         assert!(!snapshots.on_pause_timer(other, true) && !snapshots.on_pause_timer(snapshot_id, false));
         assert!(snapshots.end_write_pause(other, at(5), &mut out).is_empty() && snapshots.is_paused());
-        assert_eq!([snapshots.overdue_pause(at(9)), snapshots.overdue_pause(at(10))], [None, Some(snapshot_id)]);
+        assert_eq!(
+            [snapshots.snapshot_with_overdue_pause(at(9)), snapshots.snapshot_with_overdue_pause(at(10))],
+            [None, Some(snapshot_id)]
+        );
         assert!(snapshots.end_write_pause(snapshot_id, at(10), &mut out).is_empty() && !snapshots.is_paused());
         assert_eq!(snapshots.next_pause_allowed_at, at(100));
         assert_matches!(

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{consistent_snapshots::SnapshotPurpose, waiting::PendingDataRequest};
 use crate::{
-    engine::{BlockingMode, EngineError, View},
+    engine::{EngineError, ReadBlockingMode, View},
     planted,
     probe::probe,
     store::{Send, Store, Ticket, io::PageResponse, lifecycle::replica::Replica, readers::job::ReadOutput},
@@ -19,14 +19,14 @@ impl Store {
     fn restart_request(&mut self, request: PendingDataRequest) {
         self.cx.pending_requests.stop_counting_as_waiting(&request);
         let epoch_version = self.replicas.descriptor(request.shard).map_or(0, |here| here.epoch.version);
-        self.begin_or_refuse(request, epoch_version);
+        self.begin_or_refuse_request(request, epoch_version);
     }
 
     /// Reports locks that have been held for too long, and restarts the requests that waited for released keys.
     pub(in crate::store) fn process_pending_lock_work(&mut self, view: &View) -> Result<(), EngineError> {
         let mut failed = Vec::new();
         // Blocking is acceptable: these rows were written or read a moment ago, so they are likely cached.
-        let reports = BlockingMode::Blocking.run_in_this_mode(|| {
+        let reports = ReadBlockingMode::Blocking.run_in_this_mode(|| {
             self.jobs.lock_scheduler.take_overdue_lock_reports(&mut self.replicas, view, self.cx.now, &mut failed)
         })?;
         self.quarantine_all(failed);
@@ -82,10 +82,10 @@ impl Store {
         self.jobs.consistent_snapshots.keep_alive(id, self.cx.now);
         let reply = match step {
             ConsistentSnapshotStep::PauseWrites(length, true) => {
-                self.pause_for_snapshot(ticket, id, length, SnapshotPurpose::Admin)
+                self.pause_for_snapshot(ticket, id, length, SnapshotPurpose::RequestedByAdmin)
             }
             ConsistentSnapshotStep::PauseWrites(length, false) => {
-                self.pause_for_snapshot(ticket, id, length, SnapshotPurpose::User)
+                self.pause_for_snapshot(ticket, id, length, SnapshotPurpose::RequestedByUser)
             }
             ConsistentSnapshotStep::PauseForSharedSnapshot(length) => {
                 self.pause_for_snapshot(ticket, id, length, SnapshotPurpose::SharedByScans)
@@ -94,11 +94,12 @@ impl Store {
                 Some(self.jobs.consistent_snapshots.reserve_next_write_pause(&mut self.cx))
             }
             ConsistentSnapshotStep::CopySharedSnapshot { shared, is_admin } => {
-                let purpose = if is_admin { SnapshotPurpose::Admin } else { SnapshotPurpose::User };
+                let purpose =
+                    if is_admin { SnapshotPurpose::RequestedByAdmin } else { SnapshotPurpose::RequestedByUser };
                 Some(self.jobs.consistent_snapshots.copy_shared_snapshot(shared, id, purpose, &self.cx))
             }
             ConsistentSnapshotStep::ResumeWrites => self.resume_writes_after_snapshot(ticket, id),
-            ConsistentSnapshotStep::ListShardViews => Some(self.jobs.consistent_snapshots.served_ranges(id)),
+            ConsistentSnapshotStep::ListShardViews => Some(self.jobs.consistent_snapshots.served_ranges_reply(id)),
             ConsistentSnapshotStep::Release => {
                 self.end_write_pause(id);
                 self.jobs.consistent_snapshots.release(id, &mut self.cx.pending_output);
@@ -162,7 +163,7 @@ impl Store {
         ticket: Ticket,
         id: ConsistentSnapshotId,
     ) -> Option<ConsistentSnapshotReply> {
-        let Some(candidates) = self.jobs.consistent_snapshots.take_candidate_shards(id) else {
+        let Some(candidates) = self.jobs.consistent_snapshots.take_candidate_shard_views(id) else {
             return Some(ConsistentSnapshotReply::NotFound);
         };
         let mut confirming = BTreeMap::new();
@@ -180,8 +181,8 @@ impl Store {
                 continue;
             });
             let accepted = self.with_group(shard, |group| {
-                group.allow_direct_reads();
-                group.read(token, false)
+                group.allow_leadership_checks();
+                group.queue_linearizable_read(token, false)
             });
             self.cx.dirty_shards.insert(shard);
             if accepted == Some(Ok(())) {
@@ -202,7 +203,7 @@ impl Store {
             // A shard normally joins a consistent snapshot only if it has removed its expired keys. Skip that check on
             // a full disk, where they cannot be removed and a backup must still be possible.
             let has_no_space = self.has_no_space_for_entries();
-            let ttls = &self.jobs.ttls;
+            let ttls = &self.jobs.ttl_scheduler;
             let now = self.cx.now;
             let time_of = |replica: &Replica, arrived| {
                 let can_join = has_no_space || !ttls.may_show_expired_keys(replica, arrived);
@@ -217,7 +218,7 @@ impl Store {
             if let Some(page) =
                 self.jobs.consistent_snapshots.begin_page_read(request, pinned, &mut self.cx.pending_output)
             {
-                self.read_page(page.shard(), || ReadOutput::ConsistentSnapshotPage(page.read()))?;
+                self.read_and_send_page(page.shard(), || ReadOutput::ConsistentSnapshotPage(page.read()))?;
             }
         }
         Ok(())

@@ -18,7 +18,7 @@ use crate::{
     engine::{EngineError, View},
     invariant::invariant,
     probe::probe,
-    shard::NotOwned,
+    shard::KeyNotOwned,
     store::{
         Send, StoreConfig, StoreReady, Ticket, context::Context, corruption::CorruptionTracker, io::PageResponse,
         lifecycle::replica::Replicas, pinned_view::PinnedView, readers::ReadJobScheduler,
@@ -54,7 +54,7 @@ struct ActiveExport {
 #[derive(Default)]
 pub struct Exports {
     in_progress: BTreeMap<u64, ActiveExport>,
-    started_count: u64,
+    started_export_count: u64,
 }
 
 impl Exports {
@@ -65,7 +65,7 @@ impl Exports {
 
     /// Returns the id of the view that the next export will pin.
     pub fn next_view_id(&self, store: StoreId, incarnation: Incarnation) -> PinnedViewId {
-        PinnedViewId { store, incarnation, number: self.started_count + 1 }
+        PinnedViewId { store, incarnation, number: self.started_export_count + 1 }
     }
 
     /// Returns whether the view `view_id` is still pinned for an export on this store. The id's store and incarnation
@@ -98,7 +98,7 @@ impl Exports {
         if self.len() >= config.outgoing_snapshots_max.div_ceil(2) {
             return DataReply::Refused(Refusal::overloaded("too many exports are in progress on this store".into()));
         }
-        self.started_count += 1;
+        self.started_export_count += 1;
         let export = ActiveExport {
             shard,
             view: PinnedView::new(view),
@@ -106,7 +106,7 @@ impl Exports {
             ttl_base_unix_millis,
             pending_request: None,
         };
-        let before = self.in_progress.insert(self.started_count, export);
+        let before = self.in_progress.insert(self.started_export_count, export);
         assert!(before.is_none(), "duplicate export number");
         reply
     }
@@ -139,13 +139,13 @@ impl Exports {
     }
 
     /// Finds the first export that is waiting for a page to be read, and returns its number and its pinned view.
-    pub fn next_page_request(&self) -> Option<(u64, View)> {
+    pub fn next_export_awaiting_page(&self) -> Option<(u64, View)> {
         let (number, export) = self.in_progress.iter().find(|(_, export)| export.pending_request.is_some())?;
         Some((*number, export.view.get().clone()))
     }
 
     /// Takes the pending page request of the export `number`, and returns the job that reads that page from `view`.
-    /// Both arguments come from [`Self::next_page_request`].
+    /// Both arguments come from [`Self::next_export_awaiting_page`].
     pub fn begin_page_read(&mut self, number: u64, view: View, replicas: &Replicas, cx: &Context) -> ExportPageReadJob {
         let export = self.in_progress.get_mut(&number).expect("export has a pending page request");
         let ExportPageRequest { ticket, start_key, bytes_max } =
@@ -199,7 +199,7 @@ impl Exports {
             // The page contains a corrupt value, so refuse the request. Keep the export and its pinned read view, since
             // the router will request the page again.
             Ok(Err(EngineError::CorruptValue(key))) => return Ok(refused(corrupt_values.corrupt_value_refusal(&key))),
-            Ok(read) => read?.unwrap_or_else(|NotOwned| {
+            Ok(read) => read?.unwrap_or_else(|KeyNotOwned| {
                 DataReply::Refused(Refusal::invalid("the key is outside the exported shard".into()))
             }),
         };
@@ -243,7 +243,7 @@ impl Exports {
     }
 
     /// Ends the exports of `shard`, whose replica was quarantined, and rejects their pending requests.
-    pub fn abort_quarantined(&mut self, shard: ShardId, out: &mut StoreReady) {
+    pub fn abort_for_quarantined_replica(&mut self, shard: ShardId, out: &mut StoreReady) {
         let ended = self.in_progress.extract_if(.., |_, export| export.shard == shard);
         for ExportPageRequest { ticket, .. } in ended.filter_map(|(_, export)| export.pending_request) {
             out.reply(ticket, DataReply::Refused(Refusal::unavailable("the replica was quarantined".into())));

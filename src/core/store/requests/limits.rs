@@ -8,7 +8,7 @@ use crate::{
 
 /// A write counts as small, and gets extra headroom under overload, if its size is at most
 /// [`StoreConfig::pending_request_bytes_max`] divided by this.
-const SMALL_WRITE_SIZE_DIVISOR: usize = 1024;
+const SMALL_WRITES_PER_PENDING_LIMIT: usize = 1024;
 /// Small writes may exceed [`StoreConfig::pending_request_bytes_max`] by that limit divided by this value.
 const SMALL_WRITE_HEADROOM_DIVISOR: usize = 8;
 
@@ -22,7 +22,7 @@ pub fn check_load(op: &Op, pending: &PendingDataRequests, config: &StoreConfig) 
     // Raise the limit on pending bytes a little if this is a small write, so that large writes cannot fill the whole
     // limit and starve small ones.
     let limit = config.pending_request_bytes_max;
-    let limit = if op.bytes() <= limit / SMALL_WRITE_SIZE_DIVISOR {
+    let limit = if op.bytes() <= limit / SMALL_WRITES_PER_PENDING_LIMIT {
         limit + limit / SMALL_WRITE_HEADROOM_DIVISOR
     } else {
         limit
@@ -44,7 +44,7 @@ pub fn check_limits(op: &Op, config: &StoreConfig) -> Result<(), Refusal> {
     if let Op::Range(op) = op {
         // Do not apply the key length limit to range operations. A range may start just after a key of the maximum
         // length, which makes its start key one byte longer than the limit.
-        let is_empty = matches!(&**op, RangeOp::Merge(key) if key.is_empty())
+        let is_empty = matches!(&**op, RangeOp::MergeIntoLeftNeighbour(key) if key.is_empty())
             || matches!(&**op, RangeOp::ListForWatch { range, .. } | RangeOp::Delete(range) if !range.contains(&range.start));
         return if is_empty { Err(Refusal::invalid("the range or the key is empty".into())) } else { Ok(()) };
     }

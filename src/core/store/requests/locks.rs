@@ -60,7 +60,7 @@ impl Replica {
     fn leading_term_and_epoch_version(&self) -> Option<TermAndEpochVersion> {
         let group = self.group().filter(|group| group.is_leader())?;
         let machine = group.machine().filter(|own| !own.is_frozen())?;
-        Some(TermAndEpochVersion { term: group.leadership().1, epoch_version: machine.shard().epoch.version })
+        Some(TermAndEpochVersion { term: group.leader_and_term().1, epoch_version: machine.shard().epoch.version })
     }
 
     /// Returns whether `key` is in the shard's range, as this replica has applied it.
@@ -103,7 +103,7 @@ impl Replica {
             .map(|(key, _)| key)
     }
 
-    fn queue_mut(&mut self, key: &[u8]) -> Option<&mut LockQueue> {
+    fn lock_queue_mut(&mut self, key: &[u8]) -> Option<&mut LockQueue> {
         self.locks.as_mut()?.by_key.get_mut(key)
     }
 
@@ -149,7 +149,7 @@ impl Replica {
         let blocked_key = match &mut request.op {
             Op::Write(write) => Some(&write.key).filter(|key| is_blocked(key, None)).cloned(),
             Op::Txn(op) => match &**op {
-                op @ (TxnOp::Run(..) | TxnOp::RunSteps(_) | TxnOp::Commit(..)) => {
+                op @ (TxnOp::Run(..) | TxnOp::RunStepsNonAtomically(_) | TxnOp::Commit(..)) => {
                     op.keys().find(|key| is_blocked(key, None)).cloned()
                 }
                 TxnOp::Lock(lock_request) => {
@@ -173,7 +173,7 @@ impl Replica {
                     }
                     None
                 }
-                TxnOp::SettleMany(keys) => {
+                TxnOp::ApplyAndUnlockMany(keys) => {
                     keys.iter().for_each(|(key, (id, _))| self.on_release_proposed(key, *id, cx));
                     None
                 }
@@ -186,7 +186,7 @@ impl Replica {
 
     /// Records that transaction `id` is about to release `key`, and rejects its queued lock requests for that key.
     fn on_release_proposed(&mut self, key: &[u8], id: TxnId, cx: &mut Context) {
-        let Some(queue) = self.queue_mut(key) else { return };
+        let Some(queue) = self.lock_queue_mut(key) else { return };
         queue.lock.iter_mut().for_each(|lock| lock.is_releasing |= lock.owner.id == id);
         refuse_lock_requests_of(queue, id, cx);
     }
@@ -197,7 +197,7 @@ impl Replica {
     /// by deadline.
     fn refuse_coordinator_requests(&mut self, key: &[u8], id: TxnId, cx: &mut Context) {
         let is_overdue = |lock: &KnownLock| lock.owner.id == id && cx.now.since(lock.first_seen_at) >= OVERDUE_LOCK_AGE;
-        let Some(queue) = self.queue_mut(key).filter(|queue| queue.lock.as_ref().is_some_and(is_overdue)) else {
+        let Some(queue) = self.lock_queue_mut(key).filter(|queue| queue.lock.as_ref().is_some_and(is_overdue)) else {
             return;
         };
         let is_from_coordinator =
@@ -214,7 +214,7 @@ impl Replica {
     pub fn next_queued_write(&mut self, key: &Bytes) -> Option<PendingDataRequest> {
         let shard = self.shard;
         let queue =
-            self.queue_mut(key).filter(|queue| queue.lock.is_none() && queue.in_flight_lock_request.is_none())?;
+            self.lock_queue_mut(key).filter(|queue| queue.lock.is_none() && queue.in_flight_lock_request.is_none())?;
         let Some((_, write)) = queue.writes.pop_first() else {
             self.locks.as_mut()?.by_key.remove(key);
             return None;
@@ -230,7 +230,7 @@ impl Replica {
     /// write was taken from the queue by [`Self::next_queued_write`] and has been proposed, and will lock the key.
     pub fn block_queue_on(&mut self, key: &[u8], ticket: Ticket) {
         let shard = self.shard;
-        if let Some(queue) = self.queue_mut(key) {
+        if let Some(queue) = self.lock_queue_mut(key) {
             assert!(queue.in_flight_lock_request.is_none(), "{shard}: two lock requests for one key are in flight");
             queue.in_flight_lock_request = Some(ticket);
         }
@@ -306,7 +306,7 @@ impl LockScheduler {
         probe!(Transactions, request.op.is_read(), "a read waits for a held key");
         probe!(Transactions, !request.op.is_read(), "a write waits for a held key");
         cx.pending_requests.count_as_waiting(&request);
-        let queue = replica.queue_mut(&key).expect("queue was just created");
+        let queue = replica.lock_queue_mut(&key).expect("queue was just created");
         match request.op.is_read() {
             true => queue.reads.push(request),
             false => drop(queue.writes.insert((request.deadline, ticket), request)),
@@ -322,7 +322,8 @@ impl LockScheduler {
     #[inline]
     pub fn wake_queue_of(&mut self, replica: &mut Replica, request: &PendingDataRequest) {
         let RequestWaitState::DequeuedFromLockQueue(key) = &request.wait_state else { return };
-        if let Some(queue) = replica.queue_mut(key).filter(|queue| queue.in_flight_lock_request == Some(request.ticket))
+        if let Some(queue) =
+            replica.lock_queue_mut(key).filter(|queue| queue.in_flight_lock_request == Some(request.ticket))
         {
             queue.in_flight_lock_request = None;
             self.ready_queues.insert((request.shard, key.clone()));
@@ -401,7 +402,7 @@ impl LockScheduler {
         while let Some((shard, key)) = self.ready_queues.pop_first() {
             let Some(replica) = replicas.get_mut(shard) else { continue };
             replica.prune_stale_lock_queues(cx);
-            if let Some(queue) = replica.queue_mut(&key) {
+            if let Some(queue) = replica.lock_queue_mut(&key) {
                 return Some((shard, key, std::mem::take(&mut queue.reads)));
             }
         }
@@ -425,7 +426,7 @@ impl LockScheduler {
                 continue;
             }
             let Some(replica) = replicas.get_mut(shard) else { continue };
-            let Some(lock) = replica.queue_mut(&key).and_then(|queue| queue.lock.as_ref()) else { continue };
+            let Some(lock) = replica.lock_queue_mut(&key).and_then(|queue| queue.lock.as_ref()) else { continue };
             let owner = lock.owner.clone();
             let age = now.since(lock.first_seen_at);
             match ShardView::new(view, shard).row(&key) {
@@ -433,7 +434,7 @@ impl LockScheduler {
                 // Skip a locked key whose value is corrupt. Its lock will soon be checked again.
                 Err(EngineError::CorruptValue(_)) => {}
                 Err(error) => return Err(error),
-                Ok(Ok(row)) if row.lock().is_some_and(|lock| lock.owner == owner) => {
+                Ok(Ok(row)) if row.txn_lock().is_some_and(|lock| lock.owner == owner) => {
                     let lock = LongHeldLock { txn_id: owner.id, shard, age };
                     let new = OverdueTxnKeys { lock, owner: owner.clone(), keys: Vec::new() };
                     overdue.entry((shard, owner)).or_insert(new).keys.push(key);

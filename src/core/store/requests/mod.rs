@@ -25,7 +25,7 @@ use self::{
 };
 use super::{Send, Store, Ticket, change::absorb::precheck_absorb, panic_guard::catch_panic, tokens::InternalProposer};
 use crate::{
-    engine::{BlockingMode, EngineError},
+    engine::{EngineError, ReadBlockingMode},
     invariant::invariant,
     planted,
     probe::probe,
@@ -45,7 +45,7 @@ const ROUTES_PER_REFUSAL_MAX: Threshold<usize> = threshold!("routes-in-refusal",
 
 impl Store {
     pub(super) fn handle_request(&mut self, ticket: Ticket, request: DataRequest) {
-        let DataRequest { shard, epoch, timeout, op, is_local_read } = request;
+        let DataRequest { shard, epoch, timeout, op, is_stale_local_read: is_local_read } = request;
         let wait_state = if is_local_read && op.allows_follower_read() {
             RequestWaitState::LocalRead
         } else {
@@ -61,11 +61,11 @@ impl Store {
             wait_state,
         };
         if let Some(request) = self.throttle_or_pass(request, epoch.version) {
-            self.begin_or_refuse(request, epoch.version);
+            self.begin_or_refuse_request(request, epoch.version);
         }
     }
 
-    fn begin_or_refuse(&mut self, request: PendingDataRequest, epoch_version: u64) {
+    fn begin_or_refuse_request(&mut self, request: PendingDataRequest, epoch_version: u64) {
         let ticket = request.ticket;
         if let Err(refusal) = self.try_request(request, epoch_version) {
             self.cx.pending_output.reply(ticket, DataReply::Refused(refusal));
@@ -74,14 +74,14 @@ impl Store {
 
     fn try_request(&mut self, request: PendingDataRequest, epoch_version: u64) -> Result<(), Refusal> {
         let PendingDataRequest { ticket, shard, mut op, accepted_at, deadline, wait_state } = request;
-        deduct_wait_from_ttls(&mut op, self.jobs.ttls.elapsed(accepted_at, self.cx.now));
+        deduct_wait_from_ttls(&mut op, self.jobs.ttl_scheduler.elapsed_including_stall(accepted_at, self.cx.now));
         let min_version = op.min_version();
-        if min_version > self.cx.max_required_cluster_version {
-            self.cx.max_required_cluster_version = min_version;
+        if min_version > self.cx.required_cluster_version_max {
+            self.cx.required_cluster_version_max = min_version;
             self.cx
                 .pending_output
                 .trace_events
-                .push(TraceEvent::ClusterVersionRequired { version: self.cx.max_required_cluster_version });
+                .push(TraceEvent::ClusterVersionRequired { version: self.cx.required_cluster_version_max });
         }
         let is_late = deadline <= self.cx.now;
         if is_late {
@@ -152,7 +152,7 @@ impl Store {
         // which may have neither problem.
         if group.is_leader() {
             self.check_disk_space(&op, descriptor)?;
-            self.disk_state.corruption.check_write(&op)?;
+            self.disk_state.corruption.reject_write_needing_corrupt_value(&op)?;
         }
         check_load(&op, &self.cx.pending_requests, &self.cx.config)?;
         probe!(Routing, self.replicas.active(shard).is_none(), "a request reaches a replica that installs a snapshot");
@@ -171,7 +171,7 @@ impl Store {
                 );
             }
             Op::Range(op) => match &**op {
-                RangeOp::Merge(key) => {
+                RangeOp::MergeIntoLeftNeighbour(key) => {
                     let is_splitting = self.jobs.splits.is_splitting(shard);
                     return self.jobs.merges.merge_at(ticket, shard, key, is_splitting, &self.replicas, &self.cx);
                 }
@@ -184,7 +184,9 @@ impl Store {
                         None => self.begin_write(request, epoch_version),
                     }
                 }
-                RangeOp::Delete(_) | RangeOp::RaiseGeneration { .. } => self.begin_write(request, epoch_version),
+                RangeOp::Delete(_) | RangeOp::RaiseKeyVersionGeneration { .. } => {
+                    self.begin_write(request, epoch_version)
+                }
                 RangeOp::ListForWatch { .. } | RangeOp::CheckUnchanged(_) => self.begin_read(request),
             },
             op if op.is_read() => self.begin_read(request),
@@ -237,11 +239,12 @@ impl Store {
             );
         }
         if let Op::Write(write) = &op
-            && let Some(expiry) = self.jobs.ttls.expiry_blocking_write(&mut self.replicas[shard], write, &self.cx)?
+            && let Some(expiry) =
+                self.jobs.ttl_scheduler.expiry_blocking_write(&mut self.replicas[shard], write, &self.cx)?
         {
-            self.propose_removal(shard, vec![(write.key.clone(), expiry)]);
+            self.propose_expired_key_removal(shard, vec![(write.key.clone(), expiry)]);
         }
-        let shard_time_millis = self.timestamp_for(shard, &op)?;
+        let shard_time_millis = self.ttl_timestamp_for(shard, &op)?;
         let proposal = ProposalContext {
             epoch_version,
             value_bytes_max: self.cx.config.value_bytes_max as u64,
@@ -278,7 +281,7 @@ impl Store {
     }
 
     /// Returns the timestamp from the shard's TTL clock to put into the command for `op`, or zero if it needs none.
-    fn timestamp_for(&mut self, shard: ShardId, op: &Op) -> Result<u64, RejectionReason> {
+    fn ttl_timestamp_for(&mut self, shard: ShardId, op: &Op) -> Result<u64, RejectionReason> {
         if self.replicas[shard].needs_ttl_timestamp(op) { self.proposal_timestamp(shard) } else { Ok(0) }
     }
 
@@ -295,8 +298,8 @@ impl Store {
             is_local || self.replicas.group(shard).is_some_and(|group| self.was_destroyed(shard, group.replica()))
         });
         let accepted = self.with_group(shard, |group| {
-            group.allow_direct_reads();
-            if is_local { group.queue_stale_read(token) } else { group.read(token, may_ask_leader) }
+            group.allow_leadership_checks();
+            if is_local { group.queue_stale_read(token) } else { group.queue_linearizable_read(token, may_ask_leader) }
         });
         accepted.unwrap_or(Err(RejectionReason::NotLeader))?;
         self.cx.dirty_shards.insert(shard);
@@ -321,14 +324,17 @@ impl Store {
     }
 
     /// Handles the outcome of a proposal, and returns the response if a request is waiting for it.
-    pub(super) fn handle_outcome(&mut self, token: u64, outcome: ProposalOutcome<Reply>) -> Option<Send> {
+    pub(super) fn handle_proposal_outcome(&mut self, token: u64, outcome: ProposalOutcome<Reply>) -> Option<Send> {
         self.jobs.is_tombstone_sweep_due |= matches!(outcome, ProposalOutcome::Applied(Reply::RangeDeleted { .. }));
         let Some(request) = self.cx.pending_requests.remove(token) else {
             let (shard, proposer) = self.cx.proposal_tokens.take(token)?;
             match proposer {
-                InternalProposer::KeyExpiry => {
-                    self.jobs.ttls.on_removal_outcome(&mut self.replicas[shard], token, &outcome, &self.cx)
-                }
+                InternalProposer::KeyExpiry => self.jobs.ttl_scheduler.on_remove_expired_outcome(
+                    &mut self.replicas[shard],
+                    token,
+                    &outcome,
+                    &self.cx,
+                ),
                 InternalProposer::ClockUpdate => self.replicas[shard].ttl.on_clock_update_outcome(&outcome),
                 InternalProposer::Split => self.jobs.splits.on_proposal_outcome(shard, token, &outcome, &mut self.cx),
                 InternalProposer::FreezeForMerge => {
@@ -361,16 +367,16 @@ impl Store {
                 let replica = &mut self.replicas[shard];
                 self.jobs.lock_scheduler.on_txn_applied(replica, &request, &response, released_keys, &mut self.cx);
                 for (key, expiry) in expiries {
-                    self.jobs.ttls.record_expiry(replica, key, expiry, &self.cx);
+                    self.jobs.ttl_scheduler.record_expiry(replica, key, expiry, &self.cx);
                 }
                 response.into()
             }
             ProposalOutcome::Applied(Reply::Written(written, expiry, bucket_expiry)) => {
                 if let Some((bucket, expiry)) = bucket_expiry.map(|boxed| *boxed) {
-                    self.jobs.ttls.record_expiry(&mut self.replicas[shard], bucket, expiry, &self.cx);
+                    self.jobs.ttl_scheduler.record_expiry(&mut self.replicas[shard], bucket, expiry, &self.cx);
                 }
                 if let Some(expiry) = expiry {
-                    self.jobs.ttls.record_expiry(
+                    self.jobs.ttl_scheduler.record_expiry(
                         &mut self.replicas[shard],
                         Bytes::copy_from_slice(op.key()),
                         expiry,
@@ -391,7 +397,7 @@ impl Store {
             ProposalOutcome::Applied(Reply::SplitPrepared | Reply::Expired(_)) => {
                 DataReply::OutcomeUnknown("the write's log position was taken by another command".into())
             }
-            ProposalOutcome::Applied(Reply::EntryBudgetExceeded) => DataReply::Refused(Refusal::overloaded(
+            ProposalOutcome::Applied(Reply::EntryRowBudgetExceeded) => DataReply::Refused(Refusal::overloaded(
                 "other transactions in the same log entry copy too many large values".into(),
             )),
             ProposalOutcome::Applied(Reply::KeyIsBusy(busy)) => {
@@ -420,8 +426,8 @@ impl Store {
     /// Adds the current Unix time, as derived from the shard's TTL clock, to `txn_reply` if it is the response to a
     /// transaction's read. Redis Lua scripts that run in the transaction use it as the current time.
     fn attach_unix_time_to_reply(&mut self, shard: ShardId, txn_reply: &mut TxnReply) {
-        if self.cx.cluster_version >= ClusterVersion::SAFE_DEFAULTS && matches!(txn_reply, TxnReply::ObservedKeys(_)) {
-            let unix_time = self.jobs.ttls.wall_time(&self.replicas[shard], &self.cx);
+        if self.cx.cluster_version >= ClusterVersion::RELEASE_0_2_0 && matches!(txn_reply, TxnReply::ObservedKeys(_)) {
+            let unix_time = self.jobs.ttl_scheduler.wall_time(&self.replicas[shard], &self.cx);
             if unix_time > 0 {
                 txn_reply.set_unix_time(unix_time);
             }
@@ -455,8 +461,13 @@ impl Store {
         // rejected permanently, since it would panic on another store too.
         let leader_time = || self.cx.pending_requests.leader_clock_millis(token);
         let is_disk_full = self.has_no_space_for_entries();
-        let ttl_timestamps =
-            self.jobs.ttls.ttl_times_for_read(&self.replicas[shard], request, leader_time, is_disk_full, self.cx.now);
+        let ttl_timestamps = self.jobs.ttl_scheduler.ttl_timestamps_for_read(
+            &self.replicas[shard],
+            request,
+            leader_time,
+            is_disk_full,
+            self.cx.now,
+        );
         let waited_for_txn = if let RequestWaitState::WaitedFor(id) = wait_state { Some(*id) } else { None };
         planted!(ReadLocallyDuringInstall, keep unguarded = ShardView::new(rows.view, shard));
         planted!(ReadLocallyDuringInstall if *wait_state == RequestWaitState::LocalRead, let rows = {
@@ -472,13 +483,13 @@ impl Store {
         let export_view_id = self.jobs.exports.next_view_id(self.cx.store_id, self.cx.incarnation);
         let replica = &self.replicas[shard];
         let context = ReadContext { replica, export_view_id, ttl_timestamps, waited_for_txn };
-        let own = replica.group().filter(|_| is_view_current).and_then(Group::applied_machine);
+        let own = replica.group().filter(|_| is_view_current).and_then(Group::applied_index_and_machine);
         let known = own.map(|(applied, machine)| rows.with_preloaded_machine(applied, machine)).transpose()?;
         // If the rows of this read were already prefetched twice, block on the disk instead of prefetching again: the
         // caches may be too small to hold all rows of a long result page.
         let may_block =
             !self.jobs.background_reads.uses_reader_threads() || self.cx.pending_requests.prefetch_count(token) >= 2;
-        let blocking_mode = if may_block { BlockingMode::Blocking } else { BlockingMode::NonBlocking };
+        let blocking_mode = if may_block { ReadBlockingMode::Blocking } else { ReadBlockingMode::NonBlocking };
         let read =
             catch_panic(|| blocking_mode.run_in_this_mode(|| read(known.as_ref().unwrap_or(rows), op, &context)))
                 .unwrap_or_else(|fault| Ok(Ok(DataReply::Refused(Refusal::new(RefusalCause::Panicked, fault.0)))));
@@ -513,8 +524,10 @@ impl Store {
         }
         probe!(
             Routing,
-            matches!(read, Ok(DataReply::Done(OpResult::Found(Some(FoundValue { millis_left: Some(_), .. }), _))))
-                && self.cx.pending_requests.leader_clock_millis(token).is_some(),
+            matches!(
+                read,
+                Ok(DataReply::Done(OpResult::Found(Some(FoundValue { remaining_ttl_millis: Some(_), .. }), _)))
+            ) && self.cx.pending_requests.leader_clock_millis(token).is_some(),
             "a follower answers a read with the rest of a lifetime"
         );
         if self.cx.traces_requests

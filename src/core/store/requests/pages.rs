@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::read::{SCAN_BYTES_MAX, read_export_page};
 use crate::{
     engine::{EngineError, View},
-    shard::{NotOwned, PointInTimeValue, ReadCheckedRow, ShardView},
+    shard::{KeyNotOwned, PointInTimeValue, ReadCheckedRow, ShardView},
     store::{
         Ticket,
         panic_guard::{ReplicaFault, catch_panic},
@@ -69,7 +69,10 @@ fn read_snapshot_step(
 ) -> Result<ConsistentSnapshotReply, EngineError> {
     let reply = match step {
         ConsistentSnapshotStep::ReadCommittedWrites(owner) => shard.row(&owner.primary)?.map(|row| {
-            let effects = row.lock().filter(|lock| lock.owner == *owner).and_then(|lock| lock.unapplied_writes.clone());
+            let effects = row
+                .txn_lock()
+                .filter(|lock| lock.owner == *owner)
+                .and_then(|lock| lock.unapplied_secondary_writes.clone());
             let effects = effects.unwrap_or_default();
             *bytes = effects
                 .iter()
@@ -123,7 +126,7 @@ fn read_snapshot_step(
                 page.rows.extend(snapshot_row(key, row, ttl_clock_millis, bytes));
             }
             if page.next_page_cursor.as_ref() == keys.first() {
-                Err(NotOwned)
+                Err(KeyNotOwned)
             } else {
                 Ok(ConsistentSnapshotReply::Page(page))
             }
@@ -164,7 +167,7 @@ fn snapshot_row(
     *bytes += key.len() + content.as_ref().map_or(0, |found| found.value.len());
     Some(ConsistentSnapshotRow {
         key: key.clone(),
-        value_and_ttl_millis: content.map(|found| (found.value, found.millis_left)),
+        value_and_ttl_millis: content.map(|found| (found.value, found.remaining_ttl_millis)),
         write_lock: pending_writer,
     })
 }
@@ -184,7 +187,7 @@ pub struct ExportPageReadJob {
 pub struct ExportPageResult {
     pub(super) ticket: Ticket,
     pub(super) pinned_view_id: PinnedViewId,
-    pub(super) reply: ResultOrPanic<Result<DataReply, NotOwned>>,
+    pub(super) reply: ResultOrPanic<Result<DataReply, KeyNotOwned>>,
 }
 
 impl ExportPageReadJob {

@@ -52,7 +52,7 @@ struct PendingPoll {
     watched_ranges_by_shard: Vec<WatchedShardRange>,
     deadline: Instant,
     bytes_max: usize,
-    allows_followers: bool,
+    allows_follower_reads: bool,
 }
 
 /// The long-poll watch requests that are waiting for changes.
@@ -138,7 +138,12 @@ impl PendingWatchPolls {
         parts.sort_by_key(|part| part.shard);
         let deadline = cx.now + wait_timeout.min(LONG_POLL_WAIT_MAX);
         let bytes_max = SCAN_BYTES_MAX.get().min(bytes_max as usize);
-        let mut poll = PendingPoll { watched_ranges_by_shard: parts, deadline, bytes_max, allows_followers };
+        let mut poll = PendingPoll {
+            watched_ranges_by_shard: parts,
+            deadline,
+            bytes_max,
+            allows_follower_reads: allows_followers,
+        };
         if wait_timeout.is_zero()
             || !unknown.is_empty()
             || !poll
@@ -168,7 +173,7 @@ impl PendingWatchPolls {
                 let mut poll = self.by_ticket.remove(&ticket).expect("indexed poll exists");
                 let first = poll.watched_ranges_by_shard.partition_point(|part| part.shard < shard);
                 let mut own = poll.watched_ranges_by_shard[first..].iter_mut().take_while(|part| part.shard == shard);
-                match own.all(|part| sources.advance_revision_if_unchanged(part, poll.allows_followers)) {
+                match own.all(|part| sources.advance_revision_if_unchanged(part, poll.allows_follower_reads)) {
                     true => drop(self.by_ticket.insert(ticket, poll)),
                     false => self.respond(ticket, poll, sources, out),
                 }
@@ -269,7 +274,7 @@ impl<'a> WatchHistorySources<'a> {
     /// changes, and the watcher learns the reason from its next request.
     fn collect_changes(
         &self,
-        PendingPoll { watched_ranges_by_shard: mut parts, bytes_max, allows_followers, .. }: PendingPoll,
+        PendingPoll { watched_ranges_by_shard: mut parts, bytes_max, allows_follower_reads: allows_followers, .. }: PendingPoll,
     ) -> Vec<SpanUpdate> {
         // Start with a different one of the watched key ranges each time, so that a busy shard cannot always use up the
         // response's byte budget before the other shards get their turn.
@@ -292,7 +297,7 @@ impl<'a> WatchHistorySources<'a> {
                         revision = change.revision - 1;
                         break;
                     }
-                    bytes += size_of::<ChangeEvent>() + change.bytes();
+                    bytes += size_of::<ChangeEvent>() + change.key_and_value_bytes();
                     changes.push(change);
                 }
             }

@@ -25,7 +25,7 @@ const CONCURRENT_TOMBSTONE_SWEEPS_MAX: Threshold<usize> = threshold!("sweeps", 2
 
 /// How much of a requested key range one `DeleteRange` command may delete, given the keys that transactions have
 /// locked.
-enum DeletablePrefix {
+enum DeletableSubrange {
     /// The command may delete the keys in this range, as far as they lie within the shard. The range starts where the
     /// requested one does, and ends early at the first key that is or may be locked.
     UnlockedRange(KeyRange),
@@ -56,21 +56,22 @@ impl Store {
         let op = if let Op::Range(op) = &request.op { Some(&**op) } else { None };
         let command = match op {
             None => Command::PinStartBoundary { epoch_version },
-            Some(RangeOp::AbsorbRightNeighbour { right, .. }) => {
-                Command::Absorb { time: self.timestamp_for(shard, &request.op)?, right: Box::new(right.clone()) }
-            }
+            Some(RangeOp::AbsorbRightNeighbour { right, .. }) => Command::AbsorbRightNeighbour {
+                time: self.ttl_timestamp_for(shard, &request.op)?,
+                right: Box::new(right.clone()),
+            },
             Some(RangeOp::Delete(range)) => match self.deletable_prefix(shard, range) {
-                DeletablePrefix::UnlockedRange(range) => Command::DeleteRange { epoch_version, range },
-                DeletablePrefix::FirstKeyLocked => {
+                DeletableSubrange::UnlockedRange(range) => Command::DeleteRange { epoch_version, range },
+                DeletableSubrange::FirstKeyLocked => {
                     self.cx.pending_output.reply(ticket, RangeReply::Locked(range.start.clone().into()).into());
                     return Ok(());
                 }
-                DeletablePrefix::LocksNotYetScanned => return Err(RejectionReason::Overloaded),
+                DeletableSubrange::LocksNotYetScanned => return Err(RejectionReason::Overloaded),
             },
-            Some(&RangeOp::RaiseGeneration { generation, .. }) => {
+            Some(&RangeOp::RaiseKeyVersionGeneration { generation, .. }) => {
                 Command::RaiseKeyVersionGeneration { epoch_version, generation }
             }
-            Some(RangeOp::ListForWatch { .. } | RangeOp::CheckUnchanged(_) | RangeOp::Merge(_)) => {
+            Some(RangeOp::ListForWatch { .. } | RangeOp::CheckUnchanged(_) | RangeOp::MergeIntoLeftNeighbour(_)) => {
                 unreachable!("List, Check and Merge are not proposed here")
             }
         };
@@ -84,10 +85,10 @@ impl Store {
         Ok(())
     }
 
-    fn deletable_prefix(&self, shard: ShardId, range: &KeyRange) -> DeletablePrefix {
-        let first_unscanned = self.jobs.ttls.first_key_awaiting_ttl_scan(&self.replicas[shard]);
+    fn deletable_prefix(&self, shard: ShardId, range: &KeyRange) -> DeletableSubrange {
+        let first_unscanned = self.jobs.ttl_scheduler.first_key_awaiting_ttl_scan(&self.replicas[shard]);
         if first_unscanned.is_some_and(|first_unscanned| *first_unscanned <= *range.start) {
-            return DeletablePrefix::LocksNotYetScanned;
+            return DeletableSubrange::LocksNotYetScanned;
         }
         let proposed = self.cx.pending_requests.ops_of(shard).filter_map(|op| {
             let Op::Txn(op) = op else { return None };
@@ -99,8 +100,8 @@ impl Store {
         let end = locked.into_iter().chain(first_unscanned).filter(|key| range.contains(key)).min();
         probe!(RangeDeletions, end.is_some(), "the deletion of a range ends before a held key");
         match end {
-            Some(end) if *end == *range.start => DeletablePrefix::FirstKeyLocked,
-            _ => DeletablePrefix::UnlockedRange(KeyRange {
+            Some(end) if *end == *range.start => DeletableSubrange::FirstKeyLocked,
+            _ => DeletableSubrange::UnlockedRange(KeyRange {
                 start: range.start.clone(),
                 end: end.unwrap_or(&range.end).to_vec(),
             }),

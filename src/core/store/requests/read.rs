@@ -6,8 +6,8 @@ use crate::{
     engine::EngineError,
     planted,
     shard::{
-        self, BlockingLock, LinearizableKeyState, LinearizableReadBounds, NotOwned, Page, ReadBlocker, ShardView,
-        VersionedValue,
+        self, BlockingLock, KeyNotOwned, LinearizableReadBounds, LinearizableReadOutcome, ReadBlocker, ScannedPage,
+        ShardView, VersionedValue,
     },
     store::lifecycle::replica::Replica,
     threshold::{Threshold, threshold},
@@ -31,7 +31,7 @@ pub struct TtlReadTimestamps {
     pub expiry_cutoff: u64,
     /// An export may start only once the replica has applied a log entry with at least this timestamp, which is a time
     /// on the shard's TTL clock. An export that started from an earlier state could show keys that have expired.
-    pub export_ttl_clock_millis_min: u64,
+    pub export_start_millis_min: u64,
 }
 
 /// What a store needs to serve a read, apart from the rows themselves: the replica, the times for evaluating TTLs, and
@@ -46,7 +46,7 @@ pub struct ReadContext<'a> {
 }
 
 /// Returns the row and byte limits of a page: the requested ones, with the bytes capped at [`SCAN_BYTES_MAX`].
-pub(super) fn page_limits(rows_max: u32, bytes_max: u32) -> (usize, usize) {
+pub(super) fn clamp_page_limits(rows_max: u32, bytes_max: u32) -> (usize, usize) {
     (rows_max as usize, (bytes_max as usize).min(SCAN_BYTES_MAX.get()))
 }
 
@@ -61,13 +61,13 @@ pub fn read(shard: &ShardView, op: &Op, context: &ReadContext) -> Result<Result<
             shard,
             range,
             *order,
-            page_limits(*rows_max, *bytes_max),
+            clamp_page_limits(*rows_max, *bytes_max),
             bounds,
             (*detail, times.ttl_clock_millis.unwrap_or(0)),
             *is_verifiable,
         )?
         .map(DataReply::Done),
-        Op::Export { .. } if shard.shard_time_millis()? < times.export_ttl_clock_millis_min => {
+        Op::Export { .. } if shard.shard_time_millis()? < times.export_start_millis_min => {
             Err(ReadBlocker::Expired(Vec::new()))
         }
         Op::Export { from, bytes_max, wants_ttls, .. } => {
@@ -78,7 +78,7 @@ pub fn read(shard: &ShardView, op: &Op, context: &ReadContext) -> Result<Result<
                 export_view_id,
                 wants_ttls.then_some(times.ttl_clock_millis.unwrap_or(0)),
             )?;
-            page.map_err(|NotOwned| ReadBlocker::KeyNotInShard)
+            page.map_err(|KeyNotOwned| ReadBlocker::KeyNotInShard)
         }
         Op::Txn(op) => {
             let (TxnOp::Read(keys) | TxnOp::ReadWithUnixTime(keys)) = &**op else {
@@ -88,8 +88,9 @@ pub fn read(shard: &ShardView, op: &Op, context: &ReadContext) -> Result<Result<
                 return Ok(Err(ReadBlocker::KeyNotInShard));
             };
             let time = times.ttl_clock_millis.unwrap_or(0).max(shard.shard_time_millis()?);
-            let has_ttl =
-                |observed: &ObservedKey| observed.found_value.as_ref().is_some_and(|found| found.millis_left.is_some());
+            let has_ttl = |observed: &ObservedKey| {
+                observed.found_value.as_ref().is_some_and(|found| found.remaining_ttl_millis.is_some())
+            };
             match shard::read_for_txn(shard, keys, newest, (time, times.expiry_cutoff))? {
                 Ok(observed) if times.ttl_clock_millis.is_none() && observed.iter().any(has_ttl) => {
                     Err(ReadBlocker::LeaderClockUnknown)
@@ -105,7 +106,7 @@ pub fn read(shard: &ShardView, op: &Op, context: &ReadContext) -> Result<Result<
             let RangeOp::ListForWatch { range, rows_max, bytes_max } = &**op else {
                 unreachable!("range operation is not a read")
             };
-            let limits = page_limits(*rows_max, *bytes_max);
+            let limits = clamp_page_limits(*rows_max, *bytes_max);
             shard::list_for_watch(
                 shard,
                 range,
@@ -125,7 +126,7 @@ pub fn read(shard: &ShardView, op: &Op, context: &ReadContext) -> Result<Result<
 fn has_no_changes(span: &RevisionSpan, replica: &Replica) -> bool {
     let has_keys = replica.machine().is_some_and(|newest| newest.shard().range.covers(&span.range));
     let history = replica.change_histories.for_watches.as_ref();
-    has_keys && history.is_some_and(|history| history.has_no_changes(&span.range, span.revision))
+    has_keys && history.is_some_and(|history| history.is_known_unchanged_after(&span.range, span.revision))
 }
 
 fn read_key(
@@ -137,14 +138,14 @@ fn read_key(
     let times = context.ttl_timestamps;
     let bounds = LinearizableReadBounds { expiry_cutoff: times.expiry_cutoff, waited_for_txn: context.waited_for_txn };
     planted!(FollowerReadsPastLock if context.replica.group().is_some_and(|group| !group.is_leader()), let bounds = {
-        LinearizableReadBounds { waited_for_txn: row.lock().map(|lock| TxnId { number: u64::MAX, ..lock.owner.id }), ..bounds }
+        LinearizableReadBounds { waited_for_txn: row.txn_lock().map(|lock| TxnId { number: u64::MAX, ..lock.owner.id }), ..bounds }
     });
-    let found = match row.linearizable_value(bounds) {
-        LinearizableKeyState::NotLocked(found) | LinearizableKeyState::ValueBeforeLock(found) => found,
-        LinearizableKeyState::Locked(owner) => {
+    let found = match row.into_linearizable_state(bounds) {
+        LinearizableReadOutcome::NotLocked(found) | LinearizableReadOutcome::ValueBeforeLock(found) => found,
+        LinearizableReadOutcome::Locked(owner) => {
             return Ok(Err(ReadBlocker::Locked(Box::new(BlockingLock(read.key.clone(), owner)))));
         }
-        LinearizableKeyState::ExpiredAt(expiry) => {
+        LinearizableReadOutcome::ExpiredAt(expiry) => {
             return Ok(Err(ReadBlocker::Expired(vec![(Bytes::copy_from_slice(&read.key), expiry)])));
         }
     };
@@ -160,7 +161,7 @@ fn read_key(
     };
     let found = found.map(|VersionedValue { version, value, .. }| {
         let version = if read.requested_fields >= ReadDetail::Version { version } else { 0 };
-        FoundValue { value, version, millis_left }
+        FoundValue { value, version, remaining_ttl_millis: millis_left }
     });
     Ok(Ok(DataReply::Done(OpResult::Found(found, read.requested_fields))))
 }
@@ -174,12 +175,12 @@ pub fn read_export_page(
     bytes_max: u32,
     view_id: PinnedViewId,
     ttl_clock_millis: Option<u64>,
-) -> Result<Result<DataReply, NotOwned>, EngineError> {
+) -> Result<Result<DataReply, KeyNotOwned>, EngineError> {
     let mut ttls = Vec::new();
     let on_expiry =
         |row, expiry: u64| ttls.extend(ttl_clock_millis.map(|time| (row, expiry.saturating_sub(time).max(1))));
     let page = shard::export(shard, from, SCAN_BYTES_MAX.get().min(bytes_max as usize), on_expiry)?;
-    Ok(page.map(|Page { rows, next_page_start: next, shard_end_key }| {
+    Ok(page.map(|ScannedPage { rows, next_page_start: next, shard_end_key }| {
         let next = next.filter(|next| *next != shard_end_key).map(|next| (next, view_id));
         DataReply::Done(OpResult::Exported(ExportedPage {
             rows,

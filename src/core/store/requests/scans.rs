@@ -6,11 +6,11 @@
 //! check `Linearizable`).
 
 use super::{
-    read::{SCAN_BYTES_MAX, TtlReadTimestamps, page_limits},
+    read::{SCAN_BYTES_MAX, TtlReadTimestamps, clamp_page_limits},
     waiting::{PendingDataRequest, RequestWaitState},
 };
 use crate::{
-    engine::{BlockingMode, EngineError},
+    engine::{EngineError, ReadBlockingMode},
     probe::probe,
     shard::{self, LinearizableReadBounds, ShardView},
     store::{OffloadedScan, Send, Store, Ticket, panic_guard::catch_panic, readers::prefetch},
@@ -34,11 +34,11 @@ impl OffloadedScan {
     }
 
     /// Reads one page of rows from the scan's view.
-    pub fn read(&self, blocking_mode: BlockingMode) -> ScanResult {
+    pub fn read(&self, blocking_mode: ReadBlockingMode) -> ScanResult {
         let Op::Scan { range, rows_max, bytes_max, detail, order, is_verifiable } = &self.request.op else {
             unreachable!("only scans are detached")
         };
-        let limits = page_limits(*rows_max, *bytes_max);
+        let limits = clamp_page_limits(*rows_max, *bytes_max);
         let rows = ShardView::new(&self.view, self.request.shard);
         let bounds = LinearizableReadBounds { expiry_cutoff: self.expiry_cutoff_millis, waited_for_txn: None };
         match catch_panic(|| {
@@ -129,6 +129,6 @@ impl Store {
             deadline: self.cx.now + timeout,
             wait_state: RequestWaitState::RetryingOffloadedScan,
         };
-        self.begin_or_refuse(request, epoch.version);
+        self.begin_or_refuse_request(request, epoch.version);
     }
 }

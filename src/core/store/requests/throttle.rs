@@ -32,7 +32,7 @@ const RELEASED_BYTES_PER_CYCLE_MAX: Threshold<usize> = threshold!("throttle-rele
 /// The bytes of throttled raft appends released in one ready cycle are limited to [`RELEASED_BYTES_PER_CYCLE_MAX`]
 /// divided by this. The limit is lower because appends are not bounded by the clients' requests in flight, and because
 /// their data is written a second time when the entries are applied.
-const THROTTLED_APPEND_BYTES_DIVISOR: usize = 8;
+const RELEASED_APPEND_BYTES_DIVISOR: usize = 8;
 
 /// The writes and raft appends that are delayed until the engine's flush catches up.
 #[derive(Default)]
@@ -61,7 +61,7 @@ impl Store {
         request: PendingDataRequest,
         epoch_version: u64,
     ) -> Option<PendingDataRequest> {
-        let must_wait = (self.disk_state.write_throttle.lag >= FlushLag::Late
+        let must_wait = (self.disk_state.write_throttle.lag >= FlushLag::FallingBehind
             || !self.disk_state.write_throttle.writes.is_empty())
             && is_throttleable_write(&request.op)
             && self.replicas.group(request.shard).is_some_and(Group::is_leader)
@@ -99,7 +99,7 @@ impl Store {
     /// Delays the prefetch for a follower's next entries while the memtable flush is far behind, and returns whether it
     /// did. A follower may have megabytes of committed entries that wait for uncached rows. They are already in its
     /// log, so throttling appends would not stop them from filling the memtable.
-    pub(in crate::store) fn throttle_entry_prefetch(&mut self, shard: ShardId) -> bool {
+    pub(in crate::store) fn delay_prefetch_if_flush_overdue(&mut self, shard: ShardId) -> bool {
         let must_wait = self.disk_state.write_throttle.lag == FlushLag::Overdue
             && !self.replicas.group(shard).is_some_and(Group::is_leader);
         if must_wait {
@@ -113,7 +113,7 @@ impl Store {
             self.resume_after_prefetch(shard, PrefetchOutcome::NotStarted);
         }
         let mut bytes = 0;
-        while bytes <= RELEASED_BYTES_PER_CYCLE_MAX.get() / THROTTLED_APPEND_BYTES_DIVISOR
+        while bytes <= RELEASED_BYTES_PER_CYCLE_MAX.get() / RELEASED_APPEND_BYTES_DIVISOR
             && let Some(append) = self.disk_state.write_throttle.appends.pop_front()
         {
             self.cx.now = now;
@@ -139,7 +139,7 @@ impl Store {
         if self.disk_state.write_throttle.lag < FlushLag::Overdue {
             self.resume_throttled_follower_work(now);
         }
-        let is_throttling = lag >= FlushLag::Late;
+        let is_throttling = lag >= FlushLag::FallingBehind;
         let is_due = |write: &PendingDataRequest| {
             !is_throttling
                 || now.since(write.accepted_at)
@@ -163,7 +163,7 @@ impl Store {
         for (write, epoch_version) in released {
             self.cx.now = now;
             self.cx.pending_requests.stop_counting_as_waiting(&write);
-            self.begin_or_refuse(write, epoch_version);
+            self.begin_or_refuse_request(write, epoch_version);
         }
         count
     }
@@ -198,7 +198,7 @@ mod tests {
             revision: 1,
             last_removal_revision: 0,
             may_be_stale: false,
-            unix_time: None,
+            unix_time_millis: None,
         };
         let ops = [TxnOp::Run(program.clone(), None), commit(Vec::new()), commit(vec![("other".into(), observed)])];
         assert_eq!(ops.map(|op| is_throttleable_write(&Op::Txn(op.into()))), [true, true, false]);

@@ -42,7 +42,7 @@ pub enum RequestWaitState {
     LocalRead,
 }
 
-fn write_bytes(op: &Op) -> usize {
+fn bytes_if_write(op: &Op) -> usize {
     if op.is_read() { 0 } else { op.bytes() }
 }
 
@@ -56,7 +56,7 @@ pub struct PendingDataRequests {
     /// `bytes` includes them.
     requests_waiting_outside_raft: usize,
     /// The time on the leader's TTL clock that arrived with the read index of each follower read, by token.
-    leader_clock_millis_by_read: BTreeMap<u64, u64>,
+    leader_clock_millis_by_token: BTreeMap<u64, u64>,
     /// The number of prefetches started for each read, by token.
     prefetch_counts_by_token: BTreeMap<u64, u8>,
 }
@@ -70,12 +70,12 @@ impl PendingDataRequests {
     /// [`Self::stop_counting_as_waiting`].
     pub fn count_as_waiting(&mut self, request: &PendingDataRequest) {
         (self.requests_waiting_outside_raft, self.bytes) =
-            (self.requests_waiting_outside_raft + 1, self.bytes + write_bytes(&request.op));
+            (self.requests_waiting_outside_raft + 1, self.bytes + bytes_if_write(&request.op));
     }
 
     pub fn stop_counting_as_waiting(&mut self, request: &PendingDataRequest) {
         (self.requests_waiting_outside_raft, self.bytes) =
-            (self.requests_waiting_outside_raft - 1, self.bytes - write_bytes(&request.op));
+            (self.requests_waiting_outside_raft - 1, self.bytes - bytes_if_write(&request.op));
     }
 
     /// Returns the total size of the pending writes in bytes.
@@ -113,7 +113,7 @@ impl PendingDataRequests {
             parked.len(),
             self.requests_waiting_outside_raft
         );
-        let bytes: usize = self.in_raft_groups().chain(parked).map(|request| write_bytes(&request.op)).sum();
+        let bytes: usize = self.in_raft_groups().chain(parked).map(|request| bytes_if_write(&request.op)).sum();
         invariant!(bytes == self.bytes, "{bytes} bytes of writes are pending, but the counter says {}", self.bytes);
         let mut by_shard = BTreeMap::new();
         self.in_raft_groups().for_each(|request| *by_shard.entry(request.shard).or_default() += 1);
@@ -123,7 +123,7 @@ impl PendingDataRequests {
             self.count_by_shard
         );
         invariant!(
-            self.leader_clock_millis_by_read
+            self.leader_clock_millis_by_token
                 .keys()
                 .chain(self.prefetch_counts_by_token.keys())
                 .all(|token| self.by_token.contains_key(token)),
@@ -136,12 +136,12 @@ impl PendingDataRequests {
     }
 
     pub fn leader_clock_millis(&self, token: u64) -> Option<u64> {
-        self.leader_clock_millis_by_read.get(&token).copied()
+        self.leader_clock_millis_by_token.get(&token).copied()
     }
 
     pub fn set_leader_clock_millis(&mut self, token: u64, millis: u64) {
         if self.by_token.contains_key(&token) {
-            self.leader_clock_millis_by_read.insert(token, millis);
+            self.leader_clock_millis_by_token.insert(token, millis);
         }
     }
 
@@ -155,7 +155,7 @@ impl PendingDataRequests {
     }
 
     pub fn insert(&mut self, token: u64, request: PendingDataRequest) {
-        self.bytes += write_bytes(&request.op);
+        self.bytes += bytes_if_write(&request.op);
         *self.count_by_shard.entry(request.shard).or_default() += 1;
         let before = self.by_token.insert(token, request);
         assert!(before.is_none(), "duplicate request token");
@@ -163,13 +163,13 @@ impl PendingDataRequests {
 
     pub fn remove(&mut self, token: u64) -> Option<PendingDataRequest> {
         let request = self.by_token.remove(&token)?;
-        if !self.leader_clock_millis_by_read.is_empty() {
-            self.leader_clock_millis_by_read.remove(&token);
+        if !self.leader_clock_millis_by_token.is_empty() {
+            self.leader_clock_millis_by_token.remove(&token);
         }
         if !self.prefetch_counts_by_token.is_empty() {
             self.prefetch_counts_by_token.remove(&token);
         }
-        self.bytes -= write_bytes(&request.op);
+        self.bytes -= bytes_if_write(&request.op);
         let count = self.count_by_shard.get_mut(&request.shard).expect("shard has a request count");
         *count -= 1;
         if *count == 0 {

@@ -8,7 +8,7 @@ use crate::{
 };
 
 /// A job that reads the rows for one chunk of a raft snapshot, which this store is sending to another store.
-pub struct ChunkJob {
+pub struct ChunkReadJob {
     pub snapshot_id: SnapshotId,
     pub chunk_number: u32,
     pub snapshot_message: RaftMessage,
@@ -18,7 +18,7 @@ pub struct ChunkJob {
     pub view: View,
 }
 
-/// The result of a [`ChunkJob`].
+/// The result of a [`ChunkReadJob`].
 pub struct ChunkReadResult {
     pub snapshot_id: SnapshotId,
     /// The chunk that was read. The inner error reports a corrupt row or a panic, for which the replica is quarantined.
@@ -34,11 +34,11 @@ pub struct Chunk {
     pub next_key: Option<Vec<u8>>,
 }
 
-impl ChunkJob {
+impl ChunkReadJob {
     pub fn read(self) -> ChunkReadResult {
-        let ChunkJob { snapshot_id, chunk_number, snapshot_message, range, bytes_max, view } = self;
+        let ChunkReadJob { snapshot_id, chunk_number, snapshot_message, range, bytes_max, view } = self;
         let chunk = catch_replica_fault(|| {
-            let (rows, next_key) = read(&view, &range, bytes_max)?;
+            let (rows, next_key) = read_chunk_rows(&view, &range, bytes_max)?;
             let message =
                 Box::new(SnapshotChunk::new(snapshot_id, chunk_number, next_key.is_none(), snapshot_message, &rows));
             Ok(Chunk { message, bytes_max, next_key })
@@ -49,7 +49,11 @@ impl ChunkJob {
 
 /// Reads about `bytes_max` bytes of rows from `range`, and at least one row. Also returns the first key of the next
 /// chunk, if any rows remain.
-fn read(view: &View, range: &KeyRange, bytes_max: u64) -> Result<(Vec<SnapshotRow>, Option<Vec<u8>>), EngineError> {
+fn read_chunk_rows(
+    view: &View,
+    range: &KeyRange,
+    bytes_max: u64,
+) -> Result<(Vec<SnapshotRow>, Option<Vec<u8>>), EngineError> {
     let mut rows = Vec::new();
     let mut bytes = 0;
     for row in view.scan(Table::Data, &range.start, &range.end)? {

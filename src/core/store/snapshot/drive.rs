@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    install::{is_intact, ranges_to_clear, replica_missed_split},
+    install::{is_staged_snapshot_intact, ranges_to_clear, replica_missed_split},
     receive::{IncomingSnapshot, SnapshotRejected, build_snapshot_ack, respond},
     send::AckOutcome,
 };
@@ -33,7 +33,7 @@ impl Store {
         (shard, replica): (ShardId, ReplicaId),
         has_arrived: bool,
     ) {
-        self.jobs.outgoing_snapshots.end(shard, replica);
+        self.jobs.outgoing_snapshots.stop_sending(shard, replica);
         self.with_group(shard, |group| group.on_snapshot_finished(replica, has_arrived));
         self.mark_dirty(shard);
     }
@@ -65,7 +65,7 @@ impl Store {
     /// Handles a snapshot chunk for a replica that exists on this store.
     fn receive_chunk(&mut self, chunk: SnapshotChunk) {
         let shard = chunk.raft_message.shard;
-        if let Some(SnapshotInstallRecord { header, id, .. }) = self.replicas.installing_mut(shard) {
+        if let Some(SnapshotInstallRecord { snapshot_message: header, id, .. }) = self.replicas.installing_mut(shard) {
             // The replica is installing a snapshot. Keep acknowledging chunks of that snapshot: without a response, the
             // sender would start a newer one, which would take just as long to install.
             if (*id, header.from) == (chunk.id, chunk.raft_message.from) {
@@ -117,23 +117,26 @@ impl Store {
         }
         if self.jobs.incoming_snapshots.has_staged_rows_to_delete() {
             let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
-            self.jobs.background_reads.try_work_without_blocking(
-                BackgroundWork::AbortedSnapshotCleanup,
-                rows,
-                || self.jobs.incoming_snapshots.delete_stale_staged_rows(batch, &mut budget),
-            )?;
+            self.jobs.background_reads.try_run_background_work(BackgroundWork::AbortedSnapshotCleanup, rows, || {
+                self.jobs.incoming_snapshots.delete_stale_staged_rows(batch, &mut budget)
+            })?;
         }
         Ok(sync_mode)
     }
 
     /// Resumes the raft snapshot installations that are recorded on disk, except for replicas that could not be opened.
     /// Returns the ids under which those snapshots have rows in the staging table, which must be kept.
-    pub(in crate::store) fn resume_installations(&mut self, view: &View) -> Result<BTreeSet<u64>, EngineError> {
+    pub(in crate::store) fn resume_snapshot_installations(
+        &mut self,
+        view: &View,
+    ) -> Result<BTreeSet<u64>, EngineError> {
         let mut staging_ids = BTreeSet::new();
         for row in view.scan(Table::Install, &[], &[])? {
             let (key, row) = row?;
             let shard = shard_of(&key)?;
-            let read = decode(&row).ok().filter(|installing: &SnapshotInstallRecord| installing.header.shard == shard);
+            let read = decode(&row)
+                .ok()
+                .filter(|installing: &SnapshotInstallRecord| installing.snapshot_message.shard == shard);
             let Some(mut installing) = read else {
                 // Without the installation record, there is no way to tell which of the replica's rows were already
                 // deleted.
@@ -141,9 +144,9 @@ impl Store {
                 continue;
             };
             staging_ids.insert(installing.snapshot_staging_id);
-            installing.header.range.iter().for_each(|range| self.cx.key_space.reserve(shard, range.clone()));
+            installing.snapshot_message.range.iter().for_each(|range| self.cx.key_space.reserve(shard, range.clone()));
             if self.replicas.group(shard).is_some() {
-                let ranges = ranges_to_clear(&installing.header, &self.replicas, &self.cx.key_space.garbage);
+                let ranges = ranges_to_clear(&installing.snapshot_message, &self.replicas, &self.cx.key_space.garbage);
                 installing.ranges_to_clear = if installing.has_deleted_old_rows { Vec::new() } else { ranges };
                 probe!(Snapshots, "a start goes on with an interrupted installation");
                 self.begin_snapshot_install(shard, installing);
@@ -163,7 +166,7 @@ impl Store {
     ) -> Result<bool, EngineError> {
         let shard = incoming.snapshot_message.shard;
         let range = incoming.snapshot_message.range.clone().expect("snapshot header has a range");
-        let may_install = is_intact(&incoming, batch.view())?
+        let may_install = is_staged_snapshot_intact(&incoming, batch.view())?
             && self.cx.key_space.orphaned_ranges.are_superseded_by(&range, incoming.snapshot_message.epoch)
             && self.with_group(shard, |group| group.check_snapshot(&incoming.snapshot_message))
                 == Some(SnapshotVerdict::Needed)
@@ -193,16 +196,16 @@ impl Store {
             ranges_to_clear(&header, &self.replicas, &self.cx.key_space.garbage)
         };
         let installing = SnapshotInstallRecord {
-            header,
+            snapshot_message: header,
             id,
             snapshot_staging_id: staging_id,
             has_deleted_old_rows: bypasses_staging,
             ranges_to_clear: to_clear,
-            next_key: None,
+            next_key_to_move: None,
         };
-        installing.write(batch);
-        let replica = installing.header.to.replica;
-        let index = Group::<KvMachine>::snapshot_index(&installing.header);
+        installing.write_to_batch(batch);
+        let replica = installing.snapshot_message.to.replica;
+        let index = Group::<KvMachine>::snapshot_index(&installing.snapshot_message);
         probe!(
             Snapshots,
             self.cx.pending_requests.count_of(shard) > 0,
@@ -243,7 +246,7 @@ impl Store {
             let installing = self.replicas.installing_mut(shard).expect("it is listed as installing");
             let rows = (&batch.view().clone(), &[][..], self.cx.config.snapshot_chunk_bytes);
             let work = || catch_replica_fault(|| installing.advance_install(batch, &mut budget));
-            match self.jobs.background_reads.try_work_without_blocking(
+            match self.jobs.background_reads.try_run_background_work(
                 BackgroundWork::SnapshotInstallations,
                 rows,
                 work,
@@ -256,7 +259,7 @@ impl Store {
         self.quarantine_all(failed);
         let installed: Vec<_> = in_place.into_iter().map(|shard| self.finish_snapshot_install(shard)).collect();
         for installing in &installed {
-            let header = installing.header.clone();
+            let header = installing.snapshot_message.clone();
             let shard = header.shard;
             self.with_group(shard, |group| group.step_installed_snapshot(header));
             self.mark_dirty(shard);
@@ -275,7 +278,7 @@ impl Store {
         installed: Vec<SnapshotInstallRecord>,
         batch: &mut Batch,
     ) {
-        for SnapshotInstallRecord { header, id, snapshot_staging_id, .. } in installed {
+        for SnapshotInstallRecord { snapshot_message: header, id, snapshot_staging_id, .. } in installed {
             if let Some(quarantined) = self.replicas.quarantined_mut(header.shard) {
                 quarantined.snapshot_staging_id = Some(snapshot_staging_id);
                 continue;

@@ -33,11 +33,11 @@ use crate::{
 impl SnapshotInstallRecord {
     /// Returns the key range of the snapshot.
     pub fn range(&self) -> Option<&KeyRange> {
-        self.header.range.as_ref()
+        self.snapshot_message.range.as_ref()
     }
 
-    pub(super) fn write(&self, batch: &mut Batch) {
-        batch.put(Table::Install, group_key(self.header.shard), encode(self).into());
+    pub(super) fn write_to_batch(&self, batch: &mut Batch) {
+        batch.put(Table::Install, group_key(self.snapshot_message.shard), encode(self).into());
     }
 
     /// Continues installing a raft snapshot until `budget` is exhausted: deletes the replica's old rows, and then moves
@@ -60,7 +60,7 @@ impl SnapshotInstallRecord {
         planted!(ClearSnapshotRowsTwice, self.has_deleted_old_rows = true);
         if !self.has_deleted_old_rows {
             self.has_deleted_old_rows = true;
-            self.write(batch);
+            self.write_to_batch(batch);
         }
         self.move_staged_rows(batch, budget)
     }
@@ -70,22 +70,22 @@ impl SnapshotInstallRecord {
         assert!(self.has_deleted_old_rows, "moving snapshot rows before the old rows are deleted");
         let first = staged_row_key(self.snapshot_staging_id, &[]);
         let end = staged_row_key(self.snapshot_staging_id + 1, &[]);
-        let range = self.header.range.as_ref().expect("snapshot header has a range");
-        let staged = batch.scan(Table::Stage, self.next_key.as_ref().unwrap_or(&first), &end)?;
+        let range = self.snapshot_message.range.as_ref().expect("snapshot header has a range");
+        let staged = batch.scan(Table::Stage, self.next_key_to_move.as_ref().unwrap_or(&first), &end)?;
         let (rows, rest) = read_within_budget(staged, Bytes::len, budget)?;
         for (staged, value) in rows {
             let key = staged[first.len()..].to_vec();
             if !range.contains(&key) {
                 return Err(EngineError::CorruptRow(format!(
                     "{}: snapshot contains a key outside its range",
-                    self.header.shard
+                    self.snapshot_message.shard
                 )));
             }
             batch.put(Table::Data, key, value);
             batch.delete(Table::Stage, staged);
         }
-        self.next_key = rest;
-        Ok(self.next_key.is_none())
+        self.next_key_to_move = rest;
+        Ok(self.next_key_to_move.is_none())
     }
 }
 
@@ -104,7 +104,7 @@ pub fn ranges_to_clear(header: &RaftMessage, replicas: &Replicas, garbage: &Garb
 }
 
 /// Returns whether the staged rows match the sender's stats, and the snapshot's shard and range match its header.
-pub fn is_intact(incoming: &IncomingSnapshot, view: &View) -> Result<bool, EngineError> {
+pub fn is_staged_snapshot_intact(incoming: &IncomingSnapshot, view: &View) -> Result<bool, EngineError> {
     let header = &incoming.snapshot_message;
     let shard = incoming.snapshot_message.shard;
     let senders_machine = catch_replica_fault(|| Group::<KvMachine>::machine_from_snapshot(header, view))?;

@@ -16,7 +16,7 @@ use protobuf::Message as _;
 use raft::eraftpb::Message;
 
 use crate::{
-    engine::{Batch, BlockingMode, EngineError, Table, View, staged_row_key},
+    engine::{Batch, EngineError, ReadBlockingMode, Table, View, staged_row_key},
     invariant::invariant,
     log, planted,
     probe::probe,
@@ -40,7 +40,7 @@ const INCOMING_SNAPSHOTS_MAX: Threshold<usize> = threshold!("snapshots-received"
 /// chunk is dropped, and the sender resends it.
 const BUFFERED_CHUNKS_MAX: Threshold<u32> = threshold!("chunks-ahead", 64);
 /// An incoming snapshot is aborted after this many election timeouts without progress. The sender times out sooner.
-const IDLE_ELECTION_TIMEOUTS_MAX: u64 = 8;
+const STALLED_SNAPSHOT_ELECTION_TIMEOUTS_MAX: u64 = 8;
 
 /// The state of one incoming snapshot.
 pub struct IncomingSnapshot {
@@ -84,7 +84,7 @@ impl IncomingSnapshot {
         }
     }
 
-    fn has_next_chunk(&self) -> bool {
+    fn is_next_chunk_buffered(&self) -> bool {
         self.buffered_chunks.contains_key(&self.next_chunk)
     }
 }
@@ -94,7 +94,7 @@ fn raft_message_term(header: &RaftMessage) -> u64 {
 }
 
 pub fn build_snapshot_ack(header: &RaftMessage, id: SnapshotId, receiver_state: SnapshotState) -> Send {
-    Send::ChunkAck {
+    Send::SnapshotChunkAck {
         to: header.from.store,
         ack: SnapshotAck { shard: header.shard, replica: header.to, id, receiver_state },
     }
@@ -169,7 +169,7 @@ impl IncomingSnapshots {
 
     /// Returns whether any snapshot has its next chunk ready to be staged.
     pub fn has_rows_to_copy(&self) -> bool {
-        self.by_shard.values().any(IncomingSnapshot::has_next_chunk)
+        self.by_shard.values().any(IncomingSnapshot::is_next_chunk_buffered)
     }
 
     /// Returns whether [`Self::delete_stale_staged_rows`] has rows to delete.
@@ -275,12 +275,12 @@ impl IncomingSnapshots {
 
     /// Aborts the snapshots for which no chunk has arrived for too long.
     pub fn tick(&mut self, config: &StoreConfig, key_space: &mut KeySpace) {
-        let timeout = IDLE_ELECTION_TIMEOUTS_MAX * config.group.election_ticks as u64;
+        let timeout = STALLED_SNAPSHOT_ELECTION_TIMEOUTS_MAX * config.group.election_ticks as u64;
         let mut silent = Vec::new();
         for (shard, incoming) in &mut self.by_shard {
             incoming.idle_ticks += 1;
             let transfer_ticks = config.group.election_ticks as u64
-                * (incoming.largest_chunk_bytes / super::send::SLOWEST_LINK_BYTES_PER_TIMEOUT);
+                * (incoming.largest_chunk_bytes / super::send::BYTES_PER_ELECTION_TIMEOUT_MIN);
             if incoming.idle_ticks > timeout + transfer_ticks {
                 silent.push(*shard);
             }
@@ -290,7 +290,7 @@ impl IncomingSnapshots {
 
     /// Returns the shards whose next chunk has arrived, in round-robin order.
     pub fn shards_with_ready_chunks(&self) -> Vec<ShardId> {
-        let have_chunks = self.by_shard.iter().filter(|(_, incoming)| incoming.has_next_chunk());
+        let have_chunks = self.by_shard.iter().filter(|(_, incoming)| incoming.is_next_chunk_buffered());
         let mut shards: Vec<_> = have_chunks.map(|(shard, _)| *shard).collect();
         shards.sort_by_key(|shard| *shard <= self.last_staged_shard);
         shards
@@ -315,7 +315,7 @@ impl IncomingSnapshots {
                 "{shard}: staged a chunk out of order or from another snapshot"
             );
             invariant!(
-                cx.key_space.shards_with_reserved_ranges().any(|own| own == shard),
+                cx.key_space.shards_with_snapshot_reservations().any(|own| own == shard),
                 "{shard}: rows are staged for keys that are not reserved"
             );
             let has_data = replicas.descriptor(shard).is_some();
@@ -377,7 +377,7 @@ fn write_chunk_rows(
     // snapshot is installed. The check costs one lookup per snapshot.
     let is_empty =
         || Ok::<_, EngineError>(batch.scan_previews(Table::Data, &range.start, &range.end)?.next().is_none());
-    if chunk.number == 0 && !has_data && BlockingMode::Blocking.run_in_this_mode(is_empty)? {
+    if chunk.number == 0 && !has_data && ReadBlockingMode::Blocking.run_in_this_mode(is_empty)? {
         incoming.bypasses_staging = true;
         GarbageRanges::mark_snapshot_unfinished(shard, range, batch);
     }
@@ -402,7 +402,7 @@ mod tests {
     use super::*;
     use crate::types::{Epoch, Incarnation, Peer, PeerRole, ReplicaId, StoreId};
 
-    const ID: SnapshotId = SnapshotId { incarnation: Incarnation(1), number: 1 };
+    const ID: SnapshotId = SnapshotId { sender_incarnation: Incarnation(1), number: 1 };
 
     fn header() -> RaftMessage {
         let peer = |replica| Peer { replica: ReplicaId(replica), store: StoreId(replica), role: PeerRole::Voter };
@@ -439,8 +439,10 @@ mod tests {
             incoming.buffer_chunk(SnapshotChunk::new(ID, number, false, header(), &[]));
         }
         assert!(incoming.buffered_chunks.keys().copied().eq(11..10 + BUFFERED_CHUNKS_MAX.get()));
-        assert!(!incoming.has_next_chunk() && incoming.idle_ticks == 0);
+        assert!(!incoming.is_next_chunk_buffered() && incoming.idle_ticks == 0);
         incoming.buffer_chunk(SnapshotChunk::new(ID, 10, false, header(), &[]));
-        assert!(incoming.has_next_chunk() && incoming.buffered_chunks.len() == BUFFERED_CHUNKS_MAX.get() as usize);
+        assert!(
+            incoming.is_next_chunk_buffered() && incoming.buffered_chunks.len() == BUFFERED_CHUNKS_MAX.get() as usize
+        );
     }
 }

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use super::chunk::{Chunk, ChunkJob, ChunkReadResult};
+use super::chunk::{Chunk, ChunkReadJob, ChunkReadResult};
 use crate::{
     engine::{EngineError, View},
     invariant::invariant,
@@ -26,7 +26,7 @@ use crate::{
         pinned_view::PinnedView,
         readers::{
             ReadJobScheduler,
-            job::{ReadOutput, ReadQueue},
+            job::{ReadOutput, ReadQueueKind},
         },
     },
     types::{KeyRange, ReplicaId, ShardId, StoreId},
@@ -39,7 +39,7 @@ const CORRUPT_CHUNK_RETRY_TICKS: u64 = 3;
 /// Chunks are sized so that this many fit into the flow control window of the receiving store.
 const CHUNKS_PER_WINDOW: u64 = 4;
 /// The bytes that even the slowest link is assumed to carry within one election timeout.
-pub(super) const SLOWEST_LINK_BYTES_PER_TIMEOUT: u64 = 128 << 10;
+pub(super) const BYTES_PER_ELECTION_TIMEOUT_MIN: u64 = 128 << 10;
 
 /// The state of one outgoing snapshot.
 struct OutgoingSnapshot {
@@ -53,7 +53,7 @@ struct OutgoingSnapshot {
     chunk_start_keys: BTreeMap<u32, Vec<u8>>,
     /// For each unacknowledged chunk, by chunk number: the byte limit with which its rows were read, and its actual
     /// size in bytes. A resent chunk is read with the same limit, so that it has the same rows.
-    unacked_chunk_sizes: BTreeMap<u32, (u64, u64)>,
+    unacked_chunk_limits_and_sizes: BTreeMap<u32, (u64, u64)>,
     /// The flow control window of the receiving store in bytes, as of the last tick.
     send_window_bytes: u64,
     /// The number of chunks that the receiver has acknowledged.
@@ -73,7 +73,7 @@ enum ChunkReadState {
     Reading,
     /// The chunk has been read. It is discarded if a resend or an acknowledgement has changed the next chunk number
     /// since.
-    Read(Chunk),
+    Ready(Chunk),
     /// The read hit a corrupt value. Holds the ticks left to wait for a repair before retrying.
     AwaitingRepair(u64),
 }
@@ -84,12 +84,15 @@ impl OutgoingSnapshot {
     }
 
     fn bytes_in_flight(&self) -> u64 {
-        self.unacked_chunk_sizes.range(self.acked_chunks..self.next_chunk_number).map(|(_, (_, bytes))| bytes).sum()
+        self.unacked_chunk_limits_and_sizes
+            .range(self.acked_chunks..self.next_chunk_number)
+            .map(|(_, (_, bytes))| bytes)
+            .sum()
     }
 
     /// Returns the size limit for the next chunk, at most `bytes_max` bytes. A resent chunk reuses its original limit.
     fn chunk_bytes(&self, bytes_max: u64) -> u64 {
-        self.unacked_chunk_sizes
+        self.unacked_chunk_limits_and_sizes
             .get(&self.next_chunk_number)
             .map_or(bytes_max.min(self.send_window_bytes.div_ceil(CHUNKS_PER_WINDOW)), |(limit, _)| *limit)
     }
@@ -99,22 +102,22 @@ impl OutgoingSnapshot {
     /// lacks.
     fn may_send_chunk(&self, chunks_max: u32) -> bool {
         let window = if self.is_stalled || self.acked_chunks == 0 { 1 } else { chunks_max.div_ceil(2) };
-        self.has_next() && self.chunks_in_flight() < window
+        self.has_unsent_chunks() && self.chunks_in_flight() < window
     }
 
-    fn has_next(&self) -> bool {
+    fn has_unsent_chunks(&self) -> bool {
         self.chunk_count.is_none_or(|total| self.next_chunk_number < total)
     }
 
     fn is_next_chunk_loaded(&self) -> bool {
-        matches!(&self.next_chunk_state, ChunkReadState::Read(chunk) if chunk.message.number == self.next_chunk_number)
+        matches!(&self.next_chunk_state, ChunkReadState::Ready(chunk) if chunk.message.number == self.next_chunk_number)
     }
 
     /// Returns whether the next chunk still has to be read, and no read or repair is pending.
     fn must_read_next_chunk(&self) -> bool {
-        self.has_next()
+        self.has_unsent_chunks()
             && !self.is_next_chunk_loaded()
-            && matches!(self.next_chunk_state, ChunkReadState::Unread | ChunkReadState::Read(_))
+            && matches!(self.next_chunk_state, ChunkReadState::Unread | ChunkReadState::Ready(_))
     }
 
     /// Rewinds to the first unacknowledged chunk. If all chunks are acknowledged but the installation is not, resends
@@ -137,12 +140,13 @@ impl OutgoingSnapshot {
 
     /// Records that the receiver has all chunks before `number`, and returns the newly acknowledged bytes. The start
     /// key of the snapshot's final chunk is kept even once it is acknowledged, since that chunk may have to be resent.
-    fn acknowledge(&mut self, number: u32) -> u64 {
+    fn acknowledge_chunks_before(&mut self, number: u32) -> u64 {
         assert!(number > self.acked_chunks, "acknowledged chunk number must increase");
         let last = self.chunk_count.map_or(number, |total| total - 1);
-        let bytes = self.unacked_chunk_sizes.range(self.acked_chunks..number).map(|(_, (_, bytes))| bytes).sum();
+        let bytes =
+            self.unacked_chunk_limits_and_sizes.range(self.acked_chunks..number).map(|(_, (_, bytes))| bytes).sum();
         self.chunk_start_keys.retain(|start, _| *start >= number.min(last));
-        self.unacked_chunk_sizes.retain(|start, _| *start >= number.min(last));
+        self.unacked_chunk_limits_and_sizes.retain(|start, _| *start >= number.min(last));
         (self.acked_chunks, self.is_stalled) = (number, false);
         self.view.mark_used();
         // After a lack of acknowledgements, the sender goes back and resends chunks. If this acknowledgement shows that
@@ -152,9 +156,9 @@ impl OutgoingSnapshot {
     }
 
     /// Marks the next chunk as being read, and returns the job that reads it.
-    fn begin_read(&mut self, bytes_max: u64) -> ChunkJob {
+    fn begin_read(&mut self, bytes_max: u64) -> ChunkReadJob {
         self.next_chunk_state = ChunkReadState::Reading;
-        ChunkJob {
+        ChunkReadJob {
             snapshot_id: self.snapshot_id,
             chunk_number: self.next_chunk_number,
             snapshot_message: self.snapshot_message.clone(),
@@ -168,13 +172,13 @@ impl OutgoingSnapshot {
     }
 
     /// Returns the next chunk, which must already be read, and records it as in flight.
-    fn take_next(&mut self) -> Box<SnapshotChunk> {
-        let ChunkReadState::Read(Chunk { message, bytes_max, next_key }) =
+    fn take_next_chunk(&mut self) -> Box<SnapshotChunk> {
+        let ChunkReadState::Ready(Chunk { message, bytes_max, next_key }) =
             std::mem::replace(&mut self.next_chunk_state, ChunkReadState::Unread)
         else {
             unreachable!("next chunk has not been read")
         };
-        let before = self.unacked_chunk_sizes.insert(self.next_chunk_number, (bytes_max, message.bytes()));
+        let before = self.unacked_chunk_limits_and_sizes.insert(self.next_chunk_number, (bytes_max, message.bytes()));
         invariant!(before.is_none_or(|(_, bytes)| bytes == message.bytes()), "resent chunk has different rows");
         self.next_chunk_number += 1;
         match next_key {
@@ -207,7 +211,7 @@ impl OutgoingSnapshots {
         let Some(job) = self.jobs.values_mut().find(|job| job.snapshot_id == read.snapshot_id) else { return Ok(None) };
         job.next_chunk_state = ChunkReadState::AwaitingRepair(CORRUPT_CHUNK_RETRY_TICKS);
         match read.chunk {
-            Ok(Ok(chunk)) => job.next_chunk_state = ChunkReadState::Read(chunk),
+            Ok(Ok(chunk)) => job.next_chunk_state = ChunkReadState::Ready(chunk),
             Ok(Err(fault)) => return Ok(Some((job.snapshot_message.shard, fault.0))),
             Err(EngineError::CorruptValue(_)) => probe!(Snapshots, "a snapshot waits for the repair of a value"),
             Err(error) => return Err(error),
@@ -243,7 +247,7 @@ impl OutgoingSnapshots {
 
     /// Starts sending the snapshot that a leader requested, as of `view`, replacing any earlier snapshot for the same
     /// replica. If too many snapshots are in progress, returns the receiver as the error.
-    pub fn begin(
+    pub fn begin_sending(
         &mut self,
         placeholder: OutgoingRaftMessage,
         view: &View,
@@ -256,7 +260,7 @@ impl OutgoingSnapshots {
             return Err(to);
         }
         self.last_snapshot_number += 1;
-        let snapshot_id = SnapshotId { incarnation: cx.incarnation, number: self.last_snapshot_number };
+        let snapshot_id = SnapshotId { sender_incarnation: cx.incarnation, number: self.last_snapshot_number };
         log::info!(shard = %header.shard, to = %header.to.store, "a snapshot is sent");
         let job = OutgoingSnapshot {
             snapshot_id,
@@ -264,7 +268,7 @@ impl OutgoingSnapshots {
             view: PinnedView::new(view),
             end_key: range.end,
             chunk_start_keys: BTreeMap::from([(0, range.start)]),
-            unacked_chunk_sizes: BTreeMap::new(),
+            unacked_chunk_limits_and_sizes: BTreeMap::new(),
             send_window_bytes: SEND_WINDOW_MIN.get(),
             acked_chunks: 0,
             next_chunk_number: 0,
@@ -306,16 +310,16 @@ impl OutgoingSnapshots {
                 failed.extend(self.on_chunk_read(read)?);
             }
             if let Some(job) = self.jobs.get_mut(&to).filter(|job| job.is_next_chunk_loaded()) {
-                let chunk = job.take_next();
+                let chunk = job.take_next_chunk();
                 bytes += chunk.bytes();
                 free_slots -= 1;
-                out.send_before_commit.push(Send::Chunk { to: job.snapshot_message.to.store, chunk });
+                out.send_before_commit.push(Send::SnapshotChunk { to: job.snapshot_message.to.store, chunk });
             }
         }
         for job in self.jobs.values_mut().filter(|job| job.must_read_next_chunk()) {
             if readers.uses_reader_threads() {
                 let chunk = job.begin_read(chunk_bytes);
-                readers.submit(ReadQueue::Bulk, Some(job.snapshot_message.shard), || {
+                readers.submit(ReadQueueKind::Bulk, Some(job.snapshot_message.shard), || {
                     (ReadOutput::Chunk(chunk.read()), Ok(()))
                 });
             }
@@ -332,7 +336,7 @@ impl OutgoingSnapshots {
         let job = self.jobs.get_mut(&(ack.shard, ack.replica.replica)).filter(|job| job.snapshot_id == ack.id)?;
         match ack.receiver_state {
             SnapshotState::ChunksStaged(number) if number > job.acked_chunks && job.has_sent(number) => {
-                windows.acknowledge(job.snapshot_message.to.store, job.acknowledge(number));
+                windows.acknowledge(job.snapshot_message.to.store, job.acknowledge_chunks_before(number));
                 Some(AckOutcome::ChunksAcked)
             }
             SnapshotState::ChunksStaged(_) => None,
@@ -341,7 +345,7 @@ impl OutgoingSnapshots {
         }
     }
 
-    pub fn end(&mut self, shard: ShardId, replica: ReplicaId) {
+    pub fn stop_sending(&mut self, shard: ShardId, replica: ReplicaId) {
         self.jobs.remove(&(shard, replica));
     }
 
@@ -370,11 +374,11 @@ impl OutgoingSnapshots {
                 job.next_chunk_state =
                     if ticks > 1 { ChunkReadState::AwaitingRepair(ticks - 1) } else { ChunkReadState::Unread };
             }
-            job.send_window_bytes = windows.window_for(job.snapshot_message.to.store);
+            job.send_window_bytes = windows.window_bytes_for(job.snapshot_message.to.store);
             // Estimate how many ticks the queued snapshot bytes need to reach the receiver. Assume that the network
             // link carries one send window of bytes per election timeout. Double the result, because raft appends may
             // be queued on the same link.
-            let transfer_ticks = 2 * timeout * queued / job.send_window_bytes.max(SLOWEST_LINK_BYTES_PER_TIMEOUT);
+            let transfer_ticks = 2 * timeout * queued / job.send_window_bytes.max(BYTES_PER_ELECTION_TIMEOUT_MIN);
             if job.view.idle_ticks() >= timeout + transfer_ticks {
                 job.resend();
             } else if job.view.idle_ticks() < transfer_ticks && job.chunks_in_flight() > 0 && !job.is_stalled {

@@ -68,13 +68,13 @@ impl TtlScheduler {
     /// Resets the TTL clock of `replica` after it has applied a timestamped entry or a raft snapshot.
     pub fn set_clock(&self, replica: &mut Replica, entry: TimestampedEntry, now: Instant) {
         let Some((group, shard_time_millis)) = replica.group().zip(replica.last_applied_timestamp()) else { return };
-        if group.is_leader() && group.leadership().1 == entry.term {
+        if group.is_leader() && group.leader_and_term().1 == entry.term {
             return;
         }
         // Look up when the timestamped raft entry arrived, so that the shard's TTL clock can run on from that moment.
         // The arrival time is unknown if the entry was read from the replica's own log, or was sent by a later leader
         // than the one that proposed it. In both cases the entry's timestamp may be old.
-        let arrival = group.arrival_time(entry.index, entry.term).filter(|_| !entry.is_from_snapshot);
+        let arrival = group.entry_arrival_time(entry.index, entry.term).filter(|_| !entry.is_from_snapshot);
         let is_fresh =
             |at: Instant| self.last_stall.is_none_or(|stall| at >= stall.ended_at + POST_STALL_BACKLOG_WINDOW);
         let may_have_missed_downtime = !arrival.is_some_and(is_fresh);
@@ -100,7 +100,7 @@ impl TtlScheduler {
 
     /// Returns the real time between `since` and `now`, including the last process stall if it falls in between.
     #[inline]
-    pub fn elapsed(&self, since: Instant, now: Instant) -> Duration {
+    pub fn elapsed_including_stall(&self, since: Instant, now: Instant) -> Duration {
         let stall = self.last_stall.filter(|stall| since < stall.ended_at);
         now.since(since) + stall.map_or(Duration::ZERO, |stall| stall.length)
     }

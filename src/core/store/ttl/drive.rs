@@ -20,9 +20,9 @@ impl Store {
     /// Records that the node's wall clock read `unix_time` at `now`. `stall` is how long the process was stalled since
     /// the last call, or zero; `now` did not advance during that time.
     pub fn set_clocks(&mut self, now: Instant, unix_time: Duration, stall: Duration) {
-        self.jobs.ttls.wall_clocks.record(self.cx.store_id, unix_time.as_millis() as u64, now);
+        self.jobs.ttl_scheduler.wall_clocks.record(self.cx.store_id, unix_time.as_millis() as u64, now);
         if !stall.is_zero() {
-            self.jobs.ttls.record_process_stall(&mut self.replicas, stall, now);
+            self.jobs.ttl_scheduler.record_process_stall(&mut self.replicas, stall, now);
         }
     }
 
@@ -37,18 +37,18 @@ impl Store {
             return Ok(1);
         }
         if !self.replicas[shard].is_leader_with_valid_clock() {
-            return Err(RejectionReason::Transferring);
+            return Err(RejectionReason::TransferringLeadership);
         }
         self.propose_ttl_clock_update(shard, true)?;
-        Ok(self.jobs.ttls.shard_time(&mut self.replicas[shard], &self.cx))
+        Ok(self.jobs.ttl_scheduler.shard_time(&mut self.replicas[shard], &self.cx))
     }
 
     fn propose_ttl_clock_update(&mut self, shard: ShardId, precedes_timestamp: bool) -> Result<(), RejectionReason> {
-        if self.cx.cluster_version < ClusterVersion::SAFE_DEFAULTS {
+        if self.cx.cluster_version < ClusterVersion::RELEASE_0_2_0 {
             return Ok(());
         }
         if let Some(command) =
-            self.jobs.ttls.clock_update_to_propose(&mut self.replicas[shard], precedes_timestamp, &self.cx)
+            self.jobs.ttl_scheduler.clock_update_to_propose(&mut self.replicas[shard], precedes_timestamp, &self.cx)
         {
             self.try_propose(shard, &command, InternalProposer::ClockUpdate)?;
             self.replicas[shard].ttl.on_clock_update_proposed();
@@ -60,12 +60,19 @@ impl Store {
     /// keys.
     pub(in crate::store) fn advance_key_expiry(&mut self, view: &View) -> Result<(), EngineError> {
         let mut budget = CycleWorkBudget::with_bytes(TTL_SCAN_BYTES_PER_CYCLE.get());
-        for shard in self.jobs.ttls.shards_with_active_scan() {
+        for shard in self.jobs.ttl_scheduler.shards_with_active_scan() {
             let mut locks = Vec::new();
             let end = self.replicas.descriptor(shard).map(|shard| shard.range.end.clone()).unwrap_or_default();
-            let scan =
-                || self.jobs.ttls.continue_scan(&mut self.replicas[shard], view, &mut budget, &mut locks, &self.cx);
-            let scanned = self.jobs.background_reads.try_work_without_blocking(
+            let scan = || {
+                self.jobs.ttl_scheduler.continue_scan(
+                    &mut self.replicas[shard],
+                    view,
+                    &mut budget,
+                    &mut locks,
+                    &self.cx,
+                )
+            };
+            let scanned = self.jobs.background_reads.try_run_background_work(
                 BackgroundWork::LockAndTtlScans,
                 (view, &end, TTL_SCAN_BYTES_PER_CYCLE.get()),
                 scan,
@@ -76,13 +83,17 @@ impl Store {
             match scanned {
                 Err(EngineError::CorruptRow(reason)) => self.quarantine(shard, reason),
                 Err(EngineError::CorruptValue(key)) => {
-                    self.jobs.ttls.pause_scan_on_corruption(shard, &key, self.disk_state.corruption.is_lost(&key));
+                    self.jobs.ttl_scheduler.pause_scan_on_corruption(
+                        shard,
+                        &key,
+                        self.disk_state.corruption.is_lost(&key),
+                    );
                 }
                 other => drop(other?),
             }
         }
-        self.jobs.ttls.schedule_checks(&self.cx.dirty_shards);
-        while let Some(shard) = self.jobs.ttls.next_shard_for_expiry_check() {
+        self.jobs.ttl_scheduler.schedule_checks(&self.cx.dirty_shards);
+        while let Some(shard) = self.jobs.ttl_scheduler.next_shard_for_expiry_check() {
             self.remove_expired_keys(shard);
         }
         Ok(())
@@ -90,14 +101,14 @@ impl Store {
 
     pub(in crate::store) fn tick_ttls(&mut self) {
         let may_propose = !self.has_no_space_for_entries() && !self.jobs.consistent_snapshots.is_paused();
-        self.jobs.ttls.wall_clocks.tick(self.cx.config.group.election_ticks);
+        self.jobs.ttl_scheduler.wall_clocks.tick(self.cx.config.group.election_ticks);
         if self.is_disk_full() {
             for replica in self.replicas.iter_mut() {
                 replica.ttl.record_outage();
             }
         }
-        for shard in self.jobs.ttls.tick(&mut self.replicas, self.cx.now) {
-            self.jobs.ttls.advance_clock_past_downtime(&mut self.replicas[shard], &self.cx);
+        for shard in self.jobs.ttl_scheduler.tick(&mut self.replicas, self.cx.now) {
+            self.jobs.ttl_scheduler.advance_clock_past_downtime(&mut self.replicas[shard], &self.cx);
             if may_propose && self.replicas[shard].is_leader_with_valid_clock() {
                 // Ignore a rejection, since the next tick retries.
                 let _ = self.propose_ttl_clock_update(shard, false);
@@ -113,13 +124,13 @@ impl Store {
         if self.has_no_space_for_entries() {
             return;
         }
-        for shard in self.jobs.ttls.tick(&mut self.replicas, self.cx.now) {
-            if self.jobs.ttls.may_show_expired_keys(&self.replicas[shard], self.cx.now)
+        for shard in self.jobs.ttl_scheduler.tick(&mut self.replicas, self.cx.now) {
+            if self.jobs.ttl_scheduler.may_show_expired_keys(&self.replicas[shard], self.cx.now)
                 && self.replicas[shard].is_leader_with_valid_clock()
                 && !self.is_merging(shard)
             {
                 self.remove_expired_keys(shard);
-                self.propose_removal(shard, Vec::new());
+                self.propose_expired_key_removal(shard, Vec::new());
             }
         }
     }
@@ -132,11 +143,12 @@ impl Store {
         };
         let group = self.replicas.group_mut(shard).filter(|_| is_leader_with_valid_clock && may_propose);
         let has_new_follower = group.map(Group::take_has_new_follower);
-        let Some(plan) = self.jobs.ttls.plan_removal(&mut self.replicas[shard], has_new_follower, &self.cx) else {
+        let Some(plan) = self.jobs.ttl_scheduler.plan_removal(&mut self.replicas[shard], has_new_follower, &self.cx)
+        else {
             return;
         };
         if let Some(keys) = plan.keys_to_remove {
-            self.propose_removal(shard, keys);
+            self.propose_expired_key_removal(shard, keys);
         }
         if plan.has_overdue_keys {
             self.with_group(shard, Group::fence_reads);
@@ -144,14 +156,14 @@ impl Store {
     }
 
     /// Proposes to remove those of `keys` that have expired by now. Returns false if the proposal is rejected.
-    pub(in crate::store) fn propose_removal(&mut self, shard: ShardId, keys: Vec<(Bytes, u64)>) -> bool {
+    pub(in crate::store) fn propose_expired_key_removal(&mut self, shard: ShardId, keys: Vec<(Bytes, u64)>) -> bool {
         let Some(machine) = self.replicas.machine_if_leader(shard) else { return false };
         let epoch_version = machine.shard().epoch.version;
         let token = self.proposal_timestamp(shard).ok().and_then(|time| {
             let keys = keys.iter().map(|(key, _)| key.clone()).collect();
             self.propose(shard, &Command::RemoveExpired { epoch_version, time, keys }, InternalProposer::KeyExpiry)
         });
-        self.replicas[shard].on_removal_proposed(token, keys);
+        self.replicas[shard].on_key_expiry_proposed(token, keys);
         token.is_some()
     }
 
@@ -171,10 +183,10 @@ impl Store {
             fits
         });
         keys.sort_by_key(|(_, expiry)| *expiry);
-        self.propose_removal(shard, keys)
+        self.propose_expired_key_removal(shard, keys)
             && self.with_group(shard, |group| {
                 group.fence_reads();
-                group.read(token, false)
+                group.queue_linearizable_read(token, false)
             }) == Some(Ok(()))
     }
 }

@@ -13,7 +13,7 @@ pub(super) const REMOVAL_KEY_OVERHEAD_BYTES: usize = 16;
 pub(super) const BYTES_PER_QUEUED_KEY: usize = 256;
 
 /// Returns how many keys `key` counts as towards the queue's capacity.
-fn capacity_weight(key: &[u8]) -> usize {
+fn key_weight(key: &[u8]) -> usize {
     1 + key.len() / BYTES_PER_QUEUED_KEY
 }
 
@@ -22,7 +22,7 @@ pub(super) struct ExpiryQueue {
     by_key: BTreeMap<Bytes, u64>,
     by_time: BTreeSet<(u64, Bytes)>,
     /// How much of the queue's capacity is in use, counted in keys. A long key counts as several.
-    total_key_weight: usize,
+    used_capacity: usize,
     /// The queue contains every key that expires before this time. `u64::MAX` if no key was evicted.
     complete_until_millis: u64,
 }
@@ -32,7 +32,7 @@ impl Default for ExpiryQueue {
         ExpiryQueue {
             by_key: BTreeMap::new(),
             by_time: BTreeSet::new(),
-            total_key_weight: 0,
+            used_capacity: 0,
             complete_until_millis: u64::MAX,
         }
     }
@@ -56,14 +56,14 @@ impl ExpiryQueue {
 
     /// Forgets that keys were evicted from this queue for lack of room. Call this when a scan of all rows starts,
     /// because the scan finds those keys again.
-    pub fn mark_as_complete(&mut self) {
+    pub fn forget_evictions(&mut self) {
         self.complete_until_millis = u64::MAX;
     }
 
     /// Returns whether the queue is full and all its keys have expired at `time`. Adding a key could then evict one
     /// that is already due for removal.
     pub fn is_full_of_expired(&self, time: u64, keys_max: usize) -> bool {
-        self.total_key_weight >= keys_max && self.by_time.last().is_some_and(|(last, _)| *last < time)
+        self.used_capacity >= keys_max && self.by_time.last().is_some_and(|(last, _)| *last < time)
     }
 
     /// Requeues a key whose removal failed, unless a newer write has queued it again since.
@@ -78,10 +78,10 @@ impl ExpiryQueue {
         if let Some(before) = self.by_key.insert(key.clone(), expiry) {
             self.by_time.remove(&(before, key.clone()));
         } else {
-            self.total_key_weight += capacity_weight(&key);
+            self.used_capacity += key_weight(&key);
         }
         self.by_time.insert((expiry, key));
-        while self.by_time.last().is_some_and(|(_, key)| self.total_key_weight - capacity_weight(key) >= keys_max) {
+        while self.by_time.last().is_some_and(|(_, key)| self.used_capacity - key_weight(key) >= keys_max) {
             let (last, key) = self.by_time.pop_last().expect("queue is not empty");
             self.remove_from_key_index(&key);
             self.complete_until_millis = self.complete_until_millis.min(last);
@@ -90,7 +90,7 @@ impl ExpiryQueue {
 
     fn remove_from_key_index(&mut self, key: &Bytes) {
         self.by_key.remove(key);
-        self.total_key_weight -= capacity_weight(key);
+        self.used_capacity -= key_weight(key);
     }
 
     /// Asserts that the two indexes and the total weight are consistent.
@@ -101,12 +101,8 @@ impl ExpiryQueue {
             self.by_key.len(),
             self.by_time.len()
         );
-        let sum: usize = self.by_key.keys().map(|key| capacity_weight(key)).sum();
-        invariant!(
-            sum == self.total_key_weight,
-            "expiry queue weighs {sum}, but the counter says {}",
-            self.total_key_weight
-        );
+        let sum: usize = self.by_key.keys().map(|key| key_weight(key)).sum();
+        invariant!(sum == self.used_capacity, "expiry queue weighs {sum}, but the counter says {}", self.used_capacity);
     }
 
     /// Returns the earliest expiry in the queue.
@@ -155,7 +151,7 @@ mod tests {
         assert_eq!(queue.take_expired(2, 1000), [(key(0), 0), (key(1), 1)]);
         assert_eq!(queue.take_expired(count, usize::MAX).len(), KEYS_MAX - 2);
         assert!(queue.may_have_keys());
-        queue.mark_as_complete();
+        queue.forget_evictions();
         assert!(!queue.may_have_keys());
     }
 
@@ -164,7 +160,7 @@ mod tests {
         let mut queue = ExpiryQueue::default();
         (0..100).for_each(|number| queue.insert(vec![number; 9 * BYTES_PER_QUEUED_KEY].into(), number.into(), 95));
         assert!(queue.is_full_of_expired(100, 95) && queue.may_have_evicted_expired_key(11));
-        assert_eq!((queue.take_expired(100, usize::MAX).len(), queue.total_key_weight), (10, 0));
+        assert_eq!((queue.take_expired(100, usize::MAX).len(), queue.used_capacity), (10, 0));
     }
 
     #[test]

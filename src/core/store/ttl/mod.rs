@@ -39,7 +39,7 @@ use crate::{
     planted,
     probe::probe,
     raft::{Group, ProposalOutcome},
-    read_trace::{self, ReadTrace, ShardHistoryPosition},
+    read_trace::{self, ReadTraceEvent, ShardHistoryPosition},
     shard::{KvMachine, Reply, RowHeader},
     threshold::{Threshold, threshold},
     types::{Instant, KeyRange, ShardId},
@@ -113,7 +113,7 @@ impl TtlScheduler {
             return None;
         };
         let keys = cx.config.pending_request_bytes_max / BYTES_PER_QUEUED_KEY / (self.led_shards.len() + 1);
-        ttl.expiry_state.take_if(|expiries| expiries.term != group.leadership().1);
+        ttl.expiry_state.take_if(|expiries| expiries.term != group.leader_and_term().1);
         let expiries = ttl.expiry_state.get_or_insert_with(|| {
             self.led_shards.insert(shard);
             Box::new(ExpiryState::new(group, machine, cx.now))
@@ -128,7 +128,7 @@ impl TtlScheduler {
             *clock = ShardTtlClock { last_set_at: Instant(1), shard_time_millis: 1, may_have_missed_downtime: false }
         );
         expiries.ttl_clock_millis = clock.millis_at(cx.now).max(machine.shard_time_millis());
-        expiries.queue_capacity = keys.max(EXPIRY_QUEUE_CAPACITY_MIN).min(EXPIRY_QUEUE_CAPACITY_MAX.get());
+        expiries.expiry_queue_capacity = keys.max(EXPIRY_QUEUE_CAPACITY_MIN).min(EXPIRY_QUEUE_CAPACITY_MAX.get());
         Some((expiries, machine))
     }
 
@@ -163,7 +163,7 @@ impl TtlScheduler {
     /// complete. The leader may be unaware of locks on the returned key and on later keys.
     pub fn first_key_awaiting_ttl_scan(&self, replica: &Replica) -> Option<&[u8]> {
         let group = replica.group()?;
-        let expiries = replica.ttl.expiry_state.as_ref().filter(|own| own.term == group.leadership().1);
+        let expiries = replica.ttl.expiry_state.as_ref().filter(|own| own.term == group.leader_and_term().1);
         let has_begun =
             replica.last_applied_timestamp().is_none() || expiries.is_some_and(|expiries| !expiries.needs_initial_scan);
         if !group.has_applied_own_term() || !has_begun {
@@ -176,7 +176,7 @@ impl TtlScheduler {
     /// are kept in a row to deduplicate retries.
     pub fn record_expiry(&mut self, replica: &mut Replica, key: Bytes, expiry: u64, cx: &Context) {
         if let Some((expiries, _)) = self.leader_expiry_state(replica, cx) {
-            expiries.queue.insert(key, expiry, expiries.queue_capacity);
+            expiries.queue.insert(key, expiry, expiries.expiry_queue_capacity);
         }
     }
 
@@ -204,13 +204,17 @@ impl TtlScheduler {
         }
         let must_pause = budget.is_exhausted() || expiries.is_queue_full_of_expired_keys();
         let remaining = KeyRange { start: from.clone(), end: end.clone() };
-        let is_done = if must_pause { Ok(false) } else { scan_rows(expiries, view, &mut from, machine, budget, locks) };
+        let is_done = if must_pause {
+            Ok(false)
+        } else {
+            scan_expiries_and_locks(expiries, view, &mut from, machine, budget, locks)
+        };
         let term = expiries.term;
         let epoch = machine.shard().epoch;
         read_trace::report_read_trace(|| {
             let (_, applied_index) = replica.group().expect("leader has a raft group").last_applied_position();
             let as_of = ShardHistoryPosition { shard, epoch, applied_index };
-            ReadTrace::TtlScanStep { as_of, term, remaining, is_done: matches!(is_done, Ok(true)) }
+            ReadTraceEvent::TtlScanStep { as_of, term, remaining, is_done: matches!(is_done, Ok(true)) }
         });
         self.shards_to_check.insert(shard);
         if !matches!(is_done, Ok(true)) {
@@ -271,7 +275,7 @@ impl TtlScheduler {
         // expired key is left in the queue, because the scan would only find those keys again.
         let has_expired = expiries.queue.earliest_expiry().is_some_and(|expiry| expiry < expiries.ttl_clock_millis);
         if !is_scanning && !has_expired && expiries.queue.may_have_evicted_expired_key(expiries.ttl_clock_millis) {
-            expiries.queue.mark_as_complete();
+            expiries.queue.forget_evictions();
             let start = machine.shard().range.start.clone();
             self.scan_cursors.insert(shard, start);
         }
@@ -279,7 +283,7 @@ impl TtlScheduler {
     }
 
     /// Handles the outcome of a `RemoveExpired` proposal, and requeues the keys that were not removed.
-    pub fn on_removal_outcome(
+    pub fn on_remove_expired_outcome(
         &mut self,
         replica: &mut Replica,
         token: u64,
@@ -292,7 +296,9 @@ impl TtlScheduler {
             expiries.requeue(keys);
             return;
         };
-        remaining.iter().for_each(|(key, expiry)| expiries.queue.insert(key.clone(), *expiry, expiries.queue_capacity));
+        remaining
+            .iter()
+            .for_each(|(key, expiry)| expiries.queue.insert(key.clone(), *expiry, expiries.expiry_queue_capacity));
         self.shards_to_check.insert(replica.shard);
     }
 
@@ -334,7 +340,7 @@ impl TtlScheduler {
 impl Replica {
     /// Records that the removal of `keys` was proposed with `token`. If `token` is `None`, the proposal was rejected
     /// and the keys are requeued.
-    fn on_removal_proposed(&mut self, token: Option<u64>, keys: Vec<(Bytes, u64)>) {
+    fn on_key_expiry_proposed(&mut self, token: Option<u64>, keys: Vec<(Bytes, u64)>) {
         let Some(expiries) = &mut self.ttl.expiry_state else { return };
         let Some(token) = token else { return expiries.requeue(keys) };
         expiries.must_propose_clock_time = false;
@@ -346,7 +352,7 @@ impl Replica {
 /// Scans those rows of the shard that have a TTL, a lock or a write id, until `budget` is used up. Adds their expiry
 /// times to `expiries` and their locks to `locks`. Advances `from` to the next row, and returns whether the scan is
 /// complete.
-fn scan_rows(
+fn scan_expiries_and_locks(
     expiries: &mut ExpiryState,
     view: &View,
     from: &mut Vec<u8>,
@@ -379,12 +385,12 @@ fn scan_rows(
         if let Some(lock) = row.lock {
             probe!(Ttls, "a leader finds a hold on its walk");
             planted!(MissLocksOfEarlierLeaders, continue);
-            read_trace::report_read_trace(|| ReadTrace::TtlOrLockFound(key.clone().into()));
+            read_trace::report_read_trace(|| ReadTraceEvent::TtlOrLockFound(key.clone().into()));
             locks.push((key.into(), lock.owner));
         } else if let Some(expiry) = row.next_expiry(machine.outage_millis()) {
             probe!(Ttls, "a leader finds a key with a lifetime on its walk");
-            read_trace::report_read_trace(|| ReadTrace::TtlOrLockFound(key.clone().into()));
-            expiries.queue.insert(key.into(), expiry, expiries.queue_capacity);
+            read_trace::report_read_trace(|| ReadTraceEvent::TtlOrLockFound(key.clone().into()));
+            expiries.queue.insert(key.into(), expiry, expiries.expiry_queue_capacity);
         }
     }
     budget.charge_rows(skipped_rows);

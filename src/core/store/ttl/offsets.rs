@@ -79,7 +79,7 @@ impl TtlScheduler {
     /// leader's wall clock.
     pub fn wall_time(&self, replica: &Replica, cx: &Context) -> u64 {
         let machine = replica.machine_if_leader().filter(|_| replica.is_leader_with_valid_clock());
-        let by_shard = machine.and_then(|machine| machine.unix_millis(replica.ttl.time_at(cx.now)));
-        by_shard.or_else(|| self.wall_clocks.store_time(cx.store_id, cx.now)).unwrap_or(0)
+        let by_shard = machine.and_then(|machine| machine.estimated_unix_millis(replica.ttl.time_at(cx.now)));
+        by_shard.or_else(|| self.wall_clocks.estimate_unix_millis(cx.store_id, cx.now)).unwrap_or(0)
     }
 }

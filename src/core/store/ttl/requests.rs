@@ -32,7 +32,7 @@ impl Replica {
             // one even in a shard without TTLs, because the first timestamp starts the shard's TTL clock. Without that
             // clock, a new leader would not scan the rows, and would miss the locks taken under earlier leaders.
             Op::Txn(op) => {
-                !matches!(&**op, TxnOp::Run(program, None) | TxnOp::RunSteps(program) if !program.needs_shard_time())
+                !matches!(&**op, TxnOp::Run(program, None) | TxnOp::RunStepsNonAtomically(program) if !program.needs_shard_time())
                     || self.ttl.has_ttl_clock()
             }
             Op::Range(op) => matches!(&**op, RangeOp::AbsorbRightNeighbour { right, .. }
@@ -58,7 +58,7 @@ impl TtlScheduler {
         }
         if replica.is_leader() && !replica.is_leader_with_valid_clock() {
             probe!(Ttls, "a write needs the time of a leader that has not applied its term yet");
-            return Err(RejectionReason::Transferring);
+            return Err(RejectionReason::TransferringLeadership);
         }
         let shard = replica.shard;
         let is_scanning = self.scan_cursors.contains_key(&shard);
@@ -99,7 +99,7 @@ impl TtlScheduler {
     /// Returns the times on the shard's TTL clock that `read` needs to evaluate TTLs. On a follower, `leader_time`
     /// returns the reading of that clock which the leader sent together with the read index.
     #[inline]
-    pub fn ttl_times_for_read(
+    pub fn ttl_timestamps_for_read(
         &self,
         replica: &Replica,
         read: &PendingDataRequest,
@@ -116,7 +116,11 @@ impl TtlScheduler {
             // expired. Set `expiry_cutoff` to the maximum, so that a read that finds such a key must be retried.
             // Likewise, require a time that no replica has reached before an export may start.
             let export_ttl_clock_millis_min = if matches!(read.op, Op::Export { .. }) { u64::MAX } else { 0 };
-            return TtlReadTimestamps { ttl_clock_millis: None, expiry_cutoff: u64::MAX, export_ttl_clock_millis_min };
+            return TtlReadTimestamps {
+                ttl_clock_millis: None,
+                expiry_cutoff: u64::MAX,
+                export_start_millis_min: export_ttl_clock_millis_min,
+            };
         }
         let now = if leads { Some(clock.millis_at(now)) } else { leader_time };
         let expiry_cutoff = clock.millis_at(arrived).max(leader_time.unwrap_or(0)).saturating_sub(EXPIRY_GRACE_MILLIS);
@@ -129,7 +133,7 @@ impl TtlScheduler {
         TtlReadTimestamps {
             ttl_clock_millis: now,
             expiry_cutoff,
-            export_ttl_clock_millis_min: if is_export { self.required_shard_time(replica, arrived) } else { 0 },
+            export_start_millis_min: if is_export { self.required_shard_time(replica, arrived) } else { 0 },
         }
     }
 }

@@ -118,7 +118,7 @@ pub(super) struct ExpiryState {
     pub ttl_clock_millis: u64,
     pub queue: ExpiryQueue,
     /// The capacity of `queue`, in keys.
-    pub queue_capacity: usize,
+    pub expiry_queue_capacity: usize,
     /// Whether the new leader still has to start scanning its rows for TTLs and locks. The scan waits until all entries
     /// of earlier leaders are applied.
     pub needs_initial_scan: bool,
@@ -137,13 +137,13 @@ impl ExpiryState {
         let must_scan = machine.shard_time_millis() > 0 || !group.has_applied_own_term();
         probe!(Ttls, machine.shard_time_millis() > 0, "a new leader goes on with the time of its shard");
         ExpiryState {
-            term: group.leadership().1,
+            term: group.leader_and_term().1,
             leader_since: now,
             may_have_had_write_outage: true,
             pending_clock_proposals: 0,
             ttl_clock_millis: 0,
             queue: ExpiryQueue::default(),
-            queue_capacity: EXPIRY_QUEUE_CAPACITY_MIN,
+            expiry_queue_capacity: EXPIRY_QUEUE_CAPACITY_MIN,
             needs_initial_scan: must_scan,
             must_propose_clock_time: must_scan,
             key_removals_in_flight: BTreeMap::new(),
@@ -152,7 +152,7 @@ impl ExpiryState {
 
     /// Returns whether the TTL scan must wait for removals, because the expiry queue is full of expired keys.
     pub fn is_queue_full_of_expired_keys(&self) -> bool {
-        self.queue.is_full_of_expired(self.ttl_clock_millis, self.queue_capacity)
+        self.queue.is_full_of_expired(self.ttl_clock_millis, self.expiry_queue_capacity)
     }
 
     fn is_overdue(&self, expiry: u64) -> bool {
@@ -196,7 +196,7 @@ impl ExpiryState {
         self.must_propose_clock_time = true;
         for (key, expiry) in keys {
             probe!(Ttls, "a removal of expired keys fails and is tried again");
-            self.queue.requeue(key, expiry, self.queue_capacity);
+            self.queue.requeue(key, expiry, self.expiry_queue_capacity);
         }
     }
 }

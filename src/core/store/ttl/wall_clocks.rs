@@ -11,7 +11,7 @@ use crate::{
 
 /// The start of 2020 in Unix milliseconds. A clock that shows an earlier time is treated as never set, as on a machine
 /// that boots without a battery.
-const VALID_CLOCK_MIN_MILLIS: u64 = 1_577_836_800_000;
+const PLAUSIBLE_UNIX_MILLIS_MIN: u64 = 1_577_836_800_000;
 
 /// A reading of a wall clock.
 struct WallClockReading {
@@ -41,15 +41,15 @@ impl WallClocks {
 
     /// Returns the wall clock of `store` at `now` in Unix milliseconds, extrapolated from its last reading, if there is
     /// one.
-    pub fn store_time(&self, store: StoreId, now: Instant) -> Option<u64> {
+    pub fn estimate_unix_millis(&self, store: StoreId, now: Instant) -> Option<u64> {
         self.0.get(&store).map(|reading| reading.unix_millis + now.since(reading.at).as_millis() as u64)
     }
 
     /// Returns bounds for the current Unix time, from the wall clocks of the voters of `shard`. Returns `None` unless
     /// the clocks of a majority are known. A clock that shows a time before 2020 was never set, and does not count.
     pub fn voter_wall_clock_bounds(&self, shard: &Shard, now: Instant) -> Option<WallClockBounds> {
-        let known = shard.voters().filter_map(|peer| self.store_time(peer.store, now));
-        let mut clocks: SmallVec<u64, 8> = known.filter(|clock| *clock >= VALID_CLOCK_MIN_MILLIS).collect();
+        let known = shard.voters().filter_map(|peer| self.estimate_unix_millis(peer.store, now));
+        let mut clocks: SmallVec<u64, 8> = known.filter(|clock| *clock >= PLAUSIBLE_UNIX_MILLIS_MIN).collect();
         WallClockBounds::from_majority(&mut clocks, shard.voters().count())
     }
 }
@@ -66,10 +66,10 @@ mod tests {
         let mut clocks = WallClocks::default();
         clocks.record(voter.store, 60_000, Instant(1));
         assert_eq!(clocks.voter_wall_clock_bounds(&shard, Instant(1)), None);
-        clocks.record(voter.store, VALID_CLOCK_MIN_MILLIS, Instant(1));
+        clocks.record(voter.store, PLAUSIBLE_UNIX_MILLIS_MIN, Instant(1));
         assert_eq!(
             clocks.voter_wall_clock_bounds(&shard, Instant(1)).map(|wall| wall.earliest_unix_millis),
-            Some(VALID_CLOCK_MIN_MILLIS)
+            Some(PLAUSIBLE_UNIX_MILLIS_MIN)
         );
     }
 }

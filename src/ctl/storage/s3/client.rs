@@ -141,7 +141,9 @@ impl Client {
             let asking = async {
                 let mut connection = match kept {
                     Some(connection) => connection,
-                    None if has_token => Connection::open_for_token(&env, &dialled, "/").await?.with_host(host_header),
+                    None if has_token => {
+                        Connection::open_with_tls_probe(&env, &dialled, "/").await?.with_host(host_header)
+                    }
                     None => Connection::open(&env, &dialled).await?.with_host(host_header),
                 };
                 // hyper leaves out a length of zero, and S3 refuses a write without a length.

@@ -52,16 +52,20 @@ impl CertificateAuthorities {
     /// Verifies `chain` as a client port would. Returns the earliest expiry among its certificates and their CA, as
     /// time since the Unix epoch.
     pub fn check_client(&self, chain: &[CertificateDer<'_>]) -> Result<Duration, TlsError> {
-        self.check(&*self.client_verifier, chain)
+        self.verify_chain(&*self.client_verifier, chain)
     }
 
     /// Verifies `chain` as the certificate chain of a node, as a port for connections between nodes would. Returns the
     /// earliest expiry time in the chain, like [`Self::check_client`].
     pub fn check_node(&self, chain: &[CertificateDer<'_>]) -> Result<Duration, TlsError> {
-        self.check(self, chain)
+        self.verify_chain(self, chain)
     }
 
-    fn check(&self, verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'_>]) -> Result<Duration, TlsError> {
+    fn verify_chain(
+        &self,
+        verifier: &dyn ClientCertVerifier,
+        chain: &[CertificateDer<'_>],
+    ) -> Result<Duration, TlsError> {
         let (first, intermediates) = chain.split_first().ok_or_else(|| TlsError::new("there is no certificate"))?;
         let now = UnixTime::now();
         verifier.verify_client_cert(first, intermediates, now).map_err(to_tls_error)?;

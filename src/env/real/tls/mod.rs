@@ -39,7 +39,7 @@ pub use self::{
 };
 use self::{
     optional::OptionalCertVerifier,
-    pem_file::{certificates, file_error, private_key},
+    pem_file::{file_error, private_key, read_certificates},
     self_signed::SelfSignedVerifier,
 };
 
@@ -157,7 +157,7 @@ impl Tls {
     /// Loads the TLS configuration of a node that is reachable at `addresses`. Fails if other nodes would reject its
     /// certificate chain. A host name that the certificate does not cover is only logged, since that address may never
     /// be dialled.
-    pub fn read_for_node(files: TlsFiles, clients_need_certificate: bool, addresses: &[&str]) -> Result<Tls, TlsError> {
+    pub fn load_for_node(files: TlsFiles, clients_need_certificate: bool, addresses: &[&str]) -> Result<Tls, TlsError> {
         let mut hosts: Vec<_> = addresses.iter().map(|address| host_of(address).to_owned()).collect();
         hosts.sort();
         hosts.dedup();
@@ -274,7 +274,7 @@ impl Tls {
     /// Returns the error for a certificate that does not cover `host`.
     fn uncovered_host_error(&self, host: &str) -> TlsError {
         file_error(
-            self.source.paths().0,
+            self.source.certificate_and_key_paths().0,
             format!("the certificate does not name {host}, so nodes that dial this node there refuse it"),
         )
     }
@@ -338,7 +338,7 @@ impl CertificateSource {
     }
 
     /// Returns the paths to cite in errors about this process's certificate and key, in that order.
-    fn paths(&self) -> (&Path, &Path) {
+    fn certificate_and_key_paths(&self) -> (&Path, &Path) {
         self.files.own.as_ref().map_or((&self.files.ca, &self.files.ca), |(cert, key)| (cert, key))
     }
 
@@ -349,7 +349,7 @@ impl CertificateSource {
             return Ok(Some((vec![certificate], key)));
         }
         let Some((cert, key)) = &self.files.own else { return Ok(None) };
-        Ok(Some((certificates(cert)?, private_key(key)?)))
+        Ok(Some((read_certificates(cert)?, private_key(key)?)))
     }
 }
 
@@ -395,7 +395,7 @@ impl TlsState {
                 hosts_missing_from_certificate: Vec::new(),
             });
         };
-        let (cert, key_path) = source.paths();
+        let (cert, key_path) = source.certificate_and_key_paths();
         let expires_at =
             hosts.map(|_| authorities.check_node(&chain)).transpose().map_err(|reason| file_error(cert, reason))?;
         let hosts_missing_from_certificate =
@@ -466,7 +466,7 @@ impl TlsFiles {
     /// Returns the certificates in the `ca` file as PEM, omitting any keys and tokens in that file.
     #[doc(hidden)]
     pub fn ca_pem(&self) -> Result<String, TlsError> {
-        let sections = certificates(&self.ca)?.into_iter().map(|der| pem::Pem::new("CERTIFICATE", der.to_vec()));
+        let sections = read_certificates(&self.ca)?.into_iter().map(|der| pem::Pem::new("CERTIFICATE", der.to_vec()));
         Ok(pem::encode_many_config(
             &Vec::from_iter(sections),
             pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF),
@@ -477,6 +477,6 @@ impl TlsFiles {
 impl CertificateAuthorities {
     /// Reads the CA certificates from a PEM file. An error includes the path.
     pub fn read(path: &Path) -> Result<CertificateAuthorities, TlsError> {
-        CertificateAuthorities::new(certificates(path)?).map_err(|reason| file_error(path, reason))
+        CertificateAuthorities::new(read_certificates(path)?).map_err(|reason| file_error(path, reason))
     }
 }

@@ -51,7 +51,7 @@ fn describe_read_error(path: &Path, error: &io::Error) -> TlsError {
     file_error(path, format!("{error}{hint}"))
 }
 
-pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     match CertificateDer::pem_slice_iter(&read_pem(path)?).collect::<Result<Vec<_>, _>>() {
         Ok(found) if found.is_empty() => Err(file_error(path, "there is no certificate in it in PEM format")),
         read => read.map_err(|error| malformed_pem_error(path, error)),

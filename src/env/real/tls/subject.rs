@@ -16,13 +16,13 @@ pub(in crate::real) fn common_name(certificate: &CertificateDer<'_>) -> Option<S
     let parsed = EndEntityCert::try_from(certificate).ok()?;
     // Restore the `SEQUENCE` header, which webpki has stripped.
     let subject = yasna::construct_der(|der| der.write_sequence(|sets| sets.next().write_der(parsed.subject())));
-    let (_, name) = attributes(&subject).ok()?.into_iter().rfind(|(kind, _)| kind.components() == COMMON_NAME)?;
+    let (_, name) = parse_attributes(&subject).ok()?.into_iter().rfind(|(kind, _)| kind.components() == COMMON_NAME)?;
     decode_string(&name)
 }
 
 /// Returns the type and value of each attribute in `subject`. Parses it as BER, since some CAs do not sort their sets
 /// as DER requires.
-fn attributes(subject: &[u8]) -> yasna::ASN1Result<Vec<(ObjectIdentifier, TaggedDerValue)>> {
+fn parse_attributes(subject: &[u8]) -> yasna::ASN1Result<Vec<(ObjectIdentifier, TaggedDerValue)>> {
     let sets = yasna::parse_ber(subject, |subject| {
         subject.collect_sequence_of(|set| {
             set.collect_set_of(|pair| {

@@ -6,11 +6,11 @@ use matrixkv_base::{
     types::{Incarnation, KeyRange, Order, StoreId},
     wire::{
         ChangedKeys, ConsistentSnapshotId, ConsistentSnapshotPage, ConsistentSnapshotReply, ConsistentSnapshotStep,
-        ShardViewRevision, ShardViewTime,
+        ShardTtlClockReading, ShardViewRevision,
     },
 };
 
-use super::{ConsistentSnapshotCoordinator, STORE_RESPONSE_TIMEOUT, expired_error};
+use super::{ConsistentSnapshotCoordinator, STORE_RESPONSE_TIMEOUT, snapshot_expired_error};
 use crate::error::{Cause, Error};
 
 /// The revisions and locked keys of all shards in a consistent snapshot.
@@ -22,13 +22,16 @@ pub struct ConsistentSnapshotRevisions {
     pub shard_views: Vec<ShardViewRevision>,
     /// The time on each shard's TTL clock (the clock by which its keys expire) as of the snapshot. Shards without such
     /// a clock are omitted.
-    pub shard_clock_times: Vec<ShardViewTime>,
+    pub ttl_clock_times: Vec<ShardTtlClockReading>,
 }
 
 impl ConsistentSnapshotCoordinator {
     /// Returns the revisions and locked keys of all shards in a consistent snapshot. From this call on, every queried
     /// store records which keys change, for the next continuous backup, even if it holds no part of this snapshot.
-    pub async fn revisions(&self, snapshot: ConsistentSnapshotId) -> Result<ConsistentSnapshotRevisions, Error> {
+    pub async fn collect_shard_revisions(
+        &self,
+        snapshot: ConsistentSnapshotId,
+    ) -> Result<ConsistentSnapshotRevisions, Error> {
         self.router.require_registered()?;
         let timeout = self.router.rpc().add_round_trip_margin(STORE_RESPONSE_TIMEOUT);
         let replies = self
@@ -37,7 +40,7 @@ impl ConsistentSnapshotCoordinator {
         let have_all_responded =
             replies.iter().all(|reply| !matches!(reply, None | Some(ConsistentSnapshotReply::RetryLater(_))));
         let mut revisions =
-            ConsistentSnapshotRevisions { stores: Vec::new(), shard_views: Vec::new(), shard_clock_times: Vec::new() };
+            ConsistentSnapshotRevisions { stores: Vec::new(), shard_views: Vec::new(), ttl_clock_times: Vec::new() };
         for reply in replies {
             let (store, incarnation, shard_views, times) = match reply {
                 Some(ConsistentSnapshotReply::Revisions(store, incarnation, shard_views)) => {
@@ -50,7 +53,7 @@ impl ConsistentSnapshotCoordinator {
             };
             revisions.stores.push((store, incarnation));
             revisions.shard_views.extend(shard_views);
-            revisions.shard_clock_times.extend(times);
+            revisions.ttl_clock_times.extend(times);
         }
         revisions.shard_views.sort_by(|one, other| one.range.start.cmp(&other.range.start));
         // Remove duplicates, because two addresses may lead to the same store.
@@ -61,7 +64,7 @@ impl ConsistentSnapshotCoordinator {
         {
             let unavailable =
                 Error::new(Cause::Unavailable, "a store that holds part of the snapshot does not respond");
-            return Err(if have_all_responded { expired_error() } else { unavailable });
+            return Err(if have_all_responded { snapshot_expired_error() } else { unavailable });
         }
         for shard_view in &mut revisions.shard_views {
             while let Some(from) = shard_view.more_locks_from.take() {

@@ -74,7 +74,7 @@ impl ConsistentSnapshotCoordinator {
             write_pause_history: Arc::default(),
             snapshot_sharing_state: Arc::default(),
             base_write_pause: limits.cut_pause_max,
-            write_pause_max: limits.longest_write_pause(),
+            write_pause_max: limits.write_pause_max(),
         }
     }
 
@@ -144,7 +144,7 @@ impl ConsistentSnapshotCoordinator {
             let deadline = self.router.env().now() + self.router.request_deadline();
             let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
             loop {
-                let reason = match self.try_snapshot(needed, user, is_admin, deadline).await {
+                let reason = match self.try_create_snapshot(needed, user, is_admin, deadline).await {
                     Ok(snapshot) => return Ok(snapshot),
                     Err(reason) => reason,
                 };
@@ -167,7 +167,7 @@ impl ConsistentSnapshotCoordinator {
     }
 
     /// Makes one attempt at a consistent snapshot that covers `needed`. The error explains why the attempt failed.
-    async fn try_snapshot(
+    async fn try_create_snapshot(
         &self,
         needed: &KeyRange,
         user: &str,
@@ -236,7 +236,7 @@ impl ConsistentSnapshotCoordinator {
         let shard_views = lock(&self.cache).insert(snapshot, shard_views, self.router.env().now());
         match shard_views.find(key) {
             Some((_, address)) => Ok(address.clone()),
-            None if have_all_responded => Err(expired_error()),
+            None if have_all_responded => Err(snapshot_expired_error()),
             None => Err(unavailable("a store that may hold this part of the snapshot does not respond")),
         }
     }
@@ -251,8 +251,8 @@ impl ConsistentSnapshotCoordinator {
         match self.call_store(&address, snapshot, step, self.router.request_deadline()).await {
             None => Err(unavailable("the store that holds this part of the snapshot does not respond")),
             Some(ConsistentSnapshotReply::RetryLater(reason)) => Err(unavailable(reason)),
-            Some(ConsistentSnapshotReply::Lost(reason)) => Err(Error::new(Cause::ValueLost, reason)),
-            Some(ConsistentSnapshotReply::NotFound) => Err(expired_error()),
+            Some(ConsistentSnapshotReply::ValueLost(reason)) => Err(Error::new(Cause::ValueLost, reason)),
+            Some(ConsistentSnapshotReply::NotFound) => Err(snapshot_expired_error()),
             Some(ConsistentSnapshotReply::PageWithTimestamp(page, unix_millis)) => {
                 Ok(ConsistentSnapshotReply::Page(ConsistentSnapshotPage {
                     ttl_base_unix_millis: Some(unix_millis),
@@ -264,7 +264,7 @@ impl ConsistentSnapshotCoordinator {
     }
 
     /// Reads the first page of `range` from one shard of a consistent snapshot, as stored and without resolving locks.
-    async fn read_raw_page(
+    async fn read_page_without_resolving_locks(
         &self,
         snapshot: ConsistentSnapshotId,
         detail: ScanDetail,
@@ -278,7 +278,7 @@ impl ConsistentSnapshotCoordinator {
             if order == Order::Descending {
                 part.start = lock(&self.cache).last_shard_boundary_in(snapshot, &part);
             }
-            let step = if !detail.has_values() && self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
+            let step = if !detail.has_values() && self.router.supports_version(ClusterVersion::RELEASE_0_2_0) {
                 ConsistentSnapshotStep::ReadKeysPage {
                     range: part.clone(),
                     rows_max,
@@ -337,7 +337,8 @@ impl ConsistentSnapshotCoordinator {
     ) -> BoxFuture<'_, Result<ConsistentSnapshotPage, Error>> {
         Box::pin(async move {
             self.router.require_registered()?;
-            let page = self.read_raw_page(snapshot, detail, range, order, rows_max, bytes_max).await?;
+            let page =
+                self.read_page_without_resolving_locks(snapshot, detail, range, order, rows_max, bytes_max).await?;
             self.resolve_locks(snapshot, page, order, bytes_max).await
         })
     }
@@ -408,6 +409,6 @@ fn apply_change(old: Option<(Bytes, Option<u64>)>, change: &Change) -> Option<(B
     }
 }
 
-fn expired_error() -> Error {
+fn snapshot_expired_error() -> Error {
     Error::invalid("this cut has expired, was released, or does not cover these keys; start again with a new one")
 }

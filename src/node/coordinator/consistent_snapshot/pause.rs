@@ -25,7 +25,7 @@ const PAUSE_GROWTH_FACTOR: u32 = 4;
 pub(super) struct WritePauseHistory {
     /// The write pause to request for the next consistent snapshot. It grows after a pause that was too short, and
     /// shrinks slowly after a successful snapshot.
-    needed_write_pause: Duration,
+    next_write_pause: Duration,
     /// The addresses of the stores that did not acknowledge the last request to pause their writes in time.
     unresponsive_stores: Vec<String>,
 }
@@ -74,12 +74,13 @@ impl ConsistentSnapshotCoordinator {
     pub(super) fn shortest_write_pause(&self) -> Duration {
         let leaders: Vec<_> =
             self.router.routes_and_stores().0.iter().filter_map(|route| Some(route.leader?.store)).collect();
-        let round_trips = BTreeSet::from_iter(leaders).into_iter().filter_map(|store| self.router.round_trip(store));
+        let round_trips =
+            BTreeSet::from_iter(leaders).into_iter().filter_map(|store| self.router.median_round_trip(store));
         (self.base_write_pause + 4 * round_trips.max().unwrap_or_default()).min(self.write_pause_max)
     }
 
     pub(super) fn next_write_pause_duration(&self) -> Duration {
-        let learned = lock(&self.write_pause_history).needed_write_pause;
+        let learned = lock(&self.write_pause_history).next_write_pause;
         self.shortest_write_pause().max(learned)
     }
 
@@ -113,7 +114,7 @@ impl ConsistentSnapshotCoordinator {
         let mut late = Vec::new();
         let mut slowest_response = Duration::ZERO;
         while let Some((address, reply)) = replies.next().await {
-            let has_paused = reply == Some(ConsistentSnapshotReply::Paused);
+            let has_paused = reply == Some(ConsistentSnapshotReply::WritesPaused);
             let refusal = match reply {
                 Some(ConsistentSnapshotReply::RetryLater(reason)) => Some(PauseRefusal::RetryLater(reason)),
                 Some(ConsistentSnapshotReply::MustUseSharedSnapshot) => Some(PauseRefusal::MustUseSharedSnapshot),
@@ -162,7 +163,7 @@ impl ConsistentSnapshotCoordinator {
             attempt.write_pause_duration
         };
         probe!(ConsistentSnapshots, next > attempt.write_pause_duration, "the pause of a cut grows");
-        lock(&self.write_pause_history).needed_write_pause = next;
+        lock(&self.write_pause_history).next_write_pause = next;
         next > attempt.write_pause_duration
     }
 }

@@ -121,7 +121,7 @@ impl ConsistentSnapshotCoordinator {
 
     /// Returns the address of the node that should take the snapshots that all scans share, or `None` for this node.
     fn choose_snapshot_host(&self) -> Option<String> {
-        if !self.router.supports_version(ClusterVersion::SAFE_DEFAULTS) {
+        if !self.router.supports_version(ClusterVersion::RELEASE_0_2_0) {
             return None;
         }
         let store = self.router.own_store_id();
@@ -239,9 +239,9 @@ impl ConsistentSnapshotCoordinator {
     /// Takes one consistent snapshot after another, each shared by the scans that are waiting for one, until no scan is
     /// waiting any longer.
     async fn serve_waiting_scans(self) {
-        while self.prune_cancelled_scans() {
+        while self.prune_and_check_waiting_scans() {
             let id = ConsistentSnapshotId::new(self.router.rng().nonzero_id(), "");
-            let is_announced = self.router.supports_version(ClusterVersion::SAFE_DEFAULTS);
+            let is_announced = self.router.supports_version(ClusterVersion::RELEASE_0_2_0);
             let cooldown = if is_announced { self.announce_snapshot_to_stores(id).await } else { Duration::ZERO };
             if cooldown.is_zero() {
                 self.take_snapshot_for_waiting_scans(id, is_announced).await;
@@ -253,7 +253,7 @@ impl ConsistentSnapshotCoordinator {
 
     /// Drops the cancelled scans, and returns whether any scan is still waiting. If not, records that the task that
     /// takes snapshots for them has stopped.
-    fn prune_cancelled_scans(&self) -> bool {
+    fn prune_and_check_waiting_scans(&self) -> bool {
         let mut state = lock(&self.snapshot_sharing_state);
         state.waiting.retain(|waiter| !waiter.reply.is_closed());
         state.is_snapshot_task_running = !state.waiting.is_empty();

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use matrixkv_base::{
     types::{KeyRange, NodeToken, Shard, ShardId, StoreId},
-    wire::{ClusterKnowledge, MemberInfo, NodeInventory, ProphetReply, Response, StoreInfo, StoreState},
+    wire::{KnownClusterMetadata, MemberInfo, NodeInventory, ProphetReply, Response, StoreInfo, StoreState},
 };
 
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
 /// What a recovery has learned from all nodes that responded: their replicas, and the stores and shards that they know.
 #[derive(Default)]
 pub(super) struct ClusterInventory {
-    pub cluster_knowledge: ClusterKnowledge,
+    pub cluster_knowledge: KnownClusterMetadata,
     /// The replicas that have data, for each store that responded.
     pub replicas: BTreeMap<StoreId, Vec<Shard>>,
     /// The orphaned ranges on each store: the key ranges of rows that it has kept from former replicas.

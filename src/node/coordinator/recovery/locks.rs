@@ -35,7 +35,7 @@ pub(super) async fn find_at_risk_keys(
     if healthy_shards == 0 || healthy_shards == preview.range_outcomes.len() {
         return KeysAtRiskInRecovery { keys: BTreeSet::new(), is_search_complete: true };
     }
-    if version < ClusterVersion::SAFE_DEFAULTS {
+    if version < ClusterVersion::RELEASE_0_2_0 {
         return KeysAtRiskInRecovery::default();
     }
     let deadline = router.env().now() + LOCK_SEARCH_TIMEOUT;
@@ -61,7 +61,7 @@ async fn find_at_risk_keys_on_store(
         let request = Request::Disk(DiskRequest::ListLocks { from });
         let timeout = deadline.since(router.env().now());
         let response = router.rpc().call(Channel::Client, &store.client_address, request, timeout).await;
-        let Ok(Response::Disk(DiskReply::Locks(LockPage { locks, next }))) = response else { break };
+        let Ok(Response::Disk(DiskReply::Locks(LockPage { locks, next_key: next }))) = response else { break };
         for (key, owner) in locks {
             if preview.keeps_quorum(&key) && !preview.keeps_quorum(&owner.primary) {
                 found.keys.insert(key);

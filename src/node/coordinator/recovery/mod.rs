@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Timeout for a Prophet member's response.
-const PROPHET_MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+const PROPHET_MEMBER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the recovery steps that work without a Prophet leader. Each step collects a new inventory of the cluster, so
 /// any node can run it.
@@ -82,7 +82,7 @@ impl RecoveryCoordinator {
             let mut longest = None;
             for member in &survivors {
                 let reason = match self.call_member(member, ProphetRequest::LastLogPosition).await {
-                    Ok(ProphetReply::LogEnd(end)) => {
+                    Ok(ProphetReply::LastLogPosition(end)) => {
                         if longest.is_none_or(|(longest, _)| longest < end) {
                             longest = Some((end, member));
                         }
@@ -123,10 +123,11 @@ impl RecoveryCoordinator {
         lost_members.retain(|member| lost.contains(&member.name));
         let responses =
             join_all(lost_members.iter().map(|member| self.call_member(member, ProphetRequest::LastLogPosition))).await;
-        // Only a running Prophet member replies with `LogEnd` or `RetryLater`. A node that has lost its data directory
-        // is no longer a member, so it sends a different reply and still counts as lost.
-        let is_running =
-            |(_, response): &(_, _)| matches!(response, Ok(ProphetReply::LogEnd(_) | ProphetReply::RetryLater(_)));
+        // Only a running Prophet member replies with `LastLogPosition` or `RetryLater`. A node that has lost its data
+        // directory is no longer a member, so it sends a different reply and still counts as lost.
+        let is_running = |(_, response): &(_, _)| {
+            matches!(response, Ok(ProphetReply::LastLogPosition(_) | ProphetReply::RetryLater(_)))
+        };
         match lost_members.iter().zip(responses).find(is_running) {
             Some((member, _)) => Err(Error::invalid(format!("{} answers, so it is not lost", member.name))),
             None => Ok(()),
@@ -137,7 +138,7 @@ impl RecoveryCoordinator {
         match self
             .router
             .rpc()
-            .call(Channel::Prophet, &member.rpc_address, Request::Prophet(request), PROPHET_MEMBER_TIMEOUT)
+            .call(Channel::Prophet, &member.rpc_address, Request::Prophet(request), PROPHET_MEMBER_RESPONSE_TIMEOUT)
             .await
         {
             Ok(Response::Prophet(reply)) => Ok(reply),

@@ -119,9 +119,10 @@ async fn find_quarantined_stores(router: &Router, inventory: &ClusterInventory) 
 /// Polls `stores` and `members`, and merges their responses into `inventory`. Returns whether any store returned its
 /// inventory.
 async fn poll_nodes(router: &Router, stores: &[String], members: &[String], inventory: &mut ClusterInventory) -> bool {
-    let store_calls =
-        stores.iter().map(|address| router.rpc().call(Channel::Client, address, Request::Inventory, POLL_TIMEOUT));
-    let request = || Request::Prophet(ProphetRequest::ClusterKnowledge);
+    let store_calls = stores
+        .iter()
+        .map(|address| router.rpc().call(Channel::Client, address, Request::RecoveryInventory, POLL_TIMEOUT));
+    let request = || Request::Prophet(ProphetRequest::KnownClusterMetadata);
     let member_calls =
         members.iter().map(|address| router.rpc().call(Channel::Prophet, address, request(), POLL_TIMEOUT));
     let (store_calls, member_calls) = join(join_all(store_calls), join_all(member_calls)).await;

@@ -141,14 +141,18 @@ struct RangeRecoveryPrediction {
 impl SurvivingReplicas<'_> {
     fn predict(&self, layout: KeySpaceLayout) -> Vec<RangeRecoveryPrediction> {
         let by_quorum = self.predict_range_outcomes(&layout, &BTreeSet::new());
-        let forced = self.find_force_recovered(&layout.shards, &by_quorum);
+        let forced = self.predict_force_recovered_shards(&layout.shards, &by_quorum);
         if forced.is_empty() { by_quorum } else { self.predict_range_outcomes(&layout, &forced) }
     }
 
     /// Returns the shards that Prophet will recover by force although most of their voters survive. That happens if a
     /// shard has no leader, at least half of its voters have no data, and its left neighbor is lost. The neighbor may
     /// then have absorbed the shard in a merge that no survivor knows of.
-    fn find_force_recovered(&self, shards: &[Shard], by_quorum: &[RangeRecoveryPrediction]) -> BTreeSet<ShardId> {
+    fn predict_force_recovered_shards(
+        &self,
+        shards: &[Shard],
+        by_quorum: &[RangeRecoveryPrediction],
+    ) -> BTreeSet<ShardId> {
         let kept: BTreeSet<_> = by_quorum
             .iter()
             .filter(|prediction| prediction.predicted_outcome == Fate::Kept)
@@ -172,7 +176,7 @@ impl SurvivingReplicas<'_> {
     }
 
     /// Predicts the outcome for each key range, treating the `forced` shards as having no quorum; see
-    /// [`Self::find_force_recovered`].
+    /// [`Self::predict_force_recovered_shards`].
     fn predict_range_outcomes(
         &self,
         KeySpaceLayout { shards, gaps }: &KeySpaceLayout,

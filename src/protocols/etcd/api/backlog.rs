@@ -17,7 +17,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::{
     host::{Limits, attach_permit},
-    mvcc::SharedResources,
+    mvcc::ResourcesSharedByKeyspaces,
 };
 
 /// The time within which a client must read a response, or its connection is closed. The node's other client ports use
@@ -95,14 +95,14 @@ impl ResponseBacklog {
     }
 
     /// Resolves when a response has been unread for too long, so that the connection must be closed.
-    pub async fn until_response_overdue(&self, shared: &SharedResources) {
+    pub async fn until_response_overdue(&self, shared: &ResourcesSharedByKeyspaces) {
         loop {
             if self.lock().is_empty() {
                 self.unread_response_notifier.notified().await;
             }
-            let shortages = shared.memory_shortages();
+            let shortages = shared.memory_shortage_count();
             shared.host.sleep(UNREAD_RESPONSE_CHECK_INTERVAL).await;
-            let timeout = if shared.memory_shortages() == shortages {
+            let timeout = if shared.memory_shortage_count() == shortages {
                 UNREAD_RESPONSE_TIMEOUT
             } else {
                 LOW_MEMORY_UNREAD_TIMEOUT

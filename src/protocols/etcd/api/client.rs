@@ -32,7 +32,7 @@ pub struct Connection {
 }
 
 /// The sending half of a streaming call. Dropping it closes the request stream.
-pub struct Requests(mpsc::UnboundedSender<Bytes>);
+pub struct RequestSender(mpsc::UnboundedSender<Bytes>);
 
 /// The half of a gRPC call from which the client reads the server's response messages.
 pub struct ResponseReceiver {
@@ -94,9 +94,13 @@ impl Connection {
 
     /// Starts a bidirectional streaming call such as `Watch/Watch`. A first request is required, because etcd sends
     /// nothing until it has received one.
-    pub async fn stream(&self, method: &str, first: &impl Message) -> Result<(Requests, ResponseReceiver), Status> {
+    pub async fn stream(
+        &self,
+        method: &str,
+        first: &impl Message,
+    ) -> Result<(RequestSender, ResponseReceiver), Status> {
         let (sender, mut receiver) = mpsc::unbounded_channel();
-        let requests = Requests(sender);
+        let requests = RequestSender(sender);
         requests.send(first);
         let frames =
             stream::poll_fn(move |context| receiver.poll_recv(context).map(|frame| frame.map(Frame::data).map(Ok)));
@@ -125,7 +129,7 @@ impl Connection {
     }
 }
 
-impl Requests {
+impl RequestSender {
     /// Queues a request. If the call has already ended, the request is dropped and the response stream reports the
     /// reason.
     pub fn send(&self, request: &impl Message) {

@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// The TTL in seconds of the lease granted to a candidate that specifies none, as in etcd.
-const DEFAULT_TTL: i64 = 60;
+const DEFAULT_LEASE_TTL_SECONDS: i64 = 60;
 /// The delay before a `Lock` or `Campaign` call retries a failed read, or a failed deletion of its own key from the
 /// queue of candidates.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -93,7 +93,7 @@ pub(crate) async fn campaign(
         let is_client_gone = sender.send(leadership.map(|revision| response(session.header(revision)))).is_err();
         if has_failed || is_client_gone {
             let stopped = session.cache().host().stopped();
-            select(pin!(session.withdraw(&candidate)), stopped).await;
+            select(pin!(session.withdraw_candidate(&candidate)), stopped).await;
         }
     };
     shared.host.spawn("etcd candidate", Box::pin(run));
@@ -235,7 +235,9 @@ impl Session {
     async fn enqueue(&self, LockRequest { name, mut lease, value }: LockRequest) -> Result<Candidate, Status> {
         let _in_flight = self.caller.admit("etcd_lock")?;
         if lease == 0 {
-            let granted = self.send_write(Command::GrantLease(LeaseGrantRequest { id: 0, ttl: DEFAULT_TTL })).await?;
+            let granted = self
+                .send_write(Command::GrantLease(LeaseGrantRequest { id: 0, ttl: DEFAULT_LEASE_TTL_SECONDS }))
+                .await?;
             lease = *granted.leases.first().ok_or(Status::TIMED_OUT)?;
         }
         let digits = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
@@ -308,7 +310,7 @@ impl Session {
             // Make each subscription wait for its next event before reading the keys. If this were done after the read,
             // a change between the two steps would wake nobody.
             for subscription in subscriptions {
-                subscription.try_await_next_event(i64::MAX);
+                subscription.try_park_until_next_event(i64::MAX);
             }
             match self.run_txn(read.clone()).await {
                 Err(status) if status.code == Code::UNAVAILABLE => self.cache().host().sleep(RETRY_DELAY).await,
@@ -319,7 +321,7 @@ impl Session {
 
     /// Deletes the candidate key of a `Lock` or `Campaign` call that has given up, unless a later call with the same
     /// lease has rewritten the key. Retries for as long as the cluster is unavailable.
-    async fn withdraw(&self, Candidate { leader_key, written_revision, is_first_election_win }: &Candidate) {
+    async fn withdraw_candidate(&self, Candidate { leader_key, written_revision, is_first_election_win }: &Candidate) {
         let mut remove = delete_op(&leader_key.key);
         if !is_first_election_win {
             // Delete the candidate's key only if an older candidate exists. Otherwise the key holds the lock: its

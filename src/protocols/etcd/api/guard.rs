@@ -66,7 +66,7 @@ pub(crate) fn require_leader(cache: &KeyspaceCache) -> Result<(), Status> {
     if unreachable_for < STREAM_HEALTH_CHECK_INTERVAL && !is_isolated {
         return Ok(());
     }
-    let timeout = host.scale_timeout(REQUIRE_LEADER_TIMEOUT);
+    let timeout = host.add_round_trip_margin(REQUIRE_LEADER_TIMEOUT);
     // Do not tell the client to try another node if the keyspace's head row is unreadable because a quorum's disks are
     // stalled: no other node could read it either. Detecting a stall takes time, so call `is_quorum_stalled` even
     // before the timeout has expired.

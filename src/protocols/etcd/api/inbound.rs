@@ -19,7 +19,7 @@ use crate::{
         schema::Field,
     },
     host::{MemoryBudget, MemoryPoolKind, Permit},
-    mvcc::SharedResources,
+    mvcc::ResourcesSharedByKeyspaces,
 };
 
 /// The maximum size of a request in a streaming call. Such a request contains at most two keys.
@@ -33,7 +33,7 @@ const BYTES_PER_DEADLINE_EXTENSION: usize = 64 << 10;
 
 /// Reads the request messages of one call from its HTTP body.
 pub(crate) struct RequestReader {
-    shared: Arc<SharedResources>,
+    shared: Arc<ResourcesSharedByKeyspaces>,
     body: Body,
     /// The fields of the request message if the client uses JSON, or `None` for gRPC.
     json_schema: Option<&'static [Field]>,
@@ -47,7 +47,11 @@ pub(crate) struct RequestReader {
 }
 
 impl RequestReader {
-    pub fn new(shared: Arc<SharedResources>, body: Body, json_schema: Option<&'static [Field]>) -> RequestReader {
+    pub fn new(
+        shared: Arc<ResourcesSharedByKeyspaces>,
+        body: Body,
+        json_schema: Option<&'static [Field]>,
+    ) -> RequestReader {
         RequestReader {
             shared,
             body,
@@ -105,7 +109,7 @@ impl RequestReader {
             if message.is_some() {
                 return Ok(message);
             }
-            if self.buffer.len() > bytes_max + grpc::PREFIX_BYTES {
+            if self.buffer.len() > bytes_max + grpc::MESSAGE_PREFIX_BYTES {
                 return Err(Status::TOO_LARGE);
             }
             if !self.fill_buffer().await? {
@@ -131,10 +135,10 @@ impl RequestReader {
         let Some(frame) = frame else { return Ok(false) };
         let frame = frame.map_err(|error| Status::invalid(format_args!("failed to read the request body: {error}")))?;
         let Ok(data) = frame.into_data() else { return Ok(false) };
-        if self.buffer.len() + data.len() > MemoryBudget::UNCHARGED_BYTES {
+        if self.buffer.len() + data.len() > MemoryBudget::BYTES_ALLOWED_WITHOUT_RESERVATION {
             // Release the memory permits of earlier messages. Otherwise a stream whose buffer never becomes completely
             // empty would hold permits for every byte that it has ever received.
-            if self.buffer.len() <= MemoryBudget::UNCHARGED_BYTES {
+            if self.buffer.len() <= MemoryBudget::BYTES_ALLOWED_WITHOUT_RESERVATION {
                 self.buffer_memory_permits.clear();
             }
             self.buffer_memory_permits.push(

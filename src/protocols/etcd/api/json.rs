@@ -151,7 +151,7 @@ pub(crate) fn error_body(status: &Status) -> Vec<u8> {
 }
 
 /// Returns the JSON line that ends a failed stream.
-pub(crate) fn stream_error(status: &Status) -> Vec<u8> {
+pub(crate) fn stream_error_line(status: &Status) -> Vec<u8> {
     let http = http::StatusCode::from_u16(status.code.http_status()).ok().and_then(|code| code.canonical_reason());
     let error = json!({ "grpc_code": status.code.0, "http_code": status.code.http_status(), "message": status.message, "http_status": http });
     format!("{}\n", json!({ "error": error })).into()

@@ -5,7 +5,7 @@ use std::sync::{Arc, Once};
 use futures_util::future::select;
 
 use crate::{
-    mvcc::{KeyspaceCache, SharedResources},
+    mvcc::{KeyspaceCache, ResourcesSharedByKeyspaces},
     write::{KeyspaceWriter, follower},
 };
 
@@ -18,7 +18,7 @@ pub(crate) struct Keyspace {
 }
 
 impl Keyspace {
-    pub fn new(shared: Arc<SharedResources>, name: &str) -> Keyspace {
+    pub fn new(shared: Arc<ResourcesSharedByKeyspaces>, name: &str) -> Keyspace {
         Keyspace {
             writer: Arc::new(KeyspaceWriter::new(Arc::new(KeyspaceCache::new(shared, name)))),
             refresh_task_started: Once::new(),
@@ -43,7 +43,7 @@ impl Keyspace {
         self.refresh_task_started.call_once(|| {
             let writer = self.writer.clone();
             let follow = async move {
-                select(Box::pin(follower::follow(writer.clone())), writer.host().stopped()).await;
+                select(Box::pin(follower::track_sequencer_and_head(writer.clone())), writer.host().stopped()).await;
             };
             self.writer.host().spawn("follow an etcd keyspace", Box::pin(follow));
         });

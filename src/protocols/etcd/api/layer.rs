@@ -20,7 +20,7 @@ use crate::{
         rows::RowKeyBuilder,
     },
     host::{Host, Limits, MemoryBudget, MemoryPoolKind, Storage},
-    mvcc::{SharedResources, restore},
+    mvcc::{ResourcesSharedByKeyspaces, restore},
     write::{handover, routing},
 };
 
@@ -33,7 +33,7 @@ const LEASE_SCAN_INTERVAL: Duration = Duration::from_secs(20);
 /// The etcd layer of a node. Every node has one, even without an etcd port, because a keyspace's writes and leases are
 /// handled by whichever node leads the shard that stores the keyspace's head (metadata) row.
 pub struct EtcdLayer {
-    pub(crate) shared_resources: Arc<SharedResources>,
+    pub(crate) shared_resources: Arc<ResourcesSharedByKeyspaces>,
     keyspaces: Mutex<BTreeMap<String, Arc<Keyspace>>>,
     /// The size meters by keyspace name. They are not stored in `keyspaces`, because every entry of that map reduces
     /// the cache memory of the others, and a keyspace whose size is only measured needs no cache.
@@ -49,7 +49,7 @@ impl EtcdLayer {
         config: &Config,
         client_url: Option<String>,
     ) -> EtcdLayer {
-        let shared = Arc::new(SharedResources::new(host, storage, Limits::new(config)));
+        let shared = Arc::new(ResourcesSharedByKeyspaces::new(host, storage, Limits::new(config)));
         EtcdLayer {
             shared_resources: shared,
             keyspaces: Mutex::default(),
@@ -89,7 +89,7 @@ impl EtcdLayer {
             .clone()
     }
 
-    /// Handles a message that another node has sent with [`Host::call`], and returns the encoded reply.
+    /// Handles a message that another node has sent with [`Host::call_node`], and returns the encoded reply.
     pub async fn handle_call(&self, message: Bytes) -> Bytes {
         let outcome = async {
             let mut budget = MemoryBudget::new(&*self.shared_resources.host, MemoryPoolKind::Requests, usize::MAX);
@@ -102,7 +102,7 @@ impl EtcdLayer {
                 }
                 Some(Command::CountWatchers(_)) => Ok(Reply { watchers: self.local_watchers(), ..Reply::default() }),
                 Some(Command::RepairKeyspaces(_)) => {
-                    restore::start_repair(&self.shared_resources);
+                    restore::start_repair_if_leader(&self.shared_resources);
                     Ok(Reply::default())
                 }
                 Some(command) => {
@@ -123,7 +123,7 @@ impl EtcdLayer {
     /// Returns the latest revision of the keyspace of `user` that this node has seen, or zero if it has seen none.
     pub(crate) fn known_revision(&self, user: &str) -> i64 {
         let own = self.keyspace(user);
-        if own.cache().is_replaced_by_default() { self.keyspace("") } else { own }
+        if own.cache().is_replaced_by_default_keyspace() { self.keyspace("") } else { own }
             .cache()
             .cached_head()
             .map_or(0, |head| head.revision)
@@ -132,20 +132,20 @@ impl EtcdLayer {
     /// Waits until the keyspaces are repaired after a restore from volume snapshots. Call this only once the cluster
     /// has reserved the etcd layer's key range.
     pub async fn wait_for_repair_after_restore(&self) -> Result<(), Error> {
-        restore::wait_for_repair(&self.shared_resources).await
+        restore::wait_for_post_restore_repair(&self.shared_resources).await
     }
 
     /// Opens a session for `caller` in its keyspace. The first session in a cluster reserves the layer's key range.
-    pub(crate) async fn session(&self, caller: Box<dyn Caller>) -> Result<Session, Status> {
+    pub(crate) async fn open_session(&self, caller: Box<dyn Caller>) -> Result<Session, Status> {
         let mut keyspace = self.keyspace(caller.keyspace());
         if keyspace.cache().cached_head().is_none() || !keyspace.is_refresh_task_started() {
             self.shared_resources.host.reserve_etcd_key_range().await?;
         }
         if keyspace.cache().may_be_replaced_by_default() {
-            keyspace = Box::pin(self.own_or_default_keyspace(keyspace)).await?;
+            keyspace = Box::pin(self.choose_keyspace_for_user(keyspace)).await?;
         }
         keyspace.start_refresh_task();
-        Ok(Session { caller, keyspace, memory_timeout: self.shared_resources.limits.request_timeout })
+        Ok(Session { caller, keyspace, memory_wait_timeout: self.shared_resources.limits.request_timeout })
     }
 
     /// Keeps the lease timers of all keyspaces running, because leases must expire even if no client connects. While
@@ -156,7 +156,7 @@ impl EtcdLayer {
         let mut last_version = 0;
         let mut next_scan = host.now();
         loop {
-            let version = host.leadership_change_stamp();
+            let version = host.local_leadership_version();
             if version != 0
                 && (version != last_version || host.now() >= next_scan)
                 && self.start_lease_expiry_tasks().await.is_ok()
@@ -190,7 +190,7 @@ impl EtcdLayer {
     /// All nodes make the same choice, because it depends only on stored rows: `ctl etcd give` requires the user's own
     /// keyspace to be unused, and nothing writes to that keyspace afterwards. Older builds may have written to it, in
     /// which case the user keeps it.
-    async fn own_or_default_keyspace(&self, own: Arc<Keyspace>) -> Result<Arc<Keyspace>, Status> {
+    async fn choose_keyspace_for_user(&self, own: Arc<Keyspace>) -> Result<Arc<Keyspace>, Status> {
         match self.shared_resources.read_default_keyspace_owner().await? {
             Some(owner) if *owner == own.cache().keyspace_name => {
                 // Another request may have cached the head of a written keyspace while this one has read the owner.

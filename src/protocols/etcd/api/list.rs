@@ -11,14 +11,14 @@ use prost::{Message, encoding::message};
 use super::{backlog::ResponseBacklog, json, outbound::ResponseSender};
 use crate::{
     format::{
-        Cause, Error, Status,
-        grpc::{self, PREFIX_BYTES},
+        Error, ErrorCause, Status,
+        grpc::{self, MESSAGE_PREFIX_BYTES},
         proto::{KeyValue, RangeRequest, RangeResponse},
     },
     host::{MemoryBudget, MemoryPoolKind, Permit, attach_permit},
     mvcc::{
-        KeyspaceCache, UncommittedKeyspace, View,
-        range::{RangeCursor, bytes_of},
+        KeyspaceCache, KeyspaceView, UncommittedKeyspace,
+        range::{RangeCursor, key_value_memory_bytes},
     },
 };
 
@@ -72,7 +72,7 @@ pub(crate) async fn evaluate_range_request(
                 break;
             }
             (key_count, encoded_bytes) = (key_count + 1, encoded_bytes + message::encoded_len(KVS_FIELD, &kv));
-            if budget.as_mut().is_some_and(|budget| budget.charge(bytes_of(&kv)).is_ok()) {
+            if budget.as_mut().is_some_and(|budget| budget.charge(key_value_memory_bytes(&kv)).is_ok()) {
                 response.kvs.push(kv);
             } else {
                 (budget, response.kvs) = (None, Vec::new());
@@ -114,15 +114,15 @@ impl StreamedRangeResponse {
         probe!(Etcd, "a long etcd list is sent in pieces");
         let mut first = Vec::new();
         if is_json {
-            json::write_message(&response_prefix[PREFIX_BYTES..], RangeResponse::fields(), &mut first);
+            json::write_message(&response_prefix[MESSAGE_PREFIX_BYTES..], RangeResponse::fields(), &mut first);
             first.pop();
             first.extend(br#","kvs":["#);
         } else {
             first.extend(&response_prefix);
-            grpc::write_length_prefix(&mut first, response_prefix.len() - PREFIX_BYTES + self.encoded_bytes);
+            grpc::write_length_prefix(&mut first, response_prefix.len() - MESSAGE_PREFIX_BYTES + self.encoded_bytes);
         }
         out.send(first.into()).await?;
-        let draft = UncommittedKeyspace::new(View::new(cache, cache.limits().request_timeout));
+        let draft = UncommittedKeyspace::new(KeyspaceView::new(cache, cache.limits().request_timeout));
         let mut cursor = RangeCursor::new(&draft, &self.request, self.key_count);
         let mut keys = 0;
         let mut bytes = 0;
@@ -167,11 +167,11 @@ async fn next_page(
 ) -> Result<Option<Vec<KeyValue>>, Error> {
     let host = cache.host();
     let deadline = cache.host().now() + cache.limits().request_timeout;
-    let is_retryable = |error: &Error| error.is_transient() || error.is(Cause::NoMemory);
+    let is_retryable = |error: &Error| error.is_transient() || error.is(ErrorCause::NoMemory);
     loop {
         match cursor.next().await {
             Err(error) if is_retryable(&error) && cursor.seen_key_count > 0 && host.now() < deadline => {
-                if error.is(Cause::NoMemory) {
+                if error.is(ErrorCause::NoMemory) {
                     cache.shared_resources.record_memory_shortage();
                     free_memory();
                 }

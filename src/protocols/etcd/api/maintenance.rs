@@ -34,7 +34,7 @@ const SERVING: i32 = 1;
 const NOT_SERVING: i32 = 2;
 
 /// Handles a call that needs no keyspace. Clients make these calls before they log in.
-pub(crate) async fn handle_cluster_call(
+pub(crate) async fn handle_call_without_keyspace(
     layer: &EtcdLayer,
     peer: &dyn ConnectedClient,
     method: Method,
@@ -45,7 +45,7 @@ pub(crate) async fn handle_cluster_call(
     Ok(match method {
         Method::Members => {
             decode::<MemberListRequest>(request)?;
-            host.require_registered()?;
+            host.require_node_registered()?;
             frame(&MemberListResponse { header, members: layer.members.list(host).await? })
         }
         // Defragmentation is a no-op, because the space of removed rows is reclaimed automatically.
@@ -104,10 +104,10 @@ pub(crate) async fn status(
 ) -> Result<Bytes, Status> {
     let host = &*layer.shared_resources.host;
     decode::<Empty>(request)?;
-    host.require_registered()?;
+    host.require_node_registered()?;
     let revision = layer.known_revision(caller.keyspace());
     let errors = vec![Status::NO_LEADER.message.into()];
-    let timeout = host.scale_timeout(STATUS_QUORUM_TIMEOUT);
+    let timeout = host.add_round_trip_margin(STATUS_QUORUM_TIMEOUT);
     let outcome = if host.is_isolated() {
         None
     } else {
@@ -147,9 +147,9 @@ async fn read_linearizable_status(
 
         return Ok((StatusResponse { leader: leader(), ..node_status(layer, Head::empty().revision) }, None));
     }
-    let session = layer.session(caller).await?;
+    let session = layer.open_session(caller).await?;
     let _in_flight = session.caller.admit(route.metric_label)?;
-    let head = session.read_head_with_metrics(route.metric_label, &Bytes::new()).await?;
+    let head = session.read_head_and_record_metrics(route.metric_label, &Bytes::new()).await?;
     let status = StatusResponse {
         leader: if head.node != 0 { head.node } else { leader() },
         raft_index: head.commits,

@@ -41,7 +41,7 @@ impl Members {
             // The node has not announced its URL, because it has just joined or the cluster is being upgraded. Ask it
             // directly.
             None => Reply::decode_outcome(
-                host.call(node.id, call.clone(), host.scale_timeout(CLIENT_URL_FETCH_TIMEOUT)).await?,
+                host.call_node(node.id, call.clone(), host.add_round_trip_margin(CLIENT_URL_FETCH_TIMEOUT)).await?,
             )
             .map(|reply| reply.text),
         };

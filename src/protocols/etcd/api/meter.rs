@@ -11,13 +11,13 @@ use tokio::sync::Notify;
 
 use crate::{
     format::{Error, rows::RowKeyBuilder},
-    mvcc::SharedResources,
+    mvcc::ResourcesSharedByKeyspaces,
 };
 
 /// A measured keyspace size is cached for the time that its measurement took, multiplied by this factor.
-const SIZE_CACHE_TTL_FACTOR: u32 = 50;
+const TTL_TO_MEASUREMENT_TIME_RATIO: u32 = 50;
 /// How long a caller waits for a new measurement before it falls back to the cached result.
-const MEASUREMENT_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
+const SIZE_MEASUREMENT_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The size of a keyspace, not counting replication.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +32,7 @@ pub struct KeyspaceSizes {
 
 /// The last result of a [`KeyspaceSizeMeter`], and when its next measurement is due.
 #[derive(Default)]
-struct SizeMeasurementState {
+struct KeyspaceSizeMeterState {
     last_measured_sizes: Option<KeyspaceSizes>,
     next_measurement_at: Instant,
     is_measuring: bool,
@@ -40,14 +40,14 @@ struct SizeMeasurementState {
 
 /// Measures the size of one keyspace in the background, and caches the result.
 pub(crate) struct KeyspaceSizeMeter {
-    shared_resources: Arc<SharedResources>,
+    shared_resources: Arc<ResourcesSharedByKeyspaces>,
     row_keys: RowKeyBuilder,
-    state: Mutex<SizeMeasurementState>,
+    state: Mutex<KeyspaceSizeMeterState>,
     measurement_finished: Notify,
 }
 
 impl KeyspaceSizeMeter {
-    pub fn new(shared_resources: Arc<SharedResources>, name: &str) -> KeyspaceSizeMeter {
+    pub fn new(shared_resources: Arc<ResourcesSharedByKeyspaces>, name: &str) -> KeyspaceSizeMeter {
         KeyspaceSizeMeter {
             shared_resources,
             row_keys: RowKeyBuilder::for_keyspace(name),
@@ -56,7 +56,7 @@ impl KeyspaceSizeMeter {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, SizeMeasurementState> {
+    fn lock(&self) -> MutexGuard<'_, KeyspaceSizeMeterState> {
         self.state.lock().expect("lock poisoned")
     }
 
@@ -76,7 +76,7 @@ impl KeyspaceSizeMeter {
         let finished = self.measurement_finished.notified();
         self.last_measured_sizes();
         if self.lock().is_measuring {
-            self.shared_resources.host.with_timeout(MEASUREMENT_WAIT_TIMEOUT, finished).await;
+            self.shared_resources.host.with_timeout(SIZE_MEASUREMENT_WAIT_MAX, finished).await;
         }
         self.lock().last_measured_sizes
     }
@@ -87,9 +87,9 @@ impl KeyspaceSizeMeter {
         // Cache a result for a multiple of the time that it took. Retry a failed measurement soon instead: it spent
         // most of its time waiting, so its duration says nothing about its cost.
         let cache_duration =
-            if sizes.is_some() { now.since(began) * SIZE_CACHE_TTL_FACTOR } else { MEASUREMENT_WAIT_TIMEOUT };
+            if sizes.is_some() { now.since(began) * TTL_TO_MEASUREMENT_TIME_RATIO } else { SIZE_MEASUREMENT_WAIT_MAX };
         let mut state = self.lock();
-        *state = SizeMeasurementState {
+        *state = KeyspaceSizeMeterState {
             last_measured_sizes: sizes.or(state.last_measured_sizes),
             next_measurement_at: now + cache_duration,
             is_measuring: false,

@@ -22,14 +22,14 @@ type ResponseStreamItem = Option<Result<Bytes, Status>>;
 /// client reports the real error instead of a truncated message. Each chunk must end at a protobuf field boundary.
 pub(super) struct MessagePadder {
     total_bytes: usize,
-    unsent_bytes: usize,
+    unsent_message_bytes: usize,
     failure: Option<Status>,
 }
 
 impl MessagePadder {
     /// Creates a padder for a gRPC message whose announced length, including its frame, is `bytes`.
     pub fn new(bytes: usize) -> MessagePadder {
-        MessagePadder { total_bytes: bytes, unsent_bytes: bytes, failure: None }
+        MessagePadder { total_bytes: bytes, unsent_message_bytes: bytes, failure: None }
     }
 
     /// Polls for the next chunk of the response. If the stream fails in the middle of a message, first yields padding
@@ -42,26 +42,26 @@ impl MessagePadder {
             self.failure = match ready!(poll_chunk()) {
                 Some(Ok(chunk)) => return Poll::Ready(self.emit_chunk(chunk)),
                 Some(Err(status)) => Some(status),
-                None if self.unsent_bytes == 0 => return Poll::Ready(None),
+                None if self.unsent_message_bytes == 0 => return Poll::Ready(None),
                 // The task that produces the response was dropped before it finished. Report an error, so that the
                 // client does not mistake the incomplete message, once padded to its announced length, for a valid
                 // response.
                 None => Some(Status::STOPPED),
             };
         }
-        if self.unsent_bytes == 0 || self.unsent_bytes == self.total_bytes {
+        if self.unsent_message_bytes == 0 || self.unsent_message_bytes == self.total_bytes {
             return Poll::Ready(self.failure.clone().map(Err));
         }
-        let fields = if self.unsent_bytes.is_multiple_of(2) {
+        let fields = if self.unsent_message_bytes.is_multiple_of(2) {
             RANGE_RESPONSE_PADDING.as_flattened()
         } else {
             ODD_LENGTH_PADDING
         };
-        Poll::Ready(self.emit_chunk(Bytes::from_static(&fields[..fields.len().min(self.unsent_bytes)])))
+        Poll::Ready(self.emit_chunk(Bytes::from_static(&fields[..fields.len().min(self.unsent_message_bytes)])))
     }
 
     fn emit_chunk(&mut self, chunk: Bytes) -> ResponseStreamItem {
-        self.unsent_bytes -= chunk.len();
+        self.unsent_message_bytes -= chunk.len();
         Some(Ok(chunk))
     }
 }

@@ -14,7 +14,7 @@ use crate::{
         call::{Command, LimitedRevoke},
         proto::{Op, TxnRequest, WatchCreateRequest, key_range},
     },
-    mvcc::{LeasedKeys, UncommittedKeyspace, View},
+    mvcc::{KeyspaceView, LeasedKeys, UncommittedKeyspace},
 };
 
 /// A set of keys, stored as ranges that neither overlap nor touch.
@@ -105,7 +105,7 @@ impl Session {
 
     /// Checks each lease to which `txn` may attach a key, and fails if the lease already has a key that the caller may
     /// not write. See [`Self::require_lease_permission`].
-    pub async fn require_leases(&self, txn: &TxnRequest) -> Result<(), Status> {
+    pub async fn require_txn_lease_permissions(&self, txn: &TxnRequest) -> Result<(), Status> {
         let mut leases = BTreeSet::new();
         collect_attached_lease_ids(txn, &mut leases);
         for lease in leases {
@@ -121,7 +121,7 @@ impl Session {
         // Skip the check for the lease id zero. It means "no lease", and so would match every key without a lease.
         let Some(prefixes) = self.writable_prefixes().filter(|_| lease != 0) else { return Ok(()) };
         let read = || async {
-            let mut draft = UncommittedKeyspace::new(View::new(self.cache(), self.memory_timeout));
+            let mut draft = UncommittedKeyspace::new(KeyspaceView::new(self.cache(), self.memory_wait_timeout));
             LeasedKeys::all_have_prefix(&mut draft, lease, &prefixes).await
         };
         require_allowed(Box::pin(self.read_with_retries(&TxnRequest::default(), read)).await?)

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::layer::EtcdLayer;
 use crate::{
     format::{Code, Status, rows},
-    mvcc::SharedResources,
+    mvcc::ResourcesSharedByKeyspaces,
 };
 
 /// Returns the HTTP status and the JSON body of the endpoint at `uri`.
@@ -44,9 +44,9 @@ pub(crate) async fn handle_probe(layer: &EtcdLayer, uri: &Uri) -> Result<(Status
 }
 
 /// Fails unless the node is ready, and can do a linearizable read of one of the etcd layer's rows.
-pub(crate) async fn require_serving(shared: &SharedResources) -> Result<(), Status> {
+pub(crate) async fn require_serving(shared: &ResourcesSharedByKeyspaces) -> Result<(), Status> {
     shared.host.check_readiness().await?;
-    shared.host.require_registered()?;
+    shared.host.require_node_registered()?;
     shared.storage.get(rows::default_keyspace_owner_key()).await?;
     Ok(())
 }

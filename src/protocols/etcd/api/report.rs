@@ -59,7 +59,8 @@ impl EtcdLayer {
     pub fn local_report(&self) -> Vec<KeyspaceReport> {
         let mut reports = Vec::new();
         for keyspace in self.all_keyspaces() {
-            let Some(head_row) = keyspace.cache().cached_head().filter(|_| !keyspace.cache().is_replaced_by_default())
+            let Some(head_row) =
+                keyspace.cache().cached_head().filter(|_| !keyspace.cache().is_replaced_by_default_keyspace())
             else {
                 continue;
             };
@@ -87,9 +88,9 @@ impl EtcdLayer {
         let mut others = host.nodes();
         others.retain(|node| node.id != host.cluster_and_node_id().1);
         let call = Call { command: Some(Command::CountWatchers(Empty {})), ..Call::default() }.encode_to_vec();
-        let calls = others
-            .iter()
-            .map(|node| host.call(node.id, call.clone().into(), host.scale_timeout(WATCHER_COUNT_QUERY_TIMEOUT)));
+        let calls = others.iter().map(|node| {
+            host.call_node(node.id, call.clone().into(), host.add_round_trip_margin(WATCHER_COUNT_QUERY_TIMEOUT))
+        });
         for reply in join_all(calls).await.into_iter().flatten().flat_map(Reply::decode_outcome) {
             reply.watchers.into_iter().for_each(|(name, count)| *all.entry(name).or_default() += count);
         }

@@ -28,12 +28,12 @@ use super::{
 use crate::{
     format::{
         Code, Status,
-        grpc::{self, PREFIX_BYTES, decode, frame},
+        grpc::{self, MESSAGE_PREFIX_BYTES, decode, frame},
     },
     host::{MemoryBudget, MemoryPoolKind, attach_permit},
 };
 
-const JSON: HeaderValue = HeaderValue::from_static("application/json");
+const JSON_CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/json");
 
 /// The server side of a client connection, with the state that its calls share.
 pub struct Connection {
@@ -136,12 +136,12 @@ impl Connection {
     ) -> Result<Response<Body>, Status> {
         let layer = &*self.etcd_layer;
         let host = &*self.etcd_layer.shared_resources.host;
-        let content_type = if options.json_response_schema.is_some() { JSON } else { grpc::CONTENT_TYPE };
+        let content_type = if options.json_response_schema.is_some() { JSON_CONTENT_TYPE } else { grpc::CONTENT_TYPE };
         if matches!(route.method, Method::Watch | Method::KeepAlive) {
-            let session = pin!(layer.session(login::authenticate_request(&*self.peer, headers).await?));
+            let session = pin!(layer.open_session(login::authenticate_request(&*self.peer, headers).await?));
             let session = match options.needs_leader {
                 true => host
-                    .with_timeout(host.scale_timeout(REQUIRE_LEADER_TIMEOUT), session)
+                    .with_timeout(host.add_round_trip_margin(REQUIRE_LEADER_TIMEOUT), session)
                     .await
                     .ok_or(Status::NO_LEADER)??,
                 false => session.await?,
@@ -168,7 +168,7 @@ impl Connection {
             // If there is no memory for the response, report a timeout (an unknown outcome) rather than a rejection,
             // because the request may be a write that has already been applied.
             UnaryResponse::GrpcFrame(response) => self
-                .reserve_response_memory(to_client_format(response, options), MemoryPoolKind::Responses)
+                .reserve_response_memory(to_json_if_requested(response, options), MemoryPoolKind::Responses)
                 .ok_or(Status::TIMED_OUT)?,
             UnaryResponse::Ready(response) => response,
             UnaryResponse::Streamed(session, stream_kind) => {
@@ -188,7 +188,7 @@ impl Connection {
     /// Reserves memory for `response` in `pool`, and counts it among the connection's unread responses until the client
     /// has read it. Returns `None` if the pool is exhausted.
     fn reserve_response_memory(&self, response: Bytes, pool: MemoryPoolKind) -> Option<Bytes> {
-        if response.len() <= MemoryBudget::UNCHARGED_BYTES {
+        if response.len() <= MemoryBudget::BYTES_ALLOWED_WITHOUT_RESERVATION {
             return Some(response);
         }
         let permit = self.etcd_layer.shared_resources.reserve_memory(pool, response.len())?;
@@ -215,7 +215,7 @@ impl Connection {
                     .map(UnaryResponse::GrpcFrame);
             }
             Method::Members | Method::Alarm | Method::Defragment | Method::Health | Method::AuthStatus => {
-                return Box::pin(maintenance::handle_cluster_call(
+                return Box::pin(maintenance::handle_call_without_keyspace(
                     layer,
                     peer,
                     route.method,
@@ -238,10 +238,10 @@ impl Connection {
         if route.method == Method::Status {
             return Box::pin(maintenance::status(layer, caller, route, request)).await.map(UnaryResponse::GrpcFrame);
         }
-        let mut session = layer.session(caller).await?;
+        let mut session = layer.open_session(caller).await?;
         let host = &*layer.shared_resources.host;
         if let Some(deadline) = options.deadline {
-            session.memory_timeout = deadline.since(host.now());
+            session.memory_wait_timeout = deadline.since(host.now());
         }
         if options.needs_leader {
             require_leader(session.cache())?;
@@ -272,9 +272,9 @@ impl Connection {
                     Box::new(StreamKind::LargeRangeRead(response, Box::new(streamed_range))),
                 ));
             }
-            let response = to_client_format(response, options);
+            let response = to_json_if_requested(response, options);
             let bytes = response.len();
-            if bytes <= MemoryBudget::UNCHARGED_BYTES {
+            if bytes <= MemoryBudget::BYTES_ALLOWED_WITHOUT_RESERVATION {
                 return Ok(UnaryResponse::Ready(response));
             }
             // If no memory can be reserved for this response, drop it, and execute the client's read request again
@@ -288,7 +288,7 @@ impl Connection {
                 }
                 None => drop(response),
             }
-            let remaining = deadline.get_or_insert(host.now() + session.memory_timeout).since(host.now());
+            let remaining = deadline.get_or_insert(host.now() + session.memory_wait_timeout).since(host.now());
             share_permit =
                 host.with_timeout(remaining, self.backlog.reserve(bytes)).await.filter(|_| !remaining.is_zero());
             if share_permit.is_none() {
@@ -299,10 +299,10 @@ impl Connection {
 }
 
 /// Converts a framed response to JSON if the client uses the JSON gateway, and otherwise returns it unchanged.
-fn to_client_format(response: Bytes, options: CallOptions) -> Bytes {
+fn to_json_if_requested(response: Bytes, options: CallOptions) -> Bytes {
     let Some(fields) = options.json_response_schema else { return response };
     let mut text = Vec::new();
-    json::write_message(&response[PREFIX_BYTES..], fields, &mut text);
+    json::write_message(&response[MESSAGE_PREFIX_BYTES..], fields, &mut text);
     text.into()
 }
 
@@ -317,7 +317,7 @@ fn response_with_content_type(content_type: HeaderValue, body: Body) -> Response
 }
 
 fn json_response(status: StatusCode, json: Body) -> Response<Body> {
-    let mut response = response_with_content_type(JSON, json);
+    let mut response = response_with_content_type(JSON_CONTENT_TYPE, json);
     *response.status_mut() = status;
     response
 }

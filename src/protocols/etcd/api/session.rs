@@ -14,7 +14,7 @@ pub(crate) struct Session {
     pub caller: Box<dyn Caller>,
     pub keyspace: Arc<Keyspace>,
     /// The maximum time that a read waits for memory.
-    pub memory_timeout: Duration,
+    pub memory_wait_timeout: Duration,
 }
 
 impl Session {
@@ -29,23 +29,23 @@ impl Session {
     /// Fails if the session's user has been removed or changed, or has been given another keyspace. Streams must then
     /// end.
     pub fn require_valid_login(&self) -> Result<(), Status> {
-        if self.cache().is_replaced_by_default() {
+        if self.cache().is_replaced_by_default_keyspace() {
             return Err(KeyspaceCache::keyspace_replaced_error().into());
         }
         if self.caller.is_still_valid() { Ok(()) } else { Err(Status::INVALID_TOKEN) }
     }
 
-    /// Counts a request of the given `kind` in the metrics like [`Self::read_head_with_metrics`], but skips the read of
-    /// the keyspace's head (metadata) row. Use it when one such read has already served a batch of requests. `key` is
-    /// used only for statistics such as `ctl top`. Fails if the node is not serving keys, in which case the request
-    /// must be rejected.
-    pub async fn record_request(&self, kind: &'static str, key: &Bytes) -> Result<(), Status> {
+    /// Counts a request of the given `kind` in the metrics like [`Self::read_head_and_record_metrics`], but skips the
+    /// read of the keyspace's head (metadata) row. Use it when one such read has already served a batch of requests.
+    /// `key` is used only for statistics such as `ctl top`. Fails if the node is not serving keys, in which case the
+    /// request must be rejected.
+    pub async fn record_request_metrics(&self, kind: &'static str, key: &Bytes) -> Result<(), Status> {
         self.caller.run_with_metrics(kind, key.clone(), key.len(), Box::pin(async { Ok(Bytes::new()) })).await.map(drop)
     }
 
     /// Reads the keyspace's head row linearizably, and records that read in the metrics as a request of the given
     /// `kind`.
-    pub async fn read_head_with_metrics(&self, kind: &'static str, key: &Bytes) -> Result<Head, Status> {
+    pub async fn read_head_and_record_metrics(&self, kind: &'static str, key: &Bytes) -> Result<Head, Status> {
         let mut head = None;
         let sync = async {
             head = Some(self.cache().read_linearizable_head().await?);

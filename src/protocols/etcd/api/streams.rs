@@ -24,7 +24,7 @@ use super::{
 use crate::{
     format::{
         Status,
-        grpc::{self, PREFIX_BYTES},
+        grpc::{self, MESSAGE_PREFIX_BYTES},
         proto::LockRequest,
         schema::Field,
     },
@@ -116,11 +116,11 @@ fn to_body_frame(item: Option<Result<Bytes, Status>>, json: Option<&[Field]>) ->
         (end, None) => Frame::trailers(grpc::trailers(end.and_then(Result::err).as_ref())),
         (Some(Ok(response)), Some(fields)) => {
             let mut line = b"{\"result\":".to_vec();
-            json::write_message(&response[PREFIX_BYTES..], fields, &mut line);
+            json::write_message(&response[MESSAGE_PREFIX_BYTES..], fields, &mut line);
             line.extend_from_slice(b"}\n");
             Frame::data(attach_permit(line.into(), Box::new(response)))
         }
-        (Some(Err(status)), Some(_)) => Frame::data(json::stream_error(&status).into()),
+        (Some(Err(status)), Some(_)) => Frame::data(json::stream_error_line(&status).into()),
         (None, Some(_)) => return None,
     })
 }

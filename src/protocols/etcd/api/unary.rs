@@ -16,19 +16,19 @@ use super::{
 };
 use crate::{
     format::{
-        Cause, Error, Status,
+        Error, ErrorCause, Status,
         call::{Command, Reply},
         grpc::{decode, frame},
         proto::*,
     },
     host::MemoryPoolKind,
-    mvcc::{UncommittedKeyspace, View, prefetch, txn},
+    mvcc::{KeyspaceView, UncommittedKeyspace, prefetch, txn},
     write::routing,
 };
 
 /// The maximum number of attempts for a read of the latest revision. The read is retried if its revision is compacted
 /// while it runs.
-const READ_ATTEMPTS: usize = 4;
+const READ_ATTEMPTS_MAX: usize = 4;
 /// The maximum number of concurrent keep-alives on one stream.
 const CONCURRENT_RENEWALS_MAX: usize = 64;
 
@@ -55,12 +55,12 @@ impl Session {
         let host = self.cache().host();
         let mut deadline = None;
         let mut attempts = 0;
-        while attempts < READ_ATTEMPTS {
+        while attempts < READ_ATTEMPTS_MAX {
             match read().await {
-                Err(error) if error.is(Cause::Compacted) && !txn.has_explicit_revision() => attempts += 1,
+                Err(error) if error.is(ErrorCause::Compacted) && !txn.has_explicit_revision() => attempts += 1,
                 Err(error)
-                    if error.is(Cause::NoMemory)
-                        && host.now() < *deadline.get_or_insert(host.now() + self.memory_timeout) =>
+                    if error.is(ErrorCause::NoMemory)
+                        && host.now() < *deadline.get_or_insert(host.now() + self.memory_wait_timeout) =>
                 {
                     self.cache().shared_resources.record_memory_shortage();
                     host.sleep(MEMORY_RETRY_DELAY).await;
@@ -74,7 +74,7 @@ impl Session {
     /// Prefetches the rows that the read-only transaction `txn` needs, and returns an [`UncommittedKeyspace`] without
     /// any changes, against which to evaluate it.
     async fn prepare_read_only_txn(&self, txn: &TxnRequest) -> Result<UncommittedKeyspace<'_>, Error> {
-        let view = View::new(self.cache(), self.memory_timeout);
+        let view = KeyspaceView::new(self.cache(), self.memory_wait_timeout);
         prefetch(&view, txn).await?;
         Ok(UncommittedKeyspace::new(view))
     }
@@ -172,7 +172,7 @@ impl Session {
             return Err(Status::TOO_LARGE);
         }
         if self.caller.restricted_user().is_some() {
-            Box::pin(self.require_leases(&txn)).await?;
+            Box::pin(self.require_txn_lease_permissions(&txn)).await?;
         }
         let command = if method == Method::Put { Command::Put(txn) } else { Command::Txn(txn) };
         Box::pin(self.send_write(command)).await?.txn.ok_or(Status::TIMED_OUT)

@@ -13,7 +13,7 @@ use crate::format::{
 const TXN_OPS_MAX: usize = 128;
 /// The maximum total number of compares and operations, at all nesting levels. An item of two bytes on the wire takes
 /// hundreds in memory.
-const TXN_ITEMS_MAX: usize = 8192;
+const TOTAL_COMPARES_AND_OPS_MAX: usize = 8192;
 /// The maximum nesting depth of transactions, including the outermost one.
 const TXN_NESTING_DEPTH_MAX: usize = 32;
 
@@ -34,7 +34,7 @@ fn count_items(mut txn: &[u8], depth: usize, items: &mut usize) -> Result<(), St
     while !txn.is_empty() {
         let (number, value) = next_field(&mut txn).ok_or_else(malformed)?;
         *items += 1;
-        if *items > TXN_ITEMS_MAX {
+        if *items > TOTAL_COMPARES_AND_OPS_MAX {
             return Err(Status::TOO_MANY_OPS);
         }
         let WireValue::Bytes(mut op) = value else { continue };

@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use super::{inbound::RequestReader, outbound::ResponseSender, session::Session};
 use crate::{
     format::{Status, proto::WatchRequest},
-    watch::{NextRoundTiming, WatchStream},
+    watch::{NextResponseCheck, WatchStream},
 };
 
 /// The interval at which an idle watch stream wakes up to send any progress notifications that are due.
@@ -38,9 +38,9 @@ pub(crate) async fn serve(session: &Session, mut requests: RequestReader, out: &
         }
         let work = async {
             match next {
-                NextRoundTiming::Immediately => host.yield_now().await,
-                NextRoundTiming::AfterDelay => host.sleep(RETRY_DELAY).await,
-                NextRoundTiming::OnNotification => stream.wait_for_new_events().await,
+                NextResponseCheck::Immediately => host.yield_now().await,
+                NextResponseCheck::AfterDelay => host.sleep(RETRY_DELAY).await,
+                NextResponseCheck::OnNotification => stream.wait_for_new_events().await,
             }
         };
         tokio::select! {
@@ -75,9 +75,9 @@ async fn handle_requests(
         match (request.create_request, request.cancel_request, request.progress_request) {
             (Some(create), None, None) => {
                 if is_synced {
-                    session.record_request("etcd_watch", &create.key).await?;
+                    session.record_request_metrics("etcd_watch", &create.key).await?;
                 } else {
-                    session.read_head_with_metrics("etcd_watch", &create.key).await?;
+                    session.read_head_and_record_metrics("etcd_watch", &create.key).await?;
                     is_synced = true;
                 }
                 let head = session

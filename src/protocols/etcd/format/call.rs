@@ -55,7 +55,7 @@ pub(crate) enum Command {
     /// Tells the sequencer (the task that orders a keyspace's writes) with this id to stop and hand over its lease
     /// timers. Sent by the node that is taking over from it.
     #[prost(uint64, tag = 13)]
-    Resign(u64),
+    ResignSequencer(u64),
     /// Requests a node's number of watchers per keyspace. Any node can respond.
     #[prost(message, tag = 14)]
     CountWatchers(Empty),
@@ -66,7 +66,7 @@ pub(crate) enum Command {
     #[prost(message, tag = 16)]
     RepairKeyspaces(Empty),
     /// Revokes a lease for a user who is limited to key prefixes. Requires
-    /// [`matrixkv_base::types::ClusterVersion::SAFE_DEFAULTS`].
+    /// [`matrixkv_base::types::ClusterVersion::RELEASE_0_2_0`].
     #[prost(message, tag = 17)]
     RevokeLeaseWithinPrefixes(LimitedRevoke),
 }

@@ -10,7 +10,7 @@ use super::status::{Code, Status};
 
 /// The reason why an operation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cause {
+pub enum ErrorCause {
     /// The revision has been compacted.
     Compacted,
     /// The revision has not been written yet.
@@ -47,55 +47,55 @@ pub enum Cause {
 
 /// Whether a failed write certainly had no effect, or may have been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcome {
-    NotDone,
+enum FailedWriteOutcome {
+    NotApplied,
     Unknown,
 }
 
 /// An error of the etcd layer, which also records whether the failed write may have been applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
-    outcome: Outcome,
-    cause: Cause,
+    outcome: FailedWriteOutcome,
+    cause: ErrorCause,
     /// The error message, for causes that have no fixed status in `STATUSES`.
     message: Cow<'static, str>,
 }
 
 /// The causes that map to a fixed gRPC status. The messages must not change, because clients and nodes of earlier
 /// releases match on them.
-const STATUSES: [(Cause, Status); 13] = [
-    (Cause::Compacted, Status::COMPACTED),
-    (Cause::FutureRevision, Status::FUTURE_REVISION),
-    (Cause::KeyNotFound, Status::KEY_NOT_FOUND),
-    (Cause::LeaseNotFound, Status::LEASE_NOT_FOUND),
-    (Cause::LeaseExists, Status::LEASE_EXISTS),
-    (Cause::TtlTooLarge, Status::TTL_TOO_LARGE),
-    (Cause::PermissionDenied, Status::PERMISSION_DENIED),
-    (Cause::NoSpace, Status::NO_SPACE),
-    (Cause::NoMemory, Status::TOO_MANY_REQUESTS),
-    (Cause::NoLeader, Status::NO_LEADER),
-    (Cause::KeyspaceClosed, Status::CLOSED),
-    (Cause::Busy, Status::BUSY),
-    (Cause::SequencerReplaced, Status::DEPOSED),
+const STATUSES: [(ErrorCause, Status); 13] = [
+    (ErrorCause::Compacted, Status::COMPACTED),
+    (ErrorCause::FutureRevision, Status::FUTURE_REVISION),
+    (ErrorCause::KeyNotFound, Status::KEY_NOT_FOUND),
+    (ErrorCause::LeaseNotFound, Status::LEASE_NOT_FOUND),
+    (ErrorCause::LeaseExists, Status::LEASE_EXISTS),
+    (ErrorCause::TtlTooLarge, Status::TTL_TOO_LARGE),
+    (ErrorCause::PermissionDenied, Status::PERMISSION_DENIED),
+    (ErrorCause::NoSpace, Status::NO_SPACE),
+    (ErrorCause::NoMemory, Status::TOO_MANY_REQUESTS),
+    (ErrorCause::NoLeader, Status::NO_LEADER),
+    (ErrorCause::KeyspaceClosed, Status::CLOSED),
+    (ErrorCause::Busy, Status::BUSY),
+    (ErrorCause::SequencerReplaced, Status::DEPOSED),
 ];
 
 impl Error {
     /// The error for a missing response. A write may have been applied, or may still be applied later.
     pub const UNKNOWN: Error =
-        Error { outcome: Outcome::Unknown, cause: Cause::Unavailable, message: Cow::Borrowed("") };
+        Error { outcome: FailedWriteOutcome::Unknown, cause: ErrorCause::Unavailable, message: Cow::Borrowed("") };
 
-    fn new(cause: Cause, reason: impl Display) -> Error {
+    fn new(cause: ErrorCause, reason: impl Display) -> Error {
         Error { message: format!("matrixkv: {reason}").into(), ..cause.into() }
     }
 
     /// Returns a transient error: the operation had no effect, and may be retried.
     pub fn unavailable(reason: impl Display) -> Error {
-        Error::new(Cause::Unavailable, reason)
+        Error::new(ErrorCause::Unavailable, reason)
     }
 
     /// Returns a permanent error: the operation had no effect, and a retry would fail too.
     pub fn refused(code: Code, reason: impl Display) -> Error {
-        Error::new(Cause::Refused(code), reason)
+        Error::new(ErrorCause::Refused(code), reason)
     }
 
     /// Returns a `RESOURCE_EXHAUSTED` error, for a request that exceeds a limit that is specific to MatrixKV and has no
@@ -105,24 +105,28 @@ impl Error {
     }
 
     pub(crate) fn corrupt(what: &str) -> Error {
-        Error::new(Cause::Corrupt, format_args!("{what}; restore this keyspace from a backup"))
+        Error::new(ErrorCause::Corrupt, format_args!("{what}; restore this keyspace from a backup"))
     }
 
     /// Returns whether the error has the given cause.
-    pub fn is(&self, cause: Cause) -> bool {
+    pub fn is(&self, cause: ErrorCause) -> bool {
         self.cause == cause
     }
 
     /// Returns whether the write may have been applied despite the error.
     pub fn may_have_happened(&self) -> bool {
-        self.outcome == Outcome::Unknown
+        self.outcome == FailedWriteOutcome::Unknown
     }
 
     /// Returns whether a retry, possibly on another node, may succeed.
     pub fn is_transient(&self) -> bool {
         matches!(
             self.cause,
-            Cause::NoLeader | Cause::KeyspaceClosed | Cause::Busy | Cause::SequencerReplaced | Cause::Unavailable
+            ErrorCause::NoLeader
+                | ErrorCause::KeyspaceClosed
+                | ErrorCause::Busy
+                | ErrorCause::SequencerReplaced
+                | ErrorCause::Unavailable
         )
     }
 
@@ -136,17 +140,17 @@ impl Error {
             return cause.into();
         }
         let cause = match status.code {
-            Code::UNAVAILABLE => Cause::Unavailable,
-            Code::DATA_LOSS => Cause::Corrupt,
-            code => Cause::Refused(code),
+            Code::UNAVAILABLE => ErrorCause::Unavailable,
+            Code::DATA_LOSS => ErrorCause::Corrupt,
+            code => ErrorCause::Refused(code),
         };
         Error { message: status.message, ..cause.into() }
     }
 }
 
-impl From<Cause> for Error {
-    fn from(cause: Cause) -> Error {
-        Error { outcome: Outcome::NotDone, cause, message: Cow::Borrowed("") }
+impl From<ErrorCause> for Error {
+    fn from(cause: ErrorCause) -> Error {
+        Error { outcome: FailedWriteOutcome::NotApplied, cause, message: Cow::Borrowed("") }
     }
 }
 
@@ -159,8 +163,8 @@ impl From<Error> for Status {
             return status;
         }
         let code = match error.cause {
-            Cause::Refused(code) => code,
-            Cause::Corrupt => Code::DATA_LOSS,
+            ErrorCause::Refused(code) => code,
+            ErrorCause::Corrupt => Code::DATA_LOSS,
             _ => Code::UNAVAILABLE,
         };
         Status::new(code, error.message)

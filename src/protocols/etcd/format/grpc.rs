@@ -16,7 +16,7 @@ use super::{
 };
 
 /// The length of the prefix before each gRPC message, which holds a compression flag and the message length.
-pub(crate) const PREFIX_BYTES: usize = 5;
+pub(crate) const MESSAGE_PREFIX_BYTES: usize = 5;
 pub(crate) const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 const ESCAPED_CHARS: &AsciiSet = &CONTROLS.add(b'%');
 
@@ -39,28 +39,28 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Spawner
 
 /// Encodes `message` with its gRPC length prefix.
 pub(crate) fn frame(message: &impl Message) -> Bytes {
-    let mut frame = Vec::with_capacity(PREFIX_BYTES + message.encoded_len());
-    frame.resize(PREFIX_BYTES, 0);
+    let mut frame = Vec::with_capacity(MESSAGE_PREFIX_BYTES + message.encoded_len());
+    frame.resize(MESSAGE_PREFIX_BYTES, 0);
     message.encode_raw(&mut frame);
     frame_in_place(frame)
 }
 
 /// Fills in the length prefix of `frame`, which must consist of a zeroed prefix followed by the encoded message.
 pub(crate) fn frame_in_place(mut frame: Vec<u8>) -> Bytes {
-    let length = frame.len() - PREFIX_BYTES;
+    let length = frame.len() - MESSAGE_PREFIX_BYTES;
     write_length_prefix(&mut frame, length);
     frame.into()
 }
 
 /// Writes `length` into the gRPC prefix at the start of `frame`.
 pub(crate) fn write_length_prefix(frame: &mut [u8], length: usize) {
-    frame[1..PREFIX_BYTES].copy_from_slice(&(length as u32).to_be_bytes());
+    frame[1..MESSAGE_PREFIX_BYTES].copy_from_slice(&(length as u32).to_be_bytes());
 }
 
 /// Removes the first message from `buffer`, if it is complete. A message longer than `bytes_max` is rejected as soon as
 /// its prefix has arrived.
 pub(crate) fn take_message(buffer: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, Status> {
-    let Some(mut prefix) = buffer.get(..PREFIX_BYTES) else { return Ok(None) };
+    let Some(mut prefix) = buffer.get(..MESSAGE_PREFIX_BYTES) else { return Ok(None) };
     if prefix.get_u8() != 0 {
         return Err(Status::new(Code::UNIMPLEMENTED, "matrixkv: compressed messages are not supported"));
     }
@@ -69,10 +69,10 @@ pub(crate) fn take_message(buffer: &mut BytesMut, bytes_max: usize) -> Result<Op
         let text = format!("grpc: received message larger than max ({length} vs. {bytes_max})");
         return Err(Status::new(Code::RESOURCE_EXHAUSTED, text));
     }
-    if buffer.len() < PREFIX_BYTES + length {
+    if buffer.len() < MESSAGE_PREFIX_BYTES + length {
         return Ok(None);
     }
-    buffer.advance(PREFIX_BYTES);
+    buffer.advance(MESSAGE_PREFIX_BYTES);
     Ok(Some(buffer.split_to(length).freeze()))
 }
 

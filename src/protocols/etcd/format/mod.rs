@@ -10,7 +10,7 @@ mod status;
 mod tools;
 
 pub use self::{
-    error::{Cause, Error},
+    error::{Error, ErrorCause},
     status::{Code, Status},
     tools::fence_off_log_appliers,
 };

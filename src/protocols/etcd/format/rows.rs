@@ -19,12 +19,12 @@
 use bytes::{BufMut, Bytes};
 use matrixkv_base::types::KeyRange;
 pub use matrixkv_base::types::reserved::{
-    RESERVATION_VALUE, RESERVED_RANGE_START, default_keyspace_owner_key, is_reserved_key, keyspaces_range,
+    RESERVED_RANGE_MARKER_VALUE, RESERVED_RANGE_START, default_keyspace_owner_key, is_reserved_key, keyspaces_range,
 };
 use prost::Message;
 
 use super::{
-    error::{Cause, Error},
+    error::{Error, ErrorCause},
     proto::{Event, KeyValue},
 };
 
@@ -133,9 +133,9 @@ impl Head {
         self.revision == 1 && !self.is_closed
     }
 
-    /// Returns `self`, or fails with [`Cause::KeyspaceClosed`] if an admin tool has closed the keyspace.
+    /// Returns `self`, or fails with [`ErrorCause::KeyspaceClosed`] if an admin tool has closed the keyspace.
     pub(crate) fn ensure_keyspace_open(self) -> Result<Head, Error> {
-        if self.is_closed { Err(Cause::KeyspaceClosed.into()) } else { Ok(self) }
+        if self.is_closed { Err(ErrorCause::KeyspaceClosed.into()) } else { Ok(self) }
     }
 
     /// Returns whether these two versions of a keyspace's metadata row cannot belong to the same commit history,

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{Host, MemoryPoolKind, Permit};
-use crate::format::{Cause, Error};
+use crate::format::{Error, ErrorCause};
 
 /// Tracks the growing size of a request or response, and charges it to a memory pool until the budget is dropped.
 pub(crate) struct MemoryBudget<'a> {
@@ -18,7 +18,7 @@ pub(crate) struct MemoryBudget<'a> {
 impl<'a> MemoryBudget<'a> {
     /// The number of bytes that a call may use without reserving them from the memory pool. Such a small amount is less
     /// than the fixed overhead of the call itself.
-    pub const UNCHARGED_BYTES: usize = 4 << 10;
+    pub const BYTES_ALLOWED_WITHOUT_RESERVATION: usize = 4 << 10;
 
     pub fn new(host: &'a dyn Host, pool: MemoryPoolKind, bytes_max: usize) -> MemoryBudget<'a> {
         MemoryBudget {
@@ -26,7 +26,7 @@ impl<'a> MemoryBudget<'a> {
             pool,
             used_bytes: 0,
             bytes_max,
-            reserved_bytes: Self::UNCHARGED_BYTES,
+            reserved_bytes: Self::BYTES_ALLOWED_WITHOUT_RESERVATION,
             memory_permits: Vec::new(),
         }
     }
@@ -42,7 +42,7 @@ impl<'a> MemoryBudget<'a> {
             // Reserve an eighth more memory than is needed now, so that a growing response needs only a few separate
             // reservations.
             let more = (self.used_bytes + self.used_bytes / 8).min(self.bytes_max) - self.reserved_bytes;
-            self.memory_permits.push(self.host.reserve_memory(self.pool, more).ok_or(Cause::NoMemory)?);
+            self.memory_permits.push(self.host.reserve_memory(self.pool, more).ok_or(ErrorCause::NoMemory)?);
             self.reserved_bytes += more;
         }
         Ok(())

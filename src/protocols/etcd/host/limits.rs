@@ -19,7 +19,7 @@ pub const WRITE_REQUEST_BYTES_MAX: usize = 3 << 19;
 /// An upper bound for the size of an encoded event, excluding its keys and values.
 const EVENT_OVERHEAD_BYTES: usize = 256;
 /// A keyspace may have one lease for every this many bytes of `memory-max`.
-const MEMORY_PER_LEASE: usize = 4 << 10;
+const MEMORY_BYTES_PER_LEASE: usize = 4 << 10;
 
 /// The limits and settings of the etcd layer, derived from the node's configuration.
 pub(crate) struct Limits {
@@ -78,7 +78,7 @@ impl Limits {
             disk_reserve_bytes: usize::try_from(limits.disk_reserve / 16).unwrap_or(usize::MAX),
             read_response_bytes_max: limits.request_bodies_bytes_max(),
             write_response_bytes_max: limits.request_bodies_bytes_max().min(limits.send_queue_bytes_max() as usize / 2),
-            leases_max: memory / MEMORY_PER_LEASE,
+            leases_max: memory / MEMORY_BYTES_PER_LEASE,
             watchers_max: limits.watchers_max,
         }
     }

@@ -17,7 +17,7 @@ pub(crate) use self::{
 };
 pub use self::{
     limits::WRITE_REQUEST_BYTES_MAX,
-    storage::{DiskSpacePolicy, RowPage, Scan, ScanQueue, StaleRead, StalenessBound, Storage},
+    storage::{DiskSpacePolicy, RowPage, Scan, ScanQueueChoice, StaleRead, StalenessBound, Storage},
 };
 use crate::format::Error;
 
@@ -55,7 +55,7 @@ pub trait Host: Send + Sync + 'static {
     fn record_watch_metrics(&self, watchers: i64, events: u64);
 
     /// Fails until this node has registered with Prophet.
-    fn require_registered(&self) -> Result<(), Error>;
+    fn require_node_registered(&self) -> Result<(), Error>;
     /// Returns a number that increases with each restore of the cluster from volume snapshots, or zero if there was
     /// none. A node may learn of a restore only by contacting a shard, so the number is reliable only after it has read
     /// a row.
@@ -65,7 +65,7 @@ pub trait Host: Send + Sync + 'static {
     fn quorum_loss_recovery_count(&self, key: &[u8]) -> Option<u64>;
     /// Returns whether the key range in which the etcd layer stores its rows has been reserved for it. Until then, keys
     /// in that range belong to the clients of other protocols.
-    fn is_key_range_reserved(&self) -> ResultFuture<'_, bool>;
+    fn is_etcd_key_range_reserved(&self) -> ResultFuture<'_, bool>;
     /// Permanently reserves the key range in which the etcd layer stores its rows. Fails if the cluster version is too
     /// old, or if the range contains keys.
     fn reserve_etcd_key_range(&self) -> ResultFuture<'_, ()>;
@@ -85,11 +85,11 @@ pub trait Host: Send + Sync + 'static {
     fn has_led_since(&self, key: &[u8], time: Instant) -> bool;
     /// Returns a number that changes whenever this node becomes the leader of a shard that stores etcd data. It is zero
     /// while the node leads no such shard.
-    fn leadership_change_stamp(&self) -> u64;
+    fn local_leadership_version(&self) -> u64;
     /// Extends the timeout `usual`, which suits nearby nodes, to allow for the network latency of this cluster.
-    fn scale_timeout(&self, usual: Duration) -> Duration;
+    fn add_round_trip_margin(&self, usual: Duration) -> Duration;
     /// Delivers `message` to [`crate::EtcdLayer::handle_call`] on another node, at most once, and returns the response.
-    fn call(&self, node: u64, message: Bytes, timeout: Duration) -> ResultFuture<'_, Bytes>;
+    fn call_node(&self, node: u64, message: Bytes, timeout: Duration) -> ResultFuture<'_, Bytes>;
 }
 
 /// A node of the cluster.

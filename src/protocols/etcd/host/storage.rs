@@ -26,12 +26,12 @@ pub struct Scan {
     /// The approximate maximum total size of the returned rows, in bytes.
     pub bytes_max: usize,
     /// The queue in which the scan waits if the store is busy with other scans.
-    pub queue: ScanQueue,
+    pub queue: ScanQueueChoice,
 }
 
 /// The queue in which an expensive scan waits at a store. Stores serve the queues round-robin, for fairness.
 #[derive(Clone, Copy)]
-pub enum ScanQueue {
+pub enum ScanQueueChoice {
     /// The scan runs without waiting in any of the store's scan queues. Used to read the keyspace's metadata row (the
     /// head), which every request needs and which is usually cheap to read.
     Unqueued,
@@ -45,7 +45,7 @@ impl Scan {
     /// Returns a scan that reads both keys and values. It waits in the queue for the node's background scans, not in
     /// one for a keyspace's clients.
     pub(crate) fn with_values(range: KeyRange, rows_max: usize, bytes_max: usize) -> Scan {
-        Scan { range, detail: ScanDetail::Values, rows_max, bytes_max, queue: ScanQueue::Background }
+        Scan { range, detail: ScanDetail::Values, rows_max, bytes_max, queue: ScanQueueChoice::Background }
     }
 
     /// Returns a scan that reads only the keys in `range`, without their values. It waits in the queue for the node's
@@ -54,7 +54,7 @@ impl Scan {
         Scan { detail: ScanDetail::Keys, ..Scan::with_values(range, rows_max, bytes_max) }
     }
 
-    pub(crate) fn in_queue(self, queue: ScanQueue) -> Scan {
+    pub(crate) fn in_queue(self, queue: ScanQueueChoice) -> Scan {
         Scan { queue, ..self }
     }
 }
@@ -76,7 +76,7 @@ pub trait Storage: Send + Sync + 'static {
     /// Returns the number of rows in `range`.
     fn count(&self, range: KeyRange) -> ResultFuture<'_, u64>;
     /// Runs `program` as a transaction. `space` says how much of the disk reserve the transaction may use. Fails with
-    /// [`crate::Cause::NoSpace`] if the disk is fuller than that allows.
+    /// [`crate::Cause::`] if the disk is fuller than that allows.
     fn transact(&self, program: Program, space: DiskSpacePolicy) -> ResultFuture<'_, ProgramResult>;
     /// Groups the sorted `rows` by shard, using this node's cached routes. Returns one range of indexes for each shard.
     fn group_by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>>;

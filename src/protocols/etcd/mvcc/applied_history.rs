@@ -29,7 +29,7 @@ pub(super) struct AppliedRevisionHistory(VecDeque<(Instant, i64)>);
 pub(super) struct StaleReadBounds {
     /// The limit on the staleness of the local replica, expressed as how recently it must have served a linearizable
     /// read.
-    pub freshness: StalenessBound,
+    pub staleness_bound: StalenessBound,
     /// A revision up to which the local replica's per-key rows include all of the keyspace's events, provided that the
     /// replica satisfies `freshness`. This node saw that the revision had been applied at the time
     /// [`StalenessBound::last_read_required_after`].
@@ -54,9 +54,9 @@ impl AppliedRevisionHistory {
     pub fn stale_read_bounds(&self) -> Option<StaleReadBounds> {
         let (required, oldest) = *self.0.front()?;
         Some(StaleReadBounds {
-            freshness: StalenessBound {
+            staleness_bound: StalenessBound {
                 last_read_required_after: required,
-                last_read_preferred_after: self.0.back()?.0,
+                background_refresh_cutoff_at: self.0.back()?.0,
             },
             oldest_applied_revision: oldest,
         })

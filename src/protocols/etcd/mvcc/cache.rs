@@ -27,7 +27,7 @@ pub(crate) struct KeyCache {
     eviction_cursor: Bytes,
 }
 
-fn bytes_of(kv: &KeyValue) -> usize {
+fn cache_entry_bytes(kv: &KeyValue) -> usize {
     kv.key.len() + kv.value.len() + ENTRY_OVERHEAD_BYTES
 }
 
@@ -53,15 +53,15 @@ impl KeyCache {
 
     /// Caches `kv`, which must be the contents of its key as of the newest log row that this node has cached.
     pub fn insert(&mut self, kv: &KeyValue, bytes_max: usize) {
-        if bytes_of(kv) > bytes_max / CACHE_TO_ENTRY_SIZE_RATIO {
+        if cache_entry_bytes(kv) > bytes_max / CACHE_TO_ENTRY_SIZE_RATIO {
             return self.remove(&kv.key);
         }
         // Copy the key and the value, because a slice would keep its whole source buffer alive.
         let key = Bytes::copy_from_slice(&kv.key);
         let value = Bytes::copy_from_slice(&kv.value);
-        self.bytes += bytes_of(kv);
+        self.bytes += cache_entry_bytes(kv);
         let replaced = self.keys.insert(key, KeyValue { key: Bytes::new(), value, ..*kv });
-        self.bytes -= replaced.map_or(0, |replaced| kv.key.len() + bytes_of(&replaced));
+        self.bytes -= replaced.map_or(0, |replaced| kv.key.len() + cache_entry_bytes(&replaced));
         while self.bytes > bytes_max {
             probe!(Etcd, "a key of an etcd keyspace is evicted from its node's cache");
             let next = self.keys.range::<[u8], _>((Bound::Excluded(&self.eviction_cursor[..]), Bound::Unbounded));
@@ -72,7 +72,7 @@ impl KeyCache {
     }
 
     fn remove(&mut self, key: &[u8]) {
-        self.bytes -= self.keys.remove(key).map_or(0, |removed| key.len() + bytes_of(&removed));
+        self.bytes -= self.keys.remove(key).map_or(0, |removed| key.len() + cache_entry_bytes(&removed));
     }
 }
 
@@ -85,7 +85,7 @@ mod tests {
         let kv =
             |key: u8, bytes| KeyValue { key: vec![key].into(), value: vec![0; bytes].into(), ..KeyValue::default() };
         let mut cache = KeyCache::default();
-        let bytes_max = 10 * bytes_of(&kv(0, 100));
+        let bytes_max = 10 * cache_entry_bytes(&kv(0, 100));
         (0..=255).chain(0..=255).for_each(|key| cache.insert(&kv(key, 100), bytes_max));
         assert_eq!((cache.keys.len(), cache.bytes), (10, bytes_max));
         let kept = cache.keys.first_key_value().unwrap().0[0];

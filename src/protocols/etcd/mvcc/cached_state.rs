@@ -21,7 +21,7 @@ const HISTORY_CACHE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The cached head (metadata row) of a keyspace, and the caches that depend on it.
 #[derive(Default)]
-pub(super) struct CachedState {
+pub(super) struct CachedKeyspaceState {
     /// The latest value of the keyspace's head (metadata) row that this node has seen, or `None` before the first read.
     head_row: Option<Head>,
     pub log_tail: LogTail,
@@ -39,7 +39,7 @@ pub(super) struct CachedState {
 
 /// How a newly read head (the keyspace's metadata row) relates to the cached one.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum CommitHistoryRelation {
+pub(super) enum CommitHistoryContinuity {
     /// The newly read head belongs to the same commit history as the cached one, though it may be older.
     SameHistory,
     /// The newly read head does not continue the cached commit history, because an admin tool or a recovery has
@@ -50,9 +50,9 @@ pub(super) enum CommitHistoryRelation {
     ReplacedDuringRead,
 }
 
-impl CachedState {
-    pub fn new(now: Instant) -> CachedState {
-        CachedState { head_confirmed_at: now, ..CachedState::default() }
+impl CachedKeyspaceState {
+    pub fn new(now: Instant) -> CachedKeyspaceState {
+        CachedKeyspaceState { head_confirmed_at: now, ..CachedKeyspaceState::default() }
     }
 
     pub fn head_row(&self) -> Option<&Head> {
@@ -69,12 +69,12 @@ impl CachedState {
     }
 
     /// Records that a read of the head (the keyspace's metadata row) is starting.
-    pub fn record_head_read_start(&mut self, now: Instant) {
+    pub fn record_head_row_read_start(&mut self, now: Instant) {
         self.head_read_pending_since.get_or_insert(now);
     }
 
     /// Returns how long this node has been trying to read the head (the keyspace's metadata row) without success.
-    pub fn unreachable_for(&self, now: Instant) -> Duration {
+    pub fn head_row_unreadable_for(&self, now: Instant) -> Duration {
         self.head_read_pending_since.map_or(Duration::ZERO, |started_at| now.since(started_at))
     }
 
@@ -86,10 +86,10 @@ impl CachedState {
 
     /// Determines whether a newly read `head` continues the cached history, starts a new one, or is outdated. `before`
     /// is the head that was cached when the read of `head` began.
-    pub fn compare_commit_history(&self, before: Option<&Head>, head: &Head) -> CommitHistoryRelation {
+    pub fn compare_commit_history(&self, before: Option<&Head>, head: &Head) -> CommitHistoryContinuity {
         let generation = |head: Option<&Head>| head.map(|head| head.generation);
         if generation(self.head_row()) != generation(before) {
-            return CommitHistoryRelation::ReplacedDuringRead;
+            return CommitHistoryContinuity::ReplacedDuringRead;
         }
         let follows =
             before.is_some_and(|before| before.generation == head.generation && before.commits <= head.commits);
@@ -99,9 +99,9 @@ impl CachedState {
         // subscriptions would stay at a revision beyond the keyspace's, and its watch streams would spin instead of
         // sleeping.
         if follows && !self.head_row().is_some_and(|cached| cached.has_diverged_from(head)) {
-            CommitHistoryRelation::SameHistory
+            CommitHistoryContinuity::SameHistory
         } else {
-            CommitHistoryRelation::NewHistory
+            CommitHistoryContinuity::NewHistory
         }
     }
 

@@ -12,7 +12,7 @@ use matrixkv_base::types::KeyRange;
 const CACHED_KEY_COUNTS_MAX: usize = 64;
 
 #[derive(Default)]
-pub(crate) struct CountCache(Mutex<VecDeque<RangeKeyCount>>);
+pub(crate) struct KeyCountCache(Mutex<VecDeque<RangeKeyCount>>);
 
 /// The number of keys that a range had at one revision.
 #[derive(Clone)]
@@ -23,7 +23,7 @@ pub(crate) struct RangeKeyCount {
     pub keys: i64,
 }
 
-impl CountCache {
+impl KeyCountCache {
     fn lock(&self) -> MutexGuard<'_, VecDeque<RangeKeyCount>> {
         self.0.lock().expect("lock poisoned")
     }

@@ -1,6 +1,6 @@
 //! A *draft* ([`UncommittedKeyspace`]) holds the revisions that a sequencer (the task that orders a keyspace's writes)
-//! has evaluated but not yet committed, layered on top of its [`View`] of the keyspace. Read-only requests use a draft
-//! that stays empty.
+//! has evaluated but not yet committed, layered on top of its [`KeyspaceView`] of the keyspace. Read-only requests use
+//! a draft that stays empty.
 
 use std::{collections::BTreeSet, mem, ops::Bound};
 
@@ -12,7 +12,7 @@ use prost::Message;
 use super::{
     overlay::Changes,
     page::{KeyValuePage, PageReadMode},
-    view::View,
+    view::KeyspaceView,
 };
 use crate::format::{
     Error,
@@ -25,7 +25,7 @@ const CONCURRENT_READS_MAX: usize = 512;
 
 /// A view of a keyspace, plus the uncommitted changes made on top of it.
 pub(crate) struct UncommittedKeyspace<'a> {
-    pub view: View<'a>,
+    pub view: KeyspaceView<'a>,
     /// The number of uncommitted revisions to which no more events will be added. A revision whose request is still
     /// being evaluated is not counted.
     completed_revision_count: i64,
@@ -48,7 +48,7 @@ pub(crate) struct UncommittedKeyspace<'a> {
 }
 
 impl<'a> UncommittedKeyspace<'a> {
-    pub fn new(view: View<'a>) -> UncommittedKeyspace<'a> {
+    pub fn new(view: KeyspaceView<'a>) -> UncommittedKeyspace<'a> {
         let (changed_or_prefetched_keys, deleted_ranges, events, staged_part_bounds) = Default::default();
         UncommittedKeyspace {
             view,
@@ -78,7 +78,7 @@ impl<'a> UncommittedKeyspace<'a> {
     }
 
     /// Completes the current revision, if it has events, so that the next change starts a new one.
-    pub fn end_revision(&mut self) {
+    pub fn complete_revision(&mut self) {
         self.completed_revision_count += i64::from(mem::take(&mut self.is_revision_in_progress));
     }
 
@@ -158,7 +158,7 @@ impl<'a> UncommittedKeyspace<'a> {
 
     /// Returns the first page of `range` as of the committed `revision`. If `revision` is `None`, returns the latest
     /// contents instead, including the uncommitted changes collected in `self`.
-    pub async fn page(
+    pub async fn read_page(
         &self,
         range: &KeyRange,
         mode: PageReadMode,
@@ -167,7 +167,7 @@ impl<'a> UncommittedKeyspace<'a> {
         if revision.is_none() && matches!(mode, PageReadMode::SingleKey) {
             return Ok(KeyValuePage { kvs: Vec::from_iter(self.get(&range.start).await?), next_page_start: None });
         }
-        let mut page = self.view.page(range, mode, revision).await?;
+        let mut page = self.view.read_first_page(range, mode, revision).await?;
         if revision.is_none() {
             page.kvs.retain(|kv| !self.is_deleted(&kv.key));
             let end = page.next_page_start.as_deref().unwrap_or(&range.end);
@@ -200,7 +200,7 @@ impl<'a> UncommittedKeyspace<'a> {
     ) -> Result<(), Error> {
         let mut rest = Some(range.clone());
         while let Some(part) = rest {
-            let KeyValuePage { kvs, next_page_start: next } = self.page(&part, mode, None).await?;
+            let KeyValuePage { kvs, next_page_start: next } = self.read_page(&part, mode, None).await?;
             for kv in kvs {
                 visit(&kv)?;
                 if let Some(known) = self.changed_or_prefetched_keys.get_mut(&kv.key) {

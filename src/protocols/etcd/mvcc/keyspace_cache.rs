@@ -20,23 +20,23 @@ use tokio::sync::{Mutex as AsyncMutex, Notify};
 use super::{
     applied_history::AppliedRevisionHistory,
     batch::LogBatch,
-    cached_state::{CachedState, CommitHistoryRelation},
-    counts::CountCache,
+    cached_state::{CachedKeyspaceState, CommitHistoryContinuity},
+    counts::KeyCountCache,
     log::KeyspaceCacheLimits,
     overlay::OverlayCache,
     read_queues::ReadQueues,
     restore,
-    shared::SharedResources,
+    shared::ResourcesSharedByKeyspaces,
     subscriptions::Subscriptions,
 };
 use crate::{
     format::{
-        Cause, Error,
+        Error, ErrorCause,
         call::{Call, Command, Reply},
         proto::{Event, KeyValue},
         rows::{Head, RowKeyBuilder, encode_number_row_value},
     },
-    host::{DiskSpacePolicy, Host, Limits, SCAN_PAGE_ROWS_MAX, Scan, ScanQueue, Storage},
+    host::{DiskSpacePolicy, Host, Limits, SCAN_PAGE_ROWS_MAX, Scan, ScanQueueChoice, Storage},
 };
 
 /// The maximum number of pages of a keyspace's event log that one call of [`KeyspaceCache::read_linearizable_head`]
@@ -46,10 +46,10 @@ const LOG_PAGES_PER_REFRESH_MAX: usize = 8;
 /// A node's cache of one keyspace: its head (metadata) row, recent log rows and recently used keys.
 /// [`Self::read_linearizable_head`] refreshes the cache from the cluster.
 pub(crate) struct KeyspaceCache {
-    pub shared_resources: Arc<SharedResources>,
+    pub shared_resources: Arc<ResourcesSharedByKeyspaces>,
     pub keyspace_name: String,
     pub row_keys: RowKeyBuilder,
-    state: Mutex<CachedState>,
+    state: Mutex<CachedKeyspaceState>,
     /// Notified when this node learns of a later revision of the keyspace, or that its contents were replaced.
     revision_advanced: Notify,
     head_row_reads_started: AtomicU64,
@@ -57,22 +57,22 @@ pub(crate) struct KeyspaceCache {
     /// numbered by `head_row_reads_started`, so that a caller can reuse the result of one that began after its call.
     last_head_row_read: AsyncMutex<(u64, Result<Head, Error>)>,
     subscriptions: Subscriptions,
-    key_count_cache: CountCache,
+    key_count_cache: KeyCountCache,
     read_queues: ReadQueues,
 }
 
 impl KeyspaceCache {
-    pub fn new(shared: Arc<SharedResources>, name: &str) -> KeyspaceCache {
+    pub fn new(shared: Arc<ResourcesSharedByKeyspaces>, name: &str) -> KeyspaceCache {
         let keyspace_number = shared.register_keyspace();
         KeyspaceCache {
             keyspace_name: name.to_owned(),
             row_keys: RowKeyBuilder::for_keyspace(name),
-            state: Mutex::new(CachedState::new(shared.host.now())),
+            state: Mutex::new(CachedKeyspaceState::new(shared.host.now())),
             revision_advanced: Notify::new(),
             head_row_reads_started: AtomicU64::new(0),
             last_head_row_read: AsyncMutex::new((0, Ok(Head::empty()))),
             subscriptions: Subscriptions::default(),
-            key_count_cache: CountCache::default(),
+            key_count_cache: KeyCountCache::default(),
             read_queues: ReadQueues::new(shared.clone(), keyspace_number),
             shared_resources: shared,
         }
@@ -96,7 +96,7 @@ impl KeyspaceCache {
         work(&self.lock().applied_history)
     }
 
-    pub(super) fn key_count_cache(&self) -> &CountCache {
+    pub(super) fn key_count_cache(&self) -> &KeyCountCache {
         &self.key_count_cache
     }
 
@@ -108,7 +108,7 @@ impl KeyspaceCache {
         &self.shared_resources.limits
     }
 
-    fn lock(&self) -> MutexGuard<'_, CachedState> {
+    fn lock(&self) -> MutexGuard<'_, CachedKeyspaceState> {
         self.state.lock().expect("lock poisoned")
     }
 
@@ -116,7 +116,7 @@ impl KeyspaceCache {
     pub async fn send_command_to_node(&self, node: u64, command: Command, timeout: Duration) -> Result<Reply, Error> {
         let call =
             Call { keyspace: self.keyspace_name.clone(), timeout: timeout.as_millis() as u64, command: Some(command) };
-        Reply::decode_outcome(self.host().call(node, call.encode_to_vec().into(), timeout).await?)
+        Reply::decode_outcome(self.host().call_node(node, call.encode_to_vec().into(), timeout).await?)
     }
 
     /// Returns whether this is a user's keyspace that is unused, or whose metadata this node has not read yet. `ctl
@@ -127,23 +127,23 @@ impl KeyspaceCache {
 
     /// Returns whether this keyspace is no longer served because, as far as this node knows, `ctl etcd give` has given
     /// its user the default keyspace instead.
-    pub fn is_replaced_by_default(&self) -> bool {
+    pub fn is_replaced_by_default_keyspace(&self) -> bool {
         self.shared_resources.default_keyspace_owner().is_some_and(|owner| *owner == self.keyspace_name)
             && self.may_be_replaced_by_default()
     }
 
-    /// Returns the error for a request to a keyspace that [was replaced](Self::is_replaced_by_default) by the default
-    /// keyspace.
+    /// Returns the error for a request to a keyspace that [was replaced](Self::is_replaced_by_default_keyspace) by the
+    /// default keyspace.
     pub fn keyspace_replaced_error() -> Error {
         Error::unavailable("the user has got the keyspace default in place of this one")
     }
 
     pub fn log_tail_cache_bytes(&self) -> usize {
-        self.shared_resources.per_keyspace_bytes(self.limits().log_tail_cache_bytes)
+        self.shared_resources.share_per_keyspace(self.limits().log_tail_cache_bytes)
     }
 
     fn cache_limits(&self) -> KeyspaceCacheLimits {
-        let key_cache_bytes = self.shared_resources.per_keyspace_bytes(self.limits().key_cache_bytes);
+        let key_cache_bytes = self.shared_resources.share_per_keyspace(self.limits().key_cache_bytes);
         KeyspaceCacheLimits { log_tail_cache_bytes: self.log_tail_cache_bytes(), key_cache_bytes }
     }
 
@@ -160,7 +160,7 @@ impl KeyspaceCache {
     /// Returns how long this node has been trying without success to read the head (the keyspace's metadata row).
     pub fn unreachable_for(&self) -> Duration {
         let now = self.host().now();
-        self.lock().unreachable_for(now)
+        self.lock().head_row_unreadable_for(now)
     }
 
     /// Updates the cache with a committed `head` (the keyspace's metadata row) and with `batches`, rows of the
@@ -175,18 +175,18 @@ impl KeyspaceCache {
         // in the cache can then rely on all watchers with events up to that revision having been woken.
         let relation = state.compare_commit_history(before, head);
         match relation {
-            CommitHistoryRelation::ReplacedDuringRead => return,
-            CommitHistoryRelation::NewHistory => {
+            CommitHistoryContinuity::ReplacedDuringRead => return,
+            CommitHistoryContinuity::NewHistory => {
                 self.subscriptions.restart_at_revision(head.revision);
                 state.reset(head, now);
             }
-            CommitHistoryRelation::SameHistory => {
+            CommitHistoryContinuity::SameHistory => {
                 self.subscriptions.advance_to_revision(head.revision, &batches);
                 state.update_from_head_and_log(head, batches, limits, now);
             }
         }
         drop(state);
-        if has_advanced || relation == CommitHistoryRelation::NewHistory {
+        if has_advanced || relation == CommitHistoryContinuity::NewHistory {
             self.revision_advanced.notify_waiters();
         }
     }
@@ -222,7 +222,7 @@ impl KeyspaceCache {
             let (before, end) = {
                 let now = self.host().now();
                 let mut state = self.lock();
-                state.record_head_read_start(now);
+                state.record_head_row_read_start(now);
                 (state.head_row().cloned(), state.log_tail.last_revision)
             };
             let mut rows = Vec::new();
@@ -231,7 +231,7 @@ impl KeyspaceCache {
                 let range =
                     KeyRange { start: self.row_keys.log_row_key(end + 1).into(), end: KeyRange::of_key(&head_key).end };
                 let scan = Scan::with_values(range, SCAN_PAGE_ROWS_MAX.get() + 1, self.limits().row_and_page_bytes_max)
-                    .in_queue(ScanQueue::Unqueued);
+                    .in_queue(ScanQueueChoice::Unqueued);
                 let (found, next) = self.storage().scan(scan).await?;
                 (rows, has_all) = (found, next.is_none());
             }
@@ -244,7 +244,7 @@ impl KeyspaceCache {
             // again. Check this after the read above, which may be how the node learns of the restore. A node that has
             // already cached this keyspace's metadata can skip the check: any later restore would have restarted it.
             if before.is_none() && !is_repaired && self.host().restore_generation() != 0 {
-                Box::pin(restore::wait_for_repair(&self.shared_resources)).await?;
+                Box::pin(restore::wait_for_post_restore_repair(&self.shared_resources)).await?;
                 is_repaired = true;
                 continue;
             }
@@ -282,7 +282,7 @@ impl KeyspaceCache {
         // Cache `kv` only if the cached metadata row equals `head` in every field. An equal keyspace generation is not
         // enough: after a recovery, the same revision can be reused for other events.
         if state.head_row() == Some(head) {
-            state.log_tail.cache_key(kv, head.revision, limits);
+            state.log_tail.cache_key_value(kv, head.revision, limits);
         }
     }
 
@@ -312,7 +312,7 @@ impl KeyspaceCache {
 
     /// Returns one or more consecutive commits from the keyspace's event log, starting with the commit that contains
     /// `revision + 1`. That revision must not exceed the latest one in `head`, the keyspace's metadata row. Fails with
-    /// [`Cause::Compacted`] if that commit has been removed from the log.
+    /// [`ErrorCause::Compacted`] if that commit has been removed from the log.
     pub async fn read_log(&self, revision: i64, head: &Head) -> Result<Vec<Arc<LogBatch>>, Error> {
         if let Some(batches) = self.cached_log_batches_after(revision, head) {
             return Ok(batches);
@@ -320,7 +320,7 @@ impl KeyspaceCache {
         if let Ok(batches) = self.lookup_history(revision, head) {
             return Ok(batches);
         }
-        let _reading = self.read_queues.acquire_log_read().await;
+        let _reading = self.read_queues.acquire_log_read_permits().await;
         // Check the cache again: while this reader waited for its permit, another reader may have fetched the same part
         // of the log.
         let clear_count = match self.lookup_history(revision, head) {
@@ -347,7 +347,7 @@ impl KeyspaceCache {
         if state.has_same_keyspace_generation(head) {
             state.history.add(clear_count, &batches, self.log_tail_cache_bytes());
         }
-        if batches.is_empty() { Err(Cause::Compacted.into()) } else { Ok(batches) }
+        if batches.is_empty() { Err(ErrorCause::Compacted.into()) } else { Ok(batches) }
     }
 
     /// Looks up the commits after `revision` in the cache of older log entries. On a miss, returns as the error how
@@ -374,7 +374,7 @@ impl KeyspaceCache {
     /// rows](crate::format::rows::LogRow::parts). Reads the part from the cluster if it is not cached.
     pub async fn read_commit_part(&self, batch: &LogBatch, part_index: usize) -> Result<Arc<LogBatch>, Error> {
         let key = self.row_keys.commit_part_row_key(batch.row.after, batch.row.commits, part_index);
-        let _reading = self.read_queues.acquire_log_read().await;
+        let _reading = self.read_queues.acquire_log_read_permits().await;
         let clear_count = {
             let (now, mut state) = (self.host().now(), self.lock());
             state.history.used_at = now;
@@ -383,7 +383,7 @@ impl KeyspaceCache {
                 None => state.history.clear_count,
             }
         };
-        let part = LogBatch::decode(self.storage().get(key.clone()).await?.ok_or(Cause::Compacted)?)?;
+        let part = LogBatch::decode(self.storage().get(key.clone()).await?.ok_or(ErrorCause::Compacted)?)?;
         let bytes_max = self.log_tail_cache_bytes() / 4;
         self.lock().history.cache_commit_part(clear_count, key, part.clone(), bytes_max);
         Ok(part)
@@ -419,7 +419,7 @@ impl KeyspaceCache {
     /// keyspace's rows, as recorded in [`RowKeyBuilder::applier_id_key`].
     pub fn fenced_write_txn(&self, sequencer: u64, writes: impl IntoIterator<Item = (Bytes, Edit)>) -> Program {
         let conditions =
-            vec![(self.row_keys.applier_id_key(), KeyCondition::Value(encode_number_row_value(sequencer)))];
+            vec![(self.row_keys.applier_id_key(), KeyCondition::ValueEquals(encode_number_row_value(sequencer)))];
         let then = writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect();
         Program { conditions, then, otherwise: Vec::new() }
     }
@@ -431,7 +431,7 @@ impl KeyspaceCache {
         match self.storage().transact(self.fenced_write_txn(sequencer, writes), DiskSpacePolicy::MayNotUseReserve).await
         {
             Ok(result) if result.conditions_held => Ok(()),
-            Ok(_) => Err(Cause::SequencerReplaced.into()),
+            Ok(_) => Err(ErrorCause::SequencerReplaced.into()),
             Err(error) if error.may_have_happened() => Err(Error::unavailable("a shard did not respond in time")),
             Err(error) => Err(error),
         }

@@ -142,7 +142,7 @@ impl LogTail {
 
     /// Caches the contents that a key had at `revision`. Does nothing unless `revision` is the newest revision in the
     /// cached log, since the key may have changed in a later one.
-    pub fn cache_key(&mut self, kv: &KeyValue, revision: i64, limits: KeyspaceCacheLimits) {
+    pub fn cache_key_value(&mut self, kv: &KeyValue, revision: i64, limits: KeyspaceCacheLimits) {
         if revision == self.last_revision {
             self.key_cache.insert(kv, limits.key_cache_bytes);
         }

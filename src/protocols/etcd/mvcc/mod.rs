@@ -1,6 +1,6 @@
 //! Reads a keyspace at a revision, and evaluates transactions against it. A [`KeyspaceCache`] caches the head (metadata
-//! row) and the latest log rows. A [`View`] combines the per-key rows with the events in the log to get each key's
-//! state at one revision. An [`UncommittedKeyspace`] adds uncommitted changes on top.
+//! row) and the latest log rows. A [`KeyspaceView`] combines the per-key rows with the events in the log to get each
+//! key's state at one revision. An [`UncommittedKeyspace`] adds uncommitted changes on top.
 
 mod applied_history;
 mod batch;
@@ -29,7 +29,7 @@ pub(crate) use self::{
     keyspace_cache::KeyspaceCache,
     leased::LeasedKeys,
     prefetch::prefetch,
-    shared::SharedResources,
+    shared::ResourcesSharedByKeyspaces,
     subscriptions::{EventListener, Subscription},
-    view::{SequencerProgressObserver, View},
+    view::{KeyspaceView, SequencerProgressObserver},
 };

@@ -45,7 +45,7 @@ pub(crate) struct RevisionOverlay {
     memory_permit: Option<Permit<'static>>,
 }
 
-fn bytes_of(key: &Bytes, kv: &Option<KeyValue>) -> usize {
+fn change_memory_bytes(key: &Bytes, kv: &Option<KeyValue>) -> usize {
     size_of::<(Bytes, KeyValue)>() + key.len() + kv.as_ref().map_or(0, |kv| kv.value.len())
 }
 
@@ -76,7 +76,7 @@ impl RevisionOverlay {
 
     /// Attaches `permit`, so that the overlay's memory stays reserved until the overlay is dropped.
     /// [`OverlayCache::insert`] caches only overlays that have such a reservation.
-    pub fn with_memory(self, permit: Permit<'static>) -> RevisionOverlay {
+    pub fn with_memory_permit(self, permit: Permit<'static>) -> RevisionOverlay {
         RevisionOverlay { memory_permit: Some(permit), ..self }
     }
 
@@ -94,13 +94,13 @@ impl RevisionOverlay {
         let key = Bytes::copy_from_slice(key);
         let contents =
             contents.map(|kv| KeyValue { key: key.clone(), value: Bytes::copy_from_slice(&kv.value), ..*kv });
-        self.used_bytes += bytes_of(&key, &contents);
+        self.used_bytes += change_memory_bytes(&key, &contents);
         if let Some(replaced) = self.changes.insert(key.clone(), contents) {
-            self.used_bytes -= bytes_of(&key, &replaced);
+            self.used_bytes -= change_memory_bytes(&key, &replaced);
         }
         while self.used_bytes > self.bytes_max && self.changes.len() > 1 {
             let (key, dropped) = self.changes.pop_last().expect("the overlay has at least two changes");
-            self.used_bytes -= bytes_of(&key, &dropped);
+            self.used_bytes -= change_memory_bytes(&key, &dropped);
             self.range.end = key.into();
         }
     }
@@ -116,7 +116,7 @@ impl RevisionOverlay {
             if bytes >= bytes_max {
                 return (first, Some(key.to_vec()));
             }
-            bytes += bytes_of(key, kv);
+            bytes += change_memory_bytes(key, kv);
             first.insert(key.clone(), kv.clone());
         }
         (first, (!self.range.covers(window)).then(|| self.range.end.clone()))

@@ -8,7 +8,7 @@ use std::{borrow::Cow, collections::BTreeMap};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use matrixkv_base::types::KeyRange;
 
-use super::{page::PageReadMode, range, view::View};
+use super::{page::PageReadMode, range, view::KeyspaceView};
 use crate::format::{
     Error,
     proto::{Compare, Op, RangeRequest, TxnRequest},
@@ -53,7 +53,7 @@ impl<'a> ReadSet<'a> {
 }
 
 /// Prefetches up to about one page of rows for the read-only transaction `txn`.
-pub(crate) async fn prefetch(view: &View<'_>, txn: &TxnRequest) -> Result<(), Error> {
+pub(crate) async fn prefetch(view: &KeyspaceView<'_>, txn: &TxnRequest) -> Result<(), Error> {
     // A single get of the latest revision gains nothing from prefetching: it reads only one row anyway.
     let is_get = |op| matches!(op, Op::Range(range) if range.range_end.is_empty() && range.revision <= 0);
     if txn.compare.is_empty() && txn.ops().count() == 1 && txn.ops().all(is_get) {
@@ -62,7 +62,7 @@ pub(crate) async fn prefetch(view: &View<'_>, txn: &TxnRequest) -> Result<(), Er
     Box::pin(prefetch_read_set(view, txn)).await
 }
 
-async fn prefetch_read_set(view: &View<'_>, txn: &TxnRequest) -> Result<(), Error> {
+async fn prefetch_read_set(view: &KeyspaceView<'_>, txn: &TxnRequest) -> Result<(), Error> {
     let mut read_set = ReadSet::default();
     read_set.add(txn);
     read_set.single_keys.retain(|key, is_old| *is_old || !view.cache.has_cached_key(key));
@@ -78,7 +78,7 @@ async fn prefetch_read_set(view: &View<'_>, txn: &TxnRequest) -> Result<(), Erro
     drop(reads);
     for list in &read_set.ranges {
         if bytes_left > 0 {
-            bytes_left = bytes_left.saturating_sub(range::prefetch(view, list).await?);
+            bytes_left = bytes_left.saturating_sub(range::prefetch_first_pages(view, list).await?);
         }
     }
     Ok(())

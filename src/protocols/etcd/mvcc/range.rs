@@ -9,11 +9,11 @@ use super::{
     counts::RangeKeyCount,
     draft::UncommittedKeyspace,
     page::{KeyValuePage, PageReadMode},
-    view::View,
+    view::KeyspaceView,
 };
 use crate::{
     format::{
-        Cause, Error,
+        Error, ErrorCause,
         proto::{KeyValue, RangeRequest, RangeResponse, ResponseHeader, key_range},
         rows::Head,
     },
@@ -28,7 +28,7 @@ const KEYS_ONLY_PAGE_ROWS_FACTOR: usize = 10;
 
 /// Returns what each page reads when visiting all keys of an etcd request: the single key if `range_end` is empty, and
 /// otherwise a full page of keys with their values.
-pub(crate) fn full_page_mode(range_end: &[u8]) -> PageReadMode {
+pub(crate) fn page_mode_with_values(range_end: &[u8]) -> PageReadMode {
     if range_end.is_empty() { PageReadMode::SingleKey } else { PageReadMode::KeysWithValues(SCAN_PAGE_ROWS_MAX.get()) }
 }
 
@@ -37,7 +37,7 @@ fn keys_only_page_mode() -> PageReadMode {
 }
 
 /// Returns the memory that `kv` takes in a response.
-pub(crate) fn bytes_of(kv: &KeyValue) -> usize {
+pub(crate) fn key_value_memory_bytes(kv: &KeyValue) -> usize {
     size_of::<KeyValue>() + kv.key.len() + kv.value.len()
 }
 
@@ -53,14 +53,14 @@ impl RangeRequest {
     }
 
     /// Fails if the request specifies a revision that is compacted or in the future.
-    pub(crate) async fn check_revision(&self, view: &View<'_>) -> Result<(), Error> {
+    pub(crate) async fn check_revision(&self, view: &KeyspaceView<'_>) -> Result<(), Error> {
         if self.revision > 0 {
             let head = view.head_row().await?;
             if self.revision > head.revision {
-                return Err(Cause::FutureRevision.into());
+                return Err(ErrorCause::FutureRevision.into());
             }
             if self.revision < head.compacted {
-                return Err(Cause::Compacted.into());
+                return Err(ErrorCause::Compacted.into());
             }
         }
         Ok(())
@@ -80,20 +80,20 @@ impl RangeRequest {
     /// Returns whether the limit can be applied in key order, before any sorting. It can if the response is sorted by
     /// ascending key. It also can if the request has neither a sort order nor filters: etcd then applies the limit
     /// first and sorts only those keys, whatever the sort target is.
-    fn limits_before_sorting(&self) -> bool {
+    fn can_limit_before_sorting(&self) -> bool {
         self.is_ascending() || self.sort_order == SORT_NONE && !self.has_filters()
     }
 
     /// Returns how many keys must be read in full; the rest are only counted. One key beyond the limit is included, to
     /// detect whether there are more.
     pub(crate) fn key_read_limit(&self) -> usize {
-        if self.limits_before_sorting() { self.keys_max().saturating_add(1) } else { usize::MAX }
+        if self.can_limit_before_sorting() { self.keys_max().saturating_add(1) } else { usize::MAX }
     }
 
     /// Returns what to read from storage for the next page of results. Unless the request has filters, the page is
     /// limited to `wanted`, the number of keys that are still needed.
     fn next_page_mode(&self, wanted: usize) -> PageReadMode {
-        match full_page_mode(&self.range_end) {
+        match page_mode_with_values(&self.range_end) {
             PageReadMode::KeysWithValues(rows) if !self.has_filters() => PageReadMode::KeysWithValues(rows.min(wanted)),
             mode => mode,
         }
@@ -103,7 +103,7 @@ impl RangeRequest {
         self.sort_target == 4
     }
 
-    fn compare(&self, a: &KeyValue, b: &KeyValue) -> Ordering {
+    fn compare_in_sort_order(&self, a: &KeyValue, b: &KeyValue) -> Ordering {
         let ascending = match self.sort_target {
             SORT_BY_KEY => a.key.cmp(&b.key),
             1 => a.version.cmp(&b.version),
@@ -153,7 +153,7 @@ impl<'a> RangeCursor<'a> {
         }
         let mode = request.next_page_mode(self.keys_left_to_return);
         let KeyValuePage { mut kvs, next_page_start: next } =
-            self.uncommitted_keyspace.page(range, mode, revision).await?;
+            self.uncommitted_keyspace.read_page(range, mode, revision).await?;
         self.remaining_range = next.map(|start| KeyRange { start, end: range.end.clone() });
         self.seen_key_count += kvs.len() as i64;
         kvs.retain(|kv| request.passes_filters(kv) && !request.count_only);
@@ -171,7 +171,7 @@ impl<'a> RangeCursor<'a> {
 
 /// Prefetches the rows that a range request will read first: its first page of results, and the first page of the keys
 /// that are only counted. Returns their size in bytes.
-pub(super) async fn prefetch(view: &View<'_>, request: &RangeRequest) -> Result<usize, Error> {
+pub(super) async fn prefetch_first_pages(view: &KeyspaceView<'_>, request: &RangeRequest) -> Result<usize, Error> {
     let Some(mut range) = key_range(&request.key, &request.range_end) else { return Ok(0) };
     let mut bytes = 0;
     if !request.count_only {
@@ -206,7 +206,7 @@ pub(crate) async fn read(
     let mut kvs = Vec::new();
     while let Some(page) = cursor.next().await? {
         for kv in page {
-            budget.charge(bytes_of(&kv))?;
+            budget.charge(key_value_memory_bytes(&kv))?;
             kvs.push(kv);
             if kvs.len() >= wanted.saturating_mul(2) {
                 sort_and_truncate(&mut kvs, wanted, request, budget);
@@ -228,8 +228,8 @@ pub(crate) async fn read(
 
 /// Sorts `kvs` in the request's order and keeps the first `count`. Ties stay in key order.
 fn sort_and_truncate(kvs: &mut Vec<KeyValue>, count: usize, request: &RangeRequest, budget: &mut MemoryBudget<'_>) {
-    kvs.sort_by(|a, b| request.compare(a, b));
-    budget.release(kvs.drain(count.min(kvs.len())..).map(|kv| bytes_of(&kv)).sum());
+    kvs.sort_by(|a, b| request.compare_in_sort_order(a, b));
+    budget.release(kvs.drain(count.min(kvs.len())..).map(|kv| key_value_memory_bytes(&kv)).sum());
 }
 
 /// Returns the number of keys in `range`, reusing the cached count from an earlier page of the same range read if
@@ -260,7 +260,7 @@ async fn count_remaining(
 async fn count_keys(draft: &UncommittedKeyspace<'_>, mut range: KeyRange, revision: Option<i64>) -> Result<i64, Error> {
     let mut keys = 0;
     loop {
-        let page = draft.page(&range, keys_only_page_mode(), revision).await?;
+        let page = draft.read_page(&range, keys_only_page_mode(), revision).await?;
         keys += page.kvs.len() as i64;
         let Some(next) = page.next_page_start else { return Ok(keys) };
         range.start = next;

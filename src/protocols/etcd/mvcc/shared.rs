@@ -30,7 +30,7 @@ pub(super) const CONCURRENT_LOG_READS_MAX: usize = 4;
 const CONCURRENT_PAGE_READS_MAX: usize = 32;
 
 /// The node's interfaces, limits and resources, which all of its keyspaces share.
-pub(crate) struct SharedResources {
+pub(crate) struct ResourcesSharedByKeyspaces {
     pub host: Box<dyn Host>,
     pub storage: Box<dyn Storage>,
     pub limits: Limits,
@@ -51,12 +51,12 @@ pub(crate) struct SharedResources {
     /// changes once written.
     default_keyspace_owner: OnceLock<Bytes>,
     /// A single permit, held while this node runs the repair after a [restore](super::restore).
-    restore_repair_permit: Arc<Semaphore>,
+    post_restore_repair_permit: Arc<Semaphore>,
 }
 
-impl SharedResources {
-    pub fn new(host: Box<dyn Host>, storage: Box<dyn Storage>, limits: Limits) -> SharedResources {
-        SharedResources {
+impl ResourcesSharedByKeyspaces {
+    pub fn new(host: Box<dyn Host>, storage: Box<dyn Storage>, limits: Limits) -> ResourcesSharedByKeyspaces {
+        ResourcesSharedByKeyspaces {
             host,
             storage,
             keyspace_count: 0.into(),
@@ -71,7 +71,7 @@ impl SharedResources {
                 ),
             )),
             default_keyspace_owner: OnceLock::new(),
-            restore_repair_permit: Arc::new(Semaphore::new(1)),
+            post_restore_repair_permit: Arc::new(Semaphore::new(1)),
             limits,
         }
     }
@@ -83,7 +83,7 @@ impl SharedResources {
     }
 
     /// Returns one keyspace's equal share of `bytes`.
-    pub fn per_keyspace_bytes(&self, bytes: usize) -> usize {
+    pub fn share_per_keyspace(&self, bytes: usize) -> usize {
         bytes / self.keyspace_count.load(SeqCst)
     }
 
@@ -99,7 +99,7 @@ impl SharedResources {
     }
 
     pub(super) fn try_acquire_repair_permit(&self) -> Option<OwnedSemaphorePermit> {
-        self.restore_repair_permit.clone().try_acquire_owned().ok()
+        self.post_restore_repair_permit.clone().try_acquire_owned().ok()
     }
 
     pub(super) fn log_read_permits(&self) -> &Semaphore {
@@ -126,7 +126,7 @@ impl SharedResources {
     }
 
     /// Returns the number of memory shortages recorded so far.
-    pub fn memory_shortages(&self) -> u64 {
+    pub fn memory_shortage_count(&self) -> u64 {
         self.memory_shortages.load(SeqCst)
     }
 
@@ -160,8 +160,8 @@ impl SharedResources {
     /// Returns whether an etcd client or an admin tool has reserved the layer's key range. Fails until this node has
     /// registered with Prophet.
     pub async fn is_etcd_range_reserved(&self) -> Result<bool, Error> {
-        self.host.require_registered()?;
-        self.host.is_key_range_reserved().await
+        self.host.require_node_registered()?;
+        self.host.is_etcd_key_range_reserved().await
     }
 
     /// Returns the names of all keyspaces that have at least one row.

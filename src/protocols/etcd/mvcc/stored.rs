@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     format::{Error, proto::KeyValue, rows::Head},
-    host::{Scan, ScanQueue, StaleRead, StalenessBound},
+    host::{Scan, ScanQueueChoice, StaleRead, StalenessBound},
 };
 
 /// A page of per-key rows as they are stored. The rows may be older or newer than the revision being read, and still
@@ -37,7 +37,7 @@ impl StoredPage {
         range: &KeyRange,
         mode: PageReadMode,
         before: &Head,
-        queue: ScanQueue,
+        queue: ScanQueueChoice,
     ) -> Result<StoredPage, Error> {
         let keyspace_generation = before.generation;
         // Do not read the key's stored value if the cached part of the keyspace's log has a newer event for the key
@@ -56,19 +56,20 @@ impl StoredPage {
         let bytes_max = cache.limits().row_and_page_bytes_max;
         let rows = || cache.row_keys.current_value_range(range);
         let StaleRead { rows: page, as_of } = match mode {
-            PageReadMode::SingleKey => get_current_value(cache, &range.start, bounds.freshness).await?,
+            PageReadMode::SingleKey => get_current_value(cache, &range.start, bounds.staleness_bound).await?,
             PageReadMode::KeysWithValues(rows_max) => {
-                scan(cache, Scan::with_values(rows(), rows_max, bytes_max).in_queue(queue), bounds.freshness).await?
+                scan(cache, Scan::with_values(rows(), rows_max, bytes_max).in_queue(queue), bounds.staleness_bound)
+                    .await?
             }
             PageReadMode::KeysOnly(rows_max) => {
-                scan(cache, Scan::keys(rows(), rows_max, bytes_max).in_queue(queue), bounds.freshness).await?
+                scan(cache, Scan::keys(rows(), rows_max, bytes_max).in_queue(queue), bounds.staleness_bound).await?
             }
         };
         let Some(as_of) = as_of else {
             return Ok(StoredPage { page, keyspace_generation, applied_revision: before.applied });
         };
         invariant!(
-            as_of > bounds.freshness.last_read_required_after,
+            as_of > bounds.staleness_bound.last_read_required_after,
             "the local replica served rows older than every recorded applied revision"
         );
         let applied_revision = cache

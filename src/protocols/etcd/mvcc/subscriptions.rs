@@ -41,13 +41,13 @@ struct SubscriptionTable {
 /// subscription and wake its task.
 struct SubscriptionEntry {
     id: i64,
-    wakeup: Arc<Wakeup>,
+    wakeup: Arc<ListenerWakeup>,
     is_awaiting_event: Arc<AtomicBool>,
 }
 
 /// Wakes the task that owns a set of subscriptions.
 #[derive(Default)]
-struct Wakeup {
+struct ListenerWakeup {
     /// Maps the id of each woken subscription to the first revision that may have an event for it.
     woken_subscriptions: Mutex<BTreeMap<i64, i64>>,
     notify: Notify,
@@ -56,12 +56,12 @@ struct Wakeup {
 /// The handle through which a call, such as a watch stream, subscribes to key ranges and waits for events.
 pub(crate) struct EventListener {
     subscriptions: Subscriptions,
-    wakeup: Arc<Wakeup>,
+    wakeup: Arc<ListenerWakeup>,
 }
 
 /// A registration for the events in a key range, which lasts until it is dropped. It wakes its listener only while it
-/// is *parked*, that is, waiting for its next event after [`Self::try_await_next_event`]. A new subscription is not
-/// parked.
+/// is *parked*, that is, waiting for its next event after [`Self::try_park_until_next_event`]. A new subscription is
+/// not parked.
 pub(crate) struct Subscription {
     subscriptions: Subscriptions,
     pub range: KeyRange,
@@ -100,7 +100,7 @@ impl Subscriptions {
     }
 
     /// Registers a subscription to `range`. When it is woken, `wakeup` reports it under `id`.
-    fn add(&self, range: KeyRange, id: i64, wakeup: &Arc<Wakeup>) -> Subscription {
+    fn add(&self, range: KeyRange, id: i64, wakeup: &Arc<ListenerWakeup>) -> Subscription {
         let (mut table, is_awaiting_event) = (self.lock(), Arc::<AtomicBool>::default());
         let subscription_number = table.next_subscription_number;
         table.index.insert(
@@ -189,7 +189,7 @@ impl Subscription {
     /// Parks the subscription, so that the next event in its key range wakes its listener. The caller must have
     /// processed all revisions before `next_revision`. Returns false if the node has already seen the revision
     /// `next_revision`, because waiting would then miss an event in that revision.
-    pub fn try_await_next_event(&self, next_revision: i64) -> bool {
+    pub fn try_park_until_next_event(&self, next_revision: i64) -> bool {
         let table = self.subscriptions.lock();
         self.is_awaiting_event.store(table.last_dispatched_revision < next_revision, SeqCst);
         table.last_dispatched_revision < next_revision
@@ -227,10 +227,10 @@ mod tests {
         let listener = subscriptions.listen();
         subscriptions.restart_at_revision(1);
         let [a, b] = [(0, "a"), (1, "b")].map(|(id, key)| listener.subscribe(KeyRange::of_key(key.as_bytes()), id));
-        assert!(a.try_await_next_event(2) && b.try_await_next_event(2));
+        assert!(a.try_park_until_next_event(2) && b.try_park_until_next_event(2));
         subscriptions.advance_to_revision(3, &[log_batch_with_put("c", 2), log_batch_with_put("a", 3)]);
         assert_eq!(listener.take_woken_subscriptions(), [(0, 3)].into());
-        assert!(!a.try_await_next_event(3) && a.try_await_next_event(4));
+        assert!(!a.try_park_until_next_event(3) && a.try_park_until_next_event(4));
         subscriptions.advance_to_revision(6, &[log_batch_with_put("c", 4), log_batch_with_put("c", 6)]);
         assert_eq!(listener.take_woken_subscriptions(), [(0, 5), (1, 5)].into());
     }

@@ -12,10 +12,10 @@ use matrixkv_base::types::KeyRange;
 
 use super::{
     draft::UncommittedKeyspace,
-    range::{self, bytes_of, full_page_mode},
+    range::{self, key_value_memory_bytes, page_mode_with_values},
 };
 use crate::{
-    format::{Cause, Error, proto::*},
+    format::{Error, ErrorCause, proto::*},
     host::{MemoryBudget, MemoryPoolKind, ResultFuture},
 };
 
@@ -84,10 +84,10 @@ pub(crate) async fn run(
     for op in &chosen {
         if let Op::Put(put) = op {
             if (put.ignore_value || put.ignore_lease) && draft.get(&put.key).await?.is_none() {
-                return Err(Cause::KeyNotFound.into());
+                return Err(ErrorCause::KeyNotFound.into());
             }
             if put.lease != 0 && !has_lease(put.lease) {
-                return Err(Cause::LeaseNotFound.into());
+                return Err(ErrorCause::LeaseNotFound.into());
             }
         }
     }
@@ -102,7 +102,7 @@ pub(crate) async fn run(
     let mut budget = MemoryBudget::new(cache.host(), MemoryPoolKind::Responses, bytes_max);
     outcomes.reverse();
     let response = execute(draft, txn, &mut outcomes, &mut budget).await?;
-    draft.end_revision();
+    draft.complete_revision();
     Ok(TxnResponse { header: ResponseHeader::with_revision(draft.revision().await?), ..response })
 }
 
@@ -136,7 +136,7 @@ async fn compare_holds(draft: &UncommittedKeyspace<'_>, compare: &Compare) -> Re
     let mut rest = key_range(&compare.key, &compare.range_end);
     let mut has_keys = false;
     while let Some(range) = rest {
-        let page = draft.page(&range, full_page_mode(&compare.range_end), None).await?;
+        let page = draft.read_page(&range, page_mode_with_values(&compare.range_end), None).await?;
         if !page.kvs.iter().all(|kv| kv_matches(kv, compare)) {
             return Ok(false);
         }
@@ -198,11 +198,11 @@ async fn put(
     budget: &mut MemoryBudget<'_>,
 ) -> Result<PutResponse, Error> {
     let before = draft.get(&request.key).await?;
-    let kept = || before.as_ref().ok_or(Cause::KeyNotFound);
+    let kept = || before.as_ref().ok_or(ErrorCause::KeyNotFound);
     let value = if request.ignore_value { kept()?.value.clone() } else { request.value.clone() };
     let lease = if request.ignore_lease { kept()?.lease } else { request.lease };
     let prev_kv = before.clone().filter(|_| request.prev_kv);
-    budget.charge(prev_kv.as_ref().map_or(0, bytes_of))?;
+    budget.charge(prev_kv.as_ref().map_or(0, key_value_memory_bytes))?;
     draft.put(request.key.clone(), value, lease, before).await?;
     Ok(PutResponse { header: ResponseHeader::with_revision(draft.revision().await?), prev_kv })
 }
@@ -218,12 +218,12 @@ async fn delete(
         let visit = |kv: &KeyValue| {
             deleted += 1;
             if request.prev_kv {
-                budget.charge(bytes_of(kv))?;
+                budget.charge(key_value_memory_bytes(kv))?;
                 prev_kvs.push(kv.clone());
             }
             Ok(())
         };
-        draft.delete(&range, full_page_mode(&request.range_end), visit).await?;
+        draft.delete(&range, page_mode_with_values(&request.range_end), visit).await?;
     }
     Ok(DeleteRangeResponse { header: ResponseHeader::with_revision(draft.revision().await?), deleted, prev_kvs })
 }

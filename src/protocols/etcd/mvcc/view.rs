@@ -24,8 +24,8 @@ use super::{
     stored::StoredPage,
 };
 use crate::{
-    format::{Cause, Error, proto::KeyValue, rows::Head},
-    host::{MemoryBudget, MemoryPoolKind, Permit, ScanQueue},
+    format::{Error, ErrorCause, proto::KeyValue, rows::Head},
+    host::{MemoryBudget, MemoryPoolKind, Permit, ScanQueueChoice},
 };
 
 /// The maximum number of attempts of a read. A read is retried if the log is trimmed while it runs.
@@ -38,7 +38,7 @@ pub(crate) trait SequencerProgressObserver: Sync {
 }
 
 /// A consistent, read-only view of a keyspace at one revision.
-pub(crate) struct View<'a> {
+pub(crate) struct KeyspaceView<'a> {
     pub cache: &'a KeyspaceCache,
     /// The keyspace's head (metadata) row, which fixes the revision that this view reads at. It is set by the view's
     /// first read of key rows, which must read the head afterwards anyway, to find the log events that may have changed
@@ -63,11 +63,11 @@ struct PrefetchedPage {
     _memory_permits: Vec<Permit<'static>>,
 }
 
-impl<'a> View<'a> {
+impl<'a> KeyspaceView<'a> {
     /// Returns a linearizable view, whose revision is fixed by a read of the head (the keyspace's metadata row) that
     /// begins after this call.
-    pub fn new(cache: &'a KeyspaceCache, page_memory_timeout: Duration) -> View<'a> {
-        View {
+    pub fn new(cache: &'a KeyspaceCache, page_memory_timeout: Duration) -> KeyspaceView<'a> {
+        KeyspaceView {
             cache,
             head_row: OnceLock::new(),
             sequencer_progress_observer: None,
@@ -82,8 +82,8 @@ impl<'a> View<'a> {
         cache: &'a KeyspaceCache,
         head: Head,
         observer: &'a dyn SequencerProgressObserver,
-    ) -> View<'a> {
-        View {
+    ) -> KeyspaceView<'a> {
+        KeyspaceView {
             cache,
             head_row: head.into(),
             sequencer_progress_observer: Some(observer),
@@ -121,7 +121,7 @@ impl<'a> View<'a> {
             probe!(Etcd, !self.is_for_sequencer(), "a get of an etcd key is answered from its node's cache");
             return Ok(Some(kv));
         }
-        let kv = Box::pin(self.page(&KeyRange::of_key(key), PageReadMode::SingleKey, None)).await?.kvs.pop();
+        let kv = Box::pin(self.read_first_page(&KeyRange::of_key(key), PageReadMode::SingleKey, None)).await?.kvs.pop();
         // Cache the key only if it was read for a client. The write sequencer reads at a revision that it only assumes
         // to be the latest until its commit succeeds, so what it reads may be stale.
         if let Some(kv) = kv.as_ref().filter(|_| !self.is_for_sequencer()) {
@@ -134,9 +134,9 @@ impl<'a> View<'a> {
         self.prefetched.lock().expect("lock poisoned")
     }
 
-    /// Prefetches the rows for a later call of [`Self::page`] with the same arguments. Returns their size and the start
-    /// of the next page. Returns `None` if the view already holds a prefetched page, and memory for a further page is
-    /// not immediately available.
+    /// Prefetches the rows for a later call of [`Self::read_first_page`] with the same arguments. Returns their size
+    /// and the start of the next page. Returns `None` if the view already holds a prefetched page, and memory for a
+    /// further page is not immediately available.
     pub(super) async fn prefetch(
         &self,
         range: &KeyRange,
@@ -204,7 +204,7 @@ impl<'a> View<'a> {
     async fn read_page_and_head_row(&self, range: &KeyRange, mode: PageReadMode) -> Result<(StoredPage, Head), Error> {
         if self.is_for_sequencer() {
             let head = self.head_row().await?;
-            let stored = StoredPage::read(self.cache, range, mode, head, ScanQueue::Background).await?;
+            let stored = StoredPage::read(self.cache, range, mode, head, ScanQueueChoice::Background).await?;
             self.record_sequencer_progress();
             return Ok((stored, head.clone()));
         }
@@ -225,7 +225,7 @@ impl<'a> View<'a> {
     }
 
     /// Returns the first page of `range` at `revision`, or at the view's revision if that is `None`.
-    pub async fn page(
+    pub async fn read_first_page(
         &self,
         range: &KeyRange,
         mode: PageReadMode,
@@ -236,14 +236,14 @@ impl<'a> View<'a> {
                 self.read_page_and_head_row(range, mode).await?;
             let view_head = self.head_row.get_or_init(|| after.clone());
             if view_head.generation != after.generation {
-                return Err(Cause::Compacted.into());
+                return Err(ErrorCause::Compacted.into());
             }
             if keyspace_generation == after.generation {
                 planted!(EtcdReadWithoutLog, return Ok(page));
                 let revision = revision.unwrap_or(view_head.revision);
                 match self.adjust_page_to_revision(&mut page, range, mode, revision, applied_revision, &after).await {
                     Err(error)
-                        if error.is(Cause::Compacted)
+                        if error.is(ErrorCause::Compacted)
                             && revision >= self.cache.read_linearizable_head().await?.compacted => {}
                     result => return result.map(|()| page),
                 }
@@ -322,6 +322,6 @@ impl<'a> View<'a> {
         }
         let bytes_max = cache.limits().row_and_page_bytes_max.max(cache.log_tail_cache_bytes() / 2);
         let permit = cache.host().reserve_memory(MemoryPoolKind::Events, bytes_max)?;
-        Some(RevisionOverlay::new(head, revision, range.clone(), after, bytes_max).with_memory(permit))
+        Some(RevisionOverlay::new(head, revision, range.clone(), after, bytes_max).with_memory_permit(permit))
     }
 }

@@ -4,4 +4,4 @@
 mod stream;
 mod watcher;
 
-pub(crate) use self::stream::{NextRoundTiming, WatchStream};
+pub(crate) use self::stream::{NextResponseCheck, WatchStream};

@@ -16,7 +16,7 @@ use matrixkv_base::{buggify::buggify, planted, probe::probe, types::Instant};
 use super::watcher::{DeliveryError, Watcher};
 use crate::{
     format::{
-        Cause, Error,
+        Error, ErrorCause,
         grpc::frame,
         proto::{DELETE, PUT, WatchCreateRequest, WatchResponse, key_range},
         rows::Head,
@@ -36,7 +36,7 @@ const RESPONSE_BYTES_PER_ROUND_MAX: usize = 1 << 20;
 /// The reason why a watcher was not created. The client receives the message as the cancel reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum CreateError {
-    #[error("{}", Error::from(Cause::Compacted))]
+    #[error("{}", Error::from(ErrorCause::Compacted))]
     NegativeRevision,
     #[error("mvcc: watcher range is empty")]
     EmptyRange,
@@ -66,13 +66,13 @@ pub(crate) struct WatchStream<'a> {
     /// The time of the next periodic progress notification for idle watchers.
     next_progress_notify_at: Instant,
     /// Whether the last call of [`Self::queue_due_responses`] served the watchers that are furthest behind.
-    served_lagging_watchers_last: bool,
+    last_round_served_lagging_watchers: bool,
     outbox: Vec<Bytes>,
 }
 
 /// When [`WatchStream::queue_due_responses`] should be called next.
 #[derive(Clone, Copy)]
-pub(crate) enum NextRoundTiming {
+pub(crate) enum NextResponseCheck {
     Immediately,
     /// The next round runs after a delay, because a read has failed or there is no memory for events.
     AfterDelay,
@@ -97,7 +97,7 @@ impl<'a> WatchStream<'a> {
             keyspace_generation,
             progress_request_revision: None,
             next_progress_notify_at: cache.host().now() + PROGRESS_NOTIFY_INTERVAL,
-            served_lagging_watchers_last: false,
+            last_round_served_lagging_watchers: false,
             outbox: Vec::new(),
         })
     }
@@ -117,7 +117,7 @@ impl<'a> WatchStream<'a> {
     }
 
     /// Queues the responses for the next events that the watchers need, and any progress notifications that are due.
-    pub async fn queue_due_responses(&mut self) -> Result<NextRoundTiming, Error> {
+    pub async fn queue_due_responses(&mut self) -> Result<NextResponseCheck, Error> {
         let head = self
             .cache
             .cached_head()
@@ -133,7 +133,7 @@ impl<'a> WatchStream<'a> {
         }
         // Alternate between the watchers that are nearly up to date and those that are far behind, so that neither
         // group starves.
-        self.served_lagging_watchers_last = !self.served_lagging_watchers_last;
+        self.last_round_served_lagging_watchers = !self.last_round_served_lagging_watchers;
         buggify!(Etcd, "etcd-watch-late");
         let has_all = self.deliver_events(&head).await;
         self.respond_to_progress_request(&head);
@@ -143,11 +143,11 @@ impl<'a> WatchStream<'a> {
             self.notify_idle_watchers(&head);
         }
         self.awake_watcher_ids
-            .retain(|id| !self.watchers[id].subscription.try_await_next_event(self.watchers[id].next_revision));
+            .retain(|id| !self.watchers[id].subscription.try_park_until_next_event(self.watchers[id].next_revision));
         Ok(match (has_all, self.awake_watcher_ids.is_empty()) {
-            (false, _) => NextRoundTiming::AfterDelay,
-            (true, false) => NextRoundTiming::Immediately,
-            (true, true) => NextRoundTiming::OnNotification,
+            (false, _) => NextResponseCheck::AfterDelay,
+            (true, false) => NextResponseCheck::Immediately,
+            (true, true) => NextResponseCheck::OnNotification,
         })
     }
 
@@ -263,7 +263,7 @@ impl<'a> WatchStream<'a> {
             .iter()
             .map(|id| self.watchers[id].next_revision)
             .filter(|next| *next <= head.revision);
-        let Some(first) = (if self.served_lagging_watchers_last { behind.min() } else { behind.max() }) else {
+        let Some(first) = (if self.last_round_served_lagging_watchers { behind.min() } else { behind.max() }) else {
             return true;
         };
         let cache = self.cache;
@@ -337,7 +337,7 @@ impl<'a> WatchStream<'a> {
                 }
             }
             Err(error) => {
-                probe!(Etcd, error.is(Cause::Compacted), "a slow etcd watcher meets a log that is trimmed");
+                probe!(Etcd, error.is(ErrorCause::Compacted), "a slow etcd watcher meets a log that is trimmed");
                 let waiting = self
                     .awake_watcher_ids
                     .iter()
@@ -351,7 +351,7 @@ impl<'a> WatchStream<'a> {
                 has_all = false;
             } else {
                 let head = cache.cached_head().unwrap_or_else(|| head.clone());
-                let reason = if error.is(Cause::Compacted) { String::new() } else { error.to_string() };
+                let reason = if error.is(ErrorCause::Compacted) { String::new() } else { error.to_string() };
                 self.cancel_as_compacted(id, &head, resume_revision.max(head.compacted), reason);
             }
         }

@@ -10,7 +10,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::{
     format::{
         Error,
-        grpc::{PREFIX_BYTES, frame_in_place},
+        grpc::{MESSAGE_PREFIX_BYTES, frame_in_place},
         proto::{Event, KeyValue, PUT, ResponseHeader, WatchCreateRequest, WatchResponse},
     },
     mvcc::{KeyspaceCache, LogBatch, Subscription},
@@ -47,7 +47,7 @@ pub(crate) struct ResponseBuilder {
     /// The previous contents of the keys that were put in earlier [parts](crate::format::rows::LogRow::parts) of a
     /// large commit, by revision and key. A later part of the same revision may delete such a key, and that event needs
     /// them as its `prev_kv`.
-    prev_kvs_in_commit_parts: BTreeMap<(i64, Bytes), Option<KeyValue>>,
+    prev_kvs_from_earlier_parts: BTreeMap<(i64, Bytes), Option<KeyValue>>,
 }
 
 /// The error when a watcher cannot be sent the events from a row of the keyspace's event log.
@@ -90,7 +90,7 @@ impl Watcher {
                 {
                     let KeyValue { key, mod_revision, .. } = put.key_value();
                     responses
-                        .prev_kvs_in_commit_parts
+                        .prev_kvs_from_earlier_parts
                         .entry((*mod_revision, key.clone()))
                         .or_insert_with(|| put.prev_kv.clone());
                 }
@@ -113,7 +113,7 @@ impl Watcher {
         };
         for event in batch.events_in(&self.subscription.range).filter(is_wanted) {
             let prev_kv = match responses
-                .prev_kvs_in_commit_parts
+                .prev_kvs_from_earlier_parts
                 .get(&(event.key_value().mod_revision, event.key_value().key.clone()))
             {
                 Some(before) => before.clone(),
@@ -137,7 +137,7 @@ impl Watcher {
                     "the events of revision {revision} are too many for one watcher (limits.memory-max); read the keys again"
                 )));
             }
-            responses.current_response.resize(responses.current_response.len().max(PREFIX_BYTES), 0);
+            responses.current_response.resize(responses.current_response.len().max(MESSAGE_PREFIX_BYTES), 0);
             message::encode(EVENTS_FIELD, event, &mut responses.current_response);
             (responses.last_event_revision, responses.event_count) = (revision, responses.event_count + 1);
         }

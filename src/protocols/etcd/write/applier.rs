@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     format::{
-        Cause, Error,
+        Error, ErrorCause,
         proto::Event,
         rows::{Head, encode_key_row_value},
     },
@@ -71,11 +71,11 @@ impl<'a> Applier<'a> {
                 Ok(true) => {}
                 Ok(false) if self.lacks_space => host.sleep(APPLY_RETRY_DELAY).await,
                 Ok(false) => {
-                    self.progress.next_commit().await;
+                    self.progress.wait_for_next_commit().await;
                     host.with_timeout(APPLY_BATCH_DELAY, self.progress.wait_for_large_backlog()).await;
                 }
                 Err(error) => {
-                    if !error.is(Cause::SequencerReplaced) {
+                    if !error.is(ErrorCause::SequencerReplaced) {
                         log::warn!(keyspace = self.cache.keyspace_name, %error, "failed to apply the log of an etcd keyspace; retrying");
                     }
                     host.sleep(APPLY_RETRY_DELAY).await;
@@ -99,14 +99,14 @@ impl<'a> Applier<'a> {
             self.space_policy =
                 if frees_space { DiskSpacePolicy::MayUseReserve } else { DiskSpacePolicy::MayNotUseReserve };
             let applied = self.apply_next_commits(&head).await;
-            self.lacks_space = applied.as_ref().is_err_and(|error| error.is(Cause::NoSpace));
+            self.lacks_space = applied.as_ref().is_err_and(|error| error.is(ErrorCause::NoSpace));
             self.writer.state().set_applier_disk_full(self.lacks_space);
             match applied {
                 Ok(revision) => {
                     self.progress.advance(revision);
                     has_more = revision < head.revision;
                 }
-                Err(error) if error.is(Cause::NoSpace) => {}
+                Err(error) if error.is(ErrorCause::NoSpace) => {}
                 Err(error) => return Err(error),
             }
             self.writer.wake_sequencer();

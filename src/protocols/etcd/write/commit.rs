@@ -20,7 +20,7 @@ use prost::Message;
 use super::{lessor, progress::ApplyProgress, writer::KeyspaceWriter};
 use crate::{
     format::{
-        Cause, Error,
+        Error, ErrorCause,
         rows::{Head, default_keyspace_owner_key, encode_number_row_value},
     },
     host::DiskSpacePolicy,
@@ -61,7 +61,7 @@ impl<'a> Committer<'a> {
         // meantime. It may have acknowledged keep-alives that are missing from the lease timers which `predecessor`
         // handed over.
         if head.sequencer != predecessor {
-            return Err(Cause::SequencerReplaced.into());
+            return Err(ErrorCause::SequencerReplaced.into());
         }
         probe!(Etcd, head.applied < head.revision, "a new etcd sequencer finds revisions that are not applied");
         let sequencer_id = host.random();
@@ -94,24 +94,24 @@ impl<'a> Committer<'a> {
         &self.head
     }
 
-    pub fn progress(&self) -> &Arc<ApplyProgress> {
+    pub fn apply_progress(&self) -> &Arc<ApplyProgress> {
         &self.apply_progress
     }
 
-    /// Reads the head (the keyspace's metadata row), and fails with [`Cause::SequencerReplaced`] if another writer has
-    /// changed it.
+    /// Reads the head (the keyspace's metadata row), and fails with [`ErrorCause::SequencerReplaced`] if another writer
+    /// has changed it.
     pub async fn check_still_sequencer(&self) -> Result<(), Error> {
         if self.cache.read_linearizable_head().await? == self.head {
             Ok(())
         } else {
-            Err(Cause::SequencerReplaced.into())
+            Err(ErrorCause::SequencerReplaced.into())
         }
     }
 
     /// Does the periodic work of an idle sequencer (the task that orders a keyspace's writes): publishes the applied
     /// revision, runs automatic compaction, and detects a takeover. `active_for` is the time since this sequencer took
     /// over.
-    pub async fn tick(&mut self, active_for: Duration) -> Result<(), Error> {
+    pub async fn run_idle_maintenance(&mut self, active_for: Duration) -> Result<(), Error> {
         self.history_retention = self.cache.shared_resources.retention();
         let next = self.next_head();
         let published_fields = |head: &Head| (head.applied, head.compacted, head.next_compaction);
@@ -187,8 +187,10 @@ impl<'a> Committer<'a> {
         let elapsed = began.since(self.committed_at);
         writes.extend(row.clone().map(|row| (row_keys.log_row_key(next.revision), Edit::Put(row))));
         writes.push((row_keys.head_row_key(), Edit::Put(next_row.clone())));
-        let unchanged =
-            self.encoded_head_row.clone().map_or(KeyCondition::ExistenceOrVersion(When::Absent), KeyCondition::Value);
+        let unchanged = self
+            .encoded_head_row
+            .clone()
+            .map_or(KeyCondition::ExistenceOrVersion(When::Absent), KeyCondition::ValueEquals);
         planted!(EtcdCommitWithoutConflictCheck, let unchanged = KeyCondition::ExistenceOrVersion(When::Always));
         let mut conditions = vec![(row_keys.head_row_key(), unchanged)];
         if row.is_some() && self.head.is_open_and_never_written() && !self.cache.keyspace_name.is_empty() {
@@ -235,7 +237,7 @@ impl<'a> Committer<'a> {
                 Ok(result) if result.conditions_held => return Ok(()),
                 Ok(_) if !attempts.may_have_happened() => {
                     probe!(Etcd, "an etcd sequencer finds that another one has taken over");
-                    return Err(Cause::SequencerReplaced.into());
+                    return Err(ErrorCause::SequencerReplaced.into());
                 }
                 Ok(result) => {
                     let is_own = matches!(result.results.as_deref(), Some([StepResult::Found(Some(head))]) if head.value == next_row);

@@ -22,7 +22,7 @@ use matrixkv_base::{
 };
 
 use crate::{
-    format::{Cause, Error, rows::encode_number_row_value},
+    format::{Error, ErrorCause, rows::encode_number_row_value},
     host::DiskSpacePolicy,
     mvcc::KeyspaceCache,
 };
@@ -48,9 +48,9 @@ impl PendingWrites {
     }
 
     pub fn insert(&mut self, key: Bytes, edit: Edit, old_bytes: usize) {
-        self.bytes += edit.bytes();
+        self.bytes += edit.value_bytes();
         if let Some((last, _)) = self.edits_by_row_key.get_mut(&key) {
-            self.bytes -= mem::replace(last, edit).bytes();
+            self.bytes -= mem::replace(last, edit).value_bytes();
         } else {
             self.bytes += key.len() + ROW_OVERHEAD_BYTES;
             self.edits_by_row_key.insert(key, (edit, old_bytes));
@@ -100,7 +100,7 @@ impl<'a> FencedWriter<'a> {
         let failures = Vec::from_iter(
             join_all(fences.map(run_transactions)).await.into_iter().filter_map(Result::<(), Error>::err),
         );
-        if failures.iter().any(|error| error.may_have_happened() || error.is(Cause::SequencerReplaced)) {
+        if failures.iter().any(|error| error.may_have_happened() || error.is(ErrorCause::SequencerReplaced)) {
             self.fencing_token = None;
         }
         failures.into_iter().next().map_or(Ok(()), Err)
@@ -131,7 +131,7 @@ impl<'a> FencedWriter<'a> {
         if result.conditions_held {
             Ok(*self.fencing_token.insert(token))
         } else {
-            Err(Cause::SequencerReplaced.into())
+            Err(ErrorCause::SequencerReplaced.into())
         }
     }
 
@@ -158,7 +158,7 @@ impl<'a> FencedWriter<'a> {
                 all.push(Vec::new());
                 bytes = 0;
             }
-            bytes += key.len() + edit.bytes().max(old_bytes);
+            bytes += key.len() + edit.value_bytes().max(old_bytes);
             all.last_mut().expect("an element was pushed if the list was empty").push((key, edit));
         }
         all
@@ -175,9 +175,9 @@ impl<'a> FencedWriter<'a> {
         // `fenced_write_txn` fences off a deposed writer with a condition on one row that the whole keyspace shares, so
         // concurrent transactions would contend for that row's lock. Require instead that the row `fence` holds
         // `token`: each concurrent transaction has its own fence row.
-        program.conditions = vec![(fence.clone(), KeyCondition::Value(encode_number_row_value(token)))];
+        program.conditions = vec![(fence.clone(), KeyCondition::ValueEquals(encode_number_row_value(token)))];
         probe!(Etcd, "an etcd applier sends a transaction");
         let result = self.cache.storage().transact(program, space).await?;
-        if result.conditions_held { Ok(()) } else { Err(Cause::SequencerReplaced.into()) }
+        if result.conditions_held { Ok(()) } else { Err(ErrorCause::SequencerReplaced.into()) }
     }
 }

@@ -18,7 +18,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(160);
 /// Keeps a write sequencer running on the leader of the shard with the keyspace's head (metadata) row, so that leases
 /// expire even if no client writes. Also keeps this node's cached applied revision fresh and, while there are watch
 /// streams, the cached log tail as well.
-pub(crate) async fn follow(writer: Arc<KeyspaceWriter>) {
+pub(crate) async fn track_sequencer_and_head(writer: Arc<KeyspaceWriter>) {
     let cache = &writer.cache;
     let host = cache.host();
     let mut locator = SequencerLocator::default();

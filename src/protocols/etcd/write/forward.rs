@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use super::{jobs::SequencerJob, outbox::ForwardBatch, sequencer, writer::KeyspaceWriter};
 use crate::{
     format::{
-        Cause, Error,
+        Error, ErrorCause,
         call::{Command, Reply, Writes},
         grpc::decode,
         proto::{Op, RequestOp, TxnRequest},
@@ -99,7 +99,7 @@ async fn call_remote_sequencer(
             if cache.cached_head().is_some_and(|head| Some(head.sequencer) != sequencer && head.node != node) {
                 // Wait a little longer: after an orderly handover, the old write sequencer's response is still on its
                 // way.
-                return host.sleep(host.scale_timeout(SEQUENCER_MOVE_CHECK_INTERVAL)).await;
+                return host.sleep(host.add_round_trip_margin(SEQUENCER_MOVE_CHECK_INTERVAL)).await;
             }
         }
     };
@@ -152,7 +152,7 @@ pub(crate) async fn execute_forwarded_writes(
             let mut outcome = Reply::encode_outcome(outcome);
             if is_read && bytes > 0 && bytes + outcome.len() > cache.limits().row_and_page_bytes_max {
                 probe!(Etcd, "the answer to a forwarded etcd transaction finds no room, so it is sent again");
-                outcome = Reply::encode_outcome(Err(Cause::Busy.into()));
+                outcome = Reply::encode_outcome(Err(ErrorCause::Busy.into()));
             }
             bytes += outcome.len();
             outcomes.push(outcome);

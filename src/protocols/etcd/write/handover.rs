@@ -15,7 +15,7 @@ use matrixkv_base::{buggify::buggify, probe::probe, types::Instant};
 use super::writer::KeyspaceWriter;
 use crate::{
     format::{
-        Cause, Error,
+        Error, ErrorCause,
         call::{Command, Reply},
         rows::Head,
     },
@@ -27,7 +27,7 @@ use crate::{
 const PREVIOUS_SEQUENCER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node waits for its sequencer to finish the current batch of commands, after being asked to make it
 /// resign.
-pub(super) const FINISH_BATCH_TIMEOUT: Duration = Duration::from_millis(300);
+pub(super) const SEQUENCER_RESIGN_TIMEOUT: Duration = Duration::from_millis(300);
 /// The minimum time without progress after which a sequencer counts as stalled, assuming low network latency.
 const SEQUENCER_STALL_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long a stopping node tries to hand over a sequencer. It keeps trying beyond that only while the sequencer is
@@ -56,14 +56,14 @@ pub(super) async fn ask_sequencer_to_resign(
     // keyspace's head row. A node with a hung disk still believes that it is the leader, and would keep taking the
     // keyspace back from the real one.
     if !host.has_led_since(&cache.row_keys.head_row_key(), began) {
-        return Err(Cause::NoLeader.into());
+        return Err(ErrorCause::NoLeader.into());
     }
     buggify!(Etcd, "etcd-resignation-lost", return Ok(BTreeMap::new()));
     match cache
         .send_command_to_node(
             head.node,
-            Command::Resign(head.sequencer),
-            host.scale_timeout(PREVIOUS_SEQUENCER_TIMEOUT),
+            Command::ResignSequencer(head.sequencer),
+            host.add_round_trip_margin(PREVIOUS_SEQUENCER_TIMEOUT),
         )
         .await
     {
@@ -71,7 +71,7 @@ pub(super) async fn ask_sequencer_to_resign(
             probe!(Etcd, !leases.is_empty(), "an etcd sequencer hands the timers of its leases over");
             Ok(leases.into_iter().zip(remaining_millis.into_iter().map(Duration::from_millis)).collect())
         }
-        Err(error) if error.is(Cause::Busy) => {
+        Err(error) if error.is(ErrorCause::Busy) => {
             probe!(Etcd, "an etcd sequencer is too busy to resign");
             Err(error)
         }
@@ -82,23 +82,23 @@ pub(super) async fn ask_sequencer_to_resign(
     }
 }
 
-/// Stops acknowledging keep-alives on this node, and returns the reply to [`Command::Resign`].
+/// Stops acknowledging keep-alives on this node, and returns the reply to [`Command::ResignSequencer`].
 pub(super) fn resign(writer: &KeyspaceWriter, sequencer_id: u64) -> Reply {
     let remaining = writer.resign(sequencer_id);
     let (leases, remaining_millis) = remaining.into_iter().map(|(id, time)| (id, time.as_millis() as u64 + 1)).unzip();
     Reply { leases, remaining_millis, ..Reply::default() }
 }
 
-/// Replies to a [`Command::Resign`] that the sequencer (the task that orders a keyspace's writes) has not handled
-/// within [`FINISH_BATCH_TIMEOUT`]. Fails with [`Cause::Busy`] if the sequencer is still making progress, and otherwise
-/// makes it resign.
+/// Replies to a [`Command::ResignSequencer`] that the sequencer (the task that orders a keyspace's writes) has not
+/// handled within [`SEQUENCER_RESIGN_TIMEOUT`]. Fails with [`ErrorCause::Busy`] if the sequencer is still making
+/// progress, and otherwise makes it resign.
 pub(super) fn resign_if_stalled(writer: &KeyspaceWriter, sequencer_id: u64) -> Result<Reply, Error> {
     let host = writer.host();
-    let timeout = host.scale_timeout(SEQUENCER_STALL_TIMEOUT);
+    let timeout = host.add_round_trip_margin(SEQUENCER_STALL_TIMEOUT);
     let now = host.now();
     let state = writer.state();
     if state.is_active(sequencer_id) && !state.is_stalled(timeout, now) {
-        return Err(Cause::Busy.into());
+        return Err(ErrorCause::Busy.into());
     }
     probe!(Etcd, state.is_active(sequencer_id), "a stalled etcd sequencer gives its round up for a successor");
     drop(state);
@@ -119,7 +119,7 @@ async fn request_takeover(cache: &KeyspaceCache, node: u64) {
         .send_command_to_node(
             node,
             Command::PollForRevisionAfter(0),
-            cache.host().scale_timeout(PREVIOUS_SEQUENCER_TIMEOUT),
+            cache.host().add_round_trip_margin(PREVIOUS_SEQUENCER_TIMEOUT),
         )
         .await;
 }

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 
 use super::lifecycle::WriteAdmissionState;
 use crate::format::{
-    Cause, Error,
+    Error, ErrorCause,
     call::{Command, Reply},
 };
 
@@ -34,7 +34,7 @@ impl SequencerJob {
 /// The commands that a sequencer has accepted. They are stored outside its future, which a handover can cancel at any
 /// time, so that their callers can still be sent an error.
 #[derive(Default)]
-pub(super) struct Jobs {
+pub(super) struct SequencerJobs {
     /// The commands that are queued until the sequencer takes them into a later batch.
     pub queue: VecDeque<SequencerJob>,
     /// The jobs that the sequencer (the task that orders a keyspace's writes) is evaluating and committing together.
@@ -44,7 +44,7 @@ pub(super) struct Jobs {
     pub is_batch_commit_sent: bool,
 }
 
-impl Jobs {
+impl SequencerJobs {
     /// Removes the jobs from index `first` onwards from the current batch, and puts them back at the front of the queue
     /// in the same order.
     pub fn requeue_from(&mut self, first: usize) {
@@ -52,10 +52,10 @@ impl Jobs {
     }
 
     /// Fails all jobs, because the sequencer has exited with `error`.
-    pub fn fail(self, error: Error) {
+    pub fn fail_all(self, error: Error) {
         // Jobs that were not part of a commit certainly had no effect. If `error` has an unknown outcome, give them a
         // definite error instead, so that their callers may retry.
-        let not_done = if error.may_have_happened() { Cause::SequencerReplaced.into() } else { error };
+        let not_done = if error.may_have_happened() { ErrorCause::SequencerReplaced.into() } else { error };
         let batch_error = if self.is_batch_commit_sent { Error::UNKNOWN } else { not_done.clone() };
         self.current_batch.into_iter().for_each(|job| job.respond(Err(batch_error.clone())));
         self.queue.into_iter().for_each(|job| job.respond(Err(not_done.clone())));
@@ -65,12 +65,12 @@ impl Jobs {
 /// Removes and returns a request that tells the write sequencer with the id `sequencer_id` to resign, if its sender is
 /// still waiting. Any other requests to resign that are queued before it are rejected.
 pub(crate) fn take_resign_request(jobs: &mut VecDeque<SequencerJob>, sequencer_id: u64) -> Option<SequencerJob> {
-    while let Some(index) = jobs.iter().position(|job| matches!(job.command, Command::Resign(_))) {
+    while let Some(index) = jobs.iter().position(|job| matches!(job.command, Command::ResignSequencer(_))) {
         let job = jobs.remove(index).expect("position returned a valid index");
-        if job.command == Command::Resign(sequencer_id) && !job.reply.is_closed() {
+        if job.command == Command::ResignSequencer(sequencer_id) && !job.reply.is_closed() {
             return Some(job);
         }
-        job.respond(Err(Cause::Busy.into()));
+        job.respond(Err(ErrorCause::Busy.into()));
     }
     None
 }
@@ -90,7 +90,7 @@ pub(crate) fn take_runnable_jobs(
         if job.deadline <= now || job.reply.is_closed() {
             job.respond(Err(Error::unavailable("the writes of this keyspace are too far behind")));
         } else if admission_state == WriteAdmissionState::DiskFull && job.command.needs_disk_space() {
-            job.respond(Err(Cause::NoSpace.into()));
+            job.respond(Err(ErrorCause::NoSpace.into()));
         } else if admission_state == WriteAdmissionState::DiskFull && job.command.only_deletes() {
             // On a full disk, run a deletion in a batch of its own. The deletion may be rejected for lack of space, and
             // would then also fail any etcd compaction request that shared its batch.
@@ -100,7 +100,7 @@ pub(crate) fn take_runnable_jobs(
                 deferred.push(job)
             }
             break;
-        } else if admission_state == WriteAdmissionState::ApplierBehind && job.command.may_append_events() {
+        } else if admission_state == WriteAdmissionState::LogApplierBehind && job.command.may_append_events() {
             probe!(Etcd, "an etcd write waits for the applier");
             deferred.push(job);
         } else {

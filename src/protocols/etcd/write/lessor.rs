@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     format::{
-        Cause, Error,
+        Error, ErrorCause,
         call::Reply,
         rows::{Head, LeaseRow, encode_lease_row_value},
     },
@@ -109,7 +109,7 @@ pub(super) async fn keep_alive(writer: &KeyspaceWriter, id: i64) -> Result<Reply
         let now = writer.host().now();
         let renewal = writer.state().renew(id, now);
         match renewal {
-            LeaseRenewalResult::NoSequencer => return Err(Cause::NoLeader.into()),
+            LeaseRenewalResult::NoSequencer => return Err(ErrorCause::NoLeader.into()),
             LeaseRenewalResult::MustWait => {
                 probe!(
                     Etcd,
@@ -118,12 +118,12 @@ pub(super) async fn keep_alive(writer: &KeyspaceWriter, id: i64) -> Result<Reply
                 );
                 changed.await;
             }
-            LeaseRenewalResult::HasCheckpoint(row) => clear_checkpoint(writer, row).await?,
+            LeaseRenewalResult::MustClearCheckpoint(row) => clear_checkpoint(writer, row).await?,
             LeaseRenewalResult::Renewed { sequencer, ttl } => {
                 let head = writer.cache.read_linearizable_head().await?;
                 planted!(EtcdConfirmAfterTakeover, let sequencer = head.sequencer);
                 if head.sequencer != sequencer {
-                    return Err(Cause::SequencerReplaced.into());
+                    return Err(ErrorCause::SequencerReplaced.into());
                 }
                 return Ok(Reply { revision: head.revision, ttl, ..Reply::default() });
             }
@@ -138,7 +138,7 @@ async fn clear_checkpoint(writer: &KeyspaceWriter, row: LeaseRow) -> Result<(), 
     probe!(Etcd, "an etcd keep-alive clears the checkpoint of its lease");
     let key = writer.cache.row_keys.lease_key(row.id);
     let program = Program {
-        conditions: vec![(key.clone(), KeyCondition::Value(row.encode_to_vec().into()))],
+        conditions: vec![(key.clone(), KeyCondition::ValueEquals(row.encode_to_vec().into()))],
         then: vec![Step::Write(key, Edit::Put(encode_lease_row_value(row.id, row.ttl)), Ttl::Forever)],
         otherwise: Vec::new(),
     };

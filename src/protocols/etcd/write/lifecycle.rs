@@ -45,7 +45,7 @@ pub(super) enum WriteAdmissionState {
     Available,
     /// Writes must wait, because the task that applies the keyspace's event log to the stored keys has fallen too far
     /// behind.
-    ApplierBehind,
+    LogApplierBehind,
     /// The disk is full, so writes are rejected, except for some deletions. Leases do not expire, because deleting
     /// their keys would append events to the keyspace's log.
     DiskFull,
@@ -60,7 +60,7 @@ pub(super) enum LeaseRenewalResult {
     MustWait,
     /// The given lease row has a checkpoint (a stored expiry time), which must be removed before the keep-alive is
     /// acknowledged.
-    HasCheckpoint(LeaseRow),
+    MustClearCheckpoint(LeaseRow),
     /// The lease's timer was reset. The keep-alive may be acknowledged once the keyspace's head (metadata) row confirms
     /// that the write sequencer with the id `sequencer` is still in charge. `ttl` is zero if the lease does not exist.
     Renewed {
@@ -79,12 +79,12 @@ pub(super) struct SequencerState {
     pub leases: Leases,
     /// The time at which the sequencer (the task that orders a keyspace's writes) last completed a storage access or
     /// checked for jobs.
-    last_progress: Instant,
+    last_progress_at: Instant,
     average_commit_latency: Duration,
     /// After a commit has failed on a full disk, the keyspace treats the disks as full until this time.
     disk_full_until: Instant,
     /// Whether the log applier's last pass failed because the disk is full.
-    is_applier_disk_full: bool,
+    has_apply_hit_full_disk: bool,
     /// The bytes that deletions have added to the keyspace's event log while using the reserved space of a full disk,
     /// since the last compaction.
     disk_reserve_used_bytes: usize,
@@ -132,7 +132,7 @@ impl SequencerState {
     /// keyspace's metadata row, and `leases` must have been read after that commit.
     pub fn activate(&mut self, sequencer_id: u64, leases: Leases, now: Instant) {
         self.transition(SequencerPhase::TakingOver, SequencerPhase::Idle);
-        self.last_progress = now;
+        self.last_progress_at = now;
         self.sequencer_id = sequencer_id;
         self.leases = leases;
     }
@@ -149,20 +149,20 @@ impl SequencerState {
     }
 
     pub fn record_progress(&mut self, now: Instant) {
-        self.last_progress = now;
+        self.last_progress_at = now;
     }
 
     /// Records a successful commit, which counts as progress and updates the average commit latency.
     pub fn record_commit(&mut self, latency: Duration, now: Instant) {
         self.average_commit_latency =
             (self.average_commit_latency * (COMMIT_LATENCY_EWMA_DIVISOR - 1) + latency) / COMMIT_LATENCY_EWMA_DIVISOR;
-        self.last_progress = now;
+        self.last_progress_at = now;
     }
 
     /// Returns whether the sequencer (the task that orders a keyspace's writes) has made no progress for longer than
     /// `timeout` plus a multiple of its average commit latency.
     pub fn is_stalled(&self, timeout: Duration, now: Instant) -> bool {
-        now.since(self.last_progress) > timeout + self.average_commit_latency * STALL_TIMEOUT_LATENCY_MULTIPLIER
+        now.since(self.last_progress_at) > timeout + self.average_commit_latency * STALL_TIMEOUT_LATENCY_MULTIPLIER
     }
 
     /// Records that the sequencer has exited, so that the next job starts a new one. The lease timers are kept, unless
@@ -205,7 +205,7 @@ impl SequencerState {
                     LeaseRenewalResult::Renewed { sequencer: self.sequencer_id, ttl }
                 }
                 LeaseTimerRestartResult::CommitPending => LeaseRenewalResult::MustWait,
-                LeaseTimerRestartResult::AwaitsCheckpointRemoval(row) => LeaseRenewalResult::HasCheckpoint(row),
+                LeaseTimerRestartResult::AwaitsCheckpointRemoval(row) => LeaseRenewalResult::MustClearCheckpoint(row),
             },
         }
     }
@@ -213,10 +213,10 @@ impl SequencerState {
     /// Returns whether the keyspace currently accepts writes, and if not, why. `is_behind` says whether the task that
     /// applies the keyspace's log to the per-key rows lags too far behind the commits.
     pub fn write_admission_state(&self, is_behind: bool, now: Instant) -> WriteAdmissionState {
-        if now < self.disk_full_until || self.is_applier_disk_full {
+        if now < self.disk_full_until || self.has_apply_hit_full_disk {
             WriteAdmissionState::DiskFull
         } else if is_behind {
-            WriteAdmissionState::ApplierBehind
+            WriteAdmissionState::LogApplierBehind
         } else {
             WriteAdmissionState::Available
         }
@@ -228,7 +228,7 @@ impl SequencerState {
     }
 
     pub fn set_applier_disk_full(&mut self, is_disk_full: bool) {
-        self.is_applier_disk_full = is_disk_full;
+        self.has_apply_hit_full_disk = is_disk_full;
     }
 
     /// Records that a deletion adds `bytes` to the keyspace's event log while the disk is full, which uses up reserved
@@ -291,7 +291,7 @@ mod tests {
         state.record_full_disk(at(0));
         assert_eq!(
             [0, 300].map(|millis| state.write_admission_state(true, at(millis))),
-            [WriteAdmissionState::DiskFull, WriteAdmissionState::ApplierBehind]
+            [WriteAdmissionState::DiskFull, WriteAdmissionState::LogApplierBehind]
         );
         state.set_applier_disk_full(true);
         assert_eq!(state.write_admission_state(false, at(300)), WriteAdmissionState::DiskFull);

@@ -16,14 +16,14 @@ use crate::{
 /// The state through which a sequencer (the task that orders a keyspace's writes), the task that applies its log, and
 /// the task that trims the log coordinate.
 pub(crate) struct ApplyProgress {
-    state: Mutex<ProgressState>,
+    state: Mutex<ApplyProgressState>,
     /// Notified after each commit.
     commit_notifier: Notify,
     /// Notified when the backlog is large enough that the log applier should start immediately.
     large_backlog_notifier: Notify,
     /// Notified when there are obsolete rows in the keyspace's event log, to wake the background task that deletes
     /// them.
-    has_rows_to_trim: Notify,
+    trim_notifier: Notify,
     /// The size in bytes of the committed but unapplied log at which client writes must wait. It is half the size of
     /// the node's cache of recent commits, so that the unapplied commits normally stay cached.
     apply_backlog_bytes_max: usize,
@@ -32,7 +32,7 @@ pub(crate) struct ApplyProgress {
 
 /// The mutable part of an [`ApplyProgress`], which tracks how far a keyspace's log has been committed, applied and
 /// trimmed.
-struct ProgressState {
+struct ApplyProgressState {
     /// The last committed head (the keyspace's metadata row).
     committed_head_row: Head,
     applied_revision: i64,
@@ -47,7 +47,7 @@ struct ProgressState {
     failed_commits_to_clean: Vec<FailedCommitAttempts>,
 }
 
-impl ProgressState {
+impl ApplyProgressState {
     fn add_unapplied_commit(&mut self, revision: i64, bytes: usize) {
         self.unapplied_commits.push_back((revision, bytes));
         self.apply_backlog_bytes += bytes;
@@ -75,7 +75,7 @@ impl ApplyProgress {
     /// keyspace's metadata row. Reads the part of the keyspace's log that is committed but not yet applied, in order to
     /// measure its size.
     pub async fn from_head_row(cache: &KeyspaceCache, head: &Head) -> ApplyProgress {
-        let state = ProgressState {
+        let state = ApplyProgressState {
             committed_head_row: head.clone(),
             applied_revision: head.applied,
             unapplied_commits: VecDeque::new(),
@@ -87,7 +87,7 @@ impl ApplyProgress {
             state: Mutex::new(state),
             commit_notifier: Notify::new(),
             large_backlog_notifier: Notify::new(),
-            has_rows_to_trim: Notify::new(),
+            trim_notifier: Notify::new(),
             apply_backlog_bytes_max: cache.log_tail_cache_bytes().div_ceil(2).max(1),
             log_part_bytes_max: cache.limits().row_and_page_bytes_max,
         };
@@ -116,7 +116,7 @@ impl ApplyProgress {
         batch.bytes + (batch.row.parts.len() * self.log_part_bytes_max).min(self.apply_backlog_bytes_max / 2)
     }
 
-    fn lock(&self) -> MutexGuard<'_, ProgressState> {
+    fn lock(&self) -> MutexGuard<'_, ApplyProgressState> {
         self.state.lock().expect("lock poisoned")
     }
 
@@ -157,7 +157,7 @@ impl ApplyProgress {
             self.large_backlog_notifier.notify_one();
         }
         if state.next_trim_revision().is_some() {
-            self.has_rows_to_trim.notify_one();
+            self.trim_notifier.notify_one();
         }
         self.commit_notifier.notify_one();
     }
@@ -170,7 +170,7 @@ impl ApplyProgress {
         self.lock()
             .failed_commits_to_clean
             .push(FailedCommitAttempts { base_revision: head.revision, commit_count_upper_bound: head.commits });
-        self.has_rows_to_trim.notify_one();
+        self.trim_notifier.notify_one();
     }
 
     /// Returns the oldest failed commit attempts whose leftover [part rows](crate::format::rows::LogRow::parts) still
@@ -179,7 +179,7 @@ impl ApplyProgress {
         self.lock().failed_commits_to_clean.first().copied()
     }
 
-    pub fn pop_failed_commit_attempts(&self) {
+    pub fn remove_oldest_failed_commit_attempts(&self) {
         self.lock().failed_commits_to_clean.remove(0);
     }
 
@@ -189,7 +189,7 @@ impl ApplyProgress {
     }
 
     /// Returns the revision before which the log may be trimmed, or `None` if there is nothing new to trim.
-    pub fn next_trim_revision(&self) -> Option<i64> {
+    pub fn next_log_trim_revision(&self) -> Option<i64> {
         self.lock().next_trim_revision()
     }
 
@@ -199,7 +199,7 @@ impl ApplyProgress {
 
     /// Resolves when more of the log may be trimmed, or when a failed commit attempt may have left rows to remove.
     pub async fn wait_for_rows_to_trim(&self) {
-        self.has_rows_to_trim.notified().await;
+        self.trim_notifier.notified().await;
     }
 
     /// Returns the last committed head (the keyspace's metadata row).
@@ -208,7 +208,7 @@ impl ApplyProgress {
     }
 
     /// Resolves after the next commit of the keyspace's sequencer (the task that orders its writes) has been recorded.
-    pub async fn next_commit(&self) {
+    pub async fn wait_for_next_commit(&self) {
         self.commit_notifier.notified().await;
     }
 

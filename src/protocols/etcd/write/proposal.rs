@@ -15,13 +15,13 @@ use super::{
 };
 use crate::{
     format::{
-        Cause, Error,
+        Error, ErrorCause,
         call::{Command, LimitedRevoke, Reply},
         proto::{LeaseGrantRequest, LeaseTimeToLiveRequest, Op},
         rows::Head,
     },
     host::{MemoryBudget, MemoryPoolKind},
-    mvcc::{LeasedKeys, UncommittedKeyspace, View, txn},
+    mvcc::{KeyspaceView, LeasedKeys, UncommittedKeyspace, txn},
 };
 
 /// The maximum number of leases that expire in one commit. Their reads are batched, so preparing the commit takes only
@@ -38,7 +38,7 @@ pub(super) struct CommitProposal<'a> {
 }
 
 /// Returns the TTL of the lease `id`, or `None` if the lease does not exist once `changes` are applied.
-fn ttl_of(id: i64, writer: &KeyspaceWriter, changes: &BTreeMap<i64, Option<i64>>) -> Option<i64> {
+fn lease_ttl_after_changes(id: i64, writer: &KeyspaceWriter, changes: &BTreeMap<i64, Option<i64>>) -> Option<i64> {
     changes.get(&id).copied().unwrap_or_else(|| writer.state().leases.get(id).map(|lease| lease.ttl))
 }
 
@@ -46,7 +46,8 @@ impl<'a> CommitProposal<'a> {
     /// Returns a proposal without any changes, for the keyspace's next commit. `head` is the keyspace's metadata row as
     /// of its last commit.
     pub fn new(writer: &'a KeyspaceWriter, head: &Head) -> CommitProposal<'a> {
-        let uncommitted_keyspace = UncommittedKeyspace::new(View::for_sequencer(&writer.cache, head.clone(), writer));
+        let uncommitted_keyspace =
+            UncommittedKeyspace::new(KeyspaceView::for_sequencer(&writer.cache, head.clone(), writer));
         CommitProposal {
             writer,
             uncommitted_keyspace,
@@ -114,15 +115,17 @@ impl<'a> CommitProposal<'a> {
             Command::Put(request)
                 if request.ops().any(|op| matches!(op, Op::Put(put) if self.is_missing_lease(put.lease))) =>
             {
-                return Err(Cause::LeaseNotFound.into());
+                return Err(ErrorCause::LeaseNotFound.into());
             }
             Command::Txn(request) | Command::Put(request) => {
-                let has_lease = |id| ttl_of(id, self.writer, &self.lease_changes).is_some();
+                let has_lease = |id| lease_ttl_after_changes(id, self.writer, &self.lease_changes).is_some();
                 reply.txn = Some(txn::run(&mut self.uncommitted_keyspace, request, &has_lease).await?);
             }
-            Command::Compact(revision) if *revision <= self.compacted_revision => return Err(Cause::Compacted.into()),
+            Command::Compact(revision) if *revision <= self.compacted_revision => {
+                return Err(ErrorCause::Compacted.into());
+            }
             Command::Compact(revision) if *revision > self.uncommitted_keyspace.revision().await? => {
-                return Err(Cause::FutureRevision.into());
+                return Err(ErrorCause::FutureRevision.into());
             }
             Command::Compact(revision) => self.compacted_revision = *revision,
             Command::GrantLease(request) => reply = self.grant(request)?,
@@ -138,7 +141,7 @@ impl<'a> CommitProposal<'a> {
             | Command::PollForRevisionAfter(_)
             | Command::GetClientUrl(_)
             | Command::RepairKeyspaces(_)
-            | Command::Resign(_)
+            | Command::ResignSequencer(_)
             | Command::CountWatchers(_)
             | Command::ForwardedWrites(_) => {
                 unreachable!("this command is never evaluated as part of a commit")
@@ -147,26 +150,26 @@ impl<'a> CommitProposal<'a> {
         Ok(Reply { revision: self.uncommitted_keyspace.revision().await?, ..reply })
     }
 
-    fn ttl_of(&self, id: i64) -> Option<i64> {
-        ttl_of(id, self.writer, &self.lease_changes)
+    fn lease_ttl_secs(&self, id: i64) -> Option<i64> {
+        lease_ttl_after_changes(id, self.writer, &self.lease_changes)
     }
 
     /// Returns whether a put refers to a lease that does not exist. Zero means that the put has no lease.
     fn is_missing_lease(&self, lease: i64) -> bool {
-        lease != 0 && self.ttl_of(lease).is_none()
+        lease != 0 && self.lease_ttl_secs(lease).is_none()
     }
 
     fn grant(&mut self, request: &LeaseGrantRequest) -> Result<Reply, Error> {
         let cache = self.uncommitted_keyspace.view.cache;
         let mut id = request.id;
         while id == 0 {
-            id = Some((cache.host().random() >> 1) as i64).filter(|id| self.ttl_of(*id).is_none()).unwrap_or(0);
+            id = Some((cache.host().random() >> 1) as i64).filter(|id| self.lease_ttl_secs(*id).is_none()).unwrap_or(0);
         }
         if request.ttl > LEASE_TTL_SECONDS_MAX {
-            return Err(Cause::TtlTooLarge.into());
+            return Err(ErrorCause::TtlTooLarge.into());
         }
-        if self.ttl_of(id).is_some() {
-            return Err(Cause::LeaseExists.into());
+        if self.lease_ttl_secs(id).is_some() {
+            return Err(ErrorCause::LeaseExists.into());
         }
         let leases_max = cache.limits().leases_max;
         if self.writer.state().leases.ids().len() >= leases_max {
@@ -179,14 +182,14 @@ impl<'a> CommitProposal<'a> {
 
     /// Revokes a lease, and deletes all of its keys in one revision.
     async fn revoke(&mut self, id: i64) -> Result<(), Error> {
-        self.ttl_of(id).ok_or(Cause::LeaseNotFound)?;
+        self.lease_ttl_secs(id).ok_or(ErrorCause::LeaseNotFound)?;
         self.delete_lease(LeasedKeys::for_lease(&self.uncommitted_keyspace, id).await?).await
     }
 
     async fn revoke_if_within_prefixes(&mut self, LimitedRevoke { id, prefixes }: &LimitedRevoke) -> Result<(), Error> {
-        self.ttl_of(*id).ok_or(Cause::LeaseNotFound)?;
+        self.lease_ttl_secs(*id).ok_or(ErrorCause::LeaseNotFound)?;
         if !LeasedKeys::all_have_prefix(&mut self.uncommitted_keyspace, *id, prefixes).await? {
-            return Err(Cause::PermissionDenied.into());
+            return Err(ErrorCause::PermissionDenied.into());
         }
         self.revoke(*id).await
     }
@@ -199,13 +202,15 @@ impl<'a> CommitProposal<'a> {
                 self.uncommitted_keyspace.delete_leased_key(kv).await?;
             }
         }
-        self.uncommitted_keyspace.end_revision();
+        self.uncommitted_keyspace.complete_revision();
         self.lease_changes.insert(keys.lease(), None);
         Ok(())
     }
 
     async fn time_to_live(&mut self, request: &LeaseTimeToLiveRequest) -> Result<Reply, Error> {
-        let Some(granted_ttl) = self.ttl_of(request.id) else { return Ok(Reply { ttl: -1, ..Reply::default() }) };
+        let Some(granted_ttl) = self.lease_ttl_secs(request.id) else {
+            return Ok(Reply { ttl: -1, ..Reply::default() });
+        };
         let cache = self.uncommitted_keyspace.view.cache;
         let lease = self.writer.state().leases.get(request.id);
         let remaining = match lease {

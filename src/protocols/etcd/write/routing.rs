@@ -11,7 +11,7 @@ use matrixkv_base::probe::probe;
 use super::{forward, handover, lessor, sequencer, writer::KeyspaceWriter};
 use crate::{
     format::{
-        Cause, Error,
+        Error, ErrorCause,
         call::{Command, Reply},
     },
     mvcc::KeyspaceCache,
@@ -43,7 +43,7 @@ pub(super) struct SequencerLocator {
 
 impl SequencerLocator {
     /// Returns the node of the last known sequencer, unless an attempt to reach that sequencer has failed.
-    fn known_node(&self, cache: &KeyspaceCache) -> Option<u64> {
+    fn known_sequencer_node(&self, cache: &KeyspaceCache) -> Option<u64> {
         cache
             .cached_head()
             .filter(|head| head.node != 0 && Some(head.sequencer) != self.failed_sequencer)
@@ -55,7 +55,7 @@ impl SequencerLocator {
     pub fn next_node_to_try(&self, writer: &KeyspaceWriter) -> Option<u64> {
         let host = writer.host();
         let leader = |failures| host.leader_of(&writer.cache.row_keys.head_row_key(), failures);
-        let Some(node) = self.known_node(&writer.cache) else { return leader(self.failed_attempts) };
+        let Some(node) = self.known_sequencer_node(&writer.cache) else { return leader(self.failed_attempts) };
         if self.prefers_known_sequencer {
             return Some(node);
         }
@@ -77,9 +77,9 @@ impl SequencerLocator {
     ) -> Result<Reply, Error> {
         let cache = &writer.cache;
         let sequencer = cache.cached_head().map(|head| head.sequencer);
-        let is_successor = self.known_node(cache).is_some_and(|node| Some(node) != target);
+        let is_successor = self.known_sequencer_node(cache).is_some_and(|node| Some(node) != target);
         let outcome = match target {
-            None => Err(Cause::NoLeader.into()),
+            None => Err(ErrorCause::NoLeader.into()),
             Some(node) if node == writer.host().cluster_and_node_id().1 => {
                 execute(writer, command.clone(), timeout).await
             }
@@ -92,7 +92,7 @@ impl SequencerLocator {
             // There are two cases. Either the current sequencer (the task that orders the keyspace's writes) is alive
             // but busy. Or the request went to a shard leader that should have taken over as the sequencer, but could
             // not. In both cases, send the next attempt to the node of the current sequencer.
-            Err(error) if error.is(Cause::Busy) || error.is_transient() && is_successor => {
+            Err(error) if error.is(ErrorCause::Busy) || error.is_transient() && is_successor => {
                 SequencerLocator { prefers_known_sequencer: true, ..SequencerLocator::default() }
             }
             Err(error) if error.is_transient() => {
@@ -138,15 +138,15 @@ pub(crate) async fn send_to_sequencer(writer: &Arc<KeyspaceWriter>, command: Com
     }
 }
 
-/// Executes `command` on this node. Fails with [`Cause::NoLeader`] unless the sequencer (the task that orders a
+/// Executes `command` on this node. Fails with [`ErrorCause::NoLeader`] unless the sequencer (the task that orders a
 /// keyspace's writes) runs here or may start here.
 pub(crate) async fn execute(writer: &Arc<KeyspaceWriter>, command: Command, timeout: Duration) -> Result<Reply, Error> {
     let cache = &writer.cache;
     let host = cache.host();
-    if let Command::Resign(sequencer_id) = command {
+    if let Command::ResignSequencer(sequencer_id) = command {
         let is_active = writer.state().is_active(sequencer_id);
         let reply = if is_active {
-            sequencer::submit_and_wait(writer, command, handover::FINISH_BATCH_TIMEOUT).await
+            sequencer::submit_and_wait(writer, command, handover::SEQUENCER_RESIGN_TIMEOUT).await
         } else {
             None
         };
@@ -158,7 +158,7 @@ pub(crate) async fn execute(writer: &Arc<KeyspaceWriter>, command: Command, time
     if !writer.has_sequencer()
         && host.leader_of(&cache.row_keys.head_row_key(), 0) != Some(host.cluster_and_node_id().1)
     {
-        return Err(Cause::NoLeader.into());
+        return Err(ErrorCause::NoLeader.into());
     }
     if let Command::ForwardedWrites(all) = command {
         return Box::pin(forward::execute_forwarded_writes(writer, all.encoded, timeout)).await;

@@ -21,7 +21,7 @@ use super::{
     applier::Applier,
     commit::Committer,
     handover,
-    jobs::{Jobs, SequencerJob, take_resign_request, take_runnable_jobs},
+    jobs::{SequencerJob, SequencerJobs, take_resign_request, take_runnable_jobs},
     lessor,
     lifecycle::WriteAdmissionState,
     proposal::CommitProposal,
@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     format::{
-        Cause, Error,
+        Error, ErrorCause,
         call::{Command, Reply},
         rows::{LogRow, encode_lease_row_value},
     },
@@ -48,7 +48,7 @@ const LEASE_CHECKPOINTS_PER_COMMIT_MAX: usize = 1000;
 
 /// Queues `job`, if any, for the write sequencer on this node, and starts a sequencer if none is running.
 pub(super) fn submit(writer: &Arc<KeyspaceWriter>, job: Option<SequencerJob>) {
-    if writer.push(job) {
+    if writer.enqueue_and_claim_sequencer(job) {
         writer.host().spawn("etcd sequencer", Box::pin(run(writer.clone())));
     }
 }
@@ -67,18 +67,18 @@ pub(super) async fn submit_and_wait(
 
 async fn run(writer: Arc<KeyspaceWriter>) {
     let keyspace = &writer.cache.keyspace_name;
-    let mut jobs = Jobs::default();
+    let mut jobs = SequencerJobs::default();
     let error = match Sequencer::take_over(&writer).await {
         Ok(mut sequencer) => {
             log::debug!(keyspace, "started the sequencer of an etcd keyspace");
-            let progress = sequencer.committer.progress().clone();
+            let progress = sequencer.committer.apply_progress().clone();
             let applier = Applier::new(&writer, sequencer.committer.head_row(), &progress);
             let sequencer_id = sequencer.committer.head_row().sequencer;
             tokio::select! {
                 biased;
                 // Poll this branch first, so that the task does no further work once it has handed the keyspace over to
                 // another node.
-                () = writer.wait_until_resigned() => Cause::SequencerReplaced.into(),
+                () = writer.wait_until_resigned() => ErrorCause::SequencerReplaced.into(),
                 error = sequencer.serve(&mut jobs) => error,
                 never = lessor::watch_for_outages(&writer, sequencer_id) => match never {},
                 never = applier.run() => match never {},
@@ -88,8 +88,8 @@ async fn run(writer: Arc<KeyspaceWriter>) {
         Err(error) => error,
     };
     log::debug!(keyspace, %error, "the sequencer of an etcd keyspace has exited");
-    writer.on_exit(&mut jobs.queue, error.is(Cause::SequencerReplaced));
-    jobs.fail(error);
+    writer.on_sequencer_exit(&mut jobs.queue, error.is(ErrorCause::SequencerReplaced));
+    jobs.fail_all(error);
 }
 
 /// The task that orders, evaluates and commits the writes of a keyspace.
@@ -117,7 +117,7 @@ impl<'a> Sequencer<'a> {
     }
 
     /// Evaluates and commits batches of commands until this task must exit, and returns the reason.
-    async fn serve(&mut self, jobs: &mut Jobs) -> Error {
+    async fn serve(&mut self, jobs: &mut SequencerJobs) -> Error {
         let host = self.writer.host();
         let began = host.now();
         let has_leases = self.writer.state().leases.ids().len() > 0;
@@ -131,12 +131,12 @@ impl<'a> Sequencer<'a> {
             if let Some(successor) = take_resign_request(&mut jobs.queue, sequencer_id) {
                 probe!(Etcd, "an etcd sequencer follows the leader of its shard");
                 successor.respond(Ok(handover::resign(self.writer, sequencer_id)));
-                return Cause::SequencerReplaced.into();
+                return ErrorCause::SequencerReplaced.into();
             }
             let now = host.now();
             self.writer.state().record_progress(now);
             let admission_state =
-                self.writer.state().write_admission_state(self.committer.progress().is_apply_backlog_full(), now);
+                self.writer.state().write_admission_state(self.committer.apply_progress().is_apply_backlog_full(), now);
             if admission_state != WriteAdmissionState::DiskFull
                 && now >= next_checkpoints
                 && self.writer.state().leases.is_checkpoint_due(now)
@@ -164,7 +164,7 @@ impl<'a> Sequencer<'a> {
                 self.commit_job_batch(jobs, admission_state, now).await.map(|()| self.writer.finish_job_batch())
             } else if now >= next_tick {
                 next_tick = now + now.since(began).min(TICK_INTERVAL);
-                self.committer.tick(now.since(began)).await
+                self.committer.run_idle_maintenance(now.since(began)).await
             } else {
                 let wake = expiry.map_or(next_tick, |expiry| expiry.min(next_tick));
                 host.with_timeout(wake.since(now), self.writer.wait_for_work()).await;
@@ -183,7 +183,7 @@ impl<'a> Sequencer<'a> {
     /// returned to the queue.
     async fn commit_job_batch(
         &mut self,
-        jobs: &mut Jobs,
+        jobs: &mut SequencerJobs,
         admission_state: WriteAdmissionState,
         now: Instant,
     ) -> Result<(), Error> {
@@ -224,7 +224,7 @@ impl<'a> Sequencer<'a> {
             None if lease_changes.is_empty() && compacted == self.committer.head_row().compacted => {
                 self.committer.check_still_sequencer().await
             }
-            Some(row) if is_full && !self.charge_disk_reserve(&row) => Err(Cause::NoSpace.into()),
+            Some(row) if is_full && !self.charge_disk_reserve(&row) => Err(ErrorCause::NoSpace.into()),
             row => {
                 let space = if adds_rows && !is_full {
                     DiskSpacePolicy::MayNotUseReserve
@@ -240,7 +240,7 @@ impl<'a> Sequencer<'a> {
             // Reject the whole batch for lack of space. No unrelated job fails as a result. While the disk is full, the
             // only job that may add rows is a deletion, which adds its events to the log, and it runs in a batch of its
             // own.
-            jobs.current_batch.drain(..).for_each(|job| job.respond(Err(Cause::NoSpace.into())));
+            jobs.current_batch.drain(..).for_each(|job| job.respond(Err(ErrorCause::NoSpace.into())));
             return self.committer.discard_uncommitted_changes(has_parts).await;
         }
         if adds_rows && is_no_space(&outcome) {
@@ -284,7 +284,7 @@ impl<'a> Sequencer<'a> {
     /// disk reserve (the space that remains usable on a full disk). Returns false if the row does not fit.
     fn charge_disk_reserve(&self, row: &LogRow) -> bool {
         let shared = &self.writer.cache.shared_resources;
-        let bytes_max = shared.per_keyspace_bytes(shared.limits.disk_reserve_bytes);
+        let bytes_max = shared.share_per_keyspace(shared.limits.disk_reserve_bytes);
         let fits = row.parts.is_empty() && self.writer.state().charge_disk_reserve(row.encoded_len(), bytes_max);
         probe!(Etcd, fits, "an etcd deletion uses the reserve of a full disk");
         fits
@@ -334,5 +334,5 @@ impl<'a> Sequencer<'a> {
 }
 
 fn is_no_space(outcome: &Result<(), Error>) -> bool {
-    outcome.as_ref().is_err_and(|error| error.is(Cause::NoSpace))
+    outcome.as_ref().is_err_and(|error| error.is(ErrorCause::NoSpace))
 }

@@ -16,7 +16,7 @@ use super::{
     progress::{ApplyProgress, FailedCommitAttempts},
 };
 use crate::{
-    format::{Cause, Error, rows::Head},
+    format::{Error, ErrorCause, rows::Head},
     host::Scan,
     mvcc::KeyspaceCache,
 };
@@ -38,7 +38,7 @@ pub(super) struct CompactedHistoryTrimmer<'a> {
     sequencer_id: u64,
     /// The revision before which all [part rows](crate::format::rows::LogRow::parts) of large commits have been
     /// removed.
-    commit_parts_trim_revision: i64,
+    part_rows_trimmed_to_revision: i64,
     /// The number of rows to remove in the next transaction. It doubles after a fast removal, and shrinks after a slow
     /// or failed one.
     rows_per_delete_txn: usize,
@@ -54,7 +54,7 @@ impl<'a> CompactedHistoryTrimmer<'a> {
             cache,
             progress,
             sequencer_id,
-            commit_parts_trim_revision: 0,
+            part_rows_trimmed_to_revision: 0,
             rows_per_delete_txn: FIRST_TRIM_BATCH_ROWS.min(TXN_KEYS_MAX.get()),
         }
     }
@@ -71,9 +71,9 @@ impl<'a> CompactedHistoryTrimmer<'a> {
                     row_keys.commit_part_row_key(revision, commits, 0),
                 )
                 .await;
-                self.progress.pop_failed_commit_attempts();
+                self.progress.remove_oldest_failed_commit_attempts();
             }
-            match self.progress.next_trim_revision() {
+            match self.progress.next_log_trim_revision() {
                 Some(bound) => self.trim_log_before(bound).await,
                 None => self.progress.wait_for_rows_to_trim().await,
             }
@@ -88,28 +88,28 @@ impl<'a> CompactedHistoryTrimmer<'a> {
         self.remove_rows_in_range(row_keys.log_row_key(self.progress.trimmed_revision()), row_keys.log_row_key(bound))
             .await;
         let first_parts = self
-            .oldest_needed_part_revision(bound, &self.progress.committed_head_row())
+            .trim_revision_for_commit_parts(bound, &self.progress.committed_head_row())
             .await
-            .max(self.commit_parts_trim_revision);
+            .max(self.part_rows_trimmed_to_revision);
         self.remove_rows_in_range(
-            row_keys.commit_part_row_key(self.commit_parts_trim_revision, 0, 0),
+            row_keys.commit_part_row_key(self.part_rows_trimmed_to_revision, 0, 0),
             row_keys.commit_part_row_key(first_parts, 0, 0),
         )
         .await;
-        self.commit_parts_trim_revision = first_parts;
+        self.part_rows_trimmed_to_revision = first_parts;
         self.progress.record_trimmed_revision(bound);
     }
 
     /// Returns the lowest revision whose [part rows](crate::format::rows::LogRow::parts) must be kept when the log is
     /// trimmed to `bound`. Part rows hold events of a large commit, and are keyed by the revision that precedes that
     /// commit, so the result is below `bound`.
-    async fn oldest_needed_part_revision(&self, bound: i64, head: &Head) -> i64 {
+    async fn trim_revision_for_commit_parts(&self, bound: i64, head: &Head) -> i64 {
         loop {
             match self.cache.read_log(bound - 1, head).await {
                 Ok(batches) => return batches[0].row.after,
                 // There is no log row for this revision if the keyspace was imported, because an import copies no
                 // history.
-                Err(error) if error.is(Cause::Compacted) => return bound - 1,
+                Err(error) if error.is(ErrorCause::Compacted) => return bound - 1,
                 Err(error) => self.back_off(error).await,
             }
         }
@@ -118,7 +118,7 @@ impl<'a> CompactedHistoryTrimmer<'a> {
     /// Removes all rows from `start` to `end`, retrying until it succeeds.
     async fn remove_rows_in_range(&mut self, mut start: Bytes, end: Bytes) {
         while start < end {
-            match self.remove_first_rows(KeyRange { start: start.to_vec(), end: end.to_vec() }).await {
+            match self.remove_next_row_batch(KeyRange { start: start.to_vec(), end: end.to_vec() }).await {
                 Ok(Some(next)) => start = next,
                 Ok(None) => return,
                 Err(error) => self.back_off(error).await,
@@ -128,7 +128,7 @@ impl<'a> CompactedHistoryTrimmer<'a> {
 
     /// Removes the first rows of `range` that lie in one shard. Returns the key at which to continue, if more rows may
     /// follow.
-    async fn remove_first_rows(&mut self, range: KeyRange) -> Result<Option<Bytes>, Error> {
+    async fn remove_next_row_batch(&mut self, range: KeyRange) -> Result<Option<Bytes>, Error> {
         let host = self.cache.host();
         let storage = self.cache.storage();
         let (rows, next) = storage
@@ -149,7 +149,7 @@ impl<'a> CompactedHistoryTrimmer<'a> {
     }
 
     async fn back_off(&self, error: Error) {
-        if !error.is(Cause::SequencerReplaced) {
+        if !error.is(ErrorCause::SequencerReplaced) {
             log::warn!(keyspace = self.cache.keyspace_name, %error, "failed to remove the compacted history of an etcd keyspace; retrying");
         }
         self.cache.host().sleep(RETRY_DELAY).await;

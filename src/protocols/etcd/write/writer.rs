@@ -60,7 +60,7 @@ impl KeyspaceWriter {
 
     /// Queues `job`, if any. Returns whether the caller must start a sequencer (the task that orders a keyspace's
     /// writes).
-    pub(super) fn push(&self, job: Option<SequencerJob>) -> bool {
+    pub(super) fn enqueue_and_claim_sequencer(&self, job: Option<SequencerJob>) -> bool {
         let mut state = self.state();
         if let Some(job) = job {
             self.lock_inbox().push_back(job);
@@ -117,7 +117,7 @@ impl KeyspaceWriter {
 
     /// Records that the sequencer (the task that orders a keyspace's writes) has exited, and moves the jobs that it has
     /// not picked up to `jobs`.
-    pub(super) fn on_exit(&self, jobs: &mut VecDeque<SequencerJob>, is_replaced: bool) {
+    pub(super) fn on_sequencer_exit(&self, jobs: &mut VecDeque<SequencerJob>, is_replaced: bool) {
         let mut state = self.state();
         state.on_exit(is_replaced);
         self.take_jobs(jobs);

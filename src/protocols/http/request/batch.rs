@@ -73,10 +73,15 @@ impl BatchParser<'_> {
                 return Ok(Op::Read(Read { key, requested_fields: self.read_detail }));
             }
         };
-        check_value_bytes("", edit.bytes(), self.limits)?;
+        check_value_bytes("", edit.value_bytes(), self.limits)?;
         let ttl = ttl.map_or(Ok(Ttl::Forever), |BorrowedJsonString(ttl)| parse::parse_ttl_duration(&ttl))?;
         let when = condition(if_match, if_none_match)?;
-        let write = Write { when, ttl, reply_detail: WriteReplyDetail::Version, ..Write::unconditional(key, edit) };
+        let write = Write {
+            precondition: when,
+            ttl,
+            reply_detail: WriteReplyDetail::Version,
+            ..Write::unconditional(key, edit)
+        };
         if idempotency_key
             .as_ref()
             .is_some_and(|BorrowedJsonString(name)| !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&name.len()))

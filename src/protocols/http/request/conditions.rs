@@ -57,7 +57,7 @@ impl Conditions {
 
     /// Returns whether one write with [`Self::initial_write_condition`] is always enough to evaluate these conditions.
     /// A list of several ETags, for example, may need a retry.
-    pub fn fit_one_conditional_write(&self) -> bool {
+    pub fn can_check_in_one_write(&self) -> bool {
         match (&self.if_match, &self.if_none_match) {
             (None, None | Some(EtagList::Any)) | (Some(EtagList::Any), None) => true,
             (Some(EtagList::Versions(versions)), _) => versions.len() <= 1,
@@ -199,7 +199,7 @@ mod tests {
     fn a_write_with_a_malformed_condition_is_refused() {
         for line in ["17", "", ",", "\"17", "\"1\" \"2\"", "w/\"17\"", "*, \"17\"", "\"17\"x"] {
             for headers in [headers(&[line], &[]), headers(&[], &[line])] {
-                assert!(Conditions::for_write(&headers).unwrap_err().error.contains("is not an ETag"), "{line}");
+                assert!(Conditions::for_write(&headers).unwrap_err().message.contains("is not an ETag"), "{line}");
             }
         }
         assert!(Conditions::for_write(&headers(&["*"], &["*"])).is_err());

@@ -38,10 +38,10 @@ pub fn validate_headers(head: &Parts, limits: &Limits) -> Result<(), ApiError> {
     if !header_has_only(headers, &header::EXPECT, &["", "100-continue"]) {
         return Err(ApiError::new(StatusCode::EXPECTATION_FAILED, "", "expect: only 100-continue is supported"));
     }
-    if is_read_only_method(&head.method) { Ok(()) } else { check_write(head) }
+    if is_read_only_method(&head.method) { Ok(()) } else { check_write_request_head(head) }
 }
 
-fn check_write(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiError> {
+fn check_write_request_head(Parts { method, uri, headers, .. }: &Parts) -> Result<(), ApiError> {
     if method != Method::DELETE && !header_has_only(headers, &header::CONTENT_ENCODING, &IDENTITY_ENCODINGS) {
         let reason = "content-encoding: encoded bodies are not supported; omit this header to store the value as sent";
         return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "", reason));

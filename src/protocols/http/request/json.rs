@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use crate::error::ApiError;
 
 /// Maximum number of characters of an unknown field name that an error message quotes.
-const NAME_CHARS_MAX: usize = 100;
+const QUOTED_FIELD_CHARS_MAX: usize = 100;
 
 /// The UTF-8 byte order mark, which Windows editors put at the start of a file. It is stripped from request bodies.
 pub const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
@@ -109,7 +109,7 @@ impl TypeMismatch {
 
 /// Returns the name of the last JSON field in `before`, the text that precedes a parse error.
 fn last_field_name(before: &[u8]) -> Option<&str> {
-    let near = &before[before.len().saturating_sub(2 * NAME_CHARS_MAX)..];
+    let near = &before[before.len().saturating_sub(2 * QUOTED_FIELD_CHARS_MAX)..];
     let colon = near.iter().rposition(|byte| *byte == b':')?;
     let name = near[..colon].trim_ascii_end().strip_suffix(b"\"")?.rsplit(|byte| *byte == b'"').next()?;
     str::from_utf8(name).ok().filter(|name| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'))
@@ -158,7 +158,7 @@ impl<'de> Visitor<'de> for KnownFieldsVisitor<'_> {
             object.next_entry_seed(std::marker::PhantomData::<String>, KnownFieldsVisitor(&[]))?
         {
             if !self.0.contains(&name.as_str()) {
-                unknown.get_or_insert_with(|| name.chars().take(NAME_CHARS_MAX).collect::<String>());
+                unknown.get_or_insert_with(|| name.chars().take(QUOTED_FIELD_CHARS_MAX).collect::<String>());
             } else if fields.get(&name).is_some_and(|first| *first != value) {
                 return Err(A::Error::custom(format!("the field {name} is given twice")));
             } else {
@@ -192,7 +192,7 @@ mod tests {
             let found = describe_error(body.as_bytes(), &Transaction::parse(body.as_bytes()).unwrap_err());
             assert!(found.contains(part), "{body}: {found}");
         }
-        let found = parse_object_fields(br#"{"key":"k","value":"v","ttl":30}"#, &["key", "value"]).unwrap_err().error;
+        let found = parse_object_fields(br#"{"key":"k","value":"v","ttl":30}"#, &["key", "value"]).unwrap_err().message;
         assert!(found.ends_with("/set?ttl=30s"), "{found}");
     }
 }

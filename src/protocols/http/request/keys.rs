@@ -11,7 +11,7 @@ use matrixkv_node::watch::{CompressedResumeToken, WatchStart};
 
 use crate::{
     error::ApiError,
-    parse::{check_key_bytes, parameters},
+    parse::{check_key_bytes, unique_query_parameters},
 };
 
 /// The request header that a browser sends to resume a stream of server-sent events.
@@ -20,7 +20,7 @@ pub const LAST_EVENT_ID: &str = "last-event-id";
 /// Parses the query parameters of `GET /watch`.
 pub fn parse_watch_query(uri: &Uri) -> Result<Watch, ApiError> {
     let mut watch = Watch::default();
-    for (name, value) in parameters(uri)? {
+    for (name, value) in unique_query_parameters(uri)? {
         let field = match name.as_str() {
             "key" => &mut watch.key,
             "key-base64" => &mut watch.key_base64,
@@ -48,7 +48,7 @@ pub fn parse_watch_query(uri: &Uri) -> Result<Watch, ApiError> {
 
 /// Determines which keys a watch covers and where it starts. The token in `Last-Event-ID` overrides the one in the URL,
 /// because a reconnecting browser repeats its original URL.
-pub fn watch_start(watch: Watch, headers: &HeaderMap, limits: &Limits) -> Result<WatchStart, ApiError> {
+pub fn parse_watch_start(watch: Watch, headers: &HeaderMap, limits: &Limits) -> Result<WatchStart, ApiError> {
     let key = field_bytes("key", watch.key, watch.key_base64, limits)?;
     let prefix = field_bytes("prefix", watch.prefix, watch.prefix_base64, limits)?;
     let start = field_bytes("start", watch.start, watch.start_base64, limits)?;

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Maximum length of an error message, in characters. The message may quote the body.
-const ERROR_CHARS_MAX: usize = 400;
+const ERROR_MESSAGE_CHARS_MAX: usize = 400;
 
 /// Parses and validates the transaction in `body`. An error identifies the invalid entry, or the line and column.
 pub fn parse_txn_program(body: &[u8], limits: &Limits) -> Result<Program, ApiError> {
@@ -29,7 +29,10 @@ pub fn parse_txn_program(body: &[u8], limits: &Limits) -> Result<Program, ApiErr
             otherwise: convert_list_items("else", otherwise, |entry| parse_step(entry, limits))?,
         })
     };
-    read().map_err(|error: ApiError| ApiError { error: error.error.chars().take(ERROR_CHARS_MAX).collect(), ..error })
+    read().map_err(|error: ApiError| ApiError {
+        message: error.message.chars().take(ERROR_MESSAGE_CHARS_MAX).collect(),
+        ..error
+    })
 }
 
 fn bad_request(reason: impl Into<String>) -> ApiError {
@@ -43,7 +46,7 @@ fn convert_list_items<T, U>(
     read: impl Fn(T) -> Result<U, ApiError>,
 ) -> Result<Vec<U>, ApiError> {
     let with_position =
-        |index, error: ApiError| ApiError { error: format!("{list}[{index}]: {}", error.error), ..error };
+        |index, error: ApiError| ApiError { message: format!("{list}[{index}]: {}", error.message), ..error };
     // Do not use `collect`, which would convert in place and keep the allocation of `entries`. The parsed JSON entries
     // are many times larger than the converted ones.
     let mut all = Vec::with_capacity(entries.len());
@@ -54,23 +57,27 @@ fn convert_list_items<T, U>(
 }
 
 fn parse_condition(entry: Condition, limits: &Limits) -> Result<(Bytes, KeyCondition), ApiError> {
-    let key = checked_key(required_field("key", field_bytes("key", entry.key, entry.key_base64)?)?, limits)?;
-    let test = match (entry.exists, entry.version, field_bytes("value", entry.value, entry.value_base64)?) {
-        (Some(exists), None, None) => {
-            KeyCondition::ExistenceOrVersion(if exists { When::Present } else { When::Absent })
-        }
-        (None, Some(digits), None) => KeyCondition::ExistenceOrVersion(When::Version(parse_key_version(&digits)?)),
-        (None, None, Some(wanted)) => KeyCondition::Value(checked_value(wanted, limits)?),
-        _ => return Err(bad_request("a condition has one of exists, version and value")),
-    };
+    let key =
+        checked_key(required_field("key", decode_text_or_base64_field("key", entry.key, entry.key_base64)?)?, limits)?;
+    let test =
+        match (entry.exists, entry.version, decode_text_or_base64_field("value", entry.value, entry.value_base64)?) {
+            (Some(exists), None, None) => {
+                KeyCondition::ExistenceOrVersion(if exists { When::Present } else { When::Absent })
+            }
+            (None, Some(digits), None) => KeyCondition::ExistenceOrVersion(When::Version(parse_key_version(&digits)?)),
+            (None, None, Some(wanted)) => KeyCondition::ValueEquals(checked_value(wanted, limits)?),
+            _ => return Err(bad_request("a condition has one of exists, version and value")),
+        };
     Ok((key, test))
 }
 
 fn parse_step(entry: txn::Step, limits: &Limits) -> Result<Step, ApiError> {
-    let key = checked_key(required_field("key", field_bytes("key", entry.key, entry.key_base64)?)?, limits)?;
-    let mut given =
-        field_bytes("value", entry.value, entry.value_base64)?.map(|given| checked_value(given, limits)).transpose()?;
-    let mut from = field_bytes("from", entry.from, entry.from_base64)?;
+    let key =
+        checked_key(required_field("key", decode_text_or_base64_field("key", entry.key, entry.key_base64)?)?, limits)?;
+    let mut given = decode_text_or_base64_field("value", entry.value, entry.value_base64)?
+        .map(|given| checked_value(given, limits))
+        .transpose()?;
+    let mut from = decode_text_or_base64_field("from", entry.from, entry.from_base64)?;
     let mut ttl = entry.ttl.as_deref().map(parse_step_ttl).transpose()?;
     let mut by = entry.by;
     let mut write = |key, edit, default| Step::Write(key, edit, ttl.take().unwrap_or(default));
@@ -93,7 +100,11 @@ fn parse_step(entry: txn::Step, limits: &Limits) -> Result<Step, ApiError> {
 }
 
 /// Returns the bytes of the field `name`, which may be given as text or base64.
-fn field_bytes(name: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Bytes>, ApiError> {
+fn decode_text_or_base64_field(
+    name: &str,
+    text: Option<String>,
+    base64: Option<String>,
+) -> Result<Option<Bytes>, ApiError> {
     let Some(base64) = base64 else { return Ok(text.map(Bytes::from)) };
     let exact = BASE64_STANDARD.decode(base64).map_err(|error| bad_request(format!("{name}-base64: {error}")))?;
     // Accept a field that is given both as text and in base64 if the two agree. Responses contain both forms, and a
@@ -126,7 +137,7 @@ fn parse_step_ttl(ttl: &str) -> Result<Ttl, ApiError> {
         "none" => Ok(Ttl::Forever),
         "keep" => Ok(Ttl::Keep),
         _ => parse::parse_ttl_duration(ttl)
-            .map_err(|error| bad_request(format!("{}; none and keep are also accepted", error.error))),
+            .map_err(|error| bad_request(format!("{}; none and keep are also accepted", error.message))),
     }
 }
 
@@ -159,7 +170,7 @@ mod tests {
             conditions: vec![
                 (a(), KeyCondition::ExistenceOrVersion(When::Absent)),
                 (raw(), KeyCondition::ExistenceOrVersion(When::Version(17))),
-                (a(), KeyCondition::Value(Bytes::new())),
+                (a(), KeyCondition::ValueEquals(Bytes::new())),
             ],
             then: vec![
                 Step::Write(a(), Edit::Put(raw()), Ttl::Forever),
@@ -202,8 +213,8 @@ mod tests {
             (step(r#""op":"expire","key":"k""#), "ttl is missing"),
             (step(r#""op":"copy","key":"k","from":"123456789""#), "9 bytes"),
         ] {
-            let ApiError { status, error, .. } = read(&body).unwrap_err();
-            assert!(status == 400 && error.contains(part) && error.len() <= ERROR_CHARS_MAX, "{body}: {error}");
+            let ApiError { status, message: error, .. } = read(&body).unwrap_err();
+            assert!(status == 400 && error.contains(part) && error.len() <= ERROR_MESSAGE_CHARS_MAX, "{body}: {error}");
         }
         assert_eq!(read(&step(r#""op":"set","key":"k","value":"12345678901""#)).unwrap_err().status, 413);
     }

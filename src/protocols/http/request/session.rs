@@ -11,13 +11,13 @@ use crate::error::ApiError;
 
 pub const CLIENT_SESSION: HeaderName = HeaderName::from_static("client-session");
 
-const NAME_BYTES_MAX: usize = 255;
+const SESSION_NAME_BYTES_MAX: usize = 255;
 
 /// How far a client session's sequence number may exceed the current Unix time in microseconds: about 142 years. The
 /// limit moves with the clock, because a shard accepts a new session only if its sequence number is higher than those
 /// of all expired sessions. With a fixed maximum, one request that used the maximum would block all new sessions
 /// forever.
-const SEQUENCE_NUMBER_CLOCK_LEAD_MAX: u64 = 1 << 52;
+const SEQUENCE_AHEAD_OF_CLOCK_MAX: u64 = 1 << 52;
 
 /// A parsed `Client-Session` header: the session's name and the write's sequence number.
 pub struct ClientSession {
@@ -41,11 +41,12 @@ impl ClientSession {
             .filter(|_| value.is_ascii())
             .map(|(name, sequence_number)| (name, sequence_number.parse()))
         {
-            Some((name, Ok(sequence_number @ 1..))) if (1..=NAME_BYTES_MAX).contains(&name.len()) => {
+            Some((name, Ok(sequence_number @ 1..))) if (1..=SESSION_NAME_BYTES_MAX).contains(&name.len()) => {
                 Ok(ClientSession { name: name.into(), sequence_number })
             }
             _ => {
-                let valid = format!("a name of 1 to {NAME_BYTES_MAX} ASCII characters, a space and a number above 0");
+                let valid =
+                    format!("a name of 1 to {SESSION_NAME_BYTES_MAX} ASCII characters, a space and a number above 0");
                 Err(ApiError::bad_request("", format!("{CLIENT_SESSION}: expected {valid}, such as \"7c1f0a52 1\"")))
             }
         }
@@ -55,7 +56,7 @@ impl ClientSession {
     /// sequence number. Fails if the sequence number, read as a Unix time in microseconds, is too far ahead of
     /// `unix_time`.
     pub fn to_write_sequence(&self, caller: &Caller, unix_time: Duration) -> Result<SessionSequence, ApiError> {
-        let max = unix_time.as_micros() as u64 + SEQUENCE_NUMBER_CLOCK_LEAD_MAX;
+        let max = unix_time.as_micros() as u64 + SEQUENCE_AHEAD_OF_CLOCK_MAX;
         if self.sequence_number > max {
             let valid = format!("the number must be at most {max}; use the Unix time in microseconds, for example");
             return Err(ApiError::bad_request("", format!("{CLIENT_SESSION}: {valid}")));

@@ -5,7 +5,7 @@ use matrixkv_base::{planted, probe::probe};
 use matrixkv_node::{
     budget::Reservation,
     error::{Cause, Error},
-    txn::UnlockedRead,
+    txn::ReadWithoutLocks,
 };
 
 use super::{
@@ -13,7 +13,7 @@ use super::{
     plan::{CommandGroupPlan, REPLIES_BYTES_MAX, keys_to_read},
 };
 use crate::{
-    batch::{CommandBatch, CommandError, ReservedReply, UNCHARGED_BUFFER_BYTES_MAX},
+    batch::{CommandBatch, CommandError, ReplyWithReservation, UNCHARGED_BUFFER_BYTES_MAX},
     draft::{PerKeyCommand, is_read},
     group_limits::CommandGroup,
     single_key::SingleKeyCommand,
@@ -24,7 +24,7 @@ pub(super) struct CommandGroupOutcome {
     pub group: CommandGroup,
     /// The results of the first commands of the group, in order. Any commands after those had no effect, and will be
     /// retried.
-    pub results: Vec<Result<ReservedReply, Error>>,
+    pub results: Vec<Result<ReplyWithReservation, Error>>,
 }
 
 impl CommandGroupOutcome {
@@ -65,7 +65,7 @@ impl CommandBatch {
     /// Runs one command by itself. Returns `None` if there is no memory for its reply while other lanes (independent
     /// command sequences of the pipeline) are running. Waiting would not help then, since those lanes keep the memory
     /// of their replies until this command has returned.
-    async fn run_ungrouped_command(&self, command: &PerKeyCommand) -> Option<Result<ReservedReply, Error>> {
+    async fn run_ungrouped_command(&self, command: &PerKeyCommand) -> Option<Result<ReplyWithReservation, Error>> {
         if self.parallel_lane_count == 1 {
             return Some(self.retry_on_memory_shortage(|| self.run_per_key_command(command)).await);
         }
@@ -83,7 +83,7 @@ impl CommandBatch {
         commands: &[&PipelinedCommand],
         group: CommandGroup,
         failure: &Error,
-    ) -> Vec<Result<ReservedReply, Error>> {
+    ) -> Vec<Result<ReplyWithReservation, Error>> {
         if failure.is_outcome_unknown() || self.has_timed_out() {
             let own_failure = |command: &&PipelinedCommand| {
                 Err(if is_read(command.command) { failure.clone().mark_not_done() } else { failure.clone() })
@@ -103,10 +103,10 @@ impl CommandBatch {
         &self,
         commands: &[&PipelinedCommand<'_>],
         group: CommandGroup,
-    ) -> Result<Option<Vec<ReservedReply>>, CommandError> {
+    ) -> Result<Option<Vec<ReplyWithReservation>>, CommandError> {
         let _in_flight = self.acquire_request_slot(commands.iter().all(|command| is_read(command.command))).await?;
         let keys = keys_to_read(commands);
-        let UnlockedRead { key_states: observed, is_atomic } = self.read_unlocked_keys(&keys).await?;
+        let ReadWithoutLocks { key_states: observed, is_atomic } = self.read_unlocked_keys(&keys).await?;
         let mut plan =
             CommandGroupPlan::new(commands, &keys, observed, self.clock(), self.gateway.limits.value_bytes_max);
         if plan.command_count() == 0 {
@@ -120,7 +120,7 @@ impl CommandBatch {
             let mut values = Reservation::default();
             let grown_bytes =
                 plan.write_amplification_bytes.saturating_sub(UNCHARGED_BUFFER_BYTES_MAX / self.parallel_lane_count);
-            self.gateway.budget.request_body_bytes.resize(&mut values, grown_bytes).map_err(Error::from)?;
+            self.gateway.resource_pools.request_body_bytes.resize(&mut values, grown_bytes).map_err(Error::from)?;
             let is_conditional = !program.conditions.is_empty();
             results = self
                 .with_deadline(false, self.gateway.write_without_retry(program, group.runs_writes_one_by_one()))
@@ -141,7 +141,7 @@ impl CommandBatch {
         };
 
         let mut replies =
-            Vec::from_iter(plan.into_replies(&commands[..done], results).into_iter().map(ReservedReply::from));
+            Vec::from_iter(plan.into_replies(&commands[..done], results).into_iter().map(ReplyWithReservation::from));
         if let Some(last) = replies.last_mut() {
             last.memory = memory;
         }
@@ -168,9 +168,9 @@ impl CommandBatch {
         Ok(if commands[0].command.0.len() == 1 { unchanged.max(1) } else { unchanged })
     }
 
-    async fn read_unlocked_keys(&self, keys: &[(Bytes, bool)]) -> Result<UnlockedRead, CommandError> {
+    async fn read_unlocked_keys(&self, keys: &[(Bytes, bool)]) -> Result<ReadWithoutLocks, CommandError> {
         if keys.is_empty() {
-            return Ok(UnlockedRead { key_states: Vec::new(), is_atomic: true });
+            return Ok(ReadWithoutLocks { key_states: Vec::new(), is_atomic: true });
         }
         self.with_deadline(true, self.gateway.try_read_without_locks(keys, REPLIES_BYTES_MAX.get())).await
     }

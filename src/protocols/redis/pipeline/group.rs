@@ -29,7 +29,7 @@ pub(super) struct PipelinedCommand<'a> {
     pub shard: Option<ShardId>,
     /// The shards of the command's remaining keys, where they differ from the shard of its first key. May contain
     /// duplicates.
-    pub other_shards: Vec<Option<ShardId>>,
+    pub shards_of_other_keys: Vec<Option<ShardId>>,
     /// Whether the command is a write that a shard can evaluate, so that its keys need not be read first.
     pub is_plain_write: bool,
     /// Whether the command may be grouped with others. A command that is going to be rejected runs alone, so that it
@@ -68,12 +68,12 @@ impl<'a> PipelinedCommand<'a> {
         let other_shards = shards.filter(|other| *other != shard).collect();
         let is_plain_write =
             !is_read(command) && parts.iter().all(|(key, part)| part.to_txn_step(key, clock).is_some());
-        PipelinedCommand { index, command, shard, other_shards, is_plain_write, can_be_grouped }
+        PipelinedCommand { index, command, shard, shards_of_other_keys: other_shards, is_plain_write, can_be_grouped }
     }
 }
 
 fn passes_access_and_size_checks((parts, _): &PerKeyCommand, gateway: &Gateway) -> bool {
-    parts.iter().all(|(key, part)| gateway.may_batch(key, part.is_read()))
+    parts.iter().all(|(key, part)| gateway.may_batch_command_on(key, part.is_read()))
         && check_part_sizes(parts, &gateway.limits).is_ok()
 }
 
@@ -88,7 +88,7 @@ pub(super) enum RepeatedKeyWriteSupport {
 
 impl RepeatedKeyWriteSupport {
     pub fn from_cluster_version(gateway: &Gateway) -> RepeatedKeyWriteSupport {
-        if gateway.supports_version(ClusterVersion::SAFE_DEFAULTS) {
+        if gateway.supports_version(ClusterVersion::RELEASE_0_2_0) {
             RepeatedKeyWriteSupport::InAllTransactions
         } else {
             RepeatedKeyWriteSupport::InUnconditionalTransactionsOnly
@@ -121,7 +121,7 @@ impl CommandGroup {
             let (parts, _) = command.command;
             longer.command_count += 1;
             longer.key_count += parts.len();
-            longer.is_one_shard &= command.shard == lane[0].shard && command.other_shards.is_empty();
+            longer.is_one_shard &= command.shard == lane[0].shard && command.shards_of_other_keys.is_empty();
             if !command.can_be_grouped || longer.key_count > limits.keys_max(longer.is_one_shard) {
                 break;
             }
@@ -182,7 +182,7 @@ pub(super) mod tests {
 
     pub const CLOCK: WallClockReading = WallClockReading { unix_millis: 400 };
 
-    pub fn parsed(pipeline: &'static str) -> Vec<PerKeyCommand> {
+    pub fn parse_pipeline(pipeline: &'static str) -> Vec<PerKeyCommand> {
         let command = |text: &'static str| match parse(&Vec::from_iter(text.split(' ').map(Bytes::from)), 0) {
             Ok(Command::OnKeys(_, KeyCommand::PerKey(on_keys))) => on_keys,
             other => panic!("{text}: {other:?}"),
@@ -200,7 +200,7 @@ pub(super) mod tests {
     /// Splits the test `pipeline` into groups of commands that run atomically. Returns the number of commands in the
     /// first group, and whether that group runs its writes one by one.
     fn first_group(pipeline: &'static str, supported: RepeatedKeyWriteSupport) -> (usize, bool) {
-        let commands = parsed(pipeline);
+        let commands = parse_pipeline(pipeline);
         let commands = to_pipelined_commands(&commands);
         let group = CommandGroup::longest_atomic_prefix(
             &Vec::from_iter(&commands),

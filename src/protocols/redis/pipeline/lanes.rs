@@ -20,7 +20,7 @@ pub(super) fn split_into_lanes<'a, 'b>(
     }
     let mut joined = ShardUnionFind::default();
     for command in commands {
-        for other in &command.other_shards {
+        for other in &command.shards_of_other_keys {
             joined.join(command.shard, *other);
         }
     }
@@ -59,13 +59,13 @@ impl ShardUnionFind {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::group::tests::{parsed, to_pipelined_commands},
+        super::group::tests::{parse_pipeline, to_pipelined_commands},
         *,
     };
 
     #[test]
     fn multi_shard_command_stays_ordered_with_commands_on_each_shard() {
-        let commands = parsed("SET a 1; GET b; SET c 1; GET a2; MGET c d; GET d; MSET d 1 b 1; GET e");
+        let commands = parse_pipeline("SET a 1; GET b; SET c 1; GET a2; MGET c d; GET d; MSET d 1 b 1; GET e");
         let commands = to_pipelined_commands(&commands);
         let lane_indexes = |order| -> Vec<Vec<usize>> {
             split_into_lanes(&commands, order)

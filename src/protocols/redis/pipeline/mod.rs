@@ -24,7 +24,7 @@ use matrixkv_node::error::Error;
 
 use self::{attempt::CommandGroupOutcome, group::PipelinedCommand};
 use super::{
-    batch::{CommandBatch, PARALLEL_LANES_MAX, ReservedReply},
+    batch::{CommandBatch, PARALLEL_LANES_MAX, ReplyWithReservation},
     draft::{PerKeyCommand, is_read},
     name::CommandName,
     socket::Socket,
@@ -61,7 +61,7 @@ impl Pipeline {
         let commands = PipelinedCommand::from_commands(&self.commands, batch);
         let lanes = lanes::split_into_lanes(&commands, batch.pipeline_limits.order);
         let mut lanes: Vec<&[&PipelinedCommand]> = lanes.iter().map(Vec::as_slice).collect();
-        let mut replies: Vec<Option<ReservedReply>> = commands.iter().map(|_| None).collect();
+        let mut replies: Vec<Option<ReplyWithReservation>> = commands.iter().map(|_| None).collect();
         let mut lanes_max = PARALLEL_LANES_MAX.get();
         let mut written = 0;
         while written < commands.len() {
@@ -120,9 +120,9 @@ async fn try_next_group_per_lane(
 
 fn result_to_reply(
     command: &PerKeyCommand,
-    result: Result<ReservedReply, Error>,
+    result: Result<ReplyWithReservation, Error>,
     batch: &mut CommandBatch,
-) -> ReservedReply {
+) -> ReplyWithReservation {
     result.unwrap_or_else(|failure| {
         if !is_read(command) {
             batch.record_failed_write(&failure);
@@ -133,14 +133,14 @@ fn result_to_reply(
 
 fn push_reply(
     name: CommandName,
-    reply: ReservedReply,
+    reply: ReplyWithReservation,
     batch: &mut CommandBatch,
     resp_version: u8,
     socket: &mut Socket,
 ) {
     name.record_coverage(reply.reply.is_error());
     if matches!(name, CommandName::Get | CommandName::Mget) {
-        batch.record_hits(&reply.reply);
+        batch.record_hits_and_misses(&reply.reply);
     }
     socket.push_reply(reply, resp_version);
 }

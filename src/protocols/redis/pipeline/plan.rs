@@ -215,25 +215,25 @@ mod tests {
     use matrixkv_base::wire::{Edit, FoundValue, Ttl};
 
     use super::{
-        super::group::tests::{CLOCK, parsed, to_pipelined_commands},
+        super::group::tests::{CLOCK, parse_pipeline, to_pipelined_commands},
         *,
     };
 
     /// Builds the state that a transaction would read for a key with the value "7" at `version`.
     fn observed(version: u64, may_be_stale: bool) -> ObservedKey {
-        let found_value = Some(FoundValue { value: "7".into(), version, millis_left: None });
+        let found_value = Some(FoundValue { value: "7".into(), version, remaining_ttl_millis: None });
         ObservedKey {
             found_value,
             expires_at_ms: None,
             revision: version,
             last_removal_revision: 0,
             may_be_stale,
-            unix_time: None,
+            unix_time_millis: None,
         }
     }
 
     fn plan(pipeline: &'static str, observed: Vec<ObservedKey>) -> CommandGroupPlan {
-        let commands = parsed(pipeline);
+        let commands = parse_pipeline(pipeline);
         let commands = to_pipelined_commands(&commands);
         let commands = Vec::from_iter(&commands);
         CommandGroupPlan::new(&commands, &keys_to_read(&commands), observed, CLOCK, 100)

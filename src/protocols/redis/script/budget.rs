@@ -36,7 +36,7 @@ impl ScriptBudget {
             steps_left: Cell::new(STEPS_MAX),
             deadline: env.now() + SCRIPT_RUN_TIME_MAX,
             now: Box::new(move || env.now()),
-            memory_max: gateway.budget.response_bytes.size().min(LUA_MEMORY_BYTES_MAX),
+            memory_max: gateway.resource_pools.response_bytes.size().min(LUA_MEMORY_BYTES_MAX),
             rng: RefCell::new(rng),
             abort_reason: RefCell::new(None),
         }

@@ -45,7 +45,7 @@ pub struct Scripts {
 #[derive(Default)]
 struct ScriptCaches {
     for_writers: ScriptCache,
-    for_readers: ScriptCache,
+    for_read_only_users: ScriptCache,
 }
 
 /// A size-limited cache of script sources by SHA-1.
@@ -63,7 +63,7 @@ struct EvictionRank {
     /// Whether a client has loaded the script with `SCRIPT LOAD`, or referred to it by its hash. Such scripts are
     /// evicted last, because their clients cannot reload them inside `MULTI` or a pipeline, whereas `EVAL` sends the
     /// source every time.
-    is_used_by_hash: bool,
+    is_referenced_by_sha: bool,
     last_use: u64,
 }
 
@@ -123,13 +123,13 @@ impl Scripts {
 
     /// Returns the number of cached scripts, and their total size in bytes.
     pub fn count_and_bytes(&self) -> (usize, usize) {
-        let ScriptCaches { for_writers, for_readers } = &*self.caches();
+        let ScriptCaches { for_writers, for_read_only_users: for_readers } = &*self.caches();
         (for_writers.by_sha.len() + for_readers.by_sha.len(), for_writers.bytes + for_readers.bytes)
     }
 
     /// Parses `EVAL`, `EVALSHA` or one of their read-only variants, and loads or looks up the script. The inner error
     /// is the message for the client.
-    pub async fn call(
+    pub async fn prepare_call(
         &self,
         name: CommandName,
         args: &[Bytes],
@@ -178,7 +178,7 @@ impl Scripts {
     fn find(&self, sha: &Bytes) -> Option<(String, Bytes)> {
         let sha = to_keyword(sha).to_ascii_lowercase();
         let mut caches = self.caches();
-        let source = caches.for_writers.touch(&sha, true).or_else(|| caches.for_readers.touch(&sha, true));
+        let source = caches.for_writers.touch(&sha, true).or_else(|| caches.for_read_only_users.touch(&sha, true));
         source.map(|source| (sha, source))
     }
 
@@ -210,18 +210,21 @@ impl Scripts {
 impl ScriptCaches {
     /// Returns the cache that stores the scripts of `caller`.
     fn for_caller(&mut self, caller: &Caller) -> &mut ScriptCache {
-        if caller.is_read_only() { &mut self.for_readers } else { &mut self.for_writers }
+        if caller.is_read_only() { &mut self.for_read_only_users } else { &mut self.for_writers }
     }
 }
 
 impl ScriptCache {
-    /// Returns the source of a cached script, and marks the script as recently used. Once `is_used_by_hash` has been
-    /// set, the script is evicted only after those that clients send in full with `EVAL`.
+    /// Returns the source of a cached script, and marks the script as recently used. Once `is_referenced_by_sha` has
+    /// been set, the script is evicted only after those that clients send in full with `EVAL`.
     fn touch(&mut self, sha: &str, is_used_by_hash: bool) -> Option<Bytes> {
         let (source, rank) = self.by_sha.get_mut(sha)?;
         let sha = self.by_rank.remove(rank).expect("each script has a rank");
         self.lru_counter += 1;
-        *rank = EvictionRank { is_used_by_hash: rank.is_used_by_hash || is_used_by_hash, last_use: self.lru_counter };
+        *rank = EvictionRank {
+            is_referenced_by_sha: rank.is_referenced_by_sha || is_used_by_hash,
+            last_use: self.lru_counter,
+        };
         self.by_rank.insert(*rank, sha);
         Some(source.clone())
     }
@@ -237,7 +240,7 @@ impl ScriptCache {
             self.bytes -= self.by_sha.remove(&lowest).map_or(0, |(source, _)| source.len());
         }
         self.lru_counter += 1;
-        let rank = EvictionRank { is_used_by_hash, last_use: self.lru_counter };
+        let rank = EvictionRank { is_referenced_by_sha: is_used_by_hash, last_use: self.lru_counter };
         self.by_sha.insert(sha.to_owned(), (source.clone(), rank));
         self.by_rank.insert(rank, sha.to_owned());
     }

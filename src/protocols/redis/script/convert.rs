@@ -22,7 +22,7 @@ pub(super) fn to_lua(lua: &Lua, budget: &ScriptBudget, reply: Reply) -> mlua::Re
         Reply::Status(text) => Value::Table(lua.create_table_from([("ok", &*text)])?),
         Reply::Error(text) => Value::Table(lua.create_table_from([("err", text)])?),
         Reply::Number(number) => Value::Number(number as f64),
-        Reply::Text(text) => Value::String(lua.create_string(&text[..])?),
+        Reply::BulkString(text) => Value::String(lua.create_string(&text[..])?),
         Reply::Nil | Reply::NilList => Value::Boolean(false),
         Reply::List(items) => {
             let list = lua.create_table()?;
@@ -50,7 +50,7 @@ impl ReplyBuilder<'_> {
             Value::Number(number) => Reply::Number(*number as i64),
             Value::String(text) => {
                 self.charge_bytes(text.as_bytes().len())?;
-                Reply::Text(Bytes::copy_from_slice(&text.as_bytes()))
+                Reply::BulkString(Bytes::copy_from_slice(&text.as_bytes()))
             }
             Value::Table(_) if depth >= DEPTH_MAX => {
                 return Err(self.budget.abort(format!("the script's reply has more than {DEPTH_MAX} levels")));

@@ -53,11 +53,11 @@ impl<'a> Parser<'a> {
         let mut open = Vec::new();
         let root = self.begin_value(&mut open)?;
         while let Some(innermost) = open.last_mut() {
-            if self.skip(innermost.closing_bracket) {
+            if self.consume_if_next(innermost.closing_bracket) {
                 open.pop();
                 continue;
             }
-            if innermost.item_count > 0 && !self.skip(b',') {
+            if innermost.item_count > 0 && !self.consume_if_next(b',') {
                 return Err(self.syntax_error("a comma or a closing bracket"));
             }
             innermost.item_count += 1;
@@ -93,7 +93,7 @@ impl<'a> Parser<'a> {
 
     fn parse_field_name(&mut self) -> Result<Value, DecodeError> {
         let name = self.parse_string()?;
-        if self.skip(b':') { Ok(name) } else { Err(self.syntax_error("a colon")) }
+        if self.consume_if_next(b':') { Ok(name) } else { Err(self.syntax_error("a colon")) }
     }
 
     fn parse_literal(&mut self) -> Result<Value, DecodeError> {
@@ -115,7 +115,7 @@ impl<'a> Parser<'a> {
     }
 
     fn parse_string(&mut self) -> Result<Value, DecodeError> {
-        if !self.skip(b'"') {
+        if !self.consume_if_next(b'"') {
             return Err(self.syntax_error("a string"));
         }
         let mut bytes = Vec::new();
@@ -163,7 +163,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Consumes `byte` if it is the next token, and returns whether it was.
-    fn skip(&mut self, byte: u8) -> bool {
+    fn consume_if_next(&mut self, byte: u8) -> bool {
         let is_next = self.peek() == Some(byte);
         self.offset += usize::from(is_next);
         is_next

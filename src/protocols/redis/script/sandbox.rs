@@ -127,7 +127,7 @@ fn host_function_table(lua: &Lua, script: &Script, budget: &Rc<ScriptBudget>) ->
     let host = lua.create_table()?;
     let keys = script.keys.iter().cloned().map(empty_key::to_client_key).collect();
     for (name, texts) in [("keys", &keys), ("args", &script.args)] {
-        host.raw_set(name, to_lua(lua, budget, Reply::List(texts.iter().cloned().map(Reply::Text).collect()))?)?;
+        host.raw_set(name, to_lua(lua, budget, Reply::List(texts.iter().cloned().map(Reply::BulkString).collect()))?)?;
     }
     host.raw_set("null", Value::NULL)?;
     host.raw_set("version", server::REDIS_VERSION)?;

@@ -71,7 +71,7 @@ pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut con
     let longest = content.rows.values().map(|(value, _)| value.len()).max().unwrap_or_default();
     // The restored cluster is read over HTTP, which hides the keyspaces of etcd's API.
     content.rows.retain(|key, _| !key.starts_with(RESERVED_RANGE_START));
-    let losses = first.model().shards.iter().map(|shard| shard.epoch.quorum_losses()).max().unwrap_or(0);
+    let losses = first.model().shards.iter().map(|shard| shard.epoch.quorum_loss_count()).max().unwrap_or(0);
     // The first cluster could still be recovered, and would then hand out the versions of one more generation.
     let unused_from = (losses + 2) << GENERATION_BIT;
     // The cluster is lost for a while, in which TTLs end.

@@ -35,7 +35,7 @@ impl Clocks {
 /// Judges the TTLs of a backup or a point whose rows were read `during` this time.
 pub fn judge(world: &World, clocks: Clocks, content: &Content, during: RangeInclusive<Duration>) -> Result<(), String> {
     let has_ttls = content.rows.values().any(|(_, ttl)| ttl.is_some());
-    if has_ttls && content.stamp.is_none() && world.knobs().all_know(ClusterVersion::SAFE_DEFAULTS) {
+    if has_ttls && content.stamp.is_none() && world.knobs().all_know(ClusterVersion::RELEASE_0_2_0) {
         return Err("has TTLs and no stamp".into());
     }
     // The administrator has written its keys since the start of the run.

@@ -74,7 +74,7 @@ impl<G: Cluster> Lane<G> {
         let cluster = &self.client.cluster;
         let is_harmed =
             || cluster.record().observer.reporter().faults().iter().any(|(span, _)| span.contains(&self.now()));
-        let is_valid = cluster.knobs().all_know(ClusterVersion::SAFE_DEFAULTS);
+        let is_valid = cluster.knobs().all_know(ClusterVersion::RELEASE_0_2_0);
         is_valid && !cluster.knobs().is_overloaded_on_purpose() && is_harmed()
     }
 

@@ -84,7 +84,7 @@ impl Workload for Damage {
         let has_no_mark = || marked().map_or(Ok(()), |node| Err(format!("node{node} keeps its mark of damage")));
         probe::eventually(&world, async || has_no_mark()).await;
         let Some(node) = world.model().intents.damage.files_aside else { return };
-        if world.model().shards.iter().any(|shard| shard.epoch.quorum_losses() > 0) {
+        if world.model().shards.iter().any(|shard| shard.epoch.quorum_loss_count() > 0) {
             world.sleep(TIME_TO_REMOVE).await;
             if world.disk(node).content("damaged-1.store.redb").is_none() {
                 let why =

@@ -6,7 +6,7 @@ use matrixkv::{
     env::{Platform, within},
     etcd_layer::{
         Code, Message, Spawner, Status,
-        client::{Connection, Requests, ResponseReceiver},
+        client::{Connection, RequestSender, ResponseReceiver},
         proto::{
             AuthenticateRequest, AuthenticateResponse, DeleteRangeResponse, PutResponse, RangeRequest, RangeResponse,
             RequestOp, ResponseOp, TxnRequest, TxnResponse,
@@ -103,7 +103,7 @@ impl Caller {
         &mut self,
         method: &str,
         first: &impl Message,
-    ) -> Result<(R, Requests, ResponseReceiver), Status> {
+    ) -> Result<(R, RequestSender, ResponseReceiver), Status> {
         let connection = self.connect().await?;
         self.stream_on(&connection, method, first).await
     }
@@ -128,7 +128,7 @@ impl Caller {
         connection: &Connection,
         method: &str,
         first: &impl Message,
-    ) -> Result<(R, Requests, ResponseReceiver), Status> {
+    ) -> Result<(R, RequestSender, ResponseReceiver), Status> {
         let begin = async {
             let (requests, mut responses) = connection.stream(method, first).await?;
             let response = responses.next().await?.ok_or(Status::new(Code::UNKNOWN, "the stream has no response"))?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join;
 use matrixkv::etcd_layer::{
     Status,
-    client::{Requests, ResponseReceiver},
+    client::{RequestSender, ResponseReceiver},
     proto::{
         HeaderResponse, LeaseGrantRequest, LeaseId, LeaseResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
         PutRequest, RequestOp,
@@ -78,7 +78,7 @@ async fn attach(caller: &mut Caller, prefix: &str, id: i64) {
 /// A lease with a key, and a stream of keep-alives to one node.
 pub struct Held {
     id: i64,
-    stream: Option<(Requests, ResponseReceiver)>,
+    stream: Option<(RequestSender, ResponseReceiver)>,
 }
 
 impl Held {
@@ -132,7 +132,7 @@ async fn time_to_live(caller: &mut Caller, id: i64, granted: Duration) {
 }
 
 /// False if the lease has ended. Most keep-alives use the `stream` of the one before.
-async fn keep_alive(caller: &mut Caller, id: i64, stream: &mut Option<(Requests, ResponseReceiver)>) -> bool {
+async fn keep_alive(caller: &mut Caller, id: i64, stream: &mut Option<(RequestSender, ResponseReceiver)>) -> bool {
     let sent = caller.world.now();
     let renewed = match stream.take().filter(|_| caller.rng.chance(0.7)) {
         Some((requests, mut responses)) => {

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use matrixkv::{
     env::within,
     etcd_layer::{
-        client::Requests,
+        client::RequestSender,
         proto::{DELETE, Empty, Event, PUT, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse},
     },
     types::Rng,
@@ -139,7 +139,7 @@ impl Watcher {
     }
 
     /// Begins or cancels a visitor. There are few ids, so that each is used again.
-    fn change_visitors(&mut self, stream: &mut Stream, requests: &Requests) {
+    fn change_visitors(&mut self, stream: &mut Stream, requests: &RequestSender) {
         let (newest, rng) = (self.caller.history.lock().newest, &mut self.caller.rng);
         let watch_id = rng.between(1, 3) as i64;
         if stream.created.contains_key(&watch_id) {

@@ -102,7 +102,7 @@ impl Workload for Transactions {
     ];
 
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
-        if self.reads_script_time && !knobs.all_know(ClusterVersion::SAFE_DEFAULTS) {
+        if self.reads_script_time && !knobs.all_know(ClusterVersion::RELEASE_0_2_0) {
             return Err("reads-script-time: in these builds a script has the time of its node".into());
         }
         match self.transaction_round.as_millis() {

@@ -69,7 +69,7 @@ pub async fn check(world: &World, plan: &Plan, outage: Outage) {
     let knobs = world.knobs();
     // The last steps of a trial have bounds in time, which hold only for a cluster that has been calm.
     let is_fit = !plan.is_trial(knobs) && !world.is_incomplete() && world.nodes_up().len() == knobs.nodes;
-    if outage == Outage::None || !is_fit || !knobs.all_know(ClusterVersion::SAFE_DEFAULTS) {
+    if outage == Outage::None || !is_fit || !knobs.all_know(ClusterVersion::RELEASE_0_2_0) {
         return;
     }
     // A shard never forgets that its time has once lagged behind a majority of wall clocks, or run ahead of them.

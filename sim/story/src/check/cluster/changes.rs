@@ -101,18 +101,18 @@ impl Changes {
                 let Some(change) = Change::of(row) else { return };
                 let is_of_transaction = matches!(row.cause, RowChangeCause::Transaction { .. });
                 let content = Content { hash: row.value_hash, has_ttl: row.after.expiry.is_some(), is_of_transaction };
-                let reports = Reports { at, losses: row.epoch.quorum_losses(), nodes: 0, content };
+                let reports = Reports { at, losses: row.epoch.quorum_loss_count(), nodes: 0, content };
                 let of_key = self.of_keys.entry(row.key.clone()).or_default();
                 of_key.entry(Place::of_change(*index, *command, *step, row)).or_insert((change, reports)).1.nodes |=
                     bit(node);
             }
             TraceEvent::RangeDeleted { shard, index, command, epoch, range, .. } => {
-                let reports = Reports { at, losses: epoch.quorum_losses(), nodes: 0, content: Content::default() };
+                let reports = Reports { at, losses: epoch.quorum_loss_count(), nodes: 0, content: Content::default() };
                 let key = (Place::of_command(*epoch, *index, *command), *shard);
                 self.of_ranges.entry(key).or_insert((range.clone(), reports)).1.nodes |= bit(node);
             }
             TraceEvent::RecoveryForced { range, epoch } => {
-                self.recoveries.push((range.clone(), epoch.quorum_losses(), node))
+                self.recoveries.push((range.clone(), epoch.quorum_loss_count(), node))
             }
             _ => {}
         }

@@ -96,7 +96,7 @@ impl Rows {
         let RowChange { key, epoch, is_locked, after, shard_time_millis: time, .. } = change;
         let left = Left {
             shard,
-            losses: epoch.quorum_losses(),
+            losses: epoch.quorum_loss_count(),
             version: after.version,
             is_locked: *is_locked,
             has_row: after.hash != 0,

@@ -100,7 +100,7 @@ impl Shards {
 
     /// Whether `shard` has gone on without its majority since it had this descriptor.
     pub fn is_recovered_since(&self, shard: &Shard) -> bool {
-        let has_more_losses = |losses: &u64| *losses > shard.epoch.quorum_losses();
+        let has_more_losses = |losses: &u64| *losses > shard.epoch.quorum_loss_count();
         self.has_vanished(shard.id) || self.recoveries.get(&shard.id).is_some_and(has_more_losses)
     }
 
@@ -247,7 +247,7 @@ impl Shards {
     fn absorb(&mut self, left: ShardId, right: &Shard) {
         self.absorbed.insert(right.id);
         let inherited = self.inherited.entry(left).or_default();
-        *inherited = right.epoch.quorum_losses().max(*inherited);
+        *inherited = right.epoch.quorum_loss_count().max(*inherited);
         self.learn(right);
     }
 
@@ -288,8 +288,10 @@ impl Shards {
 
     fn note_recovery(&mut self, before: Option<&Shard>, shard: &Shard) {
         let inherited = self.inherited.get(&shard.id).copied().unwrap_or_default();
-        if before.is_some_and(|before| before.epoch.quorum_losses().max(inherited) < shard.epoch.quorum_losses()) {
-            self.recoveries.insert(shard.id, shard.epoch.quorum_losses());
+        if before
+            .is_some_and(|before| before.epoch.quorum_loss_count().max(inherited) < shard.epoch.quorum_loss_count())
+        {
+            self.recoveries.insert(shard.id, shard.epoch.quorum_loss_count());
             // The replica that it goes on with may have missed the freeze.
             self.frozen.remove(&shard.id);
         }
@@ -300,8 +302,8 @@ impl Shards {
     fn forget_vanished(&mut self, recovered: &Shard) {
         let (living, epochs) = (&self.living, &self.epochs);
         let vanished = self.newest.extract_if(.., |id, other| {
-            let is_taken =
-                other.epoch.quorum_losses() < recovered.epoch.quorum_losses() && recovered.range.covers(&other.range);
+            let is_taken = other.epoch.quorum_loss_count() < recovered.epoch.quorum_loss_count()
+                && recovered.range.covers(&other.range);
             let exists = || living.keys().any(|key| key.1 == *id) || epochs.keys().any(|key| key.1 == *id);
             *id != recovered.id && is_taken && !exists()
         });

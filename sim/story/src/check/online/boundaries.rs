@@ -27,7 +27,7 @@ impl Check for Boundaries {
         let is_new = *judged < shard.epoch.version;
         *judged = shard.epoch.version.max(*judged);
         // A shard that has lost all its replicas does not know who made it.
-        (is_new && shard.epoch.quorum_losses() == 0 && !model.intents.boundaries.may_be(&shard.range.start, false))
+        (is_new && shard.epoch.quorum_loss_count() == 0 && !model.intents.boundaries.may_be(&shard.range.start, false))
             .then(|| {
                 let shard = show::shard(shard);
                 (Invariant::Ranges, format!("{replica} on node{node} is frozen at an administrator's border: {shard}"))

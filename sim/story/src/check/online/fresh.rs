@@ -41,15 +41,15 @@ impl Check for Reads {
                 self.commits.insert(shard, Commit { index, node, ..self.commit(shard) });
             }
             TraceEvent::ShardFrozen { ref shard, .. }
-                if shard.epoch.quorum_losses() >= *self.losses.get(&shard.id).unwrap_or(&0) =>
+                if shard.epoch.quorum_loss_count() >= *self.losses.get(&shard.id).unwrap_or(&0) =>
             {
                 self.commits.entry(shard.id).or_default().is_frozen = true;
             }
             // A shard of which no replica is left begins a new log.
             TraceEvent::DescriptorChanged { ref shard, .. }
-                if shard.epoch.quorum_losses() > *self.losses.get(&shard.id).unwrap_or(&0) =>
+                if shard.epoch.quorum_loss_count() > *self.losses.get(&shard.id).unwrap_or(&0) =>
             {
-                self.losses.insert(shard.id, shard.epoch.quorum_losses());
+                self.losses.insert(shard.id, shard.epoch.quorum_loss_count());
                 self.commits.remove(&shard.id);
             }
             TraceEvent::ReadAccepted { shard, token } => drop(self.waiting.insert((node, token), self.commit(shard))),

@@ -87,7 +87,7 @@ impl Check for Keys {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         match *fact {
             TraceEvent::RecoveryForced { ref range, epoch } => {
-                self.recovered.push((range.clone(), epoch.quorum_losses()));
+                self.recovered.push((range.clone(), epoch.quorum_loss_count()));
                 None
             }
             TraceEvent::RowChanged { shard, replica, index, command, step, ref change } => {
@@ -112,7 +112,8 @@ impl Check for Keys {
             }
             TraceEvent::RangeDeleted { shard, index, command, epoch, ref range, .. } => {
                 let place = Place::of_command(epoch, index, command);
-                if self.commands.deletions.insert((place, shard), (range.clone(), epoch.quorum_losses())).is_some() {
+                if self.commands.deletions.insert((place, shard), (range.clone(), epoch.quorum_loss_count())).is_some()
+                {
                     return None;
                 }
                 let key =
@@ -132,7 +133,7 @@ impl Check for Keys {
 
 impl Keys {
     fn is_doubtful(&self, RowChange { key, epoch, .. }: &RowChange) -> bool {
-        self.recovered.iter().any(|(range, losses)| epoch.quorum_losses() <= *losses && range.contains(key))
+        self.recovered.iter().any(|(range, losses)| epoch.quorum_loss_count() <= *losses && range.contains(key))
     }
 
     /// The first key of which two replicas have left different rows when they applied this entry.
@@ -156,7 +157,7 @@ impl Chain {
         change: &RowChange,
         commands: &RangeCommands,
     ) -> Found {
-        let (losses, time, after) = (change.epoch.quorum_losses(), change.shard_time_millis, change.after);
+        let (losses, time, after) = (change.epoch.quorum_loss_count(), change.shard_time_millis, change.after);
         // The last changes before a lost majority may be lost with it.
         let before = self.links.range(..place).next_back().filter(|(_, link)| link.losses == losses);
         if let Some((earlier, link)) = before.filter(|(_, link)| link.after != change.before) {
@@ -207,7 +208,7 @@ impl Chain {
             }
             // The deletion may be lost with a majority.
             _ => deletions
-                .any(|losses| losses == epoch.quorum_losses())
+                .any(|losses| losses == epoch.quorum_loss_count())
                 .then(|| format!("finds {} after its range was deleted", describe(*before))),
         }
     }

@@ -43,7 +43,7 @@ impl Members {
         }
         self.newest.insert(shard.id, (shard.epoch, voters));
         // A shard that has lost its majority for good goes on with one replica.
-        let is_recovered = |epoch: Epoch| epoch.quorum_losses() < shard.epoch.quorum_losses();
+        let is_recovered = |epoch: Epoch| epoch.quorum_loss_count() < shard.epoch.quorum_loss_count();
         let is_short = |(epoch, before): &(Epoch, usize)| {
             *before >= intents.voters && voters < intents.voters && !is_recovered(*epoch)
         };

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use matrixkv::{
-    read_trace::ReadTrace,
+    read_trace::ReadTraceEvent,
     types::{ShardId, TraceEvent},
 };
 
@@ -31,7 +31,7 @@ pub(super) trait Check {
     }
 
     /// Judges a claim of `node`.
-    fn claim(&mut self, _node: usize, _claim: &ReadTrace, _model: &ClusterModel) -> Found {
+    fn claim(&mut self, _node: usize, _claim: &ReadTraceEvent, _model: &ClusterModel) -> Found {
         None
     }
 

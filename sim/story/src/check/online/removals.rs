@@ -6,7 +6,7 @@
 //! are those of a merge, whose rows are in the log of the shard that absorbs them.
 
 use matrixkv::{
-    read_trace::ReadTrace,
+    read_trace::ReadTraceEvent,
     types::{KeyRange, ShardId},
 };
 
@@ -29,8 +29,8 @@ impl Check for Removals {
         judge(model, node, Some(shard), left)
     }
 
-    fn claim(&mut self, node: usize, claim: &ReadTrace, model: &ClusterModel) -> Found {
-        let ReadTrace::OrphanedRangeDropped(served) = claim else { return None };
+    fn claim(&mut self, node: usize, claim: &ReadTraceEvent, model: &ClusterModel) -> Found {
+        let ReadTraceEvent::OrphanedRangeDropped(served) = claim else { return None };
         judge(model, node, None, model.copies.remnants_on(node).iter().filter_map(|kept| kept.intersection(served)))
     }
 }
@@ -80,7 +80,10 @@ mod tests {
                 removals.fact(0, &TraceEvent::ReplicaDestroyed { shard: ShardId(1), replica: ReplicaId(1) });
             (
                 by_removal.is_some(),
-                removals.check.claim(0, &ReadTrace::OrphanedRangeDropped(KeyRange::all()), &removals.model).is_some(),
+                removals
+                    .check
+                    .claim(0, &ReadTraceEvent::OrphanedRangeDropped(KeyRange::all()), &removals.model)
+                    .is_some(),
             )
         };
         assert_eq!([is_last(false, false), is_last(false, true)], [(false, false); 2]);

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use matrixkv::{
-    read_trace::{KeyState, ReadTrace, ShardHistoryPosition},
+    read_trace::{ObservedKeyState, ReadTraceEvent, ShardHistoryPosition},
     types::{KeyRange, ShardId},
 };
 
@@ -39,18 +39,18 @@ struct Walk {
 }
 
 impl Check for Views {
-    fn claim(&mut self, node: usize, claim: &ReadTrace, model: &ClusterModel) -> Found {
+    fn claim(&mut self, node: usize, claim: &ReadTraceEvent, model: &ClusterModel) -> Found {
         let (as_of, wrong) = match claim {
-            ReadTrace::Read(as_of, range, rows) => (as_of, judge_read(model, *as_of, range, rows)?),
-            ReadTrace::TtlScanStep { as_of, term, remaining, is_done } => {
+            ReadTraceEvent::Read(as_of, range, rows) => (as_of, judge_read(model, *as_of, range, rows)?),
+            ReadTraceEvent::TtlScanStep { as_of, term, remaining, is_done } => {
                 let walk = self.step(node, *as_of, *term, remaining, *is_done)?;
                 (as_of, judge_walk(model, &walk, *as_of, &remaining.end)?)
             }
-            ReadTrace::TtlOrLockFound(key) => {
+            ReadTraceEvent::TtlOrLockFound(key) => {
                 self.found.push(key.clone());
                 return None;
             }
-            ReadTrace::OrphanedRangeDropped(_) => return None,
+            ReadTraceEvent::OrphanedRangeDropped(_) => return None,
         };
         let (ShardHistoryPosition { shard, applied_index: applied, .. }, damage) = (as_of, &model.intents.damage);
         let is_damaged = damage.destroys_values || damage.replicas.contains(&(node, *shard));
@@ -94,7 +94,7 @@ fn judge_read(
     model: &ClusterModel,
     as_of: ShardHistoryPosition,
     range: &KeyRange,
-    rows: &[(Bytes, KeyState)],
+    rows: &[(Bytes, ObservedKeyState)],
 ) -> Option<String> {
     let mut rows = BTreeMap::from_iter(rows.iter().cloned());
     let place = Place::behind(as_of);
@@ -106,27 +106,27 @@ fn judge_read(
             rows.insert(key.clone(), found);
             continue;
         };
-        if last.losses == as_of.epoch.quorum_losses() {
+        if last.losses == as_of.epoch.quorum_loss_count() {
             let (written, _) = changes.take_while(|(_, left)| left.version == last.version).last()?;
             let version = last.version.filter(|_| !model.changes.is_deleted(key, *written, place));
-            compared.push((key.clone(), found, KeyState { version, is_locked: last.is_locked }));
+            compared.push((key.clone(), found, ObservedKeyState { version, is_locked: last.is_locked }));
         }
     }
     // No change has made these rows. A scan also reports the row before which it stops.
     rows.retain(|key, _| model.intents.past == Past::Known && range.contains(key));
-    compared.extend(rows.into_iter().map(|(key, found)| (key, found, KeyState::default())));
+    compared.extend(rows.into_iter().map(|(key, found)| (key, found, ObservedKeyState::default())));
     let (key, found, left) = compared.into_iter().find(|(_, found, left)| found != left)?;
     Some(format!("reads {} at key {}, where the log has left {}", words(found), show::bytes(&key), words(left)))
 }
 
-fn words(KeyState { version, is_locked }: KeyState) -> String {
+fn words(ObservedKeyState { version, is_locked }: ObservedKeyState) -> String {
     let value = version.map_or("no value".into(), |version| format!("version {version}"));
     if is_locked { value + " with a lock" } else { value }
 }
 
 fn judge_walk(model: &ClusterModel, walk: &Walk, as_of: ShardHistoryPosition, end: &[u8]) -> Option<String> {
     let is_flagged =
-        |left: &Left| left.losses == as_of.epoch.quorum_losses() && (left.is_locked || left.ttl_left.is_some());
+        |left: &Left| left.losses == as_of.epoch.quorum_loss_count() && (left.is_locked || left.ttl_left.is_some());
     let range = KeyRange { start: walk.start.clone(), end: end.into() };
     let (missed, _) = model.rows.within(&range).find(|(key, chain)| {
         let first = chain.range(..=walk.began).next_back();
@@ -147,7 +147,7 @@ mod tests {
     const SHARD: ShardId = ShardId(3);
 
     /// The key `k` gets version 1 with a TTL at index 6, and is deleted with a range at index 8.
-    fn judge(claims: &[ReadTrace]) -> Option<String> {
+    fn judge(claims: &[ReadTraceEvent]) -> Option<String> {
         let (mut views, replica, epoch) = (Rig::<Views>::default(), ReplicaId(1), Epoch::FIRST);
         let (before, after) =
             (TracedRowSummary::default(), TracedRowSummary { hash: 1, bytes: 1, version: Some(1), expiry: Some(9) });
@@ -176,10 +176,10 @@ mod tests {
 
     #[test]
     fn a_read_has_the_rows_of_its_applied_index() {
-        let row = vec![("k".into(), KeyState { version: Some(1), is_locked: false })];
+        let row = vec![("k".into(), ObservedKeyState { version: Some(1), is_locked: false })];
         for (applied, has_row) in [(5, false), (6, true), (7, true), (8, false)] {
             let read = |has_row| {
-                judge(&[ReadTrace::Read(at(applied), KeyRange::all(), if has_row { row.clone() } else { vec![] })])
+                judge(&[ReadTraceEvent::Read(at(applied), KeyRange::all(), if has_row { row.clone() } else { vec![] })])
             };
             assert!(read(has_row).is_none() && read(!has_row).is_some(), "index {applied}");
         }
@@ -187,14 +187,14 @@ mod tests {
 
     #[test]
     fn a_walk_finds_the_ttls_from_before_its_first_step() {
-        let step = |applied, is_done| ReadTrace::TtlScanStep {
+        let step = |applied, is_done| ReadTraceEvent::TtlScanStep {
             as_of: at(applied),
             term: 1,
             remaining: KeyRange::all(),
             is_done,
         };
         assert!(judge(&[step(6, false), step(7, true)]).is_some());
-        assert_eq!(judge(&[ReadTrace::TtlOrLockFound("k".into()), step(6, false), step(7, true)]), None);
+        assert_eq!(judge(&[ReadTraceEvent::TtlOrLockFound("k".into()), step(6, false), step(7, true)]), None);
         assert_eq!(judge(&[step(5, false), step(7, true)]), None);
     }
 }

@@ -115,7 +115,7 @@ fn is_kept(fact: &TraceEvent) -> bool {
                 | TraceEvent::StaleMessage { .. }
                 | TraceEvent::Quiesced { .. }
                 | TraceEvent::WritesResumed { .. }
-                | TraceEvent::PendingWork { .. }
+                | TraceEvent::PendingWorkCounts { .. }
                 | TraceEvent::Disk(DiskEvent::Committed { .. })
         )
 }

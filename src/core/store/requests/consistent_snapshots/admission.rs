@@ -34,10 +34,10 @@ const SNAPSHOT_LIMIT_RETRY_DELAY: Duration = Duration::from_millis(2);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum SnapshotPurpose {
     /// The snapshot is taken for a non-admin user, who then reads it with several requests.
-    User,
+    RequestedByUser,
     /// A consistent snapshot that an administrator has requested. A store's limit on open snapshots is one higher for
     /// an administrator than for ordinary users.
-    Admin,
+    RequestedByAdmin,
     /// One snapshot shared by the scans that need a snapshot to return a consistent result. A store may hold one of
     /// these in addition to its normal limit of open snapshots.
     SharedByScans,
@@ -58,16 +58,18 @@ impl ConsistentSnapshots {
             // Reserve this store's next write pause for the administrator, even if this store grants the current
             // request. If another store rejects it, the administrator retries on all stores. That retry would fail if
             // this store had meanwhile paused for someone else and were still in the cooldown after that pause.
-            SnapshotPurpose::Admin => {
-                self.admin_pause_reservation = Some((id, cx.now + ADMIN_PAUSE_RESERVATION_TIMEOUT))
+            SnapshotPurpose::RequestedByAdmin => {
+                self.pause_reserved_for_admin = Some((id, cx.now + ADMIN_PAUSE_RESERVATION_TIMEOUT))
             }
-            SnapshotPurpose::User if self.admin_pause_reservation.is_some_and(|(_, until)| cx.now < until) => {
+            SnapshotPurpose::RequestedByUser
+                if self.pause_reserved_for_admin.is_some_and(|(_, until)| cx.now < until) =>
+            {
                 return Some(ConsistentSnapshotReply::RetryLater(format!(
                     "{} keeps its next pause for an administrator's cut",
                     cx.store_id
                 )));
             }
-            SnapshotPurpose::User | SnapshotPurpose::SharedByScans => {}
+            SnapshotPurpose::RequestedByUser | SnapshotPurpose::SharedByScans => {}
         }
         if self.is_paused() || cx.now < self.next_pause_allowed_at || self.pinned.contains_key(&id) {
             return Some(ConsistentSnapshotReply::RetryLater(format!(
@@ -109,7 +111,7 @@ impl ConsistentSnapshots {
         if purpose == SnapshotPurpose::SharedByScans && !is_reserved_slot_taken {
             return None;
         }
-        let limit = cx.config.outgoing_snapshots_max.max(2) - usize::from(purpose != SnapshotPurpose::Admin);
+        let limit = cx.config.outgoing_snapshots_max.max(2) - usize::from(purpose != SnapshotPurpose::RequestedByAdmin);
         if purposes.len() - usize::from(is_reserved_slot_taken) < limit {
             return None;
         }

@@ -21,10 +21,10 @@ use matrixkv_base::{
 use prost::Message;
 
 use self::repair::KeyspaceRepair;
-use super::shared::SharedResources;
+use super::shared::ResourcesSharedByKeyspaces;
 use crate::{
     format::{
-        Cause, Error,
+        Error, ErrorCause,
         call::{Call, Command},
         proto::Empty,
         rows::{self, encode_number_row_value},
@@ -42,7 +42,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Waits until the keyspaces are repaired, if the cluster was restored from volume snapshots. The caller must already
 /// have read from a shard, because a node may not learn of the restore until then. Checking that the etcd layer's key
 /// range is reserved is such a read.
-pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(), Error> {
+pub(crate) async fn wait_for_post_restore_repair(shared: &Arc<ResourcesSharedByKeyspaces>) -> Result<(), Error> {
     let host = &*shared.host;
     let restore = host.restore_generation();
     if restore == 0 {
@@ -58,9 +58,11 @@ pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(),
                 let call = Call { command: Some(Command::RepairKeyspaces(Empty {})), ..Call::default() };
                 // Ignore the result: the next iteration reads the repair's status row, which shows whether the repair
                 // is done.
-                let _ = host.call(node, call.encode_to_vec().into(), host.scale_timeout(REPAIR_REQUEST_TIMEOUT)).await;
+                let _ = host
+                    .call_node(node, call.encode_to_vec().into(), host.add_round_trip_margin(REPAIR_REQUEST_TIMEOUT))
+                    .await;
             }
-            _ => start_repair(shared),
+            _ => start_repair_if_leader(shared),
         }
         host.sleep(REPAIR_STATUS_POLL_INTERVAL).await;
     }
@@ -70,7 +72,7 @@ pub(crate) async fn wait_for_repair(shared: &Arc<SharedResources>) -> Result<(),
 /// Starts repairing the keyspaces after a restore from volume snapshots, if this node leads the shard of the [row with
 /// the repair's status](rows::repair_status_key). Only that leader may start a repair, because starting one overwrites
 /// the row and so aborts any repair in progress. Otherwise several nodes would keep aborting each other's repairs.
-pub(crate) fn start_repair(shared: &Arc<SharedResources>) {
+pub(crate) fn start_repair_if_leader(shared: &Arc<ResourcesSharedByKeyspaces>) {
     let host = &shared.host;
     let leads = host.leader_of(&rows::repair_status_key(), 0) == Some(host.cluster_and_node_id().1);
     if !leads || host.restore_generation() == 0 {
@@ -79,7 +81,7 @@ pub(crate) fn start_repair(shared: &Arc<SharedResources>) {
     let Some(permit) = shared.try_acquire_repair_permit() else { return };
     let shared = shared.clone();
     let task = async move {
-        if let Err(error) = repair_all(&shared).await {
+        if let Err(error) = repair_all_keyspaces(&shared).await {
             log::warn!(%error, "failed to repair the etcd keyspaces after the restore; they are unavailable until a retry succeeds");
             shared.host.sleep(RETRY_DELAY).await;
         }
@@ -92,7 +94,7 @@ fn is_repair_done(row: Option<&Bytes>, restore: u64) -> bool {
     row.is_some_and(|row| *row == encode_number_row_value(restore))
 }
 
-async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
+async fn repair_all_keyspaces(shared: &ResourcesSharedByKeyspaces) -> Result<(), Error> {
     let host = &*shared.host;
     let restore = host.restore_generation();
     let mut fence = RepairFence {
@@ -111,7 +113,7 @@ async fn repair_all(shared: &SharedResources) -> Result<(), Error> {
     for name in shared.keyspace_names().await? {
         match KeyspaceRepair::new(shared, &fence, &name).run(restore).await {
             // Skip a corrupt keyspace. It serves no requests, and must not block the other keyspaces or `ctl restore`.
-            Err(error) if error.is(Cause::Corrupt) => {
+            Err(error) if error.is(ErrorCause::Corrupt) => {
                 log::error!(keyspace = name, %error, "cannot repair a corrupt etcd keyspace")
             }
             outcome => outcome?,
@@ -143,7 +145,7 @@ impl RepairFence<'_> {
                 rows::repair_status_key(),
                 self.expected_status_row
                     .clone()
-                    .map_or(KeyCondition::ExistenceOrVersion(When::Absent), KeyCondition::Value),
+                    .map_or(KeyCondition::ExistenceOrVersion(When::Absent), KeyCondition::ValueEquals),
             )],
             then: writes.into_iter().map(|(key, edit)| Step::Write(key, edit, Ttl::Forever)).collect(),
             otherwise: Vec::new(),

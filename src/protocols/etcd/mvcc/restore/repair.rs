@@ -21,7 +21,7 @@ use crate::{
         rows::{Head, LogRow, RowKeyBuilder, encode_key_row_value, encode_lease_row_value},
     },
     host::Scan,
-    mvcc::{LogBatch, SharedResources},
+    mvcc::{LogBatch, ResourcesSharedByKeyspaces},
 };
 
 /// The number of rows that are read in one batch. A transaction writes at most twice as many.
@@ -31,7 +31,7 @@ const LOST_LEASE_TTL: i64 = 60;
 
 /// The repair of one keyspace after a restore from volume snapshots.
 pub(super) struct KeyspaceRepair<'a> {
-    shared_resources: &'a SharedResources,
+    shared_resources: &'a ResourcesSharedByKeyspaces,
     repair_fence: &'a RepairFence<'a>,
     keyspace_name: &'a str,
     row_keys: RowKeyBuilder,
@@ -44,7 +44,11 @@ pub(super) struct KeyspaceRepair<'a> {
 }
 
 impl<'a> KeyspaceRepair<'a> {
-    pub fn new(shared: &'a SharedResources, fence: &'a RepairFence<'a>, name: &'a str) -> KeyspaceRepair<'a> {
+    pub fn new(
+        shared: &'a ResourcesSharedByKeyspaces,
+        fence: &'a RepairFence<'a>,
+        name: &'a str,
+    ) -> KeyspaceRepair<'a> {
         KeyspaceRepair {
             shared_resources: shared,
             repair_fence: fence,
@@ -228,7 +232,7 @@ impl<'a> KeyspaceRepair<'a> {
     /// Reads the next page of the range `rest`, and advances `rest` past it. Returns `None` at the end.
     async fn next_page(&self, rest: &mut Option<KeyRange>) -> Result<Option<Vec<(Bytes, Bytes)>>, Error> {
         let Some(range) = rest.take() else { return Ok(None) };
-        let SharedResources { storage, limits, .. } = self.shared_resources;
+        let ResourcesSharedByKeyspaces { storage, limits, .. } = self.shared_resources;
         let (rows, next) =
             storage.scan(Scan::with_values(range.clone(), ROWS_PER_BATCH, limits.row_and_page_bytes_max)).await?;
         *rest = next.map(|start| KeyRange { start: start.into(), end: range.end });

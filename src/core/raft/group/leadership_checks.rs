@@ -1,5 +1,5 @@
-//! Direct read confirmation, which bypasses raft-rs and does not wake a quiesced group. The store batches the requests
-//! of all its shards into one message. A read that gets no timely response falls back to [`super::rounds`].
+//! Leadership checks, which confirm reads without raft-rs and without waking a quiesced group. The store batches the
+//! requests of all its shards into one message. A read that gets no timely response falls back to [`super::rounds`].
 //!
 //! The rules are those of ReadIndex (Ongaro's dissertation, section 6.4), and do not depend on clocks:
 //! - a round starts after its reads have arrived, and a response counts only for its own round;
@@ -13,14 +13,14 @@ use crate::{
     wire::{LeadershipCheckKind, LeadershipCheckMessage},
 };
 
-/// The timeout in ticks for a direct read round, in which stores confirm the leader's term with each other instead of
+/// The timeout in ticks for a leadership check, in which stores confirm the leader's term with each other instead of
 /// using ReadIndex in raft-rs.
-const DIRECT_READ_ROUND_TIMEOUT_TICKS: u64 = 2;
+const LEADERSHIP_CHECK_TIMEOUT_TICKS: u64 = 2;
 
 impl<M: Machine> Group<M> {
     /// Lets reads be confirmed with [`LeadershipCheckMessage`]s between stores, instead of ReadIndex rounds of raft-rs.
     /// Only shards enable this, because Prophet's members do not respond to these messages.
-    pub(crate) fn allow_direct_reads(&mut self) {
+    pub(crate) fn allow_leadership_checks(&mut self) {
         self.pending_reads.allows_read_index_bypass = true;
     }
 
@@ -39,7 +39,8 @@ impl<M: Machine> Group<M> {
         planted!(ConfirmTooSoon, let is_steady = true);
         let is_fenced = self.read_index_fence.must_raise_read_index
             || self.read_index_fence.read_index_min > raft.raft_log.committed;
-        (self.is_leader() && is_steady && !self.is_transferring() && !is_fenced).then_some(raft.raft_log.committed)
+        (self.is_leader() && is_steady && !self.is_transferring_leadership() && !is_fenced)
+            .then_some(raft.raft_log.committed)
     }
 
     /// Returns whether the queued reads can be confirmed with messages between stores, without a ReadIndex round of
@@ -62,7 +63,7 @@ impl<M: Machine> Group<M> {
 
     /// Starts confirming the queued reads with messages between stores, bypassing raft-rs, if that is possible. Calls
     /// `send` with each request and its destination store.
-    pub(crate) fn start_direct_read_round(&mut self, mut send: impl FnMut(StoreId, LeadershipCheckMessage)) {
+    pub(crate) fn start_leadership_check(&mut self, mut send: impl FnMut(StoreId, LeadershipCheckMessage)) {
         if self.pending_reads.queued.is_empty() || self.pending_ready.is_some() {
             return;
         }
@@ -71,7 +72,7 @@ impl<M: Machine> Group<M> {
         }
         let from = self.apply_state.replica;
         let raft = &self.raft;
-        let round_id = (self.incarnation, self.pending_reads.start_direct_read_round(self.ticks));
+        let round_id = (self.incarnation, self.pending_reads.start_leadership_check(self.ticks));
         let recipients = if self.is_leader() { &self.apply_state.voters[..] } else { &[raft.leader_id] };
         let peers =
             recipients.iter().filter(|to| **to != from.0).filter_map(|to| self.machine.as_ref()?.peer(ReplicaId(*to)));
@@ -118,12 +119,12 @@ impl<M: Machine> Group<M> {
     pub(crate) fn handle_read_confirmation_response(
         &mut self,
         response: &LeadershipCheckMessage,
-        mut on_time: impl FnMut(Token, u64),
+        mut on_time: impl FnMut(RequestToken, u64),
     ) {
         let round_number = response.round_id.1;
         planted!(ConfirmLaterReads, let round_number = self.pending_reads.last_confirmation_round);
         let is_own = response.round_id.0 == self.incarnation && response.term == self.raft.term;
-        let Some(round) = self.pending_reads.direct_read_round_mut(round_number).filter(|_| is_own) else { return };
+        let Some(round) = self.pending_reads.leadership_check_mut(round_number).filter(|_| is_own) else { return };
         match response.kind {
             LeadershipCheckKind::TermConfirmed if self.raft.state == StateRole::Leader => {
                 self.record_term_confirmation(round_number, response.from)
@@ -131,7 +132,7 @@ impl<M: Machine> Group<M> {
             LeadershipCheckKind::ReadIndex { index, time } if response.from.0 == self.raft.leader_id => {
                 round.tokens.iter().filter(|_| time > 0).for_each(|token| on_time(*token, time));
                 self.raft.advance_commit_to_read_index(response.from.0, index);
-                self.confirm_direct_read_round(round_number, index);
+                self.confirm_leadership_check(round_number, index);
             }
             _ => {
                 probe!(Raft, "a read takes raft's way, since its question is refused");
@@ -144,11 +145,11 @@ impl<M: Machine> Group<M> {
     /// On a leader: records that `voter` confirmed the term in round `round_number`, and completes the round once a
     /// quorum has.
     fn record_term_confirmation(&mut self, round_number: u64, voter: ReplicaId) {
-        let Some(round) = self.pending_reads.direct_read_round_mut(round_number) else { return };
+        let Some(round) = self.pending_reads.leadership_check_mut(round_number) else { return };
         round.confirmed_by.push(voter);
         let confirmed_by = round.confirmed_by.clone();
         match self.read_index() {
-            Some(index) if self.forms_quorum_with(&confirmed_by) => self.confirm_direct_read_round(round_number, index),
+            Some(index) if self.forms_quorum_with(&confirmed_by) => self.confirm_leadership_check(round_number, index),
             Some(_) => {}
             None => {
                 self.pending_reads.fall_back_to_read_index(|other| other.round_number == round_number);
@@ -157,23 +158,23 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    fn confirm_direct_read_round(&mut self, round_number: u64, index: u64) {
+    fn confirm_leadership_check(&mut self, round_number: u64, index: u64) {
         probe!(Raft, self.is_quiesced(), "a read is confirmed in a quiet group");
         if index > self.raft.raft_log.committed {
             // This replica has not committed up to the read index yet. Make sure that the raft group ticks even if it
             // was quiesced, so that the reads time out if the missing entries never arrive.
             self.resume_ticking();
         }
-        self.pending_reads.confirm_direct_read_round(round_number, index, self.now());
+        self.pending_reads.confirm_leadership_check(round_number, index, self.now());
     }
 
     /// Times out the read confirmation requests to other stores that got no response. Their reads fall back to a
     /// ReadIndex round of raft-rs.
-    pub(super) fn expire_direct_read_rounds(&mut self) {
+    pub(super) fn expire_leadership_checks(&mut self) {
         let ticks = self.ticks;
         if self
             .pending_reads
-            .fall_back_to_read_index(|round| ticks >= round.start_tick + DIRECT_READ_ROUND_TIMEOUT_TICKS)
+            .fall_back_to_read_index(|round| ticks >= round.start_tick + LEADERSHIP_CHECK_TIMEOUT_TICKS)
         {
             probe!(Raft, "a read takes raft's way, since its question has no answer");
             self.wake();
