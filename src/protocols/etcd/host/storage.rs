@@ -76,7 +76,7 @@ pub trait Storage: Send + Sync + 'static {
     /// Returns the number of rows in `range`.
     fn count(&self, range: KeyRange) -> ResultFuture<'_, u64>;
     /// Runs `program` as a transaction. `space` says how much of the disk reserve the transaction may use. Fails with
-    /// [`crate::Cause::`] if the disk is fuller than that allows.
+    /// [`crate::ErrorCause::NoSpace`] if the disk is fuller than that allows.
     fn transact(&self, program: Program, space: DiskSpacePolicy) -> ResultFuture<'_, ProgramResult>;
     /// Groups the sorted `rows` by shard, using this node's cached routes. Returns one range of indexes for each shard.
     fn group_by_shard(&self, rows: &[(Bytes, Edit)]) -> Vec<Range<usize>>;
