@@ -281,7 +281,7 @@ fn a_wrong_watch_gets_a_clear_error() {
         (format!("token={token}&list=true"), "list=false"),
         ("token=".into(), "cut off"),
         ("key=".into(), "1 to 8"),
-        ("prefix=123456789".into(), "at most 8"),
+        ("prefix=123456789".into(), "the maximum is 8"),
         ("key=a&prefix=a".into(), "exclude each other"),
         ("start=b&end=a".into(), "after start"),
         ("key=a&key-base64=Yg==".into(), "different keys"),

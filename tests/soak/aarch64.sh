@@ -13,7 +13,7 @@ for tool in aarch64-linux-gnu-gcc qemu-aarch64; do
 done
 # In a subshell, so that the test below is built with the usual Rust.
 (
-    options=(--locked --bin matrixkv --target "$target" --target-dir "$cross/aarch64" "${cheapest[@]}")
+    options=(--locked --bin matrixkv --target "$target" --target-dir "$cross/aarch64")
     if ! has_target $target; then
         use_conda_rust 1.100 rust-src || skip "this needs \`rustup target add $target\`, or micromamba"
         export RUSTC_BOOTSTRAP=1

@@ -11,4 +11,4 @@ has_target $target || use_conda_rust 1.100 rust-std-$target || skip "this needs 
 [ -x "$cross/zig/bin/pip" ] || python3 -m venv "$cross/zig" || skip "this needs python3-venv"
 "$cross/zig/bin/pip" install --quiet --disable-pip-version-check ziglang==0.17.1 cargo-zigbuild==0.24.1 || skip "pip cannot get Zig"
 
-PATH=$cross/zig/bin:$PATH cargo-zigbuild check --locked --workspace --all-targets --test programs --target $target --target-dir "$cross/macos" "${cheapest[@]}"
+PATH=$cross/zig/bin:$PATH cargo-zigbuild check --locked --workspace --all-targets --test programs --target $target --target-dir "$cross/macos"

@@ -18,5 +18,5 @@ use_conda_rust() {
     PATH=$prefix/bin:$PATH
 }
 
-# The options of the cheapest build.
-cheapest=(--config build.incremental=false)
+# These builds run only once.
+export CARGO_INCREMENTAL=0
