@@ -424,7 +424,7 @@ fn usual_requests() -> u64 {
     4096
 }
 
-pub(crate) fn millis(n: u64) -> Duration {
+pub(crate) const fn millis(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 

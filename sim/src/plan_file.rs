@@ -305,7 +305,7 @@ mod tests {
     use crate::plan::Profile;
 
     fn file(seed: u64) -> PlanFile {
-        let (knobs, plan) = crate::seed::draw(seed, Duration::from_secs(60), &Profile::all());
+        let (knobs, plan) = crate::scenarios::draw(seed, Duration::from_secs(60), &Profile::all());
         PlanFile { about: None, bug: None, breaks: None, knobs, plan }
     }
 

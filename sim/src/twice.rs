@@ -13,7 +13,7 @@ use std::{
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
     run::{Options, run},
-    seed::Length,
+    scenarios::Length,
     sweep,
 };
 
@@ -49,7 +49,7 @@ pub struct Twice {
 /// The hash of each seed's trace, all run in this process, `jobs` at a time.
 pub fn together(seeds: &RangeInclusive<u64>, jobs: usize, how: How) -> BTreeMap<u64, String> {
     let hashes = Mutex::new(BTreeMap::new());
-    sweep::for_each(&(*seeds.start()..seeds.end() + 1), jobs, |seed| {
+    search::for_each(&(*seeds.start()..seeds.end() + 1), jobs, |seed| {
         let options = Options::of_seed(seed, Length::of_flag(how.seconds));
         let report = run(Options { bug: how.bug, ..options });
         let hash = format!("{:016x}", report.trace_hash.expect("a simulated run has a trace"));

@@ -93,8 +93,11 @@ pub struct Chaos {
 
 /// Runs it; whether nothing was violated.
 pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
-    if arguments.profile().is_focused() {
-        return Err("real processes cannot have focused runs: use `run`, `sweep` or `hunt`".into());
+    if arguments.profile().only_selects_scenarios() {
+        return Err(format!(
+            "the profile {} needs the simulator: use `run`, `sweep` or `hunt`",
+            arguments.profile().name()
+        ));
     }
     let own = std::env::temp_dir().join(format!("matrixkv-chaos-{}", std::process::id()));
     let folder = arguments.dir.clone().unwrap_or(own);

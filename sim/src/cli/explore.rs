@@ -56,7 +56,7 @@ fn minutes(text: &str) -> Result<f64, String> {
     minutes.ok_or_else(|| "a number of minutes is valid, such as 5 or 0.5".into())
 }
 
-fn bug(name: Option<&str>) -> Result<Option<Bug>, String> {
+pub fn bug(name: Option<&str>) -> Result<Option<Bug>, String> {
     name.map(super::bug).transpose()
 }
 
@@ -107,7 +107,8 @@ pub fn keep(failure: &Failure, bug: Option<Bug>, path: &Path) -> Result<(), Stri
     Ok(())
 }
 
-fn command(arguments: &str, bug: Option<Bug>) -> String {
+/// The command line that runs the simulator with these `arguments`, and with `bug` planted.
+pub fn command(arguments: &str, bug: Option<Bug>) -> String {
     match bug {
         Some(bug) => format!("{} {arguments} --bug {}", simulator(" --features planted"), bug.name()),
         None => format!("{} {arguments}", simulator("")),

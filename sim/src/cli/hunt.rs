@@ -1,31 +1,44 @@
-//! Looks for failures where no run has looked before, as long as one likes, and saves the plan of each. Such a plan is
-//! the raw material of a regression: `cargo test` fails until it names the reversal of its fix, or is deleted.
+//! Runs fresh seeds of every target, and saves each failure. A saved plan is the raw material of a regression test:
+//! `cargo test` fails until the plan names the reversal of its fix, or is deleted.
 
 use std::{
+    collections::BTreeMap,
+    ops::ControlFlow,
     path::PathBuf,
     sync::{Mutex, MutexGuard},
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use clap::Args;
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
-    explore::{self, Search},
-    focus::{Gaps, Situation, Steering},
-    interrupt::{is_interrupted, unless_interrupted},
+    explore::{self, ROUND, Search},
+    interrupt::unless_interrupted,
     plan::Profile,
     plan_file::PlanFile,
-    record::Counters,
-    run::{LENGTH, Options, Report, Verdict, run},
+    run::{LENGTH, Options, Report, Until, Verdict, run},
+    scenarios::{Coverage, Scenario},
+    search::{Target, search},
 };
 
-use super::plans::{self, REGRESSIONS};
+use super::{
+    components::{Component, ENGINE, ETCD_LAYER},
+    plans::{self, REGRESSIONS},
+    rate::processor_seconds,
+};
 
-/// By default so many focused runs follow each round of the explorer, with its seeds of the engine and of the etcd layer.
-/// A mixed seed comes after so many rounds. The focused runs then get about three quarters of the time.
-const FOCUSED_RUNS_PER_ROUND: usize = 5;
-const ETCD_SEEDS_PER_ROUND: usize = 10;
-const ROUNDS_PER_MIXED_SEED: usize = 5;
+/// The shares of the time in a hunt without `--profile`.
+const CROSSED_SHARE: f64 = 0.55;
+const DIRECTED_SHARE: f64 = 0.3;
+const EXPLORER_SHARE: f64 = 0.1;
+const ENGINE_SHARE: f64 = 0.03;
+const ETCD_LAYER_SHARE: f64 = 0.02;
+
+/// With `--runs`, the explorer has one round for so many seeds of clusters, and each component has one seed for each.
+const RUNS_PER_ROUND: u64 = 5;
+
+const CLUSTERS: &str = "clusters";
+const EXPLORER: &str = "the explorer";
 
 #[derive(Args)]
 pub struct Hunt {
@@ -33,19 +46,19 @@ pub struct Hunt {
     #[arg(long, default_value_t = 60)]
     minutes: u64,
     /// After how many seeds of clusters to stop; with --seed and --jobs 1 the hunt is then the same on each machine
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..1 << 62))]
     runs: Option<u64>,
     /// How many runs at a time
     #[arg(long, default_value_t = super::cores())]
     jobs: usize,
-    /// Run only seeds of these profiles, in turn: focused, all, calm, storm, disk, membership, limits, or a file like
-    /// those in cfg/profiles/ [default: focused seeds, mixed seeds, the explorer, the engine and the etcd layer]
+    /// Run only seeds of these profiles: crossed, focused, all, calm, storm, disk, membership, limits, or a file like
+    /// those in cfg/profiles/ [default: crossed, focused, the explorer, the engine and the etcd layer]
     #[arg(long, value_delimiter = ',')]
     profile: Vec<Profile>,
     /// The first seed, to repeat a hunt [default: a fresh one]
     #[arg(long, value_parser = clap::value_parser!(u64).range(..1 << 62))]
     seed: Option<u64>,
-    /// A bug to plant in the seeds of clusters and in the explorer; needs --features planted
+    /// A bug to plant; needs --features planted
     #[arg(long)]
     bug: Option<String>,
     /// Where failures are kept
@@ -53,45 +66,32 @@ pub struct Hunt {
     keep: PathBuf,
 }
 
-/// Where a run comes from.
-#[derive(Clone, PartialEq)]
-enum Source {
-    Seeds(Profile),
-    Explorer,
-    Engine,
-    EtcdLayer,
-}
-
-/// A hunt under way, which its jobs share.
+/// A hunt in progress, which its threads share.
 struct Hunter<'a> {
     arguments: &'a Hunt,
     first_seed: u64,
     bug: Option<Bug>,
-    /// The sources take their turns in this order, again and again.
-    turns: Vec<Source>,
-    explorer: Mutex<Search>,
-    /// Locked after `totals`.
-    steering: Mutex<Steering>,
+    /// The explorers that are between two rounds, with their seeds. Each round builds on the earlier ones.
+    idle_explorers: Mutex<Vec<(u64, Search)>>,
     totals: Mutex<Totals>,
 }
 
 #[derive(Default)]
 struct Totals {
-    turns: usize,
-    begun_seeds: u64,
-    seeds: u64,
-    failed_seeds: u64,
-    failed_schedules: u64,
-    engine_seeds: u64,
-    failed_engine_seeds: u64,
-    etcd_seeds: u64,
-    failed_etcd_seeds: u64,
-    counters: Counters,
+    by_target: BTreeMap<&'static str, Tally>,
+    coverage: Coverage,
     /// A failure could not be saved, which ends the hunt.
     error: Option<String>,
 }
 
-/// Hunts; whether nothing failed.
+#[derive(Clone, Copy, Default)]
+struct Tally {
+    runs: u64,
+    failed: u64,
+    undecided: u64,
+}
+
+/// Hunts, and returns whether nothing has failed.
 pub fn hunt(arguments: &Hunt) -> Result<bool, String> {
     let (minutes, jobs) = (arguments.minutes, arguments.jobs.max(1));
     if minutes == 0 {
@@ -100,14 +100,11 @@ pub fn hunt(arguments: &Hunt) -> Result<bool, String> {
     if let Some(file) = arguments.keep.ancestors().find(|path| path.is_file()) {
         return Err(format!("--keep: {} is a file, so no failure could be saved", file.display()));
     }
-    let hunter = Hunter::new(arguments, arguments.bug.as_deref().map(super::bug).transpose()?);
-    println!("seeds from {} for {minutes} min, {jobs} at a time", hunter.first_seed);
-    std::thread::scope(|scope| {
-        for _ in 0..jobs {
-            scope.spawn(|| hunter.work(Duration::from_secs(minutes.saturating_mul(60))));
-        }
-    });
-    hunter.conclude()
+    let (first_seed, bug) = (arguments.seed.unwrap_or_else(fresh_seed), super::explore::bug(arguments.bug.as_deref())?);
+    let hunter = Hunter { arguments, first_seed, bug, idle_explorers: Mutex::default(), totals: Mutex::default() };
+    println!("seeds from {first_seed} for {minutes} min, {jobs} at a time");
+    search(&hunter.targets(), jobs, Duration::from_secs(minutes.saturating_mul(60)));
+    hunter.totals.into_inner().expect("no job panics").conclude(arguments)
 }
 
 /// A seed that no run had before: the clock counts them up, and a millisecond is shorter than a run.
@@ -115,86 +112,55 @@ fn fresh_seed() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_millis() as u64)
 }
 
-impl<'a> Hunter<'a> {
-    fn new(arguments: &'a Hunt, bug: Option<Bug>) -> Self {
-        let mut turns: Vec<_> = arguments.profile.iter().cloned().map(Source::Seeds).collect();
-        if turns.is_empty() {
-            for _ in 0..ROUNDS_PER_MIXED_SEED {
-                turns.extend([Source::Explorer, Source::Engine]);
-                turns.extend(vec![Source::EtcdLayer; ETCD_SEEDS_PER_ROUND]);
-                turns.extend(vec![Source::Seeds(Profile::focused()); FOCUSED_RUNS_PER_ROUND]);
-            }
-            turns.push(Source::Seeds(Profile::all()));
+impl Hunter<'_> {
+    fn targets(&self) -> Vec<Target<'_>> {
+        let runs = self.arguments.runs.unwrap_or(1 << 62);
+        let mut profiles = Vec::from_iter(self.arguments.profile.iter().map(|profile| (1.0, profile.clone())));
+        let mut others = Vec::new();
+        if profiles.is_empty() {
+            profiles = vec![(CROSSED_SHARE, Profile::crossed()), (DIRECTED_SHARE, Profile::focused())];
+            others = vec![
+                self.target(EXPLORER_SHARE, runs / RUNS_PER_ROUND, |seed| self.explore(seed)),
+                self.target(ENGINE_SHARE, runs, |seed| Ok(self.run_component(&ENGINE, seed))),
+                self.target(ETCD_LAYER_SHARE, runs, |seed| Ok(self.run_component(&ETCD_LAYER, seed))),
+            ];
         }
-        let first_seed = arguments.seed.unwrap_or_else(fresh_seed);
-        let explorer = Search::new(explore::Options { seed: first_seed, bug, jobs: 1, is_steered: true });
-        let steering = Mutex::new(Steering::new(first_seed));
-        Hunter { arguments, first_seed, bug, turns, explorer: Mutex::new(explorer), steering, totals: Mutex::default() }
+        let count = profiles.len() as u64;
+        let clusters = (0..count).zip(profiles).map(|(index, (share, profile))| {
+            self.target(share, (runs + count - 1 - index) / count, move |seed| self.run_cluster(&profile, seed))
+        });
+        clusters.chain(others).collect()
+    }
+
+    /// A target with `count` seeds. An error of `run` ends the hunt.
+    fn target<'a>(&'a self, share: f64, count: u64, run: impl Fn(u64) -> Result<(), String> + Sync + 'a) -> Target<'a> {
+        let run = Box::new(move |seed| match run(seed) {
+            Ok(()) => ControlFlow::Continue(()),
+            Err(why) => {
+                self.totals().error = Some(why);
+                ControlFlow::Break(())
+            }
+        });
+        Target { share, seeds: self.first_seed..self.first_seed + count, run }
     }
 
     fn totals(&self) -> MutexGuard<'_, Totals> {
         self.totals.lock().expect("no job panics")
     }
 
-    fn steering(&self) -> MutexGuard<'_, Steering> {
-        self.steering.lock().expect("no job panics")
-    }
-
-    fn work(&self, time: Duration) {
-        let began = Instant::now();
-        while began.elapsed() < time && !is_interrupted() {
-            let Some(turn) = self.next_turn() else { return };
-            let saved = match turn {
-                (Source::Seeds(profile), seed) => self.run_seed(profile, seed),
-                (Source::Explorer, _) => self.explore(),
-                (Source::Engine, seed) => {
-                    self.crash_engine(seed);
-                    Ok(())
-                }
-                (Source::EtcdLayer, seed) => {
-                    self.search_etcd_layer(seed);
-                    Ok(())
-                }
-            };
-            if let Err(why) = saved {
-                self.totals().error = Some(why);
-            }
-        }
-    }
-
-    /// Each source but the focused runs gets consecutive seeds. `None` ends the hunt.
-    fn next_turn(&self) -> Option<(&Source, u64)> {
-        let mut totals = self.totals();
-        if totals.error.is_some() || self.arguments.runs == Some(totals.begun_seeds) {
-            return None;
-        }
-        let rounds = totals.turns / self.turns.len();
-        let place = totals.turns % self.turns.len();
-        totals.turns += 1;
-        let source = &self.turns[place];
-        totals.begun_seeds += u64::from(matches!(source, Source::Seeds(_)));
-        if matches!(source, Source::Seeds(profile) if profile.is_focused()) {
-            return Some((source, self.steering().next(&totals.counters)));
-        }
-        let own = |turns: &[Source]| turns.iter().filter(|other| *other == source).count();
-        Some((source, self.first_seed + (rounds * own(&self.turns) + own(&self.turns[..place])) as u64))
-    }
-
-    fn run_seed(&self, profile: &Profile, seed: u64) -> Result<(), String> {
-        let options = Options { bug: self.bug, ..Options::of_profile(seed, LENGTH, profile) };
+    fn run_cluster(&self, profile: &Profile, seed: u64) -> Result<(), String> {
+        let options =
+            Options { bug: self.bug, until: Until::FirstViolation, ..Options::of_profile(seed, LENGTH, profile) };
         let Some(mut report) = unless_interrupted(|| run(options)) else { return Ok(()) };
+        let (scenario, has_passed) = (Scenario::of(seed, profile), report.verdict() == Verdict::Passed);
+        // The lock also keeps the reports of two threads apart.
         let mut totals = self.totals();
-        totals.seeds += 1;
-        totals.counters.add_all(&report.counters);
-        if profile.is_focused() {
-            self.steering().learn(seed, &report.counters);
-        }
-        if report.verdict() == Verdict::Passed {
-            let name = if profile.is_focused() { Situation::of(seed).name } else { profile.name() };
-            println!("{} ({name})", report.summary());
+        totals.add(CLUSTERS, Tally { runs: 1, failed: u64::from(!has_passed), undecided: 0 });
+        totals.coverage.add(scenario, &report.counters);
+        if has_passed {
+            println!("{} ({})", report.summary(), scenario.name);
             return Ok(());
         }
-        totals.failed_seeds += 1;
         let kept = self.keep(&report, profile);
         // Without a file the report prints the plan itself.
         report.plan_file = kept.as_ref().ok().cloned();
@@ -205,7 +171,7 @@ impl<'a> Hunter<'a> {
 
     fn keep(&self, report: &Report, profile: &Profile) -> Result<PathBuf, String> {
         let seed = report.knobs.seed;
-        // The name of a user's profile is a path, which would lead out of the folder.
+        // The name of a user's profile is a path, which would lead out of the directory.
         let name = profile.name().rsplit('/').next().unwrap_or_default();
         let why = report.violations.first().map_or("undecided".to_owned(), ToString::to_string);
         let about = Some(format!("seed {seed} under {name}: {why}"));
@@ -216,79 +182,63 @@ impl<'a> Hunter<'a> {
         Ok(path)
     }
 
-    /// A round goes on from the rounds before it. With many jobs the last one may still run, and this turn is left out.
-    fn explore(&self) -> Result<(), String> {
-        let Some(failure) = self.explorer.try_lock().ok().and_then(|mut search| search.round()) else { return Ok(()) };
-        self.totals().failed_schedules += 1;
-        // The tests take each file of the default folder for a plan.
-        let path = self.arguments.keep.join(format!("schedules/{}-{}.txt", self.first_seed, failure.number));
+    /// Runs one round of an idle explorer. If all of them are busy, `seed` starts another one.
+    fn explore(&self, seed: u64) -> Result<(), String> {
+        let idle = || self.idle_explorers.lock().expect("no job panics");
+        let start = || (seed, Search::new(explore::Options { seed, bug: self.bug, jobs: 1, is_steered: true }));
+        let (seed, mut explorer) = idle().pop().unwrap_or_else(start);
+        let (failure, undecided) = (explorer.round(), std::mem::take(&mut explorer.undecided));
+        self.totals().add(EXPLORER, Tally { runs: ROUND, failed: failure.is_some().into(), undecided });
+        self.totals().coverage.add_probes(explorer.probes.keys().copied());
+        idle().push((seed, explorer));
+        let Some(failure) = failure else { return Ok(()) };
+        // The tests take each file of the default directory for a plan, so stories go into a subdirectory.
+        let path = self.arguments.keep.join(format!("schedules/{seed}-{}.txt", failure.number));
         super::explore::keep(&failure, self.bug, &path)
     }
 
-    /// Its report has the seed, which is all that repeats it.
-    fn crash_engine(&self, seed: u64) {
-        let Some(is_good) = unless_interrupted(move || super::engine::passes(seed)) else { return };
-        let mut totals = self.totals();
-        totals.engine_seeds += 1;
-        totals.failed_engine_seeds += u64::from(!is_good);
+    /// A failure needs no file, since its seed repeats it.
+    fn run_component(&self, component: &'static Component, seed: u64) {
+        let bug = self.bug;
+        if let Some(has_passed) = unless_interrupted(move || component.passes(seed, bug)) {
+            self.totals().add(component.name, Tally { runs: 1, failed: u64::from(!has_passed), undecided: 0 });
+        }
+    }
+}
+
+impl Totals {
+    fn add(&mut self, target: &'static str, more: Tally) {
+        let tally = self.by_target.entry(target).or_default();
+        tally.runs += more.runs;
+        tally.failed += more.failed;
+        tally.undecided += more.undecided;
     }
 
-    fn search_etcd_layer(&self, seed: u64) {
-        let Some(is_good) = unless_interrupted(move || super::etcd::passes(seed)) else { return };
-        let mut totals = self.totals();
-        totals.etcd_seeds += 1;
-        totals.failed_etcd_seeds += u64::from(!is_good);
-    }
-
-    fn conclude(self) -> Result<bool, String> {
-        let explorer = self.explorer.into_inner().expect("no job panics");
-        let totals = self.totals.into_inner().expect("no job panics");
-        let Totals {
-            seeds,
-            failed_seeds,
-            failed_schedules,
-            engine_seeds,
-            failed_engine_seeds,
-            etcd_seeds,
-            failed_etcd_seeds,
-            counters,
-            error,
-            ..
-        } = totals;
-        let mut gaps = Gaps::of(&counters);
-        gaps.probes.retain(|probe| !explorer.probes.contains_key(probe));
-        print!("{gaps}");
-        if explorer.schedules > 0 {
-            let Search { schedules, undecided, .. } = explorer;
-            println!("the explorer ran {schedules} schedules: {failed_schedules} failed, {undecided} undecided");
+    fn conclude(mut self, arguments: &Hunt) -> Result<bool, String> {
+        print!("{}", self.coverage);
+        let (done, _) = self.coverage.counters.operations();
+        println!("{:.0} client operations were done in each CPU second", done as f64 / processor_seconds());
+        let clusters = self.by_target.remove(CLUSTERS).unwrap_or_default();
+        let mut summary = format!("{} of {} seeds passed", clusters.runs - clusters.failed, clusters.runs);
+        let mut has_failures = clusters.failed > 0;
+        for (name, Tally { runs, failed, undecided }) in self.by_target {
+            println!("{name} had {runs} runs: {failed} failed, {undecided} undecided");
+            if failed > 0 {
+                has_failures = true;
+                summary += &format!(", and {failed} runs of {name} failed");
+            }
         }
-        if engine_seeds > 0 {
-            println!("the engine ran {engine_seeds} seeds: {failed_engine_seeds} failed");
+        if has_failures && self.error.is_none() {
+            println!("the failures are reported above, and kept in {}", arguments.keep.display());
         }
-        if etcd_seeds > 0 {
-            println!("the etcd layer ran {etcd_seeds} seeds: {failed_etcd_seeds} failed");
+        // A short run may have no success of some call, so this is checked over the whole hunt.
+        let never_worked = self.coverage.counters.never_worked();
+        if let Some(why) = &never_worked {
+            println!("{why}");
+            summary += ", but they tested too little";
         }
-        if failed_seeds + failed_schedules > 0 && error.is_none() {
-            println!("the failures are reported above, and kept in {}", self.arguments.keep.display());
-        }
-        let hollow = counters.never_worked();
-        hollow.iter().for_each(|why| println!("{why}"));
-        let is_good =
-            failed_seeds + failed_schedules + failed_engine_seeds + failed_etcd_seeds == 0 && hollow.is_none();
-        let mut counts = format!("{} of {seeds} seeds passed", seeds - failed_seeds);
-        if failed_schedules > 0 {
-            counts += &format!(", and {failed_schedules} of the explorer's schedules failed");
-        }
-        if failed_engine_seeds > 0 {
-            counts += &format!(", and {failed_engine_seeds} of the engine's seeds failed");
-        }
-        if failed_etcd_seeds > 0 {
-            counts += &format!(", and {failed_etcd_seeds} of the etcd layer's seeds failed");
-        }
-        if hollow.is_some() {
-            counts += ", but they tested too little";
-        }
-        println!("{}: {counts}", super::verdict(is_good));
-        error.map_or(Ok(is_good), Err)
+        let is_good = !has_failures && never_worked.is_none();
+        println!("{}: {summary}", super::verdict(is_good));
+        self.error.map_or(Ok(is_good), Err)
     }
 }

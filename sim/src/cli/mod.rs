@@ -8,8 +8,7 @@ macro_rules! eprintln {
 }
 
 mod chaos;
-mod engine;
-mod etcd;
+mod components;
 mod explain;
 mod explore;
 mod histories;
@@ -34,7 +33,7 @@ use matrixkv_sim::{
     plan::Profile,
     plan_file::PlanFile,
     run::{self, Options, Verdict},
-    seed::Length,
+    scenarios::Length,
     show::shell_word,
 };
 
@@ -78,9 +77,9 @@ enum Command {
     /// Search orders of messages, faults and requests on a few stores; exit status 1 if a schedule fails
     Explore(explore::Explore),
     /// Crash the storage engine alone, and compare it with a model; exit status 1 if a seed fails
-    Engine(engine::Engine),
+    Engine(components::Seeds),
     /// Run the etcd layer alone, over a double of its storage with faults; exit status 1 if a seed fails
-    Etcd(etcd::Etcd),
+    Etcd(components::Seeds),
     /// Run a story, such as one that `explore` wrote, and print its output; exit status 1 if a check fails
     Story(explore::Story),
     /// Run seeds in two processes each and compare their traces
@@ -172,7 +171,7 @@ struct Mutants {
     #[arg(long)]
     seconds: Option<u64>,
     /// Which faults, as for `hunt`; a bug that no seed finds under the first profile is hunted under the next
-    #[arg(long, value_delimiter = ',', default_values = ["all", "focused"])]
+    #[arg(long, value_delimiter = ',', default_value = "all")]
     profile: Vec<Profile>,
     /// How many at a time
     #[arg(long, default_value_t = cores())]
@@ -208,8 +207,8 @@ pub fn main() -> ExitCode {
         Command::Twice(compare) => twice(compare),
         Command::Hunt(hunt) => hunt::hunt(&hunt),
         Command::Explore(arguments) => explore::explore(&arguments),
-        Command::Engine(arguments) => Ok(engine::engine(&arguments)),
-        Command::Etcd(arguments) => Ok(etcd::etcd(&arguments)),
+        Command::Engine(arguments) => components::ENGINE.run_until_failure(&arguments),
+        Command::Etcd(arguments) => components::ETCD_LAYER.run_until_failure(&arguments),
         Command::Story(story) => explore::story(&story),
         Command::Check(check) => return histories::check(&check),
         Command::Convert(convert) => histories::convert(&convert),

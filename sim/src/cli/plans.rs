@@ -16,8 +16,8 @@ use matrixkv_sim::{
     plan_file::PlanFile,
     replay,
     run::{Options, Verdict, run, simulator},
+    scenarios::Length,
     script::Script,
-    seed::Length,
     show::{self, shell_word},
     shrink::{self, Case, Progress, Shrunk, shrink},
 };
@@ -49,7 +49,7 @@ struct Expand {
     /// Simulated seconds of the seed. Without it a seed takes up to 60
     #[arg(long)]
     seconds: Option<u64>,
-    /// The seed's faults: all, focused, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
+    /// The seed's faults: all, crossed, focused, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
     #[arg(long, default_value = "all")]
     profile: Profile,
 }
@@ -116,7 +116,7 @@ pub struct Shrink {
 
 impl Expand {
     fn of_seed(&self, seed: u64) -> PlanFile {
-        let (knobs, plan) = matrixkv_sim::seed::draw(seed, Length::of_flag(self.seconds), &self.profile);
+        let (knobs, plan) = matrixkv_sim::scenarios::draw(seed, Length::of_flag(self.seconds), &self.profile);
         PlanFile { about: None, bug: None, breaks: None, knobs, plan }
     }
 }

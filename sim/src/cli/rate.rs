@@ -8,7 +8,7 @@ use matrixkv_sim::{
     check::Invariant,
     mutants::{expected, may_break},
     run::{LENGTH, Options, Until, run},
-    sweep::for_each,
+    search::for_each,
 };
 use rustix::time::{ClockId, clock_gettime};
 

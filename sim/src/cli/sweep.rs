@@ -13,7 +13,7 @@ use matrixkv_sim::{
     plan::Profile,
     plan_file::PlanFile,
     run::Options,
-    seed::Length,
+    scenarios::Length,
     sweep::{Sums, Sweep},
 };
 
@@ -30,7 +30,7 @@ pub struct Arguments {
     /// Simulated seconds of each seed. Without it a seed takes up to 60
     #[arg(long)]
     seconds: Option<u64>,
-    /// Which faults: all, focused, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
+    /// Which faults: all, crossed, focused, calm, storm, disk, membership, limits, or a file like those in cfg/profiles/
     #[arg(long, default_value = "all")]
     profile: Profile,
     /// Run this plan with each seed, instead of the seed's own knobs and faults

@@ -23,8 +23,8 @@ const KEYS_IN_TINY_SHARDS: usize = 6;
 const COMMITS_IN_LINE: u32 = 50;
 
 impl Knobs {
-    /// The knobs of `seed` before it is aimed at its families: a cluster with few requests on short keys, and without
-    /// any further feature. A seed with all features would use each too thinly for its races.
+    /// The knobs of `seed` before a scenario shapes them: a cluster with few requests on short keys, and without any
+    /// further feature.
     pub fn draw(seed: u64) -> Self {
         let (plain, mut rng) = (Self::draw_plain(seed), seeded_rng(seed, "cluster"));
         let mut knobs = Knobs {

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, fmt, num::NonZeroU64, time::Duration};
 
+use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::{KeyShape, Knobs, LONG_DOWN_TIME, Links, Transport, micros, millis, pick, seeded_rng, usual_knobs};
@@ -95,7 +96,7 @@ pub enum LastingFault {
 }
 
 /// The harm to the node with the last sound copy of a value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::VariantArray)]
 #[serde(rename_all = "kebab-case")]
 pub enum Keeper {
     /// It is down while an administrator deletes the keys of lost values.
@@ -110,9 +111,19 @@ pub enum Keeper {
     Behind,
 }
 
+impl Keeper {
+    pub(crate) const ALL: &[Keeper] = <Self as strum::VariantArray>::VARIANTS;
+}
+
 impl LastingFault {
     fn draw(seed: u64) -> Self {
-        if seeded_rng(seed, "lasting kind").chance(0.25) { Self::draw_of_disk(seed) } else { Self::draw_slow(seed) }
+        let rng = &mut seeded_rng(seed, "lasting kind");
+        let of_disk = Self::draw_each_of_disk(rng);
+        match rng.below(12) {
+            0 => LastingFault::LastCopy { keeper: pick(rng, Keeper::ALL) },
+            1..4 => pick(rng, &of_disk),
+            _ => Self::draw_slow(seed),
+        }
     }
 
     /// One of those that make a node, a link or all requests slow.
@@ -134,27 +145,16 @@ impl LastingFault {
         }
     }
 
-    /// One of those that concern a disk's size or damage.
-    pub(crate) fn draw_of_disk(seed: u64) -> Self {
-        let rng = &mut seeded_rng(seed, "lasting disk fault");
-        // A quarter are last copies.
-        let kind = [0, 1, 5, 4, 2, 6, 3, 7, 8].get(rng.below(12) as usize);
-        Self::of_disk(seed, kind.map_or_else(|| 2 * rng.below(5) + 1, |kind| 2 * kind))
-    }
-
-    /// The `nth` of them. Every second one is a last copy.
-    pub(crate) fn of_disk(seed: u64, nth: u64) -> Self {
-        let rng = &mut seeded_rng(seed, "lasting disk fault");
-        let keepers = [Keeper::Away, Keeper::Removed, Keeper::Refilled, Keeper::SetAside, Keeper::Behind];
-        match nth / 2 % 9 {
-            _ if nth % 2 == 1 => LastingFault::LastCopy { keeper: keepers[(nth / 2 % 5) as usize] },
-            0 => LastingFault::WrongBlock {},
-            1 | 5 => LastingFault::SmallDisk { holes: rng.chance(0.6), majority: rng.chance(0.4) },
-            2 | 6 => LastingFault::DamagedFiles { nodes: pick(rng, &[1, 2, 2]) },
-            3 | 7 => LastingFault::LostValues { stalls: rng.chance(0.5) },
-            4 => LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
-            _ => LastingFault::ColdDamage {},
-        }
+    /// One of each kind that concerns the size of a disk or corruption, except for last copies.
+    pub(crate) fn draw_each_of_disk(rng: &mut Rng) -> [Self; 6] {
+        [
+            LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
+            LastingFault::SmallDisk { holes: rng.chance(0.6), majority: rng.chance(0.4) },
+            LastingFault::DamagedFiles { nodes: pick(rng, &[1, 2, 2]) },
+            LastingFault::WrongBlock {},
+            LastingFault::LostValues { stalls: rng.chance(0.5) },
+            LastingFault::ColdDamage {},
+        ]
     }
 
     /// Whether bits flip, or rows vanish.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use matrixkv::threshold;
+use matrixkv::{threshold, types::Rng};
 
 use super::{pick, seeded_rng};
 
@@ -143,6 +143,21 @@ pub(super) fn draw_tiny(seed: u64) -> BTreeMap<String, u64> {
 /// The thresholds whose names begin with `prefix`, with their tiny values.
 pub(crate) fn tiny_with_prefix(prefix: &str) -> impl Iterator<Item = (String, u64)> {
     TINY.iter().filter(move |(name, _)| name.starts_with(prefix)).map(|(name, value)| (name.to_string(), *value))
+}
+
+/// Lowers some thresholds of the etcd layer. With the least value it handles one event or row at a time.
+pub(crate) fn draw_small_for_etcd(thresholds: &mut BTreeMap<String, u64>, rng: &mut Rng) {
+    for (name, values) in [
+        ("etcd-apply-keys", [1, 3, 60]),
+        ("etcd-long-lease-seconds", [1, 2, 4]),
+        ("etcd-page-rows", [1, 2, 4]),
+        ("etcd-part-bytes", [1, 150, 600]),
+        ("etcd-tail-bytes", [1, 4000, 30_000]),
+    ] {
+        if rng.chance(0.4) {
+            thresholds.insert(name.into(), pick(rng, &values));
+        }
+    }
 }
 
 /// Whether one of these thresholds makes requests take more turns than usual.

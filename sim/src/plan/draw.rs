@@ -24,10 +24,6 @@ const PROGRAM_ROUND: Duration = Duration::from_secs(20);
 /// The share of its kinds that a sparse plan keeps.
 const SPARSE_KINDS: f64 = 0.25;
 
-/// The kinds whose healing only a trial can judge.
-pub(crate) const OF_CONNECTIONS: [&str; 6] =
-    ["cut-link", "names-lag", "names-swap", "names-fail", "names-slow", "wrong-address"];
-
 impl Kind {
     /// Whether a fault of this kind can find something to harm in a run with these knobs.
     pub(crate) fn is_possible(&self, knobs: &Knobs) -> bool {
@@ -68,7 +64,6 @@ impl Plan {
             }
         }
         plan.faults.sort_by_key(|timed| timed.at);
-        plan.aim_at_probes(knobs, profile.areas());
         if let Some((node, failing)) = faulty {
             let lasts = plan.heal_at - until;
             plan = plan.fail_for_good(knobs, node, failing, until, lasts);
@@ -76,7 +71,7 @@ impl Plan {
         plan.keep_bearable(knobs);
         let chance = profile.frequency(InnerCalls::NAME).map_or(0.0, |frequency| frequency.chance);
         if seeded_rng(knobs.seed, "has faults at inner calls").chance(chance) {
-            plan = plan.with_inner_calls(knobs, profile.areas());
+            plan = plan.with_inner_calls(knobs, &[]);
         }
         plan
     }
@@ -163,22 +158,6 @@ impl Plan {
     /// Whether a workload may harm nodes beside the faults of this plan.
     pub(crate) fn allows_more_faults(&self, knobs: &Knobs) -> bool {
         self.quiet(knobs).is_none() && self.liveness.is_none() && !self.is_trial(knobs)
-    }
-
-    /// Most probes of a run's faults are to be those that its families exist to reach.
-    fn aim_at_probes(&mut self, knobs: &Knobs, areas: &[probe::Subsystem]) {
-        let mut rng = seeded_rng(knobs.seed, "aimed probes");
-        for timed in &mut self.faults {
-            if let Fault::AtProbe(fault) = &mut timed.fault
-                && !areas.is_empty()
-                && rng.chance(0.8)
-            {
-                fault.aim(areas, &mut rng);
-                // A rare situation may not come twice.
-                timed.at /= 2;
-            }
-        }
-        self.faults.sort_by_key(|timed| timed.at);
     }
 
     /// An administrator who waits for a healthy cluster needs one that comes to be so. And the cluster can promise
@@ -285,7 +264,7 @@ mod tests {
     const LENGTH: Duration = Duration::from_secs(60);
 
     fn plan(seed: u64) -> (Knobs, Plan) {
-        crate::seed::draw(seed, LENGTH, &Profile::all())
+        crate::scenarios::draw(seed, LENGTH, &Profile::all())
     }
 
     #[test]

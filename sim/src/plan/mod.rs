@@ -44,7 +44,6 @@ use serde::{Deserialize, Serialize};
 use crate::{check::serving::Serving, fault::Fault, knobs::Knobs, script::Script, span};
 
 pub use clocks::fast_clocks;
-pub(crate) use draw::OF_CONNECTIONS;
 pub use length::{LENGTH, Length};
 pub use liveness::{Failing, Liveness};
 pub use profile::Profile;

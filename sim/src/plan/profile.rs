@@ -1,14 +1,10 @@
-//! Which faults a seed draws: a file under `cfg/profiles/`, or one of the user's own.
+//! The weights of the scenarios and of the kinds of faults: a file under `cfg/profiles/`, or one of the user's own.
 
 use std::{collections::BTreeMap, fmt, path::Path, str::FromStr};
 
-use matrixkv::probe::Subsystem;
 use serde::Deserialize;
 
-use crate::{
-    fault::{Fault, InnerCalls, Kind},
-    knobs::{Knobs, LastingFault, seeded_rng},
-};
+use crate::fault::{Fault, InnerCalls, Kind};
 
 /// How often at most a fault may come in one plan.
 pub const MOST_MAX: u64 = 1000;
@@ -26,7 +22,8 @@ const KNOWN: [(&str, &str); 9] = [
     ("program", include_str!("../../profiles/program.toml")),
 ];
 
-/// The name of the profile of focused runs.
+/// The profiles that have the faults of `all`, and only a part of its scenarios.
+const CROSSED: &str = "crossed";
 const FOCUSED: &str = "focused";
 
 /// A profile.
@@ -42,20 +39,25 @@ pub struct Profile {
     sparse: f64,
     #[serde(default, rename = "lasting-fault")]
     has_lasting_fault: bool,
+    /// One of so many consecutive seeds takes the next directed scenario. With 0 none does.
     #[serde(default)]
-    lasting_disk_fault: f64,
+    pub(crate) directed_every: u64,
+    /// The chance that another seed has a bad disk for good.
     #[serde(default)]
-    lasting_slow_fault: f64,
+    pub(crate) lasting_disk_fault: f64,
+    /// The chance that another seed has a slow node for good.
     #[serde(default)]
-    trial: f64,
+    pub(crate) lasting_slow_fault: f64,
+    /// The chance that another seed is a trial.
     #[serde(default)]
-    short: f64,
+    pub(crate) trial: f64,
+    /// The chance that another seed is a crossed run. The remaining seeds have faults at random times.
     #[serde(default)]
-    aimed: f64,
+    pub(crate) aimed: f64,
+    /// The chance that one of the remaining seeds takes half of the time.
+    #[serde(default)]
+    pub(crate) short: f64,
     faults: BTreeMap<String, Frequency>,
-    /// The areas whose probes `at-probe` prefers.
-    #[serde(skip)]
-    areas: Vec<Subsystem>,
 }
 
 /// How likely a kind of fault is.
@@ -68,26 +70,28 @@ pub struct Frequency {
     pub most: u64,
 }
 
-/// The part of its usual chance that a kind has in an aimed seed whose families do not name it.
-const BESIDE_AIM: f64 = 0.5;
-
-/// The same for a kind that takes a voter away. It keeps many other kinds out of a plan.
-const VOTER_BESIDE_AIM: f64 = 0.1;
-
 impl Profile {
     /// The default profile.
     pub fn all() -> Self {
         "all".parse().expect("the built-in profiles are valid")
     }
 
-    /// The profile that gives each promise a fixed share of the seeds.
-    pub fn focused() -> Self {
-        FOCUSED.parse().expect("the built-in profiles are valid")
+    /// The profile whose seeds are all crossed runs.
+    pub fn crossed() -> Self {
+        let (name, about) = (CROSSED.into(), "small and busy clusters with many features at once".into());
+        let all = Profile { directed_every: 0, lasting_disk_fault: 0.0, lasting_slow_fault: 0.0, ..Profile::all() };
+        Profile { name, about, trial: 0.0, aimed: 1.0, ..all }
     }
 
-    /// Whether each seed gets its cluster and its faults from a situation, and not by chances.
-    pub fn is_focused(&self) -> bool {
-        self.name() == FOCUSED
+    /// The profile whose seeds take the directed scenarios in turn.
+    pub fn focused() -> Self {
+        let (name, about) = (FOCUSED.into(), "each directed scenario in turn".into());
+        Profile { name, about, directed_every: 1, ..Profile::all() }
+    }
+
+    /// Whether it selects scenarios and not faults, so that only the simulator's own clients can use it.
+    pub fn only_selects_scenarios(&self) -> bool {
+        [CROSSED, FOCUSED].contains(&self.name())
     }
 
     /// The default profile for real processes.
@@ -107,7 +111,7 @@ impl Profile {
 
     /// The names of those that come with the simulator.
     pub fn names() -> impl Iterator<Item = &'static str> {
-        KNOWN.iter().map(|(name, _)| *name).chain([FOCUSED])
+        KNOWN.iter().map(|(name, _)| *name).chain([CROSSED, FOCUSED])
     }
 
     /// Its name, or where it was read.
@@ -140,60 +144,6 @@ impl Profile {
         self.has_lasting_fault
     }
 
-    /// The knobs of `seed`, if its run ends with a lasting fault.
-    pub fn lasting_knobs(&self, seed: u64) -> Option<Knobs> {
-        let with = |fault| Some(Knobs::draw_lasting(seed).enduring(fault));
-        if self.has_lasting_fault {
-            Some(Knobs::draw_lasting(seed))
-        } else if seeded_rng(seed, "has a lasting disk fault").chance(self.lasting_disk_fault) {
-            with(LastingFault::draw_of_disk(seed))
-        } else if seeded_rng(seed, "has a lasting slow fault").chance(self.lasting_slow_fault) {
-            with(LastingFault::draw_slow(seed))
-        } else {
-            None
-        }
-    }
-
-    /// The chance that a seed is a trial.
-    pub fn trial(&self) -> f64 {
-        self.trial
-    }
-
-    /// The chance that a seed takes half of the time.
-    pub fn short(&self) -> f64 {
-        self.short
-    }
-
-    /// The chance that a seed has the faults of its families.
-    pub fn aimed(&self) -> f64 {
-        self.aimed
-    }
-
-    /// This profile with each of its kinds that is among `kinds`, fewer of the others, and with `at-probe` aimed at the
-    /// probes of these `areas`. The other kinds are thinned by `density` too.
-    pub fn aimed_at(&self, kinds: &[&str], areas: Vec<Subsystem>, density: f64) -> Profile {
-        let mut aimed = Profile { sparse: 0.0, areas, ..self.clone() };
-        for Kind { name, takes_a_voter, .. } in Fault::kinds() {
-            let Some(frequency) = aimed.faults.get_mut(name).filter(|frequency| frequency.chance > 0.0) else {
-                continue;
-            };
-            // Its sites follow the areas, so it fits any aim.
-            if !kinds.contains(&name) && name == InnerCalls::NAME {
-                continue;
-            }
-            if !kinds.contains(&name) && name != "at-probe" {
-                frequency.chance *= density * if takes_a_voter { VOTER_BESIDE_AIM } else { BESIDE_AIM };
-                continue;
-            }
-            frequency.chance = 1.0;
-            // No voter may be lost before a minority fails for good.
-            if takes_a_voter {
-                aimed.liveness = 0.0;
-            }
-        }
-        aimed
-    }
-
     /// This profile with one fault of this `kind` alone.
     pub fn only(&self, kind: &str) -> Profile {
         let faults = [(kind.to_owned(), Frequency { chance: 1.0, most: 1 })].into();
@@ -212,11 +162,6 @@ impl Profile {
     /// This profile with no other fault than a minority that fails for good.
     pub(crate) fn only_minority(&self) -> Profile {
         Profile { faults: BTreeMap::new(), liveness: 1.0, ..self.clone() }
-    }
-
-    /// See [`Self::aimed_at`].
-    pub(super) fn areas(&self) -> &[Subsystem] {
-        &self.areas
     }
 
     /// The kinds that it draws for the simulator's own clients.
@@ -264,9 +209,10 @@ impl FromStr for Profile {
 
     /// A name, or else the path of a file.
     fn from_str(text: &str) -> Result<Self, String> {
-        if text == FOCUSED {
-            let about = "each promise in turn, in a small and busy cluster".into();
-            return Ok(Profile { name: text.into(), about, ..Profile::all() });
+        match text {
+            CROSSED => return Ok(Profile::crossed()),
+            FOCUSED => return Ok(Profile::focused()),
+            _ => {}
         }
         if let Some((name, known)) = KNOWN.iter().find(|(name, _)| *name == text) {
             return Self::parse(name, known);

@@ -146,7 +146,7 @@ impl Test {
             return Err(format!("{:?} has no seed in it", self.seeds));
         }
         let profile = self.profile.as_deref().map_or_else(|| Ok(Profile::program()), str::parse)?;
-        if profile.has_lasting_fault() || profile.is_focused() {
+        if profile.has_lasting_fault() || profile.only_selects_scenarios() {
             return Err(format!("the profile {} needs the simulator's own clients", profile.name()));
         }
         let case = |seed| self.case(seed, &profile);

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use matrixkv::{
     engine::{Batch, Engine, EngineError, EngineOptions, LiveDataSize, ShrinkJob, Table, View},
     env::Disk,
+    planted::{Bug, plant},
     threshold,
     types::{Order, Rng},
 };
@@ -88,9 +89,10 @@ pub struct Victim {
 }
 
 /// Runs one seed, on a thread of its own. The error is the check that has failed.
-pub fn run(seed: u64) -> Result<(), String> {
+pub fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
     panic::install();
     run_seed(seed, move || async move {
+        plant(bug);
         // The few keys of a victim would never be enough neighbours for the paths of a load.
         if seed % 5 < 2 {
             threshold::set_overrides(["cursor-rows", "dense-rows"].map(|name| (name.into(), 2 + seed % 5)).into());

@@ -10,9 +10,9 @@ use crate::{
     check::{Invariant, Violation},
     plan::Profile,
     run::{Options, Report, Until, run},
-    seed::Length,
+    scenarios::Length,
+    search::for_each,
     shrink::{self, Case, Progress, Shrunk, shrink},
-    sweep::for_each,
 };
 
 pub use crate::bugs::expected;

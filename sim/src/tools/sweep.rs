@@ -6,10 +6,7 @@ use std::{
     io::IsTerminal,
     ops::Range,
     path::Path,
-    sync::{
-        Mutex,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Mutex,
     time::{Duration, Instant},
 };
 
@@ -17,14 +14,16 @@ use indicatif::{ProgressBar, ProgressStyle};
 use matrixkv::probe::{self, Probe};
 
 use crate::{
-    interrupt::{is_interrupted, unless_interrupted},
+    interrupt::unless_interrupted,
     plan::Profile,
     record::{Counters, Reaches},
     run::{FAULTY_MINORITIES, LENGTH, Options, Report, RunResult, Verdict, run},
-    seed::Length,
+    scenarios::Length,
+    search::for_each,
 };
 
-/// From how many seeds on every kind of fault must have happened.
+/// From how many seeds on every kind of fault must have happened. Where a profile has directed scenarios only those
+/// count, since no other run has the long faults.
 const SEEDS_TO_JUDGE: u64 = 100;
 
 /// From how many ordinary seeds on every probe must have been reached. The rarest come in one seed of a hundred.
@@ -65,24 +64,6 @@ pub struct Sums {
     pub busy: Duration,
     /// Real time.
     pub wall: Duration,
-}
-
-/// Does `work` for each seed, `jobs` at a time. After an [interrupt](crate::interrupt) it begins no further one.
-pub fn for_each(seeds: &Range<u64>, jobs: usize, work: impl Fn(u64) + Sync) {
-    let next = AtomicU64::new(seeds.start);
-    std::thread::scope(|scope| {
-        for _ in 0..jobs.max(1) {
-            scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if !seeds.contains(&seed) || is_interrupted() {
-                        break;
-                    }
-                    work(seed);
-                }
-            });
-        }
-    });
 }
 
 impl Sweep {
@@ -149,7 +130,7 @@ impl Sums {
     /// The reasons why the sweep as a whole is not good.
     pub fn complaints(&self, profile: &Profile, length: Duration) -> Vec<String> {
         let mut complaints = self.failures();
-        if self.seeds >= SEEDS_TO_JUDGE {
+        if self.seeds / profile.directed_every.max(1) >= SEEDS_TO_JUDGE && *profile != Profile::crossed() {
             let never = profile.kinds().filter(|kind| self.counters.faults(kind) == 0);
             complaints.extend(never.map(|kind| format!("the fault {kind} never happened")));
             if profile.liveness() > 0.0 && self.counters.get(FAULTY_MINORITIES) == 0 {
@@ -260,7 +241,7 @@ mod tests {
 
     #[test]
     fn a_long_sweep_without_a_fault_or_with_few_operations_is_not_good() {
-        let mut sums = Sums { seeds: 100, ..Sums::default() };
+        let mut sums = Sums { seeds: 300, ..Sums::default() };
         for kind in Fault::kinds() {
             sums.counters.fault(kind.name);
         }
@@ -271,7 +252,7 @@ mod tests {
         sums.counters.add(REFUSED, 1);
         assert_eq!(sums.complaints(&Profile::all(), LENGTH), ["only 10 of 21 operations were done"]);
         assert_eq!(
-            Sums { seeds: 100, ..Sums::default() }.complaints(&Profile::all(), LENGTH).len(),
+            Sums { seeds: 300, ..Sums::default() }.complaints(&Profile::all(), LENGTH).len(),
             Profile::all().kinds().count() + 1
         );
     }

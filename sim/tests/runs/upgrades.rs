@@ -7,7 +7,7 @@ use matrixkv_sim::{
     plan::{Plan, Profile},
     plan_file::PlanFile,
     record::Counters,
-    seed,
+    scenarios,
     target::Target,
     workload::Upgrades,
 };
@@ -80,7 +80,7 @@ fn a_tiny_threshold_does_not_change_the_entries_of_a_release() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn upgrades_of_seeds_begin_with_the_previous_release_and_use_what_it_serves() {
-    let drawn = (0..2000).map(|seed| seed::draw(seed, secs(60), &Profile::all()).0);
+    let drawn = (0..2000).map(|seed| scenarios::draw(seed, secs(60), &Profile::all()).0);
     let old: Vec<_> = drawn.filter(|knobs| knobs.old_builds).collect();
     assert!(old.iter().all(|knobs| knobs.old_build() == ClusterVersion::OLDEST_SUPPORTED));
     assert!(old.iter().any(|knobs| knobs.has_etcd()));

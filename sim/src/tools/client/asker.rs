@@ -66,7 +66,7 @@ struct Asking<G: Cluster> {
 impl<G: Cluster> Asking<G> {
     async fn work(mut self, until: Duration) {
         let cluster = self.client.cluster.clone();
-        cluster.sleep(self.rng.duration(Duration::ZERO, FIRST_PAUSE_MAX)).await;
+        cluster.sleep(self.rng.duration(Duration::ZERO, FIRST_PAUSE_MAX / cluster.knobs().load_factor)).await;
         loop {
             cluster.think(self.rng.duration(Duration::ZERO, self.pause_max / cluster.knobs().load_factor)).await;
             if cluster.now() >= until {

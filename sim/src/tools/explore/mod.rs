@@ -24,7 +24,7 @@ use self::{
     corpus::{Corpus, Start},
     schedule::Outcome,
 };
-use crate::{check::Violation, knobs::seeded_rng, sweep::for_each};
+use crate::{check::Violation, knobs::seeded_rng, search::for_each};
 
 /// Schedules that run before the search learns from them. It is fixed, so that the number of jobs changes no result.
 pub const ROUND: u64 = 50;

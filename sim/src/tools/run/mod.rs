@@ -10,12 +10,12 @@ pub(crate) use course::{demand_full_replication, read_all, under_faults};
 pub use drive::run;
 pub(crate) use liveness::FAULTY_MINORITIES;
 
-pub use crate::seed::LENGTH;
+pub use crate::scenarios::LENGTH;
 use crate::{
     knobs::Knobs,
     plan::{Plan, Profile},
     run::Options,
-    seed::{self, Length},
+    scenarios::{self, Length},
 };
 
 impl Options {
@@ -26,7 +26,7 @@ impl Options {
 
     /// The same, with the faults of `profile`.
     pub fn of_profile(seed: u64, length: impl Into<Length>, profile: &Profile) -> Self {
-        let (knobs, plan) = seed::draw(seed, length, profile);
+        let (knobs, plan) = scenarios::draw(seed, length, profile);
         Self::of_plan(knobs, plan)
     }
 }
@@ -39,7 +39,7 @@ pub(crate) fn seed_arguments(knobs: &Knobs, plan: &Plan, is_real: bool) -> Optio
         let length = Length::of_flag(*seconds);
         let (drawn_knobs, drawn_plan) = match is_real {
             true => (Knobs::draw_real(seed), Plan::draw(knobs, length.longest(), &profile)),
-            false => seed::draw(seed, length, &profile),
+            false => scenarios::draw(seed, length, &profile),
         };
         drawn_knobs == *knobs && drawn_plan == *plan
     };

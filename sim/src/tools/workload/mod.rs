@@ -1,7 +1,6 @@
-//! The workloads: one folder for each promise of the product, with its knobs, its families of seeds, its clients and
+//! The workloads: one folder for each promise of the product, with its knobs, its clients and
 //! its audit. Another one is a folder with a type that implements [`Workload`], and a line in the list below.
 
-mod family;
 mod phases;
 pub(crate) mod second;
 
@@ -10,17 +9,41 @@ use std::time::Duration;
 use serde::{Serialize, de::DeserializeOwned};
 use toml::Table;
 
-pub use self::{
-    family::{Family, Workload},
-    phases::{Phase, Phases, Running},
-};
+pub use self::phases::{Phase, Phases, Running};
 use crate::{
     client::{Client, asker::Job},
     cluster::Cluster,
-    knobs::{Knobs, seeded_rng},
+    knobs::Knobs,
     plan::Plan,
     world::World,
 };
+
+/// A workload. Its fields are its knobs, which are keys of `[knobs]` in a plan. Each run has every workload, so the
+/// default must ask for nothing.
+pub trait Workload: Default + Serialize + DeserializeOwned {
+    /// Whether its knobs fit a run. The error begins with the name of a knob.
+    fn check(&self, _knobs: &Knobs) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Its clients that write into the history. They run against real processes too.
+    fn clients<G: Cluster>(&self, _cluster: &G, _plan: &Plan) -> Vec<Job> {
+        Vec::new()
+    }
+
+    /// Reads the keys of those clients through each node, trying again until `until`.
+    fn read_all<G: Cluster>(
+        _reader: &mut Client<G>,
+        _until: Duration,
+    ) -> impl Future<Output = Result<(), String>> + Send {
+        async { Ok(()) }
+    }
+
+    /// All else that it does in a simulated run: its work under faults, and its audits in the `phases` after them.
+    fn simulate(self, _world: World, _plan: Plan, _phases: Phases) -> impl Future<Output = ()> + 'static {
+        async {}
+    }
+}
 
 macro_rules! workloads {
     ($($folder:ident::$name:ident,)*) => {
@@ -30,16 +53,6 @@ macro_rules! workloads {
         /// The name of each workload's type, and the defaults of its knobs.
         pub fn defaults() -> Vec<(&'static str, Table)> {
             vec![$((stringify!($name), table($name::default()))),*]
-        }
-
-        /// All families.
-        pub fn families() -> Vec<&'static Family> {
-            [$($name::FAMILIES),*].into_iter().flatten().collect()
-        }
-
-        /// Draws the knobs that workloads have in any seed.
-        pub fn draw(knobs: &mut Knobs) {
-            $(knobs.set($name::draw(&mut seeded_rng(knobs.seed, stringify!($folder))));)*
         }
 
         fn check_each(knobs: &Knobs) -> Result<(), String> {
@@ -71,7 +84,7 @@ macro_rules! workloads {
     };
 }
 
-// Families shape a seed's knobs in this order, and audits of one phase take their turns in it.
+// The audits of one phase run in this order.
 workloads! {
     upgrades::Upgrades,
     keys::Keys,

@@ -15,7 +15,7 @@ use crate::{
     fault::{Fault, InnerCalls, Kind},
     knobs::{KeyShape, Knobs, Mix, millis, pick, seeded_rng},
     plan::Plan,
-    workload::{Keys, Merges, Workload},
+    workload::{Keys, Merges},
     world::{State, World},
 };
 

@@ -13,10 +13,7 @@ use matrixkv::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{
-    family::{Family, Workload},
-    phases::Phases,
-};
+use super::{Workload, phases::Phases};
 use crate::{
     check::Invariant,
     client::fast_clocks,
@@ -48,14 +45,6 @@ pub struct Batches {
 }
 
 impl Workload for Batches {
-    const FAMILIES: &[Family] = &[Family {
-        name: "batches",
-        weight: 3,
-        knobs: |knobs, _| knobs.set(Batches { gathers_calls: true }),
-        faults: &["kill-leader", "isolate", "pause", "reset"],
-        areas: &[Subsystem::Client, Subsystem::Retries],
-    }];
-
     async fn simulate(self, world: World, plan: Plan, _: Phases) {
         if self.gathers_calls {
             world.watcher().spawn(run(world.clone(), plan)).await.expect("clients do not die");

@@ -6,7 +6,7 @@ use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    family::{Family, Workload},
+    Workload,
     phases::{Phase, Phases},
 };
 use crate::{
@@ -26,20 +26,6 @@ pub struct Bulk {
 }
 
 impl Workload for Bulk {
-    const FAMILIES: &[Family] = &[Family {
-        name: "thousands of keys",
-        weight: 2,
-        knobs: make_bulky,
-        faults: &["kill", "power-loss", "add-replica", "checkpoint-crash", "slow-disk"],
-        areas: &[
-            Subsystem::Engine,
-            Subsystem::DiskSpace,
-            Subsystem::RangeDeletions,
-            Subsystem::Overload,
-            Subsystem::Reads,
-        ],
-    }];
-
     fn check(&self, _: &Knobs) -> Result<(), String> {
         match self.bulk_keys {
             keys if keys > KEYS_MAX => Err(format!("bulk-keys: {keys}, must be 0 to {KEYS_MAX}")),
@@ -55,16 +41,4 @@ impl Workload for Bulk {
         phases.wait_for(Phase::Healed).await;
         world.watcher().spawn(client.expect("clients do not die").audit()).await.expect("clients do not die");
     }
-}
-
-/// Many keys, and limits with which a pipeline of them passes in time.
-fn make_bulky(knobs: &mut Knobs, rng: &mut Rng) {
-    knobs.set(Bulk { bulk_keys: rng.between(1000, 2500) as usize });
-    knobs.allow_heavy_load();
-    knobs.shard_capacity = knobs.shard_capacity.max(16 << 10);
-    (knobs.key_shape, knobs.batch_bytes_max) = (KeyShape::Short, 256 << 10);
-    (knobs.inflight_max, knobs.chunk_bytes) = (knobs.inflight_max.max(16), knobs.chunk_bytes.max(4096));
-    knobs.journal_bytes_max = knobs.journal_bytes_max.max(32 << 10);
-    (knobs.requests_max, knobs.short_queues) = (Knobs::usual().requests_max, false);
-    knobs.request_deadline = knobs.request_deadline.max(millis(2000));
 }

@@ -15,7 +15,7 @@ use matrixkv::probe::Subsystem;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    family::{Family, Workload},
+    Workload,
     phases::{Phase, Phases},
 };
 use crate::{
@@ -33,17 +33,6 @@ use crate::{
 pub struct Commands {}
 
 impl Workload for Commands {
-    const FAMILIES: &[Family] = &[Family {
-        name: "commands",
-        weight: 4,
-        knobs: |knobs, _| {
-            knobs.workloads.insert(Clients::Commands);
-            knobs.orders_by_shard = !knobs.old_builds && seeded_rng(knobs.seed, "pipeline order").chance(0.25);
-        },
-        faults: &["kill-leader", "cut-leader", "reset", "delay", "pause", "split-at", "rude-clients"],
-        areas: &[Subsystem::Protocols, Subsystem::Writes],
-    }];
-
     fn clients<G: Cluster>(&self, cluster: &G, plan: &Plan) -> Vec<Job> {
         jobs(cluster, plan, Clients::Commands, |client, place, rng| {
             Box::pin(owner::work(client, place, rng, plan.end_at))

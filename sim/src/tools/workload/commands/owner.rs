@@ -43,7 +43,7 @@ pub(super) async fn work<G: Cluster>(client: Client<G>, place: usize, mut rng: R
     let lanes = (0..LANES).map(|number| Lane::new(client.twin(number), number, rng.fork())).collect();
     let keys = std::array::from_fn(|slot| Key::new(format!("{PREFIX}{place}/"), slot, 0));
     let mut owner = Owner { lanes, keys, models: Default::default(), rng };
-    cluster.sleep(owner.rng.duration(Duration::ZERO, FIRST_PAUSE_MAX)).await;
+    cluster.sleep(owner.rng.duration(Duration::ZERO, FIRST_PAUSE_MAX / cluster.knobs().load_factor)).await;
     while cluster.now() < until {
         owner.round().await;
         cluster.think(owner.rng.duration(Duration::ZERO, PAUSE_MAX / cluster.knobs().load_factor)).await;

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use self::marks::Marks;
 use super::{
-    family::{Family, Workload},
+    Workload,
     phases::{Phase, Phases},
 };
 use crate::{
@@ -25,9 +25,6 @@ use crate::{
     workload::{Transactions, second},
     world::World,
 };
-
-/// The share of the seeds that put folders back.
-const PUTTING_BACK: f64 = 0.2;
 
 /// The knobs of copies.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -69,22 +66,6 @@ pub enum PutBack {
 }
 
 impl Workload for Copies {
-    const FAMILIES: &[Family] = &[Family {
-        name: "copies",
-        weight: 2,
-        knobs: |knobs, _| {
-            knobs.set(Copies { has_drill: true, ..knobs.get() });
-            knobs.starts.fill(Duration::ZERO);
-        },
-        faults: &["restart", "kill", "pause", "new-ports"],
-        areas: &[Subsystem::Fencing],
-    }];
-
-    fn draw(rng: &mut Rng) -> Self {
-        let put_back = if rng.chance(PUTTING_BACK) { PutBack::draw(rng) } else { PutBack::Nothing };
-        Copies { has_drill: false, put_back }
-    }
-
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         if self.has_drill {
             drill::run(&world, &plan, &phases).await;
@@ -103,19 +84,6 @@ impl Workload for Copies {
 }
 
 impl PutBack {
-    /// Snapshots of all nodes get most seeds, since their outcome depends most on timing.
-    fn draw(rng: &mut Rng) -> PutBack {
-        use PutBack::*;
-        match rng.below(20) {
-            0..8 => Snapshots,
-            8..11 => SnapshotsWithoutKey,
-            _ => pick(
-                rng,
-                &[DrilledCopy, RecoveredCopy, OlderCopies, QuietCopy, GivenUpFolders, LateMount, DroppedMember],
-            ),
-        }
-    }
-
     fn knobs(self, first: &Knobs, rng: &mut Rng) -> Knobs {
         let nodes = match self {
             PutBack::QuietCopy | PutBack::GivenUpFolders => 3,

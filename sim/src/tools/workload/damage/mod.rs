@@ -8,8 +8,8 @@ use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
+    Workload,
     bulk::Bulk,
-    family::{Family, Workload},
     keys::Keys,
     phases::{Phase, Phases},
 };
@@ -35,44 +35,6 @@ pub struct Damage {
 }
 
 impl Workload for Damage {
-    const FAMILIES: &[Family] = &[
-        Family {
-            name: "damaged values",
-            weight: 4,
-            knobs: flush_values,
-            faults: &["bit-rot", "kill", "isolate", "add-replica", "split-at", "transfer-leader"],
-            areas: &[Subsystem::Corruption],
-        },
-        Family {
-            name: "damaged files",
-            weight: 3,
-            knobs: flush_values,
-            faults: &["bit-flip", "drain"],
-            areas: &[Subsystem::QuarantineRecovery, Subsystem::Bootstrap],
-        },
-        Family {
-            name: "quarantine",
-            weight: 1,
-            knobs: |knobs, _| knobs.replicas = knobs.replicas.max(3),
-            faults: &["damage"],
-            areas: &[Subsystem::Membership, Subsystem::Corruption],
-        },
-        Family {
-            name: "read errors",
-            weight: 2,
-            knobs: grow_tree,
-            faults: &["read-errors", "disk-error"],
-            areas: &[Subsystem::Corruption, Subsystem::QuarantineRecovery],
-        },
-        Family {
-            name: "full disks",
-            weight: 3,
-            knobs: fill_disks,
-            faults: &["disk-full", "full-start", "disk-stall", "add-replica", "isolate", "kill"],
-            areas: &[Subsystem::DiskSpace],
-        },
-    ];
-
     async fn simulate(self, world: World, _: Plan, phases: Phases) {
         if self.delays_repairs {
             madsim::task::spawn(
@@ -92,38 +54,5 @@ impl Workload for Damage {
                 world.record().violation(Invariant::Durable, world.now(), why);
             }
         }
-    }
-}
-
-/// Clients write values that are long enough for their own file, and a small journal brings them there soon. Some of
-/// the keys are seldom written again.
-fn flush_values(knobs: &mut Knobs, rng: &mut Rng) {
-    (knobs.replicas, knobs.mix) = (knobs.replicas.max(3), Mix::Both);
-    knobs.starts.fill(millis(0));
-    if knobs.get::<Bulk>().bulk_keys > 0 {
-        return;
-    }
-    (knobs.journal_bytes_max, knobs.value_bytes_max) = (8 << 10, pick(rng, &[200, 200, 4000]));
-    knobs.scrub_interval = millis(pick(rng, &[0, 4_000, 8_000]));
-    if knobs.shard_capacity <= 1024 {
-        knobs.shard_capacity = 8192;
-    }
-    knobs.keys = knobs.keys.max(pick(rng, &[16, 60]));
-    knobs.set(Keys { cold_every: 2, ..knobs.get() });
-}
-
-/// A small journal is flushed while exports and snapshots pin old rows, which the disk then needs.
-fn fill_disks(knobs: &mut Knobs, rng: &mut Rng) {
-    knobs.value_bytes_max = pick(rng, &[200, 4000]);
-    knobs.journal_bytes_max = 8 << 10;
-    knobs.thresholds.insert("pinned-bytes".into(), 0);
-}
-
-/// The tree has more pages than a start reads, so that a running node meets an error too.
-fn grow_tree(knobs: &mut Knobs, rng: &mut Rng) {
-    flush_values(knobs, rng);
-    if knobs.key_shape == KeyShape::Short && rng.chance(0.5) {
-        (knobs.keys, knobs.skew, knobs.value_bytes_max, knobs.shard_capacity) = (300, 1, 60, 64 << 20);
-        knobs.think_max = millis(20) * knobs.clients as u32;
     }
 }

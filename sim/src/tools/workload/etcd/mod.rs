@@ -5,7 +5,6 @@ mod audit;
 mod caller;
 mod candidate;
 mod crowd;
-mod dense;
 mod faults;
 mod history;
 mod holder;
@@ -21,8 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use self::{caller::Caller, history::Shared, watcher::Watcher};
 use super::{
-    Backups, Copies, Watches,
-    family::{Family, Workload},
+    Backups, Copies, Watches, Workload,
     phases::{Phase, Phases},
 };
 use crate::{
@@ -31,12 +29,6 @@ use crate::{
     plan::Plan,
     world::World,
 };
-
-/// The share of the seeds that have the workload, of those whose cluster suits it.
-const SHARE: f64 = 0.35;
-
-/// In smaller shards each row of the log would get a shard of its own.
-const SHARD_BYTES_MIN: u64 = 1024;
 
 const CLIENTS_MAX: usize = 64;
 const HOLDERS: usize = 2;
@@ -63,32 +55,16 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Adds the workload to some seeds, after their families have shaped the cluster, so that it meets each of them.
-    pub(crate) fn add_to_some(knobs: &mut Knobs) {
-        let mut rng = seeded_rng(knobs.seed, "etcd");
-        if knobs.has_etcd() || knobs.shard_capacity < SHARD_BYTES_MIN || !rng.chance(SHARE) {
-            return;
-        }
-        knobs.etcd_retention = millis(pick(&mut rng, &[0, 2000, 6000, 3_600_000]));
-        knobs.etcd_clients = rng.between(2, 4) as usize;
-        if rng.chance(0.3) {
-            knobs.thresholds.extend(thresholds::tiny_with_prefix("etcd-"));
-        }
-        knobs.set(Etcd { races_reservation: !covers_all_keys(knobs) && rng.chance(0.5), ..Etcd::default() });
+    /// Whether a workload lists, copies or deletes all keys. Those take any key of the range for a row of the etcd layer.
+    pub(crate) fn covers_all_keys(knobs: &Knobs) -> bool {
+        knobs.workloads.contains(&Clients::Commands)
+            || knobs.get::<Backups>().backs_up
+            || knobs.get::<Watches>().watches > 0
+            || knobs.get::<Copies>().has_drill
     }
 }
 
-/// Whether a workload lists, copies or deletes all keys. Those take any key of the range for a row of the etcd layer.
-fn covers_all_keys(knobs: &Knobs) -> bool {
-    knobs.workloads.contains(&Clients::Commands)
-        || knobs.get::<Backups>().backs_up
-        || knobs.get::<Watches>().watches > 0
-        || knobs.get::<Copies>().has_drill
-}
-
 impl Workload for Etcd {
-    const FAMILIES: &[Family] = &[dense::FAMILY];
-
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
         if knobs.etcd_clients > CLIENTS_MAX {
             return Err(format!("etcd-clients: {}, must be 0 to {CLIENTS_MAX}", knobs.etcd_clients));
@@ -98,7 +74,7 @@ impl Workload for Etcd {
                 return Err(format!("{name}: it has no effect without etcd-clients"));
             }
         }
-        if self.races_reservation && (covers_all_keys(knobs) || self.restores_keyspace) {
+        if self.races_reservation && (Self::covers_all_keys(knobs) || self.restores_keyspace) {
             return Err("races-reservation: commands, backups, watches and drills expect no key in that range".into());
         }
         Ok(())

@@ -187,13 +187,16 @@ const COLD_IS_MET: f64 = 0.02;
 /// Bytes of the longest text that is appended.
 const APPENDED_BYTES_MAX: usize = 200;
 
+/// A value of this size counts as long in the counters.
+const LONG_VALUE_BYTES: usize = 1000;
+
 /// Keys of a range that is deleted. If the outcome is unknown, each of them may vanish at any later time.
 const RANGE_KEYS_MAX: u64 = 6;
 
 /// Half of it reads, a fifth of the writes deletes.
 fn draw(knobs: &Knobs, own: Keys, rng: &mut Rng, last_was_done: Option<bool>) -> Step {
     let (rest, think) = match last_was_done {
-        None => (rng.duration(Duration::ZERO, FIRST_PAUSE_MAX), Duration::ZERO),
+        None => (rng.duration(Duration::ZERO, FIRST_PAUSE_MAX / knobs.load_factor), Duration::ZERO),
         Some(true) => (Duration::ZERO, rng.duration(Duration::ZERO, knobs.think_max)),
         Some(false) => (rng.duration(BACK_OFF.0, BACK_OFF.1), rng.duration(Duration::ZERO, knobs.think_max)),
     };
@@ -288,7 +291,11 @@ impl<G: Cluster> Client<G> {
                 }
                 Act::Set(bytes) => {
                     let value = if bytes == 0 { String::new() } else { self.new_value(bytes) };
-                    self.operate(step.node, &self.ask(Function::Set, &step, Some(value))).await
+                    let answered = self.operate(step.node, &self.ask(Function::Set, &step, Some(value))).await;
+                    if bytes >= LONG_VALUE_BYTES && matches!(answered, Observed::Done(_)) {
+                        self.cluster.record().count("long values written", 1);
+                    }
+                    answered
                 }
             };
             self.cluster.record().answered(number, self.cluster.now());

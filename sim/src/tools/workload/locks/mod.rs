@@ -9,7 +9,7 @@ use matrixkv::probe::Subsystem;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    family::{Family, Workload},
+    Workload,
     phases::{Phase, Phases},
 };
 use crate::{plan::Plan, world::World};
@@ -23,14 +23,6 @@ pub struct Locks {
 }
 
 impl Workload for Locks {
-    const FAMILIES: &[Family] = &[Family {
-        name: "locks",
-        weight: 4,
-        knobs: |knobs, _| knobs.set(Locks { takes_locks: true }),
-        faults: &["kill-leader", "isolate", "pause", "reset", "add-replica"],
-        areas: &[Subsystem::Client, Subsystem::Retries, Subsystem::Ttls],
-    }];
-
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         if !self.takes_locks {
             return;

@@ -10,8 +10,8 @@ use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
+    Workload,
     bulk::Bulk,
-    family::{Family, Workload},
     phases::{Phase, Phases},
 };
 use crate::{
@@ -36,14 +36,6 @@ pub struct Merges {
 }
 
 impl Workload for Merges {
-    const FAMILIES: &[Family] = &[Family {
-        name: "merges",
-        weight: 5,
-        knobs: come_and_go,
-        faults: &["merge-at", "merge-and-split", "split-at", "at-moment", "rush", "pause"],
-        areas: &[Subsystem::SplitsAndMerges, Subsystem::RangeDeletions],
-    }];
-
     fn clients<G: Cluster>(&self, cluster: &G, plan: &Plan) -> Vec<Job> {
         jobs(cluster, plan, Clients::Tide, |client, place, rng| Box::pin(tide::work(client, place, rng, plan.end_at)))
     }
@@ -58,20 +50,5 @@ impl Workload for Merges {
         }
         phases.wait_for(Phase::Healed).await;
         boundaries::demand_settled_boundaries(&world).await;
-    }
-}
-
-fn come_and_go(knobs: &mut Knobs, rng: &mut Rng) {
-    knobs.workloads.insert(Clients::Tide);
-    knobs.merge_after = Duration::from_secs(pick(rng, &[1, 1, 2, 3]));
-    if knobs.get::<Bulk>().bulk_keys > 0 {
-        return;
-    }
-    // Where each key has a shard of its own, each delete makes a merge and each write a split. That takes time.
-    knobs.shard_capacity = pick(rng, &[256, 1024, 1024, 8192, 8192, 64 << 20]);
-    knobs.split_load = if knobs.shard_capacity > 8192 { 4 } else { pick(rng, &[0, 0, 0, 4, 10]) };
-    if knobs.shard_capacity <= 1024 {
-        knobs.keys = knobs.keys.min(6);
-        knobs.shards = knobs.shards.min(knobs.keys);
     }
 }

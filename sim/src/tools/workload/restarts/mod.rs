@@ -18,7 +18,7 @@ use matrixkv::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    family::{Family, Workload},
+    Workload,
     phases::{Phase, Phases},
 };
 use crate::{
@@ -50,8 +50,6 @@ pub struct Restarts {
 }
 
 impl Workload for Restarts {
-    const FAMILIES: &[Family] = &[];
-
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         if !self.rehearses_restarts {
             return;

@@ -14,10 +14,7 @@ use matrixkv::{
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{
-    family::{Family, Workload},
-    phases::Phases,
-};
+use super::{Workload, phases::Phases};
 use crate::{
     check::reads::Write,
     client::{BACK_OFF, Client, Observed, once, redis},
@@ -52,15 +49,6 @@ pub struct Retries {
 }
 
 impl Workload for Retries {
-    const FAMILIES: &[Family] = &[Family {
-        name: "exactly once",
-        // Only focused runs have it.
-        weight: 0,
-        knobs: |knobs, _| knobs.set(Retries { retries_writes: true }),
-        faults: &["kill-leader", "transfer-leader", "reset", "cut-link", "old-messages", "restart"],
-        areas: &[Subsystem::Client, Subsystem::Retries, Subsystem::Writes, Subsystem::Transactions],
-    }];
-
     async fn simulate(self, world: World, plan: Plan, _: Phases) {
         if self.retries_writes {
             world.watcher().spawn(write_all(world.clone(), plan.end_at)).await.expect("clients do not die");

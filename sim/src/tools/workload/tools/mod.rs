@@ -10,7 +10,7 @@ use matrixkv_backup::{Entry, Pairs, Sums, Tries, load};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    family::{Family, Workload},
+    Workload,
     phases::{Phase, Phases},
 };
 use crate::{
@@ -39,18 +39,6 @@ pub struct Tools {
 }
 
 impl Workload for Tools {
-    const FAMILIES: &[Family] = &[Family {
-        name: "tools",
-        weight: 2,
-        knobs: |knobs, rng| {
-            knobs.set(Tools { loads: true });
-            // The node is paused after the first answer, so a load needs more requests than it has in flight.
-            knobs.thresholds.insert("load-group-keys".into(), rng.between(1, 2));
-        },
-        faults: &["split-at", "merge-at", "kill-leader", "reset"],
-        areas: &[Subsystem::Retries, Subsystem::Client],
-    }];
-
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         if !self.loads {
             return;

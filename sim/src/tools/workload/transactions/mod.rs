@@ -19,10 +19,7 @@ use std::time::Duration;
 use matrixkv::{probe::Subsystem, types::ClusterVersion};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    family::{Family, Workload},
-    phases::Phases,
-};
+use super::{Workload, phases::Phases};
 use crate::{
     client::{
         Client,
@@ -74,33 +71,6 @@ impl Transactions {
 }
 
 impl Workload for Transactions {
-    const FAMILIES: &[Family] = &[
-        Family {
-            name: "transactions",
-            weight: 7,
-            knobs: |knobs, rng| {
-                Transactions::add_to(knobs, millis(pick(rng, &[500, 1000])));
-                knobs.set(Transactions { reads_script_time: !knobs.old_builds, ..knobs.get() });
-                // In tiny shards each of their keys would get one of its own.
-                if knobs.shard_capacity > 64 && rng.chance(0.6) {
-                    knobs.set(Transactions { writes_pairs: true, writes_pipelines: true, ..knobs.get() });
-                    // A coordinator that was aborted begins again only before its deadline.
-                    knobs.request_deadline = millis(5000);
-                }
-            },
-            faults: &["at-moment", "kill-leader", "reset", "bad-link", "pause", "merge-at"],
-            areas: &[Subsystem::Transactions, Subsystem::ConsistentSnapshots],
-        },
-        Family {
-            name: "stripes",
-            // Only focused runs have it.
-            weight: 0,
-            knobs: |knobs, _| knobs.set(Transactions { writes_stripes: true, ..knobs.get() }),
-            faults: &["kill-leader", "reset", "pause", "transfer-leader"],
-            areas: &[Subsystem::Transactions, Subsystem::ConsistentSnapshots, Subsystem::Reads],
-        },
-    ];
-
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
         if self.reads_script_time && !knobs.all_know(ClusterVersion::RELEASE_0_2_0) {
             return Err("reads-script-time: in these builds a script has the time of its node".into());

@@ -14,7 +14,7 @@ use matrixkv::{probe::Subsystem, types::Rng};
 
 pub use self::outage::Outage;
 use super::{
-    family::{Family, Workload},
+    Workload,
     phases::{Phase, Phases},
 };
 use crate::{
@@ -48,33 +48,6 @@ pub struct Ttls {
 }
 
 impl Workload for Ttls {
-    const FAMILIES: &[Family] = &[Family {
-        name: "TTLs",
-        weight: 3,
-        knobs: |knobs, rng| {
-            knobs.workloads.insert(Clients::Leases);
-            // Minutes are cheap where shards are few and quiet.
-            let is_cheap = knobs.shard_capacity > 1024 && knobs.quiet_after_ticks > 0 && knobs.shards <= 2;
-            knobs.set(Ttls { ages: is_cheap && rng.chance(0.6), ..knobs.get() });
-        },
-        faults: &[
-            "kill-leader",
-            "transfer-leader",
-            "split-at",
-            "merge-at",
-            "add-replica",
-            "clock-jump",
-            "clock-freeze",
-            "wall-clock-step",
-        ],
-        areas: &[Subsystem::Ttls, Subsystem::Writes],
-    }];
-
-    fn draw(rng: &mut Rng) -> Self {
-        let outages = [Outage::StopAll, Outage::StopMajority, Outage::FreezeAll, Outage::MergeInElection];
-        Ttls { ages: false, outage: if rng.chance(0.3) { pick(rng, &outages) } else { Outage::None } }
-    }
-
     fn clients<G: Cluster>(&self, cluster: &G, plan: &Plan) -> Vec<Job> {
         asking(cluster, plan, (Clients::Leases, lease::pause_max(cluster.knobs())), lease::askers(cluster.knobs()))
     }

@@ -8,7 +8,7 @@ use matrixkv::{probe::Subsystem, types::ClusterVersion};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    family::{Family, Workload},
+    Workload,
     phases::{Phase, Phases},
 };
 use crate::{knobs::Knobs, plan::Plan, world::World};
@@ -22,18 +22,6 @@ pub struct Upgrades {
 }
 
 impl Workload for Upgrades {
-    const FAMILIES: &[Family] = &[Family {
-        name: "upgrades",
-        weight: 3,
-        knobs: |knobs, rng| {
-            knobs.old_builds = true;
-            knobs.holds_upgrade = rng.chance(0.5);
-            knobs.set(Upgrades { migrates: rng.chance(0.3) });
-        },
-        faults: &["rolling-restart", "restart", "kill", "kill-loop", "power-loss-all"],
-        areas: &[Subsystem::Upgrades],
-    }];
-
     fn check(&self, knobs: &Knobs) -> Result<(), String> {
         match knobs.old_version {
             Some(_) if !knobs.old_builds => Err("old-version: it needs old-builds".into()),

@@ -27,7 +27,7 @@ use self::{
     tenant::{SPREAD_WITHIN, Tenant},
 };
 use super::{
-    family::{Family, Workload},
+    Workload,
     phases::{Phase, Phases},
 };
 use crate::{
@@ -48,9 +48,6 @@ const PAUSE: Duration = Duration::from_millis(300);
 /// The longest pause of the tenant between two requests.
 const THINK_MAX: Duration = Duration::from_millis(150);
 
-/// The share of the seeds in which nodes join a second cluster around its first user.
-const JOINING: f64 = 0.15;
-
 /// The knobs of users.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
@@ -63,21 +60,6 @@ pub struct Rights {
 }
 
 impl Workload for Rights {
-    const FAMILIES: &[Family] = &[Family {
-        name: "users",
-        weight: 3,
-        knobs: |knobs, _| {
-            knobs.has_users = true;
-            knobs.set(Rights { changes_users: knobs.has_users, ..knobs.get() });
-        },
-        faults: &["restart", "power-loss", "isolate", "cut-leader", "duplicate", "stranger"],
-        areas: &[Subsystem::Users],
-    }];
-
-    fn draw(rng: &mut Rng) -> Self {
-        Rights { changes_users: false, joins_around_first_user: rng.chance(JOINING) }
-    }
-
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         if world.knobs().has_users {
             self.use_users(world.clone(), plan, &phases).await;

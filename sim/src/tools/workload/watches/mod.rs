@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use self::watcher::Watchers;
 use super::{
-    family::{Family, Workload},
+    Workload,
     phases::{Phase, Phases},
 };
 use crate::{knobs::pick, plan::Plan, world::World};
@@ -24,27 +24,6 @@ pub struct Watches {
 }
 
 impl Workload for Watches {
-    const FAMILIES: &[Family] = &[Family {
-        name: "watches",
-        weight: 4,
-        knobs: |knobs, rng| {
-            knobs.set(Watches { watches: 3 });
-            knobs.history_bytes = pick(rng, &[None, None, None, Some(1 << 10), Some(8 << 10)]);
-        },
-        faults: &[
-            "split-at",
-            "merge-at",
-            "merge-and-split",
-            "add-replica",
-            "remove-replica",
-            "transfer-leader",
-            "kill",
-            "restart",
-            "bad-link",
-        ],
-        areas: &[Subsystem::Etcd, Subsystem::Watches],
-    }];
-
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         let mut watchers = Watchers::start(&world, self.watches, plan.end_at);
         phases.wait_for(Phase::Healed).await;
