@@ -34,9 +34,9 @@ def cpu_seconds(pid: int) -> float:
 
 
 def passes_without_bug(simulator: str, line: str) -> bool:
-    """Repeats the failed run whose plan, story or range of engine seeds ends this line."""
-    kept = line.split()[-1]
-    command = {".toml": ["run", "--plan"], ".txt": ["story"]}.get(Path(kept).suffix, ["engine", "--seeds"])
+    """Repeats the failed run whose plan, story or range of seeds ends this line."""
+    *words, kept = line.split()
+    command = {".toml": ["run", "--plan"], ".txt": ["story"]}.get(Path(kept).suffix, words[-2:])
     return subprocess.run([simulator, *command, kept], stdout=subprocess.DEVNULL, check=False).returncode == 0
 
 
@@ -58,10 +58,10 @@ def hunt(simulator: str, bug: int, first_seed: int) -> Result:
         for line in child.stdout:
             if RAN in line:
                 result.ran = cpu_seconds(child.pid)
-            elif re.match(r"(seed \d+:|schedule \d+|engine seed \d+) FAILED", line):
+            elif re.match(r"(seed \d+:|schedule \d+|(engine|etcd) seed \d+) FAILED", line):
                 result.found = cpu_seconds(child.pid)
                 result.violation = f"{line.strip()} {next(child.stdout).strip()}"
-            elif re.match(r"kept as|again: .* engine --seeds", line) and result.found is not None:
+            elif re.match(r"kept as|again: .* (engine|etcd) --seeds", line) and result.found is not None:
                 if passes_without_bug(simulator, line):
                     break
                 print(f"this fails without a bug too: {result.violation}", file=sys.stderr)

@@ -12,7 +12,7 @@ unexplained=$(comm -23 \
     <(sed -n '/^probes that were never reached: /,/^[^ ]/s/^  //p' target/hunt/log | sort) \
     <(grep '^[^# ]' tests/soak/rare-probes.txt | sort))
 if [[ -n $unexplained ]]; then
-    echo "No run has reached these probes. Let a situation reach them, or explain them in tests/soak/rare-probes.txt:"
+    echo "No run has reached these probes. Let a scenario reach them, or explain them in tests/soak/rare-probes.txt:"
     echo "$unexplained"
     exit 1
 fi

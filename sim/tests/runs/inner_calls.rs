@@ -28,11 +28,11 @@ fn sites_of(plan: &Plan) -> Vec<String> {
 }
 
 #[test]
-fn half_of_the_seeds_have_sites_and_each_site_has_its_own_name() {
+fn most_seeds_have_sites_and_each_site_has_its_own_name() {
     let profile = Profile::all();
     let drawn = Vec::from_iter((0..200).map(|seed| sites_of(&scenarios::draw(seed, secs(60), &profile).1)));
     let with_sites = drawn.iter().filter(|sites| !sites.is_empty()).count();
-    assert!((75..=125).contains(&with_sites), "{with_sites} of 200");
+    assert!((101..=150).contains(&with_sites), "{with_sites} of 200");
     let names = Vec::from_iter(BTreeSet::from_iter(drawn.concat()));
     assert_eq!(names, Vec::from_iter(buggify::all_sites().iter().map(|site| site.name)));
 }

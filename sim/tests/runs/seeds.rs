@@ -29,7 +29,7 @@ fn more_fixed_seeds_pass() {
     must_pass(SEEDS.iter().flat_map(|(profile, seeds)| seeds.clone().skip(1).map(|seed| (*profile, seed))));
 }
 
-/// CI spends this time on the focused runs of `focus.rs`, which reach more in it.
+/// CI spends this time on the runs of `scenarios.rs`, which reach more in it.
 #[test]
 #[ignore = "long: run by `just soak`"]
 fn further_mixed_seeds_pass() {
