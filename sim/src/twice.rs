@@ -14,7 +14,7 @@ use matrixkv::planted::Bug;
 use matrixkv_sim::{
     run::{Options, run},
     scenarios::Length,
-    sweep,
+    search,
 };
 
 /// How a seed is run.

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, path::Path, str::FromStr};
 
 use serde::Deserialize;
 
-use crate::fault::{Fault, InnerCalls, Kind};
+use crate::fault::{Fault, InnerCalls};
 
 /// How often at most a fault may come in one plan.
 pub const MOST_MAX: u64 = 1000;
@@ -233,6 +233,7 @@ impl fmt::Display for Profile {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fault::Kind;
 
     #[test]
     fn all_profiles_are_sound_and_together_have_every_kind() {

@@ -5,7 +5,6 @@ mod inspector;
 mod mistakes;
 mod views;
 
-use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -14,7 +13,6 @@ use super::{
 };
 use crate::{
     cluster::{Cluster, probe, verification},
-    knobs::{Knobs, millis, pick},
     plan::Plan,
     world::World,
 };

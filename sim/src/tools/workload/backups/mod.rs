@@ -7,20 +7,13 @@ mod restore;
 mod ttls;
 mod undo;
 
-use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
     Workload,
-    bulk::Bulk,
     phases::{Phase, Phases},
-    transactions::Transactions,
 };
-use crate::{
-    knobs::{Clients, Knobs, millis, pick, seeded_rng},
-    plan::Plan,
-    world::World,
-};
+use crate::{knobs::Knobs, plan::Plan, world::World};
 
 /// The knobs of backups.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]

@@ -8,7 +8,6 @@ use futures_util::future::join_all;
 use matrixkv::{
     client::{Client, Failure, Versioned, When},
     env::Platform,
-    probe::Subsystem,
     types::Rng,
 };
 use serde::{Deserialize, Serialize};

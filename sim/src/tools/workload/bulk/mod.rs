@@ -2,18 +2,13 @@
 
 mod bursts;
 
-use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
     Workload,
     phases::{Phase, Phases},
 };
-use crate::{
-    knobs::{KeyShape, Knobs, millis},
-    plan::Plan,
-    world::World,
-};
+use crate::{knobs::Knobs, plan::Plan, world::World};
 
 const KEYS_MAX: usize = 100_000;
 

@@ -11,7 +11,6 @@ mod request;
 mod turn;
 mod wrong;
 
-use matrixkv::probe::Subsystem;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -22,7 +21,7 @@ use crate::{
     check::Invariant,
     client::asker::{Job, jobs},
     cluster::Cluster,
-    knobs::{Clients, seeded_rng},
+    knobs::Clients,
     plan::Plan,
     world::World,
 };

@@ -9,9 +9,7 @@ mod members;
 mod old_copies;
 mod snapshots;
 
-use std::time::Duration;
-
-use matrixkv::{probe::Subsystem, types::Rng};
+use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
 use self::marks::Marks;

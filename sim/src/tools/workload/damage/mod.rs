@@ -4,20 +4,17 @@
 
 use std::time::Duration;
 
-use matrixkv::{probe::Subsystem, types::Rng};
+use matrixkv::probe::Subsystem;
 use serde::{Deserialize, Serialize};
 
 use super::{
     Workload,
-    bulk::Bulk,
-    keys::Keys,
     phases::{Phase, Phases},
 };
 use crate::{
     check::{Invariant, sums::DAMAGE_MARK},
     cluster::{Cluster, probe},
     fault::InnerCalls,
-    knobs::{KeyShape, Knobs, Mix, millis, pick},
     plan::Plan,
     world::World,
 };

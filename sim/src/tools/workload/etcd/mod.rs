@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     client::fast_clocks,
-    knobs::{Clients, Knobs, millis, pick, seeded_rng, thresholds},
+    knobs::{Clients, Knobs},
     plan::Plan,
     world::World,
 };

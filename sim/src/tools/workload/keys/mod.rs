@@ -10,7 +10,7 @@ mod set;
 
 use std::time::Duration;
 
-use matrixkv::{probe::Subsystem, types::Rng};
+use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
 pub use self::registers::serve_all;
@@ -26,7 +26,7 @@ use crate::{
         scan::read_group,
     },
     cluster::Cluster,
-    knobs::{Clients, KeyShape, Knobs, Mix, USUAL_ANSWER, millis, pick, sparse_pause},
+    knobs::{Clients, Knobs, USUAL_ANSWER, pick},
     plan::Plan,
     world::World,
 };

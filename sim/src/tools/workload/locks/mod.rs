@@ -5,7 +5,6 @@ mod holders;
 mod progress;
 
 use futures_util::future::join;
-use matrixkv::probe::Subsystem;
 use serde::{Deserialize, Serialize};
 
 use super::{

@@ -6,12 +6,10 @@ mod tide;
 
 use std::time::Duration;
 
-use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use super::{
     Workload,
-    bulk::Bulk,
     phases::{Phase, Phases},
 };
 use crate::{
@@ -21,7 +19,7 @@ use crate::{
         scan::read_group,
     },
     cluster::Cluster,
-    knobs::{Clients, Knobs, pick},
+    knobs::Clients,
     plan::Plan,
     world::World,
 };

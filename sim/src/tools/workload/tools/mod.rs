@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join;
-use matrixkv::{env::SignalSender, probe::Subsystem, types::Rng};
+use matrixkv::{env::SignalSender, types::Rng};
 use matrixkv_backup::{Entry, Pairs, Sums, Tries, load};
 use serde::{Deserialize, Serialize};
 

@@ -16,7 +16,7 @@ mod teller;
 
 use std::time::Duration;
 
-use matrixkv::{probe::Subsystem, types::ClusterVersion};
+use matrixkv::types::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 use super::{Workload, phases::Phases};
@@ -26,7 +26,7 @@ use crate::{
         asker::{Job, jobs},
     },
     cluster::Cluster,
-    knobs::{Clients, Knobs, millis, pick},
+    knobs::{Clients, Knobs, millis},
     plan::Plan,
     span,
     world::World,

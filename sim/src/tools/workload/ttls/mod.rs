@@ -10,8 +10,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use matrixkv::{probe::Subsystem, types::Rng};
-
 pub use self::outage::Outage;
 use super::{
     Workload,
@@ -27,7 +25,7 @@ use crate::{
     },
     cluster::{Cluster, probe::eventually},
     fault::witness_keys,
-    knobs::{Clients, pick, thresholds::FIRST_AGE},
+    knobs::{Clients, thresholds::FIRST_AGE},
     plan::Plan,
     world::World,
 };

@@ -4,7 +4,7 @@ mod archives;
 mod held;
 mod migration;
 
-use matrixkv::{probe::Subsystem, types::ClusterVersion};
+use matrixkv::types::ClusterVersion;
 use serde::{Deserialize, Serialize};
 
 use super::{

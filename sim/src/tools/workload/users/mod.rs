@@ -16,7 +16,6 @@ use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join;
 use madsim::task::spawn;
-use matrixkv::{probe::Subsystem, types::Rng};
 use serde::{Deserialize, Serialize};
 
 use self::{

@@ -5,7 +5,6 @@ mod stream;
 mod subject;
 mod watcher;
 
-use matrixkv::probe::Subsystem;
 use serde::{Deserialize, Serialize};
 
 use self::watcher::Watchers;
@@ -13,7 +12,7 @@ use super::{
     Workload,
     phases::{Phase, Phases},
 };
-use crate::{knobs::pick, plan::Plan, world::World};
+use crate::{plan::Plan, world::World};
 
 /// The knobs of watches.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
