@@ -35,26 +35,30 @@ def cpu_seconds(pid: int) -> float:
 
 def passes_without_bug(simulator: str, line: str) -> bool:
     """Repeats the failed run whose plan, story or range of seeds ends this line."""
-    *words, kept = line.split()
-    command = {".toml": ["run", "--plan"], ".txt": ["story"]}.get(Path(kept).suffix, words[-2:])
+    *words, kept = line.split(" --bug ")[0].split()
+    command = {".toml": ["run", "--without-bug", "--plan"], ".txt": ["story"]}.get(Path(kept).suffix, words[-2:])
     return subprocess.run([simulator, *command, kept], stdout=subprocess.DEVNULL, check=False).returncode == 0
 
 
-def hunt(simulator: str, bug: int, first_seed: int) -> Result:
-    """Hunts until a run fails that passes without the bug, or the budget is spent."""
+def hunt(simulator: str, bug: int | str, first_seed: int, budget: int = LIMITS[-1]) -> Result:
+    """Hunts until a run fails that passes without the bug, or the CPU seconds of `budget` are spent.
+
+    `bug` is the number of a bug of the patch, or the name of a planted one.
+    """
     result = Result()
+    planted, blind = (["--bug", bug], {}) if isinstance(bug, str) else ([], {"BLIND": str(bug)})
     with (
         tempfile.TemporaryDirectory() as folder,
         subprocess.Popen(
-            [simulator, "hunt", "--jobs", "1", "--seed", str(first_seed), "--keep", folder],
-            env=os.environ | {"BLIND": str(bug)},
+            [simulator, "hunt", "--jobs", "1", "--seed", str(first_seed), "--keep", folder, *planted],
+            env=os.environ | blind,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
         ) as child,
     ):
         assert child.stdout is not None
-        resource.prlimit(child.pid, resource.RLIMIT_CPU, (LIMITS[-1], LIMITS[-1]))
+        resource.prlimit(child.pid, resource.RLIMIT_CPU, (budget, budget))
         for line in child.stdout:
             if RAN in line:
                 result.ran = cpu_seconds(child.pid)

@@ -79,6 +79,8 @@ impl<'a> Draft<'a> {
         self.set_nodes(nodes, PROPHET_NODES);
         self.knobs.load_factor = LOAD_FACTOR;
         self.knobs.clients = 4;
+        // Under this load a smaller WAL would be flushed so often that flushes take most of the run's time.
+        self.knobs.journal_bytes_max = self.knobs.journal_bytes_max.max(128 << 10);
         self.knobs.think_max = millis(pick(&mut self.rng, &[100, 200]));
     }
 

@@ -70,7 +70,7 @@ features! {
         name: "raft snapshots",
         one_in: 3,
         enable: short_logs,
-        thresholds: &["chunks", "slice", "page-cache"],
+        thresholds: &["chunks", "slice"],
         faults: &["at-chunk", "at-moment", "isolate", "kill", "add-replica", "remove-replica", "split-at"],
         subsystems: &[Subsystem::Snapshots, Subsystem::Membership],
         audits: &["snapshots installed", "writes repeated after a change of shards"],
@@ -110,7 +110,7 @@ features! {
         name: "long values",
         one_in: 3,
         enable: long_values,
-        thresholds: &["page-cache", "runs-at-start", "flush", "run-piece", "pinned"],
+        thresholds: &["runs-at-start", "flush", "run-piece", "pinned"],
         faults: &["checkpoint-crash", "armed-crash", "power-loss", "disk-full", "full-start", "disk-stall", "disk-error"],
         subsystems: &[Subsystem::Engine, Subsystem::DiskSpace],
         audits: &["long values written", "promises compared with a disk", "restarts rehearsed"],
@@ -290,7 +290,7 @@ fn slow_sweeps(knobs: &mut Knobs, _: &mut Rng) {
 }
 
 fn long_values(knobs: &mut Knobs, rng: &mut Rng) {
-    knobs.journal_bytes_max = pick(rng, &[8 << 10, 8 << 10, 32 << 10]);
+    knobs.journal_bytes_max = pick(rng, &[16 << 10, 32 << 10]);
     knobs.value_bytes_max = 4000;
     knobs.chunk_bytes = knobs.chunk_bytes.max(4096);
     knobs.key_shape = pick(rng, &[KeyShape::Short, KeyShape::Short, KeyShape::Alike, KeyShape::Longest]);
@@ -359,6 +359,7 @@ fn etcd(knobs: &mut Knobs, rng: &mut Rng) {
     knobs.etcd_retention = millis(pick(rng, &[0, 2000, 6000, 3_600_000]));
     knobs.shard_capacity = knobs.shard_capacity.max(32 << 10);
     knobs.chunk_bytes = knobs.chunk_bytes.max(1024);
+    knobs.journal_bytes_max = knobs.journal_bytes_max.max(32 << 10);
     thresholds::draw_small_for_etcd(&mut knobs.thresholds, rng);
     knobs.set(Etcd {
         races_reservation: !Etcd::covers_all_keys(knobs) && rng.chance(0.7),
