@@ -6,6 +6,7 @@ use matrixkv_sim::{
     fault::{BadNames, CutLink, Fault, NamesDo},
     knobs::{Knobs, Links, Transport},
     plan::Plan,
+    plan_file::PlanFile,
     target::Target,
 };
 
@@ -45,4 +46,20 @@ pub fn one_link_is_cut() {
     let knobs = small(73, Transport::Datagrams);
     let knobs = Knobs { links: Links { duplicate: 0.3, ..knobs.links }, ..knobs };
     heals(knobs, CutLink { node: Target::ProphetLeader, other: 1, lasts: secs(3) });
+}
+
+/// A node that is cut off while names resolve slowly must list its shards in time. Only some seeds cut off a node that
+/// has yet to notice that the members of Prophet are unreachable.
+#[test]
+#[ignore = "long: run by `just soak`"]
+fn an_isolated_node_lists_shards_without_waiting_for_each_member() {
+    for seed in 0..8 {
+        let knobs = "nodes = 5, clients = 1, shards = 2, tick = '60ms', peer-down-time = '2s'";
+        let plan = format!(
+            "heal-at = '3s'\nend-at = '5s'\nfault = [{{ at = '2s', fault = 'names-slow' }}]\n\
+             knobs = {{ seed = {seed}, {knobs}, last-faults = ['isolate', 'kill'] }}"
+        );
+        let PlanFile { knobs, plan, .. } = PlanFile::parse(&plan).unwrap();
+        must_hold(knobs, plan);
+    }
 }

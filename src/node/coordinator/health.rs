@@ -18,11 +18,9 @@ use super::verify::ReplicaVerifier;
 use crate::{
     error::{Error, prophet_unavailable},
     metrics::telemetry::Telemetry,
-    router::{AddressBook, ClusterStatus, Router},
+    router::{AddressBook, ClusterStatus, PROPHET_RESPONSE_TIMEOUT, Router},
 };
 
-/// Timeout for Prophet's response, long enough for a few members to time out before the leader responds.
-const PROPHET_RESPONSE_TIMEOUT: Duration = Duration::from_millis(3500);
 /// How long a health check waits for the response of another node.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delays before each repeated poll of the stores whose shards appear unhealthy. A leader transfer or a split finishes

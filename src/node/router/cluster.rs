@@ -21,6 +21,9 @@ use matrixkv_env::{Channel, within};
 
 use super::{Router, RouterState};
 
+/// How long a request for the cluster's status waits for Prophet before the node responds with what it knows. Long
+/// enough for a few members to time out before the leader responds.
+pub(crate) const PROPHET_RESPONSE_TIMEOUT: Duration = Duration::from_millis(3500);
 /// How long a route refresh waits for Prophet before it falls back to peers. Long enough for one member to time out and
 /// the next to respond.
 const PROPHET_REFRESH_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -264,7 +267,7 @@ impl Router {
 
     /// Returns the cluster's status from Prophet, or the last known status if Prophet does not respond in time.
     pub async fn status(&self) -> ClusterStatus {
-        if let Some(status) = self.fetch_cluster_status().await {
+        if let Some(status) = within(&self.env, PROPHET_RESPONSE_TIMEOUT, self.fetch_cluster_status()).await.flatten() {
             return status;
         }
         let address_book = lock(&self.address_book).clone();

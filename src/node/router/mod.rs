@@ -47,6 +47,7 @@ use admission::AdmissionControl;
 pub use admission::RequestOrigin;
 pub use calls::{expect_exported, expect_found, expect_written};
 pub use cluster::ClusterStatus;
+pub(crate) use cluster::PROPHET_RESPONSE_TIMEOUT;
 use confirmed::ReadConfirmations;
 pub use discovery::{BootstrapStatus, DiscoveredMembers};
 pub(crate) use discovery::{fetch_bootstrap_status, fetch_members};
