@@ -49,6 +49,7 @@ const LAYERS: [(&str, &[&str]); 7] = [
         &[
             "text",
             "xml",
+            "hash",
             "junit",
             "events",
             "history",

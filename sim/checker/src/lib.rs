@@ -28,6 +28,7 @@
 pub mod card;
 mod edn;
 mod events;
+mod hash;
 pub mod judge;
 pub mod junit;
 pub mod linear;

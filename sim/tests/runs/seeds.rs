@@ -9,7 +9,7 @@ use matrixkv_sim::{
     plan::{Plan, Profile},
     plan_file::PlanFile,
     record::Counters,
-    run::{LENGTH, Options, Verdict, run},
+    run::{LENGTH, Options, Until, Verdict, run},
 };
 
 use crate::support::{busy, share};
@@ -56,6 +56,16 @@ fn must_pass(seeds: impl Iterator<Item = (&'static str, u64)>) -> Counters {
         counters.lock().expect("no holder panics").add_all(&report.counters);
     });
     counters.into_inner().expect("no holder panics")
+}
+
+/// A hunt checks the history while it grows, and `run` must repeat its failures without doing so.
+#[test]
+fn checks_during_a_run_leave_its_trace_alone() {
+    let plan = "heal-at = '9s'\nend-at = '10s'\n\
+                knobs = { nodes = 3, clients = 1, workloads = ['transactions'], journal-bytes-max = 8192 }";
+    let PlanFile { knobs, plan, .. } = PlanFile::parse(plan).unwrap();
+    let hash = |until| run(Options { until, ..Options::of_plan(knobs.clone(), plan.clone()) }).trace_hash;
+    assert_eq!(hash(Until::FirstViolation), hash(Until::End));
 }
 
 /// Determinism within one process; `matrixkv-sim twice` compares processes and builds.

@@ -27,14 +27,14 @@
 //! million configurations the odds are below one in 10^24. A positive verdict does not depend on this: its order is
 //! replayed.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::hash::{BuildHasherDefault, DefaultHasher};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use super::budget::{Budget, Spent};
 use super::list::{List, Span};
 use super::model::{Call, Content, MISSING, Model, Step, plus};
 use super::observe::{Made, grows, made, relevant, seen};
+use crate::hash::HashSet;
 use crate::history::Operation;
 
 /// Events among which the search looks for a read that can no longer be explained.
@@ -118,7 +118,7 @@ struct Search {
     known_left: usize,
     levels: Vec<Level>,
     trail: Vec<(usize, Content)>,
-    memo: HashSet<u128, BuildHasherDefault<DefaultHasher>>,
+    memo: HashSet<u128>,
     placements: u64,
     reached: usize,
     budget: Budget,

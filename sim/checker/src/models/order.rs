@@ -11,12 +11,13 @@
 //! Limit: as in the search of a register, a configuration is remembered only by its fingerprint.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashSet},
+    collections::{BTreeMap, BTreeSet},
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash},
     time::Instant,
 };
 
 use super::Call;
+use crate::hash::HashSet;
 use crate::linear::{Budget, List, Spent};
 
 /// The calls that the first attempt may take back.
@@ -178,7 +179,7 @@ impl Search<'_> {
         let mut deepest = start;
         let stuck_before = self.stuck;
         self.is_exhaustive = start == 0;
-        let mut visited = HashSet::new();
+        let mut visited = HashSet::default();
         // The untried choices of the first configuration, and of the one after each call that this attempt has placed.
         let mut untried = vec![self.choices(limits.detours, limits.detours).into_iter()];
         while self.unplaced > 0 {

@@ -1,7 +1,5 @@
 //! Reads that are impossible whatever the order of the transactions.
 
-use std::collections::{HashMap, HashSet};
-
 use super::{
     internal::internal,
     transaction::{Action, Workload},
@@ -11,6 +9,7 @@ use super::{
         Violation,
     },
 };
+use crate::hash::{HashMap, HashSet};
 use crate::history::Outcome;
 
 /// The places of the transactions that show an anomaly, and the sentence that explains it.
@@ -50,7 +49,7 @@ fn verbs(versions: &Versions<'_>) -> (&'static str, &'static str) {
 
 fn duplicate_elements(versions: &Versions<'_>) -> Found {
     versions.telling_reads().filter(|(_, read)| read.elements.len() > 1).find_map(|(key, read)| {
-        let mut seen = HashSet::new();
+        let mut seen = HashSet::default();
         let element = read.elements.iter().filter(|one| !seen.insert(*one) && key.write(one).is_some()).min()?;
         let why = format!("T1 read {element} twice in key {}, and it was appended once", key.name);
         Some((vec![read.transaction], why))
@@ -156,7 +155,7 @@ fn future_read(versions: &Versions<'_>) -> Found {
 /// Two transactions that read the same version of a key and then wrote to it.
 fn lost_update(versions: &Versions<'_>) -> Found {
     versions.keys.iter().find_map(|key| {
-        let mut updates = HashMap::new();
+        let mut updates = HashMap::default();
         let mut reads = key.reads.iter().filter(|read| read.is_update);
         let (first, read) =
             reads.find_map(|read| Some((updates.insert(read.elements.last(), read.transaction)?, read)))?;

@@ -3,9 +3,8 @@
 //! A history without invocations, as in Elle's documentation, says nothing of real time: all its transactions may have
 //! overlapped.
 
-use std::collections::{HashMap, HashSet};
-
 use super::transaction::{Action, History, Operation, Transaction, Workload};
+use crate::hash::{HashMap, HashSet};
 use crate::history::{EventType, HistoryError, Outcome};
 
 /// Takes the events of clients in the order in which they happened, and makes a [`History`].
@@ -121,7 +120,7 @@ fn are_answers(asked: &[Operation], done: &[Operation]) -> bool {
 }
 
 fn refuse_repeated_writes(history: &History, workload: Workload) -> Result<(), HistoryError> {
-    let mut seen = HashSet::new();
+    let mut seen = HashSet::default();
     let Some((key, value, [transaction, _])) = history.writes().find(|(key, value, _)| !seen.insert((*key, *value)))
     else {
         return Ok(());

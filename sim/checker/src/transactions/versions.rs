@@ -1,8 +1,7 @@
 //! The writes and reads of each key. The longest read of a list shows the order of its appends.
 
-use std::collections::HashMap;
-
 use super::transaction::{History, Value, Workload};
+use crate::hash::HashMap;
 use crate::history::Outcome;
 
 /// An append to a list or a write of a register.
@@ -100,7 +99,7 @@ impl<'h> Versions<'h> {
 /// The keys with their reads and writes, ascending.
 fn keys<'h>(history: &'h History, initial: Option<&Value>) -> Vec<Key<'h>> {
     let mut keys: Vec<Key<'h>> = Vec::new();
-    let mut places = HashMap::new();
+    let mut places = HashMap::default();
     for (place, operation) in history.operations() {
         let key = *places.entry(&operation.key).or_insert_with(|| {
             keys.push(Key::new(&operation.key));
@@ -124,7 +123,7 @@ impl<'h> Key<'h> {
         Self {
             name,
             writes: Vec::new(),
-            by_value: HashMap::new(),
+            by_value: HashMap::default(),
             reads: Vec::new(),
             contradictory: Vec::new(),
             longest: None,

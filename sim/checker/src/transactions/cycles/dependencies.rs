@@ -1,7 +1,5 @@
 //! Which transaction came before which, as a graph.
 
-use std::collections::HashMap;
-
 use super::{
     builder::{Builder, Readers, Version},
     graph::{Graph, Kind},
@@ -9,6 +7,7 @@ use super::{
     rule::{Rule, Shape},
     uncommitted, windows,
 };
+use crate::hash::HashMap;
 use crate::{
     history::Outcome,
     transactions::{
@@ -111,7 +110,7 @@ fn add_real_time(builder: &mut Builder, versions: &Versions<'_>) {
 /// The same for each client. A transaction whose outcome is unknown may act after the next ones of its client.
 fn add_processes(builder: &mut Builder, versions: &Versions<'_>) {
     let transactions = versions.history.transactions.iter().enumerate().filter(|(place, _)| versions.happened[*place]);
-    let mut processes = HashMap::new();
+    let mut processes = HashMap::default();
     for (place, transaction) in transactions {
         let latest = processes.entry(transaction.process).or_default();
         add_moment(builder, latest, place, None);

@@ -1,11 +1,10 @@
 //! A cycle in words.
 
-use std::collections::HashMap;
-
 use super::{
     graph::{Edge, Graph, Kind},
     rule::{Rule, Shape},
 };
+use crate::hash::HashMap;
 use crate::transactions::{
     consistency::Timing,
     transaction::{Action, or_nil},

@@ -4,13 +4,12 @@
 //! from a few transactions, however far apart those are; `windows` finds more among neighbours. Each inference holds
 //! under snapshot isolation, and so under serializability.
 
-use std::collections::{HashMap, HashSet};
-
 use super::{
     builder::{Builder, Readers, Version},
     graph::Kind,
     rule::{Rule, Shape},
 };
+use crate::hash::{HashMap, HashSet};
 use crate::{
     history::Outcome,
     transactions::{
@@ -118,8 +117,8 @@ fn common_keys<'u>(one: &'u [Use], other: &'u [Use]) -> impl Iterator<Item = (Us
 /// cycle already.
 fn by_process(transactions: &[Transaction], uses: &[Vec<Use>]) -> Vec<Pair> {
     let mut pairs = Vec::new();
-    let mut latest = HashMap::new();
-    let mut met = HashSet::new();
+    let mut latest = HashMap::default();
+    let mut met = HashSet::default();
     for (Transaction { process, outcome, .. }, uses) in transactions.iter().zip(uses) {
         for (key, version) in
             uses.iter().flat_map(|one| one.read.into_iter().chain(one.written).map(|at| (one.key, at)))

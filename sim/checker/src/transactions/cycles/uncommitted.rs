@@ -4,9 +4,8 @@
 //! store may return `[1 3]`. So a read does not prove that a transaction committed, and the longest read need not be
 //! the latest. Only the acknowledged appends in each read show an order.
 
-use std::collections::HashSet;
-
 use super::{builder::Builder, graph::Kind};
+use crate::hash::HashSet;
 use crate::{
     history::Outcome,
     transactions::{
