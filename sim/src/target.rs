@@ -24,8 +24,8 @@ impl Target {
     }
 
     /// The node that it names, if it names one.
-    pub fn named(self) -> Vec<usize> {
-        if let Target::Node(node) = self { vec![node] } else { Vec::new() }
+    pub fn named(self) -> Option<usize> {
+        if let Target::Node(node) = self { Some(node) } else { None }
     }
 
     /// In words. The number of a group picks one of the existing ones.
@@ -82,7 +82,7 @@ impl From<Target> for String {
 
 /// Reads a list of nodes that has no leaders.
 pub(crate) fn read_nodes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<usize>, D::Error> {
-    let number = |target: Target| target.named().pop().ok_or_else(|| D::Error::custom(format!("{target} is no node")));
+    let number = |target: Target| target.named().ok_or_else(|| D::Error::custom(format!("{target} is no node")));
     Vec::<Target>::deserialize(deserializer)?.into_iter().map(number).collect()
 }
 

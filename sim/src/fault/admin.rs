@@ -181,10 +181,6 @@ impl FaultType for Move {
         Move { what: MoveKind::ALL[nth], group: rng.below(64), node: draw_node(knobs, rng) }
     }
 
-    fn nodes(&self) -> Vec<usize> {
-        vec![self.node]
-    }
-
     fn words(&self) -> String {
         format!("a shard, node{}", self.node)
     }
@@ -235,18 +231,6 @@ impl FaultType for Drain {
 
     fn draw(_: &str, Drawn { lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         Drain { node: draw_node(knobs, rng), lasts: lasts * 2 }
-    }
-
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        vec![self.node]
-    }
-
-    fn words(&self) -> String {
-        format!("node{}", self.node)
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {

@@ -125,10 +125,6 @@ impl FaultType for AtProbe {
         }
     }
 
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
     fn words(&self) -> String {
         let AtProbe { probe, hit, further, harm, .. } = self;
         let victim = if *further == 0 { String::new() } else { format!(" {further} nodes further") };

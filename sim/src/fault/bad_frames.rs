@@ -68,10 +68,6 @@ impl FaultType for BadFrames {
         BadFrames { node: draw_node(knobs, rng) }
     }
 
-    fn nodes(&self) -> Vec<usize> {
-        vec![self.node]
-    }
-
     fn words(&self) -> String {
         format!("frames that break the rules at node{}", self.node)
     }

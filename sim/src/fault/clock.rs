@@ -43,10 +43,6 @@ impl FaultType for ClockJump {
         ClockJump { node, by: Duration::from_millis(2 << rng.below(21)) }
     }
 
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
     fn words(&self) -> String {
         format!("{}, {} ahead", self.node.words(), show::time(self.by))
     }
@@ -89,14 +85,6 @@ impl FaultType for ClockDrift {
         ClockDrift { node, millionths: if rng.chance(0.5) { millionths } else { -millionths }, lasts }
     }
 
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
     fn words(&self) -> String {
         format!("{}, {}", self.node.words(), self.how())
     }
@@ -127,18 +115,6 @@ impl FaultType for ClockFreeze {
 
     fn draw(_: &str, Drawn { node, lasts, .. }: Drawn, _: &Knobs, _: &mut Rng) -> Self {
         ClockFreeze { node, lasts }
-    }
-
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
-    fn words(&self) -> String {
-        self.node.words()
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
@@ -178,10 +154,6 @@ impl FaultType for WallClockStep {
 
     fn draw(_: &str, Drawn { node, .. }: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
         WallClockStep { node, seconds: pick(rng, &Self::SECONDS) }
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
     }
 
     fn words(&self) -> String {

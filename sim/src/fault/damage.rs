@@ -82,10 +82,6 @@ impl FaultType for Damage {
         }
     }
 
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
     fn words(&self) -> String {
         format!("{} on {}", self.what, self.node.words())
     }
@@ -178,10 +174,6 @@ impl FaultType for BitFlip {
 
     fn draw(_: &str, Drawn { node, .. }: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
         BitFlip { node, part: pick(rng, &[Part::Any, Part::Log, Part::Data]) }
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
     }
 
     fn words(&self) -> String {

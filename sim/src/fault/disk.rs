@@ -44,18 +44,6 @@ impl FaultType for DiskStall {
         DiskStall { node, lasts }
     }
 
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
-    fn words(&self) -> String {
-        self.node.words()
-    }
-
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         let Some(node) = running(world, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
@@ -89,14 +77,6 @@ impl FaultType for SlowDisk {
 
     fn draw(_: &str, Drawn { node, lasts, .. }: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
         SlowDisk { node, latency: Duration::from_millis(rng.between(5, 60)), lasts }
-    }
-
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
     }
 
     fn words(&self) -> String {
@@ -165,14 +145,6 @@ impl FaultType for DiskError {
         DiskError { node, on, operation, down }
     }
 
-    fn lasts(&self) -> Duration {
-        self.down
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
     fn words(&self) -> String {
         format!("{}, {} {} from then", self.node.words(), self.on, self.operation)
     }
@@ -233,14 +205,6 @@ impl FaultType for DiskFull {
         DiskFull { node, left: knobs.disk_reserve() * rng.between(3, 9) / 8, lasts: lasts * 2 }
     }
 
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
     fn words(&self) -> String {
         format!("{}, {} bytes left", self.node.words(), self.left)
     }
@@ -279,18 +243,6 @@ impl FaultType for FullStart {
         FullStart { node, lasts }
     }
 
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
-    fn words(&self) -> String {
-        self.node.words()
-    }
-
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         let has_ballast = |node: &usize| world.disk(*node).has_file(BALLAST);
@@ -326,10 +278,6 @@ impl FaultType for Overload {
 
     fn draw(_: &str, Drawn { lasts, .. }: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
         Overload { latency: Duration::from_millis(rng.between(2, 20)), lasts }
-    }
-
-    fn lasts(&self) -> Duration {
-        self.lasts
     }
 
     fn words(&self) -> String {

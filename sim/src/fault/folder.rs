@@ -75,6 +75,11 @@ pub struct EmptyFolder {
 }
 
 impl EmptyFolder {
+    /// All nodes that lose their folders.
+    fn nodes(&self) -> Vec<usize> {
+        std::iter::once(self.node).chain(self.also.iter().copied()).collect()
+    }
+
     /// The others lose power too if the node is to start before them. Gives those.
     async fn stop_others(&self, world: &World) -> Vec<usize> {
         if self.ahead.is_zero() {
@@ -207,12 +212,8 @@ impl FaultType for EmptyFolder {
         self.down + self.ahead
     }
 
-    fn nodes(&self) -> Vec<usize> {
-        std::iter::once(self.node).chain(self.also.iter().copied()).collect()
-    }
-
     fn words(&self) -> String {
-        let node = show::list(self.nodes().iter().map(|node| format!("node{node}")));
+        let node = show::nodes(&self.nodes());
         if self.ahead.is_zero() { node } else { format!("{node}, {} before all others", show::time(self.ahead)) }
     }
 
@@ -371,10 +372,6 @@ impl FaultType for OldFolder {
             ahead => SAVED_WITHIN + BEHIND + ahead + BESIDE_COPY + self.down * 4,
         };
         self.down * 3 + first_start + EMPTY_PATIENCE + CONTACT_MARGIN
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        vec![self.node]
     }
 
     fn words(&self) -> String {

@@ -160,10 +160,6 @@ impl FaultType for InnerCalls {
         Self::aimed_at(&[], drawn.lasts, knobs, rng)
     }
 
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
     fn words(&self) -> String {
         let sites = match self.enabled() {
             few if few.len() <= 4 => few.join(", "),

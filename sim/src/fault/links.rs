@@ -71,10 +71,6 @@ impl FaultType for BadLinks {
         BadLinks { kind, links: kind.draw(knobs.links, rng), lasts }
     }
 
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
     fn words(&self) -> String {
         format!("all links: {}", self.links)
     }
@@ -119,14 +115,6 @@ impl FaultType for BadLink {
         let links = pick(rng, Worse::ALL).draw(knobs.links, rng);
         let (from, to) = draw_pair(knobs, rng);
         BadLink { from, to, links, lasts }
-    }
-
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        vec![self.from, self.to]
     }
 
     fn words(&self) -> String {

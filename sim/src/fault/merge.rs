@@ -133,10 +133,6 @@ impl FaultType for MergeAndSplit {
         self.delay + self.lasts
     }
 
-    fn nodes(&self) -> Vec<usize> {
-        vec![self.node]
-    }
-
     fn words(&self) -> String {
         format!("a shard, while node{} stands still", self.node)
     }

@@ -12,6 +12,7 @@ mod clock;
 mod damage;
 mod disaster;
 mod disk;
+mod fields;
 mod folder;
 mod inner_calls;
 mod links;
@@ -72,6 +73,7 @@ pub use self::{
 pub(crate) use self::{
     admin::{split, store_of},
     disaster::witness_keys,
+    fields::NODE_FIELDS,
     links::check_links,
     merge::merge,
     moment::draw_soon,
@@ -90,7 +92,7 @@ use crate::{
 const GLANCE: Duration = Duration::from_millis(2);
 
 /// A type of fault.
-pub trait FaultType: Sized + Sync {
+pub trait FaultType: Serialize + Sized + Sync {
     /// The names under which it is drawn and counted. A profile gives a chance to each.
     const NAMES: &'static [&'static str];
     /// Whether half of those that a seed draws aim at a leader.
@@ -112,18 +114,15 @@ pub trait FaultType: Sized + Sync {
     /// Draws one that is counted as `name`.
     fn draw(name: &str, drawn: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self;
 
-    /// How long it lasts, as planned.
+    /// How long it lasts, as planned. The default is its field `lasts` or `down`.
     fn lasts(&self) -> Duration {
-        Duration::ZERO
+        fields::duration(self)
     }
 
-    /// The nodes that it names.
-    fn nodes(&self) -> Vec<usize> {
-        Vec::new()
+    /// Its target and its details. The default lists the nodes that its fields name.
+    fn words(&self) -> String {
+        show::list(fields::targets(self).into_iter().map(Target::words))
     }
-
-    /// Its target and its details.
-    fn words(&self) -> String;
 
     /// Whether it makes sense in a run with these knobs. The nodes that it names exist.
     fn check(&self, _knobs: &Knobs) -> Result<(), String> {
@@ -297,7 +296,7 @@ macro_rules! faults {
 
             /// The nodes that it names.
             pub fn nodes(&self) -> Vec<usize> {
-                match self { $(Fault::$fault(fault) => fault.nodes(),)* }
+                fields::targets(self).into_iter().filter_map(Target::named).collect()
             }
 
             /// Whether it waits for something, so that its time is not known before.

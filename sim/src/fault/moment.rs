@@ -189,17 +189,9 @@ impl FaultType for AtMoment {
         }
     }
 
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
     fn words(&self) -> String {
         let victim = self.victim.map_or(String::new(), |victim| victim.words() + ": ");
         format!("{victim}{}, {} after {}", self.harm, show::time(self.delay), self.moment)
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.victim.map_or(Vec::new(), Target::named)
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {

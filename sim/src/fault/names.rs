@@ -11,7 +11,7 @@ use crate::{
     cluster::Cluster,
     env::{KillKind, NameTrouble},
     knobs::Knobs,
-    show, span,
+    span,
     target::Target,
     world::{Advertised, World},
 };
@@ -63,18 +63,6 @@ impl FaultType for BadNames {
         BadNames { kind, nodes, lasts: if kind == NamesDo::Slow { draw_lasting(rng) } else { lasts } }
     }
 
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.nodes.clone()
-    }
-
-    fn words(&self) -> String {
-        show::nodes(&self.nodes)
-    }
-
     fn check(&self, _: &Knobs) -> Result<(), String> {
         let fewest = if self.kind == NamesDo::Swap { 2 } else { 1 };
         let is_sound = self.nodes.len() >= fewest && BTreeSet::from_iter(&self.nodes).len() == self.nodes.len();
@@ -116,14 +104,6 @@ impl FaultType for WrongAddress {
 
     fn draw(_: &str, Drawn { node, .. }: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
         WrongAddress { node, address: pick(rng, &[Advertised::Raft, Advertised::Client]), lasts: draw_lasting(rng) }
-    }
-
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
     }
 
     fn words(&self) -> String {

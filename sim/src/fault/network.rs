@@ -135,14 +135,6 @@ impl FaultType for CutPair {
         CutPair { a, b, lasts }
     }
 
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        vec![self.a, self.b]
-    }
-
     fn words(&self) -> String {
         format!("between node{} and node{}", self.a, self.b)
     }
@@ -177,14 +169,6 @@ impl FaultType for CutLink {
         CutLink { node, other: draw_node(knobs, rng), lasts: draw_lasting(rng) }
     }
 
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        [self.node.named(), vec![self.other]].concat()
-    }
-
     fn words(&self) -> String {
         format!("between {} and node{}", self.node.words(), self.other)
     }
@@ -215,14 +199,6 @@ impl FaultType for CutOneWay {
     fn draw(_: &str, Drawn { lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let (from, to) = draw_pair(knobs, rng);
         CutOneWay { from, to, lasts }
-    }
-
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        vec![self.from, self.to]
     }
 
     fn words(&self) -> String {
@@ -261,18 +237,6 @@ impl FaultType for Isolate {
         Isolate { node: if name == "isolate" { node } else { leader }, lasts }
     }
 
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
-    fn words(&self) -> String {
-        self.node.words()
-    }
-
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped(skip::NO_LEADER) };
         site.cut_sides(&[node], &site.others(&[node]), self.lasts).await
@@ -296,14 +260,6 @@ impl FaultType for Split {
     fn draw(_: &str, Drawn { lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let mask = rng.between(1, (1 << knobs.nodes) - 2);
         Split { side: (0..knobs.nodes).filter(|node| mask >> node & 1 == 1).collect(), lasts }
-    }
-
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.side.clone()
     }
 
     fn words(&self) -> String {
@@ -336,10 +292,6 @@ impl FaultType for Reset {
     fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let (a, b) = draw_pair(knobs, rng);
         Reset { a, b }
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        vec![self.a, self.b]
     }
 
     fn words(&self) -> String {
@@ -393,10 +345,6 @@ impl FaultType for Swizzle {
 
     fn lasts(&self) -> Duration {
         self.every * self.order.len() as u32 * 2
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.order.clone()
     }
 
     fn words(&self) -> String {
@@ -456,14 +404,6 @@ impl FaultType for Flapping {
         let every = knobs.election_timeout() * rng.between(4, 14) as u32 / 10;
         let (a, b) = draw_pair(knobs, rng);
         Flapping { a, b, every, lasts: lasts * 2 }
-    }
-
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        vec![self.a, self.b]
     }
 
     fn words(&self) -> String {

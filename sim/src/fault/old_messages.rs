@@ -69,10 +69,6 @@ impl FaultType for OldMessages {
         self.holds + self.after + self.every * BURSTS
     }
 
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
     fn words(&self) -> String {
         self.at(&self.node.words())
     }

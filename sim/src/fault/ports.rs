@@ -37,14 +37,6 @@ impl FaultType for NewPorts {
         NewPorts { node: Some(node), down }
     }
 
-    fn lasts(&self) -> Duration {
-        self.down
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.map(Target::named).unwrap_or_default()
-    }
-
     fn words(&self) -> String {
         self.node.map_or_else(|| "all nodes".into(), Target::words)
     }

@@ -37,18 +37,6 @@ impl FaultType for PowerLoss {
         PowerLoss { node, down }
     }
 
-    fn lasts(&self) -> Duration {
-        self.down
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
-    fn words(&self) -> String {
-        self.node.words()
-    }
-
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         let Some(node) = world.resolve(self.node) else { return Injected::Skipped(skip::NO_LEADER) };
@@ -77,10 +65,6 @@ impl FaultType for PowerLossAll {
 
     fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         PowerLossAll { down: (0..knobs.nodes).map(|_| draw_span(rng, 100, 4000)).collect() }
-    }
-
-    fn lasts(&self) -> Duration {
-        self.down.iter().max().copied().unwrap_or_default()
     }
 
     fn words(&self) -> String {
@@ -140,14 +124,6 @@ impl FaultType for ArmedCrash {
         ArmedCrash { node, operation: rng.between(1, 300), down }
     }
 
-    fn lasts(&self) -> Duration {
-        self.down
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
     fn words(&self) -> String {
         format!("{}, inside disk operation {} from then", self.node.words(), self.operation)
     }
@@ -177,14 +153,6 @@ impl FaultType for CheckpointCrash {
 
     fn draw(_: &str, Drawn { node, down, .. }: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
         CheckpointCrash { node, operation: rng.between(1, 60), down }
-    }
-
-    fn lasts(&self) -> Duration {
-        self.down
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
     }
 
     fn words(&self) -> String {

@@ -29,18 +29,6 @@ impl FaultType for Restart {
         Restart { node, down }
     }
 
-    fn lasts(&self) -> Duration {
-        self.down
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
-    fn words(&self) -> String {
-        self.node.words()
-    }
-
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let cluster = &site.cluster;
         let Some(node) = cluster.resolve(self.node).await.filter(|node| cluster.ask_to_stop(*node)) else {
@@ -76,18 +64,6 @@ impl FaultType for Kill {
         Kill { node: if name == "kill" { node } else { leader }, down }
     }
 
-    fn lasts(&self) -> Duration {
-        self.down
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
-    fn words(&self) -> String {
-        self.node.words()
-    }
-
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped(skip::NO_LEADER) };
         if !site.cluster.kill(node).await {
@@ -120,10 +96,6 @@ impl FaultType for KillLoop {
 
     fn lasts(&self) -> Duration {
         self.lives.iter().sum::<Duration>() * 2
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
     }
 
     fn words(&self) -> String {
@@ -165,18 +137,6 @@ impl FaultType for Pause {
     /// From half an election time-out to ten.
     fn draw(_: &str, Drawn { node, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         Pause { node, lasts: knobs.election_timeout() * rng.between(5, 100) as u32 / 10 }
-    }
-
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
-    fn words(&self) -> String {
-        self.node.words()
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {

@@ -32,10 +32,6 @@ impl FaultType for CutAll {
         CutAll { lasts: rng.duration(knobs.request_deadline, knobs.request_deadline * 3) }
     }
 
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
     fn words(&self) -> String {
         "no node hears another one".into()
     }
@@ -66,10 +62,6 @@ impl FaultType for LostAnswers {
 
     fn draw(_: &str, _: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
         LostAnswers { share: pick(rng, &[0.2, 0.5]), lasts: draw_span(rng, 500, 4000) }
-    }
-
-    fn lasts(&self) -> Duration {
-        self.lasts
     }
 
     fn words(&self) -> String {
@@ -108,10 +100,6 @@ impl FaultType for CutClients {
         CutClients { lasts }
     }
 
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
     fn words(&self) -> String {
         "the program reaches no node".into()
     }
@@ -144,10 +132,6 @@ impl FaultType for CrashMachine {
 
     fn draw(_: &str, Drawn { down, .. }: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
         CrashMachine { machine: rng.below(MACHINES) as usize, down }
-    }
-
-    fn lasts(&self) -> Duration {
-        self.down
     }
 
     fn words(&self) -> String {
@@ -183,10 +167,6 @@ impl FaultType for PauseMachine {
 
     fn draw(_: &str, _: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
         PauseMachine { machine: rng.below(MACHINES) as usize, lasts: draw_span(rng, 1500, 12_000) }
-    }
-
-    fn lasts(&self) -> Duration {
-        self.lasts
     }
 
     fn words(&self) -> String {

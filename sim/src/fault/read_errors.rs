@@ -54,10 +54,6 @@ impl FaultType for ReadErrors {
         WAIT
     }
 
-    fn nodes(&self) -> Vec<usize> {
-        self.nodes.clone()
-    }
-
     fn words(&self) -> String {
         let when = if self.at_start { "at a start" } else { "while they run" };
         format!("{} after {} reads on the nodes {:?}, {when}", self.errors, self.after, self.nodes)

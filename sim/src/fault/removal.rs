@@ -127,14 +127,6 @@ impl FaultType for RemoveMember {
         LASTS
     }
 
-    fn nodes(&self) -> Vec<usize> {
-        self.node.named()
-    }
-
-    fn words(&self) -> String {
-        self.node.words()
-    }
-
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         Procedure::wait_for_turn(world).await;
@@ -183,14 +175,6 @@ impl FaultType for RemoveStore {
 
     fn lasts(&self) -> Duration {
         LASTS * 2 + self.down
-    }
-
-    fn nodes(&self) -> Vec<usize> {
-        vec![self.node]
-    }
-
-    fn words(&self) -> String {
-        format!("node{}", self.node)
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {

@@ -44,10 +44,6 @@ impl FaultType for BitRot {
         BitRot { lasts: Duration::from_millis(rng.between(2_000, 15_000)) }
     }
 
-    fn lasts(&self) -> Duration {
-        self.lasts
-    }
-
     fn words(&self) -> String {
         "in the long values of all nodes".into()
     }

@@ -44,10 +44,6 @@ impl FaultType for RudeClients {
         RudeClients { node: draw_node(knobs, rng) }
     }
 
-    fn nodes(&self) -> Vec<usize> {
-        vec![self.node]
-    }
-
     fn words(&self) -> String {
         format!("slow, silent and wrong requests at node{}", self.node)
     }

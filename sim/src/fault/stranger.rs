@@ -113,10 +113,6 @@ impl FaultType for Stranger {
         Stranger { node: draw_node(knobs, rng), who: pick(rng, &[Who::Cluster, Who::Protocol, Who::HalfFrame]) }
     }
 
-    fn nodes(&self) -> Vec<usize> {
-        vec![self.node]
-    }
-
     fn words(&self) -> String {
         format!("{} at node{}", self.who, self.node)
     }

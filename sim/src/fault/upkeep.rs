@@ -58,14 +58,6 @@ impl FaultType for Upkeep {
         (LASTS + self.down) * self.nodes.len() as u32
     }
 
-    fn nodes(&self) -> Vec<usize> {
-        self.nodes.clone()
-    }
-
-    fn words(&self) -> String {
-        show::nodes(&self.nodes)
-    }
-
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, upkeep) = (&site.cluster, self.clone());
         Procedure::wait_for_turn(world).await;

@@ -9,15 +9,11 @@ use toml::{Table, Value};
 
 use super::kinds;
 use crate::{
-    fault::{Breakable, Fault},
+    fault::{Breakable, Fault, NODE_FIELDS},
     knobs::Knobs,
     span,
     target::{Aim, Target},
 };
-
-/// The fields that name a node, or a list of nodes.
-const NODE_FIELDS: [&str; 12] =
-    ["node", "a", "b", "from", "to", "other", "victim", "side", "order", "back", "nodes", "also"];
 
 /// A fault and its moment.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,7 +39,7 @@ fn for_nodes(fields: &mut Table, mut visit: impl FnMut(&str, &mut Value) -> Resu
 
 /// The number of the node that `value` names, if it names no leader.
 fn number(value: &Value) -> Option<usize> {
-    Target::named(value.clone().try_into().ok()?).pop()
+    Target::named(value.clone().try_into().ok()?)
 }
 
 fn to_fault(fields: &Table) -> Result<Fault, String> {
