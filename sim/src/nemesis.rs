@@ -15,7 +15,7 @@ use madsim::{
 use crate::{
     cluster::Cluster,
     env::KillKind,
-    fault::{Drained, Fault, Injected, Network, Site, heal_links, post, skip},
+    fault::{Drained, Fault, Network, Site, heal_links, post, skip},
     plan::{Change, Timed},
     world::{State, World},
 };
@@ -100,10 +100,10 @@ async fn inject(site: Site<World>, timed: Timed) {
     let mut unfinished = Unfinished { site: &site, count_before: Some(count) };
     let injected = match timed.aimed(&site.cluster).await {
         Some(fault) => fault.simulate(&site).await,
-        None => Injected::Skipped(skip::NO_AIM),
+        None => Err(skip::NO_AIM),
     };
     unfinished.count_before = None;
-    if let Injected::Skipped(why) = injected {
+    if let Err(why) = injected {
         site.cluster.record().skip(site.name, why);
     }
 }

@@ -111,11 +111,11 @@ impl<C: Cluster> Orders<C> {
             if record.skips(name) > before.skips(name)
                 && let Some(why) = record.counters().skipped_since(&before, name)
             {
-                return Ok(Injected::Skipped(why));
+                return Ok(Err(why));
             }
             self.cluster.sleep(GLANCE).await;
         }
-        Ok(Injected::Yes)
+        Ok(Ok(()))
     }
 
     /// Ends all faults and the plan, and waits until the cluster is whole.

@@ -5,6 +5,7 @@ pub mod call;
 pub(crate) mod diagnosis;
 pub mod health;
 pub mod login;
+mod poll;
 pub mod probe;
 pub mod verification;
 
@@ -15,6 +16,7 @@ use matrixkv::{
     env::{Platform, within},
 };
 
+pub use self::poll::{retry, wait_until};
 use crate::{
     knobs::{Knobs, redis_address},
     record::Record,

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::config::parse_duration;
 
-use super::{Cluster, diagnosis, login};
+use super::{Cluster, diagnosis, login, retry};
 use crate::{
     check::{
         Invariant,
@@ -138,13 +138,7 @@ pub async fn is_prophet_alive(cluster: &impl Cluster) -> Result<bool, String> {
 
 /// Waits until the cluster is fully replicated, and gives the time. If it is not at `until`, gives the reason.
 pub async fn wait_until_fully_replicated(cluster: &impl Cluster, until: Duration) -> Result<Duration, String> {
-    loop {
-        match is_fully_replicated(cluster).await {
-            Ok(()) => return Ok(cluster.now()),
-            Err(why) if cluster.now() >= until => return Err(why),
-            Err(_) => cluster.sleep(PERIOD).await,
-        }
-    }
+    retry(cluster, until, PERIOD, || is_fully_replicated(cluster)).await.map(|()| cluster.now())
 }
 
 /// The judge of progress: tries `reach` until it succeeds, within [`Cluster::SETTLES_WITHIN`]. Otherwise it reports the

@@ -117,26 +117,23 @@ impl FaultType for SplitAt {
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let key = site.cluster.knobs().key(self.key);
-        if !split(&site.cluster, self.key as u64, &key).await {
-            return Injected::Skipped(skip::REFUSED);
-        }
+        split(&site.cluster, self.key as u64, &key).await.ok_or(skip::REFUSED)?;
         site.report(Duration::ZERO, &format!("an administrator splits a shard at {}", show::text(&key)));
-        Injected::Yes
+        Ok(())
     }
 
     /// A split that was acknowledged has been applied, unless an administrator has merged it since.
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, key) = (&site.cluster, site.cluster.knobs().key(self.key));
-        let injected = self.inject(site).await;
+        self.inject(site).await?;
         let begins_there = |shard: &matrixkv::types::Shard| shard.range.start == key.as_bytes();
         let observer = &world.record().observer;
-        if injected == Injected::Yes
-            && !observer.model().intents.boundaries.may_be(key.as_bytes(), false)
+        if !observer.model().intents.boundaries.may_be(key.as_bytes(), false)
             && !observer.model().shards.iter().any(begins_there)
         {
             world.misleads(format!("a split at {} is acknowledged, and no shard begins there", show::text(&key)));
         }
-        injected
+        Ok(())
     }
 }
 
@@ -187,23 +184,21 @@ impl FaultType for Move {
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let (cluster, group) = (&site.cluster, self.group);
-        let Some(store) = store_of(cluster, self.node).await else { return Injected::Skipped(skip::NO_STORE) };
-        let Some(asked) = running_node(cluster, group) else { return Injected::Skipped("no node runs") };
+        let store = store_of(cluster, self.node).await.ok_or(skip::NO_STORE)?;
+        let asked = running_node(cluster, group).ok_or("no node runs")?;
         let (own, mut all) = (shards_on(cluster, self.node).await, shards_on(cluster, asked).await);
         // A shard that the command fits, if there is one. Otherwise the command must be refused.
         let fits = |shard: &u64| own.contains(shard) != (self.what == MoveKind::Add);
         if all.iter().any(fits) {
             all.retain(fits);
         }
-        let Some(index) = group.checked_rem(all.len() as u64) else { return Injected::Skipped("no shard is known") };
+        let index = group.checked_rem(all.len() as u64).ok_or("no shard is known")?;
         let shard = all[index as usize];
         if self.what == MoveKind::Remove {
             cluster.record().observer.intend(|intents| intents.may_shrink.insert(ShardId(shard)));
         }
         let body = format!("{{\"command\":\"{}\",\"shard\":{shard},\"store\":{store}}}", self.name());
-        if !post(cluster, group, "/operators", body).await {
-            return Injected::Skipped(skip::REFUSED);
-        }
+        post(cluster, group, "/operators", body).await.ok_or(skip::REFUSED)?;
         let (shard, store) = (ShardId(shard), StoreId(store));
         let what = match self.what {
             MoveKind::Leader => format!("an administrator moves the leadership of {shard} to {store}"),
@@ -211,7 +206,7 @@ impl FaultType for Move {
             MoveKind::Remove => format!("an administrator removes the replica of {shard} from {store}"),
         };
         site.report(Duration::ZERO, &what);
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -234,14 +229,14 @@ impl FaultType for Drain {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let Some(store) = store_of(&site.cluster, self.node).await else { return Injected::Skipped(skip::NO_STORE) };
+        let store = store_of(&site.cluster, self.node).await.ok_or(skip::NO_STORE)?;
         let is_done = begin_drain(site, store).await;
         if is_done {
             site.report(self.lasts, &format!("an administrator drains {}", StoreId(store)));
             site.cluster.sleep(self.lasts).await;
         }
         end_drain(site, store).await;
-        if is_done { Injected::Yes } else { Injected::Skipped(skip::REFUSED) }
+        is_done.ok_or(skip::REFUSED)
     }
 }
 

@@ -159,9 +159,7 @@ impl FaultType for AtProbe {
             hit = wait(self.patience * 2, &others, 1, true), if has_others => hit,
         };
         // The Rust client has probes too, and runs on no node.
-        let Some(node) = world.node_on(machine) else {
-            return Injected::Skipped("a client has reached the probe, and no node");
-        };
+        let node = world.node_on(machine).ok_or("a client has reached the probe, and no node")?;
         if situation != self.probe {
             world.record().observer.reporter().fault(
                 world.now(),

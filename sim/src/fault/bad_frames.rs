@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use strum::VariantArray;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, running, skip};
+use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, running};
 use crate::{
     check::Invariant,
     cluster::PATIENCE,
@@ -74,16 +74,14 @@ impl FaultType for BadFrames {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = site.cluster.clone();
-        let Some(node) = running(&world, Target::Node(self.node)) else {
-            return Injected::Skipped(skip::NODE_AWAY);
-        };
+        let node = running(&world, Target::Node(self.node))?;
         site.report(Duration::ZERO, &self.words());
         let sending = site.cluster.watcher().spawn(async move {
             let env = world.env(FIRST_CLIENT + world.knobs().lanes());
             join_all(Breach::VARIANTS.iter().map(|breach| breach.judge(&world, &env, node))).await;
         });
         sending.await.expect("it does not panic");
-        Injected::Yes
+        Ok(())
     }
 }
 

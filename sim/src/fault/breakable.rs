@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::GLANCE;
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, wait_until},
     env::KillKind,
     knobs::Links,
     target::Target,
@@ -68,10 +68,9 @@ impl Breakable for World {
     }
 
     async fn leader_of(&self, key: &str) -> Option<usize> {
-        let observer = &self.record().observer;
-        let shard =
-            observer.model().shards.descriptors().into_iter().find(|shard| shard.range.contains(key.as_bytes()))?;
-        observer.model().leaders().into_iter().find(|(led, _)| *led == shard.id).map(|(_, leader)| leader.node)
+        let model = self.model();
+        let shard = model.shards.descriptors().into_iter().find(|shard| shard.range.contains(key.as_bytes()))?;
+        model.leaders().into_iter().find(|(led, _)| *led == shard.id).map(|(_, leader)| leader.node)
     }
 
     fn change_client_links(&self, change: impl FnOnce(&mut ClientLinks)) -> bool {
@@ -83,10 +82,7 @@ impl Breakable for World {
     }
 
     async fn wait_until_gone(&self, node: usize) {
-        let patience = self.now() + STOPPING_MAX;
-        while self.state(node) == State::Stopping && self.now() < patience {
-            self.sleep(GLANCE).await;
-        }
+        wait_until(self, self.now() + STOPPING_MAX, GLANCE, || self.state(node) != State::Stopping).await;
         if self.kill(node, KillKind::Process).await {
             self.record().count("stops that had to be forced", 1);
         }

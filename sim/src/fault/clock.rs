@@ -48,11 +48,11 @@ impl FaultType for ClockJump {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(node) = site.cluster.resolve(self.node) else { return Injected::Skipped(skip::NO_LEADER) };
-        let Some(clock) = site.cluster.clock(node) else { return Injected::Skipped(skip::NODE_AWAY) };
+        let node = site.cluster.resolve(self.node).ok_or(skip::NO_LEADER)?;
+        let clock = site.cluster.clock(node).ok_or(skip::NODE_AWAY)?;
         clock.jump(self.by);
         site.report(Duration::ZERO, &format!("the clock of node{node} goes {} ahead", show::time(self.by)));
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -163,23 +163,23 @@ impl FaultType for WallClockStep {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         Self::correct_all(world).await;
-        let Some(node) = world.resolve(self.node) else { return Injected::Skipped(skip::NO_LEADER) };
+        let node = world.resolve(self.node).ok_or(skip::NO_LEADER)?;
         if world.fewest_replicas() < 3 {
-            return Injected::Skipped("with fewer than three replicas, a shard has to trust each wall clock");
+            return Err("with fewer than three replicas, a shard has to trust each wall clock");
         }
         world.wall_clock(node).set_error_millis(i64::from(self.seconds) * 1000);
         site.report(Duration::ZERO, &format!("the wall clock of node{node} steps to an error of {} s", self.seconds));
-        Injected::Yes
+        Ok(())
     }
 }
 
 async fn run_wrong(site: &Site<World>, node: Target, millionths: i32, lasts: Duration, how: &str) -> Injected {
     let world = &site.cluster;
-    let Some(node) = world.resolve(node) else { return Injected::Skipped(skip::NO_LEADER) };
-    let Some(clock) = world.clock(node) else { return Injected::Skipped(skip::NODE_AWAY) };
+    let node = world.resolve(node).ok_or(skip::NO_LEADER)?;
+    let clock = world.clock(node).ok_or(skip::NODE_AWAY)?;
     world.set_drift(&clock, millionths);
     site.report(lasts, &format!("the clock of node{node} {how}"));
     world.sleep(lasts).await;
     world.set_drift(&clock, 0);
-    Injected::Yes
+    Ok(())
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{Drawn, FaultType, Injected, Site, pick, skip};
 use crate::{
     check::sums::{JOURNAL, PROPHET, PROPHET_JOURNAL, STORE, VALUES},
-    cluster::{Cluster, probe},
+    cluster::{probe, retry},
     env::KillKind,
     knobs::Knobs,
     target::Target,
@@ -88,15 +88,13 @@ impl FaultType for Damage {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = kill_when_fully_replicated(world, self.node).await else {
-            return Injected::Skipped(skip::NEVER_WHOLE);
-        };
+        let node = kill_when_fully_replicated(world, self.node).await.ok_or(skip::NEVER_WHOLE)?;
         let injected = match at_rest(world, node, self.group, self.what) {
             Ok(Some(shard)) => {
                 site.report(Duration::ZERO, &format!("{} of {shard} on node{node}", self.what));
-                Injected::Yes
+                Ok(())
             }
-            Ok(None) => Injected::Skipped("its node has no such row"),
+            Ok(None) => Err("its node has no such row"),
             Err(error) => sound(node, &error),
         };
         world.restart(node);
@@ -182,15 +180,13 @@ impl FaultType for BitFlip {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = kill_when_fully_replicated(world, self.node).await else {
-            return Injected::Skipped(skip::NEVER_WHOLE);
-        };
+        let node = kill_when_fully_replicated(world, self.node).await.ok_or(skip::NEVER_WHOLE)?;
         let injected = !world.is_spoiled(node) && !world.model().intents.damage.has_rot && self.flip(world, node);
         if injected {
             site.report(Duration::ZERO, &format!("a bit on the disk of node{node} flips, {}", self.part));
         }
         world.restart(node);
-        if injected { Injected::Yes } else { Injected::Skipped("its node is damaged already, or has no such part") }
+        injected.ok_or("its node is damaged already, or has no such part")
     }
 }
 
@@ -231,14 +227,7 @@ async fn kill_when_fully_replicated(world: &World, node: Target) -> Option<usize
 
 /// Whether a moment comes soon in which everything has all its voters.
 pub(super) async fn wait_for_all_voters(world: &World) -> bool {
-    let patience = world.now() + PATIENCE;
-    while !has_all(world).await {
-        if world.now() > patience {
-            return false;
-        }
-        world.sleep(GLANCE).await;
-    }
-    true
+    retry(world, world.now() + PATIENCE, GLANCE, || async { has_all(world).await.ok_or(()) }).await.is_ok()
 }
 
 async fn has_all(world: &World) -> bool {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{Drawn, FaultType, Injected, Site, running, skip};
 use crate::{
     check::Invariant,
-    cluster::Cluster,
+    cluster::{Cluster, wait_until},
     env::{Among, KillKind},
     knobs::{DISK_RESERVE, Knobs},
     show, span,
@@ -46,7 +46,7 @@ impl FaultType for DiskStall {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = running(world, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
+        let node = running(world, self.node)?;
         world.disk(node).stall_for(self.lasts);
         site.report(self.lasts, &format!("no operation of the disk of node{node} ends"));
         world.sleep(self.lasts).await;
@@ -54,7 +54,7 @@ impl FaultType for DiskStall {
         if world.gave_up(node) {
             world.restart(node);
         }
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -85,13 +85,13 @@ impl FaultType for SlowDisk {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, latency) = (&site.cluster, self.latency);
-        let Some(node) = running(world, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
+        let node = running(world, self.node)?;
         world.disk(node).set_latency(latency, latency);
         site.report(self.lasts, &format!("each operation of the disk of node{node} takes {}", show::time(latency)));
         world.sleep(self.lasts).await;
         let (low, high) = world.knobs().disk_latency;
         world.disk(node).set_latency(low, high);
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -151,35 +151,30 @@ impl FaultType for DiskError {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = running(world, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
+        let node = running(world, self.node)?;
         let disk = world.disk(node);
         match self.on {
             Access::Change => disk.arm_error(self.operation),
             Access::Sync => disk.arm_error_among(Among::Syncs, self.operation),
             Access::Read => {
-                if !world.kill(node, KillKind::Process).await {
-                    return Injected::Skipped(skip::NODE_AWAY);
-                }
+                world.kill(node, KillKind::Process).await.ok_or(skip::NODE_AWAY)?;
                 world.restart(node);
                 disk.arm_read_error(self.operation);
             }
         }
-        let patience = world.now() + ERROR_PATIENCE;
-        while world.state(node) == State::Up && world.now() < patience {
-            world.sleep(GLANCE).await;
-        }
+        wait_until(world, world.now() + ERROR_PATIENCE, GLANCE, || world.state(node) != State::Up).await;
         if world.state(node) == State::Up && disk.failed() {
             let message = format!("node{node} keeps running after a disk error");
             world.record().violation(Invariant::Stopped, world.now(), message);
         }
         if world.state(node) != State::Down || !disk.failed() {
             disk.disarm();
-            return Injected::Skipped(skip::DISK_UNUSED);
+            return Err(skip::DISK_UNUSED);
         }
         site.report(self.down, &format!("a {} of the disk of node{node} fails, and the node stops", self.on));
         world.sleep(self.down).await;
         world.restart(node);
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -215,12 +210,12 @@ impl FaultType for DiskFull {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(node) = running(&site.cluster, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
+        let node = running(&site.cluster, self.node)?;
         site.cluster.disk(node).fill_up(self.left);
         site.report(self.lasts, &format!("the disk of node{node} has {} bytes left", self.left));
         site.cluster.sleep(self.lasts).await;
         site.cluster.disk(node).restore_capacity();
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -246,18 +241,17 @@ impl FaultType for FullStart {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         let has_ballast = |node: &usize| world.disk(*node).has_file(BALLAST);
-        let Some(node) = running(world, self.node).filter(has_ballast) else {
-            return Injected::Skipped("its node does not run, or has no ballast file");
-        };
-        if !world.kill(node, KillKind::Process).await {
-            return Injected::Skipped(skip::NODE_AWAY);
-        }
+        let node = running(world, self.node)
+            .ok()
+            .filter(has_ballast)
+            .ok_or("its node does not run, or has no ballast file")?;
+        world.kill(node, KillKind::Process).await.ok_or(skip::NODE_AWAY)?;
         world.disk(node).fill_up(0);
         site.report(self.lasts, &format!("node{node} is killed, and starts again on a disk without a free byte"));
         world.restart(node);
         world.sleep(self.lasts).await;
         world.disk(node).restore_capacity();
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -294,6 +288,6 @@ impl FaultType for Overload {
         world.sleep(self.lasts).await;
         let (low, high) = world.knobs().disk_latency;
         disks.iter().for_each(|disk| disk.set_latency(low, high));
-        Injected::Yes
+        Ok(())
     }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{
-    Drawn, FaultType, GLANCE, Injected, Site,
+    Drawn, FaultType, GLANCE, Injected, Site, SkipReason,
     admin::{begin_drain, drained_successor, end_drain, store_of},
     draw_node,
     power::lose_power_everywhere,
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     check::Invariant,
-    cluster::{Cluster, call::Call, probe},
+    cluster::{Cluster, call::Call, probe, retry, wait_until},
     env::{Image, KillKind},
     knobs::Knobs,
     show, span,
@@ -101,9 +101,7 @@ impl EmptyFolder {
         for node in &nodes {
             stores.extend(store_of(world, *node).await);
         }
-        if !wait_for_survivors(world, &nodes).await {
-            return Injected::Skipped(skip::NO_LOSS);
-        }
+        wait_for_survivors(world, &nodes).await.ok_or(skip::NO_LOSS)?;
         let mut emptied = living_shards(world);
         emptied.retain(|shard| surviving_voters(world, shard, &nodes).is_empty());
         let names = show::list(emptied.iter().map(|shard| shard.id.to_string()));
@@ -123,15 +121,13 @@ impl EmptyFolder {
         // The healing would end this task, and the cluster cannot recover without its administrator.
         Procedure::begin(world, async move |procedure| {
             let world = &procedure.world;
-            let until = world.now() + down;
             // The healing starts the nodes early.
-            while world.now() < until && nodes.iter().any(|node| world.state(*node) == State::Down) {
-                world.sleep(GLANCE).await;
-            }
+            let are_back = || nodes.iter().all(|node| world.state(*node) != State::Down);
+            wait_until(world, world.now() + down, GLANCE, are_back).await;
             nodes.iter().for_each(|node| procedure.world.restart(*node));
             give_up(procedure, &nodes, &stores).await;
         });
-        Injected::Yes
+        Ok(())
     }
 
     async fn start_others(&self, world: &World, others: Vec<usize>) {
@@ -143,8 +139,7 @@ impl EmptyFolder {
 }
 
 fn living_shards(world: &World) -> Vec<Shard> {
-    let observer = &world.record().observer;
-    observer.model().shards.unabsorbed()
+    world.model().shards.unabsorbed()
 }
 
 /// The nodes with a voter of `shard`, other than the `lost` ones.
@@ -229,9 +224,7 @@ impl FaultType for EmptyFolder {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, node) = (&site.cluster, self.node);
-        if !wait_for_a_loss(world).await {
-            return Injected::Skipped(skip::NO_LOSS);
-        }
+        wait_for_a_loss(world).await?;
         if !self.also.is_empty() {
             return self.lose_majorities(site).await;
         }
@@ -239,9 +232,7 @@ impl FaultType for EmptyFolder {
         let member = world.model().shards.prophet_members().remove(&node);
         let drained = store.filter(|_| self.is_drained);
         let is_drained = if let Some(store) = drained { begin_drain(site, store).await } else { false };
-        if !world.kill(node, KillKind::Power).await {
-            return Injected::Skipped(skip::NODE_AWAY);
-        }
+        world.kill(node, KillKind::Power).await.ok_or(skip::NODE_AWAY)?;
         let others = self.stop_others(world).await;
         world.lose_folder(node);
         let beside = if others.is_empty() { "" } else { ", and all others lose power" };
@@ -261,7 +252,7 @@ impl FaultType for EmptyFolder {
             demand_another_member(world, node, member).await;
         }
         demand_another(world, node, store).await;
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -298,35 +289,27 @@ impl OldFolder {
         Some(image)
     }
 
-    /// The node returns with `image` while all others run. False if there is no moment for it.
-    async fn replace_among_others(&self, site: &Site<World>, image: &Image) -> bool {
+    /// The node returns with `image` while all others run.
+    async fn replace_among_others(&self, site: &Site<World>, image: &Image) -> Injected {
         let (world, node) = (&site.cluster, self.node);
         world.sleep(OLD_INCARNATION).await;
-        if !wait_for_a_loss(world).await || !world.kill(node, KillKind::Power).await {
-            return false;
-        }
+        wait_for_a_loss(world).await?;
+        world.kill(node, KillKind::Power).await.ok_or(skip::NO_LOSS)?;
         world.put_back(node, image);
         site.report(self.down, &format!("the disk of node{node} is put back to an old copy"));
         world.sleep(self.down).await;
         world.restart(node);
         world.sleep(CONTACT_MARGIN).await;
-        true
+        Ok(())
     }
 
-    /// The node returns with `image` after an outage, before all others. False if there is no moment for it.
-    async fn replace_in_outage(&self, site: &Site<World>, image: &Image) -> bool {
+    /// The node returns with `image` after an outage, before all others.
+    async fn replace_in_outage(&self, site: &Site<World>, image: &Image) -> Injected {
         let (world, node) = (&site.cluster, self.node);
         let mut others: Vec<_> = (0..world.knobs().nodes).filter(|other| *other != node).collect();
-        let until = world.now() + SAVED_WITHIN;
-        while !others.iter().all(|other| world.model().folders.knows_incarnation(*other, node)) {
-            if world.now() > until {
-                return false;
-            }
-            world.sleep(GLANCE * 50).await;
-        }
-        if others.is_empty() || !wait_for_a_loss(world).await {
-            return false;
-        }
+        let is_known = || others.iter().all(|other| world.model().folders.knows_incarnation(*other, node));
+        wait_until(world, world.now() + SAVED_WITHIN, GLANCE * 50, is_known).await.ok_or(skip::NO_LOSS)?;
+        wait_for_a_loss(world).await?;
         let first = self.ahead.as_millis() as usize % others.len();
         others.rotate_left(first);
         let lasts = BEHIND + self.ahead + BESIDE_COPY + self.down * others.len() as u32;
@@ -348,7 +331,7 @@ impl OldFolder {
         }
         world.intend(|intents| intents.has_only_copy_and_witness = false);
         world.record().count("old copies that started first", 1);
-        true
+        Ok(())
     }
 }
 
@@ -383,16 +366,11 @@ impl FaultType for OldFolder {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, node) = (&site.cluster, self.node);
-        if !wait_for_a_loss(world).await {
-            return Injected::Skipped(skip::NO_LOSS);
-        }
-        let Some(image) = self.copy(world).await else { return Injected::Skipped(skip::NODE_AWAY) };
-        let is_replaced = match self.ahead {
-            Duration::ZERO => self.replace_among_others(site, &image).await,
-            _ => self.replace_in_outage(site, &image).await,
-        };
-        if !is_replaced {
-            return Injected::Skipped(skip::NO_LOSS);
+        wait_for_a_loss(world).await?;
+        let image = self.copy(world).await.ok_or(skip::NODE_AWAY)?;
+        match self.ahead {
+            Duration::ZERO => self.replace_among_others(site, &image).await?,
+            _ => self.replace_in_outage(site, &image).await?,
         }
         demand_silence(world, node).await;
         // A copy must be refused each time that it starts.
@@ -402,7 +380,7 @@ impl FaultType for OldFolder {
         world.sleep(CONTACT_MARGIN).await;
         demand_silence(world, node).await;
         world.take_away(node);
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -416,20 +394,13 @@ async fn is_ready_for_a_loss(world: &World) -> bool {
 }
 
 /// Waits for a moment in which everything has all its voters, and nothing is missing of a folder that was lost before.
-/// False if there is none.
-async fn wait_for_a_loss(world: &World) -> bool {
-    let patience = world.now() + EMPTY_PATIENCE;
-    loop {
+async fn wait_for_a_loss(world: &World) -> Result<(), SkipReason> {
+    retry(world, world.now() + EMPTY_PATIENCE, GLANCE * 50, || async {
         let all_up = world.nodes_in(State::Up).len() == world.knobs().nodes;
         let is_ready = all_up && world.may_lose_a_folder() && is_ready_for_a_loss(world).await;
-        if is_ready && probe::is_prophet_alive(world).await == Ok(true) {
-            return true;
-        }
-        if world.now() > patience {
-            return false;
-        }
-        world.sleep(GLANCE * 50).await;
-    }
+        (is_ready && probe::is_prophet_alive(world).await == Ok(true)).ok_or(skip::NO_LOSS)
+    })
+    .await
 }
 
 /// A member of Prophet that forgot its votes is another replica. It must come to be one.

@@ -196,7 +196,7 @@ impl FaultType for InnerCalls {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         site.report(self.lasts, &self.words());
         self.clone().inflict(site.cluster.clone()).await;
-        Injected::Yes
+        Ok(())
     }
 }
 

@@ -80,16 +80,14 @@ impl FaultType for BadLinks {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        if !site.cluster.can_have(&self.links) {
-            return Injected::Skipped(skip::LINKS);
-        }
+        site.cluster.can_have(&self.links).ok_or(skip::LINKS)?;
         site.report(self.lasts, &self.words());
         site.network.harm().links.insert(site.number, self.links);
         site.apply_links();
         site.cluster.sleep(self.lasts).await;
         site.network.harm().links.remove(&site.number);
         site.apply_links();
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -126,16 +124,14 @@ impl FaultType for BadLink {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        if !site.cluster.can_have(&self.links) {
-            return Injected::Skipped(skip::LINKS);
-        }
+        site.cluster.can_have(&self.links).ok_or(skip::LINKS)?;
         site.report(self.lasts, &format!("the link {}", self.words()));
         site.network.harm().single.insert(site.number, ((self.from, self.to), self.links));
         site.apply_links();
         site.cluster.sleep(self.lasts).await;
         site.network.harm().single.remove(&site.number);
         site.apply_links();
-        Injected::Yes
+        Ok(())
     }
 }
 

@@ -81,21 +81,15 @@ impl FaultType for MergeAt {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let Some(key) = choose_boundary(&site.cluster, self.group).await else {
-            return Injected::Skipped(skip::NO_BOUNDARY);
-        };
-        if !merge(&site.cluster, self.group, &key).await {
-            return Injected::Skipped(skip::REFUSED);
-        }
+        let key = choose_boundary(&site.cluster, self.group).await.ok_or(skip::NO_BOUNDARY)?;
+        merge(&site.cluster, self.group, &key).await.ok_or(skip::REFUSED)?;
         report(site, &key);
-        Injected::Yes
+        Ok(())
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(key) = choose_boundary(&site.cluster, self.group).await else {
-            return Injected::Skipped(skip::NO_BOUNDARY);
-        };
-        if merge_and_judge(site, self.group, &key).await { Injected::Yes } else { Injected::Skipped(skip::REFUSED) }
+        let key = choose_boundary(&site.cluster, self.group).await.ok_or(skip::NO_BOUNDARY)?;
+        merge_and_judge(site, self.group, &key).await.ok_or(skip::REFUSED)
     }
 }
 
@@ -139,7 +133,7 @@ impl FaultType for MergeAndSplit {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(key) = choose_boundary(world, self.group).await else { return Injected::Skipped(skip::NO_BOUNDARY) };
+        let key = choose_boundary(world, self.group).await.ok_or(skip::NO_BOUNDARY)?;
         let until = world.now() + self.lasts() * 2;
         let pause = async {
             world.sleep(self.delay).await;

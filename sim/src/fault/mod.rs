@@ -131,7 +131,7 @@ pub trait FaultType: Serialize + Sized + Sync {
 
     /// Injects the fault into any cluster.
     fn inject<C: Breakable>(&self, _site: &Site<C>) -> impl Future<Output = Injected> + Send {
-        async { Injected::Skipped("it exists only in simulations") }
+        async { Err("it exists only in simulations") }
     }
 
     /// Injects the fault into the simulated world.
@@ -140,14 +140,11 @@ pub trait FaultType: Serialize + Sized + Sync {
     }
 }
 
-/// Whether a fault found something to harm.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Injected {
-    /// It did.
-    Yes,
-    /// It did not, for this reason, which a report prints after "since".
-    Skipped(&'static str),
-}
+/// Why a fault found nothing to harm. A report prints it after "since".
+pub type SkipReason = &'static str;
+
+/// Whether a fault was injected, or why it was skipped.
+pub type Injected = Result<(), SkipReason>;
 
 /// The place of a fault.
 #[derive(Clone)]
@@ -172,8 +169,8 @@ impl<C: Cluster> Site<C> {
 }
 
 /// The node that is meant, if it runs.
-fn running(world: &World, node: Target) -> Option<usize> {
-    world.resolve(node).filter(|node| world.state(*node) == State::Up)
+fn running(world: &World, node: Target) -> Result<usize, SkipReason> {
+    world.resolve(node).filter(|node| world.state(*node) == State::Up).ok_or(skip::NODE_AWAY)
 }
 
 /// The parts of most faults.

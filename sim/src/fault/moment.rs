@@ -72,7 +72,7 @@ impl Harm {
             Harm::Rush => {
                 site.cluster.burst(RUSH_REQUESTS);
                 site.report(Duration::ZERO, &format!("all clients ask at once, beside node{number}"));
-                Injected::Yes
+                Ok(())
             }
         }
     }
@@ -195,13 +195,9 @@ impl FaultType for AtMoment {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(number) = site.cluster.record().observer.triggers().next_moment(self.moment).await else {
-            return Injected::Skipped(skip::NO_MOMENT);
-        };
+        let number = site.cluster.record().observer.triggers().next_moment(self.moment).await.ok_or(skip::NO_MOMENT)?;
         pause(self.delay).await;
-        let Some(number) = site.cluster.resolve(self.victim.unwrap_or(Target::Node(number))) else {
-            return Injected::Skipped(skip::NO_LEADER);
-        };
+        let number = site.cluster.resolve(self.victim.unwrap_or(Target::Node(number))).ok_or(skip::NO_LEADER)?;
         self.harm.inflict(site, number, self.lasts).await
     }
 }
@@ -232,13 +228,11 @@ impl FaultType for Rush {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(node) = site.cluster.record().observer.triggers().next_moment(self.moment).await else {
-            return Injected::Skipped(skip::NO_MOMENT);
-        };
+        let node = site.cluster.record().observer.triggers().next_moment(self.moment).await.ok_or(skip::NO_MOMENT)?;
         pause(self.delay).await;
         site.cluster.rush();
         site.report(Duration::ZERO, &format!("all clients ask at once, {} on node{node}", self.words()));
-        Injected::Yes
+        Ok(())
     }
 }
 

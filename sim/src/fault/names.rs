@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, Injected, Site, draw_lasting, pick, skip};
+use super::{Drawn, FaultType, Injected, Site, draw_lasting, pick, running};
 use crate::{
     cluster::Cluster,
     env::{KillKind, NameTrouble},
@@ -82,7 +82,7 @@ impl FaultType for BadNames {
         restart(world, &self.nodes).await;
         world.sleep(self.lasts).await;
         world.net().mend_names(site.number);
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -112,14 +112,14 @@ impl FaultType for WrongAddress {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = super::running(world, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
+        let node = running(world, self.node)?;
         site.report(self.lasts, &format!("node{node} restarts with a wrong {}", self.address.key()));
         world.advertise_wrongly(node, Some(self.address));
         restart(world, &[node]).await;
         world.sleep(self.lasts).await;
         world.advertise_wrongly(node, None);
         restart(world, &[node]).await;
-        Injected::Yes
+        Ok(())
     }
 }
 

@@ -60,7 +60,7 @@ impl<C: Breakable> Site<C> {
         self.cut(directions);
         self.cluster.sleep(lasts).await;
         self.mend(directions);
-        Injected::Yes
+        Ok(())
     }
 
     async fn cut_sides(&self, a: &[usize], b: &[usize], lasts: Duration) -> Injected {
@@ -92,7 +92,7 @@ impl<C: Breakable> Site<C> {
             self.cluster.reset(*other, node).await;
         }
         self.mend(&directions);
-        Injected::Yes
+        Ok(())
     }
 
     /// All directions from and to a node.
@@ -174,7 +174,7 @@ impl FaultType for CutLink {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped(skip::NO_LEADER) };
+        let node = site.cluster.resolve(self.node).await.ok_or(skip::NO_LEADER)?;
         let other = (self.other + usize::from(self.other == node)) % site.cluster.knobs().nodes;
         site.cut_sides(&[node], &[other], self.lasts).await
     }
@@ -238,7 +238,7 @@ impl FaultType for Isolate {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped(skip::NO_LEADER) };
+        let node = site.cluster.resolve(self.node).await.ok_or(skip::NO_LEADER)?;
         site.cut_sides(&[node], &site.others(&[node]), self.lasts).await
     }
 }
@@ -305,15 +305,13 @@ impl FaultType for Reset {
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let observer = &site.cluster.record().observer;
         let before = observer.model().leaders();
-        if !site.cluster.reset(self.a, self.b).await {
-            return Injected::Skipped("it needs two different nodes that run");
-        }
+        site.cluster.reset(self.a, self.b).await.ok_or("it needs two different nodes that run")?;
         site.report(Duration::ZERO, &format!("the connections between node{} and node{} break", self.a, self.b));
         site.cluster.sleep(site.cluster.knobs().election_timeout() * 2).await;
         let after: BTreeMap<_, _> = observer.model().leaders().into_iter().collect();
         let lost = before.iter().filter(|(shard, leader)| after.get(shard) != Some(leader)).count();
         site.cluster.record().count("leaders that changed after a reset", lost as u64);
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -370,7 +368,7 @@ impl FaultType for Swizzle {
             site.mend(&site.around(*node));
             site.cluster.sleep(self.every).await;
         }
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -426,6 +424,6 @@ impl FaultType for Flapping {
             site.mend(&both);
             cluster.sleep(self.every).await;
         }
-        Injected::Yes
+        Ok(())
     }
 }

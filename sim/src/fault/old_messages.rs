@@ -5,7 +5,7 @@ use std::time::Duration;
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{Drawn, FaultType, Injected, Site, draw_span, pick, running, skip};
+use super::{Drawn, FaultType, Injected, Site, draw_span, pick, running};
 use crate::{cluster::Cluster, knobs::Knobs, show, span, target::Target, world::World};
 
 /// How often old messages arrive in one fault.
@@ -79,7 +79,7 @@ impl FaultType for OldMessages {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = running(world, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
+        let node = running(world, self.node)?;
         site.report(self.lasts(), &self.at(&format!("node{node}")));
         if !self.holds.is_zero() {
             world.net().hold(node, self.share);
@@ -91,7 +91,7 @@ impl FaultType for OldMessages {
         site.cut(&cuts);
         self.deliver(world, node).await;
         site.mend(&cuts);
-        Injected::Yes
+        Ok(())
     }
 }
 

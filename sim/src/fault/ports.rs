@@ -46,7 +46,7 @@ impl FaultType for NewPorts {
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         if probe::has_all_members(world).await.is_err() {
-            return Injected::Skipped("Prophet lacks a member");
+            return Err("Prophet lacks a member");
         }
         let nodes: Vec<usize> = match self.node {
             Some(node) => world.resolve(node).into_iter().collect(),
@@ -54,12 +54,12 @@ impl FaultType for NewPorts {
         };
         let killed: Vec<_> = nodes.iter().copied().filter(|node| world.end(*node, KillKind::Process)).collect();
         if killed.is_empty() {
-            return Injected::Skipped(skip::NODE_AWAY);
+            return Err(skip::NODE_AWAY);
         }
         nodes.into_iter().for_each(|node| world.change_ports(node));
         site.report(self.down, &format!("{}: killed, and started again at other ports", show::nodes(&killed)));
         world.sleep(self.down).await;
         killed.into_iter().for_each(|node| world.restart(node));
-        Injected::Yes
+        Ok(())
     }
 }

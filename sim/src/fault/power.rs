@@ -39,15 +39,13 @@ impl FaultType for PowerLoss {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(node) = world.resolve(self.node) else { return Injected::Skipped(skip::NO_LEADER) };
-        if !world.kill(node, KillKind::Power).await {
-            return Injected::Skipped(skip::NODE_AWAY);
-        }
+        let node = world.resolve(self.node).ok_or(skip::NO_LEADER)?;
+        world.kill(node, KillKind::Power).await.ok_or(skip::NODE_AWAY)?;
         world.lose_power(node);
         site.report(self.down, &format!("node{node} loses power"));
         world.sleep(self.down).await;
         world.restart(node);
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -79,7 +77,7 @@ impl FaultType for PowerLossAll {
         let (world, down) = (&site.cluster, &self.down);
         let nodes = lose_power_everywhere(world).await;
         if nodes.is_empty() {
-            return Injected::Skipped(skip::NODE_AWAY);
+            return Err(skip::NODE_AWAY);
         }
         let lasts = nodes.iter().map(|node| down[*node]).max().unwrap_or_default();
         site.report(lasts, &format!("{} lose power", show::nodes(&nodes)));
@@ -89,7 +87,7 @@ impl FaultType for PowerLossAll {
             world.sleep_until(at).await;
             world.restart(node);
         }
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -129,7 +127,7 @@ impl FaultType for ArmedCrash {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(node) = running(&site.cluster, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
+        let node = running(&site.cluster, self.node)?;
         site.cluster.disk(node).arm_crash(self.operation);
         crash_as_armed(site, node, &format!("node{node} loses power inside a disk operation"), self.down).await
     }
@@ -160,7 +158,7 @@ impl FaultType for CheckpointCrash {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(node) = running(&site.cluster, self.node) else { return Injected::Skipped(skip::NODE_AWAY) };
+        let node = running(&site.cluster, self.node)?;
         site.cluster.disk(node).arm_crash_among(Among::Files(".redb"), self.operation);
         crash_as_armed(site, node, &format!("node{node} loses power inside a checkpoint"), self.down).await
     }
@@ -174,7 +172,7 @@ async fn crash_as_armed(site: &Site<World>, node: usize, what: &str, down: Durat
     while !disk.crashed() {
         if world.state(node) != State::Up || world.now() > patience + ARMED_MAX {
             disk.disarm();
-            return Injected::Skipped(skip::DISK_UNUSED);
+            return Err(skip::DISK_UNUSED);
         }
         if world.now() > patience {
             disk.hasten_crash();
@@ -185,5 +183,5 @@ async fn crash_as_armed(site: &Site<World>, node: usize, what: &str, down: Durat
     site.report(down, what);
     world.sleep(down).await;
     world.restart(node);
-    Injected::Yes
+    Ok(())
 }

@@ -31,14 +31,12 @@ impl FaultType for Restart {
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         let cluster = &site.cluster;
-        let Some(node) = cluster.resolve(self.node).await.filter(|node| cluster.ask_to_stop(*node)) else {
-            return Injected::Skipped(skip::NODE_AWAY);
-        };
+        let node = cluster.resolve(self.node).await.filter(|node| cluster.ask_to_stop(*node)).ok_or(skip::NODE_AWAY)?;
         site.report(self.down, &format!("node{node} is stopped, and started again"));
         cluster.wait_until_gone(node).await;
         cluster.sleep(self.down).await;
         cluster.restart(node);
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -65,14 +63,12 @@ impl FaultType for Kill {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped(skip::NO_LEADER) };
-        if !site.cluster.kill(node).await {
-            return Injected::Skipped(skip::NODE_AWAY);
-        }
+        let node = site.cluster.resolve(self.node).await.ok_or(skip::NO_LEADER)?;
+        site.cluster.kill(node).await.ok_or(skip::NODE_AWAY)?;
         site.report(self.down, &format!("node{node} is killed"));
         site.cluster.sleep(self.down).await;
         site.cluster.restart(node);
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -104,12 +100,12 @@ impl FaultType for KillLoop {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped(skip::NO_LEADER) };
-        let mut injected = Injected::Skipped(skip::NODE_AWAY);
+        let node = site.cluster.resolve(self.node).await.ok_or(skip::NO_LEADER)?;
+        let mut injected = Err(skip::NODE_AWAY);
         for uptime in &self.lives {
             if site.cluster.kill(node).await {
                 site.report(LOOP_DOWN, &format!("node{node} is killed"));
-                injected = Injected::Yes;
+                injected = Ok(());
                 site.cluster.sleep(LOOP_DOWN).await;
                 site.cluster.restart(node);
             }
@@ -140,11 +136,11 @@ impl FaultType for Pause {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        let Some(node) = site.cluster.resolve(self.node).await else { return Injected::Skipped(skip::NO_LEADER) };
-        let Some(incarnation) = site.cluster.pause(node) else { return Injected::Skipped(skip::NODE_AWAY) };
+        let node = site.cluster.resolve(self.node).await.ok_or(skip::NO_LEADER)?;
+        let incarnation = site.cluster.pause(node).ok_or(skip::NODE_AWAY)?;
         site.report(self.lasts, &format!("node{node} stands still"));
         site.cluster.sleep(self.lasts).await;
         site.cluster.resume(node, incarnation);
-        Injected::Yes
+        Ok(())
     }
 }

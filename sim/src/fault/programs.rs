@@ -73,13 +73,13 @@ impl FaultType for LostAnswers {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        if !site.cluster.change_client_links(|links| _ = links.losses.insert(site.number, self.share)) {
-            return Injected::Skipped(skip::NO_PROGRAM);
-        }
+        site.cluster
+            .change_client_links(|links| _ = links.losses.insert(site.number, self.share))
+            .ok_or(skip::NO_PROGRAM)?;
         site.report(self.lasts, &self.words());
         site.cluster.sleep(self.lasts).await;
         site.cluster.change_client_links(|links| _ = links.losses.remove(&site.number));
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -105,13 +105,11 @@ impl FaultType for CutClients {
     }
 
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
-        if !site.cluster.change_client_links(|links| _ = links.cuts.insert(site.number)) {
-            return Injected::Skipped(skip::NO_PROGRAM);
-        }
+        site.cluster.change_client_links(|links| _ = links.cuts.insert(site.number)).ok_or(skip::NO_PROGRAM)?;
         site.report(self.lasts, &self.words());
         site.cluster.sleep(self.lasts).await;
         site.cluster.change_client_links(|links| _ = links.cuts.remove(&site.number));
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -140,13 +138,12 @@ impl FaultType for CrashMachine {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(machine) = world.pick_machine(self.machine).filter(|machine| world.crash_machine(*machine)) else {
-            return Injected::Skipped(skip::NO_MACHINE);
-        };
+        let machine =
+            world.pick_machine(self.machine).filter(|machine| world.crash_machine(*machine)).ok_or(skip::NO_MACHINE)?;
         site.report(self.down, &world.machine_name(machine));
         madsim::time::sleep(self.down).await;
         world.restart_machine(machine);
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -175,12 +172,11 @@ impl FaultType for PauseMachine {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        let Some(machine) = world.pick_machine(self.machine).filter(|machine| world.pause_machine(*machine)) else {
-            return Injected::Skipped(skip::NO_MACHINE);
-        };
+        let machine =
+            world.pick_machine(self.machine).filter(|machine| world.pause_machine(*machine)).ok_or(skip::NO_MACHINE)?;
         site.report(self.lasts, &world.machine_name(machine));
         madsim::time::sleep(self.lasts).await;
         world.resume_machine(machine);
-        Injected::Yes
+        Ok(())
     }
 }

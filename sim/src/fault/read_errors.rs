@@ -80,11 +80,11 @@ impl FaultType for ReadErrors {
             armed.push(world.disk(node));
         }
         if armed.is_empty() {
-            return Injected::Skipped("none of its nodes runs and can bear read errors");
+            return Err("none of its nodes runs and can bear read errors");
         }
         site.report(WAIT, &format!("reads fail, {}", self.words()));
         world.sleep(WAIT).await;
         armed.iter().for_each(|disk| disk.arm_passing_read_errors(0, 0));
-        Injected::Yes
+        Ok(())
     }
 }

@@ -64,13 +64,11 @@ impl FaultType for RemoveVoter {
         let (world, group) = (&site.cluster, self.group as usize);
         let dead = group % world.knobs().nodes;
         let is_whole = wait_for_all_voters(world).await;
-        let Some(store) = store_of(world, dead).await.map(StoreId) else { return Injected::Skipped(skip::NO_STORE) };
+        let store = store_of(world, dead).await.map(StoreId).ok_or(skip::NO_STORE)?;
         let mut shards = world.model().shards.descriptors();
         shards.retain(|shard| shard.peers.len() == 3 && shard.voters().count() == 3 && shard.peer_on(store).is_some());
         if !is_whole || shards.is_empty() || world.agenda().procedure.is_some() {
-            return Injected::Skipped(
-                "it needs a whole cluster with a shard of three voters, and no other procedure under way",
-            );
+            return Err("it needs a whole cluster with a shard of three voters, and no other procedure under way");
         }
         let shard = shards.swap_remove(group % shards.len());
         let leaving = shard.voters().filter(|peer| peer.store != store).nth(group / 8 % 2).expect("two are left").store;
@@ -97,7 +95,7 @@ impl FaultType for RemoveVoter {
             }
             world.restart(dead);
         });
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -131,7 +129,7 @@ impl FaultType for RemoveMember {
         let world = &site.cluster;
         Procedure::wait_for_turn(world).await;
         let node = world.resolve(self.node).filter(|node| world.model().intents.members.contains(node));
-        let Some(node) = node else { return Injected::Skipped("its node is no member of Prophet") };
+        let node = node.ok_or("its node is no member of Prophet")?;
         site.report(Duration::ZERO, &format!("an administrator removes node{node} from Prophet"));
         let is_rash = self.is_rash;
         Procedure::begin(world, async move |mut procedure| {
@@ -144,7 +142,7 @@ impl FaultType for RemoveMember {
                 procedure.remove_member(node, member).await;
             }
         });
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -182,11 +180,11 @@ impl FaultType for RemoveStore {
         Procedure::wait_for_turn(world).await;
         let is_only_member = world.model().intents.members.iter().eq([&node]);
         if is_only_member || world.knobs().replicas >= world.knobs().nodes {
-            return Injected::Skipped("the cluster cannot spare that store");
+            return Err("the cluster cannot spare that store");
         }
         site.report(Duration::ZERO, &format!("an administrator takes node{node} out, and brings it back empty"));
         Procedure::begin(world, async move |mut procedure| procedure.take_out(node, down, is_rash).await);
-        Injected::Yes
+        Ok(())
     }
 }
 

@@ -59,11 +59,11 @@ impl FaultType for BitRot {
         let world = &site.cluster;
         // The first replicas of a cluster have no peers yet.
         if !world.model().intents.damage.has_rot && !wait_for_all_voters(world).await {
-            return Injected::Skipped(skip::NEVER_WHOLE);
+            return Err(skip::NEVER_WHOLE);
         }
         let (nodes, until) = (world.knobs().nodes, world.now() + self.lasts);
         let mut rng = seeded_rng(world.knobs().seed ^ site.number as u64, "bit-rot");
-        let mut injected = Injected::Skipped("no long value was hit");
+        let mut injected = Err("no long value was hit");
         let mut were_alone = Vec::new();
         while world.now() < until {
             let mut spared = replicas_alone(world);
@@ -79,7 +79,7 @@ impl FaultType for BitRot {
                     if !rng.chance(chance) {
                         continue;
                     }
-                    if std::mem::replace(&mut injected, Injected::Yes) != Injected::Yes {
+                    if std::mem::replace(&mut injected, Ok(())).is_err() {
                         site.report(until - world.now(), "bits flip in the long values of all nodes");
                     }
                     world.rot(node, if rng.chance(IN_HEAD) { head } else { value });

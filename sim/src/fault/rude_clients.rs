@@ -12,7 +12,7 @@ use matrixkv::{
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::{Drawn, FaultType, Injected, Site, draw_node, running, skip};
+use super::{Drawn, FaultType, Injected, Site, draw_node, running};
 use crate::{
     check::Invariant,
     cluster::Cluster,
@@ -49,12 +49,10 @@ impl FaultType for RudeClients {
     }
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
-        let Some(node) = running(&site.cluster, Target::Node(self.node)) else {
-            return Injected::Skipped(skip::NODE_AWAY);
-        };
+        let node = running(&site.cluster, Target::Node(self.node))?;
         site.report(Duration::ZERO, &self.words());
         self.visit(&site.cluster, node).await;
-        Injected::Yes
+        Ok(())
     }
 }
 

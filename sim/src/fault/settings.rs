@@ -136,9 +136,9 @@ impl FaultType for Configure {
                     world.misleads(format!("{why}: node{node} answers GET /config with {shown}"));
                 }
             }
-            return Injected::Yes;
+            return Ok(());
         }
-        Injected::Skipped(skip::REFUSED)
+        Err(skip::REFUSED)
     }
 }
 

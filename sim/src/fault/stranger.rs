@@ -94,15 +94,15 @@ impl Stranger {
         let (world, node) = (&site.cluster, self.node);
         let (own, incarnation) = (FIRST_CLIENT + world.knobs().lanes(), world.incarnation(node));
         let env = world.env(own);
-        let Some(stream) = self.enter(site, &env).await else { return Injected::Skipped(skip::NODE_AWAY) };
+        let stream = self.enter(site, &env).await.ok_or(skip::NODE_AWAY)?;
         if self.who == Who::HalfFrame {
             // As long as it is open: a stream that was closed ends in an orderly way.
             world.net().reset(own, node);
-            return Injected::Yes;
+            return Ok(());
         }
         // Another incarnation may have lost its folder, and is in no cluster.
         self.listen(site, &env, stream, || world.incarnation(node) == incarnation).await;
-        Injected::Yes
+        Ok(())
     }
 }
 
@@ -120,22 +120,22 @@ impl FaultType for Stranger {
     /// The node is in its cluster, and stays in it: processes lose no folder.
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         if probe::get(&site.cluster, self.node, "/ready").await.is_err() {
-            return Injected::Skipped(skip::NOT_READY);
+            return Err(skip::NOT_READY);
         }
         let env = site.cluster.client_env(0);
-        let Some(stream) = self.enter(site, &env).await else { return Injected::Skipped(skip::NODE_AWAY) };
+        let stream = self.enter(site, &env).await.ok_or(skip::NODE_AWAY)?;
         // Half a frame is all that comes: the stream ends here.
         if self.who != Who::HalfFrame {
             self.listen(site, &env, stream, || true).await;
         }
-        Injected::Yes
+        Ok(())
     }
 
     /// A node that is in no cluster yet may talk to any.
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         if probe::get(world, self.node, "/ready").await.is_err() {
-            return Injected::Skipped(skip::NOT_READY);
+            return Err(skip::NOT_READY);
         }
         // It judges by itself: this task may be aborted before it ends.
         let (stranger, site) = (self.clone(), site.clone());

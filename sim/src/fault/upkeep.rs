@@ -62,7 +62,7 @@ impl FaultType for Upkeep {
         let (world, upkeep) = (&site.cluster, self.clone());
         Procedure::wait_for_turn(world).await;
         if world.fewest_replicas() < 3 {
-            return Injected::Skipped("it needs three replicas of each shard");
+            return Err("it needs three replicas of each shard");
         }
         let what = if self.replaces_disks { "replaces the disks of" } else { "restarts" };
         site.report(Duration::ZERO, &format!("an administrator {what} {}, one after the other", self.words()));
@@ -80,7 +80,7 @@ impl FaultType for Upkeep {
                 }
             }
         });
-        Injected::Yes
+        Ok(())
     }
 }
 

@@ -5,7 +5,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use matrixkv::{client::Client, env::Env};
 
 use super::env::{Shared, TestEnv};
-use crate::{fault::Injected, orders::Orders, world::World};
+use crate::{orders::Orders, world::World};
 
 /// The pause between two looks at a machine whose end is awaited.
 const GLANCE: Duration = Duration::from_millis(20);
@@ -109,7 +109,7 @@ impl Sim {
     /// If there is no such fault.
     pub async fn inject(&self, fault: &str) -> bool {
         let injected = async { self.orders.inject(Orders::<World>::parse(fault)?).await };
-        injected.await.unwrap_or_else(|why| panic!("cannot inject `{fault}`: {why}")) == Injected::Yes
+        injected.await.unwrap_or_else(|why| panic!("cannot inject `{fault}`: {why}")).is_ok()
     }
 
     /// Whether the time of the drawn or planned faults is over. The cluster may still be electing and catching up.

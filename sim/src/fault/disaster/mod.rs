@@ -152,7 +152,7 @@ impl FaultType for LoseMajority {
         let world = &site.cluster;
         // A run has one witness, and so one disaster.
         if std::mem::replace(&mut world.agenda().has_disaster, true) {
-            return Injected::Skipped("a run has only one disaster");
+            return Err("a run has only one disaster");
         }
         let mut disaster = Disaster::prepare(world).await;
         let LoseMajority { pick, down, .. } = *self;
@@ -166,7 +166,7 @@ impl FaultType for LoseMajority {
                 disaster.play_absence(&mut procedure, &absence, down, pick).await;
                 disaster.finish(&mut procedure, pick).await;
             });
-            return Injected::Yes;
+            return Ok(());
         }
         let (lost, behind) = match disaster.try_special(self).await {
             Some(special) => special,
@@ -186,7 +186,7 @@ impl FaultType for LoseMajority {
             behind.inspect(|node| procedure.world.net().set_bandwidth(*node, None));
             disaster.finish(&mut procedure, pick).await;
         });
-        Injected::Yes
+        Ok(())
     }
 }
 

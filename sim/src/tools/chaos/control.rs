@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 
 use super::{cluster::ProcessCluster, front};
-use crate::{cluster::Cluster, fault::Injected, orders::Orders};
+use crate::{cluster::Cluster, orders::Orders};
 
 /// Bytes of the longest order.
 const BODY_BYTES_MAX: usize = 16 << 10;
@@ -66,8 +66,8 @@ async fn obey(orders: &Orders<ProcessCluster>, request: Request<Incoming>) -> Re
     }
     match (head.method.as_str(), path) {
         ("POST", "/fault") => match orders.inject(read_fault(&body).map_err(|why| (400, why))?).await {
-            Ok(Injected::Yes) => Ok(json!({ "injected": true })),
-            Ok(Injected::Skipped(why)) => Err((409, format!("the fault is skipped, since {why}"))),
+            Ok(Ok(())) => Ok(json!({ "injected": true })),
+            Ok(Err(why)) => Err((409, format!("the fault is skipped, since {why}"))),
             Err(why) => Err((400, why)),
         },
         ("POST", "/heal") => orders.heal().await.map(|()| json!({ "healed": true })).map_err(|why| (500, why)),

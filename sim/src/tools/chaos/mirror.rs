@@ -17,7 +17,11 @@ use serde_json::json;
 use tokio::task::JoinHandle;
 
 use super::{cluster::ProcessCluster, lock};
-use crate::{check::Invariant, cluster::Cluster, knobs::seeded_rng};
+use crate::{
+    check::Invariant,
+    cluster::{Cluster, retry},
+    knobs::seeded_rng,
+};
 
 const PREFIX: &str = "mirror/";
 const KEYS: u64 = 60;
@@ -135,23 +139,18 @@ impl Mirror {
             if !lock(state).has_begun {
                 return;
             }
-            self.programs.demand(async || self.programs.reshape(path, &format!("{key}{end}")).await).await;
+            let boundary = format!("{key}{end}");
+            self.programs.demand(|| self.programs.reshape(path, &boundary)).await;
             self.programs.write_some(&mut rng).await;
         }
     }
 
     /// Writes once more, and demands that the mirror comes to equal the cluster.
     pub async fn judge(self) {
-        let Programs { cluster, state, .. } = &self.programs;
-        let refusal = lock(state).refusal.clone();
-        // `--server` may name a release without watches.
-        if matches!(&refusal, Some(Failure::Invalid(why)) if why.ends_with("(status 404)")) {
-            cluster.record().count("skipped mirror", 1);
-        } else {
-            self.programs.write_some(&mut seeded_rng(cluster.seed(), "last writes of the mirror")).await;
-            cluster.sleep(TTL_MAX).await;
-            self.programs.demand(async || self.programs.compare().await).await;
-        }
+        let cluster = &self.programs.cluster;
+        self.programs.write_some(&mut seeded_rng(cluster.seed(), "last writes of the mirror")).await;
+        cluster.sleep(TTL_MAX).await;
+        self.programs.demand(|| self.programs.compare()).await;
         self.watcher.abort();
     }
 }
@@ -276,13 +275,9 @@ impl Programs {
     }
 
     /// Repeats `step` until it succeeds. It is a violation if it does not in time.
-    async fn demand(&self, step: impl AsyncFn() -> Result<(), String>) {
-        let deadline = self.cluster.now() + PATIENCE;
-        while let Err(why) = step().await {
-            if self.cluster.now() >= deadline {
-                return self.fail(&why);
-            }
-            self.cluster.sleep(RETRY_PAUSE).await;
+    async fn demand<F: Future<Output = Result<(), String>>>(&self, step: impl Fn() -> F) {
+        if let Err(why) = retry(&self.cluster, self.cluster.now() + PATIENCE, RETRY_PAUSE, step).await {
+            self.fail(&why);
         }
     }
 

@@ -5,7 +5,7 @@ use tokio::task::JoinHandle;
 use super::cluster::ProcessCluster;
 use crate::{
     cluster::Cluster,
-    fault::{Breakable, Drained, Injected, Network, Site, skip},
+    fault::{Breakable, Drained, Network, Site, skip},
     nemesis::Nemesis,
     plan::Timed,
     show,
@@ -58,9 +58,9 @@ async fn inject(site: Site<ProcessCluster>, timed: Timed) {
     site.cluster.sleep_until(timed.at).await;
     let injected = match timed.aimed(&site.cluster).await {
         Some(fault) => fault.inject(&site).await,
-        None => Injected::Skipped(skip::NO_AIM),
+        None => Err(skip::NO_AIM),
     };
-    if let Injected::Skipped(why) = injected {
+    if let Err(why) = injected {
         site.cluster.record().skip(site.name, why);
     }
 }

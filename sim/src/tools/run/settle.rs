@@ -9,7 +9,7 @@ use madsim::time::sleep;
 use super::course::demand_full_replication;
 use crate::{
     check::{Invariant, gauges, sums},
-    cluster::{probe::eventually, verification},
+    cluster::{probe::eventually, verification, wait_until},
     show,
     world::{State, World},
 };
@@ -78,9 +78,7 @@ pub(super) async fn demand_quiet(world: &World) {
 pub(super) async fn stop_nodes(world: &World) {
     let patience = world.now() + STOPPING_MAX;
     world.nodes_in(State::Up).into_iter().for_each(|node| assert!(world.ask_to_stop(node)));
-    while world.now() < patience && !world.nodes_in(State::Stopping).is_empty() {
-        sleep(Duration::from_millis(50)).await;
-    }
+    wait_until(world, patience, Duration::from_millis(50), || world.nodes_in(State::Stopping).is_empty()).await;
     for node in world.nodes_in(State::Stopping) {
         let message = format!("node{node} still runs {} after it was asked to stop", show::time(STOPPING_MAX));
         world.record().violation(Invariant::Stopped, world.now(), message);

@@ -13,7 +13,11 @@ use serde_json::Value;
 use super::{diagnosis, prober::Prober};
 use crate::{
     check::Invariant,
-    cluster::{Cluster, call::Call, probe},
+    cluster::{
+        Cluster,
+        call::{Call, elements},
+        probe, retry,
+    },
     fault::{BadNames, CutLink, Drained, Fault, NamesDo, Network, Site, WrongAddress},
     knobs::seeded_rng,
     plan::Plan,
@@ -98,7 +102,7 @@ async fn judge(world: &World, number: usize, fault: Fault, prober: &Prober<World
         sleep(AGAIN).await;
         demand_service(world, prober, began).await?;
     } else {
-        (&mut harm).await.expect("faults do not panic");
+        _ = (&mut harm).await.expect("faults do not panic");
         demand_service(world, prober, world.now()).await?;
     }
     if is_cut {
@@ -135,21 +139,17 @@ async fn demand_service(world: &World, prober: &Prober<World>, from: Duration) -
 
 /// Prophet's leader answers `node`, and has had a heartbeat of its store after `from`.
 async fn reach_prophet(world: &World, node: usize, from: Duration, until: Duration) -> Result<(), String> {
-    loop {
+    retry(world, until, AGAIN, || async {
         let since = (world.now() - from).as_millis() as u64;
         let view = Call::get("/stores").to(world, node).await.json();
         let is_heard = |store: &Value| {
             store["name"] == format!("node{node}")
                 && store["last-heartbeat-ms-ago"].as_u64().is_some_and(|ms| ms < since)
         };
-        if view["fresh"] == true && view["stores"].as_array().is_some_and(|stores| stores.iter().any(is_heard)) {
-            return Ok(());
-        }
-        if world.now() >= until {
-            return Err(format!("node{node} is not in contact with Prophet"));
-        }
-        sleep(AGAIN).await;
-    }
+        let is_in_contact = view["fresh"] == true && elements(&view["stores"]).iter().any(is_heard);
+        is_in_contact.ok_or_else(|| format!("node{node} is not in contact with Prophet"))
+    })
+    .await
 }
 
 /// Makes the cluster whole and calm again, for the last faults. Their bounds count on direct connections.

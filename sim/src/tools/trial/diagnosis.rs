@@ -9,7 +9,7 @@ use crate::{
     cluster::{
         Cluster,
         call::{Call, elements},
-        health,
+        health, retry,
     },
     fault::Configure,
     knobs::{Knobs, RARE_HEARTBEAT},
@@ -29,24 +29,21 @@ pub(super) fn bound(knobs: &Knobs) -> Duration {
 /// outage. Until then it must not be healthy, unless the cluster can do without that node.
 pub(super) async fn demand_named(world: &World, asked: usize, faulty: usize) -> Result<(), String> {
     let (bound, name) = (bound(world.knobs()), Knobs::host(faulty));
-    let until = world.now() + bound;
-    loop {
+    retry(world, world.now() + bound, AGAIN, || async {
         let called = health::ask(world, asked, None).await;
         let view = called.json();
         let problems = elements(&view["problems"]);
         let is_named = problems.iter().any(|problem| problem["what"].as_str().is_some_and(|what| what.contains(&name)));
         let is_real = |what: &String| what.contains(&name) || !what.contains("node");
         let has_outage = problems.iter().any(|problem| problem["severity"] == "outage");
-        if is_named && !has_outage && health::troubles(&called).iter().all(is_real) {
-            world.record().count("faults that the status named", 1);
-            return Ok(());
-        }
-        if world.now() > until {
-            let troubles = health::troubles(&called);
+        let troubles = health::troubles(&called);
+        if !is_named || has_outage || !troubles.iter().all(is_real) {
             return Err(format!("for {} node{asked} reports {troubles:?} in {called}", show::time(bound)));
         }
-        sleep(AGAIN).await;
-    }
+        world.record().count("faults that the status named", 1);
+        Ok(())
+    })
+    .await
 }
 
 /// `node` advertises an address at which nothing listens. That matters as long as it has a voter.
@@ -76,14 +73,10 @@ pub(super) async fn demand_cut_named(world: &World, one: usize, other: usize) ->
 /// A node that is cut off from all others serves no shard, and must come to say so.
 pub(super) async fn demand_not_ready(world: &World, node: usize) -> Result<(), String> {
     let bound = bound(world.knobs());
-    let until = world.now() + bound;
-    while Call::get("/ready").to(world, node).await.status() != Some(503) {
-        if world.now() > until {
-            return Err(format!("it is ready for {}", show::time(bound)));
-        }
-        sleep(AGAIN).await;
-    }
-    Ok(())
+    let refuses = || async { (Call::get("/ready").to(world, node).await.status() == Some(503)).ok_or(()) };
+    retry(world, world.now() + bound, AGAIN, refuses)
+        .await
+        .map_err(|()| format!("it is ready for {}", show::time(bound)))
 }
 
 /// No shard serves through a node that has been cut off for long, so its list of shards must show no leader.
@@ -102,13 +95,8 @@ pub(super) async fn demand_redis_closed(world: &World, node: usize) -> Result<()
     let (env, address) = (world.watcher_env(), world.redis_address(node));
     // A node that has just lost its last replica notices the outage by four unanswered heartbeats.
     let bound = bound(knobs) + RARE_HEARTBEAT * 4;
-    let until = world.now() + bound;
-    while env.connect(&address).await.is_ok() {
-        if world.now() > until {
-            return Err(format!("its Redis port is open for {}", show::time(bound)));
-        }
-        sleep(AGAIN).await;
-    }
+    let is_closed = retry(world, world.now() + bound, AGAIN, || async { env.connect(&address).await.err().ok_or(()) });
+    is_closed.await.map_err(|()| format!("its Redis port is open for {}", show::time(bound)))?;
     world.record().count("Redis ports closed", 1);
     Ok(())
 }

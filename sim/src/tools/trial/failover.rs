@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     check::{Invariant, Leadership},
-    cluster::{Cluster, call::Call, probe},
+    cluster::{Cluster, call::Call, probe, retry},
     fault::{DiskStall, Isolate, Kill, Meanwhile, OldMessages, Pause, PowerLoss, Restart},
     knobs::{LastFault, Links, seeded_rng},
     nemesis::{Nemesis, Tasks},
@@ -151,12 +151,8 @@ impl Trial {
     async fn scan(&self, node: usize, until: Duration) -> Result<Served, String> {
         let (world, words) = (&self.world, format!("a scan through node{node}"));
         sleep(world.knobs().election_timeout() / 2).await;
-        while Call::get("/scan").to(world, node).await.status() != Some(200) {
-            if world.now() >= until {
-                return Err(format!("{words} is not served"));
-            }
-            sleep(GLANCE).await;
-        }
+        let scan = || async { (Call::get("/scan").to(world, node).await.status() == Some(200)).ok_or(()) };
+        retry(world, until, GLANCE, scan).await.map_err(|()| format!("{words} is not served"))?;
         Ok(Served { words, at: world.now(), unanswered: Duration::ZERO })
     }
 

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     check::{Invariant, sums::VALUES},
-    cluster::{Cluster, call::Call, verification},
+    cluster::{Cluster, call::Call, verification, wait_until},
     env::KillKind,
     fault::store_of,
     world::World,
@@ -49,11 +49,9 @@ pub(super) async fn verify(load: &Load, node: usize) -> Result<(), Broken> {
     sleep(GRACE).await;
     world.net().set_bandwidth(node, BANDWIDTH);
     world.restart(node);
-    let until = world.now() + World::SETTLES_WITHIN;
+
     let place = || world.disk(node).find(VALUES, Load::marker(first).as_bytes());
-    while place().is_none() && world.now() < until {
-        sleep(GLANCE).await;
-    }
+    wait_until(world, world.now() + World::SETTLES_WITHIN, GLANCE, || place().is_some()).await;
     sleep(FLUSH_TIME).await;
     world.intend(|intents| intents.damage.arriving = Some(node));
     world.rot(node, place().ok_or((Invariant::Recovery, format!("node{node} gets no new replica of {shard}")))?);

@@ -25,7 +25,7 @@ use crate::{
     },
     cluster::{
         call::{Call, encoded},
-        probe, verification,
+        probe, retry, verification,
     },
     env::{Among, KillKind},
     knobs::seeded_rng,
@@ -120,13 +120,9 @@ pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<()
     probe::wait_until_fully_replicated(world, until).await.map_err(|why| (Invariant::Recovery, why))?;
     read_everywhere(load, (0..COLD_VALUES).step_by(8)).await?;
     let has_old_files = |node: &&usize| world.disk(**node).content("damaged-1.store.redb").is_some();
-    while let Some(node) = nodes.iter().find(has_old_files) {
-        if world.now() > until + HEALS_WITHIN {
-            return Err((Invariant::Cost, format!("node{node} keeps its damaged files beside a healthy cluster")));
-        }
-        sleep(GRACE / 10).await;
-    }
-    Ok(())
+    let are_removed = || async { nodes.iter().find(has_old_files).map_or(Ok(()), Err) };
+    let removed = retry(world, until + HEALS_WITHIN, GRACE / 10, are_removed).await;
+    removed.map_err(|node| (Invariant::Cost, format!("node{node} keeps its damaged files beside a healthy cluster")))
 }
 
 /// The majority needs the damaged `node`, since the other ones are still away. Once it has met its page, no request may

@@ -3,14 +3,18 @@
 
 use std::{num::NonZeroU64, time::Duration};
 
-use madsim::time::sleep;
-
 use super::{
     Broken,
     administrator::follow_status,
     load::{Load, VALUE_BYTES},
 };
-use crate::{check::Invariant, cluster::Cluster, env::KillKind, show, world::World};
+use crate::{
+    check::Invariant,
+    cluster::{Cluster, retry},
+    env::KillKind,
+    show,
+    world::World,
+};
 
 /// The time for a start, an election or a flush, beyond what the bytes take.
 pub(super) const GRACE: Duration = Duration::from_secs(10);
@@ -116,10 +120,5 @@ pub(super) async fn write(load: &Load, numbers: std::ops::Range<u64>) -> Result<
 
 /// Waits until `obstacle` is gone. Gives it if it is still there after `limit`.
 async fn wait_for<T>(world: &World, limit: Duration, obstacle: impl Fn() -> Option<T>) -> Option<T> {
-    let until = world.now() + limit;
-    while world.now() < until {
-        obstacle()?;
-        sleep(world.knobs().tick).await;
-    }
-    obstacle()
+    retry(world, world.now() + limit, world.knobs().tick, || async { obstacle().map_or(Ok(()), Err) }).await.err()
 }

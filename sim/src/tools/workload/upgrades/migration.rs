@@ -16,7 +16,7 @@ use serde_json::json;
 use super::archives::{ARCHIVES, Archive, Rows};
 use crate::{
     check::{Invariant, Past},
-    cluster::{Cluster, call::Call},
+    cluster::{Cluster, call::Call, retry, wait_until},
     env::KillKind,
     knobs::{Knobs, seeded_rng},
     workload::second,
@@ -99,10 +99,7 @@ async fn start_despite_cuts(world: &World, archive: &Archive, node: usize, mut r
             return;
         }
         disk.arm_crash(1 + rng.below(OPERATIONS_MAX));
-        let until = world.now() + UPTIME_MAX;
-        while world.state(node) == State::Up && world.now() < until {
-            world.sleep(GLANCE).await;
-        }
+        wait_until(world, world.now() + UPTIME_MAX, GLANCE, || world.state(node) != State::Up).await;
         world.kill(node, KillKind::Power).await;
         world.lose_power(node);
         world.record().count("power cuts around a migration", 1);
@@ -178,12 +175,10 @@ async fn remove_user(world: &World, archive: &Archive, nodes: &[usize], user: &s
 async fn demand_no_access(world: &World, archive: &Archive, nodes: &[usize], user: &str) -> Option<()> {
     let deadline = world.now() + PATIENCE;
     for &node in nodes {
-        while status_of_read(world, archive, node, user).await != Some(401) {
-            if world.now() > deadline {
-                return second::fail(world, Invariant::Access, format!("node{node} admits the removed user {user}"));
-            }
-            // Many wrong tokens in a row would be throttled.
-            world.sleep(GLANCE * 5).await;
+        let is_refused = || async { (status_of_read(world, archive, node, user).await == Some(401)).ok_or(()) };
+        // Many wrong tokens in a row would be throttled.
+        if retry(world, deadline, GLANCE * 5, is_refused).await.is_err() {
+            return second::fail(world, Invariant::Access, format!("node{node} admits the removed user {user}"));
         }
     }
     Some(())
