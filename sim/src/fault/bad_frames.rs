@@ -130,7 +130,7 @@ impl Breach {
     fn opening(self) -> Option<Vec<u8>> {
         Some(match self {
             Breach::AnotherProtocol => b"GET / HTTP/1.1\r\n\r\n".to_vec(),
-            Breach::NoHello => question(NEWCOMER.incarnation, Incarnation(1)),
+            Breach::NoHello => question(NEWCOMER, Incarnation(1)),
             Breach::NoName => hello(Identity::default(), Channel::Raft),
             Breach::WrongChannel => hello(NEWCOMER, Channel::Prophet),
             _ => return None,
@@ -139,11 +139,11 @@ impl Breach {
 
     /// The bytes after the hellos. They end in a question, which a node answers if it has overlooked the breach.
     fn sequel(self, theirs: Incarnation) -> Vec<u8> {
-        let sound = question(NEWCOMER.incarnation, theirs);
+        let sound = question(NEWCOMER, theirs);
         let mut bytes = match self {
             Breach::ChangedHello => hello(NEWCOMER, Channel::Bulk),
-            Breach::WrongSender => question(Incarnation(2), theirs),
-            Breach::WrongReceiver => question(NEWCOMER.incarnation, Incarnation(theirs.0 ^ 1)),
+            Breach::WrongSender => question(Identity { incarnation: Incarnation(2), ..NEWCOMER }, theirs),
+            Breach::WrongReceiver => question(NEWCOMER, Incarnation(theirs.0 ^ 1)),
             _ => sound.clone(),
         };
         // A frame begins with its length and its checksum, four bytes each.
@@ -162,9 +162,10 @@ fn hello(identity: Identity, channel: Channel) -> Vec<u8> {
     bytes
 }
 
-fn question(from_incarnation: Incarnation, to_incarnation: Incarnation) -> Vec<u8> {
+/// A request for routes from `sender`.
+pub(super) fn question(sender: Identity, to_incarnation: Incarnation) -> Vec<u8> {
     let body = Body::Request { call: CallId(1), request: Request::Routes };
-    let Identity { node: from, store: from_store, .. } = NEWCOMER;
+    let Identity { node: from, store: from_store, incarnation: from_incarnation, .. } = sender;
     let mut bytes = Vec::new();
     put_envelope(
         &mut bytes,
@@ -174,7 +175,7 @@ fn question(from_incarnation: Incarnation, to_incarnation: Incarnation) -> Vec<u
 }
 
 /// The next frame; `None` if the stream ends before.
-async fn hear(stream: &mut Box<dyn ByteStream>, input: &mut BytesMut) -> Option<Frame> {
+pub(super) async fn hear(stream: &mut Box<dyn ByteStream>, input: &mut BytesMut) -> Option<Frame> {
     loop {
         if let Some(frame) = take_frame(input, u64::MAX).ok()? {
             return Some(frame);

@@ -1,6 +1,6 @@
 //! Damage at rest: to the rows of one replica, or to one bit of a node's files. Everything else on the disk is sound.
 
-use std::{fmt, ops::Range, path::Path, time::Duration};
+use std::{ops::Range, path::Path, time::Duration};
 
 use matrixkv::{
     engine::{Batch, Engine, EngineError, EngineOptions, Table, View, group_key, log_key},
@@ -33,28 +33,21 @@ const JOURNAL_USED: Range<u64> = 0..16 << 10;
 const RUBBISH: &[u8] = &[0xff; 16];
 
 /// The damage to a replica's rows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 pub enum Broken {
     /// The replica's row cannot be decoded, so its id is unknown.
+    #[strum(to_string = "an unreadable replica")]
     Row,
     /// An entry of its log cannot be decoded.
+    #[strum(to_string = "an unreadable log entry")]
     Entry,
     /// Its row has an impossible value, and an assertion fails when the replica is opened.
+    #[strum(to_string = "a replica that contradicts itself")]
     Contradiction,
     /// The row of its state machine ends inside a field.
+    #[strum(to_string = "a replica whose row ends inside a field")]
     Field,
-}
-
-impl fmt::Display for Broken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Broken::Row => "an unreadable replica",
-            Broken::Entry => "an unreadable log entry",
-            Broken::Contradiction => "a replica that contradicts itself",
-            Broken::Field => "a replica whose row ends inside a field",
-        })
-    }
 }
 
 /// The process dies, one of its replicas is damaged, and it starts again. Only while every shard has its other
@@ -103,30 +96,23 @@ impl FaultType for Damage {
 }
 
 /// Which bytes of a node's files a bit flips in.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 pub enum Part {
     /// Any bytes of a file; most are never read again.
     #[default]
+    #[strum(to_string = "somewhere")]
     Any,
     /// Those that hold an entry of a replica's log.
+    #[strum(to_string = "in a log entry")]
     Log,
     /// Those that hold a row of a replica's data.
+    #[strum(to_string = "in a row of data")]
     Data,
     /// Those in use of the journal of Prophet's file, on a node that is a member of Prophet's. Random plans do not draw
     /// it.
+    #[strum(to_string = "in Prophet's journal")]
     ProphetJournal,
-}
-
-impl fmt::Display for Part {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Part::Any => "somewhere",
-            Part::Log => "in a log entry",
-            Part::Data => "in a row of data",
-            Part::ProphetJournal => "in Prophet's journal",
-        })
-    }
 }
 
 /// The process dies, one bit of its files changes, and it starts again. If the node reads that bit, it must notice the

@@ -1,6 +1,6 @@
 //! Faults of disks that lose nothing, and of disks that get more to do than they can.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
@@ -96,25 +96,18 @@ impl FaultType for SlowDisk {
 }
 
 /// The operation that fails.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 pub enum Access {
     /// To read, just after the process was started again: later reads are answered from memory.
+    #[strum(to_string = "read")]
     Read,
     /// To write, to sync, or to change a name.
+    #[strum(to_string = "write or sync")]
     Change,
     /// A sync. Its data count as written from then on.
+    #[strum(to_string = "sync")]
     Sync,
-}
-
-impl fmt::Display for Access {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Access::Read => "read",
-            Access::Change => "write or sync",
-            Access::Sync => "sync",
-        })
-    }
 }
 
 /// One operation of the disk fails. The node must stop, and is started again.

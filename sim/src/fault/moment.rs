@@ -1,6 +1,6 @@
 //! Faults that wait for a moment which facts show, such as a split that is proposed.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
@@ -19,32 +19,44 @@ use crate::{
 };
 
 /// The harm to a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 pub enum Harm {
     /// Its process dies.
+    #[strum(to_string = "kill")]
     Kill,
     /// It loses power.
+    #[strum(to_string = "power loss")]
     PowerLoss,
     /// It stands still.
+    #[strum(to_string = "pause")]
     Pause,
     /// It and the others do not hear each other.
+    #[strum(to_string = "cut off")]
     Isolate,
     /// Its disk stands still.
+    #[strum(to_string = "disk stall")]
     DiskStall,
     /// It hears no other node, and is heard.
+    #[strum(to_string = "deaf")]
     Deaf,
     /// It loses power inside this one of its next disk operations.
+    #[strum(to_string = "power loss inside a disk operation")]
     ArmedCrash(u64),
     /// Its next sync fails.
+    #[strum(to_string = "failed sync")]
     SyncError,
     /// Its next read fails, once.
+    #[strum(to_string = "read error")]
     ReadError,
     /// It stays sound, and all clients ask at once.
+    #[strum(to_string = "rush of clients")]
     Rush,
     /// It is asked to stop.
+    #[strum(to_string = "stop")]
     Stop,
     /// Its requests arrive, and their answers are lost with its connections. That takes only a moment.
+    #[strum(to_string = "lost answer")]
     LostAnswer,
 }
 
@@ -75,25 +87,6 @@ impl Harm {
                 Ok(())
             }
         }
-    }
-}
-
-impl fmt::Display for Harm {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Harm::Kill => "kill",
-            Harm::PowerLoss => "power loss",
-            Harm::Pause => "pause",
-            Harm::Isolate => "cut off",
-            Harm::DiskStall => "disk stall",
-            Harm::Deaf => "deaf",
-            Harm::ArmedCrash(_) => "power loss inside a disk operation",
-            Harm::SyncError => "failed sync",
-            Harm::ReadError => "read error",
-            Harm::Rush => "rush of clients",
-            Harm::Stop => "stop",
-            Harm::LostAnswer => "lost answer",
-        })
     }
 }
 

@@ -1,25 +1,24 @@
 //! Strangers that connect where nodes talk to each other, over streams. Nothing may change because of them.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use matrixkv::{
     env::{
         ByteStream, Channel, Identity, Platform,
-        link::{
-            DEFAULT_PROTOCOL_NUMBER, Hello,
-            frame::{Frame, take_first_frame},
-            put_envelope, put_hello,
-        },
+        link::{DEFAULT_PROTOCOL_NUMBER, Hello, frame::Frame, put_hello},
         within,
     },
-    types::{CallId, ClusterId, Incarnation, NodeToken, Rng, StoreId},
-    wire::{Body, Envelope, Request},
+    types::{ClusterId, Incarnation, NodeToken, Rng, StoreId},
 };
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 
-use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, pick, skip};
+use super::{
+    Breakable, Drawn, FaultType, Injected, Site,
+    bad_frames::{hear, question},
+    draw_node, pick, skip,
+};
 use crate::{
     check::Invariant,
     cluster::{PATIENCE, probe},
@@ -28,25 +27,18 @@ use crate::{
 };
 
 /// A kind of stranger.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 pub enum Who {
     /// A node of another cluster.
+    #[strum(to_string = "a node of another cluster")]
     Cluster,
     /// A node with another version of the protocol.
+    #[strum(to_string = "a node of another protocol version")]
     Protocol,
     /// One whose connection is reset in the middle of its first message.
+    #[strum(to_string = "a connection that breaks in its first message")]
     HalfFrame,
-}
-
-impl fmt::Display for Who {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Who::Cluster => "a node of another cluster",
-            Who::Protocol => "a node of another protocol version",
-            Who::HalfFrame => "a connection that breaks in its first message",
-        })
-    }
 }
 
 /// A stranger connects where the nodes talk to each other. It must be refused. Without streams between nodes there is
@@ -64,7 +56,11 @@ impl Stranger {
     /// Connects and sends the first bytes. The fault counts as injected if a node was there to receive them.
     async fn enter<C: Breakable>(&self, site: &Site<C>, env: &Platform) -> Option<Box<dyn ByteStream>> {
         let address = site.cluster.peer_address(self.node);
-        let stream = within(env, PATIENCE, send(env, &address, &words(self.who))).await.flatten()?;
+        let send = async {
+            let mut stream = env.connect(&address).await.ok()?;
+            stream.write_all(&words(self.who)).await.ok().map(|()| stream)
+        };
+        let stream = within(env, PATIENCE, send).await.flatten()?;
         site.report(Duration::ZERO, &self.words());
         Some(stream)
     }
@@ -77,7 +73,7 @@ impl Stranger {
         mut stream: Box<dyn ByteStream>,
         is_in_a_cluster: impl Fn() -> bool,
     ) {
-        match within(env, PATIENCE, hear(&mut stream)).await.flatten() {
+        match within(env, PATIENCE, hear(&mut stream, &mut BytesMut::new())).await.flatten() {
             Some(Frame::Refusal(_)) => site.cluster.record().count("strangers refused", 1),
             Some(answer) if is_in_a_cluster() => {
                 let message = format!("node{} let {} in, and answered {answer:?}", self.node, self.who);
@@ -158,38 +154,5 @@ fn words(who: Who) -> Vec<u8> {
         words.truncate(words.len() / 2);
         return words;
     }
-    let body = Body::Request { call: CallId(1), request: Request::Routes };
-    let Identity { node: from, store: from_store, incarnation: from_incarnation, .. } = identity;
-    put_envelope(
-        &mut words,
-        &Envelope {
-            from,
-            from_store,
-            from_incarnation,
-            to_incarnation: Incarnation(1),
-            seq: 1,
-            sender_last_durable_batch: 0,
-            body,
-        },
-    );
-    words
-}
-
-async fn send(env: &Platform, address: &str, words: &[u8]) -> Option<Box<dyn ByteStream>> {
-    let mut stream = env.connect(address).await.ok()?;
-    stream.write_all(words).await.ok()?;
-    Some(stream)
-}
-
-/// The first that comes back.
-async fn hear(stream: &mut (impl AsyncRead + Unpin)) -> Option<Frame> {
-    let mut input = BytesMut::new();
-    loop {
-        if let Some(frame) = take_first_frame(&mut input).ok()? {
-            return Some(frame);
-        }
-        if stream.read_buf(&mut input).await.ok()? == 0 {
-            return None;
-        }
-    }
+    [words, question(identity, Incarnation(1))].concat()
 }
