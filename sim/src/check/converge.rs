@@ -6,8 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use matrixkv::types::{ReplicaId, ShardId, StoreId};
-use serde::Deserialize;
+use matrixkv::{
+    api::cluster::{Replica, ReplicaRole, Shard, Shards},
+    types::{ReplicaId, ShardId, StoreId},
+};
 
 use crate::{knobs::zone, show};
 
@@ -24,48 +26,9 @@ pub struct Demand {
     pub zones: usize,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Answer {
-    store_id: u64,
-    shards: Option<Vec<ShardView>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct ShardView {
-    shard_id: u64,
-    replicas: Vec<ReplicaView>,
-    range: RangeView,
-}
-
-#[derive(Deserialize)]
-struct RangeView {
-    start: String,
-    end: String,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct ReplicaView {
-    replica_id: u64,
-    store_id: u64,
-    role: String,
-    #[serde(default)]
-    learner: bool,
-    #[serde(default)]
-    quarantined: bool,
-}
-
-/// Judges the bodies of `GET /shards` of all live nodes; only the first [`Demand::views`] are of all shards. Gives the
+/// Judges the answers to `GET /shards` of all live nodes; only the first [`Demand::views`] are of all shards. Gives the
 /// first fault in words.
-pub fn judge(demand: &Demand, bodies: &BTreeMap<usize, String>) -> Result<(), String> {
-    let mut answers = BTreeMap::new();
-    for (node, body) in bodies {
-        let answer: Answer =
-            serde_json::from_str(body).map_err(|error| format!("node{node} returned {body}: {error}"))?;
-        answers.insert(*node, answer);
-    }
+pub fn judge(demand: &Demand, answers: &BTreeMap<usize, Shards>) -> Result<(), String> {
     let live: Live = answers.iter().map(|(node, answer)| (answer.store_id, *node)).collect();
     if live.len() < answers.len() || live.contains_key(&0) {
         return Err(format!("{} nodes have only {}", answers.len(), stores(&live, live.keys())));
@@ -86,8 +49,8 @@ fn stores<'a>(live: &Live, stores: impl IntoIterator<Item = &'a u64>) -> String 
     }))
 }
 
-fn judge_answer(demand: &Demand, live: &Live, answer: &Answer) -> Result<(), String> {
-    let shards = answer.shards.as_deref().unwrap_or_default();
+fn judge_answer(demand: &Demand, live: &Live, answer: &Shards) -> Result<(), String> {
+    let shards = answer.all();
     judge_cover(shards)?;
     shards.iter().try_for_each(|shard| {
         judge_shard(demand, live, shard).map_err(|why| format!("{}: {why}", ShardId(shard.shard_id)))
@@ -96,7 +59,7 @@ fn judge_answer(demand: &Demand, live: &Live, answer: &Answer) -> Result<(), Str
 
 /// The ranges cover all keys once: one is the first, and each boundary ends as many as it begins. An answer shows keys
 /// as text, so the boundaries in the reserved range of etcd's API have lost their order.
-fn judge_cover(shards: &[ShardView]) -> Result<(), String> {
+fn judge_cover(shards: &[Shard]) -> Result<(), String> {
     let mut ranges: Vec<_> = shards.iter().map(|shard| (&shard.range.start, &shard.range.end)).collect();
     ranges.sort();
     let (starts, mut ends): (Vec<_>, Vec<_>) = ranges.iter().copied().unzip();
@@ -108,10 +71,10 @@ fn judge_cover(shards: &[ShardView]) -> Result<(), String> {
     Err(format!("the shards do not cover all keys once, their ranges are {}", show::list(described)))
 }
 
-fn judge_shard(demand: &Demand, live: &Live, shard: &ShardView) -> Result<(), String> {
-    let on = |replicas: &[&ReplicaView]| stores(live, replicas.iter().map(|replica| &replica.store_id));
+fn judge_shard(demand: &Demand, live: &Live, shard: &Shard) -> Result<(), String> {
+    let on = |replicas: &[&Replica]| stores(live, replicas.iter().map(|replica| &replica.store_id));
     let (learners, voters): (Vec<_>, Vec<_>) = shard.replicas.iter().partition(|replica| replica.learner);
-    let leaders: Vec<_> = shard.replicas.iter().filter(|replica| replica.role == "L").collect();
+    let leaders: Vec<_> = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Leader).collect();
     let [leader] = leaders.as_slice() else {
         return Err(format!("it has {} leaders, and voters on {}", leaders.len(), on(&voters)));
     };
@@ -147,80 +110,29 @@ fn judge_shard(demand: &Demand, live: &Live, shard: &ShardView) -> Result<(), St
     Ok(())
 }
 
-/// The voters of Prophet's group, by the body of `GET /prophet`.
-pub fn prophet_voters(body: &str) -> Result<Vec<u64>, String> {
-    #[derive(Deserialize)]
-    struct Answer {
-        members: Vec<Member>,
-    }
-    #[derive(Deserialize)]
-    struct Member {
-        #[serde(default)]
-        id: u64,
-        #[serde(default = "yes")]
-        voter: bool,
-    }
-    let answer: Answer =
-        serde_json::from_str(body).map_err(|error| format!("cannot parse Prophet's members {body}: {error}"))?;
-    Ok(answer.members.iter().filter(|member| member.voter).map(|member| member.id).collect())
-}
-
-/// Judges the body of `GET /prophet`: its group has all its voters.
-pub fn judge_prophet(members: usize, body: &str) -> Result<(), String> {
-    let voters = prophet_voters(body)?.len();
-    if voters == members { Ok(()) } else { Err(format!("Prophet's group has {voters} voters instead of {members}")) }
-}
-
-/// Judges the body of `GET /operators`: nothing is under way any more.
-pub fn judge_operators(body: &str) -> Result<(), String> {
-    #[derive(Deserialize)]
-    struct Answer {
-        running: Vec<serde_json::Value>,
-    }
-    let answer: Answer =
-        serde_json::from_str(body).map_err(|error| format!("cannot parse the operators {body}: {error}"))?;
-    match answer.running.first() {
-        None => Ok(()),
-        Some(first) => Err(format!("{} operators are under way, such as {first}", answer.running.len())),
-    }
-}
-
-/// Judges the body of `GET /status`: a converged cluster reports that it is healthy.
-pub fn judge_health(body: &str) -> Result<(), String> {
-    let answer: serde_json::Value =
-        serde_json::from_str(body).map_err(|error| format!("cannot parse the status {body}: {error}"))?;
-    if answer["healthy"] == true { Ok(()) } else { Err(format!("the cluster is not healthy: {}", answer["problems"])) }
-}
-
-fn yes() -> bool {
-    true
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{ReplicaRole::*, *};
 
-    fn body(store: u64, replicas: &str) -> String {
-        format!(
-            r#"{{"store-id":{store},"shards":[{{"shard-id":3,"replicas":[{replicas}],"range":{{"start":"","end":""}}}}]}}"#
-        )
+    /// The answers of so many nodes, which all show one shard with these replicas.
+    fn answers(replicas: &[Replica], nodes: u64) -> BTreeMap<usize, Shards> {
+        let shard = Shard { shard_id: 3, replicas: replicas.to_vec(), ..Shard::default() };
+        (0..nodes)
+            .map(|node| (node as usize, Shards { store_id: node + 1, shards: Some(vec![shard.clone()]) }))
+            .collect()
     }
 
-    fn bodies(replicas: &str, nodes: u64) -> BTreeMap<usize, String> {
-        (0..nodes).map(|node| (node as usize, body(node + 1, replicas))).collect()
+    fn replica(replica_id: u64, store_id: u64, role: ReplicaRole) -> Replica {
+        Replica { replica_id, store_id, role, ..Replica::default() }
     }
 
-    fn replica(id: u64, store: u64, role: &str) -> String {
-        format!(r#"{{"replica-id":{id},"store-id":{store},"role":"{role}"}}"#)
-    }
-
-    fn judge_replicas(replicas: &[String], nodes: u64, lost_store: bool) -> Result<(), String> {
-        judge(&Demand { replicas: 3, lost_store, views: usize::MAX, zones: 0 }, &bodies(&replicas.join(","), nodes))
+    fn judge_replicas(replicas: &[Replica], nodes: u64, lost_store: bool) -> Result<(), String> {
+        judge(&Demand { replicas: 3, lost_store, views: usize::MAX, zones: 0 }, &answers(replicas, nodes))
     }
 
     #[test]
     fn three_voters_on_live_stores_and_a_leader_are_fine() {
-        let full = [replica(10, 1, "F"), replica(11, 2, "L"), replica(12, 4, "F")];
+        let full = [replica(10, 1, Follower), replica(11, 2, Leader), replica(12, 4, Follower)];
         assert_eq!(judge_replicas(&full, 4, false), Ok(()));
         assert!(judge_replicas(&full, 3, false).unwrap_err().contains("store-4 does not run"));
         assert_eq!(judge_replicas(&full, 3, true), Ok(()));
@@ -233,17 +145,17 @@ mod tests {
 
     #[test]
     fn no_leader_or_two_voters_on_a_store_are_reported() {
-        let leaderless = [replica(10, 1, "F"), replica(11, 2, "F"), replica(12, 3, "F")];
+        let leaderless = [replica(10, 1, Follower), replica(11, 2, Follower), replica(12, 3, Follower)];
         assert!(judge_replicas(&leaderless, 4, false).unwrap_err().contains("0 leaders"));
-        let crowded = [replica(10, 1, "L"), replica(11, 2, "F"), replica(12, 2, "F")];
+        let crowded = [replica(10, 1, Leader), replica(11, 2, Follower), replica(12, 2, Follower)];
         assert!(judge_replicas(&crowded, 4, false).unwrap_err().contains("one store"));
     }
 
     #[test]
     fn voters_that_could_be_further_apart_are_reported() {
-        let full = [replica(10, 1, "F"), replica(11, 2, "L"), replica(12, 4, "F")].join(",");
+        let full = [replica(10, 1, Follower), replica(11, 2, Leader), replica(12, 4, Follower)];
         let judge = |nodes, zones| {
-            judge(&Demand { replicas: 3, lost_store: false, views: usize::MAX, zones }, &bodies(&full, nodes))
+            judge(&Demand { replicas: 3, lost_store: false, views: usize::MAX, zones }, &answers(&full, nodes))
         };
         assert_eq!(judge(5, 0), Ok(()));
         assert_eq!(judge(5, 2), Ok(()));
@@ -254,7 +166,7 @@ mod tests {
 
     #[test]
     fn a_node_that_knows_no_shard_is_reported() {
-        let bodies = BTreeMap::from([(0, r#"{"store-id":1,"shards":null}"#.to_owned())]);
+        let bodies = BTreeMap::from([(0, Shards { store_id: 1, shards: None })]);
         let demand = Demand { replicas: 3, lost_store: false, views: usize::MAX, zones: 0 };
         assert!(judge(&demand, &bodies).unwrap_err().contains("do not cover"));
     }

@@ -29,8 +29,7 @@ async fn ask(cluster: &impl Cluster) -> Vec<String> {
     nodes.sort_by_key(|node| cluster.lost_its_folder(*node));
     let mut lines = Vec::new();
     for node in nodes {
-        let read = |body: String| serde_json::from_str(&body).map_err(|error| format!("node{node}: {error}"));
-        match probe::get(cluster, node, "/status").await.and_then(read) {
+        match probe::get_json(cluster, node, "/status").await {
             Ok(status) => return [lines, describe(node, status)].concat(),
             Err(why) => lines.push(why),
         }

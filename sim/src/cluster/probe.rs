@@ -2,7 +2,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use matrixkv::config::parse_duration;
+use matrixkv::{
+    api::{cluster::Prophet, operators::Operators},
+    config::parse_duration,
+};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::{Cluster, diagnosis, login, retry};
 use crate::{
@@ -65,6 +70,16 @@ pub async fn get(cluster: &impl Cluster, node: usize, path: &'static str) -> Res
     }
 }
 
+/// As [`get`], with the body parsed as JSON.
+pub async fn get_json<T: DeserializeOwned>(
+    cluster: &impl Cluster,
+    node: usize,
+    path: &'static str,
+) -> Result<T, String> {
+    let body = get(cluster, node, path).await?;
+    serde_json::from_str(&body).map_err(|error| format!("node{node} answers {path} with {body}: {error}"))
+}
+
 /// `POST path` of `node`: the status of the answer.
 pub async fn post(cluster: &impl Cluster, node: usize, path: &'static str, body: String) -> Result<u16, String> {
     Ok(cluster.ask(node, "POST", path, body).await?.status)
@@ -75,11 +90,17 @@ pub async fn is_fully_replicated(cluster: &impl Cluster) -> Result<(), String> {
     let wanted = Wanted::of(cluster).await?;
     has_replicas(cluster, &wanted).await?;
     let someone = someone(cluster)?;
-    converge::judge_operators(&get(cluster, someone, "/operators").await?)?;
+    let Operators { running, .. } = get_json(cluster, someone, "/operators").await?;
+    if let Some(first) = running.first() {
+        return Err(format!("{} operators are under way, such as {}", running.len(), serde_json::json!(first)));
+    }
     let (up, knobs) = (cluster.nodes_up().len(), cluster.knobs());
     let is_converged = up == knobs.nodes && wanted.replicas <= up;
     if is_converged && (!cluster.lost_a_folder() || wanted.is_replaced(up)) {
-        converge::judge_health(&get(cluster, someone, "/status").await?)?;
+        let status: Value = get_json(cluster, someone, "/status").await?;
+        if status["healthy"] != true {
+            return Err(format!("the cluster is not healthy: {}", status["problems"]));
+        }
     }
     if knobs.has_users {
         login::are_strangers_refused(cluster).await?;
@@ -109,7 +130,7 @@ async fn has_replicas(cluster: &impl Cluster, wanted: &Wanted) -> Result<(), Str
     let views = if cluster.knobs().seed.is_multiple_of(2) { 1 } else { usize::MAX };
     for node in cluster.nodes_up() {
         let path = if bodies.len() < views { "/shards" } else { "/shards?local=true" };
-        bodies.insert(node, get(cluster, node, path).await?);
+        bodies.insert(node, get_json(cluster, node, path).await?);
     }
     if bodies.is_empty() {
         return Err("no node is up".into());
@@ -121,19 +142,23 @@ async fn has_replicas(cluster: &impl Cluster, wanted: &Wanted) -> Result<(), Str
 
 /// Whether Prophet's group has all its voters; else how many it has.
 pub async fn has_all_members(cluster: &impl Cluster) -> Result<(), String> {
-    let (members, body) = (cluster.members(), get(cluster, someone(cluster)?, "/prophet").await?);
-    converge::judge_prophet(members.len(), &body)?;
-    let missing =
-        members.into_iter().map(|node| cluster.name(node)).find(|name| !body.contains(&format!("\"{name}\"")));
+    let members = cluster.members();
+    let shown: Prophet = get_json(cluster, someone(cluster)?, "/prophet").await?;
+    let voters = shown.members.iter().filter(|member| member.voter).count();
+    if voters != members.len() {
+        return Err(format!("Prophet's group has {voters} voters instead of {}", members.len()));
+    }
+    let is_missing = |name: &String| shown.members.iter().all(|member| member.name != *name);
+    let missing = members.into_iter().map(|node| cluster.name(node)).find(is_missing);
     missing.map_or(Ok(()), |name| Err(format!("{name} is no member of Prophet")))
 }
 
 /// Whether each voter of Prophet's group is a running replica. After the loss of a data folder the old one counts as a
 /// voter until its successor has come.
 pub async fn is_prophet_alive(cluster: &impl Cluster) -> Result<bool, String> {
-    let voters = converge::prophet_voters(&get(cluster, someone(cluster)?, "/prophet").await?)?;
+    let Prophet { members, .. } = get_json(cluster, someone(cluster)?, "/prophet").await?;
     let living = cluster.record().observer.model().shards.prophet_members();
-    Ok(voters.iter().all(|voter| living.values().any(|living| living.0 == *voter)))
+    Ok(members.iter().filter(|member| member.voter).all(|voter| living.values().any(|living| living.0 == voter.id)))
 }
 
 /// Waits until the cluster is fully replicated, and gives the time. If it is not at `until`, gives the reason.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use matrixkv::{
-    api::cluster::{StoreState, Stores},
+    api::cluster::{Shards, StoreState, Stores},
     types::{Rng, ShardId, StoreId},
 };
 use serde::{Deserialize, Serialize};
@@ -31,27 +31,13 @@ const NOT_NOW_MAX: u32 = 4;
 #[derive(Clone, Default)]
 pub struct Drained(Arc<Mutex<BTreeMap<usize, u64>>>);
 
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Shards {
-    store_id: u64,
-    shards: Option<Vec<Shard>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Shard {
-    shard_id: u64,
-}
-
-async fn shards(world: &impl Cluster, node: usize) -> Option<Shards> {
-    let body = probe::get(world, node, "/shards?local=true").await.ok()?;
-    serde_json::from_str(&body).ok()
+/// The shards that have a replica on `node`.
+pub(super) async fn local_shards(world: &impl Cluster, node: usize) -> Option<Shards> {
+    probe::get_json(world, node, "/shards?local=true").await.ok()
 }
 
 async fn shards_on(world: &impl Cluster, node: usize) -> Vec<u64> {
-    let shards = shards(world, node).await.and_then(|shards| shards.shards).unwrap_or_default();
-    shards.into_iter().map(|shard| shard.shard_id).collect()
+    local_shards(world, node).await.iter().flat_map(Shards::all).map(|shard| shard.shard_id).collect()
 }
 
 /// The store of `node`, if it runs.
@@ -59,7 +45,7 @@ pub(crate) async fn store_of(world: &impl Cluster, node: usize) -> Option<u64> {
     if !world.nodes_up().contains(&node) {
         return None;
     }
-    let store = shards(world, node).await.map(|shards| shards.store_id).filter(|store| *store != 0)?;
+    let store = local_shards(world, node).await.map(|shards| shards.store_id).filter(|store| *store != 0)?;
     world.record().observer.reporter().home(StoreId(store), node);
     Some(store)
 }
@@ -281,8 +267,7 @@ pub(super) async fn drained_successor(world: &impl Cluster, store: u64) -> Optio
     let mut number = 0;
     loop {
         if let Some(node) = running_node(world, number)
-            && let Ok(body) = probe::get(world, node, "/stores").await
-            && let Ok(Stores { fresh: true, stores, .. }) = serde_json::from_str(&body)
+            && let Ok(Stores { fresh: true, stores }) = probe::get_json(world, node, "/stores").await
         {
             let name = &stores.iter().find(|old| old.store_id == store)?.name;
             let mut later = stores.iter().filter(|new| new.name == *name && new.store_id > store);

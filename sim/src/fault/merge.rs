@@ -5,30 +5,23 @@ use std::time::Duration;
 use futures_util::future::join;
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     Breakable, Drawn, FaultType, Injected, Pause, Site,
-    admin::{post, running_node, split},
+    admin::{local_shards, post, running_node, split},
     disaster::is_boundary_of_witness,
     draw_node, draw_span, skip,
 };
-use crate::{
-    cluster::{Cluster, call::elements, probe},
-    knobs::Knobs,
-    show, span,
-    target::Target,
-    world::World,
-};
+use crate::{cluster::Cluster, knobs::Knobs, show, span, target::Target, world::World};
 
 /// The pause before a split is asked for again.
 const AGAIN: Duration = Duration::from_millis(100);
 
 /// The first key of the shard that `number` picks among those that a node has, but for the first shard.
 async fn choose_boundary(cluster: &impl Cluster, number: u64) -> Option<String> {
-    let body = probe::get(cluster, running_node(cluster, number)?, "/shards?local=true").await.ok()?;
-    let view: Value = serde_json::from_str(&body).ok()?;
-    let starts = elements(&view["shards"]).iter().filter_map(|shard| shard["range"]["start"].as_str());
+    let shards = local_shards(cluster, running_node(cluster, number)?).await?;
+    let starts = shards.all().iter().map(|shard| shard.range.start.as_str());
     let boundaries: Vec<_> = starts.filter(|key| !key.is_empty() && !is_boundary_of_witness(key)).collect();
     Some(boundaries[number.checked_rem(boundaries.len() as u64)? as usize].to_owned())
 }
