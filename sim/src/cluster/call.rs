@@ -1,10 +1,10 @@
-//! An administrator's requests to simulated nodes. Each has a connection of its own, and an outcome that is judged.
+//! An administrator's requests to nodes. Each has a connection of its own, and an outcome that is judged.
 
 use std::{fmt, time::Duration};
 
 use matrixkv::{
     client::http::{Answer, Connection, RequestError},
-    env::within,
+    env::{Platform, within},
 };
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
@@ -82,15 +82,20 @@ impl Call {
 
     /// Sends it to `address`, and waits for so long at most.
     pub async fn at(&self, world: &World, address: String, patience: Duration) -> Called {
-        let (env, Call { method, path, header, body }) = (world.watcher_env(), self.clone());
-        let asking = world.watcher().spawn(async move {
-            let exchange = async {
-                let header = header.as_ref().map(|(name, value)| (*name, value.as_str()));
-                Connection::open(&env, &address).await?.request_with(method, &path, header, body.as_bytes()).await
-            };
-            within(&env, patience, exchange).await
-        });
-        Called(asking.await.ok().flatten().unwrap_or_else(|| Err(RequestError::Lost("it takes too long".into()))))
+        world.send(self, address, patience).await
+    }
+
+    /// As [`Self::at`], from the machine of `env`.
+    pub(crate) async fn exchange(&self, env: &Platform, address: &str, patience: Duration) -> Called {
+        let Call { method, path, header, body } = self;
+        let header = header.as_ref().map(|(name, value)| (*name, value.as_str()));
+        let exchange =
+            async { Connection::open(env, address).await?.request_with(method, path, header, body.as_bytes()).await };
+        Called(
+            within(env, patience, exchange)
+                .await
+                .unwrap_or_else(|| Err(RequestError::Lost("it takes too long".into()))),
+        )
     }
 }
 
@@ -138,4 +143,10 @@ impl fmt::Display for Called {
             Err(error) => write!(f, "nothing ({error})"),
         }
     }
+}
+
+/// Sends `call` to `node`, which serves at `address`. The error names the node.
+pub(super) async fn ask(cluster: &impl Cluster, node: usize, address: String, call: Call) -> Result<Answer, String> {
+    let called = cluster.send(&call, address, PATIENCE).await;
+    called.0.map_err(|error| format!("node{node} does not answer {}: {error}", call.path))
 }

@@ -1,6 +1,9 @@
 //! The user whose token all clients send, in a cluster that has users.
 
-use super::{Cluster, Question};
+use super::{
+    Cluster,
+    call::{Call, ask},
+};
 
 /// The name of that user.
 pub const NAME: &str = "client";
@@ -26,8 +29,7 @@ pub fn greeting() -> [&'static [u8]; 2] {
 
 /// The status of the answer to a request without a token.
 pub async fn ask_without_token(cluster: &impl Cluster, node: usize) -> Result<u16, String> {
-    let question = Question { method: "GET", path: "/get?key=x", body: String::new() };
-    Ok(cluster.ask_at(node, cluster.http_address(node), question).await?.status)
+    Ok(ask(cluster, node, cluster.http_address(node), Call::get("/get?key=x")).await?.status)
 }
 
 /// Whether every node that is up refuses requests without a token; else which one does not.

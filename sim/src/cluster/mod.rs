@@ -11,31 +11,18 @@ pub mod verification;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use matrixkv::{
-    client::http::{Answer, Connection},
-    env::{Platform, within},
-};
+use matrixkv::{client::http::RequestError, env::Platform};
 
+use self::call::{Call, Called};
 pub use self::poll::{retry, wait_until};
 use crate::{
     knobs::{Knobs, redis_address},
     record::Record,
-    show,
     world::{FIRST_CLIENT, State, World, client_machine},
 };
 
 /// How long a node may take to answer.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
-
-/// A request of the simulator itself, which the history does not record.
-pub struct Question {
-    /// `GET` or `POST`.
-    pub method: &'static str,
-    /// The path, with its parameters.
-    pub path: &'static str,
-    /// The body.
-    pub body: String,
-}
 
 /// A cluster, whatever it is made of, and the record of what happens to it.
 pub trait Cluster: Clone + Send + Sync + 'static {
@@ -100,24 +87,8 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         if self.knobs().has_users { login::with_token(&address) } else { address }
     }
 
-    /// The answer of `node`, which serves at `address`, to a request of the simulator itself, or why there is none.
-    fn ask_at(
-        &self,
-        node: usize,
-        address: String,
-        question: Question,
-    ) -> impl Future<Output = Result<Answer, String>> + Send;
-
-    /// The same, for an administrator.
-    fn ask(
-        &self,
-        node: usize,
-        method: &'static str,
-        path: &'static str,
-        body: String,
-    ) -> impl Future<Output = Result<Answer, String>> + Send {
-        self.ask_at(node, self.client_address(node), Question { method, path, body })
-    }
+    /// Sends a request of the simulator itself, which the history does not record. Waits for `patience` at most.
+    fn send(&self, call: &Call, address: String, patience: Duration) -> impl Future<Output = Called> + Send;
 
     /// Whether the folder of a node was lost for good.
     fn lost_a_folder(&self) -> bool;
@@ -195,11 +166,10 @@ impl Cluster for World {
         async move { running.await.map_err(|error| format!("it died: {error}")) }
     }
 
-    async fn ask_at(&self, node: usize, address: String, question: Question) -> Result<Answer, String> {
-        let path = question.path;
-        let env = self.watcher_env();
-        let asking = async move { exchange(&env, &address, node, question).await };
-        self.watcher().spawn(asking).await.unwrap_or_else(|error| Err(format!("node{node}, {path}: {error}")))
+    async fn send(&self, call: &Call, address: String, patience: Duration) -> Called {
+        let (env, call) = (self.watcher_env(), call.clone());
+        let sending = self.watcher().spawn(async move { call.exchange(&env, &address, patience).await });
+        sending.await.unwrap_or_else(|error| Called(Err(RequestError::Lost(error.to_string()))))
     }
 
     fn lost_a_folder(&self) -> bool {
@@ -224,23 +194,5 @@ impl Cluster for World {
 
     fn procedure(&self) -> Option<String> {
         self.agenda().procedure.clone()
-    }
-}
-
-/// Asks `node`, which serves at `address`.
-pub(crate) async fn exchange(
-    env: &Platform,
-    address: &str,
-    node: usize,
-    Question { method, path, body }: Question,
-) -> Result<Answer, String> {
-    let ask = async {
-        let mut connection = Connection::open(env, address).await?;
-        connection.request(method, path, body.as_bytes()).await
-    };
-    match within(env, PATIENCE, ask).await {
-        Some(Ok(answer)) => Ok(answer),
-        Some(Err(error)) => Err(format!("node{node} does not answer {path}: {error}")),
-        None => Err(format!("node{node} does not answer {path} within {}", show::time(PATIENCE))),
     }
 }

@@ -9,7 +9,11 @@ use matrixkv::{
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{Cluster, diagnosis, login, retry};
+use super::{
+    Cluster,
+    call::{Call, ask},
+    diagnosis, login, retry,
+};
 use crate::{
     check::{
         Invariant,
@@ -64,7 +68,7 @@ impl Wanted {
 
 /// `GET path` of `node`: the body of a 200, or what came instead.
 pub async fn get(cluster: &impl Cluster, node: usize, path: &'static str) -> Result<String, String> {
-    match cluster.ask(node, "GET", path, String::new()).await? {
+    match ask(cluster, node, cluster.client_address(node), Call::get(path)).await? {
         answer if answer.status == 200 => Ok(String::from_utf8_lossy(&answer.body).into_owned()),
         answer => Err(format!("node{node} answers {path} with {}", answer.status)),
     }
@@ -82,7 +86,7 @@ pub async fn get_json<T: DeserializeOwned>(
 
 /// `POST path` of `node`: the status of the answer.
 pub async fn post(cluster: &impl Cluster, node: usize, path: &'static str, body: String) -> Result<u16, String> {
-    Ok(cluster.ask(node, "POST", path, body).await?.status)
+    Ok(ask(cluster, node, cluster.client_address(node), Call::new("POST", path, body)).await?.status)
 }
 
 /// Whether the cluster is as a healed one must be, right now, and calm; if not, the first thing that is wrong.

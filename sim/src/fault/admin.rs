@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Breakable, Drawn, FaultType, Injected, Site, draw_node, skip};
 use crate::{
-    cluster::{Cluster, probe},
+    cluster::{Cluster, PATIENCE, call::Call, probe},
     knobs::Knobs,
     show, span,
     world::World,
@@ -248,13 +248,12 @@ async fn undrain(world: impl Cluster, store: u64) {
 }
 
 async fn undrain_store(world: &impl Cluster, store: u64) {
-    let body = format!("{{\"command\":\"undrain\",\"store\":{store}}}");
+    let call = Call::post("/operators", serde_json::json!({ "command": "undrain", "store": store }));
     for number in 0.. {
-        if let Some(node) = running_node(world, number)
-            && let Ok(answer) = world.ask(node, "POST", "/operators", body.clone()).await
-        {
+        if let Some(node) = running_node(world, number) {
+            let called = world.send(&call, world.client_address(node), PATIENCE).await;
             // Another administrator may have removed the store meanwhile.
-            if answer.status == 200 || String::from_utf8_lossy(&answer.body).contains("is removed") {
+            if called.status() == Some(200) || called.text().contains("is removed") {
                 return;
             }
         }

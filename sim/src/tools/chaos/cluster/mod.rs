@@ -9,10 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use matrixkv::{
-    client::http::Answer,
-    env::{Platform, real::RealEnv},
-};
+use matrixkv::env::{Platform, real::RealEnv};
 use rustix::process::Signal;
 
 use super::{
@@ -25,7 +22,10 @@ use super::{
 };
 use crate::{
     check::Invariant,
-    cluster::{Cluster, Question, exchange},
+    cluster::{
+        Cluster,
+        call::{Call, Called},
+    },
     env::{NodeState, Recording},
     fault::Breakable,
     foreign::ForeignStore,
@@ -306,8 +306,8 @@ impl Cluster for ProcessCluster {
         async move { running.await.map_err(|error| format!("client {number} died: {error}")) }
     }
 
-    async fn ask_at(&self, node: usize, address: String, question: Question) -> Result<Answer, String> {
-        exchange(&self.0.env, &address, node, question).await
+    async fn send(&self, call: &Call, address: String, patience: Duration) -> Called {
+        call.exchange(&self.0.env, &address, patience).await
     }
 
     fn lost_a_folder(&self) -> bool {
