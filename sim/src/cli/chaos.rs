@@ -194,12 +194,7 @@ impl Chaos {
                 self.seconds()
             );
         }
-        let verdict = match report.verdict() {
-            Verdict::Passed => "ok",
-            Verdict::Undecided => "UNDECIDED",
-            Verdict::Failed => "FAILED",
-        };
-        warn(&format!("{verdict} after {faults} faults"));
+        warn(&format!("{} after {faults} faults", report.verdict().headline()));
         if is_failed {
             warn(&format!("logs and data are in {}", options.folder.display()));
             warn(&format!("again: {}", report.again()));

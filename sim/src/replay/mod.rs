@@ -32,7 +32,7 @@ use crate::{
     history::{Event, Operation, operations},
     linear::{self, Budget},
     record::Activity,
-    run::{Recorded, Report, Verdict},
+    run::{Recorded, Report},
 };
 
 /// How many lanes the clients of a foreign history get at most: others have a process for each operation.
@@ -193,11 +193,7 @@ fn run<'a>(report: &'a Report, recorded: &Recorded, command: String) -> Run<'a> 
     };
     Run {
         title: format!("seed {}", knobs.seed),
-        verdict: match report.verdict() {
-            Verdict::Passed => "passed",
-            Verdict::Undecided => "undecided",
-            Verdict::Failed => "failed",
-        },
+        verdict: report.verdict().into(),
         command,
         violations: report.violations.iter().map(wrong).collect(),
         card: card_of_run(report),

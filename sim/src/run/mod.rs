@@ -14,6 +14,7 @@ mod watchdog;
 use std::{
     mem::ManuallyDrop,
     path::PathBuf,
+    sync::mpsc,
     time::{Duration, Instant},
 };
 
@@ -26,7 +27,7 @@ use matrixkv::{
 use matrixkv_story::panic;
 pub use report::{Report, Verdict, is_quick_build, release_simulator, simulator};
 pub use results::{RunResult, json_lines, junit};
-pub(crate) use start::{End, start_nodes};
+pub(crate) use start::start_nodes;
 
 use self::watchdog::Watchdog;
 pub use crate::tools::run::*;
@@ -97,11 +98,29 @@ impl Options {
     }
 }
 
-/// Takes a run from its empty world to its end: with the simulator's own clients and checks, or with a user's program.
-pub(crate) type Course = Box<dyn FnOnce(World) -> LocalBoxFuture<'static, End> + Send>;
+/// Takes a run from its empty world to its end, and returns the time of that end.
+type Course = Box<dyn FnOnce(World) -> LocalBoxFuture<'static, Duration> + Send>;
 
-/// Takes `course`, on a thread of its own.
-pub(crate) fn run_course(options: Options, course: Course) -> Report {
+/// Runs `work` in a world without a plan and without clients. Returns its result, unless the run has ended before.
+pub(crate) fn run_in_world<T: Send + 'static>(
+    knobs: Knobs,
+    work: impl AsyncFnOnce(&World) -> T + Send + 'static,
+) -> (Option<T>, Report) {
+    let (sender, result) = mpsc::channel();
+    let report = run_course(Options::of_plan(knobs, Plan::empty(Duration::ZERO)), async move |world| {
+        sender.send(work(&world).await).expect("the caller waits");
+        world.abandon().await;
+        world.now()
+    });
+    (result.try_recv().ok(), report)
+}
+
+/// Takes `course` on a thread of its own: the simulator's own clients and checks, or a user's program.
+pub(crate) fn run_course(options: Options, course: impl AsyncFnOnce(World) -> Duration + Send + 'static) -> Report {
+    run_on_thread(options, Box::new(|world| Box::pin(course(world))))
+}
+
+fn run_on_thread(options: Options, course: Course) -> Report {
     panic::install();
     let began = Instant::now();
     let trace = if options.trace.is_some() { Trace::with_text() } else { Trace::new() };
@@ -121,21 +140,11 @@ fn stuck(options: Options, trace: &Trace, began: Instant) -> Report {
     let message = format!("a task loops without waiting, or blocks on a lock: {limit} s after `{}`", last.trim());
     write_files(&Options { history: None, ..options.clone() }, &[], trace);
     Report {
-        knobs: options.knobs,
-        plan: options.plan,
-        bug: options.bug,
-        foreign_command: None,
-        plan_file: None,
-        arguments: Vec::new(),
         violations: vec![Violation::new(Invariant::Stopped, at, message)],
-        undecided: None,
-        story: Default::default(),
-        asked: Vec::new(),
         recorded: trace.take_recording().map(|recording| Recorded { recording, ..Recorded::default() }),
-        counters: Default::default(),
         trace_hash: Some(trace.hash()),
-        simulated: at,
         wall: began.elapsed(),
+        ..Report::new(options.knobs, options.plan, options.bug, &Record::default(), at)
     }
 }
 
@@ -158,14 +167,14 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
     let end = match outcome {
         Ok((end, contained)) => {
             for message in contained.into_iter().filter(|message| !record.observer.explains(message)) {
-                record.violation(Invariant::Panic, end.simulated, message);
+                record.violation(Invariant::Panic, end, message);
             }
             end
         }
         Err(message) => {
             let at = record.observer.reporter().last_seen();
             record.violation(Invariant::Panic, at, message);
-            End { simulated: at }
+            at
         }
     };
     record.count_probes(probe::take_hit_counts());
@@ -176,37 +185,21 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
         compare_with_model(&record, &history);
     }
     if options.bug.is_some() {
-        assertions.into_iter().for_each(|message| record.violation(Invariant::Assertion, end.simulated, message));
+        assertions.into_iter().for_each(|message| record.violation(Invariant::Assertion, end, message));
     }
     write_files(&options, &history, &trace);
-    let (violations, story) = record.observer.finish();
+    let report = Report::new(options.knobs, options.plan, options.bug, &record, end);
     let recorded = trace.take_recording().map(|mut recording| {
         // A page has lanes for the nodes of the cluster only.
-        recording.keep_nodes(options.knobs.nodes);
+        recording.keep_nodes(report.knobs.nodes);
         Recorded { recording, faults: record.observer.reporter().faults(), history, ..Recorded::default() }
     });
     record.observer.release();
     record.observer.reporter().release();
-    Report {
-        knobs: options.knobs,
-        plan: options.plan,
-        bug: options.bug,
-        foreign_command: None,
-        plan_file: None,
-        arguments: Vec::new(),
-        violations,
-        undecided,
-        story,
-        asked: record.take_asked(),
-        recorded,
-        counters: record.counters(),
-        trace_hash: Some(trace.hash()),
-        simulated: end.simulated,
-        wall: began.elapsed(),
-    }
+    Report { undecided, recorded, trace_hash: Some(trace.hash()), wall: began.elapsed(), ..report }
 }
 
-fn simulate(options: &Options, course: Course, record: &Record, trace: &Trace) -> End {
+fn simulate(options: &Options, course: Course, record: &Record, trace: &Trace) -> Duration {
     let runtime = Runtime::with_seed_and_config(options.knobs.seed, madsim::Config::default());
     // After a panic it is left as it is: dropping what is half broken would panic again, and end the process.
     let runtime = ManuallyDrop::new(runtime);
@@ -222,8 +215,7 @@ fn simulate(options: &Options, course: Course, record: &Record, trace: &Trace) -
 }
 
 /// The checks that need the complete history: linearizability, serializability, and the progress that the plan demands.
-pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Event], end: End) -> Option<String> {
-    let at = end.simulated;
+pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Event], at: Duration) -> Option<String> {
     let undecided = match linear::check(history) {
         linear::Judgement::Linearizable => None,
         linear::Judgement::Violated(finding) => {

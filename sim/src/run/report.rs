@@ -17,7 +17,7 @@ use crate::{
     knobs::Knobs,
     plan::Plan,
     plan_file::PlanFile,
-    record::{Counters, DONE, REFUSED, UNKNOWN},
+    record::{Counters, DONE, REFUSED, Record, UNKNOWN},
     script::Asked,
     show::shell_word,
 };
@@ -26,7 +26,8 @@ use crate::{
 const KINDS_IN_A_LINE: usize = 7;
 
 /// The verdict on a run.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Verdict {
     /// Nothing was violated.
     Passed,
@@ -71,7 +72,40 @@ pub struct Report {
     pub wall: Duration,
 }
 
+impl Verdict {
+    /// Its word in the last line of a run.
+    pub fn headline(self) -> &'static str {
+        match self {
+            Verdict::Passed => "ok",
+            Verdict::Undecided => "UNDECIDED",
+            Verdict::Failed => "FAILED",
+        }
+    }
+}
+
 impl Report {
+    /// The report of a run that has ended at `end`, with the violations, requests and counters of its `record`.
+    pub(crate) fn new(knobs: Knobs, plan: Plan, bug: Option<Bug>, record: &Record, end: Duration) -> Self {
+        let (violations, story) = record.observer.finish();
+        Report {
+            knobs,
+            plan,
+            bug,
+            foreign_command: None,
+            plan_file: None,
+            arguments: Vec::new(),
+            violations,
+            undecided: None,
+            story,
+            asked: record.take_asked(),
+            recorded: None,
+            counters: record.counters(),
+            trace_hash: None,
+            simulated: end,
+            wall: end,
+        }
+    }
+
     /// The verdict.
     pub fn verdict(&self) -> Verdict {
         match (&self.violations[..], &self.undecided) {
@@ -84,11 +118,7 @@ impl Report {
     /// One line.
     pub fn summary(&self) -> String {
         let (done, all) = self.counters.operations();
-        let words = match self.verdict() {
-            Verdict::Passed => "ok",
-            Verdict::Undecided => "UNDECIDED",
-            Verdict::Failed => "FAILED",
-        };
+        let words = self.verdict().headline();
         let (seed, seconds) = (self.knobs.seed, self.simulated.as_secs_f64());
         let done = format!("seed {seed}: {words}; {done} of {all} operations done, {seconds:.1} s");
         match self.trace_hash {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::{Report, Verdict};
+use super::Report;
 use crate::{junit, linear::operation_json};
 
 /// The result of a run.
@@ -49,11 +49,6 @@ fn seconds(duration: Duration) -> f64 {
 
 impl From<&Report> for RunResult {
     fn from(report: &Report) -> Self {
-        let verdict = match report.verdict() {
-            Verdict::Passed => "passed",
-            Verdict::Failed => "failed",
-            Verdict::Undecided => "undecided",
-        };
         let (operations_done, operations) = report.counters.operations();
         let violated = report.violations.iter().map(|violation| Violated {
             invariant: violation.invariant.letter().to_string(),
@@ -65,7 +60,7 @@ impl From<&Report> for RunResult {
         });
         RunResult {
             seed: report.knobs.seed,
-            verdict,
+            verdict: report.verdict().into(),
             operations,
             operations_done,
             seconds: seconds(report.wall),

@@ -1,17 +1,8 @@
-//! The beginning and the end that each course of a simulated run has.
-
-use std::time::Duration;
+//! The start of the nodes, with which each simulated run begins.
 
 use madsim::task::spawn;
 
 use crate::world::World;
-
-/// How the run ended.
-#[derive(Clone, Copy, Debug)]
-pub struct End {
-    /// When.
-    pub simulated: Duration,
-}
 
 /// Starts each node at its time.
 pub fn start_nodes(world: &World) {

@@ -22,7 +22,7 @@ use crate::{
     orders::{Orders, wait_until_whole},
     plan::Plan,
     record::Transcript,
-    run::{End, Options, Report, run_course, start_nodes},
+    run::{Options, Report, run_course, start_nodes},
     show,
     world::World,
 };
@@ -37,22 +37,20 @@ const JUDGED: [Invariant; 3] = [Invariant::Panic, Invariant::Stopped, Invariant:
 pub(super) fn attempt(program: &Program, case: &Case, time_limit: Duration, recording: bool) -> Report {
     let (transcript, machines) = (Transcript::new(recording), Arc::<Mutex<Vec<String>>>::default());
     let given = (program.clone(), case.plan.clone(), transcript.clone(), machines.clone());
-    let course = move |world: World| -> LocalBoxFuture<'static, End> {
+    let course = async move |world: World| {
         let (program, plan, transcript, machines) = given;
-        Box::pin(async move {
-            let _listening = notes::listen(&world, &transcript);
-            let shared = Arc::new(Shared { world: world.clone(), transcript, end: Notify::new() });
-            if let Err(why) = drive(shared, program, &plan, time_limit).await {
-                world.record().violation(Invariant::Program, world.now(), why);
-            }
-            let end = End { simulated: world.now() };
-            *machines.lock().expect("no holder panics") = world.end_machines();
-            world.abandon().await;
-            end
-        })
+        let _listening = notes::listen(&world, &transcript);
+        let shared = Arc::new(Shared { world: world.clone(), transcript, end: Notify::new() });
+        if let Err(why) = drive(shared, program, &plan, time_limit).await {
+            world.record().violation(Invariant::Program, world.now(), why);
+        }
+        let end = world.now();
+        *machines.lock().expect("no holder panics") = world.end_machines();
+        world.abandon().await;
+        end
     };
     let options = Options { recording, ..Options::of_plan(case.knobs.clone(), case.plan.clone()) };
-    let mut report = run_course(options, Box::new(course));
+    let mut report = run_course(options, course);
     report.violations.retain(|violation| JUDGED.contains(&violation.invariant));
     report.violations.iter_mut().for_each(explain);
     if let Some(recorded) = &mut report.recorded {

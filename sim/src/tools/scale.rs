@@ -3,7 +3,7 @@
 //! It counts as `tests/bench/scale.sh` does: requests for one CPU second of the busiest node. The model charges only
 //! the turns of Store and Prophet, so it shows the limits of replication and scheduling, and not those of sockets.
 
-use std::{collections::BTreeSet, sync::mpsc, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
 use matrixkv::{client::http::Connection, types::ShardId};
@@ -11,8 +11,7 @@ use matrixkv::{client::http::Connection, types::ShardId};
 use crate::{
     cluster::{Cluster, probe},
     knobs::{Knobs, LONG_DOWN_TIME, Links, seeded_rng},
-    plan::Plan,
-    run::{End, Options, run_course, start_nodes},
+    run::{run_in_world, start_nodes},
     world::World,
 };
 
@@ -39,18 +38,8 @@ pub struct Served {
 
 /// Measures a calm cluster of so many `nodes`, whose clients spread their connections over all of them.
 pub fn measure(nodes: usize) -> Result<Served, String> {
-    let knobs = knobs(nodes);
-    let (sender, result) = mpsc::channel();
-    let course = move |world: World| {
-        Box::pin(async move {
-            sender.send(serve(&world).await).expect("the caller waits");
-            let end = End { simulated: world.now() };
-            world.abandon().await;
-            end
-        }) as _
-    };
-    let report = run_course(Options::of_plan(knobs, Plan::empty(Duration::ZERO)), Box::new(course));
-    result.try_recv().unwrap_or_else(|_| Err(report.to_string()))
+    let (served, report) = run_in_world(knobs(nodes), serve);
+    served.unwrap_or_else(|| Err(report.to_string()))
 }
 
 /// A fast local network and SSDs, and the server's defaults where a seed has smaller ones.

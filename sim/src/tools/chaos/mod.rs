@@ -51,7 +51,7 @@ use crate::{
     interrupt,
     knobs::Knobs,
     plan::Plan,
-    run::{End, Recorded, Report, Verdict, demand_full_replication, judge, read_all, under_faults},
+    run::{Recorded, Report, Verdict, demand_full_replication, judge, read_all, under_faults},
     target::Target,
 };
 
@@ -227,30 +227,10 @@ fn report(cluster: &ProcessCluster, options: &Options) -> Report {
     if interrupt::is_interrupted() {
         reached.serving.retain(|demand| demand.until <= simulated);
     }
-    let undecided = judge(knobs, &reached, record, &history, End { simulated });
-    let (violations, story) = record.observer.finish();
-    Report {
-        knobs: knobs.clone(),
-        plan: plan.clone(),
-        bug,
-        foreign_command: None,
-        plan_file: None,
-        arguments: Vec::new(),
-        violations,
-        undecided,
-        story,
-        asked: record.take_asked(),
-        recorded: Some(Recorded {
-            recording: cluster.take_recording(),
-            faults: record.observer.reporter().faults(),
-            history,
-            ..Recorded::default()
-        }),
-        counters: record.counters(),
-        trace_hash: None,
-        simulated,
-        wall: simulated,
-    }
+    let undecided = judge(knobs, &reached, record, &history, simulated);
+    let report = Report::new(knobs.clone(), plan.clone(), bug, record, simulated);
+    let (recording, faults) = (cluster.take_recording(), record.observer.reporter().faults());
+    Report { undecided, recorded: Some(Recorded { recording, faults, history, ..Recorded::default() }), ..report }
 }
 
 /// A node that ends by itself.

@@ -12,7 +12,7 @@ use crate::{
     knobs::seeded_rng,
     nemesis::{Nemesis, Tasks},
     plan::Plan,
-    run::{End, Options, Report, Until, compare_with_model, judge, run_course, start_nodes},
+    run::{Options, Report, Until, compare_with_model, judge, run_course, start_nodes},
     trial,
     workload::{self, Phase, Running, second},
     world::{State, World},
@@ -25,17 +25,17 @@ const QUIET: f64 = 0.3;
 /// Runs it with the simulator's own clients, on a thread of its own.
 pub fn run(options: Options) -> Report {
     let (plan, until) = (options.plan.clone(), options.until);
-    let course = move |world: World| async move {
+    run_course(options, async move |world| {
         match until {
             Until::End => drive(&world, &plan).await,
             Until::FirstViolation => early::until_violated(&world, &plan, drive(&world, &plan)).await,
         }
-    };
-    run_course(options, Box::new(|world| Box::pin(course(world))))
+        world.now()
+    })
 }
 
 /// Runs `plan`.
-async fn drive(world: &World, plan: &Plan) -> End {
+async fn drive(world: &World, plan: &Plan) {
     if world.knobs().last_faults.iter().any(|fault| fault.passes()) {
         world.net().keep_old_envelopes();
     }
@@ -43,7 +43,6 @@ async fn drive(world: &World, plan: &Plan) -> End {
     follow(world, plan).await;
     world.report_counters();
     world.abandon().await;
-    End { simulated: world.now() }
 }
 
 /// Takes the workloads through `plan` and its audits, on a cluster whose nodes are started.
@@ -89,7 +88,7 @@ async fn inject(world: &World, plan: &Plan) {
 }
 
 fn judge_clients(world: &World) {
-    let (record, end) = (world.record(), End { simulated: world.now() });
+    let (record, end) = (world.record(), world.now());
     let history = record.take_history();
     let undecided = judge(world.knobs(), &Plan::empty(Default::default()), record, &history, end);
     record.count("histories of second clusters without a verdict", undecided.is_some().into());

@@ -12,7 +12,6 @@ use crate::{
     check::{Finding, Invariant, ledger::Ledger, linear, model::FastClocks},
     history::Event,
     plan::{Plan, fast_clocks},
-    run::End,
     world::World,
 };
 
@@ -46,16 +45,12 @@ impl Looks {
 }
 
 /// Takes `course` until it ends, or until something is violated.
-pub async fn until_violated(world: &World, plan: &Plan, course: impl Future<Output = End>) -> End {
+pub async fn until_violated(world: &World, plan: &Plan, course: impl Future<Output = ()>) {
     let record = world.record();
     let mut looks = Looks::new(record.ledger.clone(), fast_clocks(plan));
     record.judge_as_it_grows(Box::new(move |history| looks.look(history)));
     let violated = record.observer.reporter().first_violation();
-    match select(pin!(course), violated).await {
-        Either::Left((end, _)) => end,
-        Either::Right(_) => {
-            world.abandon().await;
-            End { simulated: world.now() }
-        }
+    if let Either::Right(_) = select(pin!(course), violated).await {
+        world.abandon().await;
     }
 }

@@ -102,23 +102,18 @@ mod tests {
     use crate::{
         check::Violation,
         knobs::{Knobs, redis_address},
-        plan::Plan,
-        run::{End, Options, run_course, start_nodes},
+        run::{run_in_world, start_nodes},
     };
 
     /// The only violation of a run in which `work` meets a whole cluster without clients.
     fn violation_by(work: impl AsyncFnOnce(&World) + Send + 'static) -> Violation {
-        let course = async move |world: World| {
-            start_nodes(&world);
-            sleep(Duration::from_secs(1)).await;
-            assert!(demand_whole(&world).await);
-            work(&world).await;
-            world.abandon().await;
-            End { simulated: world.now() }
-        };
         let knobs = Knobs { nodes: 3, starts: vec![Duration::ZERO; 3], ..Knobs::usual() };
-        let options = Options::of_plan(knobs, Plan::empty(Duration::from_secs(20)));
-        let mut report = run_course(options, Box::new(|world| Box::pin(course(world))));
+        let (_, mut report) = run_in_world(knobs, async move |world| {
+            start_nodes(world);
+            sleep(Duration::from_secs(1)).await;
+            assert!(demand_whole(world).await);
+            work(world).await;
+        });
         assert_eq!(report.violations.len(), 1, "{report}");
         report.violations.remove(0)
     }

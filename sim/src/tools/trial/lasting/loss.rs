@@ -226,38 +226,27 @@ async fn follow_status(load: &Load, numbers: [u64; 2]) -> Result<(), Broken> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc;
-
     use super::*;
     use crate::{
         cluster::probe,
         knobs::Knobs,
-        plan::Plan,
-        run::{End, Options, run_course, start_nodes},
+        run::{run_in_world, start_nodes},
     };
 
     /// No append has arrived, and the status names no stop. That is right only while the shard applies writes.
     #[test]
     fn a_shard_need_not_stop_at_a_write_that_never_arrived() {
-        let (sender, verdicts) = mpsc::channel();
-        let course = move |world: World| {
-            Box::pin(async move {
-                start_nodes(&world);
-                probe::wait_until_fully_replicated(&world, HEALS_WITHIN).await.unwrap();
-                let load = Load::new(&world, 1);
-                let serving = has_stopped(&load, 0).await;
-                for node in [1, 2] {
-                    world.kill(node, KillKind::Process).await;
-                }
-                sender.send((serving, has_stopped(&load, 0).await)).unwrap();
-                let end = End { simulated: world.now() };
-                world.abandon().await;
-                end
-            }) as _
-        };
-        let knobs = Knobs { shards: 1, ..Knobs::draw_lasting(1) };
-        let report = run_course(Options::of_plan(knobs, Plan::empty(Duration::ZERO)), Box::new(course));
-        let (serving, stuck) = verdicts.try_recv().unwrap_or_else(|_| panic!("{report}"));
+        let (verdicts, report) = run_in_world(Knobs { shards: 1, ..Knobs::draw_lasting(1) }, async |world| {
+            start_nodes(world);
+            probe::wait_until_fully_replicated(world, HEALS_WITHIN).await.unwrap();
+            let load = Load::new(world, 1);
+            let serving = has_stopped(&load, 0).await;
+            for node in [1, 2] {
+                world.kill(node, KillKind::Process).await;
+            }
+            (serving, has_stopped(&load, 0).await)
+        });
+        let (serving, stuck) = verdicts.unwrap_or_else(|| panic!("{report}"));
         assert_eq!(serving, Ok(false));
         assert!(stuck.unwrap_err().1.starts_with("the status names no shard that has stopped"));
     }
