@@ -22,6 +22,8 @@ mod minimise;
 pub mod nemesis;
 mod orders;
 #[doc(hidden)]
+pub mod parallel;
+#[doc(hidden)]
 pub mod plan;
 #[doc(hidden)]
 pub mod plan_file;

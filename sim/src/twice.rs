@@ -7,7 +7,6 @@ use std::{
     ops::RangeInclusive,
     path::{Path, PathBuf},
     process::Command,
-    sync::Mutex,
 };
 
 use matrixkv::planted::Bug;
@@ -48,14 +47,11 @@ pub struct Twice {
 
 /// The hash of each seed's trace, all run in this process, `jobs` at a time.
 pub fn together(seeds: &RangeInclusive<u64>, jobs: usize, how: How) -> BTreeMap<u64, String> {
-    let hashes = Mutex::new(BTreeMap::new());
-    search::for_each(&(*seeds.start()..seeds.end() + 1), jobs, |seed| {
+    search::map(&(*seeds.start()..seeds.end() + 1), jobs, |seed| {
         let options = Options::of_seed(seed, Length::of_flag(how.seconds));
         let report = run(Options { bug: how.bug, ..options });
-        let hash = format!("{:016x}", report.trace_hash.expect("a simulated run has a trace"));
-        hashes.lock().expect("no worker panics").insert(seed, hash);
-    });
-    hashes.into_inner().expect("no worker panics")
+        format!("{:016x}", report.trace_hash.expect("a simulated run has a trace"))
+    })
 }
 
 impl Twice {

@@ -145,6 +145,7 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "show",
             "span",
             "interrupt",
+            "parallel",
             "search",
             "listener",
             "foreign",

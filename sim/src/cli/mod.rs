@@ -30,6 +30,7 @@ use std::{
 use clap::{Args, Parser, Subcommand};
 use matrixkv_sim::{
     interrupt,
+    parallel::cores,
     plan::Profile,
     plan_file::PlanFile,
     run::{self, Options, Verdict},
@@ -251,10 +252,6 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
     let number = |text: &str| text.parse::<u64>().map_err(|error| format!("{text:?}: {error}"));
     let range = number(start)?..number(end)?;
     if range.is_empty() { Err(format!("{text} has no seed in it")) } else { Ok(range) }
-}
-
-fn cores() -> usize {
-    std::thread::available_parallelism().map_or(1, |cores| cores.get())
 }
 
 fn run_one(arguments: Run) -> Result<bool, String> {

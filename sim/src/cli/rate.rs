@@ -1,6 +1,6 @@
 //! The yield of the simulator: planted bugs found in a minute of one processor.
 
-use std::{ops::Range, sync::Mutex};
+use std::ops::Range;
 
 use clap::Args;
 use matrixkv::planted::Bug;
@@ -8,7 +8,7 @@ use matrixkv_sim::{
     check::Invariant,
     mutants::{expected, may_break},
     run::{LENGTH, Options, Until, run},
-    search::for_each,
+    search,
 };
 use rustix::time::{ClockId, clock_gettime};
 
@@ -28,16 +28,14 @@ pub fn rate(arguments: &Rate) -> Result<bool, String> {
     // A bug that makes a run differ from itself takes two runs to see.
     let bugs = Bug::ALL.iter().copied().filter(|bug| !expected(*bug).contains(&Invariant::Repeatable));
     let runs: Vec<_> = bugs.flat_map(|bug| arguments.seeds.clone().map(move |seed| (bug, seed))).collect();
-    let (found, began) = (Mutex::new(Vec::new()), processor_seconds());
-    for_each(&(0..runs.len() as u64), arguments.jobs, |number| {
+    let began = processor_seconds();
+    let found = search::map(&(0..runs.len() as u64), arguments.jobs, |number| {
         let (bug, seed) = runs[number as usize];
         let report = run(Options { bug: Some(bug), until: Until::FirstViolation, ..Options::of_seed(seed, LENGTH) });
-        if report.violations.first().is_some_and(|violation| may_break(bug, violation.invariant)) {
-            found.lock().expect("no worker panics").push(bug.name());
-        }
+        report.violations.first().is_some_and(|violation| may_break(bug, violation.invariant)).then(|| bug.name())
     });
     let minutes = (processor_seconds() - began) / 60.0;
-    let mut found = found.into_inner().expect("no worker panics");
+    let mut found = Vec::from_iter(found.into_values().flatten());
     let times = found.len();
     found.sort_unstable();
     found.dedup();

@@ -2,10 +2,7 @@
 
 use std::{
     ops::Range,
-    sync::{
-        Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
 };
 
@@ -19,6 +16,7 @@ use crate::{
     fault::Fault,
     knobs::Knobs,
     minimise::{Case, Failing, minimise},
+    parallel::{cores, find_first},
     plan::Plan,
     run::Report,
 };
@@ -55,7 +53,7 @@ impl Search<'_> {
             has_faults.fetch_or(!case.plan.faults.is_empty(), Relaxed);
             Some(Failing { case, report }).filter(|run| !run.report.violations.is_empty())
         };
-        if let Some(failing) = lowest(seeds.start + 1..seeds.end, run) {
+        if let Some((_, failing)) = find_first(seeds.start + 1..seeds.end, cores(), run) {
             return self.examine(failing).map(Some);
         }
         if self.origin.is_own()
@@ -116,10 +114,10 @@ impl Search<'_> {
                     Knobs { seed: best.case.knobs.seed.wrapping_add(number % TRIES), ..best.case.knobs.clone() };
                 let case = Case { knobs, plan };
                 let report = self.attempt(&case);
-                (report.violations.first().map(place)? == wanted).then_some((number, Failing { case, report }))
+                (report.violations.first().map(place)? == wanted).then_some(Failing { case, report })
             };
             let count = (lists.len() as u64 * TRIES).min(RUNS_MAX - runs);
-            let found = lowest(0..count, run);
+            let found = find_first(0..count, cores(), run);
             runs += found.as_ref().map_or(count, |(number, _)| number + 1);
             let (number, smaller) = found?;
             best = smaller;
@@ -137,24 +135,4 @@ fn has_met_a_fault(report: &Report) -> bool {
 fn place(violation: &Violation) -> (Invariant, String) {
     let place = violation.message.rsplit_once(" (").filter(|_| violation.invariant == Invariant::Panic);
     (violation.invariant, place.map(|(_, place)| place.to_owned()).unwrap_or_default())
-}
-
-/// The result for the lowest of `numbers` that has one. It uses all cores, and does not depend on how many there are.
-fn lowest<T: Send>(numbers: Range<u64>, work: impl Fn(u64) -> Option<T> + Sync) -> Option<T> {
-    let (next, end) = (AtomicU64::new(numbers.start), AtomicU64::new(numbers.end));
-    let found = Mutex::new(std::collections::BTreeMap::new());
-    std::thread::scope(|scope| {
-        for _ in 0..std::thread::available_parallelism().map_or(1, |cores| cores.get()) {
-            scope.spawn(|| {
-                let take = |number: u64| (number < end.load(Relaxed)).then(|| number + 1);
-                while let Ok(number) = next.try_update(Relaxed, Relaxed, take) {
-                    if let Some(result) = work(number) {
-                        end.fetch_min(number, Relaxed);
-                        found.lock().expect("no holder panics").insert(number, result);
-                    }
-                }
-            });
-        }
-    });
-    found.into_inner().expect("no holder panics").into_values().next()
 }

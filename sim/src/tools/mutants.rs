@@ -1,7 +1,7 @@
 //! The mutation test: each bug of [`mod@matrixkv::planted`] is planted alone, and seeds are run until an invariant
 //! fails. A bug that no seed finds shows a gap in the checks.
 
-use std::{collections::BTreeMap, fmt, ops::Range, sync::Mutex};
+use std::{fmt, ops::Range};
 
 use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use matrixkv::planted::Bug;
@@ -11,7 +11,7 @@ use crate::{
     plan::Profile,
     run::{Options, Report, Until, run},
     scenarios::Length,
-    search::for_each,
+    search,
     shrink::{self, Case, Progress, Shrunk, shrink},
 };
 
@@ -53,7 +53,7 @@ pub struct Hunt {
 
 impl Hunt {
     fn runs(&self, bug: Bug, profile: &Profile, seeds: Range<u64>) -> Vec<Report> {
-        let run_one = |seed| {
+        let reports = search::map(&seeds, self.jobs, |seed| {
             let options = Options {
                 bug: Some(bug),
                 until: Until::FirstViolation,
@@ -61,13 +61,8 @@ impl Hunt {
             };
             let report = run(options.clone());
             if expected(bug).contains(&Invariant::Repeatable) { demand_the_same(report, options) } else { report }
-        };
-        let reports = Mutex::new(BTreeMap::new());
-        for_each(&seeds, self.jobs.max(1), |seed| {
-            let report = run_one(seed);
-            reports.lock().expect("no worker panics").insert(seed, report);
         });
-        reports.into_inner().expect("no worker panics").into_values().collect()
+        reports.into_values().collect()
     }
 }
 

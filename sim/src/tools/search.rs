@@ -2,6 +2,7 @@
 //! the targets.
 
 use std::{
+    collections::BTreeMap,
     ops::{ControlFlow, Range},
     sync::Mutex,
     time::{Duration, Instant},
@@ -70,6 +71,16 @@ pub fn for_each(seeds: &Range<u64>, jobs: usize, work: impl Fn(u64) + Sync) {
         ControlFlow::Continue(())
     });
     search(&[Target { share: 1.0, seeds: seeds.clone(), run }], jobs, Duration::MAX);
+}
+
+/// As [`for_each`], and returns the results by seed.
+pub fn map<T: Send>(seeds: &Range<u64>, jobs: usize, work: impl Fn(u64) -> T + Sync) -> BTreeMap<u64, T> {
+    let results = Mutex::new(BTreeMap::new());
+    for_each(seeds, jobs, |seed| {
+        let result = work(seed);
+        results.lock().expect("no thread panics while it holds the lock").insert(seed, result);
+    });
+    results.into_inner().expect("no thread panics while it holds the lock")
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 //! operations were done: such a sweep has tested little.
 
 use std::{
-    io::IsTerminal,
     ops::Range,
     path::Path,
     sync::Mutex,
@@ -76,7 +75,10 @@ impl Sweep {
     /// As [`Self::run`], with the runs that `options` makes of the seeds.
     pub fn run_each(&self, options: impl Fn(u64) -> Options + Sync) -> Sums {
         let began = Instant::now();
-        let screen = Screen::new(self.seeds.end.saturating_sub(self.seeds.start));
+        // The bar shows only on a terminal.
+        let style = ProgressStyle::with_template("{bar:32} {pos}/{len} seeds, {per_sec}, {eta} to go  {msg}");
+        let bar = ProgressBar::new(self.seeds.end.saturating_sub(self.seeds.start))
+            .with_style(style.expect("the template is fine"));
         let sums = Mutex::new(Sums::default());
         for_each(&self.seeds, self.jobs, |seed| {
             let options = options(seed);
@@ -84,9 +86,12 @@ impl Sweep {
             report.keep_plan(Path::new(""));
             let mut sums = sums.lock().expect("no worker panics");
             sums.add(&report);
-            screen.step(&report, &sums);
+            let text = if report.verdict() == Verdict::Passed { report.summary() } else { format!("{report}\n") };
+            bar.suspend(|| println!("{text}"));
+            bar.set_message(sums.so_far(report.knobs.seed));
+            bar.inc(1);
         });
-        screen.finish();
+        bar.finish_and_clear();
         let mut sums = sums.into_inner().expect("no worker panics");
         sums.failed.sort_unstable();
         sums.undecided.sort_unstable();
@@ -188,46 +193,6 @@ impl Sums {
             self.seeds,
             self.wall.as_secs_f64()
         )
-    }
-}
-
-/// The report of each seed, above a bar on a terminal.
-struct Screen {
-    bar: Option<ProgressBar>,
-}
-
-impl Screen {
-    fn new(seeds: u64) -> Self {
-        let bar = std::io::stderr().is_terminal().then(|| {
-            let style = ProgressStyle::with_template("{bar:32} {pos}/{len} seeds, {per_sec}, {eta} to go  {msg}");
-            ProgressBar::new(seeds).with_style(style.expect("the template is fine"))
-        });
-        Screen { bar }
-    }
-
-    fn step(&self, report: &Report, sums: &Sums) {
-        if report.verdict() == Verdict::Passed {
-            self.print(&report.summary());
-        } else {
-            self.print(&format!("{report}\n"));
-        }
-        if let Some(bar) = &self.bar {
-            bar.set_message(sums.so_far(report.knobs.seed));
-            bar.inc(1);
-        }
-    }
-
-    fn print(&self, text: &str) {
-        match &self.bar {
-            Some(bar) => bar.suspend(|| println!("{text}")),
-            None => println!("{text}"),
-        }
-    }
-
-    fn finish(&self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
-        }
     }
 }
 

@@ -11,8 +11,6 @@ mod moves;
 mod schedule;
 mod shrink;
 
-use std::{collections::BTreeMap, sync::Mutex};
-
 use matrixkv::{
     planted::{Bug, plant},
     probe::ProbeHitCounts,
@@ -24,7 +22,7 @@ use self::{
     corpus::{Corpus, Start},
     schedule::Outcome,
 };
-use crate::{check::Violation, knobs::seeded_rng, search::for_each};
+use crate::{check::Violation, knobs::seeded_rng, search};
 
 /// Schedules that run before the search learns from them. It is fixed, so that the number of jobs changes no result.
 pub const ROUND: u64 = 50;
@@ -81,15 +79,12 @@ impl Search {
     /// Runs [`ROUND`] schedules, and gives the first that fails.
     pub fn round(&mut self) -> Option<Failure> {
         let starts: Vec<_> = (0..ROUND).map(|_| (self.next_start(), self.rng.fork())).collect();
-        let outcomes = Mutex::new(BTreeMap::new());
-        for_each(&(0..ROUND), self.options.jobs, |place| {
+        let outcomes = search::map(&(0..ROUND), self.options.jobs, |place| {
             let (start, rng) = &starts[place as usize];
             plant(self.options.bug);
-            let outcome = moves::play(start, rng.clone(), self.options.bug.is_some());
-            outcomes.lock().expect("no worker panics").insert(place, outcome);
+            moves::play(start, rng.clone(), self.options.bug.is_some())
         });
-        let outcomes = outcomes.into_inner().expect("no worker panics").into_values();
-        outcomes.fold(None, |first, outcome| first.or(self.learn(outcome)))
+        outcomes.into_values().fold(None, |first, outcome| first.or(self.learn(outcome)))
     }
 
     fn next_start(&mut self) -> Start {
