@@ -4,7 +4,7 @@ use std::{
     ffi::OsString,
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use clap::Args;
@@ -20,7 +20,7 @@ use matrixkv_sim::{
     show::shell_word,
 };
 
-use super::output::Output;
+use super::{hunt::fresh_seed, output::Output};
 
 /// The shortest run: nodes must have started before anything can be harmed.
 const SECONDS_MIN: u64 = 10;
@@ -323,11 +323,6 @@ fn write_history(path: &Path, report: &Report) -> Result<(), String> {
 /// The words with which the user has started this program.
 fn program_words() -> String {
     if is_quick_build() { "cargo sim".into() } else { shell_word(&std::env::args().next().unwrap_or_default()) }
-}
-
-/// Milliseconds since 1970: no two runs are alike anyway.
-fn fresh_seed() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_millis() as u64)
 }
 
 #[cfg(test)]

@@ -108,7 +108,7 @@ pub fn hunt(arguments: &Hunt) -> Result<bool, String> {
 }
 
 /// A seed that no run had before: the clock counts them up, and a millisecond is shorter than a run.
-fn fresh_seed() -> u64 {
+pub(super) fn fresh_seed() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_millis() as u64)
 }
 

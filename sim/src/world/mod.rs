@@ -18,7 +18,7 @@ mod witness;
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, RwLockReadGuard,
+        Arc, Mutex, MutexGuard, RwLockReadGuard,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -41,7 +41,7 @@ use crate::{
     check::{ClusterModel, Intents, Invariant, settings::Settings},
     env::{Clock, Cpu, HostSetup, Net, SimDisk, Trace, WallClock},
     knobs::{HTTP_PORT, Knobs, LastingFault, Links, Place, READERS, Transport},
-    record::Record,
+    record::{Record, lock},
     target::Target,
 };
 
@@ -149,11 +149,6 @@ pub struct Agenda {
     pub clients_wait_until: Duration,
 }
 
-/// Ignores poison, since a panic of a node must not hide what led to it.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl World {
     /// Frees disks and messages when the run is over. madsim never drops the tasks that still wait, and they hold the
     /// world.
@@ -237,6 +232,11 @@ impl World {
     /// An answer to an administrator, or the effect of a command, is wrong.
     pub fn misleads(&self, message: String) {
         self.record().violation(Invariant::Administration, self.now(), message);
+    }
+
+    /// Adds a line to the events that the report of a failure shows.
+    pub fn event(&self, text: String) {
+        self.record().observer.reporter().event(self.now(), text);
     }
 
     /// The knobs of the run.

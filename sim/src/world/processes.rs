@@ -42,8 +42,7 @@ impl World {
     /// Changes a bit in one of the files of a node that is away, among `bytes` if any are named. Whether it has such a
     /// file.
     pub fn spoil(&self, node: usize, file: &str, bytes: Option<Range<u64>>) -> bool {
-        let mut nodes = self.nodes();
-        let slot = &mut nodes[node];
+        let slot = &mut self.nodes()[node];
         assert_eq!(slot.state, State::Down, "node{node} still runs");
         slot.spoiled |= slot.disk.flip_bit(file, bytes);
         slot.spoiled
@@ -78,7 +77,7 @@ impl World {
         gauges::collect(node);
         self.notice_files_given_up(node);
         self.0.record.observer.started(node, self.now());
-        self.0.record.observer.reporter().event(self.now(), format!("node{} starts", self.0.first + node));
+        self.event(format!("node{} starts", self.0.first + node));
         self.recording(node, NodeState::Up);
         let (incarnation, stop) = self.nodes()[node].incarnation();
         let options = self.options(node);
@@ -154,11 +153,7 @@ impl World {
             }
             Err(NodeError::Corrupt { .. }) if slot.spoiled => {
                 slot.gave_up = true;
-                self.0
-                    .record
-                    .observer
-                    .reporter()
-                    .event(self.now(), format!("node{node} starts again, since a file is damaged"));
+                self.event(format!("node{node} starts again, since a file is damaged"));
                 return;
             }
             // Without peers a node cannot be refilled. A bit that flipped in the last records of a journal looks like
@@ -173,11 +168,7 @@ impl World {
             Err(NodeError::DiskStalled(limit)) if stall.is_some() || slot.disk.slowest_commit() > limit => {
                 slot.gave_up = true;
                 self.0.record.count("nodes that gave up their disk", 1);
-                self.0
-                    .record
-                    .observer
-                    .reporter()
-                    .event(self.now(), format!("node{node} stops because its disk stalls"));
+                self.event(format!("node{node} stops because its disk stalls"));
                 return;
             }
             // An empty folder is that of a new store and a new member, and its node must stay.
@@ -189,11 +180,7 @@ impl World {
             }
             Err(NodeError::StoreRemoved(_)) if slot.is_dismissed => {
                 (slot.was_refused, slot.is_store) = (true, false);
-                self.0
-                    .record
-                    .observer
-                    .reporter()
-                    .event(self.now(), format!("node{node} stops because its store was removed"));
+                self.event(format!("node{node} stops because its store was removed"));
                 return;
             }
             // It came when all others had the new build, or went back when all had it.
@@ -284,8 +271,7 @@ impl World {
 
     /// Asks `node` to stop in an orderly way. False if it does not run.
     pub fn ask_to_stop(&self, node: usize) -> bool {
-        let mut nodes = self.nodes();
-        let slot = &mut nodes[node];
+        let slot = &mut self.nodes()[node];
         if slot.state != State::Up {
             return false;
         }
@@ -296,8 +282,7 @@ impl World {
 
     /// Stops the clock of a process. The number of its incarnation, to resume that one and no other.
     pub fn pause(&self, node: usize) -> Option<u64> {
-        let mut nodes = self.nodes();
-        let slot = &mut nodes[node];
+        let slot = &mut self.nodes()[node];
         if slot.state != State::Up {
             return None;
         }
@@ -310,8 +295,7 @@ impl World {
 
     /// Lets a paused process go on.
     pub fn resume(&self, node: usize, incarnation: u64) {
-        let mut nodes = self.nodes();
-        let slot = &mut nodes[node];
+        let slot = &mut self.nodes()[node];
         if slot.state == State::Paused && slot.incarnation == incarnation {
             slot.state = State::Up;
             slot.disk.resume(slot.paused_at);
@@ -322,8 +306,7 @@ impl World {
 
     /// Gives a node that is away an empty folder, for good.
     pub fn lose_folder(&self, node: usize) {
-        let mut nodes = self.nodes();
-        let slot = &mut nodes[node];
+        let slot = &mut self.nodes()[node];
         assert_eq!(slot.state, State::Down, "node{node} still runs");
         slot.disk = new_disk(&self.0.knobs, node, &self.0.trace);
         slot.lost_folder = true;
@@ -334,8 +317,7 @@ impl World {
     /// the old folder is missed in the end. The node is to be a member of Prophet again if it was one at first, and its
     /// configuration names the others, as docs/disasters.md asks for.
     pub fn replace_folder(&self, node: usize) {
-        let mut nodes = self.nodes();
-        let slot = &mut nodes[node];
+        let slot = &mut self.nodes()[node];
         assert!(matches!(slot.state, State::NotStarted | State::Down | State::Gone), "node{node} still runs");
         slot.disk = new_disk(&self.0.knobs, node, &self.0.trace);
         (slot.joins, slot.is_dismissed, slot.was_refused, slot.may_be_refused) = (true, false, false, false);
@@ -380,8 +362,7 @@ impl World {
 
     /// Gives a node that is away an old copy of its folder, for good.
     pub fn put_back(&self, node: usize, image: &Image) {
-        let mut nodes = self.nodes();
-        let slot = &mut nodes[node];
+        let slot = &mut self.nodes()[node];
         assert_eq!(slot.state, State::Down, "node{node} still runs");
         slot.disk.put_back(image);
         (slot.lost_folder, slot.is_old_copy) = (true, true);

@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 
 use super::{
-    Finished, Options, cluster::ProcessCluster, control, front::Front, interruption, lock, nemesis::Tasks,
+    Finished, Options, cluster::ProcessCluster, control, front::Front, interruption, nemesis::Tasks,
     places::nested_cargo, report, traffic::Traffic, warn, with_cluster,
 };
 use crate::{
@@ -24,6 +24,7 @@ use crate::{
     knobs::Knobs,
     orders::{Orders, wait_until_whole},
     plan::{Plan, Profile, Timed},
+    record::lock,
     run::is_quick_build,
     world::ClientLinks,
 };

@@ -88,11 +88,11 @@ async fn harm(cluster: &ProcessCluster, options: &Options, store: &ForeignStore)
     cluster.begin_plan();
     under_faults::<nemesis::Tasks, _>(cluster, plan, async {}).await?;
     // The reads may show a write that was lost. A node that does not answer them breaks no promise.
-    let until = cluster.since() + LAST_READS_MAX;
+    let until = cluster.now() + LAST_READS_MAX;
     if let Err(why) = workload::read_all(cluster.clone(), options.knobs.clients, until).await {
         say(&format!("{} after the last request {why}", show::time(LAST_READS_MAX)));
     }
-    let until = cluster.since() + store.file.ready_within;
+    let until = cluster.now() + store.file.ready_within;
     let written = workload::keys::serve_all(cluster.clone(), options.knobs.prober(), vec![0], until).await;
     store.nonsense().map_or(Ok(written.is_ok()), Err)
 }

@@ -19,7 +19,6 @@ use tokio::{
 
 use super::{
     cluster::ProcessCluster,
-    lock,
     places::Places,
     request::{Protocol, Request},
     traffic::Traffic,
@@ -27,6 +26,7 @@ use super::{
 use crate::{
     cluster::Cluster,
     knobs::{etcd_address, redis_address, seeded_rng},
+    record::lock,
 };
 
 /// How often a connection looks whether it is still cut.
@@ -182,7 +182,7 @@ async fn carry(proxy: Proxy, mut client: TcpStream, mut rng: Rng) -> io::Result<
                 // A write has worked even if its answer is dropped, and a test may drop all on purpose.
                 lock(&traffic).answered(&request, answer);
                 if rng.chance(loss) {
-                    lock(&traffic).dropped(cluster.since(), number, &request, answer);
+                    lock(&traffic).dropped(cluster.now(), number, &request, answer);
                     return Ok(());
                 }
             }

@@ -16,11 +16,12 @@ use matrixkv::{
 use serde_json::json;
 use tokio::task::JoinHandle;
 
-use super::{cluster::ProcessCluster, lock};
+use super::cluster::ProcessCluster;
 use crate::{
     check::Invariant,
     cluster::{Cluster, retry},
     knobs::seeded_rng,
+    record::lock,
 };
 
 const PREFIX: &str = "mirror/";

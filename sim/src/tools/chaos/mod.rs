@@ -30,7 +30,6 @@ mod traffic;
 use std::{
     io::{self, Write},
     path::PathBuf,
-    sync::{Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -69,10 +68,6 @@ pub struct Options {
     pub software: Software,
     /// The folder for configurations, logs and data. Files of an earlier run are removed.
     pub folder: PathBuf,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
 /// How often a run looks whether it is interrupted.
@@ -221,7 +216,7 @@ fn report(cluster: &ProcessCluster, options: &Options) -> Report {
     if cluster.foreign().is_none() {
         cluster.look_for_panics();
     }
-    let (record, simulated) = (cluster.record_of(), cluster.since());
+    let (record, simulated) = (cluster.record(), cluster.now());
     let history = record.take_history();
     let mut reached = plan.clone();
     if interrupt::is_interrupted() {
@@ -240,6 +235,6 @@ fn ended(cluster: &ProcessCluster, node: usize, how: &str) {
         return;
     }
     let message = format!("node{node} ended by itself, {how}; its log ends: {}", cluster.last_words(node));
-    cluster.record_of().announce(&message);
-    cluster.record_of().violation(Invariant::Stopped, cluster.since(), message);
+    cluster.record().announce(&message);
+    cluster.record().violation(Invariant::Stopped, cluster.now(), message);
 }

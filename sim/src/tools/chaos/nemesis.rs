@@ -49,8 +49,8 @@ impl Nemesis for Tasks {
             }
         }
         self.drained.end(cluster).into_iter().for_each(|task| drop(cluster.run(task)));
-        cluster.record().observer.reporter().healed(cluster.since());
-        cluster.record().announce(&format!("all faults are healed after {}", show::time(cluster.since())));
+        cluster.record().observer.reporter().healed(cluster.now());
+        cluster.record().announce(&format!("all faults are healed after {}", show::time(cluster.now())));
     }
 }
 

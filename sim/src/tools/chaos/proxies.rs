@@ -29,8 +29,8 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use super::{cluster::ProcessCluster, dialler, lock};
-use crate::cluster::Cluster;
+use super::{cluster::ProcessCluster, dialler};
+use crate::{cluster::Cluster, record::lock};
 
 /// How long a connection survives a cut. MatrixKV tells the kernel to wait this long for an acknowledgement.
 const ACK_TIMEOUT: Duration = Duration::from_secs(6);

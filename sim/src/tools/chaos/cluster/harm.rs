@@ -52,7 +52,7 @@ impl Breakable for ProcessCluster {
         while lock(&self.0.nodes)[node].is_there() {
             if Instant::now() > patience {
                 let message = format!("node{node} still runs {} after it was asked to stop", show::time(STOPPING_MAX));
-                self.0.record.violation(Invariant::Stopped, self.since(), message);
+                self.0.record.violation(Invariant::Stopped, self.now(), message);
                 lock(&self.0.nodes)[node].signal(Signal::KILL);
                 return;
             }
@@ -146,14 +146,14 @@ impl ProcessCluster {
     /// Mends every link.
     pub fn mend_all(&self) {
         let cut = self.0.proxies.mend_all();
-        let now = self.since().as_nanos() as u64;
+        let now = self.now().as_nanos() as u64;
         lock(&self.0.recording).cuts.extend(cut.iter().map(|direction| (now, *direction, false)));
         self.change_client_links(|links| *links = ClientLinks::default());
     }
 
     fn change(&self, from: usize, to: usize, is_cut: bool) {
         if self.0.proxies.set_cut((from, to), is_cut) {
-            lock(&self.0.recording).cuts.push((self.since().as_nanos() as u64, (from, to), is_cut));
+            lock(&self.0.recording).cuts.push((self.now().as_nanos() as u64, (from, to), is_cut));
         }
     }
 }

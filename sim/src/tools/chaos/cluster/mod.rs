@@ -13,7 +13,7 @@ use matrixkv::env::{Platform, real::RealEnv};
 use rustix::process::Signal;
 
 use super::{
-    Options, ended, lock,
+    Options, ended,
     places::Places,
     process::{Process, make_folder},
     proxies::{self, Proxies},
@@ -30,7 +30,7 @@ use crate::{
     fault::Breakable,
     foreign::ForeignStore,
     knobs::{Knobs, redis_address},
-    record::Record,
+    record::{Record, lock},
     world::ClientLinks,
 };
 
@@ -116,10 +116,10 @@ impl ProcessCluster {
         match command.and_then(|command| nodes[node].start(command, &places.log(node))) {
             Ok(()) => {
                 self.tell_reaper(&nodes);
-                self.0.record.observer.reporter().event(self.since(), format!("node{node} starts"));
+                self.0.record.observer.reporter().event(self.now(), format!("node{node} starts"));
                 self.record_state(node, NodeState::Up);
             }
-            Err(why) => self.0.record.violation(Invariant::Stopped, self.since(), why),
+            Err(why) => self.0.record.violation(Invariant::Stopped, self.now(), why),
         }
     }
 
@@ -187,13 +187,13 @@ impl ProcessCluster {
         for node in 0..self.0.knobs.nodes {
             let log = std::fs::read_to_string(self.0.places.log(node)).unwrap_or_default();
             if let Some(line) = log.lines().find(|line| line.contains("panicked at")) {
-                self.0.record.violation(Invariant::Panic, self.since(), format!("node{node}: {line}"));
+                self.0.record.violation(Invariant::Panic, self.now(), format!("node{node}: {line}"));
             }
         }
     }
 
     fn record_state(&self, node: usize, state: NodeState) {
-        lock(&self.0.recording).states.push((self.since().as_nanos() as u64, node, state));
+        lock(&self.0.recording).states.push((self.now().as_nanos() as u64, node, state));
     }
 
     /// The material for a page.
@@ -201,14 +201,9 @@ impl ProcessCluster {
         std::mem::take(&mut *lock(&self.0.recording))
     }
 
-    /// Since the plan began.
-    pub fn since(&self) -> Duration {
-        self.0.began.get().map_or(Duration::ZERO, Instant::elapsed)
-    }
-
     /// Resolves at `at` since the start of the run.
     pub async fn sleep_until(&self, at: Duration) {
-        self.0.env.sleep(at.saturating_sub(self.since())).await;
+        self.0.env.sleep(at.saturating_sub(self.now())).await;
     }
 
     /// The seed of the knobs.
@@ -236,11 +231,6 @@ impl ProcessCluster {
         lock(&self.0.nodes).iter().map(Process::group).collect()
     }
 
-    /// Where it is written down.
-    pub fn record_of(&self) -> &Record {
-        &self.0.record
-    }
-
     /// Runs `task` beside the others.
     pub fn run(&self, task: impl Future<Output = ()> + Send + 'static) -> tokio::task::JoinHandle<()> {
         tokio::spawn(task)
@@ -264,8 +254,9 @@ impl Cluster for ProcessCluster {
         &self.0.record
     }
 
+    /// The time since the plan began.
     fn now(&self) -> Duration {
-        self.since()
+        self.0.began.get().map_or(Duration::ZERO, Instant::elapsed)
     }
 
     fn nodes_up(&self) -> Vec<usize> {

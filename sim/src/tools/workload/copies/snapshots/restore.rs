@@ -132,7 +132,7 @@ impl Restore<'_> {
                 return Err(format!("node{node} shows the restore as {shown}"));
             }
             let call = Call::post("/restored", order);
-            self.world.record().observer.reporter().event(self.world.now(), format!("node{node} gets {call}"));
+            self.world.event(format!("node{node} gets {call}"));
             let called = call.to(self.world, node).await;
             return Err(format!("node{node} shows the restore as {shown}, and answers {call} with {called}"));
         }

@@ -96,7 +96,7 @@ impl Series {
             let delay = rng.duration(Duration::ZERO, delay_max);
             let snapshot = async {
                 sleep(delay).await;
-                world.record().observer.reporter().event(world.now(), format!("the folder of node{node} is copied"));
+                world.event(format!("the folder of node{node} is copied"));
                 world.disk(node).image()
             };
             let image = match changes {
