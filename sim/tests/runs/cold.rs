@@ -22,6 +22,8 @@ use matrixkv_sim::{
     env::{SimDisk, Trace},
 };
 
+use crate::engines::{commit, flush_all, open_upgraded, put};
+
 const SHARD: ShardId = ShardId(7);
 const KEYS: u64 = 24_000;
 /// Pages of the machine's cache. The tree has about 1,300.
@@ -54,11 +56,15 @@ struct Cost {
     waits_of_readers: u64,
 }
 
+/// A plain scan of values.
+pub fn scan(range: KeyRange, order: Order, rows_max: u32) -> Op {
+    Op::Scan { range, rows_max, bytes_max: u32::MAX, detail: ScanDetail::Values, order, is_verifiable: false }
+}
+
 /// A disk with an empty file of the layout that a store has.
 pub fn store_disk() -> SimDisk {
     let disk = powered(1, Trace::new());
-    let engine = Engine::open_with(&disk.mount(), &path(), &sizes()).unwrap();
-    engine.upgrade_format(&disk.mount(), &path()).unwrap();
+    open_upgraded(&disk, &sizes());
     disk
 }
 
@@ -228,14 +234,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
             let mut keys = Vec::new();
             let mut end = Some(Vec::new());
             while let Some(range) = end.map(|end| KeyRange { start: b"8".to_vec(), end }) {
-                let op = Op::Scan {
-                    range,
-                    rows_max,
-                    bytes_max: u32::MAX,
-                    detail: ScanDetail::Values,
-                    order: Order::Descending,
-                    is_verifiable: false,
-                };
+                let op = scan(range, Order::Descending, rows_max);
                 let [OpResult::Rows { rows, next }] = &node.ask([op])[..] else { panic!("no page") };
                 keys.extend(rows.iter().map(|(key, _)| key.clone()));
                 end = next.as_deref().map(Vec::from);
@@ -245,14 +244,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
         });
     }
     let before = rows_scanned();
-    node.ask([Op::Scan {
-        range: KeyRange::all(),
-        rows_max: 10,
-        bytes_max: u32::MAX,
-        detail: ScanDetail::Values,
-        order: Order::Descending,
-        is_verifiable: false,
-    }]);
+    node.ask([scan(KeyRange::all(), Order::Descending, 10)]);
     let scanned = rows_scanned() - before;
     assert!((10..40).contains(&scanned), "the last ten keys have cost {scanned} rows");
     node.judge("a deletion", 5, |node| {
@@ -334,8 +326,7 @@ fn a_split_whose_slices_exceed_the_cache_does_not_prefetch_one_for_each_row() {
         let mut node = Node::start(powered(1, Trace::new()), 1);
         // The new index of a file that has a row already is incomplete, until it is built.
         node.ask([Op::set("0".into(), "short".into())]);
-        node.engine.close_wal_segment().unwrap();
-        while node.engine.flush().unwrap() {}
+        flush_all(&node.engine);
         node.engine.upgrade_format(&node.disk.mount(), &path()).unwrap();
         let put = |number| {
             Op::Write(Write::unconditional(key(number), Edit::Put(vec![0; 1000].into())).with_deduplication_id(b"id"))
@@ -379,9 +370,7 @@ fn a_candidate_refuses_a_local_read_of_a_cold_row_and_stays_in_service() {
 fn overwrite(engine: &Engine, disk: &SimDisk, numbers: Vec<u64>) -> f64 {
     let before = disk.counters().bytes_written;
     for numbers in numbers.chunks(200) {
-        let mut batch = Batch::new(engine.view());
-        numbers.iter().for_each(|number| batch.put(Table::Data, key(*number).into(), vec![0; 100].into()));
-        engine.commit(batch).unwrap();
+        commit(engine, Table::Data, numbers.iter().copied().map(key), Some(&[0; 100]));
         while engine.flush().unwrap() {}
     }
     (disk.counters().bytes_written - before) as f64 / (116 * numbers.len()) as f64
@@ -390,8 +379,7 @@ fn overwrite(engine: &Engine, disk: &SimDisk, numbers: Vec<u64>) -> f64 {
 fn filled_engine(sizes: &EngineOptions) -> (SimDisk, Engine) {
     let disk = powered(1, Trace::new());
     disk.set_page_cache(CACHED_PAGES, Duration::ZERO);
-    let engine = Engine::open_with(&disk.mount(), &path(), sizes).unwrap();
-    engine.upgrade_format(&disk.mount(), &path()).unwrap();
+    let engine = open_upgraded(&disk, sizes);
     let mut numbers: Vec<_> = (0..2 * KEYS).collect();
     numbers.sort_by_key(|number| key(*number));
     overwrite(&engine, &disk, numbers);
@@ -429,11 +417,8 @@ fn memory_saves_writes_and_a_start_with_less_memory_keeps_all_rows() {
         let ((disk, engine), mut rng) = (filled_engine(&sizes), Rng::new(1));
         overwrite(&engine, &disk, some_keys(KEYS / 2, &mut rng));
         let written = overwrite(&engine, &disk, some_keys(KEYS / 2, &mut rng));
-        let mut batch = Batch::new(engine.view());
-        (0..100).for_each(|number| batch.delete(Table::Data, key(number).into()));
-        engine.commit(batch).unwrap();
-        engine.close_wal_segment().unwrap();
-        while engine.flush().unwrap() {}
+        commit(&engine, Table::Data, (0..100).map(key), None);
+        flush_all(&engine);
         (disk, written)
     });
     println!("{with_little:.1} bytes for a byte, and {with_much:.1} with more memory");
@@ -468,9 +453,7 @@ fn a_view_keeps_no_long_row_in_memory() {
     let disk = powered(1, Trace::new());
     disk.set_page_cache(CACHED_PAGES, Duration::ZERO);
     let engine = Engine::open_with(&disk.mount(), &path(), &sizes()).unwrap();
-    let mut batch = Batch::new(engine.view());
-    batch.put(Table::Log, b"k".into(), vec![1; BYTES].into());
-    engine.commit(batch).unwrap();
+    put(&engine, Table::Log, "k", vec![1; BYTES]).unwrap();
 
     let view = engine.view();
     // A read must not keep the row either.

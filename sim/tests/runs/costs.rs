@@ -4,20 +4,23 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, EngineOptions, LiveDataSize, Reclaimer, Table, row_hash, rows_scanned},
+    engine::{Engine, EngineOptions, LiveDataSize, Reclaimer, Table, row_hash, rows_scanned},
     env::Disk,
     shard::rebuild_row_with_header,
     store::Input,
     threshold,
     types::{KeyRange, Order, Rng},
-    wire::{Edit, Op, OpResult, RangeOp, ScanDetail, Ttl, Write},
+    wire::{Edit, Op, OpResult, RangeOp, Ttl, Write},
 };
 use matrixkv_sim::{
     engine::{path, powered},
     env::{SimDisk, Trace},
 };
 
-use crate::cold::{Node, store_disk};
+use crate::{
+    cold::{Node, store_disk},
+    engines::{commit, flush_all, open_upgraded, put},
+};
 
 const ROWS: u64 = 40_000;
 const ROW_BYTES: u64 = 256;
@@ -26,32 +29,18 @@ fn key(number: u64) -> Bytes {
     format!("k{number:015}").into()
 }
 
-fn open(disk: &SimDisk, sizes: &EngineOptions) -> Engine {
-    let engine = Engine::open_with(&disk.mount(), &path(), sizes).unwrap();
-    engine.upgrade_format(&disk.mount(), &path()).unwrap();
-    engine
-}
-
 /// Gives each of these keys this row, and flushes all.
-fn write(engine: &Engine, numbers: impl Iterator<Item = u64>, row: Option<&Bytes>) {
+fn write(engine: &Engine, numbers: impl Iterator<Item = u64>, row: Option<&[u8]>) {
     for numbers in Vec::from_iter(numbers).chunks(500) {
-        let mut batch = Batch::new(engine.view());
-        for key in numbers.iter().map(|number| key(*number).to_vec()) {
-            match row {
-                Some(row) => batch.put(Table::Data, key, row.clone()),
-                None => batch.delete(Table::Data, key),
-            }
-        }
-        engine.commit(batch).unwrap();
+        commit(engine, Table::Data, numbers.iter().copied().map(key), row);
         while engine.flush().unwrap() {}
     }
-    engine.close_wal_segment().unwrap();
-    while engine.flush().unwrap() {}
+    flush_all(engine);
 }
 
 /// Two shards are loaded side by side, before the rows of a third one.
 fn loaded(disk: &SimDisk) -> Engine {
-    let engine = open(disk, &EngineOptions::default());
+    let engine = open_upgraded(disk, &EngineOptions::default());
     let row = Bytes::from(vec![0; ROW_BYTES as usize - key(0).len()]);
     write(&engine, [ROWS].into_iter(), Some(&row));
     write(&engine, (0..ROWS).map(|nth| nth % 2 * ROWS / 2 + nth / 2), Some(&row));
@@ -74,7 +63,7 @@ fn a_cold_scan_of_loaded_rows_reads_neighbouring_leaves_together() {
     let disk = powered(1, Trace::new());
     drop(loaded(&disk));
     disk.set_page_cache(1024, Duration::ZERO);
-    let engine = open(&disk, &EngineOptions::default());
+    let engine = open_upgraded(&disk, &EngineOptions::default());
     let before = disk.counters();
     assert_eq!(engine.view().scan(Table::Data, &[], &[]).unwrap().count() as u64, ROWS + 1);
     let megabytes = (ROWS * ROW_BYTES) >> 20;
@@ -100,7 +89,7 @@ fn flushes_grow_with_the_file_while_the_disk_has_ample_space() {
     threshold::set_overrides([("flush-growth-bytes".into(), 4096)].into());
     let keys_of_a_flush = |free_bytes: u64| {
         let disk = powered(1, Trace::new());
-        let engine = open(&disk, &EngineOptions { rows_per_flush_max: 100, ..EngineOptions::default() });
+        let engine = open_upgraded(&disk, &EngineOptions { rows_per_flush_max: 100, ..EngineOptions::default() });
         disk.set_capacity(disk.used() + free_bytes);
         assert!(disk.mount().open(&path()).unwrap().allocated_bytes().unwrap() > 4 * 4096);
         engine
@@ -112,9 +101,7 @@ fn flushes_grow_with_the_file_while_the_disk_has_ample_space() {
             )
             .unwrap();
         let fills_segment = |number: &u64| {
-            let mut batch = Batch::new(engine.view());
-            batch.put(Table::Data, key(*number).to_vec(), Bytes::new());
-            engine.commit(batch).unwrap();
+            put(&engine, Table::Data, key(*number), "").unwrap();
             engine.must_flush()
         };
         (0..).find(fills_segment).unwrap().next_multiple_of(100)
@@ -128,8 +115,7 @@ fn with_id(key: Bytes, edit: Edit, id: u64) -> Op {
 }
 
 fn scan(node: &mut Node, range: KeyRange, order: Order, rows_max: u32) -> Vec<Bytes> {
-    let scan =
-        Op::Scan { range, rows_max, bytes_max: u32::MAX, detail: ScanDetail::Values, order, is_verifiable: false };
+    let scan = crate::cold::scan(range, order, rows_max);
     let Some(OpResult::Rows { rows, .. }) = node.ask([scan]).pop() else { panic!("a scan has no rows") };
     rows.into_iter().map(|(key, _)| key).collect()
 }

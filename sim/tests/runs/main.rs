@@ -15,6 +15,7 @@ mod crashes;
 mod damage;
 mod disasters;
 mod engine_crash;
+mod engines;
 mod etcd;
 mod explorer;
 mod files;

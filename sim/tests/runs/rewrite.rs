@@ -1,14 +1,15 @@
 //! When redb's file is rewritten, while a view keeps the file that the last rewrite has replaced.
 
-use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, EngineOptions, LiveDataSize, Reclaimer, Table},
+    engine::{Engine, EngineOptions, LiveDataSize, Reclaimer, Table},
     env::Disk as _,
 };
 use matrixkv_sim::{
     engine::{path, powered},
     env::{SimDisk, Trace},
 };
+
+use crate::engines::commit;
 
 const RESERVE: u64 = 16 << 20;
 
@@ -28,15 +29,8 @@ impl Files {
 
     /// Leaves 5 MB of free pages.
     fn waste(&self) {
-        for value in [Some(Bytes::from(vec![1; 10_000])), None] {
-            let mut batch = Batch::new(self.engine.view());
-            for key in (0..500u32).map(|number| number.to_be_bytes().to_vec()) {
-                match value.clone() {
-                    Some(value) => batch.put(Table::Log, key, value),
-                    None => batch.delete(Table::Log, key),
-                }
-            }
-            self.engine.commit(batch).unwrap();
+        for value in [Some(&[1; 10_000][..]), None] {
+            commit(&self.engine, Table::Log, (0..500).map(u32::to_be_bytes), value);
         }
     }
 

@@ -11,9 +11,13 @@ use matrixkv::{
     env::Disk,
     migrate::format6::{FileKind, MigrationSourceFile, migrate},
 };
-use matrixkv_sim::env::{SimDisk, Trace};
+use matrixkv_sim::{
+    engine::FOLDER,
+    env::{SimDisk, Trace},
+};
 
-use super::{FOLDER, powered};
+use super::powered;
+use crate::engines::power_cycle;
 
 const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/stored/format6/killed.tar.gz");
 
@@ -77,9 +81,7 @@ fn survives_each(arm: fn(&SimDisk, u64), has_fired: fn(&SimDisk) -> bool) {
         let result = migrate_folder(&disk);
         let has_fired = has_fired(&disk);
         assert!(has_fired || result.is_ok(), "{result:?}");
-        disk.fence();
-        disk.power_loss();
-        disk.revive();
+        power_cycle(&disk, ());
         disk.disarm();
         assert!(migrated_rows(&disk) == expected, "other rows after a fault in operation {operation}");
         if !has_fired {

@@ -13,9 +13,11 @@ use matrixkv::{
 };
 use matrixkv_sim::{
     bugs::{Finder, found_by},
-    engine::{FOLDER, Rows, Victim, open_and_shrink, path, powered, rows},
+    engine::{Rows, Victim, open_and_shrink, path, powered, rows},
     env::{SimDisk, Trace, run_seed},
 };
+
+use crate::engines::{commit, open, power_cycle, put};
 
 const SEEDS: u64 = 20;
 const KILLS: u64 = 180;
@@ -75,18 +77,14 @@ fn keeps_rows_after_an_error(seed: u64, operation: u64, bug: Option<Bug>) -> boo
     run_seed(seed, move || async move {
         plant(bug);
         let disk = powered(seed, Trace::new());
-        let engine = Engine::open(&disk.mount(), &path()).unwrap();
-        let mut batch = Batch::new(engine.view());
-        batch.put(Table::Data, b"key".into(), vec![1; 20_000].into());
+        let engine = open(&disk).unwrap();
         disk.arm_error(operation);
-        assert!(engine.commit(batch).is_err());
+        assert!(put(&engine, Table::Data, "key", vec![1; 20_000]).is_err());
         disk.revive();
-        let engine = Engine::open(&disk.mount(), &path()).unwrap();
+        let engine = open(&disk).unwrap();
         let shown = rows(&engine).unwrap();
-        disk.fence();
-        disk.power_loss();
-        disk.revive();
-        Engine::open(&disk.mount(), &path()).and_then(|engine| rows(&engine)).is_ok_and(|found| found == shown)
+        power_cycle(&disk, engine);
+        open(&disk).and_then(|engine| rows(&engine)).is_ok_and(|found| found == shown)
     })
 }
 
@@ -102,7 +100,7 @@ fn left_after_interrupted_flush(restarts: bool, bug: Option<Bug>) -> usize {
     run_seed(1, move || async move {
         plant(bug);
         let disk = powered(1, Trace::new());
-        let open = || Engine::open(&disk.mount(), &path()).unwrap();
+        let open = || open(&disk).unwrap();
         let restart = |engine: Engine| {
             disk.fence();
             drop(engine);
@@ -143,14 +141,11 @@ fn an_engine_that_died_while_it_made_its_file_opens_again() {
         for operation in 1.. {
             let disk = powered(seed << 32 | operation, Trace::new());
             disk.arm_crash(operation);
-            let engine = Engine::open(&disk.mount(), &path());
+            let engine = open(&disk);
             let done = engine.is_ok();
             assert_eq!(done, !disk.crashed(), "it opened without the operation that failed");
-            disk.fence();
-            drop(engine);
-            disk.power_loss();
-            disk.revive();
-            let engine = Engine::open(&disk.mount(), &path()).expect("it opens whatever is left");
+            power_cycle(&disk, engine);
+            let engine = open(&disk).expect("it opens whatever is left");
             assert_eq!(rows(&engine).expect("it can be read"), Rows::new());
             created += 1;
             if done {
@@ -164,19 +159,9 @@ fn an_engine_that_died_while_it_made_its_file_opens_again() {
 
 /// A file of about two megabytes that is mostly free, and its rows.
 fn mostly_free(disk: &SimDisk) -> Rows {
-    let engine = Engine::open(&disk.mount(), &path()).expect("no fault is armed");
-    let change = |keys: std::ops::Range<u64>, value: Option<&Bytes>| {
-        let mut batch = Batch::new(engine.view());
-        for key in keys.map(|key| key.to_be_bytes().to_vec()) {
-            match value {
-                Some(value) => batch.put(Table::Data, key, value.clone()),
-                None => batch.delete(Table::Data, key),
-            }
-        }
-        engine.commit(batch).expect("no fault is armed");
-    };
-    change(0..500, Some(&Bytes::from(vec![7; 3_000])));
-    change(0..470, None);
+    let engine = open(disk).expect("no fault is armed");
+    commit(&engine, Table::Data, (0..500).map(u64::to_be_bytes), Some(&[7; 3_000]));
+    commit(&engine, Table::Data, (0..470).map(u64::to_be_bytes), None);
     rows(&engine).expect("it can be read")
 }
 
@@ -190,10 +175,7 @@ fn cut_inside_a_compaction(disk: &SimDisk, operation: u64, before: &Rows) -> boo
         assert_eq!(rows(engine).expect("it can be read"), *before);
     }
     let done = opened.is_ok();
-    disk.fence();
-    drop(opened);
-    disk.power_loss();
-    disk.revive();
+    power_cycle(disk, opened);
     // The file that the power cut left opens, holds every row, and can be compacted.
     let (engine, _) = open_and_shrink(disk, &EngineOptions::default()).expect("it opens whatever is left");
     assert_eq!(rows(&engine).expect("it can be read"), *before, "after a cut at operation {operation}");
@@ -222,11 +204,7 @@ fn a_power_cut_inside_a_compaction_loses_nothing() {
 
 /// Commits so much that each second batch makes a checkpoint, until the disk errs.
 fn commit_much(engine: &Engine) -> Result<(), EngineError> {
-    (0..6).try_for_each(|byte| {
-        let mut batch = Batch::new(engine.view());
-        batch.put(Table::Data, vec![byte % 2], Bytes::from(vec![byte; 600 << 10]));
-        engine.commit(batch)
-    })
+    (0..6).try_for_each(|byte| put(engine, Table::Data, [byte % 2], vec![byte; 600 << 10]))
 }
 
 /// A disk error ends the process but leaves the page cache, so the next process reads data that never reached the disk.
@@ -246,14 +224,11 @@ fn a_power_cut_after_an_error_and_a_restart_loses_nothing() {
             drop(engine.and_then(|(engine, _)| commit_much(&engine)));
             let erred = disk.failed();
             disk.revive();
-            let engine = Engine::open(&disk.mount(), &path()).expect("the disk errs once");
+            let engine = open(&disk).expect("the disk errs once");
             commit_much(&engine).expect("the disk errs once");
             let expected = rows(&engine).expect("it can be read");
-            disk.fence();
-            drop(engine);
-            disk.power_loss();
-            disk.revive();
-            let found = Engine::open(&disk.mount(), &path()).and_then(|engine| rows(&engine));
+            power_cycle(&disk, engine);
+            let found = open(&disk).and_then(|engine| rows(&engine));
             assert!(found.is_ok_and(|found| found == expected), "seed {seed}: an error at operation {operation}");
             if !erred {
                 break;
@@ -291,31 +266,25 @@ fn begin_alike(has_synced_record: bool) {
     let mut lost_the_first = 0;
     for seed in 0..400 {
         let disk = powered(seed, Trace::new());
-        let open = || Engine::open(&disk.mount(), &path()).expect("no fault is armed");
-        let die = |engine: Engine| {
-            disk.fence();
-            drop(engine);
-        };
+        let open = || open(&disk).expect("no fault is armed");
+
         let engine = open();
         if has_synced_record {
-            let mut batch = Batch::new(engine.view());
-            batch.put(Table::Data, "synced".into(), Bytes::from_static(b"1"));
-            engine.commit(batch).expect("no fault is armed");
+            put(&engine, Table::Data, "synced", "1").expect("no fault is armed");
         }
         let synced = rows(&engine).expect("it can be read");
         // Longer than a sector, so that a power cut may lose the start of this record and keep the next records.
         let alike = Bytes::from(vec![7; 700]);
         commit_unsynced(&engine, "alike", &alike);
         (0..4).for_each(|n| commit_unsynced(&engine, "of the first life", &Bytes::from(vec![n; 10])));
-        die(engine);
-        disk.power_loss();
-        disk.revive();
+        power_cycle(&disk, engine);
         let engine = open();
         let mut expected = rows(&engine).expect("it can be read");
         lost_the_first += u64::from(expected == synced);
         commit_unsynced(&engine, "alike", &alike);
         expected.insert("alike".into(), alike);
-        die(engine);
+        disk.fence();
+        drop(engine);
         disk.revive();
         assert!(
             rows(&open()).expect("it can be read") == expected,

@@ -5,23 +5,20 @@ use std::assert_matches;
 
 use bytes::Bytes;
 use matrixkv::{
-    engine::{Batch, Engine, EngineError, Table},
+    engine::{EngineError, EngineOptions, Table},
     env::ReadFault,
 };
 use matrixkv_sim::env::{Among, SimDisk, Trace};
 
-use super::{path, powered};
+use super::powered;
+use crate::engines::{flush_all, open_upgraded, put};
 
 /// The error of a repair on a disk that `arm` has prepared.
 fn failed_repair(arm: impl FnOnce(&SimDisk)) -> EngineError {
     let (disk, value) = (powered(1, Trace::new()), Bytes::from("a long value".repeat(100)));
-    let engine = Engine::open(&disk.mount(), &path()).unwrap();
-    engine.upgrade_format(&disk.mount(), &path()).unwrap();
-    let mut batch = Batch::new(engine.view());
-    batch.put(Table::Data, b"key".to_vec(), value.clone());
-    engine.commit(batch).unwrap();
-    engine.close_wal_segment().unwrap();
-    while engine.flush().unwrap() {}
+    let engine = open_upgraded(&disk, &EngineOptions::default());
+    put(&engine, Table::Data, "key", value.clone()).unwrap();
+    flush_all(&engine);
     assert!(disk.flip_bit(".values", Some(disk.find(".values", &value).unwrap())));
     assert_matches!(engine.view().get(Table::Data, b"key"), Err(EngineError::CorruptValue(_)));
     arm(&disk);

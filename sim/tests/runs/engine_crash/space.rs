@@ -12,15 +12,14 @@ use matrixkv::{
 use matrixkv_sim::env::{SimDisk, Trace, run_seed};
 
 use super::{path, powered, rows};
+use crate::engines::{open, open_upgraded, put};
 
 const VALUES: &str = "/data/store.values";
 
 /// With the proportions of a node that has 512 MB, at a sixteenth of its size.
 fn raised(disk: &SimDisk) -> Engine {
     let sizes = EngineOptions { cache_bytes: 8 << 20, wal_segment_bytes: 1 << 20, ..EngineOptions::default() };
-    let engine = Engine::open_with(&disk.mount(), &path(), &sizes).unwrap();
-    engine.upgrade_format(&disk.mount(), &path()).unwrap();
-    engine
+    open_upgraded(disk, &sizes)
 }
 
 fn key(number: u64) -> Vec<u8> {
@@ -74,9 +73,7 @@ fn kept_for_one_row(table: Table, bug: Option<Bug>) -> u64 {
         // The odd keys lie scattered among the even ones, so they are deferred.
         change(&engine, (0..20_000).step_by(2).chain((1..20_000).step_by(2)), Some(10));
         let write = |nth: u8| {
-            let mut batch = Batch::new(engine.view());
-            batch.put(table, key(0), Bytes::from(vec![nth; 900_000]));
-            engine.commit(batch).unwrap();
+            put(&engine, table, key(0), vec![nth; 900_000]).unwrap();
             while engine.flush().unwrap() {}
             engine.value_log_bytes() / 1_000_000
         };
@@ -157,7 +154,7 @@ fn long_values_that_are_damaged_or_missing_are_noticed() {
     let error_after = |harm: &dyn Fn()| {
         disk.put_back(&image);
         harm();
-        Engine::open(&disk.mount(), &path()).and_then(|engine| rows(&engine)).unwrap_err().to_string()
+        open(&disk).and_then(|engine| rows(&engine)).unwrap_err().to_string()
     };
     let file = Path::new(VALUES);
     for (error, why) in [
