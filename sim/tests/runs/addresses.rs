@@ -2,15 +2,9 @@
 //! not ask that store whether it is old. It stops asking at an address that the store has left.
 
 use matrixkv::{planted::Bug, types::TraceEvent};
-use matrixkv_sim::{
-    knobs::Knobs,
-    plan::Plan,
-    plan_file::PlanFile,
-    run::{Options, Verdict, run},
-    workload::Copies,
-};
+use matrixkv_sim::{knobs::Knobs, plan::Plan, plan_file::PlanFile, run::Options, workload::Copies};
 
-use crate::support::{at_least, must_hold, secs};
+use crate::support::{at_least, must_hold, passes, secs};
 
 /// node1 leads the shard when node3 joins. Prophet orders a replica there, and dies before node1 has the address.
 const PLAN: &str = r#"
@@ -49,8 +43,7 @@ lasts = "8s"
 /// Whether the shard gets its fourth replica while Prophet is down.
 fn adds_without_prophet(bug: Option<Bug>) -> bool {
     let PlanFile { knobs, plan, .. } = PlanFile::parse(PLAN).unwrap();
-    let report = run(Options { bug, recording: true, ..Options::of_plan(knobs, plan) });
-    assert_eq!(report.verdict(), Verdict::Passed, "{report}");
+    let report = passes(Options { bug, recording: true, ..Options::of_plan(knobs, plan) });
     let recorded = report.recorded.as_ref().expect("the run was recorded");
     assert!(recorded.faults.iter().any(|(_, what)| what.contains("node0")), "{:?}", recorded.faults);
     let mut facts = recorded.recording.facts.iter();
@@ -102,8 +95,7 @@ fn an_address_that_arrives_during_a_write_does_not_count_as_saved() {
     for seed in 0..4 {
         let PlanFile { mut knobs, plan, .. } = PlanFile::parse(TWO_JOIN).unwrap();
         knobs.seed = seed;
-        let report = run(Options::of_plan(knobs, plan));
-        assert_eq!(report.verdict(), Verdict::Passed, "{report}");
+        passes(Options::of_plan(knobs, plan));
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::support::{self, LENGTH, busy, crowd, everywhere, millis, moving, patient, repeated, secs};
+use crate::support::{self, LENGTH, busy, crowd, empty_folder, everywhere, millis, moving, patient, repeated, secs};
 use matrixkv::types::TraceEvent;
 use matrixkv_sim::{
     check::Moment,
@@ -296,13 +296,7 @@ pub fn broken_connections_change_no_leader() {
 
 /// A node returns with an empty folder, as soon as every group has all its voters.
 fn returns_empty(seed: u64, node: usize) -> Report {
-    let plan = repeated(secs(12), millis(3100), 4, |_| EmptyFolder {
-        node,
-        down: secs(1),
-        ahead: secs(0),
-        also: vec![],
-        is_drained: false,
-    });
+    let plan = repeated(secs(12), millis(3100), 4, |_| empty_folder(node));
     // Without splits and late stores, so that such a moment comes.
     let mut knobs = Knobs { shard_capacity: 64 << 20, ..busy(seed) };
     knobs.starts.fill(Duration::ZERO);
@@ -329,7 +323,7 @@ pub fn the_first_prophet_node_returns_empty() {
 pub fn the_first_prophet_node_returns_empty_and_alone() {
     for (seed, founding_wait, ahead) in [(356, secs(5), secs(2)), (456, secs(1), secs(5))] {
         let knobs = Knobs { founding_wait, ..patient(moving(seed)) };
-        let empty = EmptyFolder { node: 0, down: secs(1), ahead, also: vec![], is_drained: false };
+        let empty = EmptyFolder { ahead, ..empty_folder(0) };
         let report = must_hold(knobs, Plan::empty(secs(60)).with(secs(18), empty), "empty-folder", 1);
         support::at_least(&report, "members that came back as another one", 1);
     }

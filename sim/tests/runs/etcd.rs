@@ -1,7 +1,7 @@
 //! etcd's API. The workload itself pauses the sequencer, splits the keyspace and moves its leader.
 
 use matrixkv_sim::{
-    fault::{AtProbe, Harm, Kill, PowerLossAll},
+    fault::{Harm, Kill, PowerLossAll},
     knobs::{KeyShape, Knobs},
     plan::Plan,
     target::Target,
@@ -48,15 +48,7 @@ pub fn sequencers_change() {
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn commits_of_replaced_sequencers_come_late() {
-    let pause = |_| AtProbe {
-        probe: "an etcd sequencer sends a commit with revisions".into(),
-        hit: 1,
-        patience: secs(0),
-        delay: secs(0),
-        further: 0,
-        harm: Harm::Pause,
-        lasts: secs(4),
-    };
+    let pause = |_| at_probe("an etcd sequencer sends a commit with revisions", Harm::Pause, secs(4));
     // The node would give the commit up if its deadline passed during the pause.
     let knobs = Knobs { request_deadline: secs(6), ..serving_etcd(1, 8) };
     let report = must_hold(knobs, repeated(secs(4), secs(5), 5, pause));

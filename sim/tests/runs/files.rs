@@ -5,13 +5,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use matrixkv_sim::{
-    foreign::TargetFile,
-    linear::History,
-    plan::Profile,
-    plan_file::PlanFile,
-    run::{Options, Verdict, run},
-};
+use matrixkv_sim::{foreign::TargetFile, linear::History, plan::Profile, plan_file::PlanFile, run::Options};
+
+use crate::support::passes;
 
 /// `text` with each kind of mark, encoding and line end, in files whose names begin with `name`.
 fn saved(name: &str, text: &str) -> [PathBuf; 4] {
@@ -32,8 +28,7 @@ fn the_plan_of_the_manual_runs() {
     let text = page.split("```toml\n").find(|block| block.starts_with("[[fault]]")).unwrap().split("```").next();
     let [file, others @ ..] = saved("plan", text.unwrap()).map(|path| PlanFile::read(&path).unwrap());
     assert!(others.iter().all(|other| *other == file));
-    let report = run(Options::of_plan(file.knobs, file.plan));
-    assert_eq!(report.verdict(), Verdict::Passed, "{report}");
+    passes(Options::of_plan(file.knobs, file.plan));
 }
 
 #[test]

@@ -5,11 +5,11 @@ use matrixkv_sim::{
     fault::{Move, MoveKind, SlowDisk},
     knobs::Knobs,
     plan::Plan,
-    run::{Options, Verdict, run},
+    run::Options,
     target::Target,
 };
 
-use crate::support::{at_least, busy, eager, millis, must_hold, secs, splitting};
+use crate::support::{at_least, busy, eager, millis, must_hold, passes, secs, splitting};
 
 /// The sums of a shard follow from the heads of its rows, wherever their values are.
 #[test]
@@ -29,8 +29,7 @@ fn writes_slow_down_to_the_speed_of_the_flush() {
         let knobs =
             Knobs { clients: 24, keys: 200, skew: 1, value_bytes_max: 2000, request_deadline: secs(3), ..knobs };
         let knobs = Knobs { journal_bytes_max: 128 << 10, disk_latency: (millis(20), millis(25)), ..knobs };
-        let report = run(Options { bug, ..Options::of_plan(knobs, Plan::empty(secs(30))) });
-        assert_eq!(report.verdict(), Verdict::Passed, "{report}");
+        let report = passes(Options { bug, ..Options::of_plan(knobs, Plan::empty(secs(30))) });
         report.counters.reaches("a commit overtakes a flush, since both segments are full").times
     });
     println!("{overtaken} flushes are overtaken, and {planted} with the bug");
@@ -51,8 +50,7 @@ fn a_follower_slows_down_to_the_speed_of_its_flush() {
         let plan = Plan::empty(secs(10))
             .with(secs(3), Move { what: MoveKind::Leader, group: 0, node: 0 })
             .with(secs(4), SlowDisk { node: Target::Node(1), latency: millis(60), lasts: secs(5) });
-        let report = run(Options { bug, ..Options::of_plan(knobs, plan) });
-        assert_eq!(report.verdict(), Verdict::Passed, "{report}");
+        let report = passes(Options { bug, ..Options::of_plan(knobs, plan) });
         report.counters.reaches("a commit overtakes a flush, since both segments are full").times
     };
     let [overtaken, planted] =

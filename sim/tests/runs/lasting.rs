@@ -29,7 +29,7 @@ fn broken(report: &Report) -> Vec<Invariant> {
 #[ignore = "long: run by `.ci/run`"]
 fn mild_faults_pass() {
     for fault in [LastingFault::DistantNode { round_trip: millis(2) }, narrow_link(12_500_000, 256 << 10)] {
-        at_least(&must_hold(knobs(fault), Plan::empty(secs(8))), "fault lasting", 1);
+        endure(fault);
     }
 }
 

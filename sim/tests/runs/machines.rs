@@ -1,8 +1,8 @@
 //! Named scenarios of bad disks, wrong clocks and overload. Each demands all invariants, and that its fault did happen.
 
 use crate::support::{
-    LENGTH, at_least, busy, crowd, eager, everywhere, fair, millis, moving, must_hold, must_hold_recorded, patient,
-    repeated, requests, secs, splitting,
+    LENGTH, at_least, busy, crowd, eager, empty_folder, everywhere, fair, millis, moving, must_hold,
+    must_hold_recorded, patient, repeated, requests, secs, splitting,
 };
 use matrixkv_sim::{
     fault::{
@@ -295,7 +295,7 @@ pub fn most_replicas_are_lost_for_good() {
     // The second time Prophet loses two of its three members as well.
     for (seed, node, also) in [(32, 3, 4), (132, 1, 2)] {
         let scripts = (0..20).map(|client| Script { client, asks: asks(client) }).collect();
-        let lost = EmptyFolder { node, also: vec![also], down: secs(1), ahead: secs(0), is_drained: false };
+        let lost = EmptyFolder { also: vec![also], ..empty_folder(node) };
         let plan = Plan { scripts: Some(scripts), ..Plan::empty(LENGTH).with(secs(10), lost) };
         let report = must_hold(Knobs { clients: 20, shards: 12, ..moving(seed) }, plan);
         at_least(&report, "stores given up", 2);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::support::*;
 use matrixkv_sim::{
-    fault::{BadLinks, Drain, EmptyFolder, Fault, Isolate, Kill, Move, MoveKind, NewPorts, PowerLossAll, Split, Worse},
+    fault::{BadLinks, Drain, Fault, Isolate, Kill, Move, MoveKind, NewPorts, PowerLossAll, Split, Worse},
     knobs::{Knobs, Links},
     plan::Plan,
     target::Target,
@@ -172,7 +172,7 @@ pub fn members_return_empty_again_and_again() {
         let (node, at) = (n as usize % 3, secs(8 + 13 * n));
         // The first attempt may come before the cluster is fully replicated.
         for at in [at, at + secs(4)] {
-            plan = plan.with(at, EmptyFolder { node, down: secs(1), ahead: secs(0), also: vec![], is_drained: false });
+            plan = plan.with(at, empty_folder(node));
         }
         plan = plan.with(at + millis(2500), Kill { node: Target::ProphetLeader, down: millis(400) });
     }
@@ -204,7 +204,7 @@ pub fn nodes_come_back_at_other_ports() {
 pub fn peers_wait_for_each_other_and_for_replicas() {
     let starts = vec![secs(1), millis(0), secs(6), millis(0)];
     let knobs = Knobs { has_peers: true, nodes: 4, starts, clients: 4, ..moving(5) };
-    let loss = EmptyFolder { node: 0, down: secs(1), ahead: millis(0), also: Vec::new(), is_drained: false };
-    let report = must_hold(knobs, Plan::empty(secs(40)).with(secs(16), loss));
+
+    let report = must_hold(knobs, Plan::empty(secs(40)).with(secs(16), empty_folder(0)));
     at_least(&report, "members that came back as another one", 1);
 }

@@ -8,9 +8,11 @@ use matrixkv_sim::{
     knobs::{Knobs, LONG_DOWN_TIME, Transport},
     plan::Plan,
     record::{DONE, REFUSED, UNKNOWN},
-    run::{Options, Report, Verdict, run},
+    run::{Options, Report},
     target::Target,
 };
+
+use crate::support::passes;
 
 const LENGTH: Duration = Duration::from_secs(40);
 
@@ -44,8 +46,7 @@ fn damage_at(seconds: u64, node: usize, group: u64, what: Broken) -> Plan {
 /// All invariants hold, the replica was damaged and destroyed, and hardly a request failed for it: all other shards are
 /// served meanwhile, and so is this one by its other replicas.
 fn must_heal(knobs: Knobs, plan: Plan) -> Report {
-    let report = run(Options::of_plan(knobs, plan));
-    assert_eq!(report.verdict(), Verdict::Passed, "{report}");
+    let report = passes(Options::of_plan(knobs, plan));
     assert!(report.counters.faults("damage") == 1, "{report}");
     assert!(report.counters.get("replicas quarantined") >= 1, "{report}");
     assert!(report.counters.get("replicas destroyed") >= 1, "{report}");
@@ -88,8 +89,7 @@ fn nothing_is_damaged_while_a_damaged_replica_is_not_replaced() {
             let damage = Damage { node: Target::Node(4), group: n, what: Broken::Row };
             plan.with(Duration::from_secs(14) + Duration::from_millis(700) * n as u32, damage)
         });
-        let report = run(Options::of_plan(knobs, plan));
-        assert_eq!(report.verdict(), Verdict::Passed, "{report}");
+        let report = passes(Options::of_plan(knobs, plan));
         assert!(report.counters.faults("damage") >= 2, "{report}");
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::support::*;
 use matrixkv_sim::{
     check::Moment,
-    fault::{AtMoment, AtProbe, BadLinks, CutPair, Fault, Harm, Isolate, Kill, Move, MoveKind, SplitAt, Worse},
+    fault::{AtMoment, BadLinks, CutPair, Fault, Harm, Isolate, Kill, Move, MoveKind, SplitAt, Worse},
     knobs::{Knobs, Links},
     plan::Plan,
     target::Target,
@@ -132,15 +132,7 @@ pub fn a_read_waits_while_its_shard_is_split() {
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_node_is_killed_at_a_probe_of_its_split() {
-    let kill_at = |probe: &str| AtProbe {
-        patience: secs(0),
-        probe: probe.into(),
-        hit: 1,
-        delay: Duration::ZERO,
-        further: 0,
-        harm: Harm::Kill,
-        lasts: secs(1),
-    };
+    let kill_at = |probe: &str| at_probe(probe, Harm::Kill, secs(1));
     let plan =
         Plan::empty(secs(16)).with(secs(0), kill_at("the proposer of a split leads the new shard without an election"));
     let report = must_hold(splitting(1), plan.with(secs(0), kill_at("a node sets its damaged files aside")));

@@ -4,10 +4,11 @@ use std::{cell::Cell, collections::BTreeSet, sync::Mutex, time::Duration};
 
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
-    fault::Fault,
+    fault::{AtProbe, EmptyFolder, Fault, Harm},
     history::{Function, Operation, Outcome, operations},
     knobs::{KeyShape, Knobs, LONG_DOWN_TIME, Links, PROPHET_NODES, Transport},
     mutants::may_break,
+    parallel::cores,
     plan::Plan,
     run::{Options, Report, Until, Verdict, run},
 };
@@ -134,7 +135,8 @@ fn all_hold(options: Options) -> Report {
     report
 }
 
-fn passes(options: Options) -> Report {
+/// Runs it, and demands that it passes. No bug is planted but that of `options`.
+pub fn passes(options: Options) -> Report {
     let report = run(options);
     assert_eq!(report.verdict(), Verdict::Passed, "{report}");
     report
@@ -153,9 +155,9 @@ pub fn requests(report: &Report, kind: Function, from: Duration, until: Duration
 pub fn share<T: Send>(items: Vec<T>, work: impl Fn(T) + Sync) {
     let left = Mutex::new(items.into_iter());
     let next = || left.lock().expect("no holder panics").next();
-    let workers = std::thread::available_parallelism().map_or(1, |cores| cores.get());
+
     std::thread::scope(|scope| {
-        for _ in 0..workers {
+        for _ in 0..cores() {
             scope.spawn(|| {
                 while let Some(item) = next() {
                     work(item);
@@ -169,6 +171,16 @@ pub fn share<T: Send>(items: Vec<T>, work: impl Fn(T) + Sync) {
 pub fn at_least(report: &Report, counter: &str, times: u64) {
     let counted = report.counters.get(counter);
     assert!(counted >= times, "{counter}: {counted} instead of {times}\n{report}");
+}
+
+/// A node returns with an empty folder after a second.
+pub fn empty_folder(node: usize) -> EmptyFolder {
+    EmptyFolder { node, down: secs(1), ahead: secs(0), also: Vec::new(), is_drained: false }
+}
+
+/// Harms the node that is the next to reach `probe`.
+pub fn at_probe(probe: &str, harm: Harm, lasts: Duration) -> AtProbe {
+    AtProbe { probe: probe.into(), hit: 1, patience: secs(0), delay: secs(0), further: 0, harm, lasts }
 }
 
 /// The same fault every `period` from `from` on, `times` times.
