@@ -12,8 +12,9 @@ pub(super) enum Parcel {
 }
 
 /// The state of an end on its machine.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Use {
+    #[default]
     Open,
     /// Its process closed it, or died.
     Closed,
@@ -25,6 +26,7 @@ pub(super) struct Connection {
     pub ends: [End; 2],
 }
 
+#[derive(Default)]
 pub(super) struct End {
     pub node: usize,
     pub state: Use,
@@ -44,22 +46,6 @@ pub(super) struct End {
 }
 
 impl End {
-    pub fn new(node: usize) -> Self {
-        End {
-            node,
-            state: Use::Open,
-            inbox: VecDeque::new(),
-            ended: false,
-            broken: None,
-            reader: None,
-            writer: None,
-            under_way: 0,
-            fin_sent: false,
-            last_arrival: 0,
-            parked: Vec::new(),
-        }
-    }
-
     pub fn wake(&mut self) {
         self.reader.take().into_iter().chain(self.writer.take()).for_each(Waker::wake);
     }
@@ -76,10 +62,4 @@ impl End {
         }
         taken
     }
-}
-
-/// The result of polling an end.
-pub(super) enum Polled<T> {
-    Ready(io::Result<T>),
-    Pending,
 }

@@ -6,14 +6,18 @@
 //! - an end that is gone (its process died) answers bytes with a reset; one without power answers nothing;
 //! - a stream across a link that was cut for longer than the operating system bears is broken at both ends.
 
-use std::{io, task::Waker, time::Duration};
+use std::{
+    io,
+    task::{Poll, Waker},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     address::FIRST_CLIENT,
-    connection::{Connection, End, Parcel, Polled, Use},
+    connection::{Connection, End, Parcel, Use},
     fabric::{Event, Fabric},
     policy::Direction,
 };
@@ -42,7 +46,7 @@ impl Fabric {
         let number = self.id();
         self.counters.streams += 1;
         self.trace.note(now, from, "opens stream {} to node{}", [number, to as u64]);
-        self.connections.insert(number, Connection { ends: [End::new(from), End::new(to)] });
+        self.connections.insert(number, Connection { ends: [from, to].map(|node| End { node, ..End::default() }) });
         number
     }
 
@@ -56,24 +60,24 @@ impl Fabric {
         (connection, end): (u64, usize),
         out: &mut tokio::io::ReadBuf<'_>,
         waker: &Waker,
-    ) -> Polled<()> {
+    ) -> Poll<io::Result<()>> {
         let Some(ends) = self.connections.get_mut(&connection).map(|connection| &mut connection.ends) else {
-            return Polled::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         };
         let taken = ends[end].take(out);
         if taken > 0 {
             let other = &mut ends[1 - end];
             other.under_way = other.under_way.saturating_sub(taken);
             other.writer.take().into_iter().for_each(Waker::wake);
-            return Polled::Ready(Ok(()));
+            return Poll::Ready(Ok(()));
         }
         let end = &mut ends[end];
         match end.broken {
-            Some(kind) => Polled::Ready(Err(kind.into())),
-            None if end.ended => Polled::Ready(Ok(())),
+            Some(kind) => Poll::Ready(Err(kind.into())),
+            None if end.ended => Poll::Ready(Ok(())),
             None => {
                 end.reader = Some(waker.clone());
-                Polled::Pending
+                Poll::Pending
             }
         }
     }
@@ -85,34 +89,34 @@ impl Fabric {
         (connection, end): (u64, usize),
         bytes: &[u8],
         waker: &Waker,
-    ) -> Polled<usize> {
+    ) -> Poll<io::Result<usize>> {
         if !self.connections.contains_key(&connection) {
-            return Polled::Ready(Err(io::ErrorKind::ConnectionReset.into()));
+            return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
         let ends = &self.connections[&connection].ends;
         let window = self.limits.window((ends[end].node, ends[1 - end].node)).unwrap_or(WINDOW_BYTES).min(WINDOW_BYTES);
         let own = self.end(connection, end);
         if let Some(kind) = own.broken {
-            return Polled::Ready(Err(kind.into()));
+            return Poll::Ready(Err(kind.into()));
         }
         if own.state != Use::Open {
             // Its process is dead.
-            return Polled::Ready(Err(io::ErrorKind::NotConnected.into()));
+            return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
         }
         if own.fin_sent {
-            return Polled::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         let taken = bytes.len().min(window.saturating_sub(own.under_way));
         if taken == 0 && !bytes.is_empty() {
             own.writer = Some(waker.clone());
-            return Polled::Pending;
+            return Poll::Pending;
         }
         // Now and then a piece ends in the middle of what was written.
         let taken = if self.rng.chance(PIECE_CUT) { self.rng.between(1, taken.max(1) as u64) as usize } else { taken };
         let taken = taken.min(bytes.len());
         self.end(connection, end).under_way += taken;
         self.post(now, connection, end, Parcel::Bytes(Bytes::copy_from_slice(&bytes[..taken])));
-        Polled::Ready(Ok(taken))
+        Poll::Ready(Ok(taken))
     }
 
     /// This end sends nothing more.

@@ -16,7 +16,6 @@ use tokio::{
 use super::{
     Net,
     address::{name, resolve},
-    connection::Polled,
     fabric::{Fabric, Socket},
 };
 
@@ -30,24 +29,15 @@ pub struct SimStream {
     end: (u64, usize),
 }
 
-impl SimStream {
-    fn polled<T>(polled: Polled<T>) -> Poll<io::Result<T>> {
-        match polled {
-            Polled::Ready(result) => Poll::Ready(result),
-            Polled::Pending => Poll::Pending,
-        }
-    }
-}
-
 impl AsyncRead for SimStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Self::polled(self.net.with(|fabric, _| fabric.poll_read(self.end, out, cx.waker())))
+        self.net.with(|fabric, _| fabric.poll_read(self.end, out, cx.waker()))
     }
 }
 
 impl AsyncWrite for SimStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Self::polled(self.net.with(|fabric, now| fabric.poll_write(now, self.end, bytes, cx.waker())))
+        self.net.with(|fabric, now| fabric.poll_write(now, self.end, bytes, cx.waker()))
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -97,14 +87,6 @@ impl Drop for SimListener {
     }
 }
 
-/// The result of a knock at a port.
-enum Knock {
-    /// No answer: it got lost, or the machine is down.
-    Silence,
-    /// It gets there, and an answer comes back, after these times.
-    Heard(Duration, Duration),
-}
-
 impl Net {
     /// Accepts byte streams at `address` of `node`.
     pub(crate) fn listen(&self, node: usize, address: &str) -> io::Result<SimListener> {
@@ -129,8 +111,7 @@ impl Net {
         let (to, port) = resolve(node, address).map_err(named)?;
         let to = found.unwrap_or(Ok(Some(to))).map_err(named)?;
         for knocks in 0..KNOCKS_MAX {
-            let Some((to, Knock::Heard(there, back))) =
-                to.map(|to| (to, self.with(|fabric, _| fabric.knock(node, to))))
+            let Some((to, (there, back))) = to.zip(to.and_then(|to| self.with(|fabric, _| fabric.knock(node, to))))
             else {
                 self.delay(KNOCK_AGAIN * (1 << knocks)).await;
                 continue;
@@ -159,14 +140,15 @@ impl Net {
 }
 
 impl Fabric {
-    fn knock(&mut self, from: usize, to: usize) -> Knock {
+    /// The times that a handshake takes there and back. `None` if it gets lost, or a machine is down.
+    fn knock(&mut self, from: usize, to: usize) -> Option<(Duration, Duration)> {
         use super::policy::Fate::Arrives;
         if self.is_off(to) || self.is_off(from) {
-            return Knock::Silence;
+            return None;
         }
         match (self.links.fate((from, to)), self.links.fate((to, from))) {
-            (Arrives { after: there, .. }, Arrives { after: back, .. }) => Knock::Heard(there, back),
-            _ => Knock::Silence,
+            (Arrives { after: there, .. }, Arrives { after: back, .. }) => Some((there, back)),
+            _ => None,
         }
     }
 

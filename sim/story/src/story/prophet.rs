@@ -103,6 +103,10 @@ impl Cluster {
         }
     }
 
+    fn order_recoveries(&mut self, id: u64, recoveries_to_run: Vec<ShardRecoveryCommand>) {
+        self.input(id, Input::StoreHeartbeatResponse(StoreHeartbeatResponse { recoveries_to_run, ..self.orders() }));
+    }
+
     pub(super) fn recover(&mut self, id: u64, key: &str) {
         let ranges = KeyRange::all().split_at_keys(&[key.into()]);
         let epoch = Epoch::FIRST.after_quorum_loss();
@@ -111,8 +115,7 @@ impl Cluster {
             Shard { id: shard, range, epoch, peers: vec![Peer { replica, ..peer(id, PeerRole::Voter) }] }
         });
         let recovery = ShardRecoveryCommand { shard: SHARD, replica: ReplicaId(id * 10), new_shards: into.collect() };
-        let orders = StoreHeartbeatResponse { recoveries_to_run: vec![recovery], ..self.orders() };
-        self.input(id, Input::StoreHeartbeatResponse(orders));
+        self.order_recoveries(id, vec![recovery]);
     }
 
     /// Each remnant of store `id` is to go on as a shard of its own.
@@ -126,13 +129,7 @@ impl Cluster {
                 range: shard.range,
             };
             let recovery = ShardRecoveryCommand { shard: shard.id, replica, new_shards: vec![into] };
-            self.input(
-                id,
-                Input::StoreHeartbeatResponse(StoreHeartbeatResponse {
-                    recoveries_to_run: vec![recovery],
-                    ..self.orders()
-                }),
-            );
+            self.order_recoveries(id, vec![recovery]);
         }
     }
 
@@ -157,8 +154,7 @@ impl Cluster {
                 self.prophet.recoveries.push(ShardRecoveryCommand { shard: into.id, replica, new_shards: vec![into] });
             }
         }
-        let orders = StoreHeartbeatResponse { recoveries_to_run: self.prophet.recoveries.clone(), ..self.orders() };
-        self.input(id, Input::StoreHeartbeatResponse(orders));
+        self.order_recoveries(id, self.prophet.recoveries.clone());
     }
 
     /// Prophet seeks data of the first shard on store `id`. From now on it only shows the heartbeats of stores.
@@ -175,8 +171,7 @@ impl Cluster {
         let peers = vec![Peer { replica: ReplicaId(100 + SHARD.0), ..peer(id, PeerRole::Voter) }];
         let shard = Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST.after_quorum_loss(), peers };
         let recovery = ShardRecoveryCommand { shard: SHARD, replica: ReplicaId::NONE, new_shards: vec![shard] };
-        let orders = StoreHeartbeatResponse { recoveries_to_run: vec![recovery], ..self.orders() };
-        self.input(id, Input::StoreHeartbeatResponse(orders));
+        self.order_recoveries(id, vec![recovery]);
     }
 
     /// Store `id` gets an order for its first shard at once, about a replica with a fixed id on store `on`.
