@@ -9,7 +9,7 @@ use matrixkv_sim::{
     knobs::{Clients, KeyShape, Knobs, Links, Mix},
     plan::Plan,
     target::Target,
-    workload::Transactions,
+    workload::{Commands, Transactions},
 };
 
 use crate::support::*;
@@ -98,13 +98,13 @@ fn with_stripes(knobs: Knobs) -> Knobs {
 
 /// Redis pipelines write and read keys of two shards. The requests of one node reach one shard long after the other.
 fn must_keep_pipelines_in_order(knobs: Knobs) {
-    let pipelines = Transactions { transaction_round: secs(60), writes_pipelines: true, ..Transactions::default() };
-    let knobs = Knobs { tick: millis(100), ..knobs }.with(pipelines);
+    let pipelines = Commands { writes_pipelines: true, ..Commands::default() };
+    let knobs = Knobs { tick: millis(100), workloads: [].into(), ..knobs }.with(pipelines);
     let links = Links { latency: (millis(60), millis(70)), ..knobs.links };
     let slow_link = |n| BadLink { from: n as usize, to: (n as usize + 1) % 3, links, lasts: secs(12) };
     let plan = repeated(secs(4), secs(12), 3, slow_link);
     let report = must_hold(knobs, Plan { heal_at: secs(40), end_at: secs(40), ..plan });
-    at_least(&report, "pipelines judged", 100);
+    at_least(&report, "commands in ordered pipelines", 400);
     assert!(report.counters.reaches("a stretch of a pipeline writes to several shards").runs > 0, "{report}");
 }
 

@@ -9,7 +9,7 @@ use matrixkv_sim::{
     run::Report,
     script::{Act, Script, Step},
     target::Target,
-    workload::{Batches, Locks, Ttls, ttls::Outage},
+    workload::{Commands, Locks, Ttls, ttls::Outage},
 };
 
 use crate::support::*;
@@ -98,7 +98,7 @@ pub fn locks_and_counters_through_all_faults() {
 #[ignore = "long: run by `.ci/run`"]
 fn batches_through_all_faults() {
     let mut knobs = Knobs { think_max: millis(400), ..beside(215, &[]) };
-    knobs.set(Batches { gathers_calls: true });
+    knobs.set(Commands { gathers_calls: true, ..Commands::default() });
     let plan = faults(&knobs);
     at_least(&must_hold(knobs, plan), "calls of a gathering client", 30);
 }

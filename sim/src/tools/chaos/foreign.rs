@@ -101,7 +101,9 @@ async fn wait_until_ready(cluster: &ProcessCluster, store: &ForeignStore) -> Res
     let limit = store.file.ready_within;
     let until = Instant::now() + limit;
     for node in 0..store.file.nodes {
-        while let Err(why) = crate::client::foreign::answers(cluster.clone(), cluster.knobs().prober(), node).await {
+        while let Err(why) =
+            crate::client::register::foreign::answers(cluster.clone(), cluster.knobs().prober(), node).await
+        {
             let has_ended = cluster.has_ended(node);
             if has_ended || Instant::now() > until {
                 let what = if has_ended {

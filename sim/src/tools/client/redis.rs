@@ -1,145 +1,196 @@
-//! Clients of registers that speak the Redis protocol.
+//! Commands over the Redis protocol.
 
-use bytes::Bytes;
-use matrixkv::{client::http::RequestError, env::ByteStream};
-use tokio::io::{AsyncRead, AsyncWrite};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use matrixkv::env::{ByteStream, Platform};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{
-    Ask, Client, Observed,
-    foreign_reply::Reply as ForeignReply,
-    resp::{Connection, Reply},
+    Client, Error, Outcome,
+    outcome::in_time,
+    resp::{Reply, encode, take},
 };
-use crate::{
-    cluster::{Cluster, login},
-    history::Function,
-};
+use crate::cluster::{Cluster, login};
 
-/// Replaces a value that is still the same.
-const SWAP: &str = "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('SET', KEYS[1], ARGV[2])";
+/// The timeout on a connection for pipelines and transactions, whose commands may wait for one another.
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Sends `ask` to `node`. Gives the answer, and the reason if it was not done.
-pub async fn exchange<G: Cluster>(client: &mut Client<G>, node: usize, ask: &Ask) -> (Observed, String) {
-    match request(client, node, ask).await {
-        Ok(Reply::Number(sum)) if ask.f == Function::Add => (Observed::Done(Some(sum)), String::new()),
-        reply => read_reply(reply),
+/// A connection, on which replies arrive in the order of the commands.
+pub struct Connection {
+    env: Platform,
+    stream: Box<dyn ByteStream>,
+    input: BytesMut,
+    /// The error that has broken the connection. Each later read fails with it.
+    broken: Option<Error>,
+    /// How long each read or write may take.
+    pub timeout: Duration,
+    /// The protocol version that the client has requested.
+    pub version: u8,
+}
+
+fn lost(error: std::io::Error) -> Error {
+    Error::Unknown(error.to_string())
+}
+
+/// Turns a reply by which the cluster fails to serve a command into an error.
+pub fn classify(reply: Reply) -> Outcome<Reply> {
+    match reply.error_code() {
+        Some("LOADING" | "NOTDONE" | "NOAUTH") => Err(Error::Refused(reply.to_string())),
+        Some("UNKNOWN") => Err(Error::Unknown(reply.to_string())),
+        _ => Ok(reply),
     }
 }
 
-/// Sends any command to `node`.
-pub async fn observe<G: Cluster>(client: &mut Client<G>, node: usize, words: &[&[u8]]) -> Observed {
-    read_reply(send(client, node, words).await).0
-}
+impl Reply {
+    /// The first word of an error.
+    pub fn error_code(&self) -> Option<&str> {
+        if let Reply::Error(why) = self { why.split(' ').next() } else { None }
+    }
 
-/// The outcome of a command with this reply, and the reason if it was not done.
-pub fn read_reply(reply: Result<Reply, RequestError>) -> (Observed, String) {
-    match reply {
-        Ok(Reply::Text(found)) => {
-            let text = found.map(|found| String::from_utf8(found.to_vec()).expect("clients write only text"));
-            (Observed::Done(text), String::new())
+    /// The items of a list of strings, of which some may be nil.
+    pub fn texts(&self) -> Option<Vec<Option<Bytes>>> {
+        let Reply::List(Some(items)) = self else { return None };
+        items.iter().map(|item| if let Reply::Text(text) = item { Some(text.clone()) } else { None }).collect()
+    }
+
+    /// The outcome of a command on one key, with the string that it has returned, if any.
+    pub fn into_value(self) -> Outcome<Option<String>> {
+        match classify(self)? {
+            Reply::Text(text) => Ok(text.map(|text| String::from_utf8_lossy(&text).into_owned())),
+            Reply::Status(_) | Reply::Number(_) => Ok(None),
+            Reply::Error(why) if why.starts_with("ERR ") => Err(Error::Refused(why)),
+            other => Err(Error::Unknown(other.to_string())),
         }
-        Ok(Reply::Status(_) | Reply::Number(_)) => (Observed::Done(None), String::new()),
-        Ok(Reply::Error(why)) => {
-            let did_not_happen = ["LOADING ", "NOTDONE ", "ERR "].iter().any(|name| why.starts_with(name));
-            (if did_not_happen { Observed::Refused } else { Observed::Unknown }, why)
-        }
-        Ok(other) => (Observed::Unknown, other.to_string()),
-        Err(error) => (Observed::of_error(&error), error.to_string()),
     }
 }
 
-/// The same for a store that is not MatrixKV.
-pub async fn ask_foreign<G: Cluster>(client: &mut Client<G>, node: usize, ask: &Ask) -> ForeignReply {
-    match request(client, node, ask).await {
-        Ok(Reply::Text(None)) if ask.f == Function::Cas => ForeignReply::Unmet,
-        Ok(Reply::Text(Some(found))) => ForeignReply::Done(Some(String::from_utf8_lossy(&found).into_owned())),
-        Ok(Reply::Text(None) | Reply::Status(_) | Reply::Number(_)) => ForeignReply::Done(None),
-        Ok(Reply::Error(why)) => ForeignReply::Error(why),
-        Ok(Reply::Nonsense(line)) => ForeignReply::Nonsense(format!("{line:?}, which is not the Redis protocol")),
-        Ok(other) => ForeignReply::Nonsense(format!("{other}, which is no reply to this command")),
-        Err(error) => error.into(),
-    }
-}
-
-async fn request<G: Cluster>(client: &mut Client<G>, node: usize, ask: &Ask) -> Result<Reply, RequestError> {
-    let (key, value) = (ask.key.as_bytes(), ask.value.as_deref().unwrap_or_default().as_bytes());
-    let millis = ask.ttl.map(|ttl| ttl.as_millis().to_string());
-    let old = ask.found.as_ref().map(|found| found.value.as_deref());
-    let args: Vec<&[u8]> = match (ask.f, &millis) {
-        (Function::Cas, _) => match old.flatten() {
-            Some(old) => vec![b"EVAL", SWAP.as_bytes(), b"1", key, old.as_bytes(), value],
-            None => vec![b"SET", key, value, b"NX"],
-        },
-        (Function::Get, _) => vec![b"GET", key],
-        (Function::Delete, _) => vec![b"DEL", key],
-        (Function::Append, _) => vec![b"APPEND", key, value],
-        (Function::Add, _) => vec![b"INCRBY", key, value],
-        (_, None) => vec![b"SET", key, value],
-        (_, Some(millis)) => vec![b"SET", key, value, b"PX", millis.as_bytes()],
-    };
-    send(client, node, &args).await
-}
-
-async fn send<G: Cluster>(client: &mut Client<G>, node: usize, args: &[&[u8]]) -> Result<Reply, RequestError> {
-    let kept = client.take_redis(node);
-    let asking = async {
-        let mut connection = match kept {
-            Some(connection) => connection,
-            None => connect(client, node).await?,
+impl Connection {
+    /// Sends encoded commands, and returns whether they left in one piece. The next read reports a failure.
+    pub async fn write(&mut self, commands: &[u8]) -> bool {
+        let writing = async {
+            let first = self.stream.write(commands).await.map_err(lost)?;
+            self.stream.write_all(&commands[first..]).await.map_err(lost)?;
+            Ok(first == commands.len())
         };
-        let reply = connection.ask(args).await?;
-        Ok((connection, reply))
-    };
-    let answered = client.in_time(asking).await;
-    let (connection, reply) = answered.unwrap_or_else(|| Err(RequestError::Lost("no answer in time".into())))?;
-    client.keep_redis(node, connection);
-    Ok(reply)
-}
+        let written = in_time(&self.env, self.timeout, writing).await;
+        written.map_err(|error| self.broken = Some(error)).unwrap_or(false)
+    }
 
-/// A new connection to `node`, with the token of the clients.
-pub fn connect<G: Cluster>(
-    client: &Client<G>,
-    node: usize,
-) -> impl Future<Output = Result<Connection<Box<dyn ByteStream>>, RequestError>> + use<G> {
-    let (env, address) = (client.env.clone(), client.cluster.redis_address(node));
-    let has_users = client.cluster.knobs().has_users;
-    async move {
-        let not_sent = |error: std::io::Error| RequestError::NotSent(error.to_string());
-        let mut connection = Connection::new(env.connect(&address).await.map_err(not_sent)?);
-        if has_users {
-            connection.ask(&login::greeting()).await?;
+    /// The next reply, which may be any error.
+    pub async fn read(&mut self) -> Outcome<Reply> {
+        if let Some(error) = &self.broken {
+            return Err(error.clone());
         }
-        Ok(connection)
+        let reading = async {
+            loop {
+                if let Some(reply) = take(&mut self.input) {
+                    return Ok(reply);
+                }
+                if self.stream.read_buf(&mut self.input).await.map_err(lost)? == 0 {
+                    return Err(Error::Unknown("the connection was closed".into()));
+                }
+            }
+        };
+        let reply = in_time(&self.env, self.timeout, reading).await;
+        reply.inspect_err(|error| self.broken = Some(error.clone()))
+    }
+
+    /// Sends a command, and returns its reply, which may be any error.
+    pub async fn exchange(&mut self, words: &[impl AsRef<[u8]>]) -> Outcome<Reply> {
+        self.write(&encode(words)).await;
+        self.read().await
+    }
+
+    /// Sends a command, and returns any reply by which the node has served it.
+    pub async fn send(&mut self, words: &[impl AsRef<[u8]>]) -> Outcome<Reply> {
+        classify(self.exchange(words).await?)
+    }
+
+    /// The Unix time of the node, in whole milliseconds.
+    pub async fn time(&mut self) -> Outcome<Duration> {
+        let reply = self.exchange(&["TIME"]).await.map_err(Error::without_effect)?;
+        let number = |text: Option<Bytes>| str::from_utf8(&text?).ok()?.parse::<u64>().ok();
+        match Vec::from_iter(reply.texts().into_iter().flatten().map(number))[..] {
+            [Some(seconds), Some(micros)] => Ok(Duration::from_millis(seconds * 1000 + micros / 1000)),
+            _ => Err(Error::Refused(format!("TIME -> {reply}"))),
+        }
     }
 }
 
-/// The keys that match `pattern`: by `SCAN` with `count`, or else by `KEYS`. The error is the reply that had none.
-/// The pages of a scan are read over `connections` in turn.
-pub async fn all_keys(
-    connections: &mut [&mut Connection<impl AsyncRead + AsyncWrite + Unpin>],
-    pattern: &str,
-    count: Option<u64>,
-) -> Result<Vec<Bytes>, Reply> {
-    let lost = |error: RequestError| Reply::Error(format!("UNKNOWN {error}"));
-    let texts = |reply: &Reply| {
-        let Reply::List(Some(keys)) = reply else { return None };
-        keys.iter().map(|key| if let Reply::Text(text) = key { text.clone() } else { None }).collect::<Option<Vec<_>>>()
+impl<G: Cluster> Client<G> {
+    /// Opens a new connection to `node`.
+    pub async fn connect_redis(&self, node: usize) -> Outcome<Connection> {
+        let (env, address, timeout) = (self.env.clone(), self.cluster.redis_address(node), self.timeout());
+        let connecting = async {
+            let stream = env.connect(&address).await.map_err(lost)?;
+            let mut connection =
+                Connection { env: env.clone(), stream, input: BytesMut::new(), broken: None, timeout, version: 2 };
+            if self.logs_in && self.cluster.knobs().has_users {
+                connection.exchange(&login::greeting()).await?;
+            }
+            Ok(connection)
+        };
+        in_time(&self.env, timeout, connecting).await.map_err(Error::without_effect)
+    }
+
+    /// An idle or new connection on which `node` is known to serve this client. Otherwise the node might refuse `MULTI`,
+    /// then learn of the client's user, and run the commands one by one.
+    pub async fn redis_for_transactions(&mut self, node: usize) -> Outcome<Connection> {
+        if let Some(connection) = self.take_redis(node) {
+            return Ok(Connection { timeout: TRANSACTION_TIMEOUT, ..connection });
+        }
+        let mut connection = self.connect_redis(node).await?;
+        connection.time().await?;
+        Ok(Connection { timeout: TRANSACTION_TIMEOUT, ..connection })
+    }
+
+    fn take_redis(&mut self, node: usize) -> Option<Connection> {
+        let (connection, used) = self.redis.get_mut().expect("it is never locked").remove(&node)?;
+        (!self.may_be_broken(used)).then_some(connection)
+    }
+
+    /// Keeps a connection for later commands, unless it is broken. It must have no reply outstanding.
+    pub fn keep_redis(&mut self, node: usize, connection: Connection) {
+        let now = self.now();
+        if connection.broken.is_none() {
+            self.redis.get_mut().expect("it is never locked").insert(node, (connection, now));
+        }
+    }
+
+    /// Sends a command on an idle or new connection, and returns its reply, which may be any error.
+    pub async fn command(&mut self, node: usize, words: &[&str]) -> Outcome<Reply> {
+        let mut connection = match self.take_redis(node) {
+            Some(connection) => connection,
+            None => self.connect_redis(node).await?,
+        };
+        let reply = connection.exchange(words).await;
+        self.keep_redis(node, connection);
+        reply
+    }
+}
+
+/// Lists the keys that match `pattern`: with `SCAN` if there is a `count`, and with `KEYS` otherwise. The pages of a scan
+/// are read over `connections` in turn.
+pub async fn list_keys(connections: &mut [&mut Connection], pattern: &str, count: Option<u64>) -> Outcome<Vec<Bytes>> {
+    let names = |reply: &Reply| {
+        let names = reply.texts().and_then(|texts| texts.into_iter().collect::<Option<Vec<_>>>());
+        names.ok_or_else(|| Error::invalid(reply))
     };
     let Some(count) = count.map(|count| count.to_string()) else {
-        let reply = connections[0].ask(&[b"KEYS", pattern.as_bytes()]).await.map_err(lost)?;
-        return texts(&reply).ok_or(reply);
+        return names(&connections[0].send(&["KEYS", pattern]).await?);
     };
-    let (mut keys, mut cursor) = (Vec::new(), Bytes::from("0"));
+    let (mut keys, mut cursor) = (Vec::new(), String::from("0"));
     loop {
-        let words =
-            [b"SCAN", &cursor[..], b"MATCH", pattern.as_bytes(), b"COUNT", count.as_bytes(), b"TYPE", b"string"];
-        let reply = connections[0].ask(&words).await.map_err(lost)?;
+        let reply =
+            connections[0].send(&["SCAN", &cursor, "MATCH", pattern, "COUNT", &count, "TYPE", "string"]).await?;
         connections.rotate_left(1);
-        let Reply::List(Some(parts)) = &reply else { return Err(reply) };
-        let [Reply::Text(Some(next)), page] = &parts[..] else { return Err(reply) };
-        keys.extend(texts(page).ok_or_else(|| reply.clone())?);
+        let Reply::List(Some(parts)) = &reply else { return Err(Error::invalid(reply)) };
+        let [Reply::Text(Some(next)), page] = &parts[..] else { return Err(Error::invalid(reply)) };
+        keys.extend(names(page)?);
         if next == "0" {
             return Ok(keys);
         }
-        cursor = next.clone();
+        cursor = String::from_utf8_lossy(next).into_owned();
     }
 }

@@ -1,10 +1,8 @@
-//! A connection for the Redis protocol.
+//! The encoding of the Redis protocol.
 
 use std::fmt;
 
 use bytes::{Buf, Bytes, BytesMut};
-use matrixkv::client::http::RequestError;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::show;
 
@@ -34,18 +32,6 @@ const LENGTH_MAX: usize = 64 << 20;
 /// Lists within lists.
 const DEPTH_MAX: usize = 8;
 
-/// A connection, on which replies come in the order of the requests.
-pub struct Connection<S> {
-    stream: S,
-    input: BytesMut,
-    /// The version of the protocol that the server was asked for.
-    pub version: u8,
-}
-
-fn lost(error: std::io::Error) -> RequestError {
-    RequestError::Lost(error.to_string())
-}
-
 /// A request as bytes.
 pub fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut request = format!("*{}\r\n", args.len()).into_bytes();
@@ -56,42 +42,12 @@ pub fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
     request
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    pub fn new(stream: S) -> Self {
-        Connection { stream, input: BytesMut::new(), version: 2 }
-    }
-
-    pub async fn ask(&mut self, args: &[&[u8]]) -> Result<Reply, RequestError> {
-        self.send(&encode(args)).await?;
-        self.receive().await
-    }
-
-    /// Sends requests. Whether they left in one piece.
-    pub async fn send(&mut self, requests: &[u8]) -> Result<bool, RequestError> {
-        let first = self.stream.write(requests).await.map_err(lost)?;
-        self.stream.write_all(&requests[first..]).await.map_err(lost)?;
-        Ok(first == requests.len())
-    }
-
-    /// The next reply.
-    pub async fn receive(&mut self) -> Result<Reply, RequestError> {
-        loop {
-            if let Some(reply) = take(&mut self.input) {
-                return Ok(reply);
-            }
-            if self.stream.read_buf(&mut self.input).await.map_err(lost)? == 0 {
-                return Err(RequestError::Lost("the connection was closed".into()));
-            }
-        }
-    }
-}
-
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// Takes out a reply; `None` until all of it has arrived.
-fn take(input: &mut BytesMut) -> Option<Reply> {
+pub(super) fn take(input: &mut BytesMut) -> Option<Reply> {
     let mut rest = &input[..];
     let reply = reply(&mut rest, 0)?;
     input.advance(input.len() - rest.len());

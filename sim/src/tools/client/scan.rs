@@ -1,273 +1,187 @@
-//! Reads all keys of a workload through a node: `GET /scan`, page by page. The history has it as a get of each key that
-//! was ever written, and of each other key in the answer, from the first request to the last answer. So checkers of
-//! gets check scans as well.
+//! `GET /scan`, page by page. Each page is checked against its request: its range, order and limit.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{ops::RangeInclusive, time::Duration};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use matrixkv::{
-    client::Client as Program,
-    types::{KeyRange, Order},
-};
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::Deserialize;
+use matrixkv::types::{KeyRange, Order};
+use serde_json::Value;
 
-use super::reserved::without_reserved;
-use super::{BACK_OFF, Client, Observed, ttl};
+use super::{
+    Client, Error, Outcome,
+    http::{Request, Response, bytes_field},
+    reserved::without_reserved,
+};
 use crate::{
     check::{Invariant, reads::Read},
-    cluster::Cluster,
-    history::{Event, EventType, Function, Value},
-    knobs::Clients,
+    cluster::{Cluster, call::encoded},
+    knobs::{pick, seeded_rng},
+    world::World,
 };
 
-/// Rows of a page: few, so that a scan goes on in the middle of a shard.
-const ROWS_MAX: usize = 15;
+/// The option that starts a scan in a new consistent snapshot.
+pub const CONSISTENT: &str = "&consistent=true";
 
-/// Rows of a page that only the model judges.
+/// A part of the name of each primary lock, which no response may reveal.
+const PRIMARY_LOCK_MARK: &str = "!txn.";
+
+/// Rows of a page that only the sequential model checks.
 const MODEL_ROWS: usize = 700;
 
-/// Processes below this are clients that get one key after the other; each key of a scan has one above.
-const FIRST_PROCESS: u64 = 1_000_000;
+/// The request for a page.
+#[derive(Clone)]
+pub struct Scan {
+    pub range: KeyRange,
+    /// If set, it replaces the far bound of `range` in the request.
+    pub prefix: Option<String>,
+    pub order: Order,
+    pub limit: usize,
+    /// Further parameters, each with its `&`.
+    pub options: String,
+}
 
-pub type Rows = BTreeMap<String, String>;
+/// A valid page.
+pub struct Page {
+    /// The keys with their values, which are empty in a scan without values.
+    pub rows: Vec<(Bytes, Bytes)>,
+    /// The keys whose presence it shows.
+    pub covered: KeyRange,
+    /// The request for the next page, in the same snapshot if there is one.
+    pub next: Option<Scan>,
+    /// The consistent snapshot that it names.
+    pub cut: Option<String>,
+    /// The result of `count-only`.
+    pub count: u64,
+}
 
-/// Reads the keys of a `group` of clients through each node that runs, if the run has that group.
-pub async fn read_group(client: &mut Client<impl Cluster>, group: Clients, until: Duration) -> Result<(), String> {
-    if !client.cluster.knobs().workloads.contains(&group) {
-        return Ok(());
+impl Scan {
+    pub fn new(range: KeyRange, order: Order, limit: usize) -> Scan {
+        Scan { range, prefix: None, order, limit, options: String::new() }
     }
-    for node in client.cluster.nodes_up() {
-        while let Err(why) = read(client, group.prefix(), node).await {
-            if client.cluster.now() >= until {
-                return Err(format!("a scan of {:?} through node{node} {why}", group.prefix()));
+
+    pub fn of_prefix(prefix: &str, order: Order, limit: usize) -> Scan {
+        Scan { prefix: Some(prefix.into()), ..Scan::new(KeyRange::of_prefix(prefix.as_bytes()), order, limit) }
+    }
+
+    pub fn with(self, options: impl Into<String>) -> Scan {
+        Scan { options: options.into(), ..self }
+    }
+
+    pub fn request(&self) -> Request {
+        let bound = |name: &str, key: &[u8]| match str::from_utf8(key) {
+            Ok(text) => format!("{name}={}", encoded(text)),
+            Err(_) => format!("{name}-base64={}", encoded(&BASE64_STANDARD.encode(key))),
+        };
+        let (start, end) = (bound("start", &self.range.start), bound("end", &self.range.end));
+        let (near, far) = if self.order == Order::Ascending { (start, end) } else { (end + "&reverse=true", start) };
+        let far = self.prefix.as_ref().map_or(far, |prefix| bound("prefix", prefix.as_bytes()));
+        Request::get(format!("/scan?{near}&{far}&limit={}{}", self.limit, self.options))
+    }
+
+    /// The page in `response`, if that is a valid one for this request.
+    pub fn parse(&self, response: &Response) -> Option<Page> {
+        let body = Some(response.json()).filter(|_| response.status == 200)?;
+        let row = |row: &Value| match (bytes_field(row, "value"), self.options.contains("keys-only=true")) {
+            (Some(value), false) => Some((bytes_field(row, "key")?, value)),
+            (None, true) => Some((bytes_field(row, "key")?, Bytes::new())),
+            _ => None,
+        };
+        let rows = body["rows"].as_array()?.iter().map(row).collect::<Option<_>>()?;
+        let has_next = !(body["next"].is_null() && body["next-base64"].is_null());
+        let mut page = self.page(rows, if has_next { Some(bytes_field(&body, "next")?) } else { None })?;
+        page.cut = body["cut"].as_str().map(String::from);
+        page.count = body["count"].as_u64().unwrap_or(0);
+        if let (Some(next), Some(cut), CONSISTENT) = (&mut page.next, &page.cut, self.options.as_str()) {
+            next.options = format!("&cut={cut}");
+        }
+        Some(page)
+    }
+
+    /// The page with these rows, which continues at `position`, if that is a valid one for this request.
+    pub fn page(&self, rows: Vec<(Bytes, Bytes)>, position: Option<Bytes>) -> Option<Page> {
+        let (mut covered, mut next) = (self.range.clone(), None);
+        if let Some(position) = position {
+            // At the near bound the scan would not advance, and at the far one nothing would be left.
+            let is_inside = self.range.contains(&position) && position != self.range.start;
+            if !is_inside || String::from_utf8_lossy(&position).contains(PRIMARY_LOCK_MARK) {
+                return None;
             }
-            client.cluster.sleep(BACK_OFF.1).await;
+            let below = KeyRange { end: position.to_vec(), ..self.range.clone() };
+            let above = KeyRange { start: position.into(), ..self.range.clone() };
+            let (read, range) = if self.order == Order::Ascending { (below, above) } else { (above, below) };
+            (covered, next) = (read, Some(Scan { range, ..self.clone() }));
         }
-        client.cluster.record().count(&format!("{group} scans"), 1);
+        let is_valid = rows.len() <= self.limit
+            && rows.iter().all(|(key, _)| covered.contains(key))
+            && rows.is_sorted_by(|before, after| self.order.compare(&before.0, &after.0).is_lt());
+        is_valid.then_some(Page { rows, covered, next, cut: None, count: 0 })
     }
-    Ok(())
 }
 
-/// Reads the keys that begin with `prefix` through `node`, once.
-pub async fn read(client: &mut Client<impl Cluster>, prefix: &str, node: usize) -> Result<(), String> {
-    let (asked, asked_at) = (client.cluster.record().keys_asked(prefix), client.cluster.now());
-    write_down(client, node, |_| EventType::Invoke, &asked, &Rows::new());
-    let rows = scan(client, prefix, node).await.inspect_err(|_| {
-        write_down(client, node, |_| EventType::Fail, &asked, &Rows::new());
-    })?;
-    write_down(client, node, |_| EventType::Ok, &asked, &rows);
-    let beyond = rows.keys().filter(|key| !asked.contains(*key)).cloned().collect();
-    write_down(client, node, |_| EventType::Invoke, &beyond, &Rows::new());
-    write_down(client, node, |_| EventType::Ok, &beyond, &rows);
-    rows.iter().for_each(|(key, value)| ttl::judge_found(client, key, value, asked_at));
-    Ok(())
-}
-
-/// Reads `count` of the registers from the `first` on, while others write them and shards split and move: one page,
-/// each of its keys a get from the question to the answer.
-pub async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: usize, count: usize) -> Observed {
-    let knobs = client.cluster.knobs();
-    let asked: BTreeSet<_> = (first..knobs.keys).take(count).map(|key| knobs.key(key)).collect();
-    let start = knobs.key(first);
-    let end = if first + count < knobs.keys { knobs.key(first + count) } else { String::new() };
-    let asked_at = client.cluster.now();
-    write_down(client, node, |_| EventType::Invoke, &asked, &Rows::new());
-    let order = order_by_turns(first + count);
-    let found = page(client, node, &start, &end, None, order).await;
-    match &found {
-        Ok((rows, next)) => {
-            rows.iter().for_each(|(key, value)| ttl::judge_found(client, key, value, asked_at));
-            let is_read = |key: &str| next.as_deref().is_none_or(|next| (key < next) == (order == Order::Ascending));
-            write_down(client, node, |key| if is_read(key) { EventType::Ok } else { EventType::Fail }, &asked, rows);
-        }
-        Err(_) => write_down(client, node, |_| EventType::Fail, &asked, &Rows::new()),
+impl Page {
+    pub fn value(&self, key: &[u8]) -> Option<Bytes> {
+        self.rows.iter().find(|(name, _)| name == key).map(|(_, value)| value.clone())
     }
-    let answered = if found.is_ok() { Observed::Done(None) } else { Observed::Refused };
-    client.count_call("scan", &answered);
-    client.demand_done(asked_at, node, &answered, || {
-        format!(
-            "a scan from {}: {}",
-            client.cluster.record().observer.reporter().key(&start),
-            found.clone().err().unwrap_or_default()
-        )
-    });
-    answered
-}
 
-/// Descending for an odd `number`. A plan names no order, so old plans stay valid.
-fn order_by_turns(number: usize) -> Order {
-    Order::reversed_if(number % 2 == 1)
+    pub fn text(&self, key: &str) -> Option<String> {
+        self.value(key.as_bytes()).map(|value| String::from_utf8_lossy(&value).into_owned())
+    }
+
+    /// This page as a read for the sequential model.
+    fn as_read(&self, node: usize, during: RangeInclusive<Duration>) -> Read {
+        let mut read = Read::new(format!("a scan through node{node}"), during, without_reserved(self.covered.clone()));
+        self.rows.iter().for_each(|(key, value)| read.found(key, value));
+        read
+    }
 }
 
 impl<G: Cluster> Client<G> {
-    /// Scans the keys that begin with `prefix` through `node` of a healed cluster, for the sequential model alone.
-    pub async fn read_prefix(&self, node: usize, prefix: &str) {
-        let (cluster, range) = (self.cluster.clone(), KeyRange::of_prefix(prefix.as_bytes()));
-        let program = Program::with_env(self.env.clone(), [cluster.client_address(node)]);
-        let (mut next, until) = (Some(Bytes::from(range.start.clone())), cluster.now() + G::SETTLES_WITHIN);
-        while let Some(start) = next.clone().filter(|start| range.contains(start)) {
-            let asked = cluster.now();
-            let page = match program.scan(start.clone(), MODEL_ROWS).await {
-                Ok(page) => page,
-                Err(_) if cluster.now() < until => {
-                    cluster.sleep(BACK_OFF.1).await;
-                    continue;
+    /// Reads one page. A consistent snapshot may expire at any time, which counts as a refusal.
+    pub async fn page(&mut self, node: usize, scan: &Scan) -> Outcome<Page> {
+        let request = scan.request();
+        let response = self.send(node, &request).await.map_err(Error::without_effect)?;
+        if scan.options.contains("cut=") && (400..500).contains(&response.status) {
+            return Err(Error::Refused(response.to_string()));
+        }
+        scan.parse(&response).ok_or_else(|| Error::Invalid(format!("{response} for {request}")))
+    }
+
+    /// Reads all pages.
+    pub async fn pages(&mut self, node: usize, scan: Scan) -> Outcome<Vec<Page>> {
+        let (mut pages, mut next) = (Vec::new(), Some(scan));
+        while let Some(scan) = next {
+            let page = self.page(node, &scan).await?;
+            next = page.next.clone();
+            pages.push(page);
+        }
+        Ok(pages)
+    }
+
+    /// Scans the keys with `prefix` through `node` of a healed cluster, and has the sequential model check them.
+    pub async fn read_prefix(&mut self, node: usize, prefix: &str) {
+        let until = self.now() + G::SETTLES_WITHIN;
+        let mut next = Some(Scan::new(KeyRange::of_prefix(prefix.as_bytes()), Order::Ascending, MODEL_ROWS));
+        while let Some(scan) = &next {
+            let sent = self.now();
+            match self.page(node, scan).await {
+                Ok(page) => {
+                    self.cluster.record().observer.requests().note_read(page.as_read(node, sent..=self.now()));
+                    next = page.next;
                 }
-                Err(why) => {
-                    let message = format!("all faults are healed, and node{node} does not scan {prefix}: {why}");
-                    return cluster.record().violation(Invariant::Converged, cluster.now(), message);
+                Err(error) => {
+                    if let Err(error) = self.back_off(error, until).await {
+                        let message = format!("all faults are healed, and node{node} does not scan {prefix}: {error}");
+                        return self.cluster.record().violation(Invariant::Converged, self.now(), message);
+                    }
                 }
-            };
-            let covered = KeyRange { start: start.into(), end: page.next.clone().unwrap_or_default().into() };
-            let mut read =
-                Read::new(format!("a scan through node{node}"), asked..=cluster.now(), without_reserved(covered));
-            page.rows.iter().for_each(|(key, value)| read.found(key, value));
-            cluster.record().observer.requests().note_read(read);
-            next = page.next;
+            }
         }
     }
 }
 
-/// Reports an answer to `what` that no state of the keys can explain, and gives `why` back.
-pub fn wrong(client: &Client<impl Cluster>, node: usize, what: &str, why: String) -> String {
-    client.cluster.record().violation(
-        Invariant::Answer,
-        client.cluster.now(),
-        format!("{what} through node{node} {why}"),
-    );
-    why
-}
-
-/// All rows from `prefix` to its end.
-async fn scan(client: &mut Client<impl Cluster>, prefix: &str, node: usize) -> Result<Rows, String> {
-    let (mut rows, mut start) = (Rows::new(), prefix.to_owned());
-    let mut end = end_of(prefix);
-    let order = order_by_turns(node);
-    // Earlier releases take no prefix.
-    let prefix = (!client.cluster.knobs().old_builds).then_some(prefix);
-    loop {
-        let (more, next) = page(client, node, &start, &end, prefix, order).await?;
-        rows.extend(more);
-        match (next, order) {
-            (Some(next), Order::Ascending) => start = next,
-            (Some(next), Order::Descending) => end = next,
-            (None, _) => return Ok(rows),
-        }
-    }
-}
-
-/// The first rows between `start` and `end` (none if it is empty) in `order`, and where to go on. With a `prefix`, the
-/// node has to find the far side of the range by itself.
-async fn page(
-    client: &mut Client<impl Cluster>,
-    node: usize,
-    start: &str,
-    end: &str,
-    prefix: Option<&str>,
-    order: Order,
-) -> Result<(Rows, Option<String>), String> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "kebab-case")]
-    struct Page {
-        rows: Vec<Row>,
-        next: Option<String>,
-        next_base64: Option<String>,
-    }
-    #[derive(Deserialize)]
-    #[serde(rename_all = "kebab-case")]
-    struct Row {
-        key: String,
-        key_base64: Option<String>,
-        #[serde(default)]
-        value: String,
-    }
-    let encoded = |key| utf8_percent_encode(key, NON_ALPHANUMERIC);
-    let (near, far) = match order {
-        Order::Ascending => (format!("start={}", encoded(start)), ("end", end)),
-        Order::Descending => (format!("reverse=true&end={}", encoded(end)), ("start", start)),
-    };
-    let (name, bound) = prefix.map_or(far, |prefix| ("prefix", prefix));
-    let path = format!("/scan?{near}&{name}={}&limit={ROWS_MAX}", encoded(bound));
-    let answer = match client.send(node, "GET", &path, None, &[]).await {
-        Some(Ok(answer)) if answer.status == 200 => answer,
-        Some(Ok(answer)) => return Err(format!("is answered with {}", answer.status)),
-        Some(Err(error)) => return Err(format!("is not answered: {error}")),
-        None => return Err("is not answered in time".into()),
-    };
-    let wrong = |why| wrong(client, node, "a scan", why);
-    let page: Page = serde_json::from_slice(&answer.body).map_err(|error| wrong(format!("cannot be read: {error}")))?;
-    // Other workloads have keys that are no UTF-8, and the text of such a key sorts elsewhere than its bytes.
-    let exact = |text: &str, base64: Option<String>| match base64 {
-        Some(base64) => BASE64_STANDARD.decode(base64).map_err(|error| wrong(format!("has bad base64: {error}"))),
-        None => Ok(text.as_bytes().to_vec()),
-    };
-    let is_before_end = |key: &[u8]| end.is_empty() || key < end.as_bytes();
-    let (mut rows, mut last) = (Rows::new(), None::<Vec<u8>>);
-    for (count, Row { key, key_base64, value }) in page.rows.into_iter().enumerate() {
-        let bytes = exact(&key, key_base64)?;
-        let is_in_order = last.as_ref().is_none_or(|last| order.compare(last, &bytes).is_lt());
-        if &bytes[..] < start.as_bytes() || !is_before_end(&bytes) || !is_in_order || count == ROWS_MAX {
-            return Err(wrong(format!("returns {key:?} out of order, out of range or over the limit")));
-        }
-        last = Some(bytes);
-        rows.insert(key, value);
-    }
-    if page.next.is_none() && page.next_base64.is_none() {
-        return Ok((rows, None));
-    }
-    let bytes = exact(&page.next.unwrap_or_default(), page.next_base64)?;
-    let next = String::from_utf8_lossy(&bytes).into_owned();
-    // At the near side the scan would not advance, and at the far one nothing would be left.
-    if &bytes[..] <= start.as_bytes() || !is_before_end(&bytes) {
-        return Err(wrong(format!("from {start:?} to {end:?} continues at {next:?}, which is not between them")));
-    }
-    Ok((rows, Some(next)))
-}
-
-/// The first key behind all that begin with `prefix`.
-pub fn end_of(prefix: &str) -> String {
-    let (last, before) = prefix.as_bytes().split_last().expect("a prefix is not empty");
-    let mut end = before.to_vec();
-    end.push(last + 1);
-    String::from_utf8(end).expect("a prefix ends with a plain letter")
-}
-
-/// An event for each of `keys`, whose place among them says which process reads it.
-fn write_down(
-    client: &Client<impl Cluster>,
-    node: usize,
-    event_type: impl Fn(&str) -> EventType,
-    keys: &BTreeSet<String>,
-    rows: &Rows,
-) {
-    let lanes = client.cluster.knobs().lanes() as u64;
-    for (place, key) in (FIRST_PROCESS..).zip(keys) {
-        client.cluster.record().event(Event {
-            process: client.number as u64 + lanes * place,
-            event_type: event_type(key),
-            f: Function::Get,
-            key: key.clone(),
-            value: Value::Text(rows.get(key).cloned()),
-            time: client.cluster.now().as_nanos() as u64,
-            node: Some(node as u64),
-        });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_prefix_ends_before_what_does_not_begin_with_it() {
-        for workload in Clients::ALL {
-            let (prefix, end) = (workload.prefix(), end_of(workload.prefix()));
-            assert!(format!("{prefix}\u{10ffff}") < end && !end.starts_with(prefix), "{prefix}");
-        }
-    }
+/// Runs [`Client::read_prefix`] through any node, on the watcher's machine.
+pub async fn audit_prefix(world: &World, prefix: &'static str) {
+    let (mut client, node) =
+        (Client::of_watcher(world), pick(&mut seeded_rng(world.knobs().seed, prefix), &world.nodes_up()));
+    world.watcher().spawn(async move { client.read_prefix(node, prefix).await }).await.expect("clients do not die");
 }

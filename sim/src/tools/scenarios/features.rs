@@ -7,8 +7,8 @@ use matrixkv::{probe::Subsystem, types::Rng};
 use crate::{
     knobs::{Clients, KeyShape, Knobs, millis, pick, seeded_rng, thresholds},
     workload::{
-        Administration, Backups, Batches, Etcd, Keys, Locks, Merges, Retries, Rights, Tools, Transactions, Ttls,
-        Watches, ttls::Outage,
+        Administration, Backups, Commands, Etcd, Keys, Locks, Merges, Rights, Tools, Transactions, Ttls, Watches,
+        ttls::Outage,
     },
 };
 
@@ -169,11 +169,11 @@ features! {
     PIPELINES = Feature {
         name: "pipelines",
         one_in: 3,
-        enable: pipelines,
+        enable: |knobs, _| knobs.set(Commands { writes_pipelines: true, ..knobs.get() }),
         thresholds: &["pipeline"],
         faults: &["delay", "bad-link"],
         subsystems: &[Subsystem::Protocols],
-        audits: &["pipelines judged"],
+        audits: &["commands in ordered pipelines"],
     };
     /// Watchers of the other clients' keys.
     WATCHES = Feature {
@@ -199,7 +199,7 @@ features! {
     BATCHES = Feature {
         name: "batches",
         one_in: 3,
-        enable: |knobs, _| knobs.set(Batches { gathers_calls: true }),
+        enable: |knobs, _| knobs.set(Commands { gathers_calls: true, ..knobs.get() }),
         thresholds: &["client"],
         faults: &["isolate", "reset"],
         subsystems: &[Subsystem::Client, Subsystem::Retries],
@@ -310,7 +310,7 @@ fn ttls(knobs: &mut Knobs, rng: &mut Rng) {
 }
 
 fn retries(knobs: &mut Knobs, _: &mut Rng) {
-    knobs.set(Retries { retries_writes: true });
+    knobs.set(Commands { retries_writes: true, ..knobs.get() });
     knobs.set(Keys { repeats_writes: true, ..knobs.get() });
 }
 
@@ -322,12 +322,6 @@ fn transactions(knobs: &mut Knobs, rng: &mut Rng) {
         // A coordinator whose transaction was aborted starts again only before its deadline.
         knobs.request_deadline = millis(5000);
     }
-}
-
-fn pipelines(knobs: &mut Knobs, _: &mut Rng) {
-    // These clients bring the shard boundary that the pipelines cross.
-    knobs.workloads.insert(Clients::Transactions);
-    knobs.set(Transactions { writes_pipelines: true, ..knobs.get() });
 }
 
 fn watches(knobs: &mut Knobs, rng: &mut Rng) {

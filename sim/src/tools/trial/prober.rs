@@ -12,7 +12,7 @@ use std::{
 use futures_util::future::{join, join_all};
 
 use crate::{
-    client::{Ask, Client, Observed},
+    client::{Client, Error, Outcome, register::Operation},
     cluster::Cluster,
     history::Function,
     show,
@@ -77,7 +77,7 @@ impl<G: Cluster> Prober<G> {
         let clients: Vec<_> = join_all(connected).await.into_iter().collect::<Result<_, _>>()?;
         let writes = clients.into_iter().map(|(mut client, key)| async move {
             match self.ask(&mut client, node, Function::Set, &key).await? {
-                Observed::Done(_) => Ok(()),
+                Ok(_) => Ok(()),
                 _ => Err(format!("the write of {} that was in flight is not done", self.words(&key))),
             }
         });
@@ -97,7 +97,7 @@ impl<G: Cluster> Prober<G> {
                 let asked_at = self.cluster.now();
                 let answered = self.ask(&mut client, *node, Function::Set, &key).await?;
                 let took = self.cluster.now() - asked_at;
-                if answered == Observed::Unknown && took < self.cluster.knobs().request_deadline / 2 {
+                if matches!(answered, Err(Error::Unknown(_))) && took < self.cluster.knobs().request_deadline / 2 {
                     return Err(format!("a write of {} through node{node} has an unknown outcome", self.words(&key)));
                 }
                 self.cluster.sleep(AGAIN).await;
@@ -117,9 +117,9 @@ impl<G: Cluster> Prober<G> {
             loop {
                 let asked_at = self.cluster.now();
                 match self.ask(&mut client, node, f, &key).await? {
-                    Observed::Done(_) => break,
+                    Ok(_) => break,
                     _ if self.cluster.now() >= until => return Err(format!("{words} is not served")),
-                    Observed::Unknown => _ = unanswered.get_or_insert(self.cluster.now() - asked_at),
+                    Err(Error::Unknown(_)) => _ = unanswered.get_or_insert(self.cluster.now() - asked_at),
                     _ => {}
                 }
                 self.cluster.sleep(AGAIN).await;
@@ -127,13 +127,19 @@ impl<G: Cluster> Prober<G> {
         }
         let served = Served { words, at: self.cluster.now(), unanswered: unanswered.unwrap_or_default() };
         if let Some(deposed) = deposed {
-            self.operate(&mut client, deposed, Function::Get, &key).await;
+            let _ = self.operate(&mut client, deposed, Function::Get, &key).await;
         }
         Ok(served)
     }
 
     /// One operation through a healthy node. Fails if the answer takes longer than the request's deadline.
-    async fn ask(&self, client: &mut Client<G>, node: usize, f: Function, key: &str) -> Result<Observed, String> {
+    async fn ask(
+        &self,
+        client: &mut Client<G>,
+        node: usize,
+        f: Function,
+        key: &str,
+    ) -> Result<Outcome<Option<String>>, String> {
         let (knobs, asked_at) = (self.cluster.knobs(), self.cluster.now());
         let answered = self.operate(client, node, f, key).await;
         let deadline = if knobs.speaks_redis { REDIS_ANSWER_MAX } else { knobs.request_deadline };
@@ -145,12 +151,12 @@ impl<G: Cluster> Prober<G> {
         }
     }
 
-    async fn operate(&self, client: &mut Client<G>, node: usize, f: Function, key: &str) -> Observed {
+    async fn operate(&self, client: &mut Client<G>, node: usize, f: Function, key: &str) -> Outcome<Option<String>> {
         // Each operation is a process of its own, since they overlap.
         let number = self.operations.fetch_add(1, Ordering::Relaxed);
         client.process = client.number as u64 + number * self.cluster.knobs().lanes() as u64;
         let value = (f == Function::Set).then(|| format!("c{}-{number}", client.number));
-        client.operate(node, &Ask::new(f, key.to_owned(), value)).await
+        client.operate(node, &Operation::new(f, key.to_owned(), value)).await
     }
 
     /// All keys, or as many from all over their range as so many nodes take at once.

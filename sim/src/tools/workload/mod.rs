@@ -11,7 +11,7 @@ use toml::Table;
 
 pub use self::phases::{Phase, Phases, Running};
 use crate::{
-    client::{Client, asker::Job},
+    client::{Client, Job},
     cluster::Cluster,
     knobs::Knobs,
     plan::Plan,
@@ -92,7 +92,6 @@ workloads! {
     ttls::Ttls,
     watches::Watches,
     locks::Locks,
-    batches::Batches,
     bulk::Bulk,
     commands::Commands,
     users::Rights,
@@ -104,7 +103,6 @@ workloads! {
     damage::Damage,
     etcd::Etcd,
     restarts::Restarts,
-    retries::Retries,
 }
 
 fn table(knobs: impl Serialize) -> Table {

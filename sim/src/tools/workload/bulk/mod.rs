@@ -8,7 +8,7 @@ use super::{
     Workload,
     phases::{Phase, Phases},
 };
-use crate::{knobs::Knobs, plan::Plan, world::World};
+use crate::{client::scan::audit_prefix, knobs::Knobs, plan::Plan, world::World};
 
 const KEYS_MAX: usize = 100_000;
 
@@ -32,8 +32,10 @@ impl Workload for Bulk {
         if self.bulk_keys == 0 {
             return;
         }
-        let client = world.watcher().spawn(bursts::load(world.clone(), plan, self.bulk_keys)).await;
+        let loading = bursts::load(world.clone(), self.bulk_keys, plan.end_at);
+        world.watcher().spawn(loading).await.expect("clients do not die");
         phases.wait_for(Phase::Healed).await;
-        world.watcher().spawn(client.expect("clients do not die").audit()).await.expect("clients do not die");
+        audit_prefix(&world, bursts::PREFIX).await;
+        world.record().count("scans of thousands of keys", 1);
     }
 }

@@ -3,23 +3,14 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use matrixkv::{
-    api::keys::Scanned,
-    client::{Client as Program, http::format_error_response, parse_page},
     env::within,
-    types::Rng,
+    types::{KeyRange, Order, Rng},
 };
-use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use crate::{
-    check::Invariant,
-    client::{
-        BACK_OFF, Client,
-        redis::{all_keys, connect},
-        resp::Reply,
-    },
+    client::{Client, Error, Outcome, redis::list_keys, resp::Reply, scan::Scan},
     cluster::Cluster,
     knobs::{Clients, pick, seeded_rng},
     show,
@@ -32,127 +23,102 @@ const FLUSHING: f64 = 0.3;
 /// Judges these commands as client `number`, trying again until `until`. Fails with the one that is not served.
 pub async fn judge_all_keys<G: Cluster>(cluster: G, number: usize, until: Duration) -> Result<(), String> {
     let mut rng = seeded_rng(cluster.knobs().seed, "all keys");
-    let client = Client::new(cluster.clone(), number);
+    let mut client = Client::new(cluster.clone(), number);
     let flush =
         rng.chance(FLUSHING).then(|| pick(&mut rng, &["FLUSHDB", "FLUSHALL", "FLUSHDB ASYNC", "FLUSHALL SYNC"]));
     loop {
-        let node = pick(&mut rng, &cluster.nodes_up());
-        let judged =
-            within(&client.env, until.saturating_sub(cluster.now()), judge(&client, node, flush, &mut rng)).await;
-        match judged.unwrap_or_else(|| Err("no answer in time".into())) {
-            Ok(Some(wrong)) => {
-                cluster.record().violation(Invariant::Answer, cluster.now(), format!("node{node}: {wrong}"))
-            }
-            Ok(None) => {}
-            Err(why) if cluster.now() >= until => return Err(format!("node{node} does not list all keys: {why}")),
-            Err(_) => {
-                cluster.sleep(BACK_OFF.1).await;
-                continue;
+        let (node, env) = (pick(&mut rng, &cluster.nodes_up()), client.env.clone());
+        let judging = within(&env, until.saturating_sub(cluster.now()), judge(&mut client, node, flush, &mut rng));
+        let outcome = judging.await.unwrap_or(Err(Error::Abandoned));
+        client.demand_valid(node, &outcome, || "the commands on all keys".into());
+        match outcome {
+            Ok(()) | Err(Error::Invalid(_)) => return Ok(()),
+            Err(error) => {
+                let failure = |error| format!("node{node} does not list all keys: {error}");
+                client.back_off(error, until).await.map_err(failure)?;
             }
         }
-        return Ok(());
     }
 }
 
-/// The wrong answer, if there is one. The error says why nothing was judged.
-async fn judge<G: Cluster>(
-    client: &Client<G>,
-    node: usize,
-    flush: Option<&str>,
-    rng: &mut Rng,
-) -> Result<Option<String>, String> {
-    let mut connection = connect(client, node).await.map_err(|error| error.to_string())?;
-    let before = scan(client, node).await?;
-    let count = rng.chance(0.5).then(|| rng.between(3, 50) + client.cluster.knobs().get::<Bulk>().bulk_keys as u64 / 8);
-    let listed = all_keys(&mut [&mut connection], "*", count).await.map_err(|reply| reply.to_string())?;
-    let other_node = pick(rng, &client.cluster.nodes_up());
-    let mut other = connect(client, other_node).await.map_err(|error| error.to_string())?;
-    let alternating = all_keys(&mut [&mut connection, &mut other], "*", Some(before.len() as u64 / 3 + 1)).await;
-    // A late answer of the cursor's node restarts the scan, which then repeats keys.
-    let alternating = BTreeSet::from_iter(alternating.map_err(|reply| reply.to_string())?);
-    let size = connection.ask(&[b"DBSIZE"]).await.map_err(|error| error.to_string())?;
+/// A command on all keys may fail in many ways, for example after its scan has restarted too often.
+fn retry(failure: impl ToString) -> Error {
+    Error::Refused(failure.to_string())
+}
+
+async fn judge<G: Cluster>(client: &mut Client<G>, node: usize, flush: Option<&str>, rng: &mut Rng) -> Outcome<()> {
+    let (other_node, bulk_keys) =
+        (pick(rng, &client.cluster.nodes_up()), client.cluster.knobs().get::<Bulk>().bulk_keys);
+    let (mut connection, mut other) = (client.connect_redis(node).await?, client.connect_redis(other_node).await?);
+    (connection.timeout, other.timeout) = (G::SETTLES_WITHIN, G::SETTLES_WITHIN);
+    let rows = 30 + bulk_keys / 8;
+    let (before, _) = scan(client, node, rows, "").await?;
+    let (all, third) = (before.len(), before.len() / 3 + 1);
+    let count = rng.chance(0.5).then(|| rng.between(3, 50) + bulk_keys as u64 / 8);
+    let listed = list_keys(&mut [&mut connection], "*", count).await.map_err(retry)?;
+    let alternating = list_keys(&mut [&mut connection, &mut other], "*", Some(third as u64)).await.map_err(retry)?;
+    let size = connection.exchange(&["DBSIZE"]).await?;
     if matches!(size, Reply::Error(_)) {
-        return Err(size.to_string());
+        return Err(retry(size));
     }
-    let rows = before.len() / 3 + 1;
-    let (keys_only, counted) =
-        (pages(client, node, "keys-only", rows).await?, pages(client, node, "count-only", rows).await?);
+    let keys_only = scan(client, node, third, "&keys-only=true").await?;
+    let counted = scan(client, node, third, "&count-only=true").await?;
     // TTLs end, and the clients of other checks write.
-    if scan(client, node).await? == before {
+    if scan(client, node, rows, "").await?.0 == before {
         client.cluster.record().count("lists of all keys", 1);
-        if !alternating.iter().eq(&before) {
-            return Ok(Some(format!("a SCAN that alternates with node{other_node} has other keys than /scan")));
-        }
-        if keys_only != (before.clone(), 0) || counted != (Vec::new(), before.len() as u64) {
-            let (all, listed, counted) = (before.len(), keys_only.0.len(), counted.1);
-            return Ok(Some(format!("/scan has {all} keys, with keys-only {listed}, and with count-only {counted}")));
-        }
-        if listed != before || size != Reply::Number(before.len().to_string()) {
-            let odd = before.iter().chain(&listed).find(|key| !before.contains(key) || !listed.contains(key));
-            let odd = odd.map_or(String::new(), |key| format!("; they differ in {}", show::bytes(key)));
-            let name = if count.is_some() { "SCAN" } else { "KEYS" };
-            return Ok(Some(format!(
-                "/scan has {} keys, {name} {}, and DBSIZE {size}{odd}",
-                before.len(),
-                listed.len()
+        // A late response of the cursor's node restarts the scan, which then repeats keys.
+        if !BTreeSet::from_iter(alternating).iter().eq(&before) {
+            return Err(Error::Invalid(format!(
+                "other keys in a SCAN that alternates with node{other_node} than in /scan"
             )));
         }
+        if keys_only != (before.clone(), 0) || counted != (Vec::new(), all as u64) {
+            let (listed, counted) = (keys_only.0.len(), counted.1);
+            return Err(Error::Invalid(format!(
+                "{all} keys in /scan, {listed} with keys-only, {counted} with count-only"
+            )));
+        }
+        if listed != before || size != Reply::Number(all.to_string()) {
+            let odd = before.iter().chain(&listed).find(|key| !before.contains(key) || !listed.contains(key));
+            let odd = odd.map_or(String::new(), |key| format!("; they differ in {}", show::bytes(key)));
+            let (name, listed) = (if count.is_some() { "SCAN" } else { "KEYS" }, listed.len());
+            return Err(Error::Invalid(format!("{all} keys in /scan, {listed} in {name}, and DBSIZE {size}{odd}")));
+        }
     }
-    let Some(flush) = flush else { return Ok(None) };
-    let words: Vec<_> = flush.split(' ').map(str::as_bytes).collect();
-    other.ask(&[b"SELECT", b"1"]).await.map_err(|error| error.to_string())?;
-    for command in ["SET other-database 1", "FLUSHDB"] {
-        let words: Vec<_> = command.split(' ').map(str::as_bytes).collect();
-        if let Reply::Status(status) = other.ask(&words).await.map_err(|error| error.to_string())? {
-            return Ok(Some(format!("{command} -> {status} at node{other_node}, after a refused SELECT")));
+    let Some(flush) = flush else { return Ok(()) };
+    other.exchange(&["SELECT", "1"]).await?;
+    for command in [&["SET", "other-database", "1"][..], &["FLUSHDB"]] {
+        if let Reply::Status(status) = other.exchange(command).await? {
+            return Err(Error::Invalid(format!("{status} to {command:?} at node{other_node}, after a refused SELECT")));
         }
     }
     // `FLUSHALL` means all databases, so the refused `SELECT` must not stop it.
     let flushing = if flush.starts_with("FLUSHALL") { &mut other } else { &mut connection };
-    let reply = flushing.ask(&words).await.map_err(|error| error.to_string())?;
+    let words: Vec<_> = flush.split(' ').collect();
+    let reply = flushing.exchange(&words).await?;
     if reply != Reply::Status("OK".into()) {
-        return Err(format!("{flush} -> {reply}"));
+        return Err(retry(format!("{flush} -> {reply}")));
     }
+    let (left, _) = scan(client, node, rows, "").await?;
     let knobs = client.cluster.knobs();
     let is_of_clients = |key: &&Bytes| {
         (0..knobs.keys).any(|index| knobs.key(index) == **key)
             || Clients::ALL.iter().any(|workload| key.starts_with(workload.prefix().as_bytes()))
     };
-    let left = scan(client, node).await?;
-    Ok(left.iter().find(is_of_clients).map(|key| format!("{flush} -> OK, and {} is still there", show::bytes(key))))
-}
-
-/// All keys, ascending.
-async fn scan<G: Cluster>(client: &Client<G>, node: usize) -> Result<Vec<Bytes>, String> {
-    let program = Program::with_env(client.env.clone(), [client.cluster.client_address(node)]);
-    let rows = 30 + client.cluster.knobs().get::<Bulk>().bulk_keys / 8;
-    let (mut keys, mut next) = (Vec::new(), Some(Bytes::new()));
-    while let Some(start) = next {
-        let page = program.scan(start, rows).await.map_err(|failure| failure.to_string())?;
-        keys.extend(page.rows.into_iter().map(|(key, _)| key));
-        next = page.next;
+    match left.iter().find(is_of_clients) {
+        Some(key) => Err(Error::Invalid(format!("OK to {flush}, although {} is still there", show::bytes(key)))),
+        None => Ok(()),
     }
-    Ok(keys)
 }
 
-/// The keys and the sum of the counts in all pages of a scan with this `flag`. A row with a value is left out.
-async fn pages<G: Cluster>(
-    client: &Client<G>,
+/// All keys and the sum of the counts, in a scan with these `options`.
+async fn scan<G: Cluster>(
+    client: &mut Client<G>,
     node: usize,
-    flag: &str,
     rows: usize,
-) -> Result<(Vec<Bytes>, u64), String> {
-    let program = Program::with_env(client.env.clone(), [client.cluster.client_address(node)]);
-    let (mut keys, mut count, mut next) = (Vec::new(), 0, Some(Bytes::new()));
-    while let Some(start) = next {
-        let start = BASE64_STANDARD.encode(start);
-        let start = percent_encode(start.as_bytes(), NON_ALPHANUMERIC);
-        let path = format!("/scan?start-base64={start}&limit={rows}&{flag}=true");
-        let answer = program.request("GET", &path, None, &[]).await.map_err(|error| error.to_string())?;
-        let page = parse_page(&answer.body).ok_or_else(|| format_error_response(answer.status, &answer.body))?;
-        keys.extend(page.rows.into_iter().filter(|(_, value)| value.is_empty()).map(|(key, _)| key));
-        count += serde_json::from_slice::<Scanned>(&answer.body).ok().and_then(|page| page.count).unwrap_or(0);
-        next = page.next;
-    }
-    Ok((keys, count))
+    options: &str,
+) -> Outcome<(Vec<Bytes>, u64)> {
+    let pages = client.pages(node, Scan::new(KeyRange::all(), Order::Ascending, rows).with(options)).await?;
+    let keys = pages.iter().flat_map(|page| &page.rows).map(|(key, _)| key.clone()).collect();
+    Ok((keys, pages.iter().map(|page| page.count).sum()))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use matrixkv::wire::{PROGRAM_KEYS_MAX, When};
 
-use super::turn::{Keys, Lane};
+use super::worker::{Actions, Claims, Keys, Worker};
 use crate::{
     check::model::{Action, Claim, Ttl, TtlIf},
     client::resp::Reply,
@@ -16,12 +16,15 @@ use crate::{
 const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
+/// The read makes the write conditional, so the node repeats the script after a conflict.
+const SET_SCRIPT: &str = "redis.call('GET', KEYS[1]) return redis.call('SET', KEYS[1], ARGV[1])";
+
 /// A command on keys.
 #[derive(Clone)]
 pub(super) struct Command {
     pub words: Vec<Bytes>,
     /// An action for each key that it names, with the key's slot.
-    pub actions: Vec<(usize, Action)>,
+    pub actions: Actions,
     shape: Shape,
 }
 
@@ -70,6 +73,23 @@ impl Command {
         Command { words, actions: vec![(slot, Action::Put(value, When::Always, Ttl::Forever))], shape: Shape::Ok }
     }
 
+    /// A `GETSET`, for which the node reads the key, and writes it under a condition.
+    pub fn get_and_set(keys: &Keys, slot: usize, value: Bytes) -> Command {
+        Command {
+            words: words!["GETSET", keys[slot].name, value],
+            shape: Shape::Old,
+            ..Command::set(keys, slot, value)
+        }
+    }
+
+    pub fn set_by_script(keys: &Keys, slot: usize, value: Bytes) -> Command {
+        Command { words: words!["EVAL", SET_SCRIPT, "1", keys[slot].name, value], ..Command::set(keys, slot, value) }
+    }
+
+    pub fn get(keys: &Keys, slot: usize) -> Command {
+        Command { words: words!["GET", keys[slot].name], actions: vec![(slot, Action::Read)], shape: Shape::Old }
+    }
+
     /// A `DEL` of the key in `slot`.
     pub fn delete(keys: &Keys, slot: usize) -> Command {
         let actions = vec![(slot, Action::Remove(When::Present))];
@@ -77,7 +97,7 @@ impl Command {
     }
 }
 
-impl<G: Cluster> Lane<G> {
+impl<G: Cluster> Worker<G> {
     /// Any command. `time` is the Unix time of the node, if the connection has asked for it.
     pub fn draw_command(&mut self, keys: &Keys, time: Option<Duration>) -> Command {
         if self.rng.chance(0.12) {
@@ -307,14 +327,8 @@ impl Reading {
 }
 
 impl Command {
-    /// Whether `reply` says that exactly one of two different keys was there.
-    pub fn finds_either(&self, reply: &Reply) -> bool {
-        let are_two = matches!(self.actions[..], [(first, _), (second, _)] if first != second);
-        are_two && matches!((self.shape, reply), (Shape::Count, Reply::Number(count)) if count == "1")
-    }
-
     /// The claims of `reply` for each action; `None` if the command cannot have such a reply.
-    pub fn claims(&self, reply: &Reply, reading: Reading) -> Option<Vec<Vec<Claim>>> {
+    pub fn claims(&self, reply: &Reply, reading: Reading) -> Option<Claims> {
         let each = |claim: Claim| Some(vec![vec![claim]; self.actions.len()]);
         let number = if let Reply::Number(number) = reply { number.parse::<i64>().ok() } else { None };
         match (self.shape, reply) {
@@ -339,14 +353,12 @@ impl Command {
         }
     }
 
-    fn counted(&self, count: i64) -> Option<Vec<Vec<Claim>>> {
+    fn counted(&self, count: i64) -> Option<Claims> {
         let exists = |is_there| vec![Claim::Exists(is_there)];
         match (&self.actions[..], count) {
             (all, 0) => Some(vec![exists(false); all.len()]),
             (all, _) if count == all.len() as i64 => Some(vec![exists(true); all.len()]),
-            // The two actions on one key may come in either order.
-            ([(first, _), (second, _)], 1) if first == second => Some(vec![exists(true), exists(false)]),
-            ([_, _], 1) => Some(vec![Vec::new(); 2]),
+            ([_, _], 1) => Some(vec![Vec::new(), vec![Claim::ExistsUnlikePrevious]]),
             _ => None,
         }
     }

@@ -7,11 +7,12 @@ use bytes::Bytes;
 use matrixkv::types::ClusterVersion;
 
 use super::{
+    Kind,
     command::{Command, words},
-    turn::{COMMAND_KEYS, Keys, Lane},
+    worker::{Keys, Worker},
     wrong,
 };
-use crate::{client::resp::Reply, cluster::Cluster, knobs::pick};
+use crate::{check::model::KEYS, client::resp::Reply, cluster::Cluster, knobs::pick};
 
 /// A request, and the meaning of its reply.
 pub(super) struct Line {
@@ -31,14 +32,17 @@ pub(super) enum Expects {
     Fits(fn(&Reply, u8) -> bool),
     /// That of `HELLO` for this version of the protocol.
     Hello(u8),
-    /// `OK` to the `WATCH` with this number, of the key in this slot.
+    /// `OK` to a `WATCH` of the key in this slot, for the transaction with this number.
     Watch(usize, u64),
     /// That of a transaction with these commands.
-    Exec(Vec<Command>, Watches),
+    Exec(Vec<Command>, Option<Watched>),
 }
 
-/// By slot, the number of the first `WATCH` of that key.
-pub(super) type Watches = [Option<u64>; COMMAND_KEYS];
+/// The keys that a transaction watches.
+pub(super) struct Watched {
+    pub number: u64,
+    pub slots: Vec<usize>,
+}
 
 /// Lines that are sent together.
 pub(super) type Batch = Vec<Line>;
@@ -51,9 +55,20 @@ fn on_keys(command: Command) -> Line {
     Line { words: command.words.clone(), expects: Expects::Keys(command) }
 }
 
-impl<G: Cluster> Lane<G> {
+fn watch(keys: &Keys, slot: usize, number: u64) -> Batch {
+    vec![Line { words: words!["WATCH", keys[slot].name], expects: Expects::Watch(slot, number) }]
+}
+
+impl<G: Cluster> Worker<G> {
     /// `time` is the Unix time of the node, if the connection has asked for it.
-    pub fn draw_conversation(&mut self, keys: &Keys, time: Option<Duration>) -> Vec<Batch> {
+    pub fn draw_conversation(&mut self, keys: &Keys, kind: Kind, time: Option<Duration>) -> Vec<Batch> {
+        match kind {
+            Kind::Retry => {
+                return vec![vec![on_keys(Command::set_by_script(keys, self.draw_slot(), self.draw_text()))]];
+            }
+            Kind::Pipeline => return self.draw_uniform_pipelines(keys),
+            _ => {}
+        }
         if self.rng.chance(0.02) && self.may_name_too_many() {
             return vec![vec![on_keys(self.draw_on_too_many(keys))]];
         }
@@ -63,24 +78,39 @@ impl<G: Cluster> Lane<G> {
             7 if self.rng.chance(0.4) => self.draw_come_and_gone(keys),
             7 | 8 => self.draw_watched(keys, time),
             _ => {
-                let lines = self.draw_transaction(keys, Watches::default(), time);
+                let lines = self.draw_transaction(keys, None, time);
                 self.in_batches(lines)
             }
         }
+    }
+
+    /// One pipeline of writes, or several of reads, which together last as long as a write to two shards.
+    fn draw_uniform_pipelines(&mut self, keys: &Keys) -> Vec<Batch> {
+        let writes = self.rng.chance(0.4);
+        let draw_pipeline = |_| {
+            let (first, count) = (self.rng.below(KEYS as u64), self.rng.between(2, 3));
+            let draw = |slot: u64| match (slot as usize % KEYS, writes) {
+                (slot, false) => Command::get(keys, slot),
+                (slot, true) if self.rng.chance(0.25) => Command::get_and_set(keys, slot, self.draw_text()),
+                (slot, true) => Command::set(keys, slot, self.draw_text()),
+            };
+            (first..first + count).map(draw).map(on_keys).collect()
+        };
+        (0..if writes { 1 } else { 4 }).map(draw_pipeline).collect()
     }
 
     /// A command on a thousand keys is costly, so it is sent only when a fault may break it off.
     fn may_name_too_many(&self) -> bool {
         let cluster = &self.client.cluster;
         let is_harmed =
-            || cluster.record().observer.reporter().faults().iter().any(|(span, _)| span.contains(&self.now()));
+            || cluster.record().observer.reporter().faults().iter().any(|(span, _)| span.contains(&cluster.now()));
         let is_valid = cluster.knobs().all_know(ClusterVersion::RELEASE_0_2_0);
         is_valid && !cluster.knobs().is_overloaded_on_purpose() && is_harmed()
     }
 
     fn draw_in_pipeline(&mut self, keys: &Keys, time: Option<Duration>) -> Vec<Line> {
         match self.rng.below(20) {
-            0 => self.draw_transaction(keys, Watches::default(), time),
+            0 => self.draw_transaction(keys, None, time),
             1 | 2 => self.draw_on_connection(),
             3 | 4 => {
                 let slot = self.draw_slot();
@@ -98,32 +128,25 @@ impl<G: Cluster> Lane<G> {
     /// A transaction after `WATCH`. In between the connection may write to the key itself, or end the watch.
     fn draw_watched(&mut self, keys: &Keys, time: Option<Duration>) -> Vec<Batch> {
         let (slot, number) = (self.draw_slot(), self.rng.nonzero_id());
-        let watch = || words!["WATCH", keys[slot].name];
-        let mut batches = vec![vec![Line { words: watch(), expects: Expects::Watch(slot, number) }]];
+        let mut batches = vec![watch(keys, slot, number)];
         match self.rng.below(10) {
             0..3 => batches.push(vec![on_keys(self.draw_on_one(keys, slot, time))]),
             3 | 4 => batches.push(vec![on_keys(Command::set(keys, slot, self.draw_text()))]),
             _ => {}
         }
-        let mut watches = Watches::default();
-        watches[slot] = Some(number);
-        // A second `WATCH` of the key must not forget a write since the first.
-        let (lines, watches) = match self.rng.below(8) {
-            0 | 5 => (vec![begins(watch(), "OK")], watches),
-            1 => (vec![begins(words!["UNWATCH"], "OK")], Watches::default()),
-            2 => (vec![begins(words!["MULTI"], "OK"), begins(words!["DISCARD"], "OK")], Watches::default()),
+        let (lines, slots) = match self.rng.below(8) {
+            // A second `WATCH` of the key must not forget a write since the first.
+            0 | 5 => (vec![begins(words!["WATCH", keys[slot].name], "OK")], vec![slot]),
+            1 => (vec![begins(words!["UNWATCH"], "OK")], Vec::new()),
+            2 => (vec![begins(words!["MULTI"], "OK"), begins(words!["DISCARD"], "OK")], Vec::new()),
             3 | 4 => {
-                let (other, number) = (1 - slot, self.rng.nonzero_id());
-                batches.push(vec![Line {
-                    words: words!["WATCH", keys[other].name],
-                    expects: Expects::Watch(other, number),
-                }]);
-                watches[other] = Some(number);
-                (Vec::new(), watches)
+                batches.push(watch(keys, 1 - slot, number));
+                (Vec::new(), vec![slot, 1 - slot])
             }
-            _ => (Vec::new(), watches),
+            _ => (Vec::new(), vec![slot]),
         };
-        let lines = lines.into_iter().chain(self.draw_transaction(keys, watches, time)).collect();
+        let watched = Some(Watched { number, slots }).filter(|watched| !watched.slots.is_empty());
+        let lines = lines.into_iter().chain(self.draw_transaction(keys, watched, time)).collect();
         batches.extend(self.in_batches(lines));
         batches
     }
@@ -132,27 +155,27 @@ impl<G: Cluster> Lane<G> {
     /// shows that, and removals of the other key may push it out.
     fn draw_come_and_gone(&mut self, keys: &Keys) -> Vec<Batch> {
         let (slot, number) = (self.draw_slot(), self.rng.nonzero_id());
-        let watch = Line { words: words!["WATCH", keys[slot].name], expects: Expects::Watch(slot, number) };
-        let mut batches = vec![vec![on_keys(Command::delete(keys, slot))], vec![watch]];
+        let mut batches = vec![vec![on_keys(Command::delete(keys, slot))], watch(keys, slot, number)];
         for written in [slot, 1 - slot, 1 - slot].into_iter().take(pick(&mut self.rng, &[1, 3])) {
             let set = Command::set(keys, written, self.draw_text());
             batches.extend([vec![on_keys(set)], vec![on_keys(Command::delete(keys, written))]]);
         }
-        let mut watches = Watches::default();
-        watches[slot] = Some(number);
         let set = Command::set(keys, slot, self.draw_text());
         let queued = begins(set.words.clone(), "QUEUED");
-        let exec = Line { words: words!["EXEC"], expects: Expects::Exec(vec![set], watches) };
+        let exec = Line {
+            words: words!["EXEC"],
+            expects: Expects::Exec(vec![set], Some(Watched { number, slots: vec![slot] })),
+        };
         batches.push(vec![begins(words!["MULTI"], "OK"), queued, exec]);
         batches
     }
 
     /// Most transactions run. The others are discarded, or have a wrong command.
-    fn draw_transaction(&mut self, keys: &Keys, watches: Watches, time: Option<Duration>) -> Vec<Line> {
+    fn draw_transaction(&mut self, keys: &Keys, watched: Option<Watched>, time: Option<Duration>) -> Vec<Line> {
         let commands: Vec<_> = (0..self.rng.between(1, 4)).map(|_| self.draw_command(keys, time)).collect();
         let mut lines = vec![begins(words!["MULTI"], "OK")];
         lines.extend(commands.iter().map(|command| begins(command.words.clone(), "QUEUED")));
-        let exec = Line { words: words!["EXEC"], expects: Expects::Exec(commands, watches) };
+        let exec = Line { words: words!["EXEC"], expects: Expects::Exec(commands, watched) };
         match self.rng.below(16) {
             0 => lines.push(begins(words!["DISCARD"], "OK")),
             1 => {

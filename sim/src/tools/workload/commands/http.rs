@@ -1,31 +1,41 @@
-//! A turn over HTTP: sends a request or two, and reads each answer as `docs/api.md` explains it.
+//! A turn over HTTP: sends a request or two, and reads each response as `docs/api.md` explains it.
 
 use std::time::Duration;
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use http::Response;
 use matrixkv::{
-    client::{http::RequestError, key_path as path},
-    types::Rng,
+    client::key_path as path,
+    types::{KeyRange, Order, Rng},
     wire::When,
 };
-use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::{Value, json};
 
 use super::{
-    request::{Request, Write},
-    turn::{End, Ended, Key, Keys, Lane},
+    worker::{Actions, Claims, Exchange, Key, Keys, Worker},
     wrong,
 };
 use crate::{
-    check::model::{Action, Claim, Guard, Ttl, TtlIf},
-    cluster::Cluster,
+    check::model::{Action, Claim, Guard, KEYS, Ttl, TtlIf},
+    client::{
+        Error,
+        http::{Request, Response, WriteId, bytes_field},
+        scan::{Page, Scan},
+    },
+    cluster::{Cluster, call::encoded},
     knobs::pick,
-    show,
 };
 
-type Answer = Response<Bytes>;
+/// A write of a key, by any route.
+#[derive(Clone)]
+pub(super) struct Write {
+    /// `None` for a delete.
+    value: Option<Bytes>,
+    when: When,
+    ttl: Option<Duration>,
+    /// The number by which the model knows it, and its id.
+    pub id: Option<(u64, WriteId)>,
+}
 
 fn tag(version: u64) -> String {
     format!("\"{version}\"")
@@ -98,40 +108,50 @@ impl Known {
     }
 }
 
-/// The claims of the answer to a read of the bytes from `first` to `last`.
-fn range_claims(answer: &Answer, first: usize, last: usize) -> Option<Vec<Claim>> {
-    if answer.status() == 200 {
-        return answer.body().is_empty().then(|| vec![Claim::Found(Some(Bytes::new()))]);
+/// The claims of the response to a read of the bytes from `first` to `last`.
+fn range_claims(response: &Response, first: usize, last: usize) -> Option<Vec<Claim>> {
+    if response.status == 200 {
+        return response.body.is_empty().then(|| vec![Claim::Found(Some(Bytes::new()))]);
     }
-    let (places, length) = header(answer, "content-range")?.strip_prefix("bytes ")?.split_once('/')?;
+    let (range, length) = response.header("content-range")?.strip_prefix("bytes ")?.split_once('/')?;
     let length: usize = length.parse().ok()?;
-    match answer.status().as_u16() {
-        206 if first < length && places == format!("{first}-{}", last.min(length - 1)) => {
-            Some(vec![Claim::Length(length), Claim::Part(first as i64, last as i64, answer.body().clone())])
+    match response.status {
+        206 if first < length && range == format!("{first}-{}", last.min(length - 1)) => {
+            Some(vec![Claim::Length(length), Claim::Part(first as i64, last as i64, response.body.clone())])
         }
-        416 if first >= length && places == "*" => Some(vec![Claim::Length(length)]),
+        416 if first >= length && range == "*" => Some(vec![Claim::Length(length)]),
         _ => None,
     }
 }
 
-fn header<'a>(answer: &'a Answer, name: &str) -> Option<&'a str> {
-    answer.headers().get(name)?.to_str().ok()
+fn millis(text: &str) -> Option<u64> {
+    text.strip_suffix("ms")?.parse().ok()
 }
 
-fn version(answer: &Answer) -> Option<u64> {
-    header(answer, "etag")?.strip_prefix('"')?.strip_suffix('"')?.parse().ok()
+/// The claims of a page about each key that it covers.
+pub(super) fn page_claims(keys: &Keys, page: &Page) -> Claims {
+    let found = |key: &Key| page.covered.contains(&key.name).then(|| Claim::Found(page.value(&key.name)));
+    keys.iter().map(|key| Vec::from_iter(found(key))).collect()
 }
 
-fn body(answer: &Answer) -> Value {
-    serde_json::from_slice(answer.body()).unwrap_or_default()
-}
-
-/// The bytes of a field, which has them in base64 if and only if they are no UTF-8.
-fn exact(object: &Value, name: &str) -> Option<Bytes> {
-    let Some(base64) = object[format!("{name}-base64")].as_str() else {
-        return Some(object[name].as_str()?.to_owned().into());
+/// An action as a step of a transaction.
+fn step_json(key: &[u8], action: &Action) -> Value {
+    let ttl_text = |ttl: &Ttl| match ttl {
+        Ttl::For(ttl) => format!("{}ms", ttl.as_millis()),
+        Ttl::Keep => "keep".into(),
+        _ => "none".into(),
     };
-    BASE64_STANDARD.decode(base64).ok().filter(|bytes| str::from_utf8(bytes).is_err()).map(Bytes::from)
+    let mut step = match action {
+        Action::Put(value, _, ttl) => {
+            json!({ "op": "set", "value-base64": BASE64_STANDARD.encode(value), "ttl": ttl_text(ttl) })
+        }
+        Action::Append(text) => json!({ "op": "append", "value-base64": BASE64_STANDARD.encode(text) }),
+        Action::Expire(ttl, _) => json!({ "op": "expire", "ttl": ttl_text(ttl) }),
+        Action::Remove(_) => json!({ "op": "delete" }),
+        _ => json!({ "op": "get" }),
+    };
+    step["key-base64"] = BASE64_STANDARD.encode(key).into();
+    step
 }
 
 /// The claims of the result of a step of a transaction.
@@ -139,8 +159,8 @@ fn step_claims(action: &Action, result: &Value) -> Option<Vec<Claim>> {
     let mut claims = vec![Claim::Exists(result["found"].as_bool()?)];
     match action {
         Action::Read => {
-            let left = result["ttl"].as_str().and_then(|ttl| ttl.strip_suffix("ms")?.parse::<u64>().ok());
-            claims.extend([Claim::Found(exact(result, "value")), Claim::Left(left.map(|left| left..=left))]);
+            let left = result["ttl"].as_str().and_then(millis);
+            claims.extend([Claim::Found(bytes_field(result, "value")), Claim::Left(left.map(|left| left..=left))]);
         }
         Action::Append(_) => claims.push(Claim::Length(result["number"].as_u64()? as usize)),
         _ => {}
@@ -148,35 +168,29 @@ fn step_claims(action: &Action, result: &Value) -> Option<Vec<Claim>> {
     Some(claims)
 }
 
-impl<G: Cluster> Lane<G> {
-    pub async fn speak_http(&mut self, keys: &Keys) {
+impl<G: Cluster> Worker<G> {
+    pub async fn use_http(&mut self, keys: &Keys) {
         let slot = self.draw_slot();
         let key = &keys[slot];
-        match self.rng.below(23) {
-            20.. => self.transact(keys).await,
-            0..3 => drop(self.read(slot, key).await),
+        let write = match self.rng.below(23) {
+            0..3 => {
+                self.read(keys, slot).await;
+                return;
+            }
             3..7 => {
-                let found = self.read(slot, key).await;
-                let write = Write { when: found.map_or(When::Absent, When::Version), ..self.draw_write(key) };
-                self.write(slot, key, write).await;
+                Write { when: self.read(keys, slot).await.map_or(When::Absent, When::Version), ..self.draw_write(key) }
             }
-            7..9 => {
-                let write = self.draw_write(key);
-                self.write(slot, key, write).await;
-            }
-            9..14 => self.write(slot, key, key.copied.clone().expect("each round has one")).await,
-            14..17 => self.speak_json(&keys[0]).await,
-            17 => self.scan(keys).await,
+            7..9 => self.draw_write(key),
+            9..14 => key.copied.clone().expect("each round has one"),
+            14..17 => return self.use_json_routes(keys).await,
+            17 => return self.scan(keys).await,
+            18 | 19 => return self.send_wrong_request(keys).await,
             _ => {
-                let (request, status) =
-                    wrong::request(&mut self.rng, str::from_utf8(&keys[0].name).expect("it is text"));
-                let has_reason =
-                    |answer: &Answer| status < 400 || body(answer)["error"].as_str().is_some_and(|why| !why.is_empty());
-                let (ended, end) =
-                    self.ask(request, |answer| (answer.status() == status && has_reason(answer)).then_some(())).await;
-                self.conclude(&ended, end);
+                let actions = (0..self.rng.between(1, 4)).map(|_| self.draw_step()).collect();
+                return self.transact(keys, actions).await;
             }
-        }
+        };
+        self.write(keys, slot, write).await;
     }
 
     fn draw_write(&mut self, key: &Key) -> Write {
@@ -187,35 +201,45 @@ impl<G: Cluster> Lane<G> {
 
     /// A write that may be sent any number of times.
     pub fn draw_once(&mut self, key: &Key) -> Write {
-        Write { id: Some(self.rng.nonzero_id()), ..self.draw_write(key) }
+        let number = self.rng.nonzero_id();
+        Write { id: Some((number, WriteId::IdempotencyKey(format!("{number:x}")))), ..self.draw_write(key) }
     }
 
-    /// Deletes a key that no model judges any longer.
-    pub async fn discard(&mut self, key: &[u8]) {
-        self.client.send(self.node, "DELETE", &path(key), None, &[]).await;
+    /// A copy of a write in a session must not act after the first one has failed its condition, although that holds now.
+    pub async fn repeat_in_session(&mut self, keys: &Keys) {
+        let (slot, number) = (self.draw_slot(), self.rng.nonzero_id());
+        let id = Some((number, WriteId::Session(format!("{number:x}"), self.client.session_number())));
+        let write = Write { value: Some(self.draw_text()), when: When::Absent, ttl: None, id };
+        if self.write(keys, slot, write.clone()).await == Some(false) {
+            self.write(keys, slot, Write { value: None, when: When::Always, ttl: None, id: None }).await;
+            self.write(keys, slot, write).await;
+        }
     }
 
-    async fn write(&mut self, slot: usize, key: &Key, Write { value, when, ttl, id }: Write) {
+    /// Returns whether the condition has held, if the response shows that.
+    async fn write(&mut self, keys: &Keys, slot: usize, Write { value, when, ttl, id }: Write) -> Option<bool> {
+        let (number, id) = id.unzip();
         let ttl_text = ttl.map(|ttl| format!("{}ms", ttl.as_millis()));
-        let mut request = carry(&mut self.rng, &key.name, value.as_ref(), ttl_text);
+        let mut request = carry(&mut self.rng, &keys[slot].name, value.as_ref(), ttl_text).with_id(id.as_ref());
         // The copies of a write have the same headers.
-        request.headers.extend(condition(when, id.unwrap_or_else(|| self.rng.nonzero_id())));
-        request.headers.extend(id.map(|id| ("idempotency-key", format!("{id:x}"))));
+        request.headers.extend(condition(when, number.unwrap_or_else(|| self.rng.nonzero_id())));
         let has_version = !(matches!(&*request.path, "/set" | "/delete") && request.headers.is_empty());
-        let claims = |answer: &Answer| {
-            let is_done = Some(answer.status().as_u16()).filter(|status| matches!(status, 200 | 412))? == 200;
-            let version = has_version.then(|| Claim::Version(version(answer)));
-            Some([Claim::Done(is_done)].into_iter().chain(version).collect())
+        let mut is_done = None;
+        let claims = |response: &Response| {
+            is_done = matches!(response.status, 200 | 412).then_some(response.status == 200);
+            let version = has_version.then(|| Claim::Version(response.version()));
+            Some(vec![[Claim::Done(is_done?)].into_iter().chain(version).collect()])
         };
-        let (ended, end) = self.ask(request, claims).await;
+        let exchange = self.send(request, claims).await;
         let ttl = ttl.map_or(Ttl::Forever, Ttl::For);
         let action = value.map_or(Action::Remove(when), |value| Action::Put(value, when, ttl));
-        self.finish(slot, &ended, id.map_or(Guard::None, Guard::Once), action, end);
+        self.record(keys, exchange, number.map_or(Guard::None, Guard::Once), vec![(slot, action)]);
+        is_done
     }
 
-    /// `GET` or `HEAD` of `/kv/KEY`, which may have conditions and a range. The version that it finds.
-    async fn read(&mut self, slot: usize, key: &Key) -> Option<u64> {
-        let method = pick(&mut self.rng, &["GET", "GET", "GET", "HEAD"]);
+    /// `GET` or `HEAD` of `/kv/KEY`, which may have conditions and a range. Returns the version that it finds.
+    async fn read(&mut self, keys: &Keys, slot: usize) -> Option<u64> {
+        let (key, method) = (&keys[slot], pick(&mut self.rng, &["GET", "GET", "GET", "HEAD"]));
         let known = Known::draw(&mut self.rng, key);
         let mut request = Request { headers: known.headers(), ..Request::new(method, path(&key.name), "") };
         let first = self.rng.below(12) as usize;
@@ -224,185 +248,120 @@ impl<G: Cluster> Lane<G> {
         request.headers.extend(range.map(|(first, last)| ("range", format!("bytes={first}-{last}"))));
         request.headers.extend(ranged.map(|version| ("if-range", tag(version))));
         let mut found = None;
-        let claims = |answer: &Answer| {
-            found = version(answer);
-            let left = match header(answer, "ttl") {
-                Some(ttl) => Some(ttl.strip_suffix("ms")?.parse::<u64>().ok()?),
+        let claims = |response: &Response| {
+            found = response.version();
+            let left = match response.header("ttl") {
+                Some(ttl) => Some(millis(ttl)?),
                 None => None,
             };
             let range = range.filter(|_| ranged.is_none() || ranged == found);
-            let mut claims = match (answer.status().as_u16(), known.instead(found), method, range) {
-                (404, ..) => return Some(vec![Claim::Exists(false), Claim::Version(found)]),
+            let mut claims = match (response.status, known.instead(found), method, range) {
+                (404, ..) => return Some(vec![vec![Claim::Exists(false), Claim::Version(found)]]),
                 (status, Some(instead), ..) => (status == instead).then(|| vec![Claim::Exists(true)])?,
-                (_, _, "GET", Some((first, last))) => range_claims(answer, first, last)?,
-                (200, _, "GET", _) => vec![Claim::Found(Some(answer.body().clone()))],
-                (200, ..) => vec![Claim::Length(header(answer, "content-length")?.parse().ok()?)],
+                (_, _, "GET", Some((first, last))) => range_claims(response, first, last)?,
+                (200, _, "GET", _) => vec![Claim::Found(Some(response.body.clone()))],
+                (200, ..) => vec![Claim::Length(response.header("content-length")?.parse().ok()?)],
                 _ => return None,
             };
             claims.extend([Claim::Version(Some(found?)), Claim::Left(left.map(|left| left..=left))]);
-            Some(claims)
+            Some(vec![claims])
         };
-        let (ended, end) = self.ask(request, claims).await;
-        self.finish(slot, &ended, Guard::None, Action::Read, end);
+        let exchange = self.send(request, claims).await;
+        self.record(keys, exchange, Guard::None, vec![(slot, Action::Read)]);
         found
     }
 
     /// `/get`, `/set` or `/delete` of the key in the first slot, which is text.
-    async fn speak_json(&mut self, key: &Key) {
-        let (name, value) = (String::from_utf8_lossy(&key.name), self.client.new_value(0) + "\"\n\u{e9}");
-        let known = Known::draw(&mut self.rng, key);
+    async fn use_json_routes(&mut self, keys: &Keys) {
+        let (name, value) = (String::from_utf8_lossy(&keys[0].name), self.client.new_value(0) + "\"\n\u{e9}");
+        let known = Known::draw(&mut self.rng, &keys[0]);
         let (request, action) = match self.rng.below(5) {
-            0 => (
-                Request::new("POST", "/delete".into(), json!({ "key": name }).to_string()),
-                Action::Remove(When::Always),
-            ),
+            0 => (Request::post("/delete", json!({ "key": name })), Action::Remove(When::Always)),
             1 | 2 => {
-                let request = Request::new("POST", "/set".into(), json!({ "key": name, "value": value }).to_string());
+                let request = Request::post("/set", json!({ "key": name, "value": value }));
                 (request, Action::Put(value.into(), When::Always, Ttl::Forever))
             }
             _ => {
-                let path = format!("/get?key={}", percent_encode(&key.name, NON_ALPHANUMERIC));
-                (Request { headers: known.headers(), ..Request::new("GET", path, "") }, Action::Read)
+                let request = Request::get(format!("/get?key={}", encoded(&name)));
+                (Request { headers: known.headers(), ..request }, Action::Read)
             }
         };
-        let claims = |answer: &Answer| {
-            if let Some(status) = known.instead(version(answer)).filter(|_| action == Action::Read) {
-                return (answer.status() == status).then(|| vec![Claim::Version(version(answer))]);
+        let claims = |response: &Response| {
+            let version = Claim::Version(response.version());
+            if let Some(status) = known.instead(response.version()).filter(|_| action == Action::Read) {
+                return (response.status == status).then(|| vec![vec![version]]);
             }
-            let body = Some(body(answer))
-                .filter(|body| answer.status() == 200 && body["key"] == *name && body["error"] == "")?;
+            let body = Some(response.json())
+                .filter(|body| response.status == 200 && body["key"] == *name && body["error"] == "")?;
             if action != Action::Read {
                 return Some(Vec::new());
             }
-            let found = if body["found"].as_bool()? { Some(exact(&body, "value")?) } else { None };
-            Some(vec![Claim::Found(found), Claim::Version(version(answer))])
+            let found = if body["found"].as_bool()? { Some(bytes_field(&body, "value")?) } else { None };
+            Some(vec![vec![Claim::Found(found), version]])
         };
-        let (ended, end) = self.ask(request, claims).await;
-        self.finish(0, &ended, Guard::None, action, end);
+        let exchange = self.send(request, claims).await;
+        self.record(keys, exchange, Guard::None, vec![(0, action)]);
     }
 
     /// One page of a scan from one of the two keys on.
     async fn scan(&mut self, keys: &Keys) {
-        let (first, limit) = (self.draw_slot(), self.rng.between(1, 3) as usize);
-        let start = &keys[first].name;
-        let end = format!("{}9", keys[0].prefix);
-        let encoded = |text: &str| percent_encode(text.as_bytes(), NON_ALPHANUMERIC).to_string();
-        let (from, to) = (encoded(&BASE64_STANDARD.encode(start)), encoded(&end));
-        let request = Request::new("GET", format!("/scan?start-base64={from}&end={to}&limit={limit}"), "");
-        let claims = |answer: &Answer| {
-            let body = body(answer);
-            let row = |row: &Value| Some((exact(row, "key")?, exact(row, "value")?));
-            let rows: Vec<_> = body["rows"].as_array()?.iter().map(row).collect::<Option<_>>()?;
-            let next = match body["next-base64"].as_str() {
-                Some(next) => Some(BASE64_STANDARD.decode(next).ok()?.into()),
-                None => exact(&body, "next"),
-            };
-            let is_within = rows.len() <= limit && rows.iter().all(|(key, _)| *key < end);
-            page_claims(keys, start, &rows, next).filter(|_| is_within)
-        };
-        let (ended, end) = self.ask(request, claims).await;
-        self.finish_listing(&ended, end);
+        let range =
+            KeyRange { start: keys[self.draw_slot()].name.to_vec(), end: format!("{}9", keys[0].prefix).into() };
+        let scan = Scan::new(range, Order::Ascending, self.rng.between(1, 3) as usize);
+        let exchange = self.send(scan.request(), |response| Some(page_claims(keys, &scan.parse(response)?))).await;
+        self.record_listing(keys, exchange, true);
     }
 
-    /// `POST /txn` with steps on both keys, of which one is no text.
-    async fn transact(&mut self, keys: &Keys) {
-        let steps: Vec<_> = (0..self.rng.between(1, 4)).map(|_| self.draw_step(keys)).collect();
-        let then: Vec<_> = steps.iter().map(|(_, _, step)| step).collect();
-        let request = Request::new("POST", "/txn".into(), json!({ "then": then }).to_string());
-        let claims = |answer: &Answer| {
-            let body = Some(body(answer)).filter(|body| answer.status() == 200 && body["branch"] == "then")?;
-            let results = body["results"].as_array().filter(|results| results.len() == steps.len())?;
-            steps
-                .iter()
-                .zip(results)
-                .map(|((_, action, _), result)| step_claims(action, result))
-                .collect::<Option<Vec<_>>>()
+    async fn send_wrong_request(&mut self, keys: &Keys) {
+        let (request, status) = wrong::request(&mut self.rng, str::from_utf8(&keys[0].name).expect("it is text"));
+        let claims = |response: &Response| {
+            let has_reason = status < 400 || response.json()["error"].as_str().is_some_and(|why| !why.is_empty());
+            (response.status == status && has_reason).then(Vec::new)
         };
-        let (ended, end) = self.ask(request, claims).await;
-        let Some(claims) = self.conclude(&ended, end) else { return };
-        for slot in 0..keys.len() {
-            let places: Vec<_> = (0..steps.len()).filter(|place| steps[*place].0 == slot).collect();
-            let own = claims.as_ref().map(|claims| places.iter().map(|place| claims[*place].clone()).collect());
-            self.note(
-                slot,
-                &ended,
-                Guard::Exec(None),
-                places.iter().map(|place| steps[*place].1.clone()).collect(),
-                own,
-            );
-        }
+        let exchange = self.send(request, claims).await;
+        self.record(keys, exchange, Guard::None, Vec::new());
     }
 
-    /// The slot of its key, its action, and its JSON.
-    fn draw_step(&mut self, keys: &Keys) -> (usize, Action, Value) {
-        let (slot, duration) =
-            (self.rng.below(keys.len() as u64) as usize, self.draw_ttl_length(Duration::from_millis(1)));
-        let limited = (Ttl::For(duration), format!("{}ms", duration.as_millis()));
-        let (ttl, ttl_text) = match self.rng.below(4) {
-            0 => (Ttl::Forever, "none".into()),
-            1 => (Ttl::Keep, "keep".into()),
-            _ => limited.clone(),
+    /// A transaction that writes both keys, so that it takes locks if they are in two shards.
+    pub async fn set_in_transaction(&mut self, keys: &Keys) {
+        let (slot, set) = (self.draw_slot(), Action::Put(self.draw_text(), When::Always, Ttl::Forever));
+        self.transact(keys, vec![(1 - slot, Action::Remove(When::Present)), (slot, set)]).await;
+    }
+
+    async fn transact(&mut self, keys: &Keys, actions: Actions) {
+        let steps: Vec<_> = actions.iter().map(|(slot, action)| step_json(&keys[*slot].name, action)).collect();
+        let claims = |response: &Response| {
+            let body = Some(response.json()).filter(|body| response.status == 200 && body["branch"] == "then")?;
+            let results = body["results"].as_array().filter(|results| results.len() == actions.len())?;
+            actions.iter().zip(results).map(|((_, action), result)| step_claims(action, result)).collect()
         };
-        let (value, text) = (self.draw_value(), self.draw_text());
-        let (action, mut step) = match self.rng.below(8) {
-            0..3 => (Action::Read, json!({ "op": "get" })),
-            3 | 4 => {
-                let step = json!({ "op": "set", "value-base64": BASE64_STANDARD.encode(&value), "ttl": ttl_text });
-                (Action::Put(value, When::Always, ttl), step)
+        let exchange = self.send(Request::post("/txn", json!({ "then": steps })), claims).await;
+        self.record(keys, exchange, Guard::Exec(None), actions);
+    }
+
+    fn draw_step(&mut self) -> (usize, Action) {
+        let limited = Ttl::For(self.draw_ttl_length(Duration::from_millis(1)));
+        let ttl = pick(&mut self.rng, &[Ttl::Forever, Ttl::Keep, limited, limited]);
+        let action = match self.rng.below(8) {
+            0..3 => Action::Read,
+            3 | 4 => Action::Put(self.draw_value(), When::Always, ttl),
+            5 => Action::Append(self.draw_text()),
+            6 => Action::Expire(limited, TtlIf::Always),
+            _ => Action::Remove(When::Present),
+        };
+        (self.rng.below(KEYS as u64) as usize, action)
+    }
+
+    /// Sends a request. `read` returns the claims of a response by which the node has served it.
+    async fn send(&mut self, request: Request, read: impl FnOnce(&Response) -> Option<Claims>) -> Exchange {
+        let (sent, is_read) = (self.client.now(), matches!(&*request.method, "GET" | "HEAD"));
+        let response = self.client.exchange(self.node, &request).await.and_then(|response| {
+            // No cache may keep a read, and a read has no unknown outcome.
+            if is_read && (response.header("cache-control") != Some("no-store") || response.status == 504) {
+                return Err(Error::invalid(response));
             }
-            5 => {
-                (Action::Append(text.clone()), json!({ "op": "append", "value-base64": BASE64_STANDARD.encode(text) }))
-            }
-            6 => (Action::Expire(limited.0, TtlIf::Always), json!({ "op": "expire", "ttl": limited.1 })),
-            _ => (Action::Remove(When::Present), json!({ "op": "delete" })),
-        };
-        step["key-base64"] = BASE64_STANDARD.encode(&keys[slot].name).into();
-        (slot, action, step)
+            request.classify(response)
+        });
+        Exchange::new((sent, self.client.now()), request.to_string(), response, read)
     }
-
-    /// Sends a request. `read` gives the meaning of an answer that is no failure of the cluster.
-    async fn ask<T>(&mut self, request: Request, read: impl FnOnce(&Answer) -> Option<T>) -> (Ended, End<T>) {
-        let Request { method, path, headers, body: sent } = request;
-        let asked = self.now();
-        let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        let named: String = headers.iter().map(|(name, value)| format!(" {name}: {value}")).collect();
-        let words = format!("{method} {path}{named} {}", show::bytes(&sent));
-        let answer = self.client.request(self.node, method, &path, &headers, &sent).await;
-        let (answer, end) = match answer {
-            Some(Ok(answer)) => {
-                let end = match answer.status().as_u16() {
-                    _ if matches!(method, "GET" | "HEAD") && header(&answer, "cache-control") != Some("no-store") => {
-                        End::Wrong
-                    }
-                    401 | 408 | 503 => End::Refused,
-                    504 if !matches!(method, "GET" | "HEAD") => End::Unknown,
-                    _ => read(&answer).map_or(End::Wrong, End::Done),
-                };
-                let named = |name| header(&answer, name).map_or(String::new(), |value| format!(" {name}: {value}"));
-                let (status, text) = (answer.status().as_u16(), String::from_utf8_lossy(answer.body()));
-                (format!("{status}{}{} {}", named("etag"), named("ttl"), text.trim_end().escape_debug()), end)
-            }
-            Some(Err(error @ RequestError::NotSent(_))) => (error.to_string(), End::Refused),
-            Some(Err(error)) => (error.to_string(), End::Unknown),
-            None => ("no answer in time".into(), End::Unknown),
-        };
-        (Ended { asked, answered: self.now(), words: format!("{words} -> {answer}") }, end)
-    }
-}
-
-/// The claims of a page of a scan about each key from `start` up to `next`; `None` if the page is out of order.
-pub(super) fn page_claims(
-    keys: &Keys,
-    start: &Bytes,
-    rows: &[(Bytes, Bytes)],
-    next: Option<Bytes>,
-) -> Option<Vec<(usize, Claim)>> {
-    let is_covered = |key: &Bytes| start <= key && next.as_ref().is_none_or(|next| key < next);
-    let is_in_order =
-        rows.is_sorted_by(|before, after| before.0 < after.0) && rows.iter().all(|(key, _)| is_covered(key));
-    let found =
-        |key: &Key| Claim::Found(rows.iter().find(|(name, _)| *name == key.name).map(|(_, value)| value.clone()));
-    let covered = keys.iter().enumerate().filter(|(_, key)| is_covered(&key.name));
-    (is_in_order && next.as_ref().is_none_or(|next| next > start))
-        .then(|| covered.map(|(slot, key)| (slot, found(key))).collect())
 }

@@ -1,16 +1,19 @@
-//! Every command on keys has its documented effect and answer, over HTTP, the Redis protocol and the client for Rust.
+//! One generator of operations on shared keys, over HTTP, the Redis protocol and the Rust client. Every operation must
+//! have its documented effect and response, which [`crate::check::model`] checks.
+//!
+//! The knobs choose the [`Kind`]s of operations. All kinds race on the same keys.
 
 mod all_keys;
 mod command;
 mod conversation;
+mod generator;
 mod http;
-mod owner;
 mod program;
 mod redis;
-mod request;
-mod turn;
+mod worker;
 mod wrong;
 
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -19,34 +22,86 @@ use super::{
 };
 use crate::{
     check::Invariant,
-    client::asker::{Job, jobs},
+    client::{Client, Job, fast_clocks, jobs},
     cluster::Cluster,
-    knobs::Clients,
+    knobs::{Clients, Knobs, seeded_rng},
     plan::Plan,
     world::World,
 };
 
-/// The clients `commands`, which have no further knobs.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+/// The knobs that add kinds of operations. They work with or without the clients `commands`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
-pub struct Commands {}
+pub struct Commands {
+    /// Whether the tasks of a program share a Rust client, which gathers their calls into batches.
+    pub gathers_calls: bool,
+    /// Whether clients write in all the ways that the product repeats: through the Rust client, in scripts, in
+    /// transactions and in client sessions.
+    pub retries_writes: bool,
+    /// Whether clients write and read keys of several shards in Redis pipelines, which must keep their order.
+    pub writes_pipelines: bool,
+}
+
+/// What a worker does in its turn.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// Any command, pipeline or transaction of the Redis protocol.
+    Redis,
+    /// Any request over HTTP.
+    Http,
+    /// Any call of the Rust client.
+    Program,
+    /// Concurrent calls of one Rust client.
+    Batch,
+    /// A write that a node or the client repeats by itself.
+    Retry,
+    /// A Redis pipeline that only writes or only reads, which the node runs in few steps.
+    Pipeline,
+}
+
+impl Commands {
+    /// The kinds of a run, each as often as its weight.
+    fn kinds(self, knobs: &Knobs) -> Vec<Kind> {
+        let has_all = knobs.workloads.contains(&Clients::Commands);
+        let weights = [
+            (Kind::Redis, has_all, 6),
+            (Kind::Http, has_all, 3),
+            (Kind::Program, has_all, 1),
+            (Kind::Batch, self.gathers_calls, 4),
+            (Kind::Retry, self.retries_writes, 4),
+            (Kind::Pipeline, self.writes_pipelines, 4),
+        ];
+        weights.into_iter().filter(|(_, is_on, _)| *is_on).flat_map(|(kind, _, weight)| vec![kind; weight]).collect()
+    }
+}
 
 impl Workload for Commands {
     fn clients<G: Cluster>(&self, cluster: &G, plan: &Plan) -> Vec<Job> {
-        jobs(cluster, plan, Clients::Commands, |client, place, rng| {
-            Box::pin(owner::work(client, place, rng, plan.end_at))
+        jobs(cluster, plan, Clients::Commands, |client, index, rng| {
+            Box::pin(generator::run(client, index, rng, plan.clone()))
         })
     }
 
-    async fn simulate(self, world: World, _: Plan, phases: Phases) {
-        if !world.knobs().workloads.contains(&Clients::Commands) {
-            return;
-        }
-        phases.wait_for(Phase::Last).await;
-        let (number, until) = (world.knobs().clients, world.now() + World::SETTLES_WITHIN);
-        let judged = world.spawn(number, all_keys::judge_all_keys(world.clone(), number, until)).await;
-        if let Err(why) = judged.unwrap_or_else(Err) {
-            world.record().violation(Invariant::Converged, world.now(), format!("all faults are healed, and {why}"));
+    async fn simulate(self, world: World, plan: Plan, phases: Phases) {
+        if world.knobs().workloads.contains(&Clients::Commands) {
+            phases.wait_for(Phase::Last).await;
+            let (number, until) = (world.knobs().clients, world.now() + World::SETTLES_WITHIN);
+            let judged = world.spawn(number, all_keys::judge_all_keys(world.clone(), number, until)).await;
+            if let Err(why) = judged.unwrap_or_else(Err) {
+                world.record().violation(
+                    Invariant::Converged,
+                    world.now(),
+                    format!("all faults are healed, and {why}"),
+                );
+            }
+        } else if self != Commands::default() {
+            let generators = (0..Clients::Commands.count()).map(|index| {
+                let mut client = Client::of_watcher(&world);
+                client.clocks = fast_clocks(&plan);
+                let rng = seeded_rng(world.knobs().seed, &format!("generator {index}"));
+                generator::run(client, index, rng, plan.clone())
+            });
+            world.watcher().spawn(join_all(generators)).await.expect("clients do not die");
         }
     }
 }

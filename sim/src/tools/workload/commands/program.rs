@@ -1,122 +1,143 @@
-//! A turn with the client for programs in Rust, [`matrixkv::client::Client`].
+//! Turns with the Rust client, [`matrixkv::client::Client`].
 
-use std::{fmt::Debug, sync::Arc, time::Duration};
+use std::time::Duration;
 
+use futures_util::future::join_all;
 use matrixkv::{
     client::{Client, Failure},
     env::Platform,
+    types::{KeyRange, Order},
     wire::When,
 };
 
 use super::{
+    Kind,
     http::page_claims,
-    turn::{End, Ended, Keys, Lane, Program},
+    worker::{Exchange, Keys, Worker},
 };
 use crate::{
-    check::model::{Action, Claim, Guard, Ttl},
+    check::model::{Action, Claim, Guard, KEYS, Ttl},
+    client::{Error, scan::Scan},
     cluster::Cluster,
     knobs::pick,
-    show,
 };
 
 /// The periods in which a client retries.
 const PERIODS: [Duration; 3] = [Duration::from_millis(300), Duration::from_secs(2), Duration::from_secs(10)];
 
-impl<G: Cluster> Lane<G> {
-    pub async fn run_program(&mut self, keys: &Keys) {
-        let (client, has_retries) = self.program();
-        let slot = self.draw_slot();
-        let (key, value, when) = (&keys[slot].name, self.draw_value(), self.draw_condition(&keys[slot]));
-        let (asked, shown) = (self.now(), show::bytes(&value));
-        let done = |is_done: &bool| vec![Claim::Done(*is_done)];
-        let (action, (ended, end)) = match self.rng.below(8) {
-            0 => {
-                let result = client.scan(key, 2).await;
-                let (ended, end) = self.read_result(asked, "scan".into(), result, |page| {
-                    page_claims(keys, key, &page.rows, page.next.clone())
-                });
-                return self.finish_listing(&ended, end);
-            }
-            1 | 2 => {
-                let result = client.get(key).await;
-                let end = self.read_result(asked, "get".into(), result, |found| {
-                    let (value, version) = found.clone().map(|found| (found.value, found.version)).unzip();
-                    Some(vec![Claim::Found(value), Claim::Version(version)])
-                });
-                (Action::Read, end)
-            }
-            3 => {
-                let ttl = self.draw_ttl_length(Duration::from_millis(1));
-                let result = client.set_for(key, &value, ttl).await;
-                let end = self.read_result(asked, format!("set_for {shown} {ttl:?}"), result, |()| Some(Vec::new()));
-                (Action::Put(value, When::Always, Ttl::For(ttl)), end)
-            }
-            4 | 5 => {
-                let result = match when {
-                    When::Always => client.delete(key).await.map(|()| true),
-                    _ => client.delete_if(key, when).await,
-                };
-                (
-                    Action::Remove(when),
-                    self.read_result(asked, format!("delete_if {when:?}"), result, |is| Some(done(is))),
-                )
-            }
-            _ => {
-                let result = match when {
-                    When::Always => client.set(key, &value).await.map(|()| true),
-                    _ => client.set_if(key, &value, when).await,
-                };
-                let end = self.read_result(asked, format!("set_if {shown} {when:?}"), result, |is| Some(done(is)));
-                (Action::Put(value, when, Ttl::Forever), end)
-            }
+/// The tasks that share a client, and the calls of each in a turn. The first call to a node is not batched.
+const TASKS: usize = 5;
+const CALLS: usize = 2;
+
+/// The model numbers the connections of tasks from here, after those of the workers.
+const FIRST_TASK: usize = 10;
+
+/// A Rust client that a worker keeps.
+pub(super) struct Program {
+    plain: Client<Platform>,
+    retrying: Client<Platform>,
+    last_used: Duration,
+}
+
+/// Makes the call that has the effect of `action`. However often the client retries it, the model allows one effect.
+async fn call(cluster: &impl Cluster, client: &Client<Platform>, key: &[u8], action: &Action) -> Exchange {
+    let sent = cluster.now();
+    let done = |is_done| vec![Claim::Done(is_done)];
+    let result: Result<_, Failure> = match action {
+        Action::Put(value, _, Ttl::For(ttl)) => client.set_for(key, value, *ttl).await.map(|()| done(true)),
+        Action::Put(value, When::Always, _) => client.set(key, value).await.map(|()| done(true)),
+        Action::Put(value, when, _) => client.set_if(key, value, *when).await.map(done),
+        Action::Remove(When::Always) => client.delete(key).await.map(|()| done(true)),
+        Action::Remove(when) => client.delete_if(key, *when).await.map(done),
+        _ => client.get(key).await.map(|found| {
+            let (value, version) = found.map(|found| (found.value, found.version)).unzip();
+            vec![Claim::Found(value), Claim::Version(version)]
+        }),
+    };
+    let (request, response) =
+        (format!("the Rust client's {action:?} of {}", key.escape_ascii()), format!("{result:?}"));
+    let outcome = result.map(|claims| vec![claims]).map_err(Error::from);
+    Exchange { sent, received: cluster.now(), request, response, outcome }
+}
+
+impl<G: Cluster> Worker<G> {
+    /// Makes one call.
+    pub async fn run_call(&mut self, keys: &Keys, kind: Kind) {
+        let (client, slot) = (self.program(kind == Kind::Retry), self.draw_slot());
+        let action = match kind {
+            Kind::Retry => Action::Put(self.draw_value(), When::Always, Ttl::Forever),
+            _ => self.draw_call(keys, slot),
         };
-        self.turn.new_id = (has_retries && action != Action::Read).then_some(slot);
-        // However many copies the client has sent, the model allows one effect.
-        self.finish(slot, &ended, Guard::None, action, end);
+        let exchange = call(&self.client.cluster, &client, &keys[slot].name, &action).await;
+        self.record(keys, exchange, Guard::None, vec![(slot, action)]);
     }
 
-    /// The client of an earlier turn, unless its connections may be broken, and whether it retries.
-    fn program(&mut self) -> (Arc<Client<Platform>>, bool) {
-        let kept = self.program.take().filter(|program| !self.client.may_be_broken(program.used));
-        let Program { client, has_retries, .. } = kept.unwrap_or_else(|| self.draw_program());
-        self.program = Some(Program { client: client.clone(), has_retries, used: self.now() });
-        (client, has_retries)
-    }
-
-    /// A new client, which asks this turn's node first.
-    fn draw_program(&mut self) -> Program {
-        let cluster = &self.client.cluster;
-        let nodes = cluster.knobs().nodes;
-        let addresses = (0..nodes).map(|step| cluster.client_address((self.node + step) % nodes));
-        let mut client = Client::with_env(self.client.env.clone(), addresses);
-        let has_retries = self.rng.chance(0.6);
-        if has_retries {
-            client = client.with_retries(pick(&mut self.rng, &PERIODS));
+    /// Several tasks make calls at once, so that the client gathers them into batches.
+    pub async fn run_batch(&mut self, keys: &Keys) {
+        let (client, cluster) = (self.program(false), self.client.cluster.clone());
+        let mut tasks = Vec::new();
+        for task in 0..TASKS {
+            let slot = task % KEYS;
+            let (actions, cluster, client) = ([(); CALLS].map(|()| self.draw_call(keys, slot)), &cluster, &client);
+            tasks.push(async move {
+                let mut ended = Vec::new();
+                for action in actions {
+                    let exchange = call(cluster, client, &keys[slot].name, &action).await;
+                    let has_failed = exchange.outcome.is_err();
+                    ended.push((exchange, vec![(slot, action)]));
+                    if has_failed {
+                        break;
+                    }
+                }
+                ended
+            });
         }
-        // With a time-out near the time of a write, many answers are lost after the write has happened. A calm cluster
-        // must do every request, so `may_be_broken` ends such a client when the calm begins.
-        let is_calm = cluster.record().observer.model().is_calm_since(self.now());
-        if !is_calm && self.rng.chance(0.5) {
-            let latency = cluster.knobs().latency_max().max(Duration::from_millis(1));
-            client = client.with_timeout(self.rng.duration(latency * 2, latency * 8));
+        for (task, ended) in join_all(tasks).await.into_iter().enumerate() {
+            self.order.0 = FIRST_TASK + task;
+            for (exchange, actions) in ended {
+                self.record(keys, exchange, Guard::None, actions);
+            }
         }
-        Program { client: Arc::new(client), has_retries, used: self.now() }
     }
 
-    fn read_result<R: Debug, T>(
-        &self,
-        asked: Duration,
-        request: String,
-        result: Result<R, Failure>,
-        read: impl FnOnce(&R) -> Option<T>,
-    ) -> (Ended, End<T>) {
-        let end = match &result {
-            Ok(answer) => read(answer).map_or(End::Wrong, End::Done),
-            Err(Failure::NotNow(_) | Failure::Unauthenticated(_)) => End::Refused,
-            Err(Failure::Unknown(_)) => End::Unknown,
-            Err(Failure::Invalid(_) | Failure::Denied(_)) => End::Wrong,
-        };
-        let answer: String = format!("{result:?}").chars().take(300).collect();
-        (Ended { asked, answered: self.now(), words: format!("the Rust client's {request} -> {answer}") }, end)
+    pub async fn scan_with_program(&mut self, keys: &Keys) {
+        let (start, sent) = (&keys[self.draw_slot()].name, self.client.now());
+        let scan = Scan::new(KeyRange { start: start.to_vec(), end: Vec::new() }, Order::Ascending, KEYS);
+        let result = self.program(false).scan(start, scan.limit).await;
+        let (request, response) = ("the Rust client's scan".into(), format!("{:.300}", format!("{result:?}")));
+        let outcome = result.map_err(Error::from).and_then(|page| {
+            let page = scan.page(page.rows, page.next).ok_or_else(|| Error::invalid(&response))?;
+            Ok(page_claims(keys, &page))
+        });
+        self.record_listing(keys, Exchange { sent, received: self.client.now(), request, response, outcome }, true);
+    }
+
+    fn draw_call(&mut self, keys: &Keys, slot: usize) -> Action {
+        let (value, when) = (self.draw_value(), self.draw_condition(&keys[slot]));
+        match self.rng.below(10) {
+            0..4 => Action::Read,
+            4 => Action::Put(value, When::Always, Ttl::For(self.draw_ttl_length(Duration::from_millis(1)))),
+            5 | 6 => Action::Remove(when),
+            _ => Action::Put(value, when, Ttl::Forever),
+        }
+    }
+
+    /// The client of an earlier turn, unless its connections may be broken.
+    fn program(&mut self, must_retry: bool) -> Client<Platform> {
+        self.program.take_if(|program| self.client.may_be_broken(program.last_used));
+        let program = self.program.get_or_insert_with(|| {
+            let plain = self.client.rust_client(self.node);
+            let retrying = plain.clone().with_retries(pick(&mut self.rng, &PERIODS));
+            Program { plain, retrying, last_used: Duration::ZERO }
+        });
+        program.last_used = self.client.now();
+        let client = if must_retry || self.rng.chance(0.6) { &program.retrying } else { &program.plain }.clone();
+        // With a timeout near the time of a write, many responses are lost after their writes have happened. A calm
+        // cluster must serve every request, so there the client is patient.
+        if self.client.cluster.record().observer.model().is_calm_since(self.client.now()) || self.rng.chance(0.7) {
+            return client;
+        }
+        let latency = self.client.cluster.knobs().latency_max().max(Duration::from_millis(1));
+        client.with_timeout(self.rng.duration(latency * 2, latency * 8))
     }
 }

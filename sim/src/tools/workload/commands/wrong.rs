@@ -3,8 +3,7 @@
 use bytes::Bytes;
 use matrixkv::types::Rng;
 
-use super::request::Request;
-use crate::knobs::pick;
+use crate::{client::http::Request, knobs::pick};
 
 /// One byte more than the longest key has.
 const LONG_KEY_BYTES: usize = 4097;

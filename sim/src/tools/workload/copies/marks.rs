@@ -10,9 +10,11 @@ use futures_util::future::join_all;
 use matrixkv::types::Rng;
 
 use crate::{
-    client::{Ask, Client, Observed, scan},
+    client::{
+        Client,
+        register::{Operation, scan},
+    },
     cluster::Cluster,
-    history::Function,
     knobs::{millis, pick},
     workload::second::eventually,
     world::{FIRST_CLIENT, World},
@@ -47,14 +49,14 @@ fn client(world: &World) -> Client<World> {
 
 impl Marks {
     /// Whether the request was done. It ends in a task of its own, so the history has its outcome in any case.
-    async fn ask(&self, world: &World, node: usize, ask: Ask) -> bool {
+    async fn ask(&self, world: &World, node: usize, operation: Operation) -> bool {
         let (own, process) = (world.clone(), FIRST_PROCESS + self.requests.replace(self.requests.get() + 1));
         let asking = world.watcher().spawn(async move {
             let mut client = client(&own);
             client.process = process;
-            client.operate(node, &ask).await
+            client.operate(node, &operation).await
         });
-        matches!(asking.await, Ok(Observed::Done(_)))
+        matches!(asking.await, Ok(Ok(_)))
     }
 
     /// Sends one write to one of `nodes`.
@@ -62,7 +64,7 @@ impl Marks {
         let key = format!("{}-{}", draw_boundary(rng), self.requests.get());
         let node = if nodes.is_empty() { return Err("no node runs".into()) } else { pick(rng, nodes) };
         self.written.borrow_mut().push(Mark { key: key.clone(), acknowledged: None });
-        if !self.ask(world, node, Ask::new(Function::Set, key.clone(), Some("v".into()))).await {
+        if !self.ask(world, node, Operation::set(key.clone(), "v".into())).await {
             return Err(format!("node{node} does not write {key}"));
         }
         let mut written = self.written.borrow_mut();
@@ -110,7 +112,7 @@ impl Marks {
                 .nth_back(back)
                 .map(|mark| mark.key.clone());
             if let Some(key) = key {
-                self.ask(world, node, Ask::new(Function::Get, key, None)).await;
+                self.ask(world, node, Operation::get(key)).await;
             }
         }
     }
@@ -121,7 +123,10 @@ impl Marks {
             let read = async || {
                 let own = world.clone();
                 let reading = world.watcher().spawn(async move { scan::read(&mut client(&own), PREFIX, node).await });
-                reading.await.expect("clients do not die").map_err(|why| format!("a scan through node{node} {why}"))
+                reading
+                    .await
+                    .expect("clients do not die")
+                    .map_err(|why| format!("a scan through node{node} fails: {why}"))
             };
             eventually(world, read).await?;
         }

@@ -1,12 +1,9 @@
-//! Single keys are linearizable. Every run has the [`registers`]. Four small groups of clients may have keys of their
+//! Single keys are linearizable. Every run has the [`registers`]. Small [`groups`] of clients may have keys of their
 //! own beside them.
 
 mod burst;
-mod churn;
-mod counter;
-mod monotonic;
+mod groups;
 mod registers;
-mod set;
 
 use std::time::Duration;
 
@@ -20,19 +17,12 @@ use super::{
 };
 use crate::{
     check::Invariant,
-    client::{
-        Client,
-        asker::{Job, asking},
-        scan::read_group,
-    },
+    client::{Client, Job, register::scan::read_group},
     cluster::Cluster,
-    knobs::{Clients, Knobs, USUAL_ANSWER, pick},
+    knobs::pick,
     plan::Plan,
     world::World,
 };
-
-/// The groups that go on for the whole run.
-const ENDLESS: [Clients; 3] = [Clients::Monotonic, Clients::Churn, Clients::Counter];
 
 /// The knobs of the registers' clients.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -70,17 +60,12 @@ impl Keys {
 
 impl Workload for Keys {
     fn clients<G: Cluster>(&self, cluster: &G, plan: &Plan) -> Vec<Job> {
-        let (knobs, mut jobs) = (cluster.knobs(), registers::clients(cluster, plan, *self));
-        jobs.extend(asking(cluster, plan, (Clients::Set, set::PAUSE_MAX), set::askers(knobs)));
-        for (group, askers) in ENDLESS.into_iter().zip([monotonic::askers(), churn::askers(), counter::askers()]) {
-            jobs.extend(asking(cluster, plan, (group, fair_pause(knobs)), askers));
-        }
-        jobs
+        registers::clients(cluster, plan, *self).into_iter().chain(groups::clients(cluster, plan)).collect()
     }
 
     async fn read_all<G: Cluster>(reader: &mut Client<G>, until: Duration) -> Result<(), String> {
         registers::read_all(reader, until).await?;
-        for group in [Clients::Set, Clients::Monotonic, Clients::Churn, Clients::Counter] {
+        for group in groups::GROUPS {
             read_group(reader, group, until).await?;
         }
         Ok(())
@@ -97,11 +82,4 @@ impl Workload for Keys {
             world.record().violation(Invariant::Converged, world.now(), format!("all faults are healed, and {why}"));
         }
     }
-}
-
-/// The longest pause of the endless groups: together they ask for about a tenth of what the clients of the registers
-/// do, since a run should not take longer for them.
-fn fair_pause(knobs: &Knobs) -> Duration {
-    let beside: usize = ENDLESS.iter().map(|group| knobs.numbers_of(*group).len()).sum();
-    (knobs.think_max + USUAL_ANSWER) * (10 * beside) as u32 / knobs.clients as u32
 }

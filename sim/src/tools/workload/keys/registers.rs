@@ -12,8 +12,9 @@ use matrixkv::types::Rng;
 use super::Keys;
 use crate::{
     client::{
-        Ask, BACK_OFF, Client, FIRST_PAUSE_MAX, MILLIS_MAX, Observed, asker::Job, export, fast_clocks, foreign, once,
-        range, scan, swap,
+        BACK_OFF, Client, Error, FIRST_PAUSE_MAX, Job, Outcome, fast_clocks, has_failed,
+        http::WriteId,
+        register::{MILLIS_MAX, Operation, export, foreign, once, range, scan},
     },
     cluster::Cluster,
     history::Function,
@@ -40,12 +41,12 @@ enum Source {
 #[derive(Default)]
 struct Echo {
     /// Its last write with an id, if that was acknowledged.
-    write: Option<Ask>,
+    write: Option<Operation>,
     /// The splits, steps of merges, snapshots and openings of replicas until it last did so, and that time.
     changes: u64,
     at: Duration,
     /// Its first acknowledged writes in sessions.
-    in_sessions: Vec<Ask>,
+    in_sessions: Vec<Operation>,
 }
 
 /// The writes that a client repeats when it ends.
@@ -74,7 +75,7 @@ pub async fn read_all<G: Cluster>(reader: &mut Client<G>, until: Duration) -> Re
     let (nodes, keys) = (reader.cluster.nodes_up(), reader.cluster.knobs().keys);
     for (place, node) in nodes.iter().enumerate() {
         for key in (0..keys).filter(|key| *key < READ_EVERYWHERE || key % nodes.len() == place) {
-            reader.insist(*node, &Ask::new(Function::Get, reader.cluster.knobs().key(key), None), until).await?;
+            reader.insist(*node, &Operation::get(reader.cluster.knobs().key(key)), until).await?;
         }
     }
     Ok(())
@@ -103,7 +104,7 @@ pub async fn serve_all<G: Cluster>(
         let name = client.cluster.knobs().key(key);
         client.insist_on_write(nodes[key % nodes.len()], key, until).await?;
         for node in &nodes {
-            client.insist(*node, &Ask::new(Function::Get, name.clone(), None), until).await?;
+            client.insist(*node, &Operation::get(name.clone()), until).await?;
         }
     }
     Ok(())
@@ -247,66 +248,62 @@ impl<G: Cluster> Client<G> {
                 self.echo(&mut echo, step.node).await;
             }
             let number = self.cluster.record().asks(self.number, step, self.cluster.now());
-            let answered = match step.act {
-                Act::Scan(count) => scan::read_some(&mut self, step.node, step.key, count).await,
-                Act::Export => export::export_some(&mut self, step.node, step.key, Duration::ZERO).await,
-                Act::ExportSlowly(millis) => {
-                    export::export_some(&mut self, step.node, step.key, Duration::from_millis(millis)).await
-                }
-                Act::Get => self.operate(step.node, &self.ask(Function::Get, &step, None)).await,
-                Act::Swap(bytes) => {
-                    let new = self.new_value(bytes);
-                    let key = self.cluster.knobs().key(step.key);
-                    swap::swap(&mut self, step.node, key, new).await
-                }
-                Act::SetFor(bytes, millis) => {
-                    let value = self.new_value(bytes);
-                    let ask = self.ask(Function::Set, &step, Some(value));
-                    self.operate(step.node, &Ask { ttl: Some(Duration::from_millis(millis)), ..ask }).await
-                }
-                Act::SetOnce(bytes) => {
-                    let value = self.new_value(bytes);
-                    // Long values would be too long for an id.
-                    let id = Some(value.trim_end_matches('.').to_owned());
-                    let ask = self.ask(Function::Set, &step, Some(value));
-                    let (answered, sent) = once::set(&mut self, step.node, Ask { id, ..ask }).await;
-                    echo.write = sent.filter(|_| matches!(answered, Observed::Done(_)));
-                    let is_in_session =
-                        |write: &Ask| write.id.as_deref().map(once::header_of) == Some("client-session");
-                    echo.in_sessions.extend(echo.write.clone().filter(is_in_session));
-                    echo.in_sessions.truncate(LAST_ECHOES);
-                    answered
-                }
-                Act::DeleteRange(count) if own.overlaps_deletions => {
-                    let last = (step.key + count.max(1)).min(self.cluster.knobs().keys) - 1;
-                    range::delete_registers(&mut self, step.node, step.key, count).await;
-                    range::delete_registers(&mut self, step.node, last, 2).await
-                }
-                Act::DeleteRange(count) => range::delete_registers(&mut self, step.node, step.key, count).await,
-                Act::Delete => self.operate(step.node, &self.ask(Function::Delete, &step, None)).await,
-                Act::Append(bytes) => {
-                    // The last byte keeps the texts apart.
-                    let text = self.new_value(bytes) + ".";
-                    self.operate(step.node, &self.ask(Function::Append, &step, Some(text))).await
-                }
-                Act::Set(bytes) => {
-                    let value = if bytes == 0 { String::new() } else { self.new_value(bytes) };
-                    let answered = self.operate(step.node, &self.ask(Function::Set, &step, Some(value))).await;
-                    if bytes >= LONG_VALUE_BYTES && matches!(answered, Observed::Done(_)) {
-                        self.cluster.record().count("long values written", 1);
-                    }
-                    answered
-                }
-            };
+            last_was_done = !has_failed(&self.take_step(own, step, &mut echo).await);
             self.cluster.record().answered(number, self.cluster.now());
-            last_was_done = matches!(answered, Observed::Done(_) | Observed::Unmet);
         }
+    }
+
+    async fn take_step(&mut self, own: Keys, Step { node, act, key: index, .. }: Step, echo: &mut Echo) -> Outcome<()> {
+        let key = self.cluster.knobs().key(index);
+        let operation = match act {
+            Act::Get => Operation::get(key),
+            Act::Delete => Operation::new(Function::Delete, key, None),
+            Act::Set(0) => Operation::set(key, String::new()),
+            Act::Set(bytes) => Operation::set(key, self.new_value(bytes)),
+            Act::SetFor(bytes, millis) => {
+                Operation { ttl: Some(Duration::from_millis(millis)), ..Operation::set(key, self.new_value(bytes)) }
+            }
+            // The last byte keeps the texts apart.
+            Act::Append(bytes) => Operation::new(Function::Append, key, Some(self.new_value(bytes) + ".")),
+            Act::Swap(bytes) => {
+                let new = self.new_value(bytes);
+                return self.swap(node, key, new).await.map(drop);
+            }
+            Act::SetOnce(bytes) => {
+                let value = self.new_value(bytes);
+                let outcome = once::set(self, node, key, value).await;
+                echo.write = outcome.clone().ok();
+                echo.in_sessions
+                    .extend(echo.write.clone().filter(|write| matches!(write.id, Some(WriteId::Session(..)))));
+                echo.in_sessions.truncate(LAST_ECHOES);
+                return outcome.map(drop);
+            }
+            Act::Scan(count) => return scan::read_some(self, node, index, count).await,
+            Act::Export => return export::export_some(self, node, index, Duration::ZERO).await,
+            Act::ExportSlowly(millis) => {
+                return export::export_some(self, node, index, Duration::from_millis(millis)).await;
+            }
+            Act::DeleteRange(count) => {
+                let outcome = range::delete_registers(self, node, index, count).await;
+                let last = (index + count.max(1)).min(self.cluster.knobs().keys) - 1;
+                return if own.overlaps_deletions {
+                    range::delete_registers(self, node, last, 2).await
+                } else {
+                    outcome
+                };
+            }
+        };
+        self.operate(node, &operation).await?;
+        if matches!(act, Act::Set(LONG_VALUE_BYTES..)) {
+            self.cluster.record().count("long values written", 1);
+        }
+        Ok(())
     }
 
     /// A write whose outcome is unknown may still act, so each try has a value of its own.
     async fn insist_on_write(&mut self, node: usize, key: usize, until: Duration) -> Result<(), String> {
         loop {
-            let write = Ask::new(Function::Set, self.cluster.knobs().key(key), Some(self.new_value(0)));
+            let write = Operation::set(self.cluster.knobs().key(key), self.new_value(0));
             match self.insist(node, &write, Duration::ZERO).await {
                 Err(_) if self.cluster.now() < until => self.cluster.sleep(BACK_OFF.1).await,
                 end => return end,
@@ -327,40 +324,35 @@ impl<G: Cluster> Client<G> {
         }
         (echo.changes, echo.at) = (changes, now);
         if let Some(write) = &echo.write {
-            self.exchange(node, write).await;
+            let _ = self.perform(node, write).await;
             cluster.record().count("writes repeated after a change of shards", 1);
         }
         let shards = observer.model().shards.descriptors();
         let Some(shard) = (changes as usize).checked_rem(shards.len()).map(|place| &shards[place]) else { return };
         let before = (0..knobs.keys).rfind(|key| knobs.key(*key).as_bytes() < &shard.range.start[..]);
-        scan::read_some(self, node, before.unwrap_or(0), 2).await;
+        let _ = scan::read_some(self, node, before.unwrap_or(0), 2).await;
     }
 
     /// The model shows a write that is applied again, whenever in the run its session was lost.
-    async fn echo_sessions(&mut self, writes: Vec<Ask>, node: usize) {
+    async fn echo_sessions(&mut self, writes: Vec<Operation>, node: usize) {
         for write in writes {
             // A recovery may have lost it, and a node that does not answer would prolong the run.
             if self.cluster.record().observer.model().shards.recovered() > 0
-                || self.exchange(node, &write).await.0 == Observed::Unknown
+                || matches!(self.perform(node, &write).await, Err(Error::Unknown(_)))
             {
                 return;
             }
         }
     }
 
-    /// Asks until it is done, or it is `until`.
-    async fn insist(&mut self, node: usize, ask: &Ask, until: Duration) -> Result<(), String> {
-        while !matches!(self.operate(node, ask).await, Observed::Done(_)) {
-            if self.cluster.now() >= until {
-                let key = self.cluster.record().observer.reporter().key(&ask.key);
-                return Err(format!("node{node} does not answer for {key}"));
+    /// Repeats an operation until it is done, or it is `until`.
+    async fn insist(&mut self, node: usize, operation: &Operation, until: Duration) -> Result<(), String> {
+        while let Err(error) = self.operate(node, operation).await {
+            if let Err(error) = self.back_off(error, until).await {
+                let key = self.cluster.record().observer.reporter().key(&operation.key);
+                return Err(format!("node{node} does not serve {key}: {error}"));
             }
-            self.cluster.sleep(BACK_OFF.1).await;
         }
         Ok(())
-    }
-
-    fn ask(&self, f: Function, step: &Step, value: Option<String>) -> Ask {
-        Ask::new(f, self.cluster.knobs().key(step.key), value)
     }
 }

@@ -3,15 +3,12 @@
 
 use std::time::Duration;
 
-use matrixkv::{
-    client::Client,
-    env::{Platform, within},
-};
+use matrixkv::env::within;
 
 use super::has_lost_writes;
 use crate::{
     check::Invariant,
-    client::BACK_OFF,
+    client::{BACK_OFF, Client},
     cluster::{
         Cluster,
         call::{Call, encoded},
@@ -32,15 +29,10 @@ const OUTAGE_AFTER: Duration = Duration::from_secs(4);
 const OUTAGE: Duration = Duration::from_secs(4);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-fn client(world: &World) -> Client<Platform> {
-    let addresses = (0..world.knobs().nodes).map(|node| world.client_address(node));
-    Client::with_env(world.watcher_env(), addresses).with_retries(TIMEOUT)
-}
-
 /// Takes a lock that no run outlasts, and waits for it with a second program, through all faults. Ends when that
 /// program has had the lock.
 pub async fn wait(world: World) {
-    let client = client(&world);
+    let client = Client::of_watcher(&world).rust_client(0).with_retries(TIMEOUT);
     let held = loop {
         // Without an answer the lock may be taken all the same, and then the next try finds it held.
         match client.try_lock(AWAITED, ENDLESS_TTL).await {
@@ -75,7 +67,7 @@ pub async fn release(world: &World, has_ended: impl Fn() -> bool) {
 
 /// Cuts a holder off from all nodes of a calm cluster.
 pub async fn outlast_outage(world: World) {
-    let client = client(&world).with_timeout(TIMEOUT);
+    let client = Client::of_watcher(&world).rust_client(0).with_retries(TIMEOUT).with_timeout(TIMEOUT);
     let fail = |why: String| world.record().violation(Invariant::Converged, world.now(), format!("{RENEWED}: {why}"));
     let lock = match client.lock(RENEWED, RENEWED_TTL).await {
         Ok(lock) => lock,

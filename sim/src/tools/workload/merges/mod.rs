@@ -13,11 +13,7 @@ use super::{
     phases::{Phase, Phases},
 };
 use crate::{
-    client::{
-        Client,
-        asker::{Job, jobs},
-        scan::read_group,
-    },
+    client::{Client, Job, jobs, register::scan::read_group},
     cluster::Cluster,
     knobs::Clients,
     plan::Plan,

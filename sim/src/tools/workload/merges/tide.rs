@@ -8,9 +8,12 @@ use matrixkv::types::Rng;
 use serde_json::json;
 
 use crate::{
-    client::{Ask, Client, Observed, range},
+    client::{
+        Client, Error, Outcome,
+        http::Request,
+        register::{Operation, range},
+    },
     cluster::Cluster,
-    history::Function,
     knobs::Clients,
 };
 
@@ -46,21 +49,21 @@ pub(super) async fn work<G: Cluster>(client: Client<G>, place: usize, rng: Rng, 
         if cluster.now() >= until {
             return;
         }
-        let node = tide.rng.below(cluster.knobs().nodes as u64) as usize;
-        let answered = if round % CYCLE < FLOOD {
+        let node = tide.client.draw_node(&mut tide.rng);
+        let outcome = if round % CYCLE < FLOOD {
             is_full = place == 0;
             tide.flood(node).await
         } else if is_full {
-            let answered = tide.ebb(node).await;
-            is_full = answered == Observed::Refused;
-            answered
+            let outcome = tide.ebb(node).await;
+            is_full = matches!(outcome, Err(Error::Refused(_)));
+            outcome
         } else if tide.rng.chance(0.25) {
-            let read = Ask::new(Function::Get, tide.draw_key(), None);
-            tide.client.operate(node, &read).await
+            let read = Operation::get(tide.draw_key());
+            tide.client.operate(node, &read).await.map(drop)
         } else {
             continue;
         };
-        cluster.record().count("tide done", matches!(answered, Observed::Done(_)).into());
+        cluster.record().count("tide done", outcome.is_ok().into());
     }
 }
 
@@ -77,12 +80,12 @@ impl<G: Cluster> Tide<G> {
         key(self.draw_number())
     }
 
-    fn write(&mut self, number: usize) -> Ask {
+    fn write(&mut self, number: usize) -> Operation {
         let bytes = (self.client.cluster.knobs().shard_capacity / 2).min(VALUE_BYTES_MAX);
-        Ask::new(Function::Set, key(number), Some(self.client.new_value(bytes as usize)))
+        Operation::set(key(number), self.client.new_value(bytes as usize))
     }
 
-    async fn flood(&mut self, node: usize) -> Observed {
+    async fn flood(&mut self, node: usize) -> Outcome<()> {
         let first = self.draw_number();
         let write = self.write(first);
         match self.rng.below(10) {
@@ -93,25 +96,25 @@ impl<G: Cluster> Tide<G> {
             }
             2..6 => {
                 let writes = [write, self.write((first + TIDE_KEYS / 2) % TIDE_KEYS)];
-                let steps = writes.each_ref().map(|ask| json!({ "op": "set", "key": ask.key, "value": ask.value }));
-                range::write_all(&mut self.client, node, "/txn", json!({ "then": steps }), &writes).await
+                let steps = writes.each_ref().map(|set| json!({ "op": "set", "key": set.key, "value": set.value }));
+                range::write_all(&mut self.client, node, Request::post("/txn", json!({ "then": steps })), &writes).await
             }
             6 => {
                 let ttl = Some(self.draw_ttl(FLOOD));
-                self.client.operate(node, &Ask { ttl, ..write }).await
+                self.client.operate(node, &Operation { ttl, ..write }).await.map(drop)
             }
-            _ => self.client.operate(node, &write).await,
+            _ => self.client.operate(node, &write).await.map(drop),
         }
     }
 
     /// Gives the outcome of the deletion.
-    async fn ebb(&mut self, node: usize) -> Observed {
+    async fn ebb(&mut self, node: usize) -> Outcome<()> {
         let keys = (0..TIDE_KEYS).map(key).collect();
-        let answered = range::delete(&mut self.client, node, json!({ "prefix": PREFIX }), keys).await;
-        let write = Ask::new(Function::Set, self.draw_key(), Some(self.client.new_value(0)));
+        let outcome = range::delete(&mut self.client, node, json!({ "prefix": PREFIX }), keys).await;
+        let write = Operation::set(self.draw_key(), self.client.new_value(0));
         let ttl = Some(self.draw_ttl(CYCLE - FLOOD));
-        self.client.operate(node, &Ask { ttl, ..write }).await;
-        answered
+        let _ = self.client.operate(node, &Operation { ttl, ..write }).await;
+        outcome
     }
 
     /// Between half of so many rounds and all of them.

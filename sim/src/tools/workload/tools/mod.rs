@@ -14,11 +14,9 @@ use super::{
     phases::{Phase, Phases},
 };
 use crate::{
-    check::reads::Write,
-    client::{Client, range},
+    client::{Client, Error, http::Request, register::range, scan::audit_prefix},
     cluster::Cluster,
-    history::Outcome,
-    knobs::{READERS, pick, seeded_rng},
+    knobs::{pick, seeded_rng},
     plan::Plan,
     world::World,
 };
@@ -43,22 +41,20 @@ impl Workload for Tools {
         if !self.loads {
             return;
         }
-        let loading = world.watcher().spawn(load_under_faults(world.clone(), plan));
-        let client = loading.await.expect("clients do not die");
+        world.watcher().spawn(load_under_faults(world.clone(), plan)).await.expect("clients do not die");
         phases.wait_for(Phase::Healed).await;
-        let node = world.nodes_up()[0];
-        world.watcher().spawn(async move { client.read_prefix(node, PREFIX).await }).await.expect("clients do not die");
+        audit_prefix(&world, PREFIX).await;
     }
 }
 
-async fn load_under_faults(world: World, plan: Plan) -> Client<World> {
-    let mut client = Client::new(world.clone(), world.knobs().clients + READERS);
+async fn load_under_faults(world: World, plan: Plan) {
+    let mut client = Client::of_watcher(&world);
     let mut rng = seeded_rng(world.knobs().seed, "loads");
     let may_pause = plan.allows_more_faults(world.knobs());
     loop {
         world.sleep(rng.duration(PAUSE_MAX / 5, PAUSE_MAX)).await;
         if world.now() >= plan.heal_at {
-            return client;
+            return;
         }
         let mut nodes = Vec::from_iter(0..world.knobs().nodes);
         nodes.rotate_left(rng.below(world.knobs().nodes as u64) as usize);
@@ -70,24 +66,22 @@ async fn load_under_faults(world: World, plan: Plan) -> Client<World> {
             if may_pause && world.now() < plan.heal_at { world.pause_under(nodes[0], "a load") } else { None }
         };
         let (_, paused) = join(load_once(&mut client, &nodes, &mut rng, Arc::new(progress)), pausing).await;
-        let body = serde_json::json!({ "prefix": PREFIX });
-        range::write_all(&mut client, pick(&mut rng, &nodes[1..]), "/delete-range", body, &[]).await;
+        let request = Request::post("/delete-range", serde_json::json!({ "prefix": PREFIX }));
+        let _ = range::write_all(&mut client, pick(&mut rng, &nodes[1..]), request, &[]).await;
         paused.into_iter().for_each(|incarnation| world.resume(nodes[0], incarnation));
     }
 }
 
 /// Loads new values through `nodes`, and gives the model each write.
 async fn load_once(client: &mut Client<World>, nodes: &[usize], rng: &mut Rng, progress: Arc<SignalSender>) {
-    let (world, value) = (client.cluster.clone(), client.new_value(rng.below(100) as usize).into_bytes());
-    let entry = |number| (format!("{PREFIX}{number}").into_bytes(), Entry::permanent(value.clone()));
+    let (world, value) = (client.cluster.clone(), client.new_value(rng.below(100) as usize));
+    let entry = |number| (format!("{PREFIX}{number}").into_bytes(), Entry::permanent(value.clone().into_bytes()));
     let pairs: Pairs = (0..KEYS).map(entry).collect();
     let addresses: Vec<_> = nodes.iter().map(|node| world.client_address(*node)).collect();
-    let sums = load(&client.env, &addresses, pairs.clone(), TRIES, Sums::default(), move || progress.raise()).await;
+    let sums = load(&client.env, &addresses, pairs, TRIES, Sums::default(), move || progress.raise()).await;
     // The sums do not name the keys that are missing.
-    let outcome = if sums.done == KEYS as u64 { Outcome::Done } else { Outcome::Unknown };
-    for key in pairs.keys() {
-        world.record().observer.requests().note_write(Write::new(key, &value, outcome, world.now()));
-    }
+    let outcome = if sums.done == KEYS as u64 { Ok(()) } else { Err(Error::Abandoned) };
+    (0..KEYS).for_each(|number| client.note_write(&format!("{PREFIX}{number}"), &value, &outcome));
     world.record().count("keys that a tool has loaded", sums.done);
     world.record().count("writes that a tool has repeated", sums.tried_again);
 }

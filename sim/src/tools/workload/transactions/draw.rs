@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Transactions, teller::Teller};
+use super::{Transactions, worker::Worker};
 use crate::{
     check::ledger::{Content, Key, Step},
     cluster::Cluster,
@@ -31,7 +31,7 @@ pub(super) fn element(number: u64) -> String {
     format!("{number},")
 }
 
-impl<G: Cluster> Teller<G> {
+impl<G: Cluster> Worker<G> {
     /// The first lists are hot.
     fn draw_list(&mut self) -> Key {
         let mut place = || self.rng.below(Key::LISTS.len() as u64) as usize;

@@ -1,32 +1,27 @@
 //! Transactions over HTTP, as `docs/api.md` describes them. The JSON is written and read without the product's types.
 
-use std::time::Duration;
-
-use matrixkv::{
-    client::http::{Answer, RequestError},
-    env::within,
-};
+use matrixkv::client::key_path;
 use serde_json::{Value, json};
 
 use super::{
     draw::{element, reads},
-    teller::{End, Teller},
+    worker::Worker,
 };
 use crate::{
     check::ledger::{Content, Key, Step},
-    client::{BACK_OFF, once},
+    client::{
+        Error, Outcome, abandon_after,
+        http::{Request, Response, WriteId},
+    },
     cluster::Cluster,
 };
 
-/// Copies of a request with an `Idempotency-Key` that are sent at most while none is answered.
-const COPIES_MAX: usize = 4;
+/// A key remembers only so many write ids, and all clients together stay below that.
+const IDS_MAX: usize = 25;
 
-/// A key remembers only so many requests, and all clients together stay below that.
-const NAMED_MAX: usize = 25;
-
-/// The answer to a transaction that was evaluated.
-#[derive(Debug)]
-struct Ran {
+/// The response to a transaction that was evaluated.
+#[derive(Clone, Debug)]
+struct Evaluated {
     is_then: bool,
     /// `None` if an earlier copy has done it, and its results are not kept.
     results: Option<Vec<Value>>,
@@ -40,31 +35,37 @@ fn found(result: &Value) -> Found {
     (text("value"), text("version"))
 }
 
-impl Ran {
-    fn of(answer: &Answer) -> Option<Ran> {
-        let body: Value = serde_json::from_slice(&answer.body).ok().filter(|_| answer.status == 200)?;
-        let branch = body["branch"].as_str().filter(|branch| matches!(*branch, "then" | "else"))?;
-        Some(Ran { is_then: branch == "then", results: body["results"].as_array().cloned() })
+impl Evaluated {
+    /// Reads the response to a transaction that has a write id.
+    fn of_copy(response: Response) -> Outcome<Evaluated> {
+        let body = response.json();
+        match (response.status, body["branch"].as_str()) {
+            (200, Some(branch @ ("then" | "else"))) => {
+                Ok(Evaluated { is_then: branch == "then", results: body["results"].as_array().cloned() })
+            }
+            _ => Err(Error::invalid(response)),
+        }
     }
 
-    /// The end of a transaction with these steps and without conditions.
-    fn end(&self, steps: &[Step]) -> End {
+    /// Reads the response to a transaction without a write id, which always has its results.
+    fn of(response: Response) -> Outcome<Evaluated> {
+        if response.json()["results"].is_array() { Evaluated::of_copy(response) } else { Err(Error::invalid(response)) }
+    }
+
+    /// The results of the reads of a transaction with these steps and without conditions.
+    fn reads(self, steps: &[Step]) -> Outcome<Vec<Content>> {
         let results = self.results.as_deref();
         if !self.is_then || results.is_some_and(|results| results.len() != steps.len()) {
-            return End::Wrong(format!("{self:?} to {steps:?}"));
+            return Err(Error::Invalid(format!("{self:?} for {steps:?}")));
         }
         let of_reads = steps.iter().zip(results.unwrap_or_default()).filter(|(step, _)| step.is_read());
-        End::Done(of_reads.map(|(_, result)| found(result).0).collect())
+        Ok(of_reads.map(|(_, result)| found(result).0).collect())
     }
 }
 
-fn words(answer: &Answer) -> String {
-    format!("{} {:.300}", answer.status, String::from_utf8_lossy(&answer.body).trim_end())
-}
-
-impl<G: Cluster> Teller<G> {
-    /// Sends steps without conditions. Whether they were done.
-    pub async fn speak_http(&mut self, steps: Vec<Step>) -> bool {
+impl<G: Cluster> Worker<G> {
+    /// Sends steps without conditions. Returns whether they were done.
+    pub async fn use_http(&mut self, steps: Vec<Step>) -> bool {
         if let [Step::Read(key, _)] = steps[..] {
             return self.get(key).await;
         }
@@ -74,19 +75,20 @@ impl<G: Cluster> Teller<G> {
             then.push(json!({ "op": "add", "key": list, "by": 1 }));
             return self.spoil(&steps, json!({ "then": then })).await;
         }
+        let request = self.draw_request(json!({ "then": then }), !steps.iter().all(Step::is_read));
         let sent = self.begin("POST /txn", &steps);
-        let ran = self.transact(&json!({ "then": then }), !steps.iter().all(Step::is_read)).await;
-        self.finish(sent, ran.as_ref().map_or_else(End::clone, |(ran, _)| ran.end(&steps)))
-            && self.send_again(ran).await
+        let outcome = self.transact(&request).await;
+        self.finish(sent, &outcome.clone().and_then(|evaluated| evaluated.reads(&steps)))
+            && self.send_again(&request, outcome).await
     }
 
     /// Reads keys at one moment.
     pub async fn look(&mut self, keys: &[Key]) -> Option<Vec<Found>> {
-        let steps = reads(keys);
-        let (sent, then) = (self.begin("POST /txn", &steps), self.gets(keys));
-        let ran = self.post(self.node, &json!({ "then": then }), None, None).await;
-        let is_done = self.finish(sent, ran.as_ref().map_or_else(End::clone, |ran| ran.end(&steps)));
-        Some(ran.ok().filter(|_| is_done)?.results?.iter().map(found).collect())
+        let (steps, request) = (reads(keys), Request::post("/txn", json!({ "then": self.gets(keys) })));
+        let sent = self.begin("POST /txn", &steps);
+        let outcome = self.client.send(self.node, &request).await.and_then(Evaluated::of);
+        let is_done = self.finish(sent, &outcome.clone().and_then(|evaluated| evaluated.reads(&steps)));
+        Some(outcome.ok().filter(|_| is_done)?.results?.iter().map(found).collect())
     }
 
     /// Reads keys, and replaces some of them if none has changed. Otherwise it reads them again.
@@ -110,26 +112,23 @@ impl<G: Cluster> Teller<G> {
             Some(value) => json!({ "op": "set", "key": self.name(key), "value": value }),
             None => json!({ "op": "delete", "key": self.name(key) }),
         }));
-        let (asked, sent) = (self.now(), self.begin("POST /txn with conditions", &replacement.steps));
-        let ran = self.transact(&json!({ "if": conditions, "then": then, "else": self.gets(&keys) }), true).await;
-        let end = match &ran {
-            Ok((Ran { is_then: true, .. }, _)) => End::Done(replacement.found()),
-            Ok((Ran { results: None, .. }, _)) => End::Unmet,
-            Ok((Ran { results: Some(results), .. }, _)) => {
-                let now: Vec<_> = results.iter().map(found).collect();
-                let is_same =
-                    |(now, before): (&Found, &Found)| if by_value { now.0 == before.0 } else { now == before };
-                let contents = keys.iter().copied().zip(now.iter().map(|(content, _)| content.clone())).collect();
-                let (ledger, how) = (&self.client.cluster.record().ledger, "the else of POST /txn".into());
-                ledger.read(self.client.number, how, [asked, self.now()], contents);
-                match now.iter().zip(&before).all(is_same) {
-                    true => End::Wrong(format!("the branch is else, although it reads {now:?} as before")),
-                    false => End::Unmet,
-                }
+        let request = self.draw_request(json!({ "if": conditions, "then": then, "else": self.gets(&keys) }), true);
+        let (began, sent) = (self.client.now(), self.begin("POST /txn with conditions", &replacement.steps));
+        let outcome = self.transact(&request).await;
+        let replaced = outcome.clone().and_then(|Evaluated { is_then, results }| {
+            if is_then {
+                return Ok(replacement.found());
             }
-            Err(end) => end.clone(),
-        };
-        self.finish(sent, end) && self.send_again(ran).await
+            let now: Vec<_> = results.ok_or(Error::Unmet)?.iter().map(found).collect();
+            let contents = keys.iter().copied().zip(now.iter().map(|(content, _)| content.clone())).collect();
+            self.record_read("the else of POST /txn", [began, self.client.now()], contents);
+            let is_same = |(now, before): (&Found, &Found)| if by_value { now.0 == before.0 } else { now == before };
+            if now.iter().zip(&before).all(is_same) {
+                return Err(Error::Invalid(format!("the branch else, although it reads {now:?} as before")));
+            }
+            Err(Error::Unmet)
+        });
+        self.finish(sent, &replaced) && self.send_again(&request, outcome).await
     }
 
     fn gets(&self, keys: &[Key]) -> Vec<Value> {
@@ -156,118 +155,62 @@ impl<G: Cluster> Teller<G> {
     }
 
     async fn get(&mut self, key: Key) -> bool {
-        let sent = self.begin("GET /kv", &reads(&[key]));
-        let end =
-            match self.ask(self.node, "GET", &matrixkv::client::key_path(self.name(key).as_bytes()), None, "").await {
-                Ok(Answer { status: 200, body, .. }) => End::Done(vec![Some(String::from_utf8_lossy(&body).into())]),
-                Ok(Answer { status: 404, .. }) => End::Done(vec![None]),
-                Ok(answer) => End::Wrong(words(&answer)),
-                Err(end) => end,
-            };
-        self.finish(sent, end)
+        let (sent, request) =
+            (self.begin("GET /kv", &reads(&[key])), Request::get(key_path(self.name(key).as_bytes())));
+        let outcome = self.client.send(self.node, &request).await.and_then(|response| match response.status {
+            200 => Ok(vec![Some(response.text())]),
+            404 => Ok(vec![None]),
+            _ => Err(Error::invalid(response)),
+        });
+        self.finish(sent, &outcome)
     }
 
     /// Sends a transaction whose last step adds to a list, so that none of its steps may happen.
     async fn spoil(&mut self, steps: &[Step], body: Value) -> bool {
         let sent = self.begin("POST /txn with a wrong step", steps);
-        let end = match self.ask(self.node, "POST", "/txn", None, &body.to_string()).await {
-            Ok(Answer { status: 400..500, .. }) => End::Unmet,
-            Ok(answer) => End::Wrong(words(&answer)),
-            Err(End::Unknown(why)) => End::Refused(why),
-            Err(end) => end,
+        let error = match self.client.send(self.node, &Request::post("/txn", body)).await {
+            Ok(Response { status: 400..500, .. }) => Error::Unmet,
+            Ok(response) => Error::invalid(response),
+            Err(error) => error.without_effect(),
         };
-        self.finish(sent, end)
+        self.finish(sent, &Err(error))
     }
 
-    /// Sends a transaction. If it `writes`, it may get an id for retries, and is then sent to one node after the
-    /// other until a copy is answered. The answer comes with the body and the key of such a request.
-    async fn transact(&mut self, body: &Value, writes: bool) -> Result<(Ran, Option<(Value, String)>), End> {
-        if !writes || self.named == NAMED_MAX || self.rng.chance(0.6) {
-            let patience = self.draw_patience(0.08);
-            return Ok((self.post(self.node, body, None, patience).await?, None));
+    /// The request for a transaction. If it `writes`, it may get a write id, which is its only header.
+    fn draw_request(&mut self, body: Value, writes: bool) -> Request {
+        let request = Request::post("/txn", body);
+        if !writes || self.ids == IDS_MAX || self.rng.chance(0.6) {
+            return request;
         }
-        self.named += 1;
-        let name = match once::session_number(&self.client) {
-            Some(number) => format!("teller{} {number}", self.client.number),
-            None => format!("txn-{}", self.new_number()),
-        };
+        self.ids += 1;
+        let id = self.client.maybe_in_session(&format!("worker{}", self.client.number));
+        request.with_id(Some(&id.unwrap_or_else(|| WriteId::IdempotencyKey(format!("txn-{}", self.new_number())))))
+    }
+
+    /// Sends a transaction, and repeats it if it has a write id.
+    async fn transact(&mut self, request: &Request) -> Outcome<Evaluated> {
+        if request.headers.is_empty() {
+            let (env, patience) = (self.client.env.clone(), self.draw_patience(0.08));
+            return abandon_after(&env, patience, self.client.send(self.node, request)).await.and_then(Evaluated::of);
+        }
         let patience = self.draw_patience(0.4);
-        let mut ran = self.post(self.node, body, Some(&name), patience).await;
-        for copy in 1..COPIES_MAX {
-            match ran {
-                Err(End::Unknown(_)) => self.client.cluster.sleep(BACK_OFF.1).await,
-                // This copy races with the first.
-                Err(End::Abandoned) => {}
-                _ => break,
-            }
-            // A refusal says nothing of the copies before.
-            ran = match self.post((self.node + copy) % self.client.cluster.knobs().nodes, body, Some(&name), None).await
-            {
-                Err(End::Refused(why)) => Err(End::Unknown(why)),
-                other => other,
-            };
-        }
-        Ok((ran?, Some((body.clone(), name))))
+        self.client.send_copies(self.node, request, patience, Evaluated::of_copy).await
     }
 
-    /// Now and then sends one more copy of a transaction that is done. It changes nothing, and gets no other results.
-    async fn send_again(&mut self, ran: Result<(Ran, Option<(Value, String)>), End>) -> bool {
-        let Ok((first, Some((body, name)))) = ran else { return true };
-        if self.rng.chance(0.6) {
+    /// Sometimes sends one more copy of a transaction with a write id. It changes nothing, and gets no other results.
+    async fn send_again(&mut self, request: &Request, first: Outcome<Evaluated>) -> bool {
+        let Some(first) = first.ok().filter(|_| !request.headers.is_empty() && self.rng.chance(0.4)) else {
             return true;
-        }
-        let (asked, node) = (self.now(), (self.node + 1) % self.client.cluster.knobs().nodes);
-        let end = match self.post(node, &body, Some(&name), None).await {
-            Ok(Ran { is_then, results })
-                if is_then == first.is_then && results.iter().zip(&first.results).all(|(own, first)| own == first) =>
-            {
-                End::Done(Vec::new())
+        };
+        let sent = self.client.now();
+        self.node = (self.node + 1) % self.client.cluster.knobs().nodes;
+        let outcome = self.client.send(self.node, request).await.and_then(Evaluated::of_copy).and_then(|again| {
+            let has_same_results = again.results.iter().zip(&first.results).all(|(again, first)| again == first);
+            if again.is_then == first.is_then && has_same_results {
+                return Ok(());
             }
-            Ok(again) => End::Wrong(format!("{again:?}, after {first:?} to the first")),
-            Err(end) => end,
-        };
-        self.judge_end("a copy of POST /txn", node, asked, end)
-    }
-
-    /// With a `patience` the client hangs up after that time.
-    async fn post(
-        &mut self,
-        node: usize,
-        body: &Value,
-        name: Option<&str>,
-        patience: Option<Duration>,
-    ) -> Result<Ran, End> {
-        let (env, body) = (self.client.env.clone(), body.to_string());
-        let asking = self.ask(node, "POST", "/txn", name.map(|name| (once::header_of(name), name)), &body);
-        let answer = match patience {
-            Some(patience) => within(&env, patience, asking).await.ok_or(End::Abandoned)??,
-            None => asking.await?,
-        };
-        let ran = Ran::of(&answer).filter(|ran| ran.results.is_some() || name.is_some());
-        ran.ok_or_else(|| End::Wrong(words(&answer)))
-    }
-
-    /// An answer that is no failure of the cluster.
-    pub async fn ask(
-        &mut self,
-        node: usize,
-        method: &str,
-        path: &str,
-        header: Option<(&str, &str)>,
-        body: &str,
-    ) -> Result<Answer, End> {
-        let answer = self.client.send(node, method, path, header, body.as_bytes()).await;
-        match answer {
-            Some(Ok(answer)) => match answer.status {
-                401 | 408 | 503 => Err(End::Refused(words(&answer))),
-                // A jump of the clock or a recovery has expired the session.
-                409 if header.is_some_and(|(name, _)| name == "client-session") => Err(End::Refused(words(&answer))),
-                504 => Err(End::Unknown(words(&answer))),
-                _ => Ok(answer),
-            },
-            Some(Err(error @ RequestError::NotSent(_))) => Err(End::Refused(error.to_string())),
-            Some(Err(error)) => Err(End::Unknown(error.to_string())),
-            None => Err(End::Unknown("no answer in time".into())),
-        }
+            Err(Error::Invalid(format!("{again:?}, after {first:?} for the first")))
+        });
+        self.conclude("a copy of POST /txn", sent, &outcome)
     }
 }

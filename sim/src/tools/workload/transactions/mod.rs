@@ -5,14 +5,13 @@
 mod draw;
 mod http;
 mod pairs;
-mod pipelines;
 mod program;
 mod redis;
 mod rounds;
 mod scan;
 mod script_time;
 pub(super) mod stripes;
-mod teller;
+mod worker;
 
 use std::time::Duration;
 
@@ -21,10 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Workload, phases::Phases};
 use crate::{
-    client::{
-        Client,
-        asker::{Job, jobs},
-    },
+    client::{Client, Job, jobs},
     cluster::Cluster,
     knobs::{Clients, Knobs, millis},
     plan::Plan,
@@ -44,8 +40,6 @@ pub struct Transactions {
     pub writes_pairs: bool,
     /// Whether further clients set, delete, read and scan four keys in three shards, which must always be equal.
     pub writes_stripes: bool,
-    /// Whether further clients write and read keys of several shards in Redis pipelines, which must keep their order.
-    pub writes_pipelines: bool,
     /// Whether a further client compares `TIME` in scripts on different nodes, once all faults are healed.
     pub reads_script_time: bool,
 }
@@ -56,7 +50,6 @@ impl Default for Transactions {
             transaction_round: millis(1500),
             writes_pairs: false,
             writes_stripes: false,
-            writes_pipelines: false,
             reads_script_time: false,
         }
     }
@@ -93,14 +86,18 @@ impl Workload for Transactions {
     }
 
     async fn simulate(self, world: World, plan: Plan, _: Phases) {
-        let pairs = self.writes_pairs.then(|| world.watcher().spawn(pairs::write_all(world.clone(), plan.clone())));
-        let pipelines =
-            self.writes_pipelines.then(|| world.watcher().spawn(pipelines::ask_all(world.clone(), plan.clone())));
-        let times =
-            self.reads_script_time.then(|| world.watcher().spawn(script_time::ask_all(world.clone(), plan.clone())));
-        let stripes = self.writes_stripes.then(|| world.watcher().spawn(stripes::ask_all(world.clone(), plan)));
-        for clients in pairs.into_iter().chain(pipelines).chain(times).chain(stripes) {
-            clients.await.expect("clients do not die");
+        let mut clients = Vec::new();
+        if self.writes_pairs {
+            clients.push(world.watcher().spawn(pairs::write_all(world.clone(), plan.clone())));
+        }
+        if self.reads_script_time {
+            clients.push(world.watcher().spawn(script_time::compare(world.clone(), plan.clone())));
+        }
+        for role in stripes::Role::ALL.into_iter().filter(|_| self.writes_stripes) {
+            clients.push(world.watcher().spawn(stripes::work(world.clone(), plan.clone(), role)));
+        }
+        for client in clients {
+            client.await.expect("clients do not die");
         }
     }
 }

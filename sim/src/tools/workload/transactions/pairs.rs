@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use madsim::time::timeout;
-use serde_json::{Value, json};
 
+use super::stripes::Together;
 use crate::{
-    check::{Invariant, reads::Write},
-    client::{Client, Observed, once},
+    client::Client,
     cluster::Cluster,
     fault::{merge, split},
-    knobs::{READERS, seeded_rng},
+    knobs::seeded_rng,
     plan::Plan,
     world::World,
 };
@@ -29,7 +28,7 @@ const ABORTED_WITHIN: Duration = Duration::from_millis(1800);
 
 /// Writes until the end of `plan`. To be run on the watcher's machine.
 pub async fn write_all(world: World, plan: Plan) {
-    let (knobs, client) = (world.knobs(), Client::new(world.clone(), world.knobs().clients + READERS));
+    let (knobs, client) = (world.knobs(), Client::of_watcher(&world));
     let (mut clients, mut rng) =
         (Vec::from_iter((0..CLIENTS).map(|nth| client.twin(nth))), seeded_rng(knobs.seed, "pairs"));
     loop {
@@ -61,26 +60,8 @@ pub async fn write_all(world: World, plan: Plan) {
     }
 }
 
-/// Gives the model both writes. If the transaction `reads` its keys first, they must be equal.
 async fn write(client: &mut Client<World>, node: usize, pair: usize, reads: bool) {
-    let (keys, value) = (PREFIXES.map(|prefix| format!("{prefix}{pair}")), client.new_value(0));
-    let gets = keys.iter().filter(|_| reads).map(|key| json!({ "op": "get", "key": key }));
-    let steps: Vec<_> = gets.chain(keys.iter().map(|key| json!({ "op": "set", "key": key, "value": value }))).collect();
-    let id = once::session_number(client).map(|number| format!("pair{pair} {number}"));
-    let header = id.as_deref().map(|id| (once::header_of(id), id));
-    let answer = client.send(node, "POST", "/txn", header, json!({ "then": steps }).to_string().as_bytes()).await;
-    let (world, outcome) = (&client.cluster, Observed::of_http(answer.as_ref()).0.outcome());
-    for key in &keys {
-        world.record().observer.requests().note_write(Write::new(
-            key.as_bytes(),
-            value.as_bytes(),
-            outcome,
-            world.now(),
-        ));
-    }
-    let body = answer.and_then(Result::ok).and_then(|answer| serde_json::from_slice::<Value>(&answer.body).ok());
-    if let Some(body) = body.filter(|body| reads && body["results"][0]["value"] != body["results"][1]["value"]) {
-        let why = format!("{keys:?} are only written together, and a transaction reads {body}");
-        world.record().violation(Invariant::Transactions, world.now(), why);
-    }
+    let [first, second] = PREFIXES.map(|prefix| format!("{prefix}{pair}"));
+    let (write, session) = (Some(Some(client.new_value(0))), &format!("pair{pair}"));
+    Together { keys: &[&first, &second], reads, write, session }.send(client, node).await;
 }

@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use matrixkv::{
-    client::{Client, Failure, Transaction},
-    env::{Platform, within},
+    client::{Failure, Transaction},
+    env::Platform,
 };
 
-use super::{
-    draw::element,
-    teller::{End, Teller},
-};
+use super::{draw::element, worker::Worker};
 use crate::{
     check::ledger::{Content, Step},
+    client::abandon_after,
     cluster::Cluster,
 };
 
@@ -39,23 +37,15 @@ async fn body(keys: Transaction<'_, Platform>, steps: &[(String, Step)]) -> Resu
     Ok(found)
 }
 
-impl<G: Cluster> Teller<G> {
+impl<G: Cluster> Worker<G> {
     /// Whether the transaction was done.
     pub async fn run_closure(&mut self) -> bool {
         let steps = if self.rng.chance(0.7) { self.draw_update() } else { self.draw_reads() };
         let named: Vec<_> = steps.iter().map(|step| (self.name(step.key()), step.clone())).collect();
-        let (cluster, env) = (&self.client.cluster, &self.client.env);
-        let nodes = cluster.knobs().nodes;
-        let addresses = (0..nodes).map(|step| cluster.client_address((self.node + step) % nodes));
-        let program = Client::with_env(env.clone(), addresses).with_retries(RETRIES);
+        let program = self.client.rust_client(self.node).with_retries(RETRIES);
         let sent = self.begin("the Rust client's closure", &steps);
-        let end = match within(env, PATIENCE, program.transact(|keys| body(keys, &named))).await {
-            Some(Ok(found)) => End::Done(found),
-            Some(Err(Failure::NotNow(why) | Failure::Unauthenticated(why))) => End::Refused(why),
-            Some(Err(Failure::Unknown(why))) => End::Unknown(why),
-            Some(Err(Failure::Invalid(why) | Failure::Denied(why))) => End::Wrong(why),
-            None => End::Abandoned,
-        };
-        self.finish(sent, end)
+        let running = async { Ok(program.transact(|keys| body(keys, &named)).await?) };
+        let outcome = abandon_after(&self.client.env, Some(PATIENCE), running).await;
+        self.finish(sent, &outcome)
     }
 }

@@ -1,21 +1,15 @@
 //! Transactions over the Redis protocol: commands on several keys, `MULTI` with and without `WATCH`, and scripts.
 
-use std::time::Duration;
-
-use matrixkv::{
-    client::http::RequestError,
-    env::{ByteStream, within},
-};
-
 use super::{
     draw::{Replacement, element, reads},
-    teller::{End, Teller},
+    worker::{Sent, Worker},
 };
 use crate::{
     check::ledger::{Content, Step},
     client::{
-        redis::connect,
-        resp::{self, Reply},
+        Error, Outcome, abandon_after,
+        redis::{Connection, classify},
+        resp::{Reply, encode},
     },
     cluster::Cluster,
     knobs::pick,
@@ -47,11 +41,6 @@ const RENAMES: [(&str, &str); 8] = [
     ("DEL txn- txn0", "1"),
 ];
 
-/// How long a client waits for its replies.
-const PATIENCE: Duration = Duration::from_secs(6);
-
-type Connection = resp::Connection<Box<dyn ByteStream>>;
-
 /// The words of a command.
 type Command = Vec<String>;
 
@@ -68,25 +57,56 @@ fn content(reply: &Reply) -> Option<Content> {
     Some(text.as_ref().map(|text| String::from_utf8_lossy(text).into()))
 }
 
-/// The end of a command whose reply is a list with a value for each of `count` reads.
-fn values(reply: &Reply, count: usize) -> End {
-    let Reply::List(Some(values)) = reply else { return End::Wrong(reply.to_string()) };
+/// The results of a command whose reply is a list with a value for each of `count` reads.
+fn values(reply: Reply, count: usize) -> Outcome<Vec<Content>> {
+    let Reply::List(Some(values)) = &reply else { return Err(Error::invalid(reply)) };
     let found = values.iter().map(content).collect::<Option<Vec<_>>>().filter(|found| found.len() == count);
-    found.map_or_else(|| End::Wrong(reply.to_string()), End::Done)
+    found.ok_or_else(|| Error::invalid(reply))
 }
 
-/// The end of commands with these replies, of which there is one for each step.
-fn results(steps: &[Step], replies: &[Reply]) -> End {
+/// The results of the reads among `steps`, each of which has one reply.
+fn results(steps: &[Step], replies: &[Reply]) -> Outcome<Vec<Content>> {
     let is_written = |reply: &Reply| matches!(reply, Reply::Status(_) | Reply::Number(_));
     let (read, written): (Vec<_>, Vec<_>) = steps.iter().zip(replies).partition(|(step, _)| step.is_read());
-    let is_sound = steps.len() == replies.len() && written.iter().all(|(_, reply)| is_written(reply));
-    let found = read.iter().map(|(_, reply)| content(reply)).collect::<Option<Vec<_>>>().filter(|_| is_sound);
-    found.map_or_else(|| End::Wrong(format!("{replies:?} to {steps:?}")), End::Done)
+    let is_valid = steps.len() == replies.len() && written.iter().all(|(_, reply)| is_written(reply));
+    let found = read.iter().map(|(_, reply)| content(reply)).collect::<Option<Vec<_>>>().filter(|_| is_valid);
+    found.ok_or_else(|| Error::Invalid(format!("{replies:?} for {steps:?}")))
 }
 
-impl<G: Cluster> Teller<G> {
-    /// Sends steps without conditions. Whether they were done.
-    pub async fn speak_redis(&mut self, steps: Vec<Step>) -> bool {
+/// Sends commands together, and returns the reply to the last one if none has failed.
+async fn exchange(connection: &mut Connection, commands: &[Command]) -> Outcome<Reply> {
+    let encoded: Vec<_> = commands.iter().flat_map(|command| encode(command)).collect();
+    connection.write(&encoded).await;
+    let mut replies = Vec::new();
+    for _ in commands {
+        replies.push(connection.read().await?);
+    }
+    let failed = replies.iter().position(|reply| matches!(reply, Reply::Error(_)));
+    let Some(index) = failed else { return Ok(replies.pop().expect("there is a command")) };
+    Err(match classify(replies.swap_remove(index)) {
+        // After a refused `MULTI` the commands run one by one.
+        Err(Error::Refused(why)) if commands[index][0] == "MULTI" => Error::Unknown(why),
+        Err(error) => error,
+        Ok(reply) => Error::Invalid(format!("{reply} for {}", commands[index][0])),
+    })
+}
+
+/// Sends `watch` and then `read`. Like many programs it goes on to `EXEC` after a refused `WATCH`, and that must run
+/// nothing.
+async fn watch_carelessly(connection: &mut Connection, [watch, read]: [Command; 2]) -> Outcome<Reply> {
+    match exchange(connection, &[watch]).await {
+        Ok(_) => exchange(connection, &[read]).await,
+        Err(Error::Refused(why)) => match exchange(connection, &between_multi_and_exec([read])).await {
+            Ok(Reply::List(Some(_))) => Err(Error::Invalid(format!("results of EXEC, although WATCH got {why}"))),
+            _ => Err(Error::Refused(why)),
+        },
+        Err(error) => Err(error),
+    }
+}
+
+impl<G: Cluster> Worker<G> {
+    /// Sends steps without conditions. Returns whether they were done.
+    pub async fn use_redis(&mut self, steps: Vec<Step>) -> bool {
         let Some(connection) = self.open().await else { return false };
         let commands: Vec<_> = steps.iter().map(|step| self.step_command(step)).collect();
         let is_of_twins = matches!(steps[0], Step::Set(..) | Step::Delete(_));
@@ -111,25 +131,23 @@ impl<G: Cluster> Teller<G> {
             |name: &str| [name.to_owned()].into_iter().chain(keys.iter().map(|key| self.name(*key))).collect();
         let (sent, commands) = (self.begin("WATCH and MGET", &reads(&keys)), [on_keys("WATCH"), on_keys("MGET")]);
         let reply = if self.rng.chance(0.5) {
-            self.exchange(&mut connection, &commands, None).await
+            exchange(&mut connection, &commands).await
         } else {
-            self.watch_carelessly(&mut connection, commands).await
+            watch_carelessly(&mut connection, commands).await
         };
-        let end = reply.map_or_else(|end| end, |reply| values(&reply, keys.len()));
-        self.finish(sent, end.clone());
-        let End::Done(found) = end else { return false };
+        let outcome = reply.and_then(|reply| values(reply, keys.len()));
+        self.finish(sent, &outcome);
+        let Ok(found) = outcome else { return false };
         let replacement = self.draw_replacement(&keys.into_iter().zip(found).collect::<Vec<_>>());
-        let (commands, patience) = (between_multi_and_exec(self.replacing(&replacement)), self.draw_patience(0.08));
-        let sent = self.begin("EXEC after WATCH", &replacement.steps);
+        let commands = between_multi_and_exec(self.replacing(&replacement));
         let is_written = |reply: &Reply| matches!(reply, Reply::Status(_)) || *reply == Reply::Number("1".into());
-        let end = match self.exchange(&mut connection, &commands, patience).await {
-            Ok(Reply::List(None)) => End::Unmet,
-            Ok(Reply::List(Some(replies))) if replies.iter().all(is_written) => End::Done(replacement.found()),
-            Ok(reply) => End::Wrong(format!("{reply} to {commands:?}")),
-            Err(end) => end,
-        };
-        self.keep(connection, &end);
-        self.finish(sent, end)
+        let sent = self.begin("EXEC after WATCH", &replacement.steps);
+        self.complete(connection, sent, &commands, |reply| match reply {
+            Reply::List(None) => Err(Error::Unmet),
+            Reply::List(Some(replies)) if replies.iter().all(is_written) => Ok(replacement.found()),
+            reply => Err(Error::Invalid(format!("{reply} for {commands:?}"))),
+        })
+        .await
     }
 
     /// Sends [`RENAMES`] up to the first that is not done. The ledger has these commands only within `MULTI`, where the
@@ -137,13 +155,11 @@ impl<G: Cluster> Teller<G> {
     pub async fn rename(&mut self) {
         let Some(mut connection) = self.open().await else { return };
         for (text, wanted) in RENAMES {
-            let (asked, command) = (self.now(), text.split(' ').map(String::from).collect());
-            let end = match self.exchange(&mut connection, &[command], None).await {
-                Ok(reply) if reply.to_string() == wanted => End::Done(Vec::new()),
-                Ok(reply) => End::Wrong(format!("{reply}, not {wanted}")),
-                Err(end) => end,
-            };
-            if !self.judge_end(text, self.node, asked, end) {
+            let (sent, command) = (self.client.now(), text.split(' ').map(String::from).collect());
+            let outcome = exchange(&mut connection, &[command]).await.and_then(|reply| {
+                if reply.to_string() == wanted { Ok(()) } else { Err(Error::Invalid(format!("{reply}, not {wanted}"))) }
+            });
+            if !self.conclude(text, sent, &outcome) {
                 return;
             }
         }
@@ -188,49 +204,44 @@ impl<G: Cluster> Teller<G> {
     /// Sends one command that does all steps.
     async fn send_alone(
         &mut self,
-        mut connection: Connection,
+        connection: Connection,
         how: &'static str,
         steps: &[Step],
         command: &Command,
     ) -> bool {
-        let (patience, sent) = (self.draw_patience(0.05), self.begin(how, steps));
-        let end = match (self.exchange(&mut connection, std::slice::from_ref(command), patience).await, how) {
-            (Err(end), _) => end,
-            (Ok(Reply::Status(_)), "MSET") | (Ok(Reply::Number(_)), "DEL") => End::Done(Vec::new()),
-            (Ok(reply), "MGET" | "a script") => values(&reply, steps.iter().filter(|step| step.is_read()).count()),
-            (Ok(reply), _) => results(steps, &[reply]),
-        };
-        self.keep(connection, &end);
-        self.finish(sent, end)
+        let sent = self.begin(how, steps);
+        self.complete(connection, sent, std::slice::from_ref(command), |reply| match (reply, how) {
+            (Reply::Status(_), "MSET") | (Reply::Number(_), "DEL") => Ok(Vec::new()),
+            (reply, "MGET" | "a script") => values(reply, steps.iter().filter(|step| step.is_read()).count()),
+            (reply, _) => results(steps, &[reply]),
+        })
+        .await
     }
 
-    /// Sends the commands between `MULTI` and `EXEC`. Now and then the client vanishes before the `EXEC`.
+    /// Sends the commands between `MULTI` and `EXEC`. Sometimes the client hangs up before the `EXEC`.
     async fn queue(&mut self, mut connection: Connection, steps: &[Step], commands: Vec<Command>) -> bool {
-        let (commands, patience) = (between_multi_and_exec(commands), self.draw_patience(0.08));
+        let commands = between_multi_and_exec(commands);
         if self.rng.chance(0.04) {
             let sent = self.begin("MULTI without EXEC", steps);
-            let queued = self.exchange(&mut connection, &commands[..commands.len() - 1], patience).await;
-            // After a refused `MULTI` the commands run one by one.
-            return self.finish(sent, queued.map_or_else(|end| end, |_| End::Unmet));
+            let queued = exchange(&mut connection, &commands[..commands.len() - 1]).await;
+            return self.finish(sent, &queued.and(Err(Error::Unmet)));
         }
         let sent = self.begin("EXEC", steps);
-        let end = match self.exchange(&mut connection, &commands, patience).await {
-            Ok(Reply::List(Some(replies))) => results(steps, &replies),
-            Ok(reply) => End::Wrong(reply.to_string()),
-            Err(end) => end,
-        };
-        self.keep(connection, &end);
-        self.finish(sent, end)
+        self.complete(connection, sent, &commands, |reply| match reply {
+            Reply::List(Some(replies)) => results(steps, &replies),
+            reply => Err(Error::invalid(reply)),
+        })
+        .await
     }
 
     /// Has [`SCRIPT`] do the steps, by its text or by its hash.
     async fn evaluate(&mut self, mut connection: Connection, steps: &[Step], commands: &[Command]) -> bool {
         let (mut name, mut script) = ("EVAL".to_owned(), SCRIPT.to_owned());
         if self.rng.chance(0.4) {
-            let asked = self.now();
-            match self.exchange(&mut connection, &[command(["SCRIPT", "LOAD", SCRIPT])], None).await {
+            let sent = self.client.now();
+            match exchange(&mut connection, &[command(["SCRIPT", "LOAD", SCRIPT])]).await {
                 Ok(hash) => (name, script) = ("EVALSHA".into(), content(&hash).flatten().unwrap_or_default()),
-                Err(end) => return self.judge_end("SCRIPT LOAD", self.node, asked, end),
+                failed => return self.conclude("SCRIPT LOAD", sent, &failed),
             }
         }
         if steps.iter().all(Step::is_read) && self.rng.chance(0.7) {
@@ -244,78 +255,31 @@ impl<G: Cluster> Teller<G> {
         self.send_alone(connection, "a script", steps, &words).await
     }
 
-    /// A connection to a node that serves this client. Otherwise it would refuse `MULTI`, and run the commands one by
-    /// one if it learned of the user in between.
     async fn open(&mut self) -> Option<Connection> {
-        if let Some(kept) = self.client.take_redis(self.node) {
-            return Some(kept);
+        let sent = self.client.now();
+        let outcome = self.client.redis_for_transactions(self.node).await;
+        if outcome.is_err() {
+            self.conclude("a connection", sent, &outcome);
         }
-        let (asked, connecting) = (self.now(), connect(&self.client, self.node));
-        let opening = async {
-            let mut connection = connecting.await?;
-            Ok::<_, RequestError>((connection.ask(&[b"TIME"]).await?, connection))
-        };
-        let why = match self.client.in_time(opening).await {
-            Some(Ok((Reply::List(_), connection))) => return Some(connection),
-            Some(Ok((reply, _))) => reply.to_string(),
-            Some(Err(error)) => error.to_string(),
-            None => "no answer in time".into(),
-        };
-        self.judge_end("a connection", self.node, asked, End::Refused(why));
-        None
+        outcome.ok()
     }
 
-    /// Keeps a connection that has no reply outstanding and watches no key.
-    fn keep(&mut self, connection: Connection, end: &End) {
-        if matches!(end, End::Done(_) | End::Unmet) {
+    /// Sends the last commands of a request, and records what `read` makes of the last reply. Sometimes the client hangs
+    /// up early.
+    async fn complete(
+        &mut self,
+        mut connection: Connection,
+        sent: Sent,
+        commands: &[Command],
+        read: impl FnOnce(Reply) -> Outcome<Vec<Content>>,
+    ) -> bool {
+        let patience = self.draw_patience(0.07);
+        let outcome =
+            abandon_after(&self.client.env, patience, exchange(&mut connection, commands)).await.and_then(read);
+        // Only then does the connection have no reply outstanding, and watch no key.
+        if matches!(outcome, Ok(_) | Err(Error::Unmet)) {
             self.client.keep_redis(self.node, connection);
         }
-    }
-
-    /// Sends `watch` and then `read`. Like many programs it goes on to `EXEC` after a refused `WATCH`, and that must run
-    /// nothing.
-    async fn watch_carelessly(&self, connection: &mut Connection, [watch, read]: [Command; 2]) -> Result<Reply, End> {
-        match self.exchange(connection, &[watch], None).await {
-            Ok(_) => self.exchange(connection, &[read], None).await,
-            Err(End::Refused(why)) => {
-                match self.exchange(connection, &between_multi_and_exec(vec![read]), None).await {
-                    Ok(Reply::List(Some(_))) => Err(End::Wrong(format!("EXEC runs although WATCH got {why}"))),
-                    _ => Err(End::Refused(why)),
-                }
-            }
-            Err(end) => Err(end),
-        }
-    }
-
-    /// Sends commands together, and gives the reply to the last one if none has failed. With a `patience` the client
-    /// hangs up after that time.
-    async fn exchange(
-        &self,
-        connection: &mut Connection,
-        commands: &[Command],
-        patience: Option<Duration>,
-    ) -> Result<Reply, End> {
-        let requests: Vec<_> = commands.iter().flat_map(|command| resp::encode(command)).collect();
-        let talk = async {
-            connection.send(&requests).await?;
-            let mut replies = Vec::new();
-            while replies.len() < commands.len() {
-                replies.push(connection.receive().await?);
-            }
-            Ok::<_, RequestError>(replies)
-        };
-        let replies = within(&self.client.env, patience.unwrap_or(PATIENCE), talk).await;
-        let late = || if patience.is_some() { End::Abandoned } else { End::Unknown("no answer in time".into()) };
-        let mut replies = replies.ok_or_else(late)?.map_err(|error| End::Unknown(error.to_string()))?;
-        let failed = replies.iter().position(|reply| matches!(reply, Reply::Error(_)));
-        let Some((place, why)) = failed.map(|place| (place, replies[place].to_string())) else {
-            return Ok(replies.pop().expect("there is a command"));
-        };
-        Err(match why.split(' ').next() {
-            Some("LOADING" | "NOTDONE" | "NOAUTH") if commands[place][0] == "MULTI" => End::Unknown(why),
-            Some("LOADING" | "NOTDONE" | "NOAUTH") => End::Refused(why),
-            Some("UNKNOWN") => End::Unknown(why),
-            _ => End::Wrong(format!("{why} to {}", commands[place][0])),
-        })
+        self.finish(sent, &outcome)
     }
 }

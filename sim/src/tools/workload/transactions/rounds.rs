@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use matrixkv::types::Rng;
 
-use super::teller::Teller;
+use super::worker::Worker;
 use crate::{
     check::ledger::Key,
-    client::{BACK_OFF, Client},
+    client::{BACK_OFF, Client, http::Request},
     cluster::Cluster,
     knobs::{Mix, pick},
 };
@@ -19,37 +19,37 @@ const ROW_MAX: u64 = 3;
 /// The splits that the first client asks for in a run.
 const SPLITS_MAX: u64 = 2;
 
-/// Works as the client at `place` until `until`, with a round in each `period`. The first one splits shards until
+/// Works as the client at `index` until `until`, with a round in each `period`. The first one splits shards until
 /// `heal_at`, and renames a key once after that.
 pub(super) async fn work<G: Cluster>(
     client: Client<G>,
-    place: usize,
+    index: usize,
     rng: Rng,
     [period, heal_at, until]: [Duration; 3],
 ) {
     let cluster = client.cluster.clone();
     let latency = cluster.knobs().latency_max();
-    let mut teller = Teller::new(client, place, rng);
-    let splits = if place == 0 { teller.rng.between(0, SPLITS_MAX) } else { 0 };
-    let mut splits: Vec<_> = (0..splits).map(|_| teller.rng.duration(Duration::ZERO, heal_at)).collect();
-    let mut renames = place == 0;
+    let mut worker = Worker::new(client, index, rng);
+    let splits = if index == 0 { worker.rng.between(0, SPLITS_MAX) } else { 0 };
+    let mut splits: Vec<_> = (0..splits).map(|_| worker.rng.duration(Duration::ZERO, heal_at)).collect();
+    let mut renames = index == 0;
     loop {
         let into_round = Duration::from_nanos((cluster.now().as_nanos() % period.as_nanos()) as u64);
-        cluster.think(period - into_round + teller.rng.duration(Duration::ZERO, latency * 4)).await;
+        cluster.think(period - into_round + worker.rng.duration(Duration::ZERO, latency * 4)).await;
         if cluster.now() >= until {
             return;
         }
         if splits.extract_if(.., |at| (*at..heal_at).contains(&cluster.now())).next().is_some() {
-            teller.split().await;
+            worker.split().await;
         }
         if cluster.now() >= heal_at && std::mem::take(&mut renames) {
-            teller.rename().await;
+            worker.rename().await;
         }
-        for _ in 0..teller.rng.between(1, ROW_MAX) {
+        for _ in 0..worker.rng.between(1, ROW_MAX) {
             let is_divided = cluster.knobs().mix == Mix::Divided;
-            teller.node = if is_divided { place } else { teller.rng.nonzero_id() as usize } % cluster.knobs().nodes;
-            if !teller.ask_any(is_divided.then_some(place % 2 == 1)).await {
-                cluster.sleep(teller.rng.duration(BACK_OFF.0, BACK_OFF.1)).await;
+            worker.node = if is_divided { index } else { worker.rng.nonzero_id() as usize } % cluster.knobs().nodes;
+            if !worker.send_any(is_divided.then_some(index % 2 == 1)).await {
+                cluster.sleep(worker.rng.duration(BACK_OFF.0, BACK_OFF.1)).await;
                 break;
             }
         }
@@ -59,10 +59,10 @@ pub(super) async fn work<G: Cluster>(
 /// Reads all keys through each node that runs, trying again until `until`.
 pub(super) async fn read_all<G: Cluster>(client: &Client<G>, until: Duration) -> Result<(), String> {
     let cluster = client.cluster.clone();
-    let mut teller = Teller::new(client.twin(0), 0, Rng::new(cluster.knobs().seed));
+    let mut worker = Worker::new(client.twin(0), 0, Rng::new(cluster.knobs().seed));
     for node in cluster.nodes_up() {
-        teller.node = node;
-        while teller.look(&Key::all()).await.is_none() {
+        worker.node = node;
+        while worker.look(&Key::all()).await.is_none() {
             if cluster.now() >= until {
                 return Err(format!("node{node} does not read the keys of the transactions"));
             }
@@ -73,9 +73,9 @@ pub(super) async fn read_all<G: Cluster>(client: &Client<G>, until: Duration) ->
     Ok(())
 }
 
-impl<G: Cluster> Teller<G> {
+impl<G: Cluster> Worker<G> {
     /// Whether the request was done. `only_reads` is `None` for a client that reads and writes.
-    async fn ask_any(&mut self, only_reads: Option<bool>) -> bool {
+    async fn send_any(&mut self, only_reads: Option<bool>) -> bool {
         let speaks_redis = self.rng.chance(0.5);
         let kinds = match only_reads {
             None => (0, 31),
@@ -84,7 +84,7 @@ impl<G: Cluster> Teller<G> {
         };
         let steps = match self.rng.between(kinds.0, kinds.1) {
             0 | 2 | 3 => return Box::pin(self.scan_plainly()).await,
-            1 => return Box::pin(self.scan_one_moment()).await,
+            1 => return Box::pin(self.scan_snapshot()).await,
             4..8 => self.draw_reads(),
             8..11 => vec![self.draw_plain()],
             11 => return Box::pin(self.run_closure()).await,
@@ -93,14 +93,14 @@ impl<G: Cluster> Teller<G> {
             16..19 => self.draw_twin_write(),
             _ => self.draw_update(),
         };
-        if speaks_redis { Box::pin(self.speak_redis(steps)).await } else { Box::pin(self.speak_http(steps)).await }
+        if speaks_redis { Box::pin(self.use_redis(steps)).await } else { Box::pin(self.use_http(steps)).await }
     }
 
-    /// Asks for a split at a key, or just behind it, where the primary locks of its transactions are.
+    /// Requests a split at a key, or just behind it, where the primary locks of its transactions are.
     async fn split(&mut self) {
         let key = pick(&mut self.rng, &Key::all()).to_string() + pick(&mut self.rng, &["", "", "\0"]);
-        let body = serde_json::json!({ "key": key }).to_string();
-        self.client.cluster.record().observer.intend(|intents| intents.boundaries.begin(&key, true, self.now()));
-        self.client.send(self.node, "POST", "/split", None, body.as_bytes()).await;
+        let body = serde_json::json!({ "key": key });
+        self.client.cluster.record().observer.intend(|intents| intents.boundaries.begin(&key, true, self.client.now()));
+        let _ = self.client.send(self.node, &Request::post("/split", body)).await;
     }
 }

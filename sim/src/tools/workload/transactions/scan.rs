@@ -1,156 +1,116 @@
-//! Scans of the keys of the transactions. Each response of a plain one shows one moment, and with `consistent=false`
-//! each key has a moment of its own. One in a cut reads them all at one moment, which comes before its first answer
-//! however slowly the pages are fetched.
+//! Scans of the keys of the transactions. Each response of a plain scan shows one moment, and with `consistent=false`
+//! each key has a moment of its own. A scan in a consistent snapshot reads all keys at one moment before its first
+//! response, however slowly the pages are fetched.
 
 use std::time::Duration;
 
-use matrixkv::types::Order;
-use serde_json::Value;
+use matrixkv::types::{KeyRange, Order};
 
-use super::teller::{End, Teller};
+use super::worker::Worker;
 use crate::{
     check::ledger::{Content, Key, PREFIX},
-    cluster::{Cluster, call::encoded},
+    client::{
+        Error, Outcome,
+        http::Request,
+        scan::{CONSISTENT, Page, Scan},
+    },
+    cluster::Cluster,
 };
 
-/// The first key behind those of the transactions.
-const END: &str = "txn0";
-
-/// A part of the name of each primary lock.
-const PRIMARY_LOCK_MARK: &str = "!txn.";
-
-/// The reasons for which a calm cluster may refuse a cut: a store limits its pauses and its views, and lets an
+/// The reasons for which a calm cluster may refuse a snapshot: a store limits its pauses and its views, and lets an
 /// administrator go first.
 const OTHER_CUTS: [&str; 3] = ["keeps its next pause", "has just paused for another cut", "cuts already"];
 
-/// A page of a scan.
-struct Page {
-    /// Each key between its position and `next`.
-    found: Vec<(Key, Content)>,
-    next: Option<String>,
-    cut: Option<String>,
-}
+/// Each key that a scan has covered, with its value.
+type Found = Vec<(Key, Content)>;
 
-impl<G: Cluster> Teller<G> {
-    /// Whether all pages were read.
+impl<G: Cluster> Worker<G> {
+    /// Returns whether all pages were read.
     pub async fn scan_plainly(&mut self) -> bool {
-        let began = self.now();
-        let (order, mut start) = self.begin_scan();
-        let mut end = End::Done(Vec::new());
-        let more = if self.rng.chance(0.1) { "&consistent=false" } else { "" };
-        let is_atomic = more.is_empty() && !self.client.cluster.may_tear_scans();
-        while let Some(from) = start.take() {
-            let asked = self.now();
-            match self.page(&from, order, more).await {
-                Ok(page) => {
-                    let record = self.client.cluster.record();
-                    let how = format!("a scan through node{}", self.node);
-                    let keys_at_once = if is_atomic { Key::all().len() } else { 1 };
-                    for found in page.found.chunks(keys_at_once) {
-                        record.ledger.read(self.client.number, how.clone(), [asked, self.now()], found.to_vec());
-                    }
-                    record.count("plain scans judged as one moment", is_atomic.into());
-                    start = page.next;
-                }
-                Err(failure) => end = failure,
+        let (began, options) = (self.client.now(), if self.rng.chance(0.1) { "&consistent=false" } else { "" });
+        let outcome = self.read_pages(options).await;
+        self.conclude("a scan", began, &outcome)
+    }
+
+    async fn read_pages(&mut self, options: &str) -> Outcome<()> {
+        let is_atomic = options.is_empty() && !self.client.cluster.may_tear_scans();
+        let mut next = Some(self.new_scan(options));
+        while let Some(scan) = next {
+            let sent = self.client.now();
+            let (page, found) = self.page(scan).await?;
+            for found in found.chunks(if is_atomic { Key::all().len() } else { 1 }) {
+                self.record_read("a scan", [sent, self.client.now()], found.to_vec());
+            }
+            self.client.cluster.record().count("plain scans judged as one moment", is_atomic.into());
+            next = page.next;
+        }
+        Ok(())
+    }
+
+    /// Scans in a snapshot, which the first page or a separate request creates. Each page comes from another node.
+    pub async fn scan_snapshot(&mut self) -> bool {
+        let (sent, mut found, mut created_by) = (self.client.now(), Vec::new(), None);
+        let mut outcome = self.read_snapshot(&mut found, &mut created_by).await;
+        if let Some(created_by) = created_by {
+            self.record_read("a consistent scan", [sent, created_by], found);
+        }
+        if let Err(Error::Refused(why)) = &outcome {
+            let model = self.client.cluster.record().observer.model();
+            // A snapshot needs all its shards to have a leader at once.
+            let is_moving = why.contains("a shard has no leader")
+                && model.is_calm_since(sent)
+                && !model.timing(self.client.clocks.clone()).is_steady_since(sent);
+            if is_moving || OTHER_CUTS.iter().any(|words| why.contains(words)) {
+                outcome = Err(Error::Unmet);
             }
         }
-        self.judge_end("a scan", self.node, began, end)
+        self.conclude("a consistent scan", sent, &outcome)
     }
 
-    /// Scans in a cut, which the first page makes or a request of its own. Each page comes from another node.
-    pub async fn scan_one_moment(&mut self) -> bool {
-        let (asked, how) = (self.now(), format!("a scan of one moment through node{}", self.node));
-        let (mut found, mut moment_by) = (Vec::new(), None);
-        let end = self.read_cut(&mut found, &mut moment_by).await.err().unwrap_or(End::Done(Vec::new()));
-        if let Some(moment_by) = moment_by {
-            self.client.cluster.record().ledger.read(self.client.number, how, [asked, moment_by], found);
-        }
-        let is_crowded = matches!(&end, End::Refused(why) if OTHER_CUTS.iter().any(|words| why.contains(words)));
-        // A cut needs all its shards to have a leader at once.
-        let is_moving = matches!(&end, End::Refused(why) if why.contains("a shard has no leader"))
-            && !self.client.timing().is_steady_since(asked)
-            && self.client.cluster.record().observer.model().is_calm_since(asked);
-        let may_refuse = is_crowded || is_moving;
-        self.judge_end("a scan of one moment", self.node, asked, if may_refuse { End::Unmet } else { end })
-    }
-
-    async fn read_cut(&mut self, found: &mut Vec<(Key, Content)>, moment_by: &mut Option<Duration>) -> Result<(), End> {
+    async fn read_snapshot(&mut self, found: &mut Found, created_by: &mut Option<Duration>) -> Outcome<()> {
         let mut cut = None;
-        let (order, mut start) = self.begin_scan();
         if self.rng.chance(0.4) {
-            cut = self.json("POST", "/cuts").await?["cut"].as_str().map(String::from);
-            *moment_by = Some(self.now());
+            let response = self.client.send(self.node, &Request::new("POST", "/cuts", "")).await?;
+            cut = Some(response.json()["cut"].as_str().ok_or_else(|| Error::invalid(&response))?.to_owned());
+            *created_by = Some(self.client.now());
         }
-        while let Some(from) = start.take() {
-            if moment_by.is_some() && cut.is_none() {
-                return Err(End::Wrong("it has more pages, and names no cut".into()));
+        let mut scan = self.new_scan(&cut.as_ref().map_or(CONSISTENT.into(), |cut| format!("&cut={cut}")));
+        loop {
+            let (page, covered) = self.page(scan).await?;
+            created_by.get_or_insert(self.client.now());
+            found.extend(covered);
+            cut = cut.or(page.cut);
+            let Some(next) = page.next else { break };
+            if cut.is_none() {
+                return Err(Error::invalid("a page that has a successor, and names no snapshot"));
             }
-            let page = self
-                .page(&from, order, &cut.as_ref().map_or("&consistent=true".into(), |cut| format!("&cut={cut}")))
-                .await?;
-            moment_by.get_or_insert(self.now());
-            found.extend(page.found);
-            (cut, start) = (cut.or(page.cut), page.next);
-            if start.is_some() {
-                self.client.cluster.record().count("later pages of cuts", 1);
-                self.client
-                    .cluster
-                    .sleep(self.rng.duration(Duration::ZERO, self.client.cluster.knobs().tick * 2))
-                    .await;
-                self.node = self.rng.below(self.client.cluster.knobs().nodes as u64) as usize;
-            }
+            let cluster = &self.client.cluster;
+            cluster.record().count("later pages of cuts", 1);
+            cluster.sleep(self.rng.duration(Duration::ZERO, cluster.knobs().tick * 2)).await;
+            (scan, self.node) = (next, self.client.draw_node(&mut self.rng));
         }
-        match cut.filter(|_| self.rng.chance(0.8)) {
-            Some(cut) => self.json("DELETE", &format!("/cuts?cut={cut}")).await.map(drop),
-            None => Ok(()),
-        }
+        let Some(cut) = cut.filter(|_| self.rng.chance(0.8)) else { return Ok(()) };
+        let response = self.client.send(self.node, &Request::new("DELETE", format!("/cuts?cut={cut}"), "")).await?;
+        // The snapshot may have expired.
+        if response.status < 500 { response.success().map(drop) } else { Err(Error::invalid(response)) }
     }
 
-    /// The order of a new scan, and its first position.
-    fn begin_scan(&self) -> (Order, Option<String>) {
-        if self.node % 2 == 1 {
-            (Order::Descending, Some(END.to_owned()))
-        } else {
-            (Order::Ascending, Some(PREFIX.to_owned()))
-        }
+    fn new_scan(&self, options: &str) -> Scan {
+        Scan::new(KeyRange::of_prefix(PREFIX.as_bytes()), Order::reversed_if(self.node % 2 == 1), 0).with(options)
     }
 
-    async fn page(&mut self, position: &str, order: Order, more: &str) -> Result<Page, End> {
-        let (start, end, reverse) = match order {
-            Order::Ascending => (position, END, ""),
-            Order::Descending => (PREFIX, position, "&reverse=true"),
-        };
-        let limit = self.rng.between(2, 12);
-        let body = self
-            .json("GET", &format!("/scan?start={}&end={}&limit={limit}{reverse}{more}", encoded(start), encoded(end)))
-            .await?;
-        let text = |value: &Value| value.as_str().map(String::from);
-        let next = text(&body["next"]);
-        let rows = body["rows"].as_array().map_or(&[][..], Vec::as_slice);
-        let is_covered = |name: &str| match order {
-            Order::Ascending => start <= name && name < next.as_deref().unwrap_or(end),
-            Order::Descending => next.as_deref().unwrap_or(start) <= name && name < end,
-        };
-        let covered = Key::all().into_iter().filter(|key| is_covered(&self.name(*key)));
-        let content = |key| rows.iter().find(|row| row["key"] == self.name(key)).and_then(|row| text(&row["value"]));
-        let found: Vec<_> = covered.map(|key| (key, content(key))).collect();
-        let has_strangers = found.iter().filter(|(_, content)| content.is_some()).count() != rows.len();
-        let is_bad_next = |next: &str| next <= start || next >= end || next.contains(PRIMARY_LOCK_MARK);
-        if has_strangers || rows.len() as u64 > limit || next.as_deref().is_some_and(is_bad_next) {
-            return Err(End::Wrong(format!("{:.600} from {position:.40} with the limit {limit}", body.to_string())));
+    /// Reads a page with a random limit. It must have no other keys than those of the ledger.
+    async fn page(&mut self, scan: Scan) -> Outcome<(Page, Found)> {
+        let scan = Scan { limit: self.rng.between(2, 12) as usize, ..scan };
+        let page = self.client.page(self.node, &scan).await?;
+        let covered = Key::all().into_iter().filter(|key| page.covered.contains(self.name(*key).as_bytes()));
+        let found: Found = covered.map(|key| (key, page.text(&self.name(key)))).collect();
+        if found.iter().filter(|(_, content)| content.is_some()).count() != page.rows.len() {
+            return Err(Error::Invalid(format!(
+                "keys that no client has written: {:.600}",
+                format!("{:?}", page.rows)
+            )));
         }
-        Ok(Page { found, next, cut: text(&body["cut"]) })
-    }
-
-    /// The body of an answer with status 200. A cut may be over at any time.
-    async fn json(&mut self, method: &str, path: &str) -> Result<Value, End> {
-        let answer = self.ask(self.node, method, path, None, "").await?;
-        let words = || format!("{} {:.300}", answer.status, String::from_utf8_lossy(&answer.body));
-        match answer.status {
-            200 => serde_json::from_slice(&answer.body).map_err(|_| End::Wrong(words())),
-            400..500 if path.contains("cut=") => Err(End::Refused(words())),
-            _ => Err(End::Wrong(words())),
-        }
+        Ok((page, found))
     }
 }

@@ -1,24 +1,28 @@
 //! A *stripe* is a few keys in three shards that transactions only set to one value together, or delete together. So
-//! each consistent read must find them equal. Its clients ask in common rounds, so reads and consistent snapshots
+//! each consistent read must find them equal. Its clients work in common rounds, so reads and consistent snapshots
 //! meet transactions whose secondary keys are not written yet.
 
-use std::time::Duration;
+use std::{fmt::Debug, time::Duration};
 
-use futures_util::future::join5;
-use matrixkv::{env::within, types::Rng};
-use serde_json::{Value, json};
+use matrixkv::types::{Order, Rng};
+use serde_json::json;
 
 use crate::{
-    check::{Invariant, reads::Write},
-    client::{Client, Observed, once, redis},
-    cluster::call::{elements, encoded},
+    check::Invariant,
+    client::{
+        Client, Outcome,
+        http::Request,
+        redis::list_keys,
+        scan::{CONSISTENT, Scan},
+    },
+    cluster::call::elements,
     fault::split,
-    knobs::{READERS, pick, seeded_rng},
+    knobs::{pick, seeded_rng},
     plan::Plan,
     world::World,
 };
 
-/// The beginning of the keys.
+/// The prefix of the keys.
 pub const PREFIX: &str = "txs/";
 
 /// The keys. The last two share a shard, so a watcher gets them in one revision.
@@ -27,189 +31,146 @@ pub const KEYS: [&str; 4] = ["txs/0", "txs/1", "txs/2", "txs/3"];
 /// The keys at which a shard should begin.
 const BOUNDARIES: [&str; 2] = [KEYS[1], KEYS[2]];
 
-/// The time between two rounds. A client that still waits for an answer leaves a round out.
+/// The time between two rounds. A client that still waits for a response skips a round.
 const ROUND: Duration = Duration::from_millis(125);
 
 /// Values that grow make a page longer than its store has counted. The longest one gets a separate lock.
 const VALUE_BYTES: [usize; 4] = [0, 0, 40, 300];
 
-/// The clients are numbered from here, behind those of the pairs.
-const FIRST_TWIN: usize = 4;
-
-/// A client with a generator of its own.
-struct Striper {
-    client: Client<World>,
-    rng: Rng,
-    /// The name of its client session.
-    session: String,
+/// What a client does in each round.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    Write,
+    /// Splits shards until the healing, and sometimes competes with the writer.
+    Split,
+    Read,
+    ScanSnapshot,
+    List,
 }
 
-/// Asks until the end of `plan`. To be run on the watcher's machine.
-pub async fn ask_all(world: World, plan: Plan) {
-    let client = Client::new(world.clone(), world.knobs().clients + READERS);
-    let [mut writer, mut rival, mut reader, mut scanner, mut lister] = [0, 1, 2, 3, 4].map(|nth| Striper {
-        client: client.twin(FIRST_TWIN + nth),
-        rng: seeded_rng(world.knobs().seed, &format!("stripes {nth}")),
-        session: format!("stripe{nth}"),
-    });
-    let until = plan.end_at;
-    let writing = async {
-        while let Some(node) = writer.next_round(1, until).await {
-            writer.write(node).await;
+impl Role {
+    pub const ALL: [Role; 5] = [Role::Write, Role::Split, Role::Read, Role::ScanSnapshot, Role::List];
+
+    /// The longest delay into a round, in the time of a commit.
+    fn commits(self) -> u32 {
+        match self {
+            Role::Write => 1,
+            Role::Read | Role::List => 2,
+            Role::ScanSnapshot => 3,
+            Role::Split => 4,
         }
-    };
-    let changing = async {
-        while let Some(node) = rival.next_round(4, plan.heal_at).await {
-            if rival.rng.chance(0.2) { rival.write(node).await } else { rival.split().await }
-        }
-    };
-    let reading = async {
-        while let Some(node) = reader.next_round(2, until).await {
-            reader.read(node).await;
-        }
-    };
-    let scanning = async {
-        while let Some(node) = scanner.next_round(3, until).await {
-            scanner.scan(node).await;
-        }
-    };
-    let listing = async {
-        while let Some(node) = lister.next_round(2, until).await {
-            if lister.rng.chance(0.3) {
-                lister.list_keys(node).await
-            } else {
-                lister.scan_plainly(node).await
-            };
-        }
-    };
-    join5(writing, changing, reading, scanning, listing).await;
+    }
 }
 
-/// Reports a violation unless `what` has found the same for all [`KEYS`].
-pub fn demand_equal<T: PartialEq + std::fmt::Debug>(world: &World, what: &str, found: [T; KEYS.len()]) {
+/// Works in `role` until the end of `plan`. To be run on the watcher's machine.
+pub async fn work(world: World, plan: Plan, role: Role) {
+    let (knobs, name) = (world.knobs(), format!("stripe{}", role as usize));
+    let (mut client, mut rng) = (Client::of_watcher(&world).twin(role as usize), seeded_rng(knobs.seed, &name));
+    let commit = knobs.latency_max() * 2 + knobs.sync_max();
+    loop {
+        let round = ROUND * (world.now().div_duration_f64(ROUND) as u32 + 1);
+        world.sleep_until(round + rng.duration(Duration::ZERO, commit * role.commits())).await;
+        if world.now() >= if role == Role::Split { plan.heal_at } else { plan.end_at } {
+            return;
+        }
+        let node = client.draw_node(&mut rng);
+        match role {
+            Role::Split if rng.chance(0.8) => restore_boundary(&world, &mut rng).await,
+            Role::Write | Role::Split => {
+                let bytes = pick(&mut rng, &VALUE_BYTES);
+                let write = Some(rng.chance(0.7).then(|| client.new_value(bytes)));
+                Together { keys: &KEYS, reads: rng.chance(0.5), write, session: &name }.send(&mut client, node).await;
+            }
+            Role::Read => {
+                Together { keys: &KEYS, reads: true, write: None, session: &name }.send(&mut client, node).await
+            }
+            Role::List if rng.chance(0.3) => _ = list(&client, node).await,
+            Role::List | Role::ScanSnapshot => {
+                let outcome = match role {
+                    Role::List => scan_plainly(&mut client, node, &mut rng).await,
+                    _ => scan_snapshot(&mut client, node, pick(&mut rng, &[1, 3, 10, 10])).await,
+                };
+                client.demand_valid(node, &outcome, || "a scan".into());
+            }
+        }
+    }
+}
+
+/// Reports a violation unless `what` has found the same for all keys that are only written together.
+pub fn demand_equal<T: PartialEq + Debug>(world: &World, what: &str, found: impl AsRef<[T]>) {
+    let found = found.as_ref();
     if found.iter().any(|value| *value != found[0]) {
-        let why = format!("{KEYS:?} are only written together, and {what} finds {found:?}");
+        let why = format!("{what} finds {found:?} in keys that are only written together");
         world.record().violation(Invariant::Transactions, world.now(), why);
     }
 }
 
-fn gets() -> Vec<Value> {
-    KEYS.iter().map(|key| json!({ "op": "get", "key": key })).collect()
+/// A transaction that treats all its keys alike.
+pub(super) struct Together<'a> {
+    pub keys: &'a [&'a str],
+    /// Whether it reads the keys first.
+    pub reads: bool,
+    /// The value that it writes, if it writes. `None` inside deletes the keys.
+    pub write: Option<Option<String>>,
+    /// The name of the session that half of the writes use.
+    pub session: &'a str,
 }
 
-impl Striper {
-    /// Waits for the next round and up to so many `commits` more, and chooses a node. `None` from `until` on.
-    async fn next_round(&mut self, commits: u32, until: Duration) -> Option<usize> {
-        let world = &self.client.cluster;
-        let commit = world.knobs().latency_max() * 2 + world.knobs().sync_max();
-        let round = ROUND * (world.now().div_duration_f64(ROUND) as u32 + 1);
-        world.sleep_until(round + self.rng.duration(Duration::ZERO, commit * commits)).await;
-        (world.now() < until).then(|| self.rng.below(world.knobs().nodes as u64) as usize)
-    }
-
-    /// Merges keep taking the boundaries away.
-    async fn split(&mut self) {
-        let (world, key) = (&self.client.cluster, pick(&mut self.rng, &BOUNDARIES));
-        let shards = world.model().shards.unabsorbed();
-        if shards.iter().all(|shard| shard.range.start != key.as_bytes()) {
-            split(world, self.rng.below(64), key).await;
-        }
-    }
-
-    async fn write(&mut self, node: usize) {
-        let bytes = pick(&mut self.rng, &VALUE_BYTES);
-        let value = self.rng.chance(0.7).then(|| self.client.new_value(bytes));
-        let reads = self.rng.chance(0.5);
-        let mut steps = if reads { gets() } else { Vec::new() };
-        steps.extend(KEYS.map(|key| match &value {
-            Some(value) => json!({ "op": "set", "key": key, "value": value }),
-            None => json!({ "op": "delete", "key": key }),
+impl Together<'_> {
+    pub async fn send(self, client: &mut Client<World>, node: usize) {
+        let Together { keys, reads, write, session } = self;
+        let mut steps: Vec<_> = keys.iter().filter(|_| reads).map(|key| json!({ "op": "get", "key": key })).collect();
+        steps.extend(keys.iter().filter_map(|key| match write.as_ref()? {
+            Some(value) => Some(json!({ "op": "set", "key": key, "value": value })),
+            None => Some(json!({ "op": "delete", "key": key })),
         }));
-        let id = once::session_number(&self.client).map(|number| format!("{} {number}", self.session));
-        let (observed, body) = self.transact(node, steps, id.as_deref()).await;
-        let world = &self.client.cluster;
-        if let Some(value) = &value {
-            for key in KEYS {
-                let write = Write::new(key.as_bytes(), value.as_bytes(), observed.outcome(), world.now());
-                world.record().observer.requests().note_write(write);
-            }
+        let id = client.maybe_in_session(session).filter(|_| write.is_some());
+        let outcome = client.execute(node, &Request::post("/txn", json!({ "then": steps })).with_id(id.as_ref())).await;
+        if let Some(value) = write.flatten() {
+            keys.iter().for_each(|key| client.note_write(key, &value, &outcome));
         }
-        if reads {
-            self.judge_results(node, &body);
-        }
-    }
-
-    async fn read(&mut self, node: usize) {
-        let (_, body) = self.transact(node, gets(), None).await;
-        self.judge_results(node, &body);
-    }
-
-    async fn transact(&mut self, node: usize, steps: Vec<Value>, id: Option<&str>) -> (Observed, Value) {
-        let (header, body) = (id.map(|id| (once::header_of(id), id)), json!({ "then": steps }).to_string());
-        let answer = self.client.send(node, "POST", "/txn", header, body.as_bytes()).await;
-        let (observed, _) = Observed::of_http(answer.as_ref());
-        let body = answer.and_then(Result::ok).and_then(|answer| serde_json::from_slice(&answer.body).ok());
-        (observed, body.unwrap_or_default())
-    }
-
-    /// A transaction that has failed has no results.
-    fn judge_results(&self, node: usize, body: &Value) {
-        if let Some(results) = elements(&body["results"]).first_chunk() {
-            let found = results.each_ref().map(|result| &result["value"]);
-            demand_equal(&self.client.cluster, &format!("a transaction through node{node}"), found);
-            self.client.cluster.record().count("stripes read by transactions", 1);
+        let body = outcome.map(|response| response.json()).unwrap_or_default();
+        if let Some(results) = elements(&body["results"]).get(..keys.len()).filter(|_| reads) {
+            let found: Vec<_> = results.iter().map(|result| &result["value"]).collect();
+            demand_equal(&client.cluster, &format!("a transaction on {keys:?} through node{node}"), found);
+            client.cluster.record().count("stripes read by transactions", (keys == KEYS).into());
         }
     }
+}
 
-    /// Reads the stripe in a consistent snapshot, page by page.
-    async fn scan(&mut self, node: usize) -> Option<()> {
-        let limit = pick(&mut self.rng, &[1, 3, 10, 10]);
-        let (mut rows, mut start, mut cut) = (Vec::new(), Some(PREFIX.to_owned()), None);
-        while let Some(from) = start {
-            let moment = cut.as_ref().map_or("consistent=true".into(), |cut| format!("cut={cut}"));
-            let page =
-                self.ask(node, "GET", &format!("/scan?start={from}&prefix={PREFIX}&limit={limit}&{moment}")).await?;
-            rows.extend_from_slice(elements(&page["rows"]));
-            start = page["next"].as_str().map(encoded);
-            cut = cut.or(page["cut"].as_str().map(String::from));
-        }
-        let found = KEYS.map(|key| rows.iter().find(|row| row["key"] == key).map(|row| &row["value"]));
-        demand_equal(&self.client.cluster, &format!("a consistent scan through node{node}"), found);
-        self.client.cluster.record().count("stripes scanned", 1);
-        self.ask(node, "DELETE", &format!("/cuts?cut={}", cut?)).await.map(drop)
+/// Merges keep taking the boundaries away.
+async fn restore_boundary(world: &World, rng: &mut Rng) {
+    let (key, shards) = (pick(rng, &BOUNDARIES), world.model().shards.unabsorbed());
+    if shards.iter().all(|shard| shard.range.start != key.as_bytes()) {
+        split(world, rng.below(64), key).await;
     }
+}
 
-    /// Reads the stripe with one plain request.
-    async fn scan_plainly(&mut self, node: usize) -> Option<()> {
-        let [reverse, keys_only] = [(); 2].map(|()| self.rng.chance(0.4));
-        let page =
-            self.ask(node, "GET", &format!("/scan?prefix={PREFIX}&reverse={reverse}&keys-only={keys_only}")).await?;
-        // Long values may fill a small page.
-        if page["next"].is_null() {
-            let rows = elements(&page["rows"]);
-            let found = KEYS.map(|key| rows.iter().find(|row| row["key"] == key).map(|row| &row["value"]));
-            demand_equal(&self.client.cluster, &format!("a plain scan through node{node}"), found);
-            self.client.cluster.record().count("stripes scanned plainly", 1);
-        }
-        Some(())
-    }
+async fn scan_snapshot(client: &mut Client<World>, node: usize, limit: usize) -> Outcome<()> {
+    let pages = client.pages(node, Scan::of_prefix(PREFIX, Order::Ascending, limit).with(CONSISTENT)).await?;
+    let found = KEYS.map(|key| pages.iter().find_map(|page| page.text(key)));
+    demand_equal(&client.cluster, &format!("a consistent scan of {PREFIX} through node{node}"), found);
+    client.cluster.record().count("stripes scanned", 1);
+    let Some(cut) = &pages[0].cut else { return Ok(()) };
+    client.send(node, &Request::new("DELETE", format!("/cuts?cut={cut}"), "")).await.map(drop)
+}
 
-    /// Asks for the keys of the stripe with `KEYS`.
-    async fn list_keys(&mut self, node: usize) -> Option<()> {
-        let listing = async {
-            let mut connection = redis::connect(&self.client, node).await.ok()?;
-            redis::all_keys(&mut [&mut connection], &format!("{PREFIX}*"), None).await.ok()
-        };
-        let world = &self.client.cluster;
-        let keys = within(&self.client.env, world.knobs().request_deadline * 2, listing).await??;
-        demand_equal(world, &format!("KEYS through node{node}"), KEYS.map(|key| keys.iter().any(|own| own == key)));
-        world.record().count("stripes listed", 1);
-        Some(())
+async fn scan_plainly(client: &mut Client<World>, node: usize, rng: &mut Rng) -> Outcome<()> {
+    let scan = Scan::of_prefix(PREFIX, Order::reversed_if(rng.chance(0.4)), 100);
+    let page = client.page(node, &scan.with(format!("&keys-only={}", rng.chance(0.4)))).await?;
+    // Long values may fill a small page.
+    if page.next.is_none() {
+        let what = format!("a plain scan of {PREFIX} through node{node}");
+        demand_equal(&client.cluster, &what, KEYS.map(|key| page.text(key)));
+        client.cluster.record().count("stripes scanned plainly", 1);
     }
+    Ok(())
+}
 
-    /// The body of an answer with status 200.
-    async fn ask(&mut self, node: usize, method: &str, path: &str) -> Option<Value> {
-        let answer = self.client.send(node, method, path, None, &[]).await?.ok()?;
-        serde_json::from_slice(&answer.body).ok().filter(|_| answer.status == 200)
-    }
+async fn list(client: &Client<World>, node: usize) -> Outcome<()> {
+    let keys = list_keys(&mut [&mut client.connect_redis(node).await?], &format!("{PREFIX}*"), None).await?;
+    let found = KEYS.map(|key| keys.iter().any(|listed| listed == key));
+    demand_equal(&client.cluster, &format!("KEYS {PREFIX}* through node{node}"), found);
+    client.cluster.record().count("stripes listed", 1);
+    Ok(())
 }

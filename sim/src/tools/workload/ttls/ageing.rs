@@ -6,9 +6,14 @@
 
 use std::time::Duration;
 
-use matrixkv::client::http::Answer;
-
-use crate::{client::Client, cluster::Cluster, show};
+use crate::{
+    client::{
+        Client,
+        http::{Request, Response, WriteId},
+    },
+    cluster::Cluster,
+    show,
+};
 
 /// The key whose TTL is watched.
 const LEASE: &str = "ageing/ttl";
@@ -44,8 +49,12 @@ pub async fn age<G: Cluster>(cluster: G, number: usize) -> Result<(), String> {
 
     client.wait_until(595).await;
     let copy = client.demand(200, "PUT", ONCE, Some(0), "first").await?;
-    if copy.tag != first.tag {
-        return Err(format!("a write got the ETag {:?}, and its copy after ten minutes {:?}", first.tag, copy.tag));
+    if copy.version() != first.version() {
+        return Err(format!(
+            "a write got the ETag {:?}, and its copy after ten minutes {:?}",
+            first.version(),
+            copy.version()
+        ));
     }
     client.demand(200, "PUT", ONCE, Some(ids - 2), "late").await?;
     client.demand(404, "GET", ONCE, None, "").await?;
@@ -69,7 +78,7 @@ impl<G: Cluster> Timeline<G> {
         cluster.sleep((self.began + Duration::from_secs(seconds)).saturating_sub(cluster.now())).await;
     }
 
-    /// Asks the nodes in turn. The answer, if it has this status.
+    /// Sends a request to the nodes in turn. Returns the response if it has this status.
     async fn demand(
         &mut self,
         status: u16,
@@ -77,18 +86,17 @@ impl<G: Cluster> Timeline<G> {
         path: &str,
         id: Option<usize>,
         body: &str,
-    ) -> Result<Answer, String> {
+    ) -> Result<Response, String> {
         self.requests += 1;
         let nodes = self.client.cluster.nodes_up();
-        let (node, id) = (nodes[self.requests % nodes.len()], id.map(|id| format!("id-{id}")));
-        let header = id.as_deref().map(|id| ("idempotency-key", id));
-        let answer = match self.client.send(node, method, path, header, body.as_bytes()).await {
-            Some(Ok(answer)) if answer.status == status => return Ok(answer),
-            Some(Ok(answer)) => format!("{} {}", answer.status, String::from_utf8_lossy(&answer.body).trim_end()),
-            Some(Err(error)) => error.to_string(),
-            None => "no answer in time".into(),
+        let (node, id) = (nodes[self.requests % nodes.len()], id.map(|id| WriteId::IdempotencyKey(format!("id-{id}"))));
+        let request = Request::new(method, path, body.to_owned()).with_id(id.as_ref());
+        let got = match self.client.exchange(node, &request).await {
+            Ok(response) if response.status == status => return Ok(response),
+            Ok(response) => response.to_string(),
+            Err(error) => error.to_string(),
         };
-        let (age, id) = (show::time(self.client.cluster.now() - self.began), id.unwrap_or_default());
-        Err(format!("{age} after the first write, node{node} must answer {status} to {method} {path} {id}: {answer}"))
+        let age = show::time(self.client.now() - self.began);
+        Err(format!("{age} after the first write, node{node} must respond with {status} to {request}: {got}"))
     }
 }

@@ -4,14 +4,14 @@
 
 use std::time::Duration;
 
-use matrixkv::{
-    client::http::Answer,
-    types::{KeyRange, Rng},
-};
+use matrixkv::types::{KeyRange, Rng};
 use serde_json::json;
 
 use crate::{
-    client::Client,
+    client::{
+        Client,
+        http::{Request, Response},
+    },
     cluster::Cluster,
     fault::{merge, post, split},
     knobs::{pick, seeded_rng},
@@ -105,14 +105,14 @@ struct Locker<G: Cluster> {
 impl<G: Cluster> Locker<G> {
     /// Takes the lock. An earlier one may be in the way only if a leader has changed meanwhile.
     async fn take(&mut self, node: usize, ttl: Duration) -> Result<(), String> {
-        let asked = self.client.cluster.now();
+        let sent = self.client.now();
         let path = format!("{PATH}?ttl={}ms", ttl.as_millis());
-        let mut answer = self.ask(node, "PUT", &path, Some(("if-none-match", "*"))).await?;
-        if answer.status == 412 && !self.is_over(asked) {
-            answer = self.ask(node, "PUT", &path, None).await?;
+        let mut response = self.send(node, put(&path).with("if-none-match", "*")).await?;
+        if response.status == 412 && !self.is_over(sent) {
+            response = self.send(node, put(&path)).await?;
         }
-        self.lock = Lock { granted: self.client.cluster.now(), ttl };
-        match answer.status {
+        self.lock = Lock { granted: self.client.now(), ttl };
+        match response.status {
             200 => Ok(()),
             status => Err(format!("node{node} answers {status} to PUT {path}, although the lock before is over")),
         }
@@ -131,24 +131,24 @@ impl<G: Cluster> Locker<G> {
     }
 
     async fn demand_gone(&mut self, node: usize, path: &str) -> Result<(), String> {
-        self.demand_gone_since(self.client.cluster.now(), node, path).await
+        self.demand_gone_since(self.client.now(), node, path).await
     }
 
     async fn demand_gone_in_cut(&mut self, node: usize) -> Result<(), String> {
-        let asked = self.client.cluster.now();
-        let answer = self.ask(node, "POST", "/cuts", None).await?;
-        let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+        let sent = self.client.now();
+        let response = self.send(node, Request::new("POST", "/cuts", "")).await?;
+        let body = response.json();
         // Older builds have no cuts. The clients of transactions judge other refusals.
         let Some(cut) = body["cut"].as_str() else { return Ok(()) };
-        self.demand_gone_since(asked, node, &format!("/scan?start=lock&end=lock0&cut={cut}")).await?;
-        self.ask(node, "DELETE", &format!("/cuts?cut={cut}"), None).await.map(drop)
+        self.demand_gone_since(sent, node, &format!("/scan?start=lock&end=lock0&cut={cut}")).await?;
+        self.send(node, Request::new("DELETE", format!("/cuts?cut={cut}"), "")).await.map(drop)
     }
 
-    /// `path` shows a moment after `asked`.
-    async fn demand_gone_since(&mut self, asked: Duration, node: usize, path: &str) -> Result<(), String> {
-        let answer = self.ask(node, "GET", path, None).await?;
-        if String::from_utf8_lossy(&answer.body).contains(OWNER) && self.is_over(asked) {
-            let (ttl, age) = (show::time(self.lock.ttl), show::time(asked - self.lock.granted));
+    /// `path` shows a moment after `sent`.
+    async fn demand_gone_since(&mut self, sent: Duration, node: usize, path: &str) -> Result<(), String> {
+        let response = self.send(node, Request::get(path)).await?;
+        if response.text().contains(OWNER) && self.is_over(sent) {
+            let (ttl, age) = (show::time(self.lock.ttl), show::time(sent - self.lock.granted));
             return Err(format!("GET {path} through node{node} finds a lock with a TTL of {ttl} after {age}"));
         }
         Ok(())
@@ -156,7 +156,7 @@ impl<G: Cluster> Locker<G> {
 
     async fn put_unread(&mut self, node: usize) -> Result<(), String> {
         let path = format!("/kv/{UNREAD}?ttl={}ms", LONG.as_millis());
-        match self.ask(node, "PUT", &path, None).await?.status {
+        match self.send(node, put(&path)).await?.status {
             200 => Ok(()),
             status => Err(format!("the cluster is calm, and node{node} answers {status} to PUT {path}")),
         }
@@ -194,15 +194,12 @@ impl<G: Cluster> Locker<G> {
         }
     }
 
-    async fn ask(
-        &mut self,
-        node: usize,
-        method: &str,
-        path: &str,
-        header: Option<(&str, &str)>,
-    ) -> Result<Answer, String> {
-        let body = if method == "PUT" { OWNER } else { "" };
-        let answer = self.client.send(node, method, path, header, body.as_bytes()).await.and_then(Result::ok);
-        answer.ok_or_else(|| format!("the cluster is calm, and node{node} does not answer {method} {path}"))
+    async fn send(&mut self, node: usize, request: Request) -> Result<Response, String> {
+        let outcome = self.client.exchange(node, &request).await;
+        outcome.map_err(|error| format!("the cluster is calm, and node{node} does not respond to {request}: {error}"))
     }
+}
+
+fn put(path: &str) -> Request {
+    Request::new("PUT", path, OWNER)
 }

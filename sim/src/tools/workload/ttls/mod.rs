@@ -2,7 +2,6 @@
 //! no key of any workload outlives a short TTL, and a trial watches the end of a TTL closely.
 
 mod ageing;
-mod lease;
 mod lock;
 mod outage;
 
@@ -17,12 +16,7 @@ use super::{
 };
 use crate::{
     check::Invariant,
-    client::{
-        Client,
-        asker::{Job, asking},
-        fast_clocks,
-        scan::read_group,
-    },
+    client::fast_clocks,
     cluster::{Cluster, probe::eventually},
     fault::witness_keys,
     knobs::{Clients, thresholds::FIRST_AGE},
@@ -46,14 +40,6 @@ pub struct Ttls {
 }
 
 impl Workload for Ttls {
-    fn clients<G: Cluster>(&self, cluster: &G, plan: &Plan) -> Vec<Job> {
-        asking(cluster, plan, (Clients::Leases, lease::pause_max(cluster.knobs())), lease::askers(cluster.knobs()))
-    }
-
-    async fn read_all<G: Cluster>(reader: &mut Client<G>, until: Duration) -> Result<(), String> {
-        read_group(reader, Clients::Leases, until).await
-    }
-
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         let record = world.record();
         phases.wait_for(Phase::Healed).await;

@@ -6,15 +6,16 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join;
-use http::Response;
 use matrixkv::types::{ClusterVersion, Rng};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     check::Invariant,
-    client::Client,
+    client::{
+        Client,
+        http::{Request, Response},
+    },
     cluster::Cluster,
     env::KillKind,
     fault::{WallClockStep, merge, split},
@@ -95,15 +96,9 @@ struct Trial {
 
 /// A response, with the times at which the first try was sent and the last one was answered.
 struct Timed {
-    response: Response<Bytes>,
+    response: Response,
     sent: Duration,
     answered: Duration,
-}
-
-impl Timed {
-    fn header(&self, name: &str) -> Option<&str> {
-        self.response.headers().get(name)?.to_str().ok()
-    }
 }
 
 impl Trial {
@@ -137,11 +132,11 @@ impl Trial {
 
         for _ in 0..world.knobs().nodes {
             let short = self.send("GET", SHORT, None).await?;
-            if short.response.status() == 200 && forgiven.is_zero() {
+            if short.response.status == 200 && forgiven.is_zero() {
                 return Err(format!("{SHORT} is read {} after its write", show::time(short.sent - long.sent)));
             }
             let read = self.send("GET", LONG, None).await?;
-            let left = read.header("ttl").and_then(matrixkv::config::parse_duration);
+            let left = read.response.header("ttl").and_then(matrixkv::config::parse_duration);
             let least = LONG_TTL - (read.answered - long.sent) - ROUNDING;
             let most = LONG_TTL - (read.sent - long.answered) + delay_max;
             if !left.is_some_and(|left| (least..=most).contains(&left)) {
@@ -149,7 +144,8 @@ impl Trial {
             }
         }
         let retry = self.send("PUT", ONCE, Some("once")).await?;
-        if retry.header("etag") != first.header("etag") || self.send("GET", ONCE, None).await?.response.status() == 200
+        if retry.response.version() != first.response.version()
+            || self.send("GET", ONCE, None).await?.response.status == 200
         {
             let age = show::time(retry.sent - first.answered);
             return Err(format!("the retry of a write to {ONCE} is applied again after {age}"));
@@ -185,15 +181,15 @@ impl Trial {
     /// Repeats a request through random nodes until it gets the status 200 or 404.
     async fn send(&mut self, method: &str, path: &str, id: Option<&str>) -> Result<Timed, String> {
         let world = self.world.clone();
-        let headers = Vec::from_iter(id.map(|id| ("idempotency-key", id)));
-        let body: &[u8] = if method == "PUT" { b"value" } else { b"" };
+        let mut request = Request::new(method, path, if method == "PUT" { "value" } else { "" });
+        request.headers.extend(id.map(|id| ("idempotency-key", id.into())));
         let began = world.now();
         while world.now() - began < World::SETTLES_WITHIN {
-            let node = self.rng.below(world.knobs().nodes as u64) as usize;
+            let node = self.client.draw_node(&mut self.rng);
             // An earlier try of a write may have taken effect. That of a read does not matter.
             let sent = if method == "GET" { world.now() } else { began };
-            if let Some(Ok(response)) = self.client.request(node, method, path, &headers, body).await
-                && [200, 404].contains(&response.status().as_u16())
+            if let Ok(response) = self.client.exchange(node, &request).await
+                && [200, 404].contains(&response.status)
             {
                 return Ok(Timed { response, sent, answered: world.now() });
             }

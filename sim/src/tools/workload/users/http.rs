@@ -1,25 +1,21 @@
 //! The tenant's requests over HTTP, on connections that stay open while users change.
 
-use std::collections::BTreeMap;
-
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use matrixkv::{
-    client::http::{Connection, RequestError},
-    env::{Platform, within},
-    types::Role,
-};
+use matrixkv::types::{KeyRange, Order, Role};
 use serde_json::json;
 
 use super::{
     accounts::{Login, Need, Verdict},
-    tenant::{Asking, Found, KEYS, Tenant},
+    tenant::{Attempt, Found, KEYS, Tenant},
 };
 use crate::{
-    check::register::Fate,
-    cluster::{
-        PATIENCE,
-        call::{Call, Called, elements, encoded},
+    client::{
+        Error, Outcome,
+        http::{Request, Response},
+        register::found_value,
+        scan::{CONSISTENT, Scan},
     },
+    cluster::call::encoded,
     knobs::pick,
 };
 
@@ -59,21 +55,6 @@ const ROUTES: [(&str, &str, Role); 32] = [
     ("GET", "/scan?limit=0", Role::Client),
 ];
 
-/// The open connections, by node.
-pub struct Http {
-    env: Platform,
-    open: BTreeMap<usize, Connection>,
-}
-
-fn verdict(called: &Called) -> Option<Verdict> {
-    match called.status()? {
-        401 => Some(Verdict::Stranger),
-        403 => Some(Verdict::Denied),
-        503 => None,
-        _ => Some(Verdict::Allowed),
-    }
-}
-
 fn authorization(Login { token, name, .. }: &Login) -> String {
     match name {
         Some(name) => format!("Basic {}", BASE64_STANDARD.encode(format!("{name}:{token}"))),
@@ -81,159 +62,106 @@ fn authorization(Login { token, name, .. }: &Login) -> String {
     }
 }
 
-impl Http {
-    pub fn new(env: Platform) -> Self {
-        Http { env, open: BTreeMap::new() }
-    }
-
-    /// Sends any request to `node`, and judges the answer.
-    pub async fn ask(&mut self, tenant: &mut Tenant, node: usize, login: Login) {
-        let asking = tenant.begin(node, login);
-        match tenant.rng.below(16) {
-            14.. => self.read_in_transaction(tenant, &asking).await,
-            12.. => {
-                // The range has no key, so a deletion that comes late removes nothing.
-                let key = tenant.draw_key();
-                let call = Call::post("/delete-range", json!({ "prefix": format!("{key}~") }));
-                self.judged(tenant, &asking, &call, &Need::Write(vec![key])).await;
+impl Tenant {
+    /// Sends any request to `node`, and checks the response.
+    pub async fn use_http(&mut self, node: usize, login: Login) {
+        let (attempt, key, other) = (self.begin(node, login), self.draw_key(), self.draw_key());
+        // A key with `~` has the rights of that without, and never a value. So a late request for it changes nothing.
+        let (from, to) = (format!("{key}~"), format!("{other}~"));
+        let txn = |body| Request::post("/txn", body);
+        let (request, need) = match self.rng.below(24) {
+            0..3 => return self.read(&attempt, key).await,
+            3..12 => return self.write(&attempt, key, other).await,
+            12..15 => return self.scan(&attempt).await,
+            15 | 16 => (Request::post("/delete-range", json!({ "prefix": from })), Need::Write(vec![key])),
+            17 => (txn(json!({ "then": [{ "op": "get", "key": from }] })), Need::Read(vec![key])),
+            18 => {
+                let (condition, deletion) =
+                    (json!({ "key": from, "exists": true }), json!({ "op": "delete", "key": to }));
+                (txn(json!({ "if": [condition], "then": [deletion] })), Need::Copy(key, other))
             }
-            10.. => self.transact(tenant, &asking).await,
-            0..2 => self.read(tenant, &asking).await,
-            2..6 => self.write(tenant, &asking).await,
-            6..8 => self.scan(tenant, &asking).await,
+            19 => (txn(json!({ "then": [{ "op": "copy", "from": from, "key": to }] })), Need::Copy(key, other)),
             _ => {
-                let (method, path, role) = pick(&mut tenant.rng, &ROUTES);
+                let (method, path, role) = pick(&mut self.rng, &ROUTES);
                 let need = match path {
                     // The key of these writes is in the body, which is read only for a user who may write some key.
                     "/set" | "/import" => Need::WriteSome,
                     _ if path == "/backups" || path.starts_with("/export") => Need::Backups,
                     _ => Need::Role(role),
                 };
-                self.judged(tenant, &asking, &Call::new(method, path, ""), &need).await;
+                (Request::new(method, path, ""), need)
             }
-        }
+        };
+        let _ = self.send(&attempt, request, &need).await;
     }
 
-    async fn read(&mut self, tenant: &mut Tenant, asking: &Asking) {
-        let (key, is_raw) = (tenant.draw_key(), tenant.rng.chance(0.5));
-        let call = Call::get(format!("{}{}", if is_raw { "/kv/" } else { "/get?key=" }, encoded(key)));
-        let called = self.judged(tenant, asking, &call, &Need::Read(vec![key])).await;
-        let read = called.json();
-        match called.status() {
-            Some(200) if is_raw => tenant.judge_read(asking, key, Some(&called.text())),
-            Some(200 | 404) => tenant.judge_read(asking, key, read["value"].as_str().filter(|_| read["found"] == true)),
+    async fn read(&mut self, attempt: &Attempt, key: &'static str) {
+        let is_raw = self.rng.chance(0.5);
+        let request = Request::get(format!("{}{}", if is_raw { "/kv/" } else { "/get?key=" }, encoded(key)));
+        let Ok(response) = self.send(attempt, request, &Need::Read(vec![key])).await else { return };
+        match response.status {
+            200 if is_raw => self.judge_value(attempt.began, key, Some(&response.text())),
+            200 | 404 => self.judge_value(attempt.began, key, found_value(&response).ok().flatten().as_deref()),
             _ => {}
         }
     }
 
-    async fn write(&mut self, tenant: &mut Tenant, asking: &Asking) {
-        let (key, value) = (tenant.draw_key(), tenant.new_value());
+    /// Writes `key`. A transaction writes `other` in the branch that never runs.
+    async fn write(&mut self, attempt: &Attempt, key: &'static str, other: &'static str) {
+        let (value, kind) = (self.client.new_value(0), self.rng.below(14));
         let path = format!("/kv/{}", encoded(key));
-        let (call, value) = match tenant.rng.below(10) {
-            0 => (Call::post("/delete", json!({ "key": key })), None),
-            1 => (Call::new("DELETE", path, ""), None),
-            2..4 => (Call::new("PUT", path, &value).with("idempotency-key", &value), Some(value)),
-            4..6 => (Call::new("PUT", path + "?ttl=1000d", &value), Some(value)),
-            6..8 => (Call::new("PUT", path, &value), Some(value)),
-            _ => (Call::post("/set", json!({ "key": key, "value": value })), Some(value)),
-        };
-        let called = self.judged(tenant, asking, &call, &Need::Write(vec![key])).await;
-        let fate = called.fate(tenant.world().now());
-        tenant.note_write(asking, key, value, fate);
-        if fate == Fate::Refused && verdict(&called).is_some() {
-            tenant.verify(asking.node, key).await;
-        }
-    }
-
-    /// A transaction that writes one key. Its other branch, which never runs, writes another one.
-    async fn transact(&mut self, tenant: &mut Tenant, asking: &Asking) {
-        let (key, other, value) = (tenant.draw_key(), tenant.draw_key(), tenant.new_value());
         let set = |key| json!([{ "op": "set", "key": key, "value": value }]);
-        let call = Call::post("/txn", json!({ "then": set(key), "else": set(other) }));
-        let called = self.judged(tenant, asking, &call, &Need::Write(vec![key, other])).await;
-        let fate = called.fate(tenant.world().now());
-        tenant.note_write(asking, key, Some(value), fate);
-        if fate == Fate::Refused && verdict(&called).is_some() {
-            tenant.verify(asking.node, key).await;
-        }
-    }
-
-    /// Each way in which a transaction reads. A key with `~` has the rights of that without, and never a value.
-    async fn read_in_transaction(&mut self, tenant: &mut Tenant, asking: &Asking) {
-        let (key, other) = (tenant.draw_key(), tenant.draw_key());
-        let (from, to) = (format!("{key}~"), format!("{other}~"));
-        let (condition, deletion) = (json!({ "key": from, "exists": true }), json!({ "op": "delete", "key": to }));
-        let (body, need) = match tenant.rng.below(3) {
-            0 => (json!({ "then": [{ "op": "get", "key": from }] }), Need::Read(vec![key])),
-            1 => (json!({ "if": [condition], "then": [deletion] }), Need::Copy(key, other)),
-            _ => (json!({ "then": [{ "op": "copy", "from": from, "key": to }] }), Need::Copy(key, other)),
+        let request = match kind {
+            0 => Request::post("/delete", json!({ "key": key })),
+            1 => Request::new("DELETE", path, ""),
+            2..4 => Request::new("PUT", path, value.clone()).with("idempotency-key", &value),
+            4..6 => Request::new("PUT", path + "?ttl=1000d", value.clone()),
+            6..8 => Request::new("PUT", path, value.clone()),
+            8..10 => Request::post("/set", json!({ "key": key, "value": value })),
+            _ => Request::post("/txn", json!({ "then": set(key), "else": set(other) })),
         };
-        self.judged(tenant, asking, &Call::post("/txn", body), &need).await;
+        let need = Need::Write(if kind >= 10 { vec![key, other] } else { vec![key] });
+        let outcome = self.send(attempt, request, &need).await.and_then(Response::success);
+        self.end_write(attempt, key, (kind >= 2).then_some(&value[..]), &outcome).await;
     }
 
     /// Scans page by page, from and to keys that may lie inside of a prefix. The user may change between two pages.
-    /// Some scans are of one moment.
-    async fn scan(&mut self, tenant: &mut Tenant, first: &Asking) {
-        let mut start = if tenant.rng.chance(0.5) { "tenant" } else { tenant.draw_key() }.to_owned();
-        let end = Some(tenant.draw_key()).filter(|end| **end > *start && tenant.rng.chance(0.5)).unwrap_or("tenant0");
-        let limit = pick(&mut tenant.rng, &[1, 3, 100]);
-        let mut moment = tenant.rng.chance(0.3).then(|| "&consistent=true".to_owned());
+    async fn scan(&mut self, first: &Attempt) {
+        let start = if self.rng.chance(0.5) { "tenant" } else { self.draw_key() };
+        let end = Some(self.draw_key()).filter(|end| *end > start && self.rng.chance(0.5)).unwrap_or("tenant0");
+        let (range, is_consistent) = (KeyRange { start: start.into(), end: end.into() }, self.rng.chance(0.3));
+        let mut scan = Scan::new(range, Order::Ascending, pick(&mut self.rng, &[1, 3, 100]));
+        scan.options.extend(is_consistent.then_some(CONSISTENT));
         for _ in 0..KEYS.len() {
-            let mut asking = tenant.begin(first.node, first.login.clone());
-            if moment.is_some() {
-                asking.began = first.began;
+            let mut attempt = self.begin(first.node, first.login.clone());
+            if is_consistent {
+                attempt.began = first.began;
             }
-            let (from, to, more) = (encoded(&start), encoded(end), moment.as_deref().unwrap_or_default());
-            let call = Call::get(format!("/scan?start={from}&end={to}&limit={limit}{more}"));
-            let called = self.judged(tenant, &asking, &call, &Need::Role(Role::Client)).await;
-            if called.status() != Some(200) {
-                return;
-            }
-            let page = called.json();
-            let text = |value: &serde_json::Value| value.as_str().map(String::from);
-            let rows = elements(&page["rows"]).iter();
-            let found: Found = rows.map(|row| (text(&row["key"]).unwrap_or_default(), text(&row["value"]))).collect();
-            let next = text(&page["next"]);
-            let covered = |key: &str| *start <= *key && key < next.as_deref().unwrap_or(end);
-            if !found.keys().all(|key| covered(key))
-                || next.as_ref().is_some_and(|next| *next <= start || **next >= *end)
-            {
-                tenant.users.violation(format!("node{} answers {call} outside of its range: {called}", asking.node));
-            }
-            tenant.judge_listing(&asking, &found, covered, &format!("{call} with {called}"));
-            let Some(next) = next else { return };
-            start = next;
-            moment = text(&page["cut"]).map(|cut| format!("&cut={cut}")).or(moment);
-        }
-    }
-
-    async fn judged(&mut self, tenant: &Tenant, asking: &Asking, call: &Call, need: &Need) -> Called {
-        let called = self.send(tenant, asking, call).await;
-        tenant.judge(asking, need, verdict(&called), &format!("{call} with {called}"));
-        called
-    }
-
-    async fn send(&mut self, tenant: &Tenant, Asking { node, login, .. }: &Asking, call: &Call) -> Called {
-        let address = tenant.world().http_address(*node);
-        // A request has one header of its own, so the token goes with the address then.
-        if call.header.is_some() && login.name.is_none() {
-            return call.at(tenant.world(), format!("{}@{address}", login.token), PATIENCE).await;
-        }
-        let kept = self.open.remove(node).filter(|connection| !connection.is_closed());
-        let exchange = async {
-            let mut connection = match kept {
-                Some(connection) => connection,
-                None => Connection::open(&self.env, &address).await?,
+            let outcome = self.send(&attempt, scan.request(), &Need::Role(Role::Client)).await;
+            let Ok(response) = outcome.and_then(Response::success) else { return };
+            let what = format!("{} with {response}", scan.request());
+            let Some(page) = scan.parse(&response) else {
+                return self.users.violation(format!("node{} answers {what}, which is no valid page", attempt.node));
             };
-            let header = ("authorization", &authorization(login)[..]);
-            let answer = connection.request_with(call.method, &call.path, Some(header), call.body.as_bytes()).await?;
-            Ok((connection, answer))
+            let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+            let found: Found = page.rows.iter().map(|(key, value)| (text(key), Some(text(value)))).collect();
+            self.judge_listing(&attempt, &found, |key| page.covered.contains(key.as_bytes()), &what);
+            let Some(next) = page.next else { return };
+            scan = next;
+        }
+    }
+
+    /// Sends a request with the token of `attempt`, and checks the node's verdict.
+    async fn send(&mut self, attempt: &Attempt, request: Request, need: &Need) -> Outcome<Response> {
+        let authorized = request.clone().with("authorization", authorization(&attempt.login));
+        let response = self.client.exchange(attempt.node, &authorized).await?;
+        let verdict = match response.status {
+            401 => Verdict::Stranger,
+            403 => Verdict::Denied,
+            503 => return Err(Error::Refused(response.to_string())),
+            _ => Verdict::Allowed,
         };
-        let answered = within(&self.env, PATIENCE, exchange).await;
-        let answered = answered.unwrap_or_else(|| Err(RequestError::Lost("it takes too long".into())));
-        Called(answered.map(|(connection, answer)| {
-            self.open.insert(*node, connection);
-            answer
-        }))
+        self.judge(attempt, need, verdict, &format!("{request} with {response}"));
+        request.classify(response)
     }
 }

@@ -12,7 +12,10 @@ mod ranges;
 mod redis;
 mod tenant;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use futures_util::future::join;
 use madsim::task::spawn;
@@ -21,8 +24,7 @@ use serde::{Deserialize, Serialize};
 use self::{
     accounts::{Login, NAMES},
     changes::Users,
-    http::Http,
-    redis::Redis,
+    redis::Session,
     tenant::{SPREAD_WITHIN, Tenant},
 };
 use super::{
@@ -104,7 +106,7 @@ async fn change(world: World, heal_at: Duration, end_at: Duration) -> Tenancy {
     let users = Users::new(&world);
     let mut tenant = Tenant::new(users.clone());
     let asking = async {
-        let (mut http, mut redis) = (Http::new(world.watcher_env()), Redis::new(world.watcher_env()));
+        let mut sessions = BTreeMap::new();
         let (nodes, mut closed): (Vec<_>, _) = ((0..world.knobs().nodes).collect(), BTreeSet::new());
         while world.now() < end_at {
             world.think(tenant.rng.duration(Duration::ZERO, THINK_MAX)).await;
@@ -117,9 +119,10 @@ async fn change(world: World, heal_at: Duration, end_at: Duration) -> Tenancy {
                 closed.extend((ask_without_token(&world, node).await == Ok(401)).then_some(node));
             } else if tenant.rng.chance(0.5) {
                 let login = tenant.draw_login();
-                http.ask(&mut tenant, node, login).await;
+                tenant.use_http(node, login).await;
             } else {
-                redis.ask(&mut tenant, node).await;
+                let session = Session::use_redis(sessions.remove(&node), &mut tenant, node).await;
+                sessions.extend(session.map(|session| (node, session)));
             }
         }
     };
@@ -134,13 +137,12 @@ impl Tenancy {
         let world = tenant.world().clone();
         let settled_since = world.model().intents.settled_since.expect("the cluster has converged");
         world.sleep_until(settled_since + SPREAD_WITHIN).await;
-        let mut http = Http::new(world.watcher_env());
         let nodes: Vec<_> = world.nodes_up().into_iter().filter(|node| !world.may_have_forgotten(*node)).collect();
         for user in 0..NAMES.len() {
             let last: Vec<_> = tenant.users.accounts().users[user].written().rev().flatten().take(2).cloned().collect();
             for account in last {
                 for node in &nodes {
-                    http.ask(&mut tenant, *node, Login { user, token: account.token.clone(), name: None }).await;
+                    tenant.use_http(*node, Login { user, token: account.token.clone(), name: None }).await;
                 }
             }
         }

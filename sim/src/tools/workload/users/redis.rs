@@ -1,36 +1,27 @@
 //! The tenant's commands over the Redis protocol. A connection sends its token once, and stays open while its user is
 //! changed or removed.
 
-use std::{collections::BTreeMap, io, time::Duration};
+use std::time::Duration;
 
-use matrixkv::{
-    env::{ByteStream, Platform, within},
-    types::Role,
-};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use matrixkv::types::Role;
 
 use super::{
     accounts::{Login, Need, Verdict},
-    tenant::{Asking, Found, KEYS, Tenant},
+    tenant::{Attempt, Found, KEYS, Tenant},
 };
 use crate::{
     check::register::Fate,
-    cluster::{Cluster, PATIENCE},
+    client::{Error, redis::Connection, resp},
+    cluster::Cluster,
     knobs::pick,
 };
 
 /// The longest time between `MULTI` and `EXEC`, in which the user may change.
 const QUEUED_MAX: Duration = Duration::from_millis(500);
 
-/// The open connections, by node.
-pub struct Redis {
-    env: Platform,
-    open: BTreeMap<usize, Session>,
-}
-
-struct Session {
-    env: Platform,
-    stream: BufReader<Box<dyn ByteStream>>,
+/// A connection, and what its node knows about it.
+pub struct Session {
+    connection: Connection,
     node: usize,
     /// The token that the node took last.
     login: Login,
@@ -40,6 +31,18 @@ struct Session {
 
 /// An error, or all texts and numbers of a reply in their order.
 type Reply = Result<Vec<Option<String>>, String>;
+
+fn flatten(reply: resp::Reply) -> Reply {
+    match reply {
+        resp::Reply::Error(why) => Err(why),
+        resp::Reply::List(Some(items)) | resp::Reply::Map(items) => {
+            Ok(items.into_iter().map(flatten).collect::<Result<Vec<_>, _>>()?.concat())
+        }
+        resp::Reply::Text(text) => Ok(vec![text.map(|text| String::from_utf8_lossy(&text).into_owned())]),
+        resp::Reply::List(None) | resp::Reply::Null => Ok(vec![None]),
+        other => Ok(vec![Some(other.to_string())]),
+    }
+}
 
 fn verdict(reply: &Reply) -> Option<Verdict> {
     match reply.as_ref().map_err(|error| error.split(' ').next()) {
@@ -54,42 +57,26 @@ fn without_token() -> Login {
     Login { user: 0, token: String::new(), name: None }
 }
 
-impl Redis {
-    pub fn new(env: Platform) -> Self {
-        Redis { env, open: BTreeMap::new() }
-    }
-
-    /// Sends any command to `node`, and judges the reply. A connection whose state is not certain is closed.
-    pub async fn ask(&mut self, tenant: &mut Tenant, node: usize) {
-        let session = match self.open.remove(&node) {
-            Some(session) => Some(session),
-            None => self.connect(tenant, node).await,
-        };
-        let Some(mut session) = session else { return };
-        if session.ask_any(tenant).await.is_some() {
-            self.open.insert(node, session);
-        }
-    }
-
-    async fn connect(&mut self, tenant: &Tenant, node: usize) -> Option<Session> {
-        let address = tenant.world().redis_address(node);
-        let stream = within(&self.env, PATIENCE, self.env.connect(&address)).await?.ok()?;
-        Some(Session {
-            env: self.env.clone(),
-            stream: BufReader::new(stream),
-            node,
-            login: without_token(),
-            is_stranger: true,
-        })
-    }
-}
-
 impl Session {
-    async fn ask_any(&mut self, tenant: &mut Tenant) -> Option<()> {
+    /// Sends any command to `node`, on the `idle` connection or a new one, and checks the reply. Returns the connection
+    /// if its state is certain.
+    pub async fn use_redis(idle: Option<Session>, tenant: &mut Tenant, node: usize) -> Option<Session> {
+        let mut session = match idle {
+            Some(session) => session,
+            None => {
+                let connection = tenant.client.connect_redis(node).await.ok()?;
+                Session { connection, node, login: without_token(), is_stranger: true }
+            }
+        };
+        session.send_any(tenant).await?;
+        Some(session)
+    }
+
+    async fn send_any(&mut self, tenant: &mut Tenant) -> Option<()> {
         if tenant.rng.chance(if self.is_stranger { 0.6 } else { 0.08 }) {
             return self.log_in(tenant).await;
         }
-        let (key, other, value) = (tenant.draw_key(), tenant.draw_key(), tenant.new_value());
+        let (key, other, value) = (tenant.draw_key(), tenant.draw_key(), tenant.client.new_value(0));
         let (any, read) = (Need::Role(Role::Client), Need::Read(vec![key]));
         match tenant.rng.below(29) {
             28 => {
@@ -150,8 +137,8 @@ impl Session {
             Some(name) if tenant.rng.chance(0.5) => vec!["AUTH", name, &login.token],
             Some(name) => vec!["HELLO", "2", "AUTH", name, &login.token],
         };
-        let asking = tenant.begin(self.node, login.clone());
-        if verdict(&self.judged(tenant, &asking, &args, &Need::Role(Role::Client)).await?)? == Verdict::Allowed {
+        let attempt = tenant.begin(self.node, login.clone());
+        if verdict(&self.judged(tenant, &attempt, &args, &Need::Role(Role::Client)).await?)? == Verdict::Allowed {
             self.login = login;
         }
         Some(())
@@ -162,10 +149,10 @@ impl Session {
     }
 
     async fn read(&mut self, tenant: &Tenant, name: &str, keys: &[&'static str]) -> Option<()> {
-        let asking = self.begin(tenant);
-        let reply = self.judged(tenant, &asking, &[&[name], keys].concat(), &Need::Read(keys.to_vec())).await?;
+        let attempt = self.begin(tenant);
+        let reply = self.judged(tenant, &attempt, &[&[name], keys].concat(), &Need::Read(keys.to_vec())).await?;
         for (key, found) in keys.iter().zip(reply.unwrap_or_default()) {
-            tenant.judge_read(&asking, key, found.as_deref());
+            tenant.judge_value(attempt.began, key, found.as_deref());
         }
         Some(())
     }
@@ -178,19 +165,18 @@ impl Session {
         keys: &[&'static str],
         value: Option<&str>,
     ) -> Option<()> {
-        let asking = self.begin(tenant);
-        let reply = self.judged(tenant, &asking, args, &Need::Write(keys.to_vec())).await;
+        let attempt = self.begin(tenant);
+        let reply = self.judged(tenant, &attempt, args, &Need::Write(keys.to_vec())).await;
         for key in keys {
-            let fate = match &reply {
-                None => Fate::Open,
-                Some(Ok(_)) => Fate::Done(tenant.world().now()),
-                Some(Err(why)) if why.starts_with("UNKNOWN") && tenant.may_have_written(&asking, key) => Fate::Open,
-                Some(Err(_)) => Fate::Refused,
+            let outcome = match &reply {
+                None => Err(Error::Abandoned),
+                Some(Ok(_)) => Ok(()),
+                Some(Err(why)) if why.starts_with("UNKNOWN") && tenant.may_have_written(&attempt, key) => {
+                    Err(Error::Unknown(why.clone()))
+                }
+                Some(Err(why)) => Err(Error::Refused(why.clone())),
             };
-            tenant.note_write(&asking, key, value.map(String::from), fate);
-            if fate == Fate::Refused {
-                tenant.verify(self.node, key).await;
-            }
+            tenant.end_write(&attempt, key, value, &outcome).await;
         }
         reply.map(drop)
     }
@@ -215,82 +201,55 @@ impl Session {
     async fn list(&mut self, tenant: &mut Tenant) -> Option<()> {
         let is_scan = tenant.rng.chance(0.5);
         let args: &[&str] = if is_scan { &["SCAN", "0", "COUNT", "20"] } else { &["KEYS", "*"] };
-        let asking = self.begin(tenant);
-        let Ok(texts) = self.judged(tenant, &asking, args, &Need::Role(Role::Client)).await? else { return Some(()) };
+        let attempt = self.begin(tenant);
+        let Ok(texts) = self.judged(tenant, &attempt, args, &Need::Role(Role::Client)).await? else { return Some(()) };
         let mut texts = texts.into_iter().flatten();
         let is_complete = !is_scan || texts.next()? == "0";
         let found: Found = texts.map(|key| (key, None)).collect();
         let what = format!("{args:?} with {:.400}", format!("{:?}", found.keys()));
-        tenant.judge_listing(&asking, &found, |_| is_complete, &what);
+        tenant.judge_listing(&attempt, &found, |_| is_complete, &what);
         Some(())
     }
 
     /// Removes no key that the user may not write. It is sent in a calm cluster only, where no removal comes late, and
     /// never with an administrator's token, which would remove the keys of the history.
     async fn flush(&mut self, tenant: &mut Tenant) -> Option<()> {
-        let asking = self.begin(tenant);
+        let attempt = self.begin(tenant);
         let was_admin = tenant.users.accounts().users[self.login.user]
             .written()
             .any(|account| self.login.opens(account.as_ref()).is_some_and(|account| account.role == Role::Admin));
         if was_admin || !tenant.world().model().is_settled_since(tenant.world().now()) {
             return Some(());
         }
-        let reply = self.judged(tenant, &asking, &["FLUSHDB"], &Need::WriteSome).await;
+        let reply = self.judged(tenant, &attempt, &["FLUSHDB"], &Need::WriteSome).await;
         for key in KEYS {
-            if tenant.may_have_written(&asking, key) {
-                tenant.note_write(&asking, key, None, Fate::Over(tenant.world().now()));
+            if tenant.may_have_written(&attempt, key) {
+                tenant.note_write(&attempt, key, None, Fate::Over(tenant.world().now()));
             }
             tenant.verify(self.node, key).await;
         }
         reply.map(drop)
     }
 
-    fn begin(&self, tenant: &Tenant) -> Asking {
+    fn begin(&self, tenant: &Tenant) -> Attempt {
         tenant.begin(self.node, self.login.clone())
     }
 
-    async fn judged(&mut self, tenant: &Tenant, asking: &Asking, args: &[&str], need: &Need) -> Option<Reply> {
+    async fn judged(&mut self, tenant: &Tenant, attempt: &Attempt, args: &[&str], need: &Need) -> Option<Reply> {
         let reply = self.exchange(args).await?;
         let what = format!("{args:?} with {:.400}", format!("{reply:?}"));
         if reply.as_ref().is_err_and(|why| why.starts_with("ERR")) {
             tenant.users.violation(format!("node{} answers {what}, and the command is valid", self.node));
         }
-        tenant.judge(asking, need, verdict(&reply), &what);
+        if let Some(verdict) = verdict(&reply) {
+            tenant.judge(attempt, need, verdict, &what);
+        }
         self.is_stranger = verdict(&reply) == Some(Verdict::Stranger);
         Some(reply)
     }
 
     /// `None` if the connection is lost.
     async fn exchange(&mut self, args: &[&str]) -> Option<Reply> {
-        let texts: String = args.iter().map(|arg| format!("${}\r\n{arg}\r\n", arg.len())).collect();
-        let env = self.env.clone();
-        let exchange = async {
-            self.stream.write_all(format!("*{}\r\n{texts}", args.len()).as_bytes()).await?;
-            self.reply().await
-        };
-        within(&env, PATIENCE, exchange).await?.ok()
-    }
-
-    async fn reply(&mut self) -> io::Result<Reply> {
-        let (mut texts, mut left) = (Vec::new(), 1);
-        while left > 0 {
-            left -= 1;
-            let mut line = String::new();
-            self.stream.read_line(&mut line).await?;
-            let parts = line.strip_suffix("\r\n").and_then(|line| line.split_at_checked(1));
-            let (kind, rest) = parts.ok_or(io::ErrorKind::UnexpectedEof)?;
-            match (kind, rest.parse::<usize>()) {
-                ("-", _) => return Ok(Err(rest.to_owned())),
-                ("*", Ok(count)) => left += count,
-                ("$", Ok(length)) => {
-                    let mut text = vec![0; length + 2];
-                    self.stream.read_exact(&mut text).await?;
-                    texts.push(Some(String::from_utf8_lossy(&text[..length]).into_owned()));
-                }
-                ("*" | "$", Err(_)) => texts.push(None),
-                _ => texts.push(Some(rest.to_owned())),
-            }
-        }
-        Ok(Ok(texts))
+        self.connection.exchange(args).await.ok().map(flatten)
     }
 }

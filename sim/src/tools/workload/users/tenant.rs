@@ -11,7 +11,9 @@ use super::{
 };
 use crate::{
     check::register::{Fate, Register},
-    cluster::call::{Call, encoded},
+    client::{Client, Outcome, effect, http::Request, register::found_value},
+    cluster::call::encoded,
+    history,
     knobs::{pick, seeded_rng},
     world::World,
 };
@@ -26,13 +28,15 @@ pub const SPREAD_WITHIN: Duration = Duration::from_secs(7);
 /// The client.
 pub struct Tenant {
     pub users: Users,
+    /// Sends no token by itself.
+    pub client: Client<World>,
+    administrator: Client<World>,
     pub rng: Rng,
     values: BTreeMap<&'static str, Register<Option<String>>>,
-    written: u64,
 }
 
 /// A request that is under way.
-pub struct Asking {
+pub struct Attempt {
     pub node: usize,
     pub login: Login,
     /// The time from which on its answer may show values.
@@ -47,7 +51,9 @@ pub type Found = BTreeMap<String, Option<String>>;
 impl Tenant {
     pub fn new(users: Users) -> Self {
         let rng = seeded_rng(users.world.knobs().seed, "tenant");
-        Tenant { users, rng, values: KEYS.map(|key| (key, Register::new(None))).into(), written: 0 }
+        let (mut client, administrator) = (Client::of_watcher(&users.world), Client::of_watcher(&users.world));
+        client.logs_in = false;
+        Tenant { users, client, administrator, rng, values: KEYS.map(|key| (key, Register::new(None))).into() }
     }
 
     pub fn world(&self) -> &World {
@@ -69,33 +75,26 @@ impl Tenant {
         pick(&mut self.rng, &KEYS)
     }
 
-    /// A value that no other write has.
-    pub fn new_value(&mut self) -> String {
-        self.written += 1;
-        format!("t{}", self.written)
-    }
-
     /// A request to `node` begins.
-    pub fn begin(&self, node: usize, login: Login) -> Asking {
+    pub fn begin(&self, node: usize, login: Login) -> Attempt {
         let began = self.world().now();
         let spread_by = began.checked_sub(SPREAD_WITHIN).filter(|at| self.world().model().is_settled_since(*at));
         let least = self.users.accounts().least(node, login.user, spread_by.unwrap_or_default());
-        Asking { node, login, began, least }
+        Attempt { node, login, began, least }
     }
 
     /// The answer to a request, which `what` describes, must fit a state of the user that the node may know.
-    fn observe(&self, asking: &Asking, what: &str, fits: impl Fn(Option<&Account>) -> bool) {
-        let Asking { node, login, least, .. } = asking;
+    fn observe(&self, attempt: &Attempt, what: &str, fits: impl Fn(Option<&Account>) -> bool) {
+        let Attempt { node, login, least, .. } = attempt;
         if let Err(known) = self.users.accounts().observe(*node, login.user, *least, fits) {
             self.users.violation(format!("node{node} answers {what} for {login:?}, and {known}"));
         }
     }
 
-    /// The node has given this verdict, if any, on a request with this need.
-    pub fn judge(&self, asking: &Asking, need: &Need, verdict: Option<Verdict>, what: &str) {
-        let Some(verdict) = verdict else { return };
+    /// The node has given this verdict on a request with this need.
+    pub fn judge(&self, attempt: &Attempt, need: &Need, verdict: Verdict, what: &str) {
         self.world().record().count(&format!("requests of users: {verdict:?}").to_lowercase(), 1);
-        self.observe(asking, what, |account| asking.login.verdict(account, need) == verdict);
+        self.observe(attempt, what, |account| attempt.login.verdict(account, need) == verdict);
     }
 
     /// A read has found this value. No refused write has left one.
@@ -107,47 +106,54 @@ impl Tenant {
         }
     }
 
-    /// The same for a request of a user.
-    pub fn judge_read(&self, asking: &Asking, key: &str, found: Option<&str>) {
-        self.judge_value(asking.began, key, found);
-    }
-
     /// A read of all keys that are `covered` has found exactly those that the user may read.
-    pub fn judge_listing(&self, asking: &Asking, found: &Found, covered: impl Fn(&str) -> bool, what: &str) {
+    pub fn judge_listing(&self, attempt: &Attempt, found: &Found, covered: impl Fn(&str) -> bool, what: &str) {
         for (key, value) in found.iter().filter(|(key, value)| value.is_some() && KEYS.contains(&key.as_str())) {
-            self.judge_read(asking, key, value.as_deref());
+            self.judge_value(attempt.began, key, value.as_deref());
         }
-        let is_there = |key: &&&str| self.values[**key].since(asking.began).all(Option::is_some);
+        let is_there = |key: &&&str| self.values[**key].since(attempt.began).all(Option::is_some);
         let hidden: Vec<_> =
             KEYS.iter().filter(|key| covered(key) && !found.contains_key(**key)).filter(is_there).collect();
         let fits = |account: &Account| {
             found.keys().all(|key| account.may_read(key)) && !hidden.iter().any(|key| account.may_read(key))
         };
         let what = format!("{what}, without {hidden:?},");
-        self.observe(asking, &what, |account| asking.login.opens(account).is_some_and(fits));
+        self.observe(attempt, &what, |account| attempt.login.opens(account).is_some_and(fits));
     }
 
     /// A write of `key` has this outcome.
-    pub fn note_write(&mut self, asking: &Asking, key: &str, value: Option<String>, fate: Fate) {
+    pub fn note_write(&mut self, attempt: &Attempt, key: &str, value: Option<String>, fate: Fate) {
         let register = self.values.get_mut(key).expect("it is one of KEYS");
-        let number = register.begin(value, asking.began);
+        let number = register.begin(value, attempt.began);
         register.end(number, fate);
     }
 
+    /// A write of `key` has ended. If the node has refused it, the administrator checks that the key is unchanged.
+    pub async fn end_write<T>(&mut self, attempt: &Attempt, key: &str, value: Option<&str>, outcome: &Outcome<T>) {
+        let fate = match effect(outcome) {
+            history::Outcome::Done => Fate::Done(self.world().now()),
+            history::Outcome::Unknown => Fate::Open,
+            history::Outcome::Failed => Fate::Refused,
+        };
+        self.note_write(attempt, key, value.map(String::from), fate);
+        if fate == Fate::Refused {
+            self.verify(attempt.node, key).await;
+        }
+    }
+
     /// Whether the node may know the user as one who may write `key`.
-    pub fn may_have_written(&self, asking: &Asking, key: &str) -> bool {
+    pub fn may_have_written(&self, attempt: &Attempt, key: &str) -> bool {
         let accounts = self.users.accounts();
-        let mut possible = accounts.users[asking.login.user].since_write(asking.least);
-        possible.any(|(_, account)| asking.login.opens(account.as_ref()).is_some_and(|account| account.may_write(key)))
+        let mut possible = accounts.users[attempt.login.user].since_write(attempt.least);
+        possible.any(|(_, account)| attempt.login.opens(account.as_ref()).is_some_and(|account| account.may_write(key)))
     }
 
     /// The administrator reads `key` after a write was refused.
-    pub async fn verify(&self, node: usize, key: &str) {
+    pub async fn verify(&mut self, node: usize, key: &str) {
         let began = self.world().now();
-        let called = Call::get(format!("/get?key={}", encoded(key))).to(self.world(), node).await;
-        if called.status() == Some(200) {
-            let read = called.json();
-            self.judge_value(began, key, read["value"].as_str().filter(|_| read["found"] == true));
+        let response = self.administrator.execute(node, &Request::get(format!("/get?key={}", encoded(key)))).await;
+        if let Ok(found) = response.and_then(|response| found_value(&response)) {
+            self.judge_value(began, key, found.as_deref());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A request on one key, whatever protocol carried it, and what its answer claims.
+//! A request, whatever protocol carried it, and what its response claims.
 
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -69,6 +69,8 @@ pub enum Claim {
     Part(i64, i64, Bytes),
     /// Whether the key was there.
     Exists(bool),
+    /// Exactly one of this step and the previous one found its key.
+    ExistsUnlikePrevious,
     /// The milliseconds that were left of the key's TTL; `None` if it had none.
     Left(Option<RangeInclusive<u64>>),
     /// The milliseconds since 1970 at which the key's TTL ends, and those that are left then by the clock of the node,
@@ -91,43 +93,66 @@ pub enum Claim {
 pub enum Guard {
     /// None.
     None,
-    /// A `WATCH` with this number.
+    /// A `WATCH` for the transaction with this number.
     Watch(u64),
-    /// A transaction, after the `WATCH` with this number if it had one.
+    /// A transaction, with its number if it watches keys. It has a step for each of them.
     Exec(Option<u64>),
-    /// A transaction that did nothing because of the `WATCH` with this number.
+    /// The transaction with this number, which did nothing because of a watched key.
     Aborted(u64),
     /// A copy of the write with this id.
     Once(u64),
 }
 
-/// Actions that happen at one moment.
+/// An action on one key.
+#[derive(Clone, Debug)]
+pub struct Step {
+    /// The index of the key.
+    pub slot: usize,
+    /// The requested effect.
+    pub action: Action,
+    /// What the response says about it. A call without a response has no claims.
+    pub claims: Vec<Claim>,
+}
+
+/// Steps that happen at one moment.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// Each action with the claims of its answer. A call without an answer has no claims.
-    pub steps: Vec<(Action, Vec<Claim>)>,
+    /// The steps, in their order.
+    pub steps: Vec<Step>,
     /// Its tie to earlier calls.
     pub guard: Guard,
     /// When it was sent.
-    pub asked: Duration,
-    /// When it was answered; `None` if it may happen at any later time, or never.
-    pub answered: Option<Duration>,
-    /// Its connection, and its place among the commands of that connection.
+    pub sent: Duration,
+    /// When its response arrived; `None` if it may happen at any later time, or never.
+    pub received: Option<Duration>,
+    /// Its connection, and its position among the commands of that connection.
     pub order: (usize, usize),
-    /// Request and answer, for a report.
-    pub words: String,
+    /// Request and response, for a report.
+    pub text: String,
 }
 
 impl Call {
-    /// Whether it can change the key.
+    /// Whether it can change a key.
     pub fn is_write(&self) -> bool {
-        self.steps.iter().any(|(action, _)| *action != Action::Read)
+        self.steps.iter().any(|step| step.action != Action::Read)
     }
 
-    /// Whether this call, which was answered, must have happened before `other`.
-    pub(super) fn precedes(&self, other: &Call) -> bool {
-        let is_before_in_pipeline = self.order.0 == other.order.0 && self.order.1 < other.order.1;
-        self.answered.is_some_and(|answered| answered < other.asked)
-            || is_before_in_pipeline && other.answered.is_some()
+    /// Whether this call, which has a response, must have happened before `other`.
+    pub(super) fn precedes(&self, other: &Call, order: PipelineOrder) -> bool {
+        let shares_key = self.steps.iter().any(|step| other.steps.iter().any(|later| later.slot == step.slot));
+        let is_before_on_connection = self.order.0 == other.order.0
+            && self.order.1 < other.order.1
+            && (order == PipelineOrder::PerConnection || shares_key)
+            && (other.received.is_some() || matches!(self.guard, Guard::Watch(_)));
+        is_before_on_connection || self.received.is_some_and(|received| received < other.sent)
     }
+}
+
+/// Which commands of a connection take effect in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PipelineOrder {
+    /// All of them.
+    PerConnection,
+    /// Those that share a key. A client cannot know which keys share a shard.
+    PerKey,
 }

@@ -1,12 +1,13 @@
-//! Linearizability, for everything that a key has: value, version, TTL, watches and the ids of its writes.
-//! Requests come in rounds of a few at once, and each round is judged when it ends, so a failure names the first wrong
-//! answer.
+//! Strict serializability of requests on a few keys, with everything that a key has: value, version, TTL, watches and
+//! the ids of its writes. Requests come in rounds of a few at once, and each round is checked when it ends, so a failure
+//! names the first wrong response.
 //!
-//! The checker keeps every state that the key may have after the rounds so far. For a new round it tries each order of
-//! the calls that their times and their pipelines allow. A write without an answer may happen in any later round, and a
+//! The model keeps every state that the keys may have after the rounds so far. For a new round it tries each order of
+//! the calls that their times and their pipelines allow. A write without a response may happen in any later round, and a
 //! TTL may end between any two calls once it can be over.
 
 mod call;
+mod key;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -14,48 +15,64 @@ mod time;
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
+
 use self::state::State;
 pub use self::{
-    call::{Action, Call, Claim, Guard, Ttl, TtlIf},
+    call::{Action, Call, Claim, Guard, PipelineOrder, Step, Ttl, TtlIf},
     time::{FastClocks, Timing},
 };
 use crate::show;
 
-/// Writes without an answer that the search bears: it may have to try each order of them.
-const UNKNOWN_MAX: usize = 5;
+/// The number of keys.
+pub const KEYS: usize = 2;
+
+/// The limit on writes without a response, since the search may have to try each order of them.
+const UNKNOWN_MAX: usize = 6;
 
 /// States that a report lists.
 const SHOWN_MAX: usize = 4;
 
-/// The possible states of a key.
+/// The possible states of the keys.
 #[derive(Clone, Debug)]
 pub struct KeyModel {
     /// Each with a bit for every write of `unknown` that has happened on the way to it.
     states: BTreeSet<(State, u32)>,
     unknown: Vec<Call>,
+    order: PipelineOrder,
 }
 
-/// The reason why the model of a key cannot go on.
+/// The reason why the model cannot go on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stuck {
     /// No order of the calls explains their answers; in words.
     Wrong(String),
-    /// Too many writes have no answer. Clients go on with another key.
+    /// Too many writes have no answer. Clients go on with other keys.
     TooManyUnknown,
 }
 
-/// A missing key.
-impl Default for KeyModel {
-    fn default() -> Self {
-        KeyModel { states: BTreeSet::from([(State::default(), 0)]), unknown: Vec::new() }
-    }
-}
-
 impl KeyModel {
+    /// All keys are missing at first.
+    pub fn new(order: PipelineOrder) -> Self {
+        KeyModel { states: BTreeSet::from([(State::default(), 0)]), unknown: Vec::new(), order }
+    }
+
+    /// The writes that may still take effect.
+    pub fn unknown_writes(&self) -> &[Call] {
+        &self.unknown
+    }
+
+    /// Whether the key in `slot` may have `value`, now or after a write that may still take effect.
+    pub fn may_have(&self, slot: usize, value: &Bytes) -> bool {
+        let mut pending = self.unknown.iter().flat_map(|call| &call.steps);
+        pending.any(|step| matches!(&step.action, Action::Put(written, ..) if written == value))
+            || self.states.iter().any(|(state, _)| state.keys[slot].value.as_ref() == Some(value))
+    }
+
     /// Judges the calls of a round, which were all sent after those of earlier rounds had ended. Later rounds may send
-    /// copies of the write `copied`.
-    pub fn judge(&mut self, calls: Vec<Call>, copied: Option<u64>, timing: &Timing) -> Result<(), Stuck> {
-        let (known, unknown): (Vec<_>, Vec<_>) = calls.into_iter().partition(|call| call.answered.is_some());
+    /// copies of the writes with the ids `copied`.
+    pub fn judge(&mut self, calls: Vec<Call>, copied: &[u64], timing: &Timing) -> Result<(), Stuck> {
+        let (known, unknown): (Vec<_>, Vec<_>) = calls.into_iter().partition(|call| call.received.is_some());
         self.unknown.extend(unknown.into_iter().filter(Call::is_write));
         if self.unknown.len() > UNKNOWN_MAX {
             return Err(Stuck::TooManyUnknown);
@@ -66,7 +83,7 @@ impl KeyModel {
         }
         let is_named =
             |number, call: &Call| matches!(call.guard, Guard::Once(own) | Guard::Exec(Some(own)) if own == number);
-        let is_needed = |number| copied == Some(number) || self.unknown.iter().any(|call| is_named(number, call));
+        let is_needed = |number| copied.contains(&number) || self.unknown.iter().any(|call| is_named(number, call));
         let mut states = BTreeSet::new();
         for (mut state, happened) in ends {
             state.keep_only(is_needed);
@@ -87,18 +104,19 @@ impl KeyModel {
             }
             let (state, happened, placed) = place;
             let left = || known.iter().enumerate().filter(|(number, _)| placed >> number & 1 == 0);
-            let Some(until) = left().filter_map(|(_, call)| call.answered).min() else {
+            let Some(until) = left().filter_map(|(_, call)| call.received).min() else {
                 ends.insert((state, happened));
                 continue;
             };
-            let may_be_next = |call: &Call| !left().any(|(_, other)| other.precedes(call));
-            open.extend(state.expired(timing, until).map(|state| (state, happened, placed)));
+            let may_be_next = |call: &Call| !left().any(|(_, other)| other.precedes(call, self.order));
+            let expired = (0..KEYS).filter_map(|slot| state.expired(slot, timing, until));
+            open.extend(expired.map(|state| (state, happened, placed)));
             for (number, call) in left().filter(|(_, call)| may_be_next(call)) {
                 let afters = state.after(call, timing, until);
                 open.extend(afters.into_iter().map(|state| (state, happened, placed | 1 << number)));
             }
             for (number, call) in self.unknown.iter().enumerate() {
-                if happened >> number & 1 == 0 && may_be_next(call) && state.knows_watch_of(call) {
+                if happened >> number & 1 == 0 && may_be_next(call) {
                     let afters = state.after(call, timing, until);
                     open.extend(afters.into_iter().map(|state| (state, happened | 1 << number, placed)));
                 }
@@ -122,11 +140,11 @@ impl KeyModel {
         let states: BTreeSet<_> = self.states.iter().map(|(state, _)| state.to_string()).collect();
         let more = if states.len() > SHOWN_MAX { " or ..." } else { "" };
         let states = states.into_iter().take(SHOWN_MAX).collect::<Vec<_>>().join(" or ");
-        let mut text = format!("no order explains these answers; before them the key was {states}{more}");
-        known.sort_by_key(|call| (call.asked, call.order));
-        for Call { asked, answered, order, words, .. } in self.unknown.iter().chain(&known) {
-            let until = answered.map_or("on".into(), |answered| format!("to {}", show::time(answered)));
-            text += &format!("\n  from {} {until}, connection {}: {words}", show::time(*asked), order.0);
+        let mut text = format!("no order explains these responses; before them the keys were {states}{more}");
+        known.sort_by_key(|call| (call.sent, call.order));
+        for Call { sent, received, order, text: exchange, .. } in self.unknown.iter().chain(&known) {
+            let until = received.map_or("on".into(), |received| format!("to {}", show::time(received)));
+            text += &format!("\n  from {} {until}, connection {}: {exchange}", show::time(*sent), order.0);
         }
         text
     }

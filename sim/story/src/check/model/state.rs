@@ -1,44 +1,28 @@
-//! The state of one key, and the effect of each action on it, as `docs/api.md` and `docs/redis.md` describe them. It
-//! shares no code with the product.
+//! The state of all keys, and the effect of a call on it: its steps happen at one moment.
 
 use std::{fmt, time::Duration};
 
-use bytes::Bytes;
-use matrixkv::wire::When;
-
 use super::{
-    call::{Action, Call, Claim, Guard, Ttl, TtlIf},
-    time::{Expiry, Timing},
+    KEYS,
+    call::{Action, Call, Claim, Guard, Step},
+    key::{Effect, Key, Moment, Version, may_show},
+    time::Timing,
 };
-use crate::show;
 
-/// The default of `[limits] value-bytes-max`.
-const VALUE_BYTES_MAX: usize = 8 << 20;
-
-/// A key, with all that later answers may depend on.
+/// Everything that later responses may depend on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct State {
-    value: Option<Bytes>,
-    expiry: Option<Expiry>,
-    version: Version,
+    pub keys: [Key; KEYS],
     watches: Vec<Watch>,
     /// The first results of writes with an id.
     results: Vec<FirstResult>,
 }
 
-/// The version of a key, as far as answers have shown it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Version {
-    /// The highest that was shown.
-    shown: u64,
-    /// Whether the key still has that one. Otherwise it has a higher one.
-    is_current: bool,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Watch {
     number: u64,
-    asked: Duration,
+    slot: usize,
+    sent: Duration,
     was_missing: bool,
     is_written: bool,
 }
@@ -50,37 +34,23 @@ struct FirstResult {
     version: Option<Version>,
 }
 
-/// The end of an action.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Effect {
-    Unchanged,
-    Written,
-    Invalid,
-}
-
-impl Version {
-    /// Whether an answer may show `number`. From then on the version is known.
-    fn may_show(&mut self, number: u64) -> bool {
-        let fits = if self.is_current { number == self.shown } else { number > self.shown };
-        *self = Version { shown: number, is_current: true };
-        fits
-    }
-}
-
-/// Whether an answer may show `shown` for a key with `version`; either is `None` for a missing key.
-fn may_show(version: Option<&mut Version>, shown: Option<u64>) -> bool {
-    match (version, shown) {
-        (Some(version), Some(shown)) => version.may_show(shown),
-        (version, shown) => version.is_none() && shown.is_none(),
-    }
+/// The state after the first steps of a call.
+#[derive(Clone, Default)]
+struct Progress {
+    state: State,
+    is_written: [bool; KEYS],
+    is_created: [bool; KEYS],
+    /// Whether the last step has found its key.
+    has_found: bool,
 }
 
 impl State {
-    /// The state after the end of the TTL, if that can have come by `until`.
-    pub fn expired(&self, timing: &Timing, until: Duration) -> Option<State> {
-        self.expiry.filter(|expiry| timing.least_left(*expiry, until).is_zero())?;
-        let mut state = State { value: None, expiry: None, ..self.clone() };
-        state.count_write();
+    /// The state after the TTL of the key in `slot` has ended, if that can have happened by `until`.
+    pub fn expired(&self, slot: usize, timing: &Timing, until: Duration) -> Option<State> {
+        self.keys[slot].expiry.filter(|expiry| timing.least_left(*expiry, until).is_zero())?;
+        let mut state = self.clone();
+        (state.keys[slot].value, state.keys[slot].expiry) = (None, None);
+        state.count_write(slot);
         Some(state)
     }
 
@@ -90,44 +60,35 @@ impl State {
         self.results.retain(|result| is_needed(result.id));
     }
 
-    /// Whether the `WATCH` of `call` has happened, if it has one.
-    pub fn knows_watch_of(&self, call: &Call) -> bool {
-        let Guard::Exec(Some(number)) = call.guard else { return true };
-        self.watches.iter().any(|watch| watch.number == number)
-    }
-
-    /// The states that `call` may leave if it happens by `until`; none if its answer cannot come from this state.
+    /// The states that `call` may leave if it happens by `until`. There are none if this state cannot explain its response.
     pub fn after(&self, call: &Call, timing: &Timing, until: Duration) -> Vec<State> {
-        if self.expiry.is_some_and(|expiry| timing.is_overdue(expiry, call.asked)) {
+        let mut expiries = call.steps.iter().filter_map(|step| self.keys[step.slot].expiry);
+        if expiries.any(|expiry| timing.is_overdue(expiry, call.sent)) {
             return Vec::new();
         }
-        let watch = |number| self.watches.iter().find(|watch| watch.number == number).expect("it came before");
+        let watches = |number| self.watches.iter().filter(move |watch| watch.number == number);
         // A missing key has no version. Only the memory of a replica shows that it was not there in between.
         let may_abort =
-            |watch: &Watch| watch.is_written || watch.was_missing && !timing.knows_removals_since(watch.asked);
+            |watch: &Watch| watch.is_written || watch.was_missing && !timing.knows_removals_since(watch.sent);
         match call.guard {
             Guard::Watch(number) => {
-                let mut state = self.clone();
-                state.watches.push(Watch {
-                    number,
-                    asked: call.asked,
-                    was_missing: self.value.is_none(),
-                    is_written: false,
-                });
+                let (mut state, slot) = (self.clone(), call.steps[0].slot);
+                let was_missing = self.keys[slot].value.is_none();
+                state.watches.push(Watch { number, slot, sent: call.sent, was_missing, is_written: false });
                 vec![state]
             }
-            Guard::Aborted(number) => Vec::from_iter(may_abort(watch(number)).then(|| self.clone())),
-            Guard::Exec(Some(number)) if watch(number).is_written => Vec::new(),
+            Guard::Aborted(number) => Vec::from_iter(watches(number).any(may_abort).then(|| self.clone())),
+            Guard::Exec(Some(number)) if watches(number).any(|watch| watch.is_written) => Vec::new(),
             Guard::Once(id) if self.results.iter().any(|first| first.id == id) => self.after_copy(id, call),
-            _ => self.after_steps(call, timing, until),
+            _ => self.after_steps(&Moment { call, timing, until }),
         }
     }
 
-    /// A copy of a write gets the first answer, and changes nothing.
+    /// A copy of a write gets the first response, and changes nothing.
     fn after_copy(&self, id: u64, call: &Call) -> Vec<State> {
         let mut state = self.clone();
         let first = state.results.iter_mut().find(|first| first.id == id).expect("the caller has looked");
-        let fits = call.steps.iter().flat_map(|(_, claims)| claims).all(|claim| match claim {
+        let fits = call.steps[0].claims.iter().all(|claim| match claim {
             Claim::Done(is_done) => *is_done == first.is_done,
             Claim::Version(shown) => may_show(first.version.as_mut(), *shown),
             _ => false,
@@ -135,223 +96,83 @@ impl State {
         Vec::from_iter(fits.then_some(state))
     }
 
-    fn after_steps(&self, call: &Call, timing: &Timing, until: Duration) -> Vec<State> {
-        let moment = Moment { call, timing, until };
-        let mut states = vec![(self.clone(), false, false)];
-        for (action, claims) in &call.steps {
-            let step = |(before, is_written, has_come): (State, bool, bool)| {
-                let mut afters = before.act(action, &moment);
-                afters
-                    .retain(|(after, effect)| claims.iter().all(|claim| moment.holds(claim, &before, after, *effect)));
-                let may_come = before.value.is_none() && !matches!(action, Action::Remove(_));
-                afters.into_iter().map(move |(after, effect)| {
-                    let writes = effect == Effect::Written;
-                    (after, is_written || writes, has_come || writes && may_come)
-                })
-            };
-            states = states.into_iter().flat_map(step).collect();
+    fn after_steps(&self, moment: &Moment) -> Vec<State> {
+        let mut paths = vec![Progress { state: self.clone(), ..Progress::default() }];
+        for step in &moment.call.steps {
+            paths = paths.iter().flat_map(|path| path.after_step(step, moment)).collect();
         }
-        let mut ends = Vec::new();
-        for (mut state, is_written, has_come) in states {
-            if is_written && !has_come && self.may_keep_version(&state, call) {
-                ends.push((state.clone(), is_written));
+        for slot in 0..KEYS {
+            let mut unchanged = Vec::new();
+            for path in paths.iter_mut().filter(|path| path.is_written[slot]) {
+                if !path.is_created[slot] && self.may_keep_version(slot, &path.state, moment.call) {
+                    unchanged.push(path.clone());
+                }
+                path.state.count_write(slot);
             }
-            if is_written {
-                state.count_write();
-            }
-            ends.push((state, is_written));
+            paths.extend(unchanged);
         }
-        ends.into_iter().filter_map(|(state, is_written)| state.answer(call, is_written)).collect()
+        paths.into_iter().filter_map(|path| path.finish(moment.call)).collect()
     }
 
     /// Transactions and commands that read first may write nothing if they would leave the key as it was, unless it
     /// has come and gone in between.
-    fn may_keep_version(&self, after: &State, call: &Call) -> bool {
-        let is_plain = !matches!(call.guard, Guard::Exec(_)) && matches!(call.steps[..], [(Action::Put(..), _)]);
-        !is_plain && self.value == after.value && self.expiry.is_some() == after.expiry.is_some()
+    fn may_keep_version(&self, slot: usize, after: &State, call: &Call) -> bool {
+        let is_put = call.steps.iter().all(|step| matches!(step.action, Action::Put(..)));
+        let is_plain = is_put && !matches!(call.guard, Guard::Exec(_));
+        let (before, after) = (&self.keys[slot], &after.keys[slot]);
+        !is_plain && before.value == after.value && before.expiry.is_some() == after.expiry.is_some()
     }
 
-    /// The state once `call` has its answer, if the versions in that answer fit.
-    fn answer(mut self, call: &Call, is_done: bool) -> Option<State> {
-        for claim in call.steps.iter().flat_map(|(_, claims)| claims) {
-            if let Claim::Version(shown) = claim
-                && !may_show(self.value.is_some().then_some(&mut self.version), *shown)
-            {
-                return None;
+    fn count_write(&mut self, slot: usize) {
+        self.keys[slot].version.is_current = false;
+        self.watches.iter_mut().filter(|watch| watch.slot == slot).for_each(|watch| watch.is_written = true);
+    }
+}
+
+impl Progress {
+    fn after_step(&self, Step { slot, action, claims }: &Step, moment: &Moment) -> Vec<Progress> {
+        let before = &self.state.keys[*slot];
+        let has_found = before.value.is_some();
+        let mut paths = Vec::new();
+        for (after, effect) in before.act(action, moment) {
+            let holds = |claim: &Claim| match claim {
+                Claim::ExistsUnlikePrevious => has_found != self.has_found,
+                _ => moment.holds(claim, before, &after, effect),
+            };
+            if claims.iter().all(holds) {
+                let (mut path, writes) = (Progress { has_found, ..self.clone() }, effect == Effect::Written);
+                path.state.keys[*slot] = after;
+                path.is_written[*slot] |= writes;
+                path.is_created[*slot] |= writes && !has_found && !matches!(action, Action::Remove(_));
+                paths.push(path);
             }
         }
-        if let Guard::Once(id) = call.guard {
-            self.results.push(FirstResult { id, is_done, version: self.value.is_some().then_some(self.version) });
-        }
-        Some(self)
+        paths
     }
 
-    fn count_write(&mut self) {
-        self.version.is_current = false;
-        self.watches.iter_mut().for_each(|watch| watch.is_written = true);
-    }
-
-    /// The possible ends of `action`. There are two where a condition depends on what no answer has shown.
-    fn act(&self, action: &Action, moment: &Moment) -> Vec<(State, Effect)> {
-        let old = self.value.clone().unwrap_or_default();
-        let keeping_ttl = |value: Option<Vec<u8>>| match value {
-            Some(value) => vec![(State { value: Some(value.into()), ..self.clone() }, Effect::Written)],
-            None => vec![(self.clone(), Effect::Invalid)],
-        };
-        let (holds, value, ttl) = match action {
-            Action::IfValue(expected, action) if self.value.as_ref() == Some(expected) => {
-                return self.act(action, moment);
+    /// The state after the whole call, if the versions in its response fit.
+    fn finish(self, call: &Call) -> Option<State> {
+        let mut state = self.state;
+        for Step { slot, claims, .. } in &call.steps {
+            let Key { value, version, .. } = &mut state.keys[*slot];
+            for claim in claims {
+                if let Claim::Version(shown) = claim
+                    && !may_show(value.is_some().then_some(&mut *version), *shown)
+                {
+                    return None;
+                }
             }
-            Action::Read | Action::IfValue(..) => return vec![(self.clone(), Effect::Unchanged)],
-            Action::SetRange(_, part) if part.is_empty() => return vec![(self.clone(), Effect::Unchanged)],
-            Action::SetRange(at, part) => return keeping_ttl(overwritten(&old, *at, part)),
-            Action::Append(tail) => return keeping_ttl(Some([&old[..], tail].concat())),
-            Action::Add(by) => {
-                return keeping_ttl(self.number::<i64>().and_then(|old| old.checked_add(*by)).map(digits));
+            if let Guard::Once(id) = call.guard {
+                let version = value.is_some().then_some(*version);
+                state.results.push(FirstResult { id, is_done: self.is_written[*slot], version });
             }
-            Action::AddFloat(by) => return keeping_ttl(sum_of_quarters(self.value.as_deref().unwrap_or(b"0"), *by)),
-            Action::Put(value, when, ttl) => (self.meets(*when), Some(value.clone()), *ttl),
-            Action::Remove(when) => (self.meets(*when), None, Ttl::Over),
-            Action::Expire(ttl, condition) => (self.takes_ttl(*ttl, *condition, moment), self.value.clone(), *ttl),
-        };
-        let (value, expiry) = match ttl {
-            Ttl::Keep => (value, self.expiry),
-            Ttl::Forever => (value, None),
-            Ttl::For(_) | Ttl::Until(..) => {
-                (value, Some(Expiry { answered: moment.call.answered, ..moment.expiry(ttl) }))
-            }
-            Ttl::Over => (None, None),
-        };
-        let written = (holds != Some(false)).then(|| (State { value, expiry, ..self.clone() }, Effect::Written));
-        let unchanged = (holds != Some(true)).then(|| (self.clone(), Effect::Unchanged));
-        written.into_iter().chain(unchanged).collect()
-    }
-
-    /// A missing key counts as 0.
-    fn number<N: std::str::FromStr>(&self) -> Option<N> {
-        str::from_utf8(self.value.as_deref().unwrap_or(b"0")).ok()?.parse().ok()
-    }
-
-    /// Whether the condition holds; `None` if it may.
-    fn meets(&self, when: When) -> Option<bool> {
-        let Version { shown, is_current } = self.version;
-        match when {
-            When::Always => Some(true),
-            When::Absent => Some(self.value.is_none()),
-            When::Present => Some(self.value.is_some()),
-            When::Version(number) if self.value.is_some() && !is_current && number > shown => None,
-            When::Version(number) => Some(self.value.is_some() && is_current && number == shown),
         }
+        Some(state)
     }
-
-    /// Whether the key takes a new TTL; `None` if it may.
-    fn takes_ttl(&self, ttl: Ttl, condition: TtlIf, moment: &Moment) -> Option<bool> {
-        let Some(expiry) = self.expiry else {
-            let takes = matches!(condition, TtlIf::Always | TtlIf::Unlimited | TtlIf::Shorter);
-            return Some(takes && self.value.is_some());
-        };
-        let new = moment.expiry(ttl);
-        let (old_least, old_most) = moment.left(expiry);
-        let (new_least, new_most) = moment.left(new);
-        let is_longer = if new_least > old_most { Some(true) } else { (new_most < old_least).then_some(false) };
-        // Two ends that clients have named are compared as they are, whatever the clocks of their nodes showed.
-        let (is_longer, is_shorter) = match new.named_end.zip(expiry.named_end) {
-            Some((new, old)) => (Some(new > old), Some(new < old)),
-            None => (is_longer, is_longer.map(|is_longer| !is_longer)),
-        };
-        match condition {
-            TtlIf::Always | TtlIf::Limited => Some(true),
-            TtlIf::Unlimited => Some(false),
-            TtlIf::Longer => is_longer,
-            TtlIf::Shorter | TtlIf::LimitedAndShorter => is_shorter,
-        }
-    }
-}
-
-/// A call that happens at some time up to `until`.
-struct Moment<'a> {
-    call: &'a Call,
-    timing: &'a Timing,
-    until: Duration,
-}
-
-impl Moment<'_> {
-    /// The TTL that the call begins, as long as it has no answer.
-    fn expiry(&self, ttl: Ttl) -> Expiry {
-        let (duration, named_end) = match ttl {
-            Ttl::For(duration) => (duration, None),
-            Ttl::Until(duration, end) => (duration, Some(end)),
-            Ttl::Keep | Ttl::Forever | Ttl::Over => (Duration::ZERO, None),
-        };
-        Expiry { ttl: duration, asked: self.call.asked, answered: None, named_end }
-    }
-
-    /// The least and the most that is left of a TTL.
-    fn left(&self, expiry: Expiry) -> (Duration, Duration) {
-        (self.timing.least_left(expiry, self.until), self.timing.most_left(expiry, self.call.asked))
-    }
-
-    fn holds(&self, claim: &Claim, before: &State, after: &State, effect: Effect) -> bool {
-        match claim {
-            Claim::Invalid => effect == Effect::Invalid,
-            _ if effect == Effect::Invalid => false,
-            Claim::Found(value) => before.value == *value,
-            Claim::Part(from, to, bytes) => part(before.value.as_deref().unwrap_or_default(), *from, *to) == bytes,
-            Claim::Exists(is_there) => before.value.is_some() == *is_there,
-            Claim::Left(None) => before.expiry.is_none(),
-            Claim::Left(Some(millis)) => before.expiry.map(|expiry| self.left(expiry)).is_some_and(|(least, most)| {
-                least.as_millis() as u64 <= *millis.end() && *millis.start() <= most.as_millis() as u64
-            }),
-            Claim::Ends(end, left) => match before.expiry.and_then(|expiry| expiry.named_end) {
-                Some(named) => end.contains(&named),
-                None => left.is_some() && self.holds(&Claim::Left(left.clone()), before, after, effect),
-            },
-            Claim::Done(is_done) => (effect == Effect::Written) == *is_done,
-            Claim::Leaves(value) => after.value.as_ref() == Some(value),
-            Claim::Length(length) => after.value.as_ref().map_or(0, Bytes::len) == *length,
-            // The version changes once, after all steps.
-            Claim::Version(_) => true,
-        }
-    }
-}
-
-fn digits(number: impl ToString) -> Vec<u8> {
-    number.to_string().into_bytes()
-}
-
-/// The exact sum of a decimal and `by`, which both are multiples of a quarter; `None` if `old` is no number.
-fn sum_of_quarters(old: &[u8], by: f64) -> Option<Vec<u8>> {
-    let old = str::from_utf8(old).ok().filter(|old| !old.is_empty())?;
-    let (whole, fraction) = old.split_once('.').unwrap_or((old, ""));
-    let hundredths = format!("{whole}{fraction:0<2}").parse::<i128>().ok()? + (by * 100.0) as i128;
-    let text =
-        format!("{}{}.{:02}", if hundredths < 0 { "-" } else { "" }, hundredths.abs() / 100, hundredths.abs() % 100);
-    Some(text.trim_end_matches('0').trim_end_matches('.').into())
-}
-
-/// `None` where the value would be too long.
-fn overwritten(old: &[u8], at: usize, part: &[u8]) -> Option<Vec<u8>> {
-    let end = Some(at + part.len()).filter(|end| *end <= VALUE_BYTES_MAX)?;
-    let before = old.iter().copied().chain(std::iter::repeat(0)).take(at);
-    Some(before.chain(part.iter().copied()).chain(old.iter().copied().skip(end)).collect())
-}
-
-/// Both places are included, and negative ones count from the end.
-fn part(value: &[u8], from: i64, to: i64) -> &[u8] {
-    let place = |at: i64| if at < 0 { value.len().saturating_sub(at.unsigned_abs() as usize) } else { at as usize };
-    value.get(place(from)..value.len().min(place(to) + 1)).unwrap_or_default()
 }
 
 impl fmt::Display for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(value) = &self.value else { return f.write_str("missing") };
-        let above = if self.version.is_current { "" } else { "above " };
-        write!(f, "{} (version {above}{}", show::bytes(value), self.version.shown)?;
-        match self.expiry {
-            Some(Expiry { ttl, asked, .. }) => {
-                write!(f, ", TTL {} from {})", show::time(ttl), show::time(asked))
-            }
-            None => f.write_str(")"),
-        }
+        write!(f, "[{}]", self.keys.each_ref().map(Key::to_string).join(", "))
     }
 }

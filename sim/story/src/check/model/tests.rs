@@ -8,14 +8,14 @@ use super::*;
 const UNKNOWN: u64 = u64::MAX;
 
 /// A call on a connection of its own, between two moments in milliseconds.
-fn call(asked: u64, answered: u64, action: Action, claims: &[Claim]) -> Call {
+fn call(sent: u64, received: u64, action: Action, claims: &[Claim]) -> Call {
     Call {
-        steps: vec![(action, claims.to_vec())],
+        steps: vec![Step { slot: 0, action, claims: claims.to_vec() }],
         guard: Guard::None,
-        asked: Duration::from_millis(asked),
-        answered: (answered != UNKNOWN).then(|| Duration::from_millis(answered)),
-        order: (asked as usize, 0),
-        words: String::new(),
+        sent: Duration::from_millis(sent),
+        received: (received != UNKNOWN).then(|| Duration::from_millis(received)),
+        order: (sent as usize, 0),
+        text: String::new(),
     }
 }
 
@@ -28,8 +28,8 @@ fn read(at: u64, value: Option<&'static str>) -> Call {
 }
 
 fn passes_with(timing: &Timing, rounds: &[&[Call]]) -> bool {
-    let mut model = KeyModel::default();
-    rounds.iter().all(|round| match model.judge(round.to_vec(), Some(7), timing) {
+    let mut model = KeyModel::new(PipelineOrder::PerConnection);
+    rounds.iter().all(|round| match model.judge(round.to_vec(), &[7], timing) {
         Err(Stuck::TooManyUnknown) => panic!("these histories are short"),
         judged => judged.is_ok(),
     })
@@ -61,7 +61,10 @@ fn a_write_without_an_answer_happens_once_at_most() {
     assert!(passes(&[&add, &[read(5, None)], &[read(9, Some("1"))]]));
     assert!(!passes(&[&add, &[read(5, Some("1"))], &[read(9, Some("2"))]]));
     let many = vec![add[0].clone(); UNKNOWN_MAX + 1];
-    assert_eq!(KeyModel::default().judge(many, None, &Timing::default()), Err(Stuck::TooManyUnknown));
+    assert_eq!(
+        KeyModel::new(PipelineOrder::PerConnection).judge(many, &[], &Timing::default()),
+        Err(Stuck::TooManyUnknown)
+    );
 }
 
 #[test]
@@ -118,4 +121,48 @@ fn a_transaction_runs_if_and_only_if_its_watched_key_was_not_written() {
     assert!(!passes(&[&[watch.clone(), other.clone(), gone_again, exec(Guard::Exec(Some(1)))]]));
     assert!(passes(&[&[watch.clone(), other.clone(), exec(Guard::Aborted(1))]]));
     assert!(!passes(&[&[watch, other, exec(Guard::Exec(Some(1)))]]));
+}
+
+fn on_second_key(mut call: Call) -> Call {
+    call.steps[0].slot = 1;
+    call
+}
+
+fn together(first: Call, second: Call) -> Call {
+    Call { steps: [first.steps, on_second_key(second).steps].concat(), ..first }
+}
+
+#[test]
+fn no_read_sees_a_part_of_a_write_to_two_keys() {
+    for received in [10, UNKNOWN] {
+        let write = call(0, received, put("a", Ttl::Forever), &[]);
+        let write = together(write.clone(), write);
+        let finds = |first, second| passes(&[&[write.clone(), together(read(2, first), read(2, second))]]);
+        assert!(finds(None, None) && finds(Some("a"), Some("a")));
+        assert!(!finds(Some("a"), None) && !finds(None, Some("a")));
+    }
+}
+
+#[test]
+fn a_count_of_one_needs_exactly_one_of_two_keys() {
+    let count = [together(call(5, 6, Action::Read, &[]), call(5, 6, Action::Read, &[Claim::ExistsUnlikePrevious]))];
+    let write = call(0, 1, put("a", Ttl::Forever), &[]);
+    let other = on_second_key(write.clone());
+    assert!(passes(&[std::slice::from_ref(&write), &count]) && passes(&[std::slice::from_ref(&other), &count]));
+    assert!(!passes(&[&count]) && !passes(&[&[write, other], &count]));
+}
+
+#[test]
+fn a_pipeline_keeps_its_order_across_keys_unless_it_is_ordered_by_shard() {
+    let in_pipeline = |order, call: Call| Call { order, sent: Duration::ZERO, received: Some(Duration::MAX), ..call };
+    let write = || call(0, 0, put("a", Ttl::Forever), &[]);
+    let round = vec![
+        in_pipeline((0, 0), write()),
+        in_pipeline((0, 1), on_second_key(write())),
+        in_pipeline((1, 0), on_second_key(read(0, Some("a")))),
+        in_pipeline((1, 1), read(0, None)),
+    ];
+    let passes = |order, round: &[Call]| KeyModel::new(order).judge(round.to_vec(), &[], &Timing::default()).is_ok();
+    assert!(!passes(PipelineOrder::PerConnection, &round) && passes(PipelineOrder::PerKey, &round));
+    assert!(!passes(PipelineOrder::PerKey, &[in_pipeline((0, 0), write()), in_pipeline((0, 1), read(0, None))]));
 }

@@ -4,9 +4,10 @@
 
 use std::time::Duration;
 
-use super::{Ask, Client, Observed};
+use super::Operation;
 use crate::{
     check::Invariant,
+    client::{Client, Outcome},
     cluster::Cluster,
     history::{Event, EventType, Function, Value},
     show,
@@ -19,17 +20,17 @@ pub const MILLIS_MAX: u64 = 1500;
 /// change.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// Notes that `ask` is sent now. If it sets a TTL, the value may be removed at any time after that TTL.
-pub fn begins(client: &mut Client<impl Cluster>, ask: &Ask) {
-    let Some(ttl) = ask.ttl else { return };
+/// Notes that `operation` is sent now. If it sets a TTL, the value may be removed at any time after that TTL.
+pub fn record_expiry(client: &mut Client<impl Cluster>, operation: &Operation) {
+    let Some(ttl) = operation.ttl else { return };
     let now = client.cluster.now();
     let earliest = ttl.saturating_sub(client.clocks.gain(now, now + ttl));
     let event = Event {
         process: client.new_process(),
         event_type: EventType::Invoke,
         f: Function::Cas,
-        key: ask.key.clone(),
-        value: Value::Pair([ask.value.clone(), None]),
+        key: operation.key.clone(),
+        value: Value::Pair([operation.value.clone(), None]),
         time: (now + earliest).as_nanos() as u64,
         node: None,
     };
@@ -37,40 +38,33 @@ pub fn begins(client: &mut Client<impl Cluster>, ask: &Ask) {
 }
 
 /// Notes the TTL of a write, or judges the value of a read.
-pub fn judge(client: &Client<impl Cluster>, ask: &Ask, answered: &Observed, asked_at: Duration) {
-    match (answered, ask.ttl, &ask.value) {
-        (Observed::Done(_), Some(ttl), Some(value)) => {
+pub fn judge(client: &Client<impl Cluster>, operation: &Operation, outcome: &Outcome<Option<String>>, sent: Duration) {
+    match (outcome, operation.ttl, &operation.value) {
+        (Ok(_), Some(ttl), Some(value)) => {
             client.cluster.record().note_ttl(value, client.cluster.now(), ttl);
         }
-        (Observed::Done(found), None, _) if ask.f == Function::Get => {
-            found.iter().for_each(|found| judge_found(client, &ask.key, found, asked_at));
+        (Ok(found), None, _) if operation.f == Function::Get => {
+            found.iter().for_each(|found| judge_found(client, &operation.key, found, sent));
         }
         _ => {}
     }
 }
 
-/// Whether a read of `key` at `asked_at` must not find a value that was `written` then.
-fn must_be_gone(
-    client: &Client<impl Cluster>,
-    key: &str,
-    written: Duration,
-    ttl: Duration,
-    asked_at: Duration,
-) -> bool {
+/// Whether a read of `key` at `sent` must not find a value that was `written` then.
+fn must_be_gone(client: &Client<impl Cluster>, key: &str, written: Duration, ttl: Duration, sent: Duration) -> bool {
     let timing = client.timing_of(&[key.as_bytes()]);
     let grace = ttl + ttl / 4 + GRACE;
-    let is_late =
-        asked_at > written + grace && client.cluster.record().observer.model().is_calm_since(asked_at - grace);
-    is_late || timing.is_over(written, ttl, asked_at)
+    let is_late = sent > written + grace && client.cluster.record().observer.model().is_calm_since(sent - grace);
+    is_late || timing.is_over(written, ttl, sent)
 }
 
 /// In the calm cluster of a trial a value is gone 20 ms after its TTL, and little later if its
 /// leader changes.
-pub fn judge_found(client: &Client<impl Cluster>, key: &str, found: &str, asked_at: Duration) {
+pub fn judge_found(client: &Client<impl Cluster>, key: &str, found: &str, sent: Duration) {
     let record = client.cluster.record();
     let Some((written, ttl)) = record.ttl(found) else { return };
-    if must_be_gone(client, key, written, ttl, asked_at) {
-        let (key, age) = (record.observer.reporter().key(key), show::time(asked_at - written));
+    if must_be_gone(client, key, written, ttl, sent) {
+        let (key, age) = (record.observer.reporter().key(key), show::time(sent - written));
         let message = format!("{key} was written with a TTL of {} and is still there after {age}", show::time(ttl));
         record.violation(Invariant::Converged, client.cluster.now(), message);
     }

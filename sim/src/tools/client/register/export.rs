@@ -1,7 +1,7 @@
 //! Exports the registers of a shard through a node, page by page, while others write them and the shard splits and
 //! moves. All rows are of the moment of the first page, so the history has a get of each key during that request.
 
-use std::{ops::Range, time::Duration};
+use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use matrixkv::{
     client::{
@@ -11,17 +11,15 @@ use matrixkv::{
     types::KeyRange,
 };
 
-use super::{
-    Client, Observed,
-    reserved::without_reserved,
-    scan::{Rows, wrong},
-    ttl,
-};
+use super::ttl;
 use crate::{
     check::reads::Read,
+    client::{Client, Error, Outcome, http::Request, reserved::without_reserved},
     cluster::Cluster,
     history::{Event, EventType, Function, Value},
 };
+
+type Rows = BTreeMap<String, String>;
 
 /// Bytes of a page: few, so that a shard takes several.
 const PAGE_BYTES: u32 = 30;
@@ -36,29 +34,27 @@ const PAUSE_TICKS_MAX: u32 = 40;
 const TOO_MANY: &str = "too many exports";
 
 /// Exports the registers from the `first` on, as far as their shard goes, with `pause` between the first pages.
-pub async fn export_some(client: &mut Client<impl Cluster>, node: usize, first: usize, pause: Duration) -> Observed {
-    let (from, asked_at) = (client.cluster.knobs().key(first), client.cluster.now());
-    let failure = export(client, node, first, pause).await.err();
-    let answered = if failure.is_none() { Observed::Done(None) } else { Observed::Refused };
-    client.count(&answered);
-    if let Some(why) = failure.filter(|why| !why.contains(TOO_MANY)) {
+pub async fn export_some(client: &mut Client<impl Cluster>, node: usize, first: usize, pause: Duration) -> Outcome<()> {
+    let (from, sent) = (client.cluster.knobs().key(first), client.now());
+    let outcome = export(client, node, first, pause).await;
+    client.count(&outcome);
+    if !matches!(&outcome, Err(Error::Refused(why)) if why.contains(TOO_MANY)) {
         let observer = &client.cluster.record().observer;
-        client.demand_done(asked_at, node, &answered, || {
-            format!("an export from {}: {why}", observer.reporter().key(&from))
-        });
+        client.demand_served(node, sent, &outcome, || format!("an export from {}", observer.reporter().key(&from)));
     }
-    answered
+    outcome
 }
 
-async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pause: Duration) -> Result<(), String> {
+async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pause: Duration) -> Outcome<()> {
     let (cluster, mut rows) = (client.cluster.clone(), Rows::new());
-    let (record, from, asked_at) = (cluster.record(), cluster.knobs().key(first), cluster.now());
+    let (record, from, sent) = (cluster.record(), cluster.knobs().key(first), cluster.now());
     let opening = page(client, node, &escape(from.as_bytes()), None).await?;
-    let moment = asked_at..cluster.now();
-    let mut read = Read::new(format!("an export through node{node}"), asked_at..=moment.end, KeyRange::all());
+    let moment = sent..cluster.now();
+    let mut read = Read::new(format!("an export through node{node}"), sent..=moment.end, KeyRange::all());
     read.is_one_moment = true;
     note_rows(&mut read, &opening);
-    add(&mut rows, from.as_bytes(), &opening, &opening.end).map_err(|why| wrong(client, node, "an export", why))?;
+    add(&mut rows, from.as_bytes(), &opening, &opening.end)
+        .map_err(|why| Error::Invalid(format!("a page that {why}")))?;
     let (mut next, mut pauses) = (opening.next, 0..PAUSES);
     let mut failure = None;
     while let Some(Next { from, view }) = &next {
@@ -67,12 +63,13 @@ async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pa
         }
         let later = page(client, node, from, Some(view)).await;
         let Ok(later) = later.map_err(|why| failure = Some(why)) else { break };
-        add(&mut rows, &exact(from), &later, &opening.end).map_err(|why| wrong(client, node, "an export", why))?;
+        add(&mut rows, &exact(from), &later, &opening.end)
+            .map_err(|why| Error::Invalid(format!("a page that {why}")))?;
         note_rows(&mut read, &later);
         record.count("later pages of exports", 1);
         next = later.next;
     }
-    rows.iter().for_each(|(key, value)| ttl::judge_found(client, key, value, asked_at));
+    rows.iter().for_each(|(key, value)| ttl::judge_found(client, key, value, sent));
     // The pages of an export that broke off count too.
     let end = next.map_or(opening.end, |next| next.from);
     read.range = without_reserved(KeyRange { start: from.into(), end: exact(&end) });
@@ -142,14 +139,10 @@ fn add(rows: &mut Rows, from: &[u8], page: &Page, end: &str) -> Result<(), Strin
     Ok(())
 }
 
-async fn page(client: &mut Client<impl Cluster>, node: usize, from: &str, view: Option<&str>) -> Result<Page, String> {
-    match client.send(node, "GET", &page_request_path(from, view, PAGE_BYTES), None, &[]).await {
-        Some(Ok(answer)) if answer.status == 200 => serde_json::from_slice(&answer.body)
-            .map_err(|error| wrong(client, node, "an export", format!("cannot be read: {error}"))),
-        Some(Ok(answer)) => Err(format!("{} {}", answer.status, String::from_utf8_lossy(&answer.body))),
-        Some(Err(error)) => Err(error.to_string()),
-        None => Err("no answer in time".into()),
-    }
+async fn page(client: &mut Client<impl Cluster>, node: usize, from: &str, view: Option<&str>) -> Outcome<Page> {
+    let request = Request::get(page_request_path(from, view, PAGE_BYTES));
+    let response = client.execute(node, &request).await.map_err(Error::without_effect)?;
+    serde_json::from_slice(&response.body).map_err(|error| Error::Invalid(format!("{response}: {error}")))
 }
 
 #[cfg(test)]

@@ -1,0 +1,162 @@
+//! The outcome of a request in any protocol, and the checks that apply to every request.
+
+use std::{fmt, time::Duration};
+
+use matrixkv::{
+    client::{Failure, http::RequestError},
+    env::{Platform, within},
+};
+
+use super::Client;
+use crate::{
+    check::{Invariant, reads::Write},
+    cluster::Cluster,
+    history,
+    knobs::Clients,
+    record::{DONE, REFUSED, UNKNOWN},
+};
+
+/// The result of a request that took effect, or the reason why there is none.
+pub type Outcome<T> = Result<T, Error>;
+
+/// The reason why a request has no result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Error {
+    /// It had no effect, for a reason that the client has given it, such as a condition.
+    Unmet,
+    /// It had no effect, because the cluster could not serve it.
+    Refused(String),
+    /// It may have taken effect, or may still do so.
+    Unknown(String),
+    /// It may have taken effect, because the client hung up on purpose.
+    Abandoned,
+    /// A correct server never gives this response to this request.
+    Invalid(String),
+}
+
+impl Error {
+    pub fn invalid(response: impl ToString) -> Error {
+        Error::Invalid(response.to_string())
+    }
+
+    /// The same failure, where the request is known to have had no effect: it only reads, or was never sent.
+    pub fn without_effect(self) -> Error {
+        if let Error::Unknown(why) = self { Error::Refused(why) } else { self }
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Error::Unmet => "the condition does not hold",
+            Error::Abandoned => "the client has hung up",
+            Error::Refused(why) | Error::Unknown(why) | Error::Invalid(why) => why,
+        })
+    }
+}
+
+impl From<RequestError> for Error {
+    fn from(error: RequestError) -> Error {
+        match error {
+            RequestError::NotSent(_) => Error::Refused(error.to_string()),
+            RequestError::Lost(_) => Error::Unknown(error.to_string()),
+        }
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Error {
+        match failure {
+            Failure::NotNow(why) | Failure::Unauthenticated(why) => Error::Refused(why),
+            Failure::Unknown(why) => Error::Unknown(why),
+            Failure::Invalid(why) | Failure::Denied(why) => Error::Invalid(why),
+        }
+    }
+}
+
+/// Whether the request has taken effect, in the terms of the checkers.
+pub fn effect<T>(outcome: &Outcome<T>) -> history::Outcome {
+    match outcome {
+        Ok(_) => history::Outcome::Done,
+        Err(Error::Unmet | Error::Refused(_)) => history::Outcome::Failed,
+        Err(Error::Unknown(_) | Error::Abandoned | Error::Invalid(_)) => history::Outcome::Unknown,
+    }
+}
+
+/// Whether the cluster has failed to serve the request.
+pub fn has_failed<T>(outcome: &Outcome<T>) -> bool {
+    matches!(outcome, Err(Error::Refused(_) | Error::Unknown(_) | Error::Invalid(_)))
+}
+
+/// The outcome of `request`, which is unknown if it takes longer than `timeout`.
+pub(super) async fn in_time<T>(
+    env: &Platform,
+    timeout: Duration,
+    request: impl Future<Output = Outcome<T>>,
+) -> Outcome<T> {
+    within(env, timeout, request).await.unwrap_or_else(|| Err(Error::Unknown("no response in time".into())))
+}
+
+/// The outcome of `request`, which the client abandons after `patience`, if there is one.
+pub async fn abandon_after<T>(
+    env: &Platform,
+    patience: Option<Duration>,
+    request: impl Future<Output = Outcome<T>>,
+) -> Outcome<T> {
+    match patience {
+        Some(patience) => within(env, patience, request).await.unwrap_or(Err(Error::Abandoned)),
+        None => request.await,
+    }
+}
+
+impl<G: Cluster> Client<G> {
+    /// Counts a request among the operations of the run.
+    pub fn count<T>(&self, outcome: &Outcome<T>) {
+        let counter = match outcome {
+            Ok(_) | Err(Error::Unmet) => DONE,
+            Err(Error::Refused(_)) => REFUSED,
+            Err(_) => UNKNOWN,
+        };
+        self.cluster.record().count(counter, 1);
+    }
+
+    /// Counts a request among those of `group`, as in `commands done`.
+    pub fn count_for<T>(&self, group: Clients, outcome: &Outcome<T>) {
+        let name = match outcome {
+            Ok(_) => "done",
+            Err(Error::Unmet) => "unmet",
+            Err(Error::Refused(_)) => "refused",
+            Err(Error::Abandoned) => "abandoned",
+            Err(Error::Unknown(_) | Error::Invalid(_)) => "unknown",
+        };
+        self.cluster.record().count(&format!("{group} {name}"), 1);
+    }
+
+    /// Reports a violation if `node` has given an invalid response to `request`.
+    pub fn demand_valid<T>(&self, node: usize, outcome: &Outcome<T>, request: impl Fn() -> String) {
+        if let Err(Error::Invalid(response)) = outcome {
+            let message = format!("node{node} responds to {} with {response}", request());
+            self.cluster.record().violation(Invariant::Answer, self.now(), message);
+        }
+    }
+
+    /// As [`Self::demand_valid`]. Moreover, the calm cluster of a trial must serve every request that was `sent` in it.
+    pub fn demand_served<T>(&self, node: usize, sent: Duration, outcome: &Outcome<T>, request: impl Fn() -> String) {
+        let (verb, why) = match outcome {
+            Err(Error::Refused(why)) => ("refuses", why),
+            Err(Error::Unknown(why)) => ("does not know the outcome of", why),
+            _ => return self.demand_valid(node, outcome, request),
+        };
+        let record = self.cluster.record();
+        if record.observer.model().is_calm_since(sent) && self.cluster.nodes_up().contains(&node) {
+            let message = format!("the cluster is fully replicated and calm, and node{node} {verb} {}", request());
+            record.violation(Invariant::Converged, self.now(), format!("{message}: {why}"));
+        }
+    }
+
+    /// Has the sequential model check that a write of a unique value is applied as often as its outcome allows.
+    pub fn note_write<T>(&self, key: &str, value: &str, outcome: &Outcome<T>) {
+        let write = Write::new(key.as_bytes(), value.as_bytes(), effect(outcome), self.now());
+        self.cluster.record().observer.requests().note_write(write);
+    }
+}
