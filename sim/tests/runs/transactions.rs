@@ -76,10 +76,14 @@ pub fn readers_reach_one_shard_late() {
 /// Scans and `KEYS` read one shard long after the other, while transactions lock, commit and settle in between.
 #[test]
 pub fn plain_scans_meet_transactions() {
-    let report = must_hold(with_stripes(dense(5, (1, 12), secs(5))), Plan::empty(secs(10)));
-    at_least(&report, "plain scans judged as one moment", 5);
-    at_least(&report, "stripes scanned plainly", 5);
-    at_least(&report, "stripes listed", 2);
+    // A scan rarely checks a shard just between the lock and the write of a transaction, so one run is not enough.
+    let knobs = with_stripes(dense(5, (1, 12), secs(5)));
+    for (tick, lasts) in [(knobs.tick, secs(10)), (millis(100), secs(20))] {
+        let report = must_hold(Knobs { tick, ..knobs.clone() }, Plan::empty(lasts));
+        at_least(&report, "plain scans judged as one moment", 5);
+        at_least(&report, "stripes scanned plainly", 5);
+        at_least(&report, "stripes listed", 2);
+    }
 }
 
 /// The same before the stores can check a part, or share a cut.
