@@ -31,6 +31,11 @@ const WORKERS: usize = 3;
 /// The keys are replaced before one has taken as many writes with an id as it may. One with a list of tags counts twice.
 const IDS_MAX: usize = 120;
 
+/// Each write with an unknown outcome doubles the model's work in every later round. So the keys are replaced after
+/// a few rounds with more than this many.
+const CHEAP_UNKNOWN_MAX: usize = 2;
+const COSTLY_ROUNDS_MAX: usize = 4;
+
 struct Generator<G: Cluster> {
     client: Client<G>,
     workers: Vec<Worker<G>>,
@@ -42,6 +47,7 @@ struct Generator<G: Cluster> {
     model: KeyModel,
     /// The writes with an id that the keys have taken.
     ids: usize,
+    costly_rounds: usize,
     /// The writes that the sequential model has yet to get. See [`Self::judge`].
     writes: Vec<UniqueWrite>,
 }
@@ -54,8 +60,18 @@ pub(super) async fn run<G: Cluster>(client: Client<G>, index: usize, mut rng: Rn
     let worker = |number| Worker::new(client.twin(number), number, own.kinds(knobs), &plan, rng.fork());
     let workers = (0..WORKERS).map(worker).collect();
     let (keys, model) = (new_keys(&prefix, 0), new_model(&cluster));
-    let mut generator =
-        Generator { client, workers, rng, prefix, generation: 0, keys, model, ids: 0, writes: Vec::new() };
+    let mut generator = Generator {
+        client,
+        workers,
+        rng,
+        prefix,
+        generation: 0,
+        keys,
+        model,
+        ids: 0,
+        costly_rounds: 0,
+        writes: Vec::new(),
+    };
     let pause_max = if own == Commands::default() { PAUSE_MAX } else { BUSY_PAUSE_MAX } / knobs.load_factor;
     let splits = index == 0 && (own.writes_pipelines || own.gathers_calls && plan.allows_more_faults(knobs));
     cluster.sleep(generator.rng.duration(Duration::ZERO, FIRST_PAUSE_MAX / knobs.load_factor)).await;
@@ -99,7 +115,8 @@ impl<G: Cluster> Generator<G> {
         // Workers meet more often if all prefer one key.
         let hot = self.rng.below(KEYS as u64) as usize;
         let turns = join_all(self.workers[..count].iter_mut().map(|worker| worker.take_turn(&self.keys, hot))).await;
-        if !self.judge(turns) || self.ids >= IDS_MAX {
+        self.costly_rounds += usize::from(self.model.unknown_writes().len() > CHEAP_UNKNOWN_MAX);
+        if !self.judge(turns) || self.ids >= IDS_MAX || self.costly_rounds == COSTLY_ROUNDS_MAX {
             self.replace_keys().await;
         }
     }
@@ -134,7 +151,7 @@ impl<G: Cluster> Generator<G> {
             let [first, second] = self.keys.each_ref().map(|key| record.observer.reporter().binary_key(&key.name));
             record.violation(Invariant::Linearizable, self.client.now(), format!("{first} and {second}: {why}"));
         }
-        record.count("commands: rounds judged", verdict.is_ok().into());
+        record.count(if verdict.is_ok() { "commands: rounds judged" } else { "commands: rounds skipped" }, 1);
         verdict.is_ok()
     }
 
@@ -143,7 +160,8 @@ impl<G: Cluster> Generator<G> {
         let cluster = self.client.cluster.clone();
         cluster.record().count("commands: keys given up", 1);
         self.writes.drain(..).for_each(|unique| cluster.record().observer.requests().note_write(unique.write));
-        (self.generation, self.ids, self.model) = (self.generation + 1, 0, new_model(&cluster));
+        (self.ids, self.costly_rounds) = (0, 0);
+        (self.generation, self.model) = (self.generation + 1, new_model(&cluster));
         let node = self.client.draw_node(&mut self.rng);
         for old in std::mem::replace(&mut self.keys, new_keys(&self.prefix, self.generation)) {
             if self.client.send(node, &Request::new("DELETE", key_path(&old.name), "")).await.is_err() {

@@ -26,7 +26,7 @@ use crate::{
 const PERIODS: [Duration; 3] = [Duration::from_millis(300), Duration::from_secs(2), Duration::from_secs(10)];
 
 /// The tasks that share a client, and the calls of each in a turn. The first call to a node is not batched.
-const TASKS: usize = 5;
+const TASKS: usize = 4;
 const CALLS: usize = 2;
 
 /// The model numbers the connections of tasks from here, after those of the workers.

@@ -30,6 +30,9 @@ pub const KEYS: usize = 2;
 /// The limit on writes without a response, since the search may have to try each order of them.
 const UNKNOWN_MAX: usize = 6;
 
+/// The limit on the positions that the search of one round visits.
+const POSITIONS_MAX: usize = 20_000;
+
 /// States that a report lists.
 const SHOWN_MAX: usize = 4;
 
@@ -47,7 +50,7 @@ pub struct KeyModel {
 pub enum Stuck {
     /// No order of the calls explains their answers; in words.
     Wrong(String),
-    /// Too many writes have no answer. Clients go on with other keys.
+    /// Too many writes have no response to search all orders. Clients go on with other keys.
     TooManyUnknown,
 }
 
@@ -77,7 +80,7 @@ impl KeyModel {
         if self.unknown.len() > UNKNOWN_MAX {
             return Err(Stuck::TooManyUnknown);
         }
-        let ends = self.search(&known, timing);
+        let ends = self.search(&known, timing)?;
         if ends.is_empty() {
             return Err(Stuck::Wrong(self.explain(known)));
         }
@@ -95,12 +98,15 @@ impl KeyModel {
     }
 
     /// The states after all `known` calls.
-    fn search(&self, known: &[Call], timing: &Timing) -> BTreeSet<(State, u32)> {
+    fn search(&self, known: &[Call], timing: &Timing) -> Result<BTreeSet<(State, u32)>, Stuck> {
         let mut open: Vec<_> = self.states.iter().map(|(state, happened)| (state.clone(), *happened, 0_u64)).collect();
         let (mut seen, mut ends) = (BTreeSet::new(), BTreeSet::new());
         while let Some(place) = open.pop() {
             if !seen.insert(place.clone()) {
                 continue;
+            }
+            if seen.len() > POSITIONS_MAX {
+                return Err(Stuck::TooManyUnknown);
             }
             let (state, happened, placed) = place;
             let left = || known.iter().enumerate().filter(|(number, _)| placed >> number & 1 == 0);
@@ -122,7 +128,7 @@ impl KeyModel {
                 }
             }
         }
-        ends
+        Ok(ends)
     }
 
     /// Drops the writes without an answer that have happened in every state.
