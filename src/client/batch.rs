@@ -6,7 +6,7 @@
 //! arrives.
 //!
 //! Invariant: a part is reported as not sent only while it is still queued, or after its whole batch was rejected
-//! (workload `batches`).
+//! (workload `commands`).
 
 use std::{
     collections::BTreeMap,
