@@ -36,10 +36,16 @@ pub(super) const KEYSPACE: Scenario = Scenario {
         }
         knobs.set(Etcd { has_stalled_crowd, restores_keyspace, ..knobs.get() });
         draft.cross(&[], 0.0);
-        let pace = pick(&mut draft.rng, &[Pace::DENSE, Pace::SPARSE]);
+        // Frequent faults would break the streams of the crowd before it reads them.
+        let pace = if has_stalled_crowd { Pace::MILD } else { pick(&mut draft.rng, &[Pace::DENSE, Pace::SPARSE]) };
         draft.short_faults(pace)
     },
-    audits: &["etcd revisions", "etcd keyspaces split", "etcd leases that have outlasted a move"],
+    audits: &[
+        "etcd revisions",
+        "etcd keyspaces split",
+        "etcd leases that have outlasted a move",
+        "etcd watchers that went on after a stall",
+    ],
 };
 
 /// One node falls behind a short log again and again, and serves reads while snapshots replace its rows.

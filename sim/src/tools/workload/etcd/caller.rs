@@ -78,6 +78,12 @@ impl Caller {
         Caller { window: Some(NARROW_WINDOW), ..self }
     }
 
+    /// Another client, which stays with the node of the last call and shares the connection to it.
+    pub fn on_same_connection(&self, name: String) -> Caller {
+        let (node, window, connections) = (self.node, self.window, self.connections.clone());
+        Caller { node, is_pinned: true, window, connections, ..Caller::new(&self.world, &self.history, name).patient() }
+    }
+
     /// Its next calls have the usual window.
     pub fn widen(&mut self) {
         if self.window.take().is_some() {

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use matrixkv::{
     env::within,
     etcd_layer::{
-        client::RequestSender,
+        client::{RequestSender, ResponseReceiver},
         proto::{DELETE, Empty, Event, PUT, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse},
     },
     types::Rng,
@@ -52,6 +52,31 @@ struct Stream {
     created: BTreeMap<i64, Watch>,
     /// The events of a response that is not whole yet.
     fragments: Vec<Event>,
+}
+
+/// A stream on which the watcher's own watch has been created.
+type Opened = (Stream, RequestSender, ResponseReceiver);
+
+/// A watcher that has opened its stream, and does not read it yet.
+pub struct Stalled(Watcher, Opened);
+
+impl Stalled {
+    /// `request` must have a `start_revision`.
+    pub async fn open(caller: Caller, request: WatchCreateRequest) -> Option<Stalled> {
+        let mut watcher = Watcher { caller, request, is_slow: false };
+        let opened = watcher.open().await?;
+        Some(Stalled(watcher, opened))
+    }
+
+    /// Reads the events that have piled up.
+    pub async fn resume(self) {
+        let Stalled(mut watcher, opened) = self;
+        let (world, last) = (watcher.caller.world.clone(), watcher.caller.history.lock().newest);
+        let first = watcher.request.start_revision;
+        watcher.listen(opened, world.now() + STREAM_MAX, last).await;
+        let has_advanced = watcher.request.start_revision > first;
+        world.record().count("etcd watchers that went on after a stall", has_advanced.into());
+    }
 }
 
 fn draw_watch(rng: &mut Rng) -> WatchCreateRequest {
@@ -101,11 +126,22 @@ impl Watcher {
 
     /// Follows one stream until that time, or up to the `last` revision.
     async fn follow(&mut self, until: Duration, last: i64) {
-        let (mut stream, world) = (Stream::default(), self.caller.world.clone());
+        if let Some(opened) = self.open().await {
+            self.listen(opened, until, last).await;
+        }
+    }
+
+    async fn open(&mut self) -> Option<Opened> {
+        let mut stream = Stream::default();
         let create = self.ask(&mut stream, self.request.clone());
-        let Ok((first, requests, mut responses)) = self.caller.stream("Watch/Watch", &create).await else { return };
+        let (first, requests, responses) = self.caller.stream("Watch/Watch", &create).await.ok()?;
+        self.take(first, &mut stream).await.then_some((stream, requests, responses))
+    }
+
+    async fn listen(&mut self, (mut stream, requests, mut responses): Opened, until: Duration, last: i64) {
+        let world = self.caller.world.clone();
         let progress = WatchRequest { progress_request: Some(Empty {}), ..WatchRequest::default() };
-        let mut is_open = self.take(first, &mut stream).await;
+        let mut is_open = true;
         while is_open && world.now() < until && self.request.start_revision <= last {
             let rng = &mut self.caller.rng;
             if self.is_slow && rng.chance(0.02) {
