@@ -82,10 +82,6 @@ async fn pass_lock(first: &mut Caller, second: &mut Caller) -> Result<(), String
 
 /// The sequencer follows the leader of its shard, and that move renews no lease.
 pub async fn demand_move(world: World, history: Shared) {
-    // A lost message holds a read up for as long as an outage.
-    if world.knobs().links.loss > 0.0 {
-        return;
-    }
     let mut caller = Caller::new(&world, &history, "mover".into()).patient();
     let grant = LeaseGrantRequest { id: 0, ttl: LONG_TTL };
     let Ok(LeaseResponse { id, .. }) = caller.call("Lease/LeaseGrant", &grant).await else { return };

@@ -3,15 +3,18 @@
 
 use bytes::Bytes;
 use madsim::time::timeout;
-use matrixkv::etcd_layer::proto::{
-    CampaignResponse, DeleteRangeRequest, HeaderResponse, LeaderKey, LeaderResponse, LockRequest, LockResponse,
-    ProclaimRequest, PutRequest, RequestOp, UnlockRequest,
+use matrixkv::etcd_layer::{
+    Message,
+    proto::{
+        CampaignResponse, DeleteRangeRequest, HeaderResponse, KeyValue, LeaderKey, LeaderResponse, LockRequest,
+        LockResponse, ProclaimRequest, PutRequest, RequestOp, UnlockRequest,
+    },
 };
 
 use super::{
     Etcd,
     caller::Caller,
-    history::{Leadership, revision_of},
+    history::{KeyState, Leadership, revision_of},
 };
 use crate::knobs::millis;
 
@@ -37,10 +40,10 @@ pub async fn compete(caller: &mut Caller, lease: i64) {
     } else if let Some(leader) = campaign(caller, lease).await {
         let proclaim = ProclaimRequest { leader: Some(leader.clone()), value: format!("proclaimed by {lease}").into() };
         may_put(caller, &leader.key, lease, proclaim.value.clone());
-        let _ = caller.call::<HeaderResponse>("v3electionpb.Election/Proclaim", &proclaim).await;
+        change(caller, "v3electionpb.Election/Proclaim", &proclaim, &leader.key, Some(proclaim.value.clone())).await;
         may_delete(caller, &leader.key);
         let resign = ProclaimRequest { value: Bytes::new(), ..proclaim };
-        let _ = caller.call::<HeaderResponse>("v3electionpb.Election/Resign", &resign).await;
+        change(caller, "v3electionpb.Election/Resign", &resign, &leader.key, None).await;
     } else {
         observe(caller).await;
     }
@@ -54,6 +57,9 @@ pub async fn lock(caller: &mut Caller, name: &str, lease: i64) -> Option<Bytes> 
         may_delete_after(caller, &own, newest);
         return None;
     };
+    if key != own {
+        caller.note_wrong(format!("the key {key:?} to {request:?}"));
+    }
     leads(caller, Leadership { name: request.name, key: own, revision: revision_of(&header), newest });
     Some(key)
 }
@@ -71,7 +77,16 @@ async fn abandon_second_call(caller: &mut Caller, lease: i64) {
 
 pub async fn unlock(caller: &mut Caller, key: Bytes) {
     may_delete(caller, &key);
-    let _ = caller.call::<HeaderResponse>("v3lockpb.Lock/Unlock", &UnlockRequest { key }).await;
+    change(caller, "v3lockpb.Lock/Unlock", &UnlockRequest { key: key.clone() }, &key, None).await;
+}
+
+/// Calls a `method` that, if it succeeds, leaves `key` with this `value` or deletes it.
+async fn change(caller: &mut Caller, method: &str, request: &impl Message, key: &Bytes, value: Option<Bytes>) {
+    let newest = caller.history.lock().newest;
+    if let Ok(HeaderResponse { header }) = caller.call(method, request).await {
+        let state = KeyState { key: key.clone(), value, revision: revision_of(&header), newest };
+        caller.history.lock().key_states.push(state);
+    }
 }
 
 async fn campaign(caller: &mut Caller, lease: i64) -> Option<LeaderKey> {
@@ -81,6 +96,9 @@ async fn campaign(caller: &mut Caller, lease: i64) -> Option<LeaderKey> {
         may_delete_after(caller, &own, newest);
         return None;
     };
+    if leader.as_ref().is_none_or(|leader| leader.key != own || leader.lease != lease) {
+        caller.note_wrong(format!("{leader:?} to {request:?}"));
+    }
     leads(caller, Leadership { name: request.name, key: own, revision: revision_of(&header), newest });
     leader
 }
@@ -94,8 +112,10 @@ async fn observe(caller: &mut Caller) {
         caller.first_response("v3electionpb.Election/Observe", &request).await
     };
     if let Ok(LeaderResponse { header, kv }) = response {
-        let key = kv.unwrap_or_default().key;
-        leads(caller, Leadership { name: request.name, key, revision: revision_of(&header), newest });
+        let KeyValue { key, value, .. } = kv.unwrap_or_default();
+        let revision = revision_of(&header);
+        caller.history.lock().key_states.push(KeyState { key: key.clone(), value: Some(value), revision, newest });
+        leads(caller, Leadership { name: request.name, key, revision, newest });
     }
 }
 

@@ -41,6 +41,7 @@ pub struct History {
     /// The revisions that a node has called compacted, each with the time of that answer.
     pub called_compacted: Vec<(i64, Duration)>,
     pub leaderships: Vec<Leadership>,
+    pub key_states: Vec<KeyState>,
     pub restore: Option<Restore>,
     /// Whether a restore has begun and not ended well.
     pub is_restore_open: bool,
@@ -68,6 +69,16 @@ pub struct Call {
 pub struct Leadership {
     pub name: Bytes,
     pub key: Bytes,
+    pub revision: i64,
+    /// [`History::newest`] when it was asked.
+    pub newest: i64,
+}
+
+/// A response of the Lock or Election service implies that `key` has `value` at `revision`, or is missing.
+#[derive(Debug)]
+pub struct KeyState {
+    pub key: Bytes,
+    pub value: Option<Bytes>,
     pub revision: i64,
     /// [`History::newest`] when it was asked.
     pub newest: i64,

@@ -11,7 +11,10 @@ use std::{
 use matrixkv::etcd_layer::proto::{Event, RangeRequest, TxnResponse, WatchCreateRequest};
 
 use super::{
-    history::{Call, History, Leadership, Lease, Restore, Revision, Watch, is_unknown, revision_of, revision_of_event},
+    history::{
+        Call, History, KeyState, Leadership, Lease, Restore, Revision, Watch, is_unknown, revision_of,
+        revision_of_event,
+    },
     model::{self, Keys},
     requests::all_keys,
 };
@@ -34,6 +37,7 @@ pub fn judge(history: &History, clocks: &FastClocks, retention: Duration) -> Res
     history.calls.iter().try_for_each(|call| judge.call(call)).map_err(of(Invariant::Transactions))?;
     judge.causes()?;
     history.leaderships.iter().try_for_each(|it| judge.leadership(it)).map_err(of(Invariant::Transactions))?;
+    history.key_states.iter().try_for_each(|it| judge.key_state(it)).map_err(of(Invariant::Transactions))?;
     history.restore.iter().try_for_each(|restore| judge.restore(restore)).map_err(of(Invariant::Backup))?;
     judge.compactions().map_err(of(Invariant::Answer))?;
     history.wrong_answer.clone().map_or(Ok(()), Err).map_err(of(Invariant::Answer))
@@ -167,13 +171,19 @@ impl Judge<'_> {
 
     /// Whether a lease may have ended by `at`. A keep-alive that was confirmed later counts too.
     fn may_end(&self, id: i64, lease: &Lease, at: Duration) -> Result<(), String> {
-        // A restore ends the leases that its backup lacks.
-        let is_before =
-            |restore: &Restore| lease.renewals.first().is_some_and(|(granted, _)| *granted <= restore.ended);
-        if lease.revoked.is_some_and(|revoked| revoked <= at) || self.history.restore.as_ref().is_some_and(is_before) {
+        if lease.revoked.is_some_and(|revoked| revoked <= at) {
             return Ok(());
         }
-        let Some((sent, ttl)) = lease.renewals.iter().find(|(sent, ttl)| !self.may_have_passed(*ttl, *sent, at)) else {
+        let mut renewals = &lease.renewals[..];
+        if let Some(restore) = &self.history.restore
+            && renewals.first().is_some_and(|(granted, _)| *granted <= restore.ended)
+        {
+            // A restore ends the leases that its backup lacks. A backup that has a key of the lease has its grant too,
+            // but perhaps none of its keep-alives.
+            let is_restored = restore.keys.iter().flatten().any(|(_, kv)| kv.lease == id);
+            renewals = &renewals[..usize::from(is_restored)];
+        }
+        let Some((sent, ttl)) = renewals.iter().find(|(sent, ttl)| !self.may_have_passed(*ttl, *sent, at)) else {
             return Ok(());
         };
         let [at, sent, ttl] = [at, *sent, *ttl].map(show::time);
@@ -191,6 +201,15 @@ impl Judge<'_> {
             return Ok(());
         }
         Err(format!("{key:?} is said to lead at revision {revision}, to a call after revision {newest}"))
+    }
+
+    /// An acknowledged unlock, proclamation or resignation has had its effect, and the leader's value is current.
+    fn key_state(&self, state: &KeyState) -> Result<(), String> {
+        let fits = |keys: &Keys| keys.get(&state.key).map(|kv| &kv.value) == state.value.as_ref();
+        if state.revision >= state.newest && self.states.get(&state.revision).is_none_or(fits) {
+            return Ok(());
+        }
+        Err(format!("the log contradicts a response about a lock or an election: {state:?}"))
     }
 
     /// The restored keys are those of one moment of the backup.
