@@ -109,10 +109,29 @@ impl Content {
             return Err(format!("has {}, which the backup lacks or whose TTL has ended", name(key)));
         }
         has_rows(&restored.rows, &self.rows, age)?;
-        ["users", "settings"].into_iter().try_for_each(|part| match (&restored.metadata[part], &self.metadata[part]) {
-            (found, saved) if found == saved => Ok(()),
-            (found, saved) => Err(format!("has the {part} {found}, and the backup has {saved}")),
-        })
+        for (part, wanted) in [("users", &self.users_after_restore()), ("settings", &self.metadata["settings"])] {
+            let found = &restored.metadata[part];
+            if found != wanted {
+                return Err(format!("has the {part} {found}, and a restore must give it {wanted}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// A cluster refuses a new user whose etcd keyspace another user shares, unless the new one names that keyspace too.
+    /// So a restore names it. The default keyspace may belong to any user.
+    fn users_after_restore(&self) -> Value {
+        fn keyspace_of(user: &Value) -> Option<&Value> {
+            user.get("keyspace").or(user.get("limited-keyspace"))
+        }
+        let shared = Vec::from_iter(self.users().iter().filter_map(keyspace_of));
+        let mut users = self.users().to_vec();
+        for user in &mut users {
+            if keyspace_of(user).is_none() && shared.iter().any(|name| **name == user["name"] || *name == "default") {
+                user["keyspace"] = user["name"].clone();
+            }
+        }
+        users.into()
     }
 }
 
@@ -162,5 +181,16 @@ mod tests {
         ] {
             assert!(!judge(old, new, 1), "{old:?} became {new:?}");
         }
+    }
+
+    #[test]
+    fn a_restore_names_only_the_keyspaces_that_are_shared() {
+        let with_users = |owner: &str, other: &str| {
+            let users = format!(r#"[{{"name":"a"{owner}}},{{"name":"b","keyspace":"a"}},{{"name":"c"{other}}}]"#);
+            Content::default().with_files(&format!(r#"# metadata {{"users":{users}}}"#))
+        };
+        let judge = |owner, other| with_users("", "").judge_restored(&with_users(owner, other), Duration::ZERO).is_ok();
+        let [own, other] = [r#","keyspace":"a""#, r#","keyspace":"c""#];
+        assert_eq!([judge(own, ""), judge("", ""), judge(other, ""), judge(own, other)], [true, false, false, false]);
     }
 }
