@@ -126,7 +126,7 @@ pub async fn back_up_under_faults(
             return wrong(&world, "is not of one moment".into());
         }
         let judged = judge(&world, &backup, &content, &keys, has_user, at);
-        if let Err(why) = judged.and_then(|()| ttls::judge(&world, clocks, &content, at..=world.now())) {
+        if let Err(why) = judged.and_then(|()| ttls::judge(&world, clocks, &content, &[at..=world.now()])) {
             return wrong(&world, why);
         }
     }

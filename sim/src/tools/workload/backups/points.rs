@@ -174,7 +174,7 @@ impl Series {
             if let Some(chain) = self.chain_of(point, &earlier) {
                 let full = Content::default().with_files(&text(self.env.disk(), folder));
                 let cuts = self.cuts[&chain.points[0].cut].clone();
-                let is_calm = clocks == Clocks::Right && world.model().is_calm_since(*cuts.start());
+                let is_calm = clocks.are_right && world.model().is_calm_since(*cuts.start());
                 let passed = self.cuts[&point.cut].end().saturating_sub(*cuts.start());
                 // Each point ages keys by the least advance of any shard, and the stores take their views one by one.
                 let ttl_error_max = if is_calm { passed / 4 + Duration::from_millis(500) } else { Duration::MAX };
@@ -190,8 +190,8 @@ impl Series {
             let content = content_of(&self.env, &chain)?;
             let what = format!("the backup's point {}", chain.last().name());
             judge_moment(world, &content, &what, self.cuts[&chain.last().cut].clone());
-            ttls::judge(world, clocks, &content, self.cuts[&chain.last().cut].clone())
-                .map_err(|why| format!("{} {why}", chain.last().name()))?;
+            let windows = Vec::from_iter(chain.points.iter().map(|point| self.cuts[&point.cut].clone()));
+            ttls::judge(world, clocks, &content, &windows).map_err(|why| format!("{} {why}", chain.last().name()))?;
             last = Some((chain, content));
         }
         Ok(last.expect("a point can be restored"))

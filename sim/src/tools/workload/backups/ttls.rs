@@ -9,7 +9,11 @@ use super::{
     content::{Content, name},
     copy::{BACKUP_PREFIX, TTL},
 };
-use crate::{fault::Fault, plan::Plan, world::World};
+use crate::{
+    fault::Fault,
+    plan::{Plan, fast_clocks},
+    world::World,
+};
 
 /// The right wall clocks of two machines differ by less than this, and shards count whole milliseconds.
 pub const SKEW_MAX: Duration = Duration::from_millis(300);
@@ -17,35 +21,49 @@ pub const SKEW_MAX: Duration = Duration::from_millis(300);
 /// A stamp adds a second to offsets that may be a second too high.
 const STAMP_DELAY_MAX: Duration = Duration::from_secs(2);
 
+/// The most by which an outage may delay an expiry.
+const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// The time within which the rows of a backup or a point were read.
+type Window = RangeInclusive<Duration>;
+
 /// The clocks of the nodes in a run.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Clocks {
-    Right,
-    /// Some jump, drift, stand still or step, so a shard's time says little about the true one.
-    Faulty,
+#[derive(Clone, Copy)]
+pub struct Clocks {
+    /// Whether no clock jumps, drifts, stands still or steps.
+    pub are_right: bool,
+    /// The most by which a shard's time can run ahead of the true one.
+    gain: Duration,
 }
 
 impl Clocks {
     pub fn of(plan: &Plan) -> Clocks {
         let freezes = plan.faults.iter().any(|timed| matches!(timed.fault, Fault::ClockFreeze(_)));
-        if freezes || plan.has_wrong_clocks() || plan.has_wall_clock_steps() { Clocks::Faulty } else { Clocks::Right }
+        let are_right = !(freezes || plan.has_wrong_clocks() || plan.has_wall_clock_steps());
+        Clocks { are_right, gain: fast_clocks(plan).gain(Duration::ZERO, Duration::MAX) }
     }
 }
 
-/// Judges the TTLs of a backup or a point whose rows were read `during` this time.
-pub fn judge(world: &World, clocks: Clocks, content: &Content, during: RangeInclusive<Duration>) -> Result<(), String> {
+/// Judges the TTLs of a backup, which has one window, or of a point, which has the `windows` of its whole chain.
+pub fn judge(world: &World, clocks: Clocks, content: &Content, windows: &[Window]) -> Result<(), String> {
+    let during = windows.last().expect("a chain has a point");
     let has_ttls = content.rows.values().any(|(_, ttl)| ttl.is_some());
     if has_ttls && content.stamp.is_none() && world.knobs().all_know(ClusterVersion::RELEASE_0_2_0) {
         return Err("has TTLs and no stamp".into());
     }
     // The administrator has written its keys since the start of the run.
-    let passed_max = if clocks == Clocks::Right { *during.end() + SKEW_MAX } else { TTL / 10 };
+    let passed_max = *during.end() + clocks.gain + SKEW_MAX;
     for (key, (_, ttl)) in content.rows.iter().filter(|(key, _)| key.starts_with(BACKUP_PREFIX)) {
-        if let Some(ttl) = ttl.filter(|ttl| *ttl + passed_max < TTL) {
-            return Err(format!("has taken {:?} from the TTL of {} after {:?}", TTL - ttl, name(key), during.end()));
+        let Some(passed) = ttl.map(|ttl| TTL.saturating_sub(ttl)) else { continue };
+        let since = world.model().ttl_runs_steadily_since(key, *during.end());
+        let passed_min = if clocks.are_right { ageing_min(windows, since) } else { Duration::ZERO };
+        let allowed = passed_min.saturating_sub(EXPIRY_DELAY_MAX)..=passed_max;
+        if !allowed.contains(&passed) {
+            return Err(format!("has taken {passed:?} from the TTL of {}, and only {allowed:?} fit", name(key)));
         }
+        world.record().count("TTLs that had to age in a backup", (passed_min > EXPIRY_DELAY_MAX).into());
     }
-    let Some(stamp) = content.stamp.filter(|_| clocks == Clocks::Right) else { return Ok(()) };
+    let Some(stamp) = content.stamp.filter(|_| clocks.are_right) else { return Ok(()) };
     let start_of_run = world.watcher_env().unix_time() - world.now();
     let allowed = start_of_run + *during.start() - SKEW_MAX..=start_of_run + *during.end() + STAMP_DELAY_MAX + SKEW_MAX;
     if !allowed.contains(&stamp) {
@@ -53,4 +71,12 @@ pub fn judge(world: &World, clocks: Clocks, content: &Content, during: RangeIncl
     }
     world.record().count("stamps of backups judged", 1);
     Ok(())
+}
+
+/// The least time by which a key has aged in the last of these `windows`, if the clocks of all shards have run steadily
+/// `since` then. A point ages keys by the least advance of any shard's clock since the point before.
+fn ageing_min(windows: &[Window], since: Duration) -> Duration {
+    let steady = windows.array_windows().filter(|[earlier, _]| *earlier.start() >= since);
+    let gaps = steady.map(|[earlier, later]| later.start().saturating_sub(*earlier.end()));
+    windows[0].start().saturating_sub(since) + gaps.sum::<Duration>()
 }

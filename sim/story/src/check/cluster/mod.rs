@@ -109,6 +109,14 @@ impl ClusterModel {
         keys.find(|key| !unknown.contains(key) && !self.changes.was_recovered(key)).map(|key| show::bytes(key))
     }
 
+    /// The time of the last event up to `until` that may have delayed the expiry of `key`, also outside a calm cluster: a
+    /// change of that key, or an election, split or merge of any shard.
+    pub fn ttl_runs_steadily_since(&self, key: &[u8], until: Duration) -> Duration {
+        let stops = self.clocks.stops.iter().filter(|(_, keys)| keys.is_some()).map(|(at, _)| *at);
+        let changes = self.changes.of_key(key).into_iter().map(|change| change.at);
+        stops.chain(changes).filter(|at| *at <= until).max().unwrap_or(until)
+    }
+
     /// The bounds of TTLs as of now, if these clocks run ahead.
     pub fn timing(&self, clocks: FastClocks) -> Timing {
         self.timing_where(clocks, |_| true)
