@@ -4,17 +4,21 @@
 use std::{cell::RefCell, time::Duration};
 
 use matrixkv::{
+    engine::{Table, View},
     read_trace::{self, ReadTraceEvent},
-    store::inspect,
+    store::{inspect, stored_orphaned_ranges},
     types::TraceEvent,
 };
 
 use super::{Cluster, Verdict, answers, turns::Node};
-use crate::check::{
-    Invariant, Observer, Violation,
-    coverage::Coverage,
-    linear::{self, Judgement},
-    matching::Kept,
+use crate::{
+    check::{
+        Invariant, Observer, Violation,
+        coverage::Coverage,
+        linear::{self, Judgement},
+        matching::Kept,
+    },
+    show,
 };
 
 /// In the messages of the checks, the number of a node is the id of its store.
@@ -59,10 +63,32 @@ impl Cluster {
     pub(super) fn recount(&self, id: u64) {
         let node = &self.nodes[&id];
         for shard in node.store.find_stats_mismatches(&node.disk.view()).unwrap() {
-            let message = format!("the sums of {shard} on store {id} are not those of its rows");
-            assert!(self.checks.is_some(), "{message}");
-            self.violation(Invariant::Applied, message);
+            self.fail(Invariant::Applied, format!("the sums of {shard} on store {id} are not those of its rows"));
         }
+    }
+
+    /// No commit deletes a row of an orphaned range, which may be the last copy. The exception is a row that the former
+    /// replica has changed in the same commit, which the `events` of that commit report.
+    pub(super) fn check_orphaned_rows(&self, id: u64, before: &View, events: &[TraceEvent]) {
+        let after = self.nodes[&id].disk.view();
+        for orphan in stored_orphaned_ranges(&after).unwrap() {
+            let range = &orphan.shard.range;
+            for row in before.scan(Table::Data, &range.start, &range.end).unwrap() {
+                let (key, _) = row.unwrap();
+                let changes_key =
+                    |event| matches!(event, &TraceEvent::RowChanged { ref change, .. } if change.key == key);
+                if after.get(Table::Data, &key).unwrap().is_none() && !events.iter().any(changes_key) {
+                    let (key, range) = (show::bytes(&key), show::range(range));
+                    self.fail(Invariant::Durable, format!("store {id} deletes {key} from its orphaned range {range}"));
+                }
+            }
+        }
+    }
+
+    /// Reports a violation. A story without checks panics instead.
+    fn fail(&self, invariant: Invariant, message: String) {
+        assert!(self.checks.is_some(), "{message}");
+        self.violation(invariant, message);
     }
 
     /// Logs match, no two replicas of a store overlap, and every row has an owner.

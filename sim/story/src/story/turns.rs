@@ -182,7 +182,8 @@ impl Cluster {
         if !node.store.has_work() {
             return false;
         }
-        let mut batch = Batch::new(node.disk.view());
+        let before = node.disk.view();
+        let mut batch = Batch::new(before.clone());
         let ready = self.call(id, |node| node.store.ready(&mut batch)).unwrap();
         let node = self.node(id);
         let has_changes = !batch.is_empty();
@@ -193,6 +194,7 @@ impl Cluster {
         let released = node.store.advance();
         if has_changes && !is_garbled && !node.is_damaged {
             self.recount(id);
+            self.check_orphaned_rows(id, &before, &ready.trace_events);
         }
         // New entries count as durable only if their batch was synced, whatever the store believes.
         for fact in ready
