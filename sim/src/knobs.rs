@@ -267,6 +267,10 @@ pub struct Knobs {
     /// The time after which a node exits if its disk hangs (`[limits] disk-stall-max`).
     #[serde(with = "span")]
     pub disk_stall_max: Duration,
+    /// Whether `[limits] cut-pause-max` and `[etcd] lease-checkpoints` keep their defaults. Otherwise some seeds change
+    /// them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_other_defaults: bool,
     /// Further groups of clients, which run beside those of `clients`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub workloads: BTreeSet<Clients>,
@@ -551,7 +555,7 @@ impl Knobs {
         let mut rng = seeded_rng(self.seed, "cut-pause-max");
         let commit = self.latency_max() * 2 + self.sync_max() * 4;
         let chosen = (commit * pick(&mut rng, &[4, 8])).clamp(millis(50), millis(1000));
-        (self.lasting_fault.is_none() && rng.chance(0.2)).then_some(chosen)
+        (!self.keeps_other_defaults && self.lasting_fault.is_none() && rng.chance(0.2)).then_some(chosen)
     }
 
     /// The longest pause for a cut on a node without faults. The timer of the pause may find the store in a commit, or
@@ -598,8 +602,8 @@ impl Knobs {
         self.requests_max < usual_requests()
     }
 
-    /// `[limits] disk-reserve` of every node: some dozens of the largest values may be under way when writes are
-    /// refused.
+    /// `[limits] disk-reserve` of every node. Like the default, it has room for 64 of the largest values. The default
+    /// itself would cost each simulated disk a ballast file of 128 MB.
     pub fn disk_reserve(&self) -> u64 {
         DISK_RESERVE + 64 * self.large_value_bytes as u64
     }

@@ -29,7 +29,9 @@ impl Knobs {
         }
         let retention = self.etcd_retention.as_millis();
         // Few seeds turn the default off, and none that makes its leases count as long.
-        let has_checkpoints = self.thresholds.contains_key("etcd-long-lease-seconds") || !self.seed.is_multiple_of(4);
+        let has_checkpoints = self.keeps_other_defaults
+            || self.thresholds.contains_key("etcd-long-lease-seconds")
+            || !self.seed.is_multiple_of(4);
         format!(
             "[etcd]\naddr = \"{bind}:{port}\"\nadvertise-addr = \"{host}:{port}\"\nlease-checkpoints = {has_checkpoints}\n\
              auto-compaction-retention = \"{retention}ms\"\n",

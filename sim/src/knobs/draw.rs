@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use matrixkv::types::Rng;
+use matrixkv::{config::Config, types::Rng};
 
 use super::{
     Clients, KeyShape, Knobs, LONG_DOWN_TIME, LastFault, Links, Mix, PROPHET_NODES, RARE_HEARTBEAT,
@@ -73,11 +73,12 @@ impl Knobs {
     }
 
     /// These knobs with a deadline in which a transaction can wait for those of all other clients. With tiny thresholds
-    /// any request takes many turns.
+    /// any request takes many turns. The deadline is never raised above the server's default, which has to suffice.
     pub(crate) fn with_enough_time(mut self) -> Self {
         if self.has_transactions() || self.has_etcd() || !self.thresholds.is_empty() {
             let commit = self.latency_max() * 2 + self.sync_max();
-            self.request_deadline = self.request_deadline.max(commit * COMMITS_IN_LINE);
+            let needed = (commit * COMMITS_IN_LINE).min(Config::default().limits.request_deadline);
+            self.request_deadline = self.request_deadline.max(needed);
         }
         self
     }
@@ -191,6 +192,7 @@ impl Knobs {
             file_slack_max: pick(&mut seeded_rng(seed, "slack"), &[1, 256 << 10, 64 << 20]),
             scrub_interval: Duration::ZERO,
             disk_stall_max: millis(pick(&mut seeded_rng(seed, "disk-stall-max"), &[60_000, 60_000, 2000])),
+            keeps_other_defaults: false,
             workloads: draw_workloads(seed, !old_builds),
             mix: Mix::Both,
             has_peers: false,

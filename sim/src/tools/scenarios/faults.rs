@@ -80,7 +80,12 @@ impl Draft<'_> {
 
     /// A plan of short faults.
     pub fn short_faults(&mut self, pace: Pace) -> Plan {
-        let mut plan = self.fill(self.empty_plan(SHORT_PLAN), pace);
+        self.faults_within(SHORT_PLAN, pace)
+    }
+
+    /// A plan of short faults that takes `length`, unless the user has chosen another one.
+    pub fn faults_within(&mut self, length: Duration, pace: Pace) -> Plan {
+        let mut plan = self.fill(self.empty_plan(length), pace);
         if self.knobs.has_etcd() && pace != Pace::MILD {
             self.aim_at_sequencer(&mut plan);
         }
@@ -170,7 +175,7 @@ impl Draft<'_> {
         let any = usable(&Vec::from_iter(self.profile.kinds()));
         let mut groups = vec![&basic, &basic, &preferred, &preferred, &any];
         groups.retain(|kinds| !kinds.is_empty());
-        let mut at = FORMED;
+        let mut at = FORMED.max(knobs.founding_wait * 2);
         while at < plan.heal_at && !groups.is_empty() {
             let kinds = pick(rng, &groups);
             let kind = pick(rng, kinds);

@@ -52,6 +52,7 @@ directed! {
     settings::{SETTINGS},
     ageing::{AGEING},
     bulk::{BULK},
+    defaults::{DEFAULTS},
 }
 
 impl Scenario {
