@@ -36,8 +36,12 @@ pub(super) const KEYSPACE: Scenario = Scenario {
         }
         knobs.set(Etcd { has_stalled_crowd, restores_keyspace, ..knobs.get() });
         draft.cross(&[], 0.0);
-        // Frequent faults would break the streams of the crowd before it reads them.
-        let pace = if has_stalled_crowd { Pace::MILD } else { pick(&mut draft.rng, &[Pace::DENSE, Pace::SPARSE]) };
+        let mut pace = pick(&mut draft.rng, &[Pace::DENSE, Pace::SPARSE]);
+        if has_stalled_crowd {
+            // Frequent faults or slow links would break the crowd's streams before it has read a large value.
+            pace = Pace::MILD;
+            draft.make_fast();
+        }
         draft.short_faults(pace)
     },
     audits: &[
