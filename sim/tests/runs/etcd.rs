@@ -79,3 +79,17 @@ pub fn plain_writes_race_with_the_reservation() {
     }
     assert!(written > 0, "no plain write came before the reservation");
 }
+
+/// The node closes the crowd's connection if the stall is long, so not every run has events to judge.
+#[test]
+#[ignore = "long: run by `.ci/run`"]
+fn stalled_watchers_miss_no_event() {
+    let reads_after_stall = |seed| {
+        let knobs = Knobs { seed, nodes: 3, starts: vec![secs(0); 3], shards: 1, clients: 1, ..Knobs::usual() };
+        let knobs = Knobs { etcd_clients: 2, short_queues: true, chunk_bytes: 4 << 20, ..knobs };
+        let knobs = knobs.with(Etcd { has_stalled_crowd: true, stays_in_one_shard: true, ..Etcd::default() });
+        let report = must_hold(knobs, Plan { heal_at: secs(9), ..Plan::empty(secs(10)) });
+        report.counters.get("etcd watchers that went on after a stall") > 0
+    };
+    assert!((1..=8).any(reads_after_stall), "no stalled watcher has read an event");
+}

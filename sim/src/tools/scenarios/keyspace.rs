@@ -44,12 +44,7 @@ pub(super) const KEYSPACE: Scenario = Scenario {
         }
         draft.short_faults(pace)
     },
-    audits: &[
-        "etcd revisions",
-        "etcd keyspaces split",
-        "etcd leases that have outlasted a move",
-        "etcd watchers that went on after a stall",
-    ],
+    audits: &["etcd revisions", "etcd keyspaces split", "etcd leases that have outlasted a move"],
 };
 
 /// One node falls behind a short log again and again, and serves reads while snapshots replace its rows.
