@@ -309,6 +309,14 @@ impl SimDisk {
         self.machine().foreign_bytes = CAPACITY / (100 - percent) * percent;
     }
 
+    /// Other programs use all of the disk except `percent` of it and `bytes`. The disk keeps its usual size, so the
+    /// share of the replicas that Prophet assigns to it stays the same.
+    pub fn leave_free(&self, percent: u64, bytes: u64) {
+        let mut machine = self.machine();
+        machine.capacity = CAPACITY.min(machine.used() + CAPACITY * percent / 100 + bytes);
+        machine.foreign_bytes = CAPACITY - machine.capacity;
+    }
+
     /// The bytes a second that it writes; `None` is any number.
     pub fn set_bandwidth(&self, rate: Option<NonZeroU64>) {
         self.machine().writes.rate = rate;

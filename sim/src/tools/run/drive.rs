@@ -123,14 +123,14 @@ async fn end(world: &World, plan: &Plan, workloads: &mut Running) {
         // The fault stays, so the nodes need not stop in time, and their files may be damaged.
         return trial::endure(world, fault).await;
     }
-    // The bounds of a trial count on the settings of its knobs.
-    if !plan.is_trial(world.knobs()) && !trial::displace_replicas(world).await {
+    let prober = trial::Prober::new(world.clone());
+    if !trial::displace_replicas(world, plan, &prober).await {
         return;
     }
     // A shard that has lost a voter before, or that has fewer than three, cannot spare one.
     if !world.is_incomplete()
         && world.fewest_replicas() >= 3
-        && let Some(node) = trial::lose_leaders(world, plan).await
+        && let Some(node) = trial::lose_leaders(world, plan, &prober).await
     {
         read_all(world, 1, &format!("node{node} is gone")).await;
     }

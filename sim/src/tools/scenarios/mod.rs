@@ -45,6 +45,7 @@ directed! {
     random::{RANDOM},
     corruption::{CORRUPTION},
     wide::{WIDE},
+    placement::{PLACEMENT},
     membership::{REMOVAL, LOST_DISK, DISASTER},
     keyspace::{KEYSPACE, LAGGING_READERS},
     upgrade::{UPGRADE},

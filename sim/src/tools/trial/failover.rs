@@ -53,13 +53,13 @@ struct Trial {
 
 /// Injects the last faults, and judges them if the run is a trial. Gives the node that is gone in the end. Each group
 /// must be able to spare a voter.
-pub(crate) async fn lose_leaders(world: &World, plan: &Plan) -> Option<usize> {
+pub(crate) async fn lose_leaders(world: &World, plan: &Plan, prober: &Prober<World>) -> Option<usize> {
     let (knobs, has_bounds) = (world.knobs(), plan.is_trial(world.knobs()));
     // The bounds count on links that lose and delay nothing.
     let links = Links { loss: 0.0, late: 0.0, ..knobs.links }.policy();
     world.net().set_default_policy(links);
-    let (prober, mut rng) = (Prober::new(world.clone()), seeded_rng(knobs.seed, "nodes of last faults"));
-    if has_bounds && !demand_healing(world, plan, &prober).await {
+    let mut rng = seeded_rng(knobs.seed, "nodes of last faults");
+    if has_bounds && !demand_healing(world, plan, prober).await {
         return None;
     }
     for fault in knobs.last_faults.iter().copied() {

@@ -10,5 +10,5 @@ mod placement;
 mod prober;
 
 pub(crate) use self::{
-    diagnosis::shorten_down_time, failover::lose_leaders, lasting::endure, placement::displace_replicas,
+    diagnosis::shorten_down_time, failover::lose_leaders, lasting::endure, placement::displace_replicas, prober::Prober,
 };

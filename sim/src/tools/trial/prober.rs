@@ -108,7 +108,19 @@ impl<G: Cluster> Prober<G> {
         join_all(keys.zip(nodes.iter().cycle()).map(write)).await.into_iter().collect()
     }
 
-    async fn serve(&self, key: String, node: usize, deposed: Option<usize>, until: Duration) -> Result<Served, String> {
+    /// Tries once to delete `key` through `node`.
+    pub async fn delete(&self, key: &str, node: usize) {
+        self.operate(&mut self.client(), node, Function::Delete, key).await;
+    }
+
+    /// Does the same as [`Self::serve_each_key`] for one key.
+    pub async fn serve(
+        &self,
+        key: String,
+        node: usize,
+        deposed: Option<usize>,
+        until: Duration,
+    ) -> Result<Served, String> {
         let mut client = self.client();
         let words = format!("{} through node{node}", self.words(&key));
         let mut unanswered = None;

@@ -103,6 +103,7 @@ workloads! {
     damage::Damage,
     etcd::Etcd,
     restarts::Restarts,
+    placement::Placement,
 }
 
 fn table(knobs: impl Serialize) -> Table {
