@@ -22,6 +22,7 @@ fn the_table_names_tests_that_plant_their_bugs() {
         include_str!("data_dir_lifecycle.rs"),
         include_str!("health.rs"),
         include_str!("prophet/restore.rs"),
+        include_str!("schedule/space.rs"),
     ];
     for (bug, finder) in finders() {
         let Finder::Core(name) = finder else { continue };

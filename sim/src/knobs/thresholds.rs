@@ -129,6 +129,7 @@ const TINY: &[(&str, u64)] = &[
     ("watch-output-bytes", 1),
     ("watch-page-bytes", 64),
     ("watch-shards", 1),
+    ("weighted-replica-bytes", 1),
     ("window-bytes", 2048),
 ];
 

@@ -9,9 +9,11 @@ use matrixkv_sim::{
         AtMoment, BadLinks, Drain, Fault, Harm, Isolate, Kill, Move, MoveKind, PowerLoss, PowerLossAll, SplitAt, Worse,
     },
     knobs::{Knobs, LONG_DOWN_TIME, Links},
-    plan::Plan,
+    plan::{Plan, Profile},
+    run::Options,
     script::{Act, Script, Step},
     target::Target,
+    workload::{Placement, placement::PlacementChange},
 };
 
 /// The store of node 4 is emptied and used again at `at`, so that learners are on their way to it just after.
@@ -228,4 +230,26 @@ pub fn replicas_that_were_not_replaced_resume() {
     }
     let report = must_hold(knobs, plan);
     at_least(&report, "stores declared down", 2);
+}
+
+/// Runs the first seeds of the scenario `placement` that make this `change`.
+fn check_placement(change: PlacementChange) {
+    let runs = (0..).map(|seed| Options::of_profile(seed, matrixkv_sim::run::LENGTH, &Profile::focused()));
+    for run in runs.filter(|run| run.knobs.get::<Placement>().placement_change == change).take(6) {
+        at_least(&must_hold(run.knobs, run.plan), "placements judged", 1);
+    }
+}
+
+/// Shards accept writes again when some stores run out of space, however full the other disks are.
+#[test]
+#[ignore = "long: run by `just soak`"]
+pub fn placement_follows_disk_space() {
+    check_placement(PlacementChange::NoSpace);
+}
+
+/// Nearly empty shards are spread evenly, and stay where they are.
+#[test]
+#[ignore = "long: run by `just soak`"]
+pub fn placement_ignores_small_writes() {
+    check_placement(PlacementChange::SmallWrites);
 }

@@ -6,7 +6,13 @@ use std::{
     time::Duration,
 };
 
-use super::{ClusterView, locations::location, operator::OperatorKind, view::StoreHeartbeatState};
+use super::{
+    ClusterView,
+    guard::Liveness,
+    locations::location,
+    operator::OperatorKind,
+    view::{StoreHeartbeatState, weighted_bytes},
+};
 use crate::{
     Rejection,
     config::ClusterSettings,
@@ -19,9 +25,9 @@ use crate::{
 /// B-tree pages that are only half full.
 const SPACE_AMPLIFICATION: u64 = 3;
 
-/// When replicas are rebuilt after a restore, each store keeps `capacity / RESTORE_HEADROOM_DIVISOR` bytes free in
+/// A store that gets a replica regardless of `low-space-ratio` keeps `capacity / HEADROOM_DIVISOR` bytes free in
 /// addition to its `disk-reserve`, so that it still accepts writes.
-const RESTORE_HEADROOM_DIVISOR: u64 = 100;
+const HEADROOM_DIVISOR: u64 = 100;
 
 /// Snapshots of replicas smaller than this many bytes do not count towards `max-snapshot-count`.
 const SMALL_SNAPSHOT_BYTES: u64 = 1 << 20;
@@ -39,7 +45,7 @@ pub(super) enum SpaceLevel {
     /// The store's disk usage is above `high-space-ratio`, but at most `low-space-ratio`. As in PD, the names refer to
     /// free space, so `low-space-ratio` is the higher usage.
     Tight,
-    /// The store's disk usage is above `low-space-ratio`.
+    /// The store's disk usage is above `low-space-ratio`, or the store rejects writes.
     Full,
 }
 
@@ -161,7 +167,8 @@ impl Cluster<'_> {
         };
         let StoreInfo { disk_capacity_bytes: capacity, available_disk_bytes: available, .. } = report.info;
         match 1.0 - free(report, available.min(capacity)) as f64 / capacity as f64 {
-            used if used > self.settings.low_space_ratio => SpaceLevel::Full,
+            // `low-space-ratio` may be 1, which no usage exceeds.
+            used if used > self.settings.low_space_ratio || used >= 1.0 => SpaceLevel::Full,
             used if used > self.settings.high_space_ratio => SpaceLevel::Tight,
             _ => SpaceLevel::Ample,
         }
@@ -216,7 +223,7 @@ impl Cluster<'_> {
 
     /// Returns the load of one replica of `bytes`, where an average-sized replica weighs 1.
     pub fn replica_weight(&self, bytes: u64) -> f64 {
-        (1.0 + bytes as f64 / self.average_replica_bytes()) / 2.0
+        (1.0 + weighted_bytes(bytes) as f64 / self.average_replica_bytes()) / 2.0
     }
 
     fn average_replica_bytes(&self) -> f64 {
@@ -363,24 +370,51 @@ impl Cluster<'_> {
     }
 
     /// Whether the store has space for a new replica of `shard`. An under-replicated shard is better than a disk that
-    /// rejects writes, so a store that [is full](Self::is_full) is used only to rebuild replicas after a restore, and
-    /// never beyond its `disk-reserve`.
+    /// rejects writes, so a store that [is full](Self::is_full) is used only to rebuild replicas after a restore, or for
+    /// a shard that [accepts no writes](Self::is_blocked_by_full_disks), and never beyond its `disk-reserve`.
     pub(super) fn has_space_for(&self, shard: &Shard, store: StoreId) -> bool {
+        if self.is_blocked_by_full_disks(shard) {
+            // A store that is not full yet must pass this test too. If the replica filled its disk, the shard would
+            // stay blocked, and the replica would move back and forth.
+            return self.accepts_writes_after_add(shard, store);
+        }
         // After a restore, only the shards with the fewest voters may place new replicas on full stores. Space may run
         // out, so every shard must get its second replica before any gets its third.
         let voters = shard.voters().count();
         let is_rebuilding = self.fewest_voters_during_restore.is_some_and(|fewest| voters <= fewest)
             && voters < self.settings.max_replicas;
         planted!(RestoreOneReplica, let is_rebuilding = false);
-        let fits = || {
-            let needed = |report: &StoreHeartbeatState| required_disk_bytes(report, self.view.shard_size(shard.id));
-            let report = self.view.stores.get(&store);
-            report.is_some_and(|report| {
-                report.info.available_disk_bytes.saturating_sub(needed(report))
-                    > report.info.disk_capacity_bytes / RESTORE_HEADROOM_DIVISOR
-            })
-        };
-        !self.is_full(store) || is_rebuilding && fits()
+        !self.is_full(store) || is_rebuilding && self.accepts_writes_after_add(shard, store)
+    }
+
+    /// Whether the store would still accept writes, with some headroom, after receiving a replica of `shard`. A store
+    /// that has not reported its capacity counts as having enough space.
+    fn accepts_writes_after_add(&self, shard: &Shard, store: StoreId) -> bool {
+        self.view.stores.get(&store).filter(|report| report.info.disk_capacity_bytes > 0).is_none_or(|report| {
+            let needed = required_disk_bytes(report, self.view.shard_size(shard.id));
+            report.info.available_disk_bytes.saturating_sub(needed) > report.info.disk_capacity_bytes / HEADROOM_DIVISOR
+        })
+    }
+
+    /// Whether the shard accepts no writes because some of its voters are on stores that reject writes, and the other
+    /// voters are too few for a quorum. A voter that has merely not reported to this leader yet counts as available.
+    pub(super) fn is_blocked_by_full_disks(&self, shard: &Shard) -> bool {
+        planted!(StayOnStoreWithoutSpace, return false);
+        if shard.voters().all(|peer| self.accepts_writes(peer.store)) {
+            return false;
+        }
+        let heartbeat = self.view.shards.get(&shard.id);
+        let is_dead = |peer| heartbeat.is_some_and(|heartbeat| self.liveness(heartbeat, peer) == Liveness::Dead);
+        let available = shard.voters().filter(|peer| self.accepts_writes(peer.store) && !is_dead(*peer)).count();
+        2 * available <= shard.voters().count()
+    }
+
+    /// Whether the new replica `learner` of `shard` has not caught up, and its store rejects writes. Such a store may
+    /// never accept the snapshot, so the shard must not wait for it.
+    pub(super) fn lacks_space_to_catch_up(&self, shard: ShardId, learner: &Peer) -> bool {
+        let heartbeat = self.view.shards.get(&shard);
+        !self.accepts_writes(learner.store)
+            && heartbeat.is_none_or(|heartbeat| !heartbeat.caught_up_replicas.contains(&learner.replica))
     }
 
     /// Counts the replicas of at least `bytes_min` that operators are adding to `store` and that have not caught up

@@ -291,6 +291,7 @@ impl Prophet {
             planted!(WaitForSilentStore, return true);
             self.leader_state.view().is_alive(store, self.now)
         };
+        let cluster = self.scheduling_view();
         operators.expire(self.now, catch_up_timeout, |shard, peer| match peer {
             peer if !in_use(peer.store) => Some("the target store is not in use any more"),
             // Cancel the operator only if the store has reported this exact replica id as quarantined. A store that
@@ -302,6 +303,9 @@ impl Prophet {
             // The target store has stopped sending heartbeats. The new replica holds nothing of value yet, so choose
             // another store instead of waiting.
             peer if !is_alive(peer.store) => Some("the target store is silent"),
+            peer if cluster.is_some_and(|cluster| cluster.lacks_space_to_catch_up(shard, peer)) => {
+                Some("the disk of the target store is full")
+            }
             // Cancel the operator, because the replica that it added does not respond to the shard's leader. Removing
             // that replica takes another operator, and a shard can have only one at a time.
             peer if self.is_replica_down(shard, peer.replica) => Some("its new replica is silent"),

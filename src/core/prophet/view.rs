@@ -14,12 +14,23 @@ use super::{
 };
 use crate::{
     planted,
+    threshold::{Threshold, threshold},
     types::{Instant, Peer, PeerRole, ReplicaId, Shard, ShardId, ShardRoute, StoreId},
     wire::{LeaderlessReplica, ShardHeartbeat, StoreHeartbeat, StoreInfo},
 };
 
 /// Time within which a store is expected to delete the rows of a removed replica and report the space as free.
 const REMOVED_REPLICA_RECLAIM_TIME: Duration = Duration::from_secs(15);
+
+/// Balancing counts a smaller replica as having this many bytes, as PD does. Sizes only matter relative to the average,
+/// so without a floor a few bytes in one shard would outweigh all empty shards.
+const WEIGHTED_REPLICA_BYTES_MIN: Threshold<u64> = threshold!("weighted-replica-bytes", 1 << 20);
+
+/// Returns the size with which a replica of `bytes` counts towards the load of its store.
+pub(super) fn weighted_bytes(bytes: u64) -> u64 {
+    planted!(WeighTinyReplicas, return bytes);
+    bytes.max(WEIGHTED_REPLICA_BYTES_MIN.get())
+}
 
 /// The latest heartbeat of a store, and the state that the leader derives from it.
 #[derive(Clone, Debug)]
@@ -81,7 +92,7 @@ impl StoreHeartbeatState {
 pub struct StoreLoad {
     /// The number of replicas on the store.
     pub replicas: u64,
-    /// The total size of the replicas' keys and values, in bytes.
+    /// The total size of the replicas' keys and values in bytes, where a tiny replica counts with a minimum size.
     pub replica_bytes: u64,
     /// The number of shards that the store leads.
     pub leaders: u64,
@@ -262,7 +273,7 @@ impl ClusterView {
             let load = self.loads.entry(peer.store).or_default();
             for load in [&mut *load, &mut self.total_store_load] {
                 load.replicas = change(load.replicas, 1);
-                load.replica_bytes = change(load.replica_bytes, heartbeat.size_bytes);
+                load.replica_bytes = change(load.replica_bytes, weighted_bytes(heartbeat.size_bytes));
                 load.leaders = change(load.leaders, u64::from(leads));
                 load.pending_learners = change(load.pending_learners, u64::from(lags));
             }

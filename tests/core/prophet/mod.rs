@@ -603,6 +603,26 @@ fn an_operator_ends_when_the_store_of_its_learner_is_silent() {
 }
 
 #[test]
+fn an_operator_ends_when_the_disk_of_its_learner_is_full() {
+    let mut prophet = Member::found();
+    let ([_, _, third], mut left, right) = three_stores(&mut prophet);
+    prophet.shard_heartbeat(&left, &[]);
+    prophet.shard_heartbeat(&right, &[]);
+    let learner = put(&prophet.shard_heartbeat(&left, &[]));
+    left.peers.push(learner);
+    left.epoch.conf_ver += 1;
+    prophet.shard_heartbeat(&left, &[]);
+    let info = StoreInfo { disk_capacity_bytes: 1 << 30, available_disk_bytes: 0, ..store(third.0, 30, 1) };
+    let full = StoreHeartbeat { info, quarantined: vec![], leaderless_replicas: vec![], missing_shards: vec![] };
+    prophet.ask(30, ProphetRequest::StoreHeartbeat(Box::new(full)));
+    prophet.wait(1);
+    let ProphetReply::Operators { recent, .. } = prophet.ask(10, ProphetRequest::Operators) else { panic!() };
+    let outcome = "cancelled: the disk of the target store is full";
+    assert!(recent.iter().any(|ended| ended.outcome == outcome), "{recent:?}");
+    assert_eq!(prophet.shard_heartbeat(&left, &[])[0].step, ShardStep::Remove(learner));
+}
+
+#[test]
 fn why_a_shard_is_not_moved_is_explained() {
     let mut prophet = Member::found();
     let (_, mut left, right) = three_stores(&mut prophet);

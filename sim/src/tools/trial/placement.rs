@@ -286,7 +286,9 @@ impl PlacementChecker<'_> {
 
     /// Whether neither the disks nor the sizes of the shards justify unequal replica counts.
     fn must_be_balanced(&self) -> bool {
-        self.conditions.is_empty() && has_little_data(self.world)
+        // With this threshold lowered, tiny shards stand in for large ones.
+        let weighs_tiny_shards = self.world.knobs().thresholds.contains_key("weighted-replica-bytes");
+        self.conditions.is_empty() && has_little_data(self.world) && !weighs_tiny_shards
     }
 
     /// Describes two stores of one zone whose replica counts differ too much.

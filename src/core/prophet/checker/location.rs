@@ -7,7 +7,11 @@
 
 use super::{CheckResult, OperatorDraft};
 use crate::{
-    prophet::{cluster::Cluster, operator::OperatorKind, scheduler::balance_blocker},
+    prophet::{
+        cluster::{Cluster, SpaceLevel},
+        operator::OperatorKind,
+        scheduler::balance_blocker,
+    },
     types::{Peer, StoreId},
     wire::ShardHeartbeat,
 };
@@ -34,7 +38,8 @@ pub fn check_replica_isolation(cluster: &Cluster, heartbeat: &ShardHeartbeat) ->
 }
 
 /// Returns the store to which the replica `peer` should move so that it shares fewer failure domains with the shard's
-/// other replicas, and by how much that raises its isolation level. Returns `None` if the move would not raise it.
+/// other replicas, and by how much that raises its isolation level. Returns `None` if the move would not raise it,
+/// or would fill the store's disk.
 fn find_more_isolated_store(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer: &Peer) -> Option<(StoreId, usize)> {
     let shard = &heartbeat.route.shard;
     let others = || shard.peers.iter().filter(|other| other.replica != peer.replica).map(|other| other.store);
@@ -44,5 +49,7 @@ fn find_more_isolated_store(cluster: &Cluster, heartbeat: &ShardHeartbeat, peer:
     }
     let store = cluster.select_store(shard, Some(peer.replica)).ok()?;
     let gain = cluster.isolation_level(store, others()).checked_sub(current)?;
-    (gain > 0).then_some((store, gain))
+    // A shard that has left a zone for lack of space must not fill a disk there again, or it would move back and forth.
+    let has_space = cluster.space_level_after_add(store, heartbeat.size_bytes) < SpaceLevel::Full;
+    (gain > 0 && has_space).then_some((store, gain))
 }

@@ -14,15 +14,18 @@
 //! 6. A voter whose data directory was lost is also removed without a replacement, once its node has a new voter. In a
 //!    cluster with fewer nodes than `max-replicas` that voter never becomes surplus, and would otherwise count towards
 //!    the quorum forever.
+//! 7. If a shard accepts no writes because its voters' disks are full, one of those voters is replaced as in rule 4,
+//!    even by a replica in a worse failure domain or on a store above `low-space-ratio`. Once the shard accepts writes,
+//!    the space scheduler moves its other replicas, under stricter conditions.
 
-use std::cmp::Ordering;
+use std::cmp::{Ordering, Reverse};
 
 use super::{CheckResult, OperatorDraft};
 use crate::{
     planted,
     probe::probe,
     prophet::{cluster::Cluster, guard::Liveness, operator::OperatorKind},
-    types::{Peer, PeerRole},
+    types::{Peer, PeerRole, Shard},
     wire::{ShardHeartbeat, StoreInfo},
 };
 
@@ -44,7 +47,13 @@ pub fn check_replicas(cluster: &Cluster, heartbeat: &ShardHeartbeat) -> CheckRes
     }
     let lost = shard.voters().filter(|peer| cluster.replacement_reason(heartbeat, peer).is_some());
     let first = lost.min_by(|a, b| compare_removal_urgency(cluster, heartbeat, a, b));
-    first.map_or(CheckResult::Healthy, |peer| plan_replace_voter(cluster, heartbeat, peer))
+    match first {
+        Some(peer) => plan_replace_voter(cluster, heartbeat, peer),
+        None if cluster.is_blocked_by_full_disks(shard) && cluster.has_store_for_new_replica(shard) => {
+            plan_replace_voter_on_full_disk(cluster, shard)
+        }
+        None => CheckResult::Healthy,
+    }
 }
 
 /// How urgently a voter should be removed, ordered from lowest to highest.
@@ -106,8 +115,11 @@ fn check_learner(cluster: &Cluster, heartbeat: &ShardHeartbeat, learner: &Peer, 
     let store = learner.store;
     probe!(Membership, "Prophet finds a learner without an operator");
     let silent_reason = || format!("the learner {replica} is on {store}, which is silent");
-    let lost =
-        cluster.replacement_reason(heartbeat, learner).or_else(|| (!cluster.is_alive(store)).then(silent_reason));
+    let full_reason = || format!("the learner {replica} is on {store}, whose disk is full");
+    let lost = cluster
+        .replacement_reason(heartbeat, learner)
+        .or_else(|| (!cluster.is_alive(store)).then(silent_reason))
+        .or_else(|| cluster.lacks_space_to_catch_up(heartbeat.route.shard.id, learner).then(full_reason));
     match (lost, is_wanted) {
         (None, true) if heartbeat.caught_up_replicas.contains(&replica) => {
             let draft = OperatorDraft::new(OperatorKind::Repair, format!("the learner {replica} has caught up"));
@@ -131,6 +143,36 @@ fn plan_replace_voter(cluster: &Cluster, heartbeat: &ShardHeartbeat, old: &Peer)
         heartbeat,
         OperatorDraft { replica_to_remove: Some(old.replica), ..OperatorDraft::new(OperatorKind::Repair, reason) },
     )
+}
+
+/// Proposes to replace one of the voters whose stores reject writes. Chooses the voter whose move costs the shard the
+/// least isolation, so that it keeps its zones if it can.
+fn plan_replace_voter_on_full_disk(cluster: &Cluster, shard: &Shard) -> CheckResult {
+    let reason = "it accepts no writes, because the disks of its voters are full";
+    let mut moves = Vec::new();
+    for old in shard.voters().filter(|peer| !cluster.accepts_writes(peer.store)) {
+        let target = match cluster.select_store(shard, Some(old.replica)) {
+            Ok(target) => target,
+            Err(obstacle) => return CheckResult::Blocked(format!("{reason}; {obstacle}")),
+        };
+        let others = || shard.voters().filter(|peer| peer.replica != old.replica).map(|peer| peer.store);
+        let isolation = |store| cluster.isolation_level(store, others());
+        let isolation_loss = isolation(old.store).saturating_sub(isolation(target));
+        moves.push((isolation_loss, Reverse(cluster.must_shed_replicas(old.store)), old.replica, old.store, target));
+    }
+    match moves.into_iter().min() {
+        Some((_, Reverse(true), old, source, target)) => CheckResult::NeedsOperator(OperatorDraft {
+            add_replica_on: Some(target),
+            replica_to_remove: Some(old),
+            ..OperatorDraft::new(
+                OperatorKind::Repair,
+                format!("it accepts no writes, and the disk of {source} is full"),
+            )
+        }),
+        // Either the store is about to regain space from other moves, or it has only just become full, and the other
+        // stores have yet to report whether they are full too.
+        _ => CheckResult::Blocked(format!("{reason}; it waits for their next heartbeats")),
+    }
 }
 
 /// Selects a store for a new replica, and returns `draft` with that store as its target. Checks the limit on concurrent

@@ -28,7 +28,8 @@ pub(super) struct ReplicaTargetCandidates {
 }
 
 impl ReplicaTargetCandidates {
-    /// Builds the candidate lists from (store, load) pairs in ascending order of load.
+    /// Builds the candidate lists from (store, load) pairs, best target first: in ascending order of load, at least
+    /// among stores with the same space level.
     pub fn new(cluster: &Cluster, stores: impl Iterator<Item = (StoreId, f64)>) -> ReplicaTargetCandidates {
         let all: Vec<_> = stores
             .enumerate()
@@ -61,7 +62,7 @@ impl ReplicaTargetCandidates {
             [cluster.location_labels().len() - cluster.isolation_level(source, other_replica_stores(heartbeat, source))]
     }
 
-    /// Returns the lowest load of any candidate, or `None` if there are no candidates.
+    /// Returns the load of the first candidate, or `None` if there are no candidates.
     pub fn lowest_load(&self) -> Option<f64> {
         self.shortlists_by_label_depth.last()?.first().map(|target| target.load)
     }
