@@ -70,7 +70,9 @@ pub fn schedule_replica_move(cluster: &Cluster, scan: &mut StoreScanProgress) ->
 /// copysets.
 fn must_finish_started_moves(cluster: &Cluster, stores: &[(StoreId, f64)], average_load: f64) -> bool {
     let replicas = cluster.settings.max_replicas;
-    let remaining_moves = cluster.view.operators.count(OperatorKind::BalanceShards) * (replicas as u64 - 1);
+    // Shards that are between two of their moves have no operator. Assume that they are as many as those that have one.
+    let started_shards = 2 * cluster.view.operators.count(OperatorKind::BalanceShards);
+    let remaining_moves = started_shards * (replicas as u64 - 1);
     let surplus: f64 =
         stores.iter().map(|(store, load)| (load - average_load).max(0.0) * cluster.view.capacity_share(*store)).sum();
     // Each running balancing move is expected to be followed by moves of that shard's other replicas. Count on those
