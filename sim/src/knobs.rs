@@ -1,13 +1,12 @@
 //! The knobs: everything that a seed decides before the run, such as the size of the cluster, its intervals and its
-//! limits. All is small or short, so that a simulated minute is eventful: few keys, so that clients meet on them; short
-//! logs, so that snapshots happen; short heartbeats, so that repairs are seen.
+//! limits. The values are small so that a lot happens in a simulated minute: few keys make clients contend, short logs
+//! force snapshots, and frequent heartbeats let repairs finish.
 //!
-//! The knobs of a single workload are declared in its folder, and kept here as the keys of [`Knobs::of_workloads`].
+//! The knobs of a single workload are declared in its directory, and stored here as keys of [`Knobs::of_workloads`].
 //!
 //! Invariants:
 //! - the same seed draws the same knobs;
-//! - each purpose has a generator of its own ([`seeded_rng`]), so that adding or removing a knob leaves the others as
-//!   they were.
+//! - each purpose has its own generator ([`seeded_rng`]), so that adding or removing a knob does not change the others.
 
 mod clients;
 mod config;
@@ -34,54 +33,55 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::span;
 
-/// The usual number of Prophet nodes; each of them is a store too. They are the first nodes.
+/// The usual number of Prophet's members. They are the first nodes, and each also has a store.
 pub const PROPHET_NODES: usize = 3;
 
-/// Machines after the clients' that read everything at the end of a run; the watcher's comes after them.
+/// The number of machines that read all keys at the end of a run. They are numbered after the clients, and before the
+/// watcher.
 pub const READERS: usize = 2;
 
-/// Where each node serves HTTP at first.
+/// The initial HTTP port of each node.
 pub const HTTP_PORT: u16 = 8080;
 
-/// The port of the Redis protocol is so far from the HTTP port.
+/// The offset of the Redis port from the HTTP port.
 const REDIS: u16 = 7;
 
-/// The port of etcd's API is so far from the HTTP port.
+/// The offset of the etcd API's port from the HTTP port.
 const ETCD: u16 = 8;
 
-/// The port for monitoring is so far from the HTTP port, beyond the ports to which a node can move.
+/// The offset of the monitoring port from the HTTP port. It lies beyond the ports to which a fault can move a node.
 const MONITOR: u16 = 1000;
 
-/// A down-time that no run sees the end of.
+/// A down-time limit so long that it never expires in a run.
 pub const LONG_DOWN_TIME: Duration = Duration::from_secs(1800);
 
-/// An interval between the heartbeats of a store that is longer than the shortest down-times.
+/// A store heartbeat interval that is longer than the shortest down-time limits.
 pub const RARE_HEARTBEAT: Duration = Duration::from_secs(3);
 
-/// `[limits] disk-reserve` of every node, where values are small.
+/// `[limits] disk-reserve` of every node in runs without large values.
 pub const DISK_RESERVE: u64 = 8 << 20;
 
-/// The time of a busy turn on a server's core.
+/// The duration of a busy turn on a real server's core.
 const TURN_MAX: Duration = Duration::from_micros(200);
 
 /// The keys of `[limits]` for [`Knobs::short_queues`].
 const SHORT_QUEUES: &str =
     "inbox-messages-max = 256\npeer-queue-messages-max = 128\nconnections-per-client-max = 64\nmemory-max = \"64MB\"\n";
 
-/// The smallest journal with which transactions keep their deadline.
+/// The smallest WAL size with which transactions meet their deadline.
 const TRIAL_JOURNAL_BYTES: u64 = 128 << 10;
 
-/// A generator for one purpose of `seed`, independent of all others.
+/// Returns a random generator for one `purpose` of `seed`, independent of those for other purposes.
 pub fn seeded_rng(seed: u64, purpose: &str) -> Rng {
     Rng::new(xxh3_64_with_seed(purpose.as_bytes(), seed))
 }
 
-/// The zone of `node`, where there are so many; 0 is none.
+/// Returns the zone of `node` in a cluster with `zones` zones. With 0 zones, all nodes are in the same one.
 pub fn zone(node: usize, zones: usize) -> usize {
     node % zones.max(1)
 }
 
-/// How envelopes travel between two nodes.
+/// The latency and reliability of the links between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default = "usual_links")]
 pub struct Links {
@@ -109,7 +109,7 @@ pub enum Transport {
     Streams,
 }
 
-/// The shape of the clients' keys. All are ascending by index.
+/// The shape of the clients' keys. In every shape, the keys sort in the order of their indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum KeyShape {
@@ -123,14 +123,14 @@ pub enum KeyShape {
     Odd,
 }
 
-/// Bytes of the longest key that the API takes.
+/// The length in bytes of the longest key that the API accepts.
 const KEY_BYTES_MAX: usize = 4096;
 
-/// Requests that sparse clients make in a simulated second, all together. Measured: most planted bugs are found with so
-/// few as well, at less than half the time.
+/// The total requests per simulated second of sparse clients. In measurements, this low rate still finds most planted
+/// bugs, in less than half the time.
 const SPARSE_REQUESTS: u32 = 15;
 
-/// How [`KeyShape::Odd`] ones begin, ascending.
+/// The prefixes of [`KeyShape::Odd`] keys, in ascending order.
 const ODD: [&str; 14] =
     ["\0", "\n", " ", "\"", "%2F", "&k=", "+", "../", "=", "\\u0000", "\u{e9}", "\u{20ac}", "\u{ffff}", "\u{1f980}"];
 
@@ -335,23 +335,24 @@ pub struct Knobs {
     pub of_workloads: Table,
 }
 
-/// Where a node is.
+/// A node's addresses and data directory.
 #[derive(Clone, Debug)]
 pub struct Place {
-    /// The address that it binds.
+    /// The address that the node binds.
     pub bind: String,
-    /// How others reach it.
+    /// The host name or address at which others reach the node.
     pub host: String,
-    /// Its HTTP port; the inner ones that it advertises are the five behind it.
+    /// The node's HTTP port. It advertises the next five ports for internal traffic.
     pub port: u16,
-    /// How far the inner ports that it binds are above those that it advertises. Zero unless proxies have the latter.
+    /// The offset of the bound internal ports from the advertised ones. Zero unless proxies listen on the advertised
+    /// ports.
     pub bind_offset: u16,
-    /// Its data folder.
+    /// The node's data directory.
     pub data: String,
 }
 
 impl Place {
-    /// Where a simulated node is first.
+    /// Returns the initial place of a simulated node.
     pub(crate) fn simulated(node: usize) -> Self {
         Place {
             bind: "0.0.0.0".into(),
@@ -363,8 +364,8 @@ impl Place {
     }
 }
 
-/// The knobs that a plan's file leaves out, unless their fields have a default of their own. They do not depend on the
-/// seed, so that a file keeps its meaning. Without `starts` all nodes start at once.
+/// Returns the values of the knobs that a plan file omits, unless a field has its own default. They do not depend on
+/// the seed, so that a file keeps its meaning. Without `starts`, all nodes start at once.
 fn usual_knobs() -> Knobs {
     Knobs {
         seed: 1,
@@ -441,31 +442,31 @@ pub(crate) fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
 }
 
 impl Knobs {
-    /// The knobs of a plan that names none.
+    /// Returns the knobs of a plan file that specifies none.
     pub fn usual() -> Self {
         toml::from_str("").expect("each knob has a default")
     }
 
-    /// The knobs of one workload. Those of a plan's file are checked when it is read.
+    /// Returns the knobs of one workload. Panics if they are invalid, but a plan file's are validated when it is read.
     pub fn get<K: DeserializeOwned>(&self) -> K {
         self.of_workloads.clone().try_into().expect("the knobs of each workload are valid")
     }
 
-    /// Replaces the knobs of one workload. Those that have their default are left out.
+    /// Replaces the knobs of one workload. Knobs that have their default value are not stored.
     pub fn set<K: Serialize + Default>(&mut self, own: K) {
         let [usual, own] = [K::default(), own].map(|knobs| Table::try_from(knobs).expect("knobs fit into TOML"));
         self.of_workloads.retain(|key, _| !usual.contains_key(key));
         self.of_workloads.extend(own.into_iter().filter(|(key, value)| usual.get(key) != Some(value)));
     }
 
-    /// These knobs with those of one workload.
+    /// Returns these knobs, with those of one workload replaced.
     pub fn with<K: Serialize + Default>(mut self, own: K) -> Self {
         self.set(own);
         self
     }
 
-    /// Whether the limits of the nodes are such that a calm cluster does every request in time. Where a batch is larger
-    /// than the journal, each commit in the wait queue of a lock takes several syncs.
+    /// Returns whether the nodes' limits let a cluster without faults serve every request in time. Transactions need a
+    /// large enough WAL: if a batch exceeds it, each commit in a lock's wait queue takes several syncs.
     pub fn has_usual_limits(&self) -> bool {
         let has_short_commits = !self.has_transactions() || self.journal_bytes_max >= TRIAL_JOURNAL_BYTES;
         has_short_commits
@@ -474,32 +475,32 @@ impl Knobs {
             && !self.old_builds
     }
 
-    /// Whether the nodes serve etcd's API.
+    /// Returns whether the nodes serve etcd's API.
     pub fn has_etcd(&self) -> bool {
         self.etcd_clients > 0
     }
 
-    /// Whether the nodes find each other by the key `peers`.
+    /// Returns whether the nodes find each other through the configuration key `peers`.
     pub fn uses_peers(&self) -> bool {
         self.has_peers
     }
 
-    /// Whether `waits_for_replicas` has its effect.
+    /// Returns whether `waits_for_replicas` is set and takes effect.
     pub(crate) fn role_files_wait(&self) -> bool {
         self.waits_for_replicas && !self.has_peers && !self.old_builds && self.nodes >= self.replicas
     }
 
-    /// The time for which a node goes on as usual after it is asked to stop.
+    /// Returns how long a node keeps serving after it is asked to stop.
     pub fn shutdown_delay(&self) -> Duration {
         if self.uses_peers() { Duration::from_millis(100) } else { Duration::ZERO }
     }
 
-    /// Whether there is an upgrade, and the nodes hold it open.
+    /// Returns whether the run is an upgrade that the nodes hold open with `hold-upgrade`.
     pub fn is_upgrade_held(&self) -> bool {
         self.holds_upgrade && self.old_builds
     }
 
-    /// The clients' keys, ascending.
+    /// Returns the clients' key with this `index`. Keys sort in the order of their indexes.
     pub fn key(&self, index: usize) -> String {
         assert!(index < self.keys, "key {index} of {}", self.keys);
         match self.key_shape {
@@ -510,7 +511,7 @@ impl Knobs {
         }
     }
 
-    /// The keys at which the first shard is cut.
+    /// Returns the keys at which the cluster's first shard is split.
     pub fn split_keys(&self) -> Vec<String> {
         let mut keys: Vec<_> = (1..self.shards).map(|shard| self.key(shard * self.keys / self.shards)).collect();
         keys.extend(self.has_transactions().then(|| clients::TRANSACTION_BOUNDARY.to_owned()));
@@ -518,39 +519,40 @@ impl Knobs {
         keys
     }
 
-    /// Whether the workload `transactions` runs.
+    /// Returns whether the workload `transactions` runs.
     pub fn has_transactions(&self) -> bool {
         self.workloads.contains(&Clients::Transactions)
     }
 
-    /// The longest time that a message usually takes between two nodes.
+    /// Returns the maximum latency between two nodes in the absence of faults.
     pub fn latency_max(&self) -> Duration {
         self.links.latency.1 + self.zone_distance
     }
 
-    /// The longest time that a turn with one sync takes. Interleaved work may wait for a part of a flush.
+    /// Returns the maximum duration of a turn with one sync. Interleaved work may also wait for part of a flush.
     pub fn sync_max(&self) -> Duration {
         self.disk_latency.1 * if self.interleaves { 2 } else { 1 } + TURN_MAX * self.cpu_slowdown
     }
 
-    /// The pairs of nodes in different zones.
+    /// Returns the pairs of nodes that are in different zones.
     pub(crate) fn distant_pairs(&self) -> impl Iterator<Item = (usize, usize)> {
         let pairs = (0..self.nodes).flat_map(|a| (0..a).map(move |b| (a, b)));
         pairs.filter(|(a, b)| zone(*a, self.zones) != zone(*b, self.zones))
     }
 
-    /// The bytes of changes that a store keeps for watches.
+    /// Returns the maximum bytes of change history that a store keeps for watches.
     pub(crate) fn history_bytes_max(&self) -> u64 {
         self.config(0, &Place::simulated).limits.watch_history_bytes_max() as u64
     }
 
-    /// The bytes of changes that a store surely keeps. With few floors any merge may cost it the rest.
+    /// Returns the bytes of change history that a store is guaranteed to keep. With a low `history-floors` threshold
+    /// that is zero, because any merge may discard history.
     pub(crate) fn sure_history_bytes(&self) -> u64 {
         if self.thresholds.contains_key("history-floors") { 0 } else { self.history_bytes_max() }
     }
 
-    /// `[limits] cut-pause-max`, which most runs leave to its default. Half of it must be enough for two commits, as an
-    /// administrator would choose it.
+    /// Returns `[limits] cut-pause-max`, or `None` in most runs, which keep its default. The value is chosen as an
+    /// administrator would choose it: half of it is enough for two commits.
     fn cut_pause_max(&self) -> Option<Duration> {
         let mut rng = seeded_rng(self.seed, "cut-pause-max");
         let commit = self.latency_max() * 2 + self.sync_max() * 4;
@@ -558,93 +560,93 @@ impl Knobs {
         (!self.keeps_other_defaults && self.lasting_fault.is_none() && rng.chance(0.2)).then_some(chosen)
     }
 
-    /// The longest pause for a cut on a node without faults. The timer of the pause may find the store in a commit, or
-    /// its inbox full, and then the next tick ends the pause.
+    /// Returns the longest pause for a consistent snapshot on a node without faults. The pause can overrun, because its
+    /// timer may fire during a commit, or find the inbox full so that only the next tick ends the pause.
     pub(crate) fn longest_pause(&self) -> Duration {
-        // Without the key a pause may grow to a second.
+        // By default a pause may last up to a second.
         let pause = self.cut_pause_max().unwrap_or(millis(1000));
         pause + self.sync_max() * 8 + if self.short_queues { self.tick } else { Duration::ZERO }
     }
 
-    /// In how many lanes processes are counted: each client takes its own number, and after an unknown outcome the next
-    /// one so many further on.
+    /// Returns the stride of process numbers in the history. Each client starts with its own number, and adds this
+    /// stride after every request with an unknown outcome.
     pub fn lanes(&self) -> usize {
         self.prober() + 1
     }
 
-    /// The number of the client that asks while a minority has failed. It follows those of the registers, the last
-    /// readers, the watcher and the other workloads.
+    /// Returns the number of the client that sends requests while a minority has failed. It comes after the register
+    /// clients, the final readers, the watcher and the other workloads.
     pub fn prober(&self) -> usize {
         let beside: usize = self.workloads.iter().map(|group| group.count()).sum();
         self.clients + READERS + 1 + beside
     }
 
-    /// The numbers of the clients of `group`; none if the run lacks it. They follow those of the last readers and the
-    /// watcher.
+    /// Returns the numbers of the clients of `group`, or an empty range if the run lacks that group. They come after
+    /// the final readers and the watcher.
     pub fn numbers_of(&self, group: Clients) -> std::ops::Range<usize> {
         let before: usize = self.workloads.range(..group).map(|other| other.count()).sum();
         let first = self.clients + READERS + 1 + before;
         first..first + if self.workloads.contains(&group) { group.count() } else { 0 }
     }
 
-    /// The build with which nodes begin if there are older ones.
+    /// Returns the version of the build with which nodes start in an upgrade.
     pub fn old_build(&self) -> ClusterVersion {
         self.old_version.unwrap_or(ClusterVersion::OLDEST_SUPPORTED)
     }
 
-    /// Whether every build of the run knows `version`, so that the cluster has it from its founding on.
+    /// Returns whether every build in the run supports `version`, so that the cluster has it from its founding.
     pub fn all_know(&self, version: ClusterVersion) -> bool {
         !self.old_builds || self.old_build() >= version
     }
 
-    /// Whether nodes take so few requests at a time that they refuse some on an ordinary day.
+    /// Returns whether the limit of concurrent requests is so low that nodes reject some even without faults.
     pub fn is_overloaded_on_purpose(&self) -> bool {
         self.requests_max < usual_requests()
     }
 
-    /// `[limits] disk-reserve` of every node. Like the default, it has room for 64 of the largest values. The default
-    /// itself would cost each simulated disk a ballast file of 128 MB.
+    /// Returns `[limits] disk-reserve` of every node. Like the default, it has room for 64 of the largest values. The
+    /// default itself would cost each simulated disk a ballast file of 128 MB.
     pub fn disk_reserve(&self) -> u64 {
         DISK_RESERVE + 64 * self.large_value_bytes as u64
     }
 
-    /// Whether what clients write may outgrow a shard, or their requests split one.
+    /// Returns whether shards may split automatically, by size or by load.
     pub fn splits(&self) -> bool {
         self.shard_capacity < 1 << 20 || self.split_load > 0
     }
 
-    /// Whether Prophet merges shards.
+    /// Returns whether Prophet merges shards.
     pub fn merges(&self) -> bool {
         !self.merge_after.is_zero()
     }
 
-    /// Whether no run sees the end of what a replica or a store may be silent for.
+    /// Returns whether the down-time limits are so long that no silent replica or store is declared down in the run.
     pub fn forgives_silence(&self) -> bool {
         self.peer_down_time.min(self.store_down_time) == LONG_DOWN_TIME
     }
 
-    /// The election time-out without its random part.
+    /// Returns the election timeout without its random part.
     pub fn election_timeout(&self) -> Duration {
         self.tick * self.election_ticks as u32
     }
 
-    /// The host name of a node.
+    /// Returns the host name of a node.
     pub fn host(node: usize) -> String {
         format!("node{node}")
     }
 }
 
-/// Where the node serves the Redis protocol whose HTTP address this is.
+/// Returns the Redis address of the node with this HTTP address.
 pub fn redis_address(http: &str) -> String {
     address_behind(http, REDIS)
 }
 
-/// Where the node serves etcd's API whose HTTP address this is.
+/// Returns the etcd API's address of the node with this HTTP address.
 pub fn etcd_address(http: &str) -> String {
     address_behind(http, ETCD)
 }
 
-/// Where the node has its port for monitoring whose HTTP address this is. It is open in clusters with users.
+/// Returns the monitoring address of the node with this HTTP address. That port is open in clusters with users.
 pub(crate) fn monitor_address(http: &str) -> String {
     address_behind(http, MONITOR)
 }
@@ -654,7 +656,7 @@ fn address_behind(http: &str, ports: u16) -> String {
     format!("{host}:{}", port.parse::<u16>().expect("a port is a number") + ports)
 }
 
-/// The longest pause of each of so many clients that are sparse together.
+/// Returns the longest pause per client at which `clients` clients together send `SPARSE_REQUESTS` per second.
 pub(crate) fn sparse_pause(clients: usize) -> Duration {
     (Duration::from_secs(1) * clients as u32 / SPARSE_REQUESTS).saturating_sub(USUAL_ANSWER) * 2
 }

@@ -1,4 +1,4 @@
-//! Hands the events of `tracing` on one thread to a function, each as a line of text.
+//! Passes the `tracing` events of one thread to a function, each as a line of text.
 
 use std::fmt::{self, Write as _};
 
@@ -8,11 +8,11 @@ use tracing::{
     span::{Attributes, Id, Record},
 };
 
-/// A subscriber for the events down to the level `DEBUG`.
+/// A subscriber for events of level `DEBUG` and above.
 pub(crate) struct Listener<F> {
-    /// Whether the events of the crate with this name are wanted.
+    /// Returns whether to pass on the events of the crate with this name.
     pub wants: fn(&str) -> bool,
-    /// Gets the level and the fields of each event.
+    /// Receives each event's level and fields as one line.
     pub hear: F,
 }
 
@@ -25,7 +25,7 @@ impl<F: Fn(&str) + 'static> Subscriber for Listener<F> {
     fn event(&self, event: &Event<'_>) {
         let mut text = event.metadata().level().to_string();
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
-            // An error comes from the `Debug` of a field, and only shortens the line.
+            // Only a field's `Debug` implementation can fail here, which merely shortens the line.
             let _ = match field.name() {
                 "message" => write!(text, " {value:?}"),
                 name => write!(text, " {name}={value:?}"),

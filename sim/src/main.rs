@@ -3,11 +3,11 @@
 mod cli;
 mod twice;
 
-// The simulated nodes leave redb by unwinding when a read meets a cold page.
+// A simulated node unwinds out of redb when a read needs a page that is not cached.
 #[cfg(not(panic = "unwind"))]
 compile_error!("MatrixKV needs `panic = \"unwind\"`: a run would abort at its first read of a page that is not cached");
 
-/// About a quarter of a run was spent in the system's allocator.
+/// With the system allocator, about a quarter of a run's time goes to allocation.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

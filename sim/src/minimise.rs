@@ -1,9 +1,10 @@
-//! A failing run, and the parts to leave out of it next: all, then halves, quarters and so on, down to single ones
-//! (delta debugging, Zeller and Hildebrandt 2002, without its complements: those come as the next halves).
+//! Shrinks a failing run by removing parts of it: first everything, then halves, quarters and so on, down to single
+//! items. This is delta debugging (Zeller and Hildebrandt 2002), except that it only tries removing a chunk: keeping
+//! just one chunk follows from successive removals.
 
 use crate::{knobs::Knobs, plan::Plan, run::Report};
 
-/// A run that can be tried.
+/// The inputs of a run.
 #[derive(Clone, Debug)]
 pub struct Case {
     /// Its knobs, with the seed.
@@ -22,14 +23,14 @@ pub struct Failing {
 }
 
 impl Case {
-    /// Faults and requests; without a list of requests the faults alone.
+    /// Returns the number of faults plus the number of scripted requests, if there are any.
     pub fn steps(&self) -> usize {
         self.plan.faults.len() + self.plan.requests().unwrap_or_default()
     }
 }
 
-/// The lists that lack one chunk of `size` items of `items`, the last chunk first: what comes late often came after the
-/// failure.
+/// Returns each list that results from removing one chunk of `size` items from `items`. The last chunk is removed
+/// first, because late items often come after the failure.
 pub fn without_chunks<T: Clone>(items: &[T], size: usize) -> Vec<Vec<T>> {
     let starts = (0..items.len()).step_by(size.max(1));
     let lists = starts.rev().map(|start| {
@@ -39,7 +40,8 @@ pub fn without_chunks<T: Clone>(items: &[T], size: usize) -> Vec<Vec<T>> {
     lists.collect()
 }
 
-/// Leaves out what can be. `try_all` returns the first of the lists that still fails.
+/// Removes as many items as possible while the run still fails. `try_all` returns the index of the first list that
+/// still fails.
 pub fn minimise<T: Clone>(mut items: Vec<T>, mut try_all: impl FnMut(&[Vec<T>]) -> Option<usize>) -> Vec<T> {
     let mut size = items.len();
     while size > 0 && !items.is_empty() {
@@ -57,7 +59,7 @@ pub fn minimise<T: Clone>(mut items: Vec<T>, mut try_all: impl FnMut(&[Vec<T>]) 
 mod tests {
     use super::*;
 
-    /// The first list that has all of `needed`.
+    /// Returns a test that picks the first list that contains all of `needed`.
     fn needing(needed: &[u32]) -> impl FnMut(&[Vec<u32>]) -> Option<usize> {
         move |lists| lists.iter().position(|list| needed.iter().all(|n| list.contains(n)))
     }

@@ -1,9 +1,9 @@
-//! Injects the faults of a plan into the simulated world. Each fault is a task of its own that starts at its moment,
-//! does its harm and undoes it.
+//! Injects the faults of a plan into the simulated world. Each fault is a separate task, which waits for its time,
+//! injects the fault and later undoes it.
 //!
 //! Invariants:
-//! - a fault is counted when it has happened, not when it was planned;
-//! - after [`Nemesis::heal`] no fault acts any more: its task is gone, and what it left half done is undone.
+//! - a fault is counted when it is injected, not when it is planned;
+//! - after [`Nemesis::heal`] no fault is active: its task is aborted, and whatever it left half done is undone.
 
 use std::time::Duration;
 
@@ -20,32 +20,32 @@ use crate::{
     world::{State, World},
 };
 
-/// The pause before a change of a setting is repeated that was refused for now.
+/// The delay before retrying a change of a setting that was refused.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// The faults of a plan while they act on one kind of cluster.
+/// Injects and heals the faults of a plan in one kind of cluster.
 pub trait Nemesis: Default {
-    /// That kind.
+    /// The kind of cluster: simulated, or real processes.
     type Cluster: Cluster;
 
-    /// Begins to inject faults, each with its place in the plan and so much later than planned.
+    /// Schedules `faults`, each given with its index in the plan, and delays all of them by `later`.
     fn start<'a>(cluster: &Self::Cluster, faults: impl Iterator<Item = (usize, &'a Timed)>, later: Duration) -> Self {
         let mut nemesis = Self::default();
         faults.for_each(|(number, timed)| nemesis.add(cluster, number, timed.later(later)));
         nemesis
     }
 
-    /// Injects one more fault, at its moment. No other fault has its `number`.
+    /// Schedules one more fault. Its `number` must be unique.
     fn add(&mut self, cluster: &Self::Cluster, number: usize, timed: Timed);
 
-    /// Ends all these faults for good: every node runs and reaches every other.
+    /// Ends all of these faults permanently, so that every node runs and reaches every other.
     fn heal(self, cluster: &Self::Cluster) -> impl Future<Output = ()>;
 
-    /// Begins to change settings of the cluster. Real processes keep theirs.
+    /// Schedules changes of cluster settings. Real processes ignore them.
     fn change_settings(_: &Self::Cluster, _: &[Change]) {}
 }
 
-/// The faults in a simulated world.
+/// The nemesis of the simulated world, with one task per fault.
 #[derive(Default)]
 pub struct Tasks {
     tasks: Vec<JoinHandle<()>>,
@@ -66,13 +66,13 @@ impl Nemesis for Tasks {
 
     async fn heal(self, world: &World) {
         self.tasks.iter().for_each(|task| task.abort());
-        // A crash that is armed and comes after this line would leave a node that no task ends.
+        // Disarm the disks first. A crash that fired after this point would leave a node that no task kills.
         world.heal_disks();
         for node in world.crashed() {
             world.end(node, KillKind::Power);
         }
-        // A restart that was cut short leaves a node that stops and that no task would start again; so does an error of
-        // a disk that its node has not heard of yet.
+        // Kill the nodes that are about to exit, because no task would restart them: those whose graceful restart was
+        // aborted, and those that have not yet noticed a disk error.
         for node in world.nodes_in(State::Stopping).into_iter().chain(world.erred()) {
             world.end(node, KillKind::Process);
         }
@@ -80,7 +80,7 @@ impl Nemesis for Tasks {
             world.advertise_wrongly(node, None);
             world.end(node, KillKind::Process);
         }
-        // A node that was killed just now, or by a fault that was cut short, still has destructors to run.
+        // Let the destructors run of the nodes that were just killed, here or by an aborted fault.
         sleep(Duration::from_millis(2)).await;
         heal_links(world);
         world.heal_nodes();
@@ -108,11 +108,11 @@ async fn inject(site: Site<World>, timed: Timed) {
     }
 }
 
-/// Counts a fault as skipped if the healing ends it while it waits for its moment. Otherwise a plan that has tested
-/// nothing would not say so.
+/// A guard that counts a fault as skipped if the healing aborts it while it still waits for its moment. Otherwise a
+/// plan could test nothing without reporting that.
 struct Unfinished<'a> {
     site: &'a Site<World>,
-    /// The faults of its kind that had struck when it began; `None` when it has ended by itself.
+    /// How many faults of this kind had been injected when this one began, or `None` once it has finished on its own.
     count_before: Option<u64>,
 }
 
@@ -125,7 +125,7 @@ impl Drop for Unfinished<'_> {
     }
 }
 
-/// Changes settings of the cluster one after the other, each until it is done.
+/// Applies the changes of settings in order, and retries each until it succeeds.
 async fn change_settings(world: impl Cluster, changes: Vec<Change>) {
     for Change { at, key, value } in changes {
         world.sleep(at.saturating_sub(world.now())).await;

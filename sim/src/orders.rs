@@ -1,5 +1,5 @@
-//! The faults around a user's program: those of a plan, and those that the program orders. One task injects and heals
-//! them all, so a program that crashes or hangs up leaves nothing half done.
+//! The faults in a run with a user's program: those of a plan, and those that the program requests. A single task
+//! injects and heals them all, so a program that crashes or disconnects leaves no fault half done.
 
 use std::{
     future::pending,
@@ -23,11 +23,11 @@ use crate::{
     show,
 };
 
-/// The time in which a cluster without faults has to become whole.
+/// The time within which a healed cluster must become fully replicated.
 const HEALING_MAX: Duration = Duration::from_secs(120);
-/// An order returns after this time if its fault still waits for its moment.
+/// How long `Orders::inject` waits for a fault to begin before it returns anyway.
 const BEGINNING_MAX: Duration = Duration::from_secs(2);
-/// The pause between two looks at a fault that has not begun, and at a plan that is not over.
+/// The polling intervals for the start of a fault, and for the end of the plan.
 const GLANCE: Duration = Duration::from_millis(1);
 const PLAN_GLANCE: Duration = Duration::from_millis(50);
 
@@ -36,7 +36,7 @@ enum Order {
     Heal(oneshot::Sender<()>),
 }
 
-/// Orders faults and their end. Cheap to clone.
+/// A handle for injecting and healing faults. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Orders<C> {
     cluster: C,
@@ -45,7 +45,8 @@ pub(crate) struct Orders<C> {
 }
 
 impl<C: Cluster> Orders<C> {
-    /// The orders, and the task that obeys them and `plan`, whose times count from now. The task never ends.
+    /// Returns the handle, and the task that executes its requests and `plan`. The plan's times count from now. The
+    /// task never finishes.
     pub fn start<N: Nemesis<Cluster = C>>(cluster: &C, plan: &Plan) -> (Self, impl Future<Output = ()> + use<C, N>) {
         let (sender, mut receiver) = mpsc::unbounded_channel();
         let orders = Orders { cluster: cluster.clone(), sender, is_plan_over: Arc::default() };
@@ -70,7 +71,7 @@ impl<C: Cluster> Orders<C> {
                     faults += 1;
                     continue;
                 }
-                // The end of an empty plan must not cut short what the program has ordered.
+                // The end of an empty plan must not heal the faults that the program has requested.
                 if has_faults || order.is_some() {
                     std::mem::take(&mut nemesis).heal(cluster).await;
                 }
@@ -85,12 +86,12 @@ impl<C: Cluster> Orders<C> {
         (orders, obey)
     }
 
-    /// Whether the plan's time is over, or was ended early.
+    /// Returns whether the plan has run to its end, or was healed early.
     pub fn is_plan_over(&self) -> bool {
         self.is_plan_over.load(Ordering::Relaxed)
     }
 
-    /// Reads a fault: its name, or its fields as in a plan, with commas or line ends between them.
+    /// Parses a fault: either its name, or its fields as in a plan, separated by commas or newlines.
     pub fn parse(text: &str) -> Result<Table, String> {
         let text = text.trim();
         if !text.contains('=') {
@@ -118,7 +119,7 @@ impl<C: Cluster> Orders<C> {
         Ok(Ok(()))
     }
 
-    /// Ends all faults and the plan, and waits until the cluster is whole.
+    /// Ends all faults and the plan, and waits until the cluster is fully replicated.
     pub async fn heal(&self) -> Result<(), String> {
         let (healed, is_healed) = oneshot::channel();
         self.sender.send(Order::Heal(healed)).map_err(|_| "the run is over")?;
@@ -126,7 +127,7 @@ impl<C: Cluster> Orders<C> {
         wait_until_whole(&self.cluster).await
     }
 
-    /// As [`Self::heal`], when the plan's time is over.
+    /// Waits until the plan is over, then calls [`Self::heal`].
     pub async fn heal_after_plan(&self) -> Result<(), String> {
         while !self.is_plan_over() {
             self.cluster.sleep(PLAN_GLANCE).await;

@@ -1,4 +1,4 @@
-//! Searches on several threads whose result does not depend on the number of threads.
+//! Parallel searches whose result does not depend on the number of threads.
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-/// The number of threads that can run at once.
+/// Returns the number of threads that can run at once.
 pub fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| cores.get())
 }

@@ -1,5 +1,5 @@
-//! A run as a file, `plan.toml`: the knobs, the faults, and the clients' requests. It can be printed, edited and run
-//! again. Shrinking a failing seed gives one.
+//! The file format of a run, `plan.toml`: the knobs, the faults, and the clients' requests. Such a file can be printed,
+//! edited and run again. Shrinking a failing seed produces one.
 
 use std::{path::Path, time::Duration};
 
@@ -17,20 +17,20 @@ use crate::{
     span,
 };
 
-/// Nodes that a plan may have at most.
+/// The maximum number of nodes in a plan.
 pub const NODES_MAX: usize = 9;
 
-/// Clients that a plan may have at most.
+/// The maximum number of clients in a plan.
 pub const CLIENTS_MAX: usize = 1000;
 
-/// The longest run.
+/// The maximum duration of a run.
 pub const LENGTH_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// In a plan without `heal-at`: the earliest healing, and its distance from the end of the last fault.
+/// For a plan without `heal-at`: the earliest time of the healing, and its delay after the end of the last fault.
 const HEAL_AT_MIN: Duration = Duration::from_secs(15);
 const BEFORE_HEALING: Duration = Duration::from_secs(5);
 
-/// In a plan without `end-at`: how long the clients go on after the healing.
+/// For a plan without `end-at`: how long the clients keep running after the healing.
 const AFTER_HEALING: Duration = Duration::from_secs(15);
 
 /// A plan and all that it needs to run.
@@ -40,7 +40,7 @@ pub struct PlanFile {
     pub about: Option<String>,
     /// The planted bug, if the plan fails only with one.
     pub bug: Option<Bug>,
-    /// The violated invariant.
+    /// The invariant that the plan violates, if it fails.
     pub breaks: Option<Invariant>,
     /// The knobs.
     pub knobs: Knobs,
@@ -48,7 +48,7 @@ pub struct PlanFile {
     pub plan: Plan,
 }
 
-/// As TOML has it: words and times before tables.
+/// The layout of the file. Plain values come before tables, as TOML requires.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 struct Written<F> {
@@ -81,7 +81,8 @@ struct Written<F> {
 struct Moment(#[serde(with = "span")] Duration);
 
 impl<F> Written<F> {
-    /// `heal-at` and `end-at`. By default the healing waits for all that the plan names, and the end for the healing.
+    /// Returns `heal-at` and `end-at`. By default the healing comes after everything that the plan schedules, and the
+    /// end comes a fixed time after the healing.
     fn times(&self, faults: &[Timed]) -> (Duration, Duration) {
         let faults = faults.iter().map(|timed| timed.at.saturating_add(timed.fault.lasts()));
         let pauses = |script: &Script| {
@@ -95,7 +96,7 @@ impl<F> Written<F> {
             .max();
         let usual = last.unwrap_or_default().saturating_add(BEFORE_HEALING).max(HEAL_AT_MIN);
         let end_at = self.end_at.map(|Moment(at)| at);
-        // A short run has the last quarter for its healing, as a drawn one.
+        // A short run reserves its last quarter for recovery, like a drawn plan.
         let within = |end: Duration| usual.min((end / 4 * 3).max(last.unwrap_or_default())).min(end);
         let heal_at = self.heal_at.map_or_else(|| end_at.map_or(usual, within), |Moment(at)| at);
         (heal_at, end_at.unwrap_or(heal_at.saturating_add(AFTER_HEALING)))
@@ -103,21 +104,21 @@ impl<F> Written<F> {
 }
 
 impl PlanFile {
-    /// The limit of a plan's file. A recorded one lists each request of its clients.
+    /// The maximum size of a plan file. It is large because a recorded plan lists every request of its clients.
     pub const BYTES_MAX: u64 = 16 << 20;
 
-    /// Reads and checks `path`; the error names the field.
+    /// Reads and validates the file at `path`. An error names the invalid field.
     pub fn read(path: &Path) -> Result<Self, String> {
         let text = matrixkv::text::read_limited(path, Self::BYTES_MAX).map_err(|error| error.to_string());
         text.and_then(|text| Self::parse(&text)).map_err(|error| format!("{}: {error}", path.display()))
     }
 
-    /// Reads and checks `text`.
+    /// Parses and validates `text`.
     pub fn parse(text: &str) -> Result<Self, String> {
         Self::of_written(read_written(text)?, text)
     }
 
-    /// As [`Self::parse`], for a user's program. The knobs that the plan leaves out are those of `knobs`.
+    /// Like [`Self::parse`], for a user's program. Knobs that the plan omits are taken from `knobs`.
     pub fn parse_for_program(text: &str, knobs: &Knobs) -> Result<Self, String> {
         let mut written = read_written(text)?;
         let mut all: Table =
@@ -126,7 +127,7 @@ impl PlanFile {
         if let Some(key) = for_own_clients.into_iter().find(|key| all.contains_key(*key)) {
             return Err(format!("{key}: a plan for your own program has only faults, knobs and heal-at"));
         }
-        // A seed need not fit into TOML.
+        // Keep the seed out of the table, because it may not fit into a TOML integer.
         let usual = Knobs { seed: 0, starts: Vec::new(), ..knobs.clone() };
         let mut merged = Table::try_from(usual).map_err(|error| error.to_string())?;
         let mut seed = knobs.seed;
@@ -179,7 +180,7 @@ impl PlanFile {
         })
     }
 
-    /// As a file. Fails where a number does not fit into TOML, as a seed above 2^63.
+    /// Returns the text of the file. Fails if a number does not fit into TOML, such as a seed above 2^63.
     pub fn text(&self) -> Result<String, String> {
         let plan = self.plan.clone();
         let written = Written {
@@ -206,10 +207,10 @@ fn read_written(text: &str) -> Result<Written<Spanned<Table>>, String> {
     toml::from_str(text).map_err(|error| matrixkv::config::describe_toml_error(text, &error))
 }
 
-/// The longest value that a client writes. That is twice what a node takes by default.
+/// The size of the largest value that a client may write: twice what a node accepts by default.
 const VALUE_BYTES_MAX: usize = 16 << 20;
 
-/// Whether the plan can be run at all.
+/// Checks that the plan can be run with these knobs.
 pub fn check(knobs: &Knobs, plan: &Plan) -> Result<(), String> {
     check_knobs(knobs)?;
     let demand = |good: bool, what: &str| if good { Ok(()) } else { Err(what.to_owned()) };

@@ -1,4 +1,4 @@
-//! Requests of clients as a list. The random requests of a seed's clients are recorded as one, and can be repeated as a
+//! Scripted client requests. The random requests of a seed's clients are recorded as scripts, which can be replayed in
 //! whole or in part.
 
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
@@ -7,69 +7,69 @@ use humantime::format_duration;
 use matrixkv::config::parse_user_duration;
 use serde::{Deserialize, Serialize};
 
-/// How much later than planned a client may have asked and still have asked at once.
+/// How late a request may be sent and still count as on time.
 const AT_ONCE: Duration = Duration::from_millis(1);
 
-/// A request for a key.
+/// An operation on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Act {
-    /// Its value.
+    /// Read the key's value.
     Get,
-    /// Write a value of this many bytes, or a few more: each value but the empty one has a name.
+    /// Write a value of this many bytes, or slightly more, because every non-empty value contains an identifying name.
     Set(usize),
-    /// Write a value of this many bytes, with a TTL of so many milliseconds.
+    /// Write a value of this many bytes, with a TTL of this many milliseconds.
     SetFor(usize, u64),
-    /// Write a value of about so many bytes, in several copies of one write.
+    /// Write a value of about this many bytes, sending several copies of the same write.
     SetOnce(usize),
-    /// Append about so many bytes; write them where the clients do not speak the Redis protocol.
+    /// Append about this many bytes. Clients that do not speak the Redis protocol write the value instead.
     Append(usize),
-    /// Read it, and replace the value by one of about so many bytes if no other client has written to it since.
+    /// Read the key, then write a value of about this many bytes unless another client has written the key since.
     Swap(usize),
     /// Scan from this key on, up to this many keys.
     Scan(usize),
-    /// Export its shard from this key on, page by page.
+    /// Export the key's shard from this key on, page by page.
     Export,
-    /// Delete it.
+    /// Delete the key.
     Delete,
-    /// Export its shard, with pauses of so many milliseconds between the first pages.
+    /// Export the key's shard, pausing for this many milliseconds between the first pages.
     ExportSlowly(u64),
     /// Delete the range from this key on, up to this many keys.
     DeleteRange(usize),
 }
 
 impl Act {
-    /// Whether it changes nothing.
+    /// Returns whether the operation is read-only.
     pub fn is_read(self) -> bool {
         matches!(self, Act::Get | Act::Scan(_) | Act::Export | Act::ExportSlowly(_))
     }
 }
 
-/// One request of a client, and how long it waits before.
+/// One request of a client, and how long the client waits before sending it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Step {
-    /// First it waits for this long, whatever happens.
+    /// The first wait, which nothing interrupts.
     pub rest: Duration,
-    /// Then for this long, or until all clients ask at once.
+    /// The second wait, which ends early if a fault makes all clients send at once.
     pub think: Duration,
-    /// Then it asks this node.
+    /// The node that receives the request.
     pub node: usize,
-    /// The request.
+    /// The operation.
     pub act: Act,
-    /// Of this one of the clients' keys.
+    /// The index of the key among the clients' keys.
     pub key: usize,
 }
 
-/// A client's request with its time.
+/// A recorded request, with its client and its times.
 #[derive(Clone, Copy, Debug)]
 pub struct Asked {
-    /// Which client.
+    /// The client's number.
     pub client: usize,
     /// The request.
     pub step: Step,
-    /// When it asked.
+    /// When the client sent the request.
     pub began: Duration,
-    /// When it was answered, or gave up; as long as it waits, when it asked.
+    /// When the client got the response or gave up. Equal to `began` while the request is pending.
     pub ended: Duration,
 }
 
@@ -84,14 +84,14 @@ pub struct Script {
 }
 
 impl Script {
-    /// Scripts that repeat these requests at about the same times.
+    /// Returns scripts that replay these requests at about the same times.
     pub fn of(asked: &[Asked]) -> Vec<Script> {
         let mut scripts: BTreeMap<usize, (Duration, Script)> = BTreeMap::new();
         for Asked { client, mut step, began, ended } in asked.iter().copied() {
             let new = || (Duration::ZERO, Script { client, asks: Vec::new() });
             let (free_at, script) = scripts.entry(client).or_insert_with(new);
             let waited = began.saturating_sub(*free_at);
-            // The rest of the wait was the time of earlier requests that are left out now.
+            // Wait longer to make up for earlier requests that have been removed.
             if waited > step.rest + step.think + AT_ONCE {
                 step.rest = waited - step.think;
             }
@@ -194,9 +194,9 @@ mod tests {
             let of_one = |script: &Script| script.asks.iter().map(|step| step.rest.as_millis() as u64).collect();
             scripts.iter().map(of_one).collect()
         };
-        // The last one was asked early, since all clients were made to ask at once: it waits as it did.
+        // The last request was sent early, because all clients were made to send at once. It keeps its waits.
         assert_eq!(rests(&Script::of(&all)), [vec![5, 5, 5], vec![5]]);
-        // Without the first two, the last one of client 0 waits for their time as well.
+        // Without the first two requests, client 0's last one also waits for the time that they took.
         assert_eq!(rests(&Script::of(&all[2..])), [vec![60], vec![5]]);
     }
 

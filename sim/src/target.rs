@@ -1,34 +1,34 @@
-//! The node that a fault is meant for.
+//! The ways in which a fault names the node that it targets.
 
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 use toml::Value;
 
-/// A node that a fault is meant for.
+/// The node that a fault targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Value", into = "String")]
 pub enum Target {
-    /// This one.
+    /// The node with this number.
     Node(usize),
-    /// The one that leads some group at that moment: the number picks the group.
+    /// The current leader of some Raft group. The number picks the group.
     Leader(u64),
-    /// The one that leads Prophet's metadata group at that moment.
+    /// The current leader of Prophet's metadata group.
     ProphetLeader,
 }
 
 impl Target {
-    /// Whether it is meant as the leader of some group.
+    /// Returns whether the target is a leader rather than a fixed node.
     pub fn is_leader(self) -> bool {
         !matches!(self, Target::Node(_))
     }
 
-    /// The node that it names, if it names one.
+    /// Returns the node's number, or `None` for a leader.
     pub fn named(self) -> Option<usize> {
         if let Target::Node(node) = self { Some(node) } else { None }
     }
 
-    /// In words. The number of a group picks one of the existing ones.
+    /// Describes the target. Omits a group's number, which is not an id and only picks one of the existing groups.
     pub fn words(self) -> String {
         match self {
             Target::Node(node) => format!("node{node}"),
@@ -80,7 +80,7 @@ impl From<Target> for String {
     }
 }
 
-/// Reads a list of nodes that has no leaders.
+/// Deserializes a list of nodes, and rejects leaders in it.
 pub(crate) fn read_nodes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<usize>, D::Error> {
     let number = |target: Target| target.named().ok_or_else(|| D::Error::custom(format!("{target} is no node")));
     Vec::<Target>::deserialize(deserializer)?.into_iter().map(number).collect()
@@ -91,7 +91,7 @@ pub(crate) fn read_nodes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<V
 pub enum Aim {
     /// A node, or the leader of a group.
     Target(Target),
-    /// The leader of the shard that has this key.
+    /// The leader of the shard that contains this key.
     Key(String),
 }
 

@@ -1,5 +1,5 @@
-//! The same seed gives the same trace, byte for byte, in another process, in another build, or as one of many in one
-//! process. Traces are compared by hash, and line by line where those of two processes differ.
+//! Checks determinism: a seed must produce the same trace, byte for byte, in another process, in another build, and as
+//! one of many seeds in one process. Traces are compared by hash, and line by line if two processes disagree.
 
 use std::{
     collections::BTreeMap,
@@ -19,33 +19,33 @@ use matrixkv_sim::{
 /// How a seed is run.
 #[derive(Clone, Copy, Debug)]
 pub struct How {
-    /// Simulated seconds, unless the seed chooses them.
+    /// The simulated seconds, or `None` to let the seed choose.
     pub seconds: Option<u64>,
-    /// A leak on purpose.
+    /// A planted bug, which leaks nondeterminism on purpose.
     pub bug: Option<Bug>,
 }
 
-/// With what a process of a seed's own is compared.
+/// What a seed's run in its own process is compared with.
 #[derive(Clone, Debug)]
 pub enum Second {
-    /// With another one, of this program.
+    /// A run in another process, of the binary at this path.
     Process(PathBuf),
-    /// With these hashes.
+    /// These trace hashes, by seed.
     Known(BTreeMap<u64, String>),
 }
 
 /// The options of a comparison.
 #[derive(Clone, Debug)]
 pub struct Twice {
-    /// Runs a seed first.
+    /// The binary for the first run.
     pub first: PathBuf,
     /// The second run.
     pub second: Second,
-    /// How both run it.
+    /// The options of both runs.
     pub how: How,
 }
 
-/// The hash of each seed's trace, all run in this process, `jobs` at a time.
+/// Runs all `seeds` in this process, `jobs` at a time, and returns the hash of each trace.
 pub fn together(seeds: &RangeInclusive<u64>, jobs: usize, how: How) -> BTreeMap<u64, String> {
     search::map(&(*seeds.start()..seeds.end() + 1), jobs, |seed| {
         let options = Options::of_seed(seed, Length::of_flag(how.seconds));
@@ -55,7 +55,7 @@ pub fn together(seeds: &RangeInclusive<u64>, jobs: usize, how: How) -> BTreeMap<
 }
 
 impl Twice {
-    /// The hash of `seed`'s trace, if both agree; else how they differ.
+    /// Returns the hash of `seed`'s trace if both runs agree, and otherwise a description of the difference.
     pub fn compare(&self, seed: u64) -> Result<String, String> {
         let first = self.how.hash(&self.first, seed)?;
         match &self.second {
@@ -97,7 +97,8 @@ impl How {
         fs::read_to_string(&file).map_err(|error| format!("{}: {error}", file.display()))
     }
 
-    /// A failing seed has a trace as well, so the exit status does not matter; the output does.
+    /// Runs `seed` in a child process, and returns the printed hash. Ignores the exit status, because a failing seed
+    /// has a trace too.
     fn run(self, binary: &Path, seed: u64, more: &[&str]) -> Result<String, String> {
         let mut command = Command::new(binary);
         command.args(["run", "--seed", &seed.to_string()]).args(more);
@@ -116,7 +117,7 @@ impl How {
     }
 }
 
-/// The first line that differs, with those before it.
+/// Returns the first line that differs, with the lines before it as context.
 fn difference(a: &str, b: &str) -> String {
     const BEFORE: usize = 10;
     let (a, b): (Vec<_>, Vec<_>) = (a.lines().collect(), b.lines().collect());

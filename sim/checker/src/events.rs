@@ -1,13 +1,13 @@
-//! The history of a run: the clients' requests and answers.
+//! The history of a run: the clients' requests and responses.
 //!
-//! A client writes an event when it sends a request and another when it knows the result, each as one JSON object on a
-//! line of `history.jsonl`. The order of the events, not their time, says which came first. [`operations`] pairs
-//! requests with results for the checkers. `sim/checker/README.md` describes the format.
+//! A client records one event when it sends a request and another when it knows the result, each as a JSON object on
+//! one line of `history.jsonl`. The order of the events, not their timestamps, determines which came first.
+//! [`operations`] pairs requests with results for the checkers. `sim/checker/README.md` describes the format.
 //!
 //! Invariants:
-//! - A process has at most one open operation.
-//! - Time never goes back.
-//! - An operation has a return index only if its outcome is known. Without one it may act at any time after its
+//! - A process has at most one pending operation.
+//! - Timestamps never decrease.
+//! - An operation has a return index only if its outcome is known. Otherwise it may take effect at any time after its
 //!   invocation, or never.
 
 use std::collections::BTreeMap;
@@ -15,17 +15,17 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-/// Whether an event opens an operation, or how it closes one.
+/// Whether an event invokes an operation, or else how the operation completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EventType {
-    /// The client asks.
+    /// The client sends a request.
     Invoke,
-    /// It was done.
+    /// The operation succeeded.
     Ok,
-    /// It did not happen, and never will.
+    /// The operation did not take effect, and never will.
     Fail,
-    /// The outcome is unknown: it may act at any later time, or never.
+    /// The outcome is unknown: the operation may take effect at any time after its invocation, or never.
     Info,
 }
 
@@ -35,15 +35,15 @@ pub enum EventType {
 pub enum Function {
     /// Read the value.
     Get,
-    /// Write the value, whatever was there.
+    /// Write the value unconditionally.
     Set,
-    /// Remove the value, whatever was there.
+    /// Delete the value unconditionally.
     Delete,
-    /// Write the new value where the expected one is found.
+    /// Write the new value if the current value equals the expected one.
     Cas,
-    /// Add the text at the end of the value; a missing value counts as empty.
+    /// Append text to the value. A missing value counts as empty.
     Append,
-    /// Add the number to the value, which is one; a missing value counts as 0.
+    /// Add a number to the value, which must be an integer. A missing value counts as 0.
     Add,
 }
 
@@ -53,43 +53,44 @@ pub enum Function {
 pub enum Value {
     /// A string, or `null`.
     Text(Option<String>),
-    /// `[expected, new]`, each a string or `null` for a missing key. Of an answered add: the number, and the sum.
+    /// For a cas, `[expected, new]`, each a string or `null` for a missing key. For a completed add, the amount and the
+    /// resulting sum.
     Pair([Option<String>; 2]),
 }
 
 /// One line of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// The sequential client that asks.
+    /// The client, which sends one request at a time.
     pub process: u64,
-    /// Question or kind of answer.
+    /// Whether this is an invocation, or which kind of completion.
     #[serde(rename = "type")]
     pub event_type: EventType,
     /// The function.
     pub f: Function,
-    /// The key that it is about.
+    /// The key that the operation accesses.
     pub key: String,
-    /// The argument; in the answer to a `get` what was read, and in that to an `add` the sum.
+    /// The argument. The response to a `get` holds the value read instead, and the response to an `add` the sum.
     pub value: Value,
     /// Virtual nanoseconds since the run began.
     pub time: u64,
-    /// The node that was asked, where there is one.
+    /// The node that the request was sent to, if recorded.
     pub node: Option<u64>,
 }
 
 /// How an operation ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was done, between its invocation and its return.
+    /// The operation took effect between its invocation and its response.
     Done,
-    /// It did not happen.
+    /// The operation did not take effect.
     Failed,
-    /// It may have happened, may yet happen, or not.
+    /// The operation may have taken effect, may do so later, or may never do so.
     Unknown,
 }
 
 impl Outcome {
-    /// In a word.
+    /// Returns the outcome's name, as used in reports.
     pub fn name(self) -> &'static str {
         match self {
             Outcome::Done => "done",
@@ -99,33 +100,33 @@ impl Outcome {
     }
 }
 
-/// A question with its answer.
+/// A request paired with its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// The sequential client that asked.
+    /// The client that sent the request.
     pub process: u64,
-    /// The node that it asked.
+    /// The node that the request was sent to, if recorded.
     pub node: Option<u64>,
-    /// The key that it is about.
+    /// The key that the operation accesses.
     pub key: String,
     /// The function.
     pub f: Function,
-    /// The argument; of a `get` that was done, what it read; of an `add` whose sum is known, both.
+    /// The argument. For a successful `get`, the value read. For an `add` whose sum is known, the amount and the sum.
     pub value: Value,
-    /// How it ended.
+    /// How the operation ended.
     pub outcome: Outcome,
-    /// Place of the invocation in the history.
+    /// Index of the invocation in the history.
     pub invoke_index: usize,
-    /// Place of the answer in the history; `None` where the outcome is unknown.
+    /// Index of the response in the history, or `None` if the outcome is unknown.
     pub return_index: Option<usize>,
     /// Virtual nanoseconds at the invocation.
     pub invoke_time: u64,
-    /// Virtual nanoseconds at the answer; `None` where the outcome is unknown.
+    /// Virtual nanoseconds at the response, or `None` if the outcome is unknown.
     pub return_time: Option<u64>,
 }
 
 impl Operation {
-    /// The number of an add, and the sum where it is known.
+    /// Returns the amount of an add, and the resulting sum if known. Returns `None` for other functions.
     pub(crate) fn addition(&self) -> Option<(&str, Option<&str>)> {
         match (self.f, &self.value) {
             (Function::Add, Value::Pair([Some(number), sum])) => Some((number, sum.as_deref())),
@@ -144,9 +145,9 @@ pub enum HistoryError {
     /// A line is not an event, or contradicts the lines before it.
     #[error("line {line}: {why}")]
     Line {
-        /// Counted from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// The fault.
+        /// What is wrong with the line.
         why: String,
     },
     /// The file has no known format.
@@ -160,13 +161,13 @@ pub enum HistoryError {
 }
 
 impl HistoryError {
-    /// An error about the line of the event at `index`.
+    /// Creates an error for the line with the zero-based `index`.
     pub(crate) fn at(index: usize, why: impl Into<String>) -> Self {
         Self::Line { line: index + 1, why: why.into() }
     }
 }
 
-/// Pairs requests with results, in the order of the requests. A request without a result is unknown.
+/// Pairs requests with their results, in invocation order. A request without a result has an unknown outcome.
 pub fn operations(history: &[Event]) -> Result<Vec<Operation>, HistoryError> {
     let mut operations: Vec<Operation> = Vec::with_capacity(history.len() / 2);
     let mut open: BTreeMap<u64, usize> = BTreeMap::new();
@@ -201,10 +202,10 @@ pub fn operations(history: &[Event]) -> Result<Vec<Operation>, HistoryError> {
     Ok(operations)
 }
 
-/// The operation that `event` opens.
+/// Validates the invocation `event` and creates its pending operation.
 fn invoked(index: usize, event: &Event) -> Result<Operation, HistoryError> {
     let fits = match event.f {
-        // Some recorders put there what the read will find.
+        // Some recorders fill in the result of a read in its invocation.
         Function::Get => matches!(event.value, Value::Text(_)),
         Function::Delete => event.value == Value::Text(None),
         Function::Set | Function::Append => matches!(event.value, Value::Text(Some(_))),
@@ -230,7 +231,7 @@ fn invoked(index: usize, event: &Event) -> Result<Operation, HistoryError> {
     })
 }
 
-/// Closes `operation` with its answer.
+/// Validates the response `event` and completes `operation` with it.
 fn answered(index: usize, event: &Event, operation: &mut Operation) -> Result<(), HistoryError> {
     if event.f != operation.f || event.key != operation.key {
         return Err(HistoryError::at(

@@ -1,7 +1,8 @@
 //! Hash tables with a fixed seed.
 //!
-//! Each table with a random seed changes the seed of the next one on its thread. The simulator checks a history while
-//! its nodes run on that thread, so such tables would change the order in which the nodes iterate over theirs.
+//! Creating a randomly seeded table changes the seed of the next table on the same thread. The simulator checks
+//! histories on the thread that runs its nodes, so random seeds here would change the iteration order of the nodes' own
+//! tables.
 
 use std::hash::{BuildHasherDefault, DefaultHasher};
 

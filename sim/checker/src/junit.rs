@@ -1,4 +1,4 @@
-//! JUnit's XML, which build servers show.
+//! Writes JUnit XML reports for CI servers.
 
 use crate::xml;
 
@@ -6,13 +6,13 @@ use crate::xml;
 pub struct Case {
     /// The seed, or the file.
     pub name: String,
-    /// Real time.
+    /// The elapsed wall-clock time.
     pub seconds: f64,
     /// The reason, if it did not pass. Its first line is the summary.
     pub failure: Option<String>,
 }
 
-/// One suite with these cases.
+/// Renders `cases` as a report with one test suite.
 pub fn xml(cases: &[Case]) -> String {
     let (count, failures) = (cases.len(), cases.iter().filter(|case| case.failure.is_some()).count());
     let mut xml = String::from("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites>\n");
@@ -28,7 +28,7 @@ pub fn xml(cases: &[Case]) -> String {
     xml + "</testsuite>\n</testsuites>\n"
 }
 
-/// `text` for XML, with its line ends and tabs.
+/// Escapes `text` for XML, preserving its newlines and tabs.
 fn escape(text: &str) -> String {
     let line = |line: &str| line.split('\t').map(xml::escape).collect::<Vec<_>>().join("\t");
     text.split('\n').map(line).collect::<Vec<_>>().join("\n")

@@ -34,7 +34,7 @@ pub mod junit;
 pub mod linear;
 mod models;
 mod source;
-// A link to the server's reader of text files, so that both read the same encodings.
+// A symlink to the server's text file reader, so that the checker and the server accept the same encodings.
 #[doc(hidden)]
 pub mod text;
 mod timeline;

@@ -1,9 +1,9 @@
-//! Operations as bars on one axis, in a terminal. The bars show what came before what, not how long it took.
+//! Draws operations as a timeline for a terminal. The bars show the order of events, and are not to scale.
 
-/// Operations that are shown, the last ones: the end is where it fails.
+/// The maximum number of operations to show. The last ones are kept, because the violation is at the end.
 pub const ROWS_MAX: usize = 40;
 
-/// Columns that all bars together may take, and those between two moments at least and at most.
+/// The target width of the timeline in columns. `MOMENT_WIDTHS` is the minimum and maximum width between two events.
 const BARS_WIDTH: usize = 60;
 const MOMENT_WIDTHS: (usize, usize) = (2, 8);
 
@@ -14,14 +14,15 @@ pub struct Bar {
     pub node: Option<u64>,
     /// The request and its result.
     pub label: String,
-    /// The places of its events in the history. An operation without an answer has no end.
+    /// The history index of the invocation. `return_index` is that of the response, if there is one.
     pub invoke_index: usize,
     pub return_index: Option<usize>,
     pub invoke_time: u64,
     pub return_time: Option<u64>,
 }
 
-/// A row for each bar, with `name` behind the one at `wrong`. Each invocation and each answer is one step of the axis.
+/// Renders one row per bar, and marks the bar at index `wrong` with `name`. Each invocation and each response is one
+/// step on the axis.
 pub fn rows(bars: &[Bar], wrong: usize, name: &str) -> String {
     let hidden = bars.len().saturating_sub(ROWS_MAX);
     let shown = &bars[hidden..];
@@ -44,7 +45,7 @@ pub fn rows(bars: &[Bar], wrong: usize, name: &str) -> String {
     text
 }
 
-/// The places in the history at which one of `bars` begins or ends.
+/// Returns the sorted history indexes at which one of `bars` begins or ends.
 pub fn moments(bars: &[Bar]) -> Vec<usize> {
     let mut moments: Vec<usize> =
         bars.iter().flat_map(|one| [Some(one.invoke_index), one.return_index]).flatten().collect();
@@ -58,7 +59,7 @@ fn row(bar: &Bar, has_times: bool, moments: &[usize]) -> [String; 4] {
     [time, format!("client {}{node}", bar.process), bar.label.clone(), drawn(bar, moments)]
 }
 
-/// `[===]` from the question to the answer, `[====?` where none came.
+/// Draws `[===]` from the request to the response, or `[====?` if there was no response.
 fn drawn(bar: &Bar, moments: &[usize]) -> String {
     let step = (BARS_WIDTH / moments.len()).clamp(MOMENT_WIDTHS.0, MOMENT_WIDTHS.1);
     let column = |moment: usize| step * moments.binary_search(&moment).expect("every moment has a column");

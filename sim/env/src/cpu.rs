@@ -1,4 +1,5 @@
-//! The CPU of a machine. A turn of a state machine costs time by a fixed model, so the host's speed changes no run.
+//! The CPU of a simulated machine. A fixed cost model charges time for each turn of a state machine, so a run does not
+//! depend on the speed of the real host.
 //!
 //! Limits of the model: a machine has one core, which Store and Prophet share. Parsing, encoding and scripts are free.
 
@@ -9,22 +10,22 @@ use std::{
 
 use matrixkv::env::CpuWorkAmount;
 
-/// Nanoseconds for a turn, and for each of its inputs, bytes and scanned rows: about what a server's core takes.
+/// The cost of a turn, and of each input, byte and scanned row in it. These approximate a real server core.
 const TURN_NANOS: u64 = 10_000;
 const INPUT_NANOS: u64 = 3000;
 const BYTE_NANOS: u64 = 1;
 const ROW_NANOS: u64 = 500;
 
-/// A CPU. Cheap to clone; all clones are one. By default work takes no time.
+/// A simulated CPU. By default, work takes no time. Clones are cheap and share the same state.
 #[derive(Clone, Default)]
 pub struct Cpu(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
     slowdown: u32,
-    /// The true time in nanoseconds at which all work is done that has begun.
+    /// The true time, in nanoseconds, at which all queued work finishes.
     busy_until: u64,
-    /// The nanoseconds of all that work.
+    /// The total cost of all work so far, in nanoseconds.
     used: u64,
 }
 
@@ -33,17 +34,17 @@ impl Cpu {
         self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// From now on work takes so many times as long as on a server's core; 0 is no time.
+    /// Makes work take `slowdown` times as long as on a real server core. With 0, work takes no time.
     pub fn set_slowdown(&self, slowdown: u32) {
         self.state().slowdown = slowdown;
     }
 
-    /// The time of all work so far.
+    /// Returns the total CPU time used so far.
     pub fn used(&self) -> Duration {
         Duration::from_nanos(self.state().used)
     }
 
-    /// Queues `work` at `now`. Gives the time until it is done.
+    /// Queues `work` at `now`, and returns the time until it finishes.
     pub(crate) fn enqueue(
         &self,
         now: u64,

@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 
 use crate::{Clock, Cpu, KillKind, Net, SimDisk, Trace, WallClock, net, time};
 
-/// Sees all that one server does.
+/// Observes a server's trace events, reads and outgoing messages.
 pub trait Witness: Send + Sync {
     /// Called for each trace event of the server's state machines.
     fn fact(&self, event: &TraceEvent);
@@ -41,10 +41,10 @@ thread_local! {
     static SERVERS: RefCell<BTreeMap<NodeId, Weak<Host>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// The place of a simulated machine in its run.
+/// Everything needed to start a simulated machine.
 ///
-/// Start the machine on its madsim node. It is powered from then on, and its earlier incarnations can no longer use the
-/// disk or the network.
+/// Start the machine from its madsim node. It has power from then on, and its earlier incarnations can no longer use
+/// the disk or the network.
 pub struct HostSetup {
     /// The machine's number: servers count from 0, and clients from 100.
     pub node: usize,
@@ -54,12 +54,12 @@ pub struct HostSetup {
     pub disk: SimDisk,
     /// The network that the machine is on.
     pub net: Net,
-    /// The record of the run.
+    /// The trace of the run.
     pub trace: Trace,
 }
 
 impl HostSetup {
-    /// Starts a client. With a `wall_clock` of its own, its time can jump without the other programs of its machine.
+    /// Starts a client. With its own `wall_clock`, its time can jump without affecting other programs on its machine.
     pub fn start_client(self, wall_clock: Option<WallClock>) -> Platform {
         let mut host = Host::start(self, Cpu::default(), None);
         if let Some(wall_clock) = wall_clock {
@@ -68,7 +68,7 @@ impl HostSetup {
         Arc::new(host).platform()
     }
 
-    /// Starts a server, whose work takes the time of `cpu`.
+    /// Starts a server whose work is charged to `cpu`.
     pub fn start_server(self, cpu: Cpu, witness: Arc<dyn Witness>) -> Platform {
         let host = Arc::new(Host::start(self, cpu, Some(witness)));
         SERVERS.with_borrow_mut(|servers| servers.insert(madsim::plugin::node(), Arc::downgrade(&host)));
@@ -117,7 +117,7 @@ impl Host {
         })
     }
 
-    /// Returns the witness, unless the machine has lost power. The run must see nothing of such a machine.
+    /// Returns the witness, unless the machine has lost power. Its tasks may still run, but must not be observed.
     fn witness(&self) -> Option<&dyn Witness> {
         self.witness.as_deref().filter(|_| self.disk.is_alive())
     }
@@ -159,7 +159,7 @@ impl Executor for Host {
 
     fn yield_now(&self) -> Task {
         Box::pin(async {
-            // Simulated tasks take no time, so others are seldom ready unless some time passes.
+            // Simulated tasks take no time, so other tasks are rarely ready to run unless some time passes.
             buggify!(Commits, "let-others-run");
         })
     }
@@ -202,7 +202,7 @@ impl Simulator for Host {
 
     fn simulate_cpu_work(&self, work: CpuWorkAmount) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            // A read on this thread has held the work up as well.
+            // Also charge the time that disk reads have blocked this thread.
             let takes = self.cpu.enqueue(time::now().unwrap_or(0), work) + self.disk.take_read_time();
             if !takes.is_zero() {
                 time::pause(takes).await;

@@ -1,15 +1,16 @@
-//! The simulated world of a node: madsim's tasks and timers, and a disk, network and byte streams of our own.
+//! The simulated environment of a node: madsim's tasks and timers, plus our own disk, network and byte streams.
 //! [`HostSetup`] starts a machine in it, and returns that machine's `Platform`.
 //!
 //! Invariants:
-//! - everything that is drawn here is drawn from the seed, by a generator of its own: removing one fault leaves
-//!   the others as they were;
-//! - whatever happens goes through the [`Trace`].
+//! - Every source of randomness has its own generator, derived from the seed. Removing one fault therefore leaves the
+//!   others unchanged.
+//! - Everything that happens is recorded in the [`Trace`].
 //!
-//! madsim's network is not used. Its sleep is never shorter than a millisecond, its streams have no bound and no reset
-//! in mid-frame, a cut refuses at once, and loss and latency are the same on all links.
+//! madsim's network is not used, because it is too coarse. Its sleeps last at least a millisecond, its streams are
+//! unbounded and never reset mid-frame, a partition refuses connections immediately, and all links have the same loss
+//! and latency.
 //!
-//! This is a package of its own, so that it is optimized while the rest of the simulator is not.
+//! This is a separate package so that it can be compiled with optimizations while the rest of the simulator is not.
 
 mod bandwidth;
 mod cpu;
@@ -34,7 +35,7 @@ pub use recording::{NodeState, Recording};
 pub use time::{Clock, WallClock, now, pause};
 pub use trace::Trace;
 
-/// A generator for one purpose: `name` and `numbers` say which.
+/// Derives an independent generator from `seed` for the purpose identified by `name` and `numbers`.
 fn rng_for(seed: u64, name: &str, numbers: &[u64]) -> Rng {
     let mut hash = Xxh3::new();
     hash.update(&seed.to_le_bytes());
@@ -43,10 +44,11 @@ fn rng_for(seed: u64, name: &str, numbers: &[u64]) -> Rng {
     Rng::new(hash.digest())
 }
 
-/// Bytes of the stack of a run's thread.
+/// The stack size of a run's thread.
 const STACK_BYTES: usize = 16 << 20;
 
-/// Runs `work` in a madsim runtime on a fresh thread: hash maps draw their keys once a thread. Panics as `work` does.
+/// Runs `work` in a madsim runtime, and propagates its panics. Uses a fresh thread for determinism, because hash maps
+/// draw their random keys once per thread.
 pub fn run_seed<T, F>(seed: u64, work: impl FnOnce() -> F + Send + 'static) -> T
 where
     F: Future<Output = T>,

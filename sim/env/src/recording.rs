@@ -1,70 +1,69 @@
-//! The recording of a run, from which pages and pictures are drawn: the bytes of its streams, the fates of envelopes,
-//! facts, cuts, and when nodes lived. It is kept beside the trace, adds nothing to its hash, and only where it is asked
-//! for.
+//! The recording from which a run's pages and pictures are drawn: stream bytes, envelope fates, trace events,
+//! partitions and node states. It is kept next to the trace, only on request, and does not affect the trace's hash.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use matrixkv::types::{Incarnation, NodeToken, TraceEvent};
 
-/// Pieces of streams that are kept, one for each write and each arrival; later ones are only counted.
+/// The maximum number of recorded stream pieces, one per write and one per arrival. Later ones are only counted.
 pub const PIECES_MAX: usize = 1_000_000;
 
-/// Facts that are kept; later ones are only counted.
+/// The maximum number of recorded trace events. Later ones are only counted.
 pub const FACTS_MAX: usize = 500_000;
 
-/// Something of a stream: bytes that one end wrote, or the other one got.
+/// An event on a stream: one end wrote bytes, or they arrived at the other end.
 #[derive(Clone, Debug)]
 pub struct Piece {
-    /// When, in nanoseconds.
+    /// The time of the event, in nanoseconds.
     pub at: u64,
-    /// Of which stream, and which of its ends wrote it.
+    /// The stream's id, and the end that wrote the bytes.
     pub stream: (u64, usize),
     /// Sender and receiver.
     pub direction: (usize, usize),
-    /// The step that the bytes took.
+    /// Whether the bytes were written or arrived.
     pub moved: Moved,
 }
 
-/// A step of a stream's bytes.
+/// What happened to a stream's bytes.
 #[derive(Clone, Debug)]
 pub enum Moved {
-    /// They were written.
+    /// These bytes were written.
     Written(Bytes),
-    /// So many arrived.
+    /// This many bytes arrived.
     Arrived(usize),
 }
 
-/// How a node is from some time on.
+/// The state of a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeState {
-    /// It runs.
+    /// The node is running.
     Up,
-    /// It stands still.
+    /// The node is paused.
     Paused,
-    /// It is away.
+    /// The node is not running.
     Down,
 }
 
-/// All of it, in the order in which it happened.
+/// The recorded events of a run, in chronological order.
 #[derive(Clone, Debug, Default)]
 pub struct Recording {
-    /// The envelopes that a fault has met behind their streams, by sender and number, each with its fate in words.
+    /// Describes the fate of each envelope that a fault affected, by sender and sequence number.
     pub fates: BTreeMap<(NodeToken, Incarnation, u64), &'static str>,
     /// Bytes that were written to streams between nodes, and bytes that arrived.
     pub pieces: Vec<Piece>,
-    /// Facts: when, on which node.
+    /// Trace events, each with its time and node.
     pub facts: Vec<(u64, usize, TraceEvent)>,
-    /// When a node became so.
+    /// State changes, each with its time and node.
     pub states: Vec<(u64, usize, NodeState)>,
-    /// When one direction was cut (true) or mended.
+    /// The times at which a direction was cut (true) or mended (false).
     pub cuts: Vec<(u64, (usize, usize), bool)>,
-    /// Pieces and facts beyond the limits.
+    /// The number of pieces and trace events that were dropped because of the limits.
     pub missing: usize,
 }
 
 impl Recording {
-    /// Forgets all machines but the first `nodes`.
+    /// Discards the events of all machines except the first `nodes`.
     pub fn keep_nodes(&mut self, nodes: usize) {
         self.pieces.retain(|Piece { direction: (from, to), .. }| *from.max(to) < nodes);
         self.facts.retain(|(_, node, _)| *node < nodes);
@@ -72,18 +71,18 @@ impl Recording {
         self.cuts.retain(|(_, (from, to), _)| *from.max(to) < nodes);
     }
 
-    /// Bytes of a stream are written, or arrive.
+    /// Records a write to a stream, or an arrival.
     pub fn piece(&mut self, piece: Piece) {
         keep(&mut self.pieces, PIECES_MAX, piece, &mut self.missing);
     }
 
-    /// Records a fact.
+    /// Records a trace event.
     pub fn fact(&mut self, at: u64, node: usize, fact: &TraceEvent) {
         keep(&mut self.facts, FACTS_MAX, (at, node, fact.clone()), &mut self.missing);
     }
 }
 
-/// Keeps `one`, where there are not too many already.
+/// Appends `one` to `list`, or counts it as missing if the list is full.
 fn keep<T>(list: &mut Vec<T>, most: usize, one: T, missing: &mut usize) {
     match list.len() < most {
         true => list.push(one),

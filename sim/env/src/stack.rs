@@ -1,5 +1,5 @@
-//! The parts together: an engine on a disk that loses power anywhere, and a small world that must be the same each
-//! time.
+//! Integration tests of the environment: a storage engine on a disk that loses power at arbitrary points, and a small
+//! world that must be deterministic.
 
 use std::{
     collections::BTreeMap,
@@ -29,21 +29,20 @@ const FILE: &str = "/data/store.redb";
 
 type Rows = BTreeMap<u8, Vec<u8>>;
 
-/// The rows that the engine must have, and those that it may have instead: one of the states after it, through batches
-/// that may be lost and the one whose commit failed.
+/// The expected contents of the engine. After a crash it must hold `rows` or one of the `later` states, which result
+/// from unsynced batches and from the batch whose commit failed.
 #[derive(Default)]
 struct Model {
     rows: Rows,
-    /// Each with whether its commit has ended.
+    /// The state after each batch that may be lost, and whether its commit returned successfully.
     later: Vec<(Rows, bool)>,
-    /// Ended commits of batches that may be lost: those that a crash took, and those that were there at the next
-    /// opening.
+    /// Counts of successful unsynced commits: those lost in a crash, and those that survived reopening.
     lost: u64,
     kept: u64,
 }
 
 impl Model {
-    /// Commits some batches until the disk dies, or enough are committed.
+    /// Commits a random number of batches, stopping early if the disk fails.
     fn work(&mut self, disk: &SimDisk, rng: &mut Rng) -> Result<(), EngineError> {
         let engine = Engine::open(disk, Path::new(FILE))?;
         self.verify(&engine);
@@ -73,7 +72,8 @@ impl Model {
         Ok(())
     }
 
-    /// Every durable batch is present, followed by a prefix of the later ones. No batch is partial.
+    /// Asserts that every durable batch is present, followed by a prefix of the later ones, and that no batch is
+    /// partial.
     fn verify(&mut self, engine: &Engine) {
         let rows = engine.view().scan(Table::Data, &[], &[]).unwrap().map(|row| row.unwrap());
         let rows: Rows = rows.map(|(key, value)| (key[0], value.to_vec())).collect();
@@ -100,14 +100,14 @@ fn what_an_engine_committed_survives_every_crash() {
         disk.mount().create_dir(Path::new("/data")).unwrap();
         for _ in 0..50 {
             disk.revive();
-            // Opening an engine takes about half of these.
+            // Opening an engine takes about half of these operations.
             disk.arm_crash(rng.between(1, 90));
             let outcome = model.work(&disk.mount(), &mut rng);
-            // It may also have died in the engine's destructor, which reports nothing.
+            // The crash may also hit the engine's destructor, which reports no error.
             assert!(outcome.is_ok() || disk.crashed(), "{:?}", outcome.err());
             crashes += u64::from(disk.crashed());
             created += u64::from(disk.crashed() && model.rows.is_empty());
-            // Now and then power goes at rest, after the process was killed or ended.
+            // Sometimes also cut the power after the process has exited.
             if rng.chance(0.2) {
                 disk.power_loss();
             }
@@ -130,7 +130,7 @@ fn a_process_killed_in_any_state_leaves_a_sound_engine() {
     }
 }
 
-/// A node that asks its neighbour, writes the answer to its disk, and reports it.
+/// Runs a node that sends requests to random nodes, commits each message it receives, and emits a trace event for it.
 async fn live(env: Platform, node: usize, nodes: usize, incarnation: u64) -> Result<(), EngineError> {
     env.disk().create_dir(Path::new("/data")).map_err(|error| EngineError::Disk(error.to_string()))?;
     let engine = Engine::open(env.disk(), Path::new(FILE))?;
@@ -193,7 +193,7 @@ struct Outcome {
     facts: u64,
 }
 
-/// Three such nodes for some seconds, with faults of all kinds.
+/// Runs three nodes for the `simulated` time, with all kinds of faults.
 fn small_world(seed: u64, harms_envelopes: bool, simulated: Duration) -> (Outcome, NetCounters) {
     run_seed(seed, move || async move {
         let trace = Trace::with_text();
@@ -208,7 +208,7 @@ fn small_world(seed: u64, harms_envelopes: bool, simulated: Duration) -> (Outcom
         let machines: Vec<_> =
             (0..3).map(|node| machine(seed, node, (&net, &trace, &disks[node]), facts.clone())).collect();
         disturb(&net, &disks, &machines, simulated, &mut rng_for(seed, "test", &[])).await;
-        // The tasks of nodes that live to the end are never dropped otherwise, and their memory is not given back.
+        // Kill the nodes explicitly, because madsim would otherwise leak their tasks.
         machines.iter().for_each(|machine| Handle::current().kill(*machine));
         sleep(Duration::from_millis(1)).await;
         let facts = facts.load(Ordering::Relaxed);
@@ -217,7 +217,7 @@ fn small_world(seed: u64, harms_envelopes: bool, simulated: Duration) -> (Outcom
     })
 }
 
-/// Counts the facts.
+/// Counts trace events.
 impl Witness for AtomicU64 {
     fn fact(&self, _: &TraceEvent) {
         self.fetch_add(1, Ordering::Relaxed);

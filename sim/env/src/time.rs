@@ -1,6 +1,6 @@
-//! Virtual time. One clock is true: madsim's. Each incarnation of a node sees it through its own [`Clock`], which
-//! starts anywhere and may run fast, slow, or not at all, or jump ahead. A machine's [`WallClock`] is right until a
-//! fault steps it.
+//! Virtual time. madsim's clock defines the *true* time. Each incarnation of a node sees it through its own [`Clock`],
+//! which starts at a random value and may run fast, run slow, stop or jump ahead. A machine's [`WallClock`] is correct
+//! until a fault steps it.
 //!
 //! Limits of the model: a timer that was set before a clock fault wakes at its original time, and only then reads the
 //! faulty clock.
@@ -16,27 +16,27 @@ use std::{
 use madsim::time::{Instant, Sleep, TimeHandle, sleep};
 use matrixkv::types::{self, Rng};
 
-/// The true time of day when a run begins: in the year 2026.
+/// The true Unix time at which a run begins, in the year 2026.
 const EPOCH: Duration = Duration::from_secs(1_780_000_000);
 
-/// Wall clocks that count as right differ by at most this much.
+/// The maximum skew between healthy wall clocks.
 const SKEW_MAX: Duration = Duration::from_millis(200);
 
-/// A million parts.
+/// Drift is measured in parts per million.
 const MILLION: i128 = 1_000_000;
 
-/// How often what waits for a clock that stands still looks whether it goes on.
+/// How often a sleeper checks whether a stopped clock has resumed.
 const GLANCE: Duration = Duration::from_millis(20);
 
-/// Where the clock of a new incarnation starts at most.
+/// The maximum initial value of a new incarnation's clock.
 const START_MAX: Duration = Duration::from_secs(1 << 30);
 
-/// True nanoseconds since the start of the run; `None` outside of it, where nothing that happens counts.
+/// Returns the true time in nanoseconds since the start of the run, or `None` outside the runtime.
 pub fn now() -> Option<u64> {
     TimeHandle::try_current().map(|time| time.elapsed().as_nanos() as u64)
 }
 
-/// Resolves after `duration`, to the nanosecond: madsim's own sleep is never shorter than a millisecond.
+/// Sleeps for `duration` with nanosecond precision. madsim's own sleep lasts at least a millisecond.
 pub fn pause(duration: Duration) -> impl Future<Output = ()> + Send + 'static {
     until(Instant::now() + duration)
 }
@@ -47,7 +47,7 @@ fn until(deadline: Instant) -> impl Future<Output = ()> + Send + 'static {
     timer
 }
 
-/// The monotonic clock of a machine in one incarnation. Clones are one clock.
+/// The monotonic clock of one incarnation of a machine. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Clock(Arc<Mutex<State>>);
 
@@ -56,12 +56,12 @@ struct State {
     /// The time that the clock showed at the true time `at`.
     shown: u64,
     at: u64,
-    /// How many millionths it runs too fast.
+    /// How fast the clock runs ahead, in parts per million.
     drift: i128,
 }
 
 impl Clock {
-    /// Starts anywhere, and runs right.
+    /// Creates a clock with a random initial value and no drift.
     pub fn new(rng: &mut Rng, now: u64) -> Self {
         let shown = rng.duration(Duration::ZERO, START_MAX).as_nanos() as u64;
         Self(Arc::new(Mutex::new(State { shown, at: now, drift: 0 })))
@@ -71,12 +71,12 @@ impl Clock {
         self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// The time that the clock shows at the true time `now`.
+    /// Returns the clock's reading at the true time `now`.
     pub fn show(&self, now: u64) -> types::Instant {
         types::Instant(self.state().show(now))
     }
 
-    /// How long something truly takes that takes `shown` on this clock as it runs now; `None` if it stands still.
+    /// Converts a duration on this clock into true time, at the current drift. Returns `None` if the clock is stopped.
     pub fn true_duration(&self, shown: Duration) -> Option<Duration> {
         let drift = self.state().drift;
         let nanos = shown.as_nanos().min(u64::MAX as u128) as i128;
@@ -84,7 +84,7 @@ impl Clock {
             .then(|| Duration::from_nanos(((nanos * MILLION + MILLION + drift - 1) / (MILLION + drift)) as u64))
     }
 
-    /// Resolves when `duration` is over on this clock.
+    /// Sleeps until `duration` has passed on this clock.
     pub fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send + 'static {
         let clock = self.clone();
         async move {
@@ -100,34 +100,35 @@ impl Clock {
         }
     }
 
-    /// It runs `millionths` too fast from now on (too slow, if negative).
+    /// Makes the clock run fast by `millionths` parts per million from `now` on, or slow if the value is negative.
     pub fn set_drift(&self, now: u64, millionths: i32) {
         assert!(millionths >= -1_000_000, "a clock never runs backwards");
         let mut state = self.state();
         *state = State { shown: state.show(now), at: now, drift: millionths.into() };
     }
 
-    /// It jumps ahead.
+    /// Advances the clock instantly.
     pub fn jump(&self, by: Duration) {
         self.state().shown += by.as_nanos() as u64;
     }
 }
 
-/// The wall clock of a machine. It survives restarts, and no fault of the monotonic clock affects it. Clones are one clock.
+/// The wall clock of a machine. It survives restarts, and faults of the monotonic clock do not affect it. Clones share
+/// the same state.
 #[derive(Clone, Debug)]
 pub struct WallClock {
-    /// The small error that it always has.
+    /// A small constant offset from the true time.
     skew: Duration,
     error_millis: Arc<AtomicI64>,
 }
 
 impl WallClock {
-    /// A clock that is as right as NTP usually keeps it.
+    /// Creates a clock with a skew that is typical under NTP.
     pub fn new(rng: &mut Rng) -> Self {
         WallClock { skew: rng.duration(Duration::ZERO, SKEW_MAX), error_millis: Arc::default() }
     }
 
-    /// The time since 1970 that it shows at the true time `now`.
+    /// Returns the clock's Unix time at the true time `now`.
     pub fn show(&self, now: u64) -> Duration {
         let right = EPOCH + self.skew + Duration::from_nanos(now);
         let error = self.error_millis();
@@ -135,7 +136,7 @@ impl WallClock {
         if error < 0 { right.saturating_sub(amount) } else { right + amount }
     }
 
-    /// By how much it is ahead; negative if it is behind.
+    /// Returns how many milliseconds the clock is ahead, or a negative number if it is behind.
     pub fn error_millis(&self) -> i64 {
         self.error_millis.load(Relaxed)
     }

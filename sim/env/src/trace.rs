@@ -1,12 +1,12 @@
-//! The trace of a run: messages, disk operations and facts, in order. All of it goes into one running hash; two runs of
-//! a seed are the same run if their hashes are equal. The last entries are kept as well, or all of them if a caller
-//! wants to read them.
+//! The trace of a run: its messages, disk operations and trace events, in order. Every entry feeds a running hash, so
+//! two runs of a seed are identical if their hashes match. The most recent entries are also kept, or all of them on
+//! request.
 //!
 //! Invariants:
-//! - an entry holds nothing but virtual time, a node's number and what follows from the seed: no address, no real time;
-//! - what happens outside of virtual time (the runtime is being taken down) is not recorded.
+//! - An entry contains only virtual time, a node number and data determined by the seed: no addresses and no real time.
+//! - Events outside virtual time, while the runtime shuts down, are not recorded.
 //!
-//! Entries become text only when they are read: a run has millions of them.
+//! Entries are formatted only when they are read, because a run has millions of them.
 
 use std::{
     collections::VecDeque,
@@ -20,13 +20,13 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::recording::Recording;
 
-/// Entries that are kept where not all are.
+/// How many of the most recent entries are kept by default.
 const TAIL_ENTRIES: usize = 200;
 
-/// Numbers that fit into an entry.
+/// The maximum count of numbers in one entry.
 const NUMBERS_MAX: usize = 4;
 
-/// The trace of a run. Cheap to clone; all clones are one.
+/// The trace of a run. Clones are cheap and share the same state.
 #[derive(Clone)]
 pub struct Trace(Arc<Mutex<Inner>>);
 
@@ -36,7 +36,7 @@ struct Inner {
     entries_max: usize,
     recorded: u64,
     recording: Option<Recording>,
-    /// The recording once it takes no more entries.
+    /// The recording, once it has been ended.
     ended: Option<Recording>,
 }
 
@@ -48,18 +48,18 @@ struct Entry {
 
 enum What {
     Text(&'static str, String),
-    /// The words, with `{}` where a number goes.
+    /// A template with a `{}` for each number, and the numbers.
     Numbers(&'static str, [u64; NUMBERS_MAX]),
     Fact(TraceEvent),
 }
 
 impl Trace {
-    /// Keeps the hash and the last entries.
+    /// Creates a trace that keeps only the hash and the most recent entries.
     pub fn new() -> Self {
         Self::keeping(TAIL_ENTRIES)
     }
 
-    /// Keeps every entry.
+    /// Creates a trace that keeps every entry.
     pub fn with_text() -> Self {
         Self::keeping(usize::MAX)
     }
@@ -76,37 +76,38 @@ impl Trace {
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    /// Keeps a recording as well.
+    /// Enables the recording.
     pub fn with_recording(self) -> Self {
         self.inner().recording = Some(Recording::default());
         self
     }
 
-    /// Adds to the recording, where there is one.
+    /// Applies `update` to the recording, if one is active.
     pub fn recording(&self, update: impl FnOnce(&mut Recording)) {
         if let Some(recording) = &mut self.inner().recording {
             update(recording);
         }
     }
 
-    /// Takes out the recording.
+    /// Ends the recording and returns it.
     pub fn take_recording(&self) -> Option<Recording> {
         self.end_recording();
         self.inner().ended.take()
     }
 
-    /// Adds nothing more to the recording. A page shows one cluster.
+    /// Stops adding to the recording, because a page can show only one cluster.
     pub fn end_recording(&self) {
         let mut inner = self.inner();
         inner.ended = inner.recording.take().or(inner.ended.take());
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        // A panic of a node must not hide what led to it.
+        // Ignore poisoning, so that the trace leading up to a node's panic stays readable.
         self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// At `now` (true nanoseconds), `node` did `kind`. For what is rare: the text is made at once.
+    /// Records an event of `kind` on `node` at `now`, in true nanoseconds. Formats `what` immediately, so use it only
+    /// for rare events.
     pub fn record(&self, now: u64, node: usize, kind: &'static str, what: impl Display) {
         let text = what.to_string();
         let mut inner = self.inner();
@@ -114,7 +115,8 @@ impl Trace {
         inner.push(now, node, kind, What::Text(kind, text));
     }
 
-    /// As [`Self::record`], for what is frequent: each `{}` in `words` stands for one of the numbers.
+    /// Records a frequent event. Unlike [`Self::record`], it defers formatting: each `{}` in `words` stands for one of
+    /// `numbers`.
     pub fn note<const N: usize>(&self, now: u64, node: usize, words: &'static str, numbers: [u64; N]) {
         const { assert!(N <= NUMBERS_MAX) };
         let mut all = [0; NUMBERS_MAX];
@@ -126,7 +128,7 @@ impl Trace {
         inner.push(now, node, words, What::Numbers(words, all));
     }
 
-    /// At `now`, a state machine on `node` reported `fact`.
+    /// Records a trace event that a state machine on `node` reported at `now`.
     pub fn fact(&self, now: u64, node: usize, fact: &TraceEvent) {
         let mut inner = self.inner();
         fact.hash(&mut inner.hash);
@@ -136,29 +138,29 @@ impl Trace {
         inner.push(now, node, "fact", What::Fact(fact.clone()));
     }
 
-    /// The hash of all that was recorded so far.
+    /// Returns the hash of all entries so far.
     pub fn hash(&self) -> u64 {
         self.inner().hash.digest()
     }
 
-    /// How many entries were recorded so far.
+    /// Returns the number of entries recorded so far.
     pub fn recorded(&self) -> u64 {
         self.inner().recorded
     }
 
-    /// The time of the last entry, in true nanoseconds.
+    /// Returns the time of the last entry, in true nanoseconds.
     pub fn last_at(&self) -> u64 {
         self.inner().entries.back().map_or(0, |entry| entry.at)
     }
 
-    /// The last entries.
+    /// Returns the most recent entries as text.
     pub fn tail(&self) -> Vec<String> {
         let inner = self.inner();
         let skipped = inner.entries.len().saturating_sub(TAIL_ENTRIES);
         inner.entries.iter().skip(skipped).map(Entry::to_string).collect()
     }
 
-    /// All entries that were kept, a line each.
+    /// Returns all retained entries, one per line.
     pub fn text(&self) -> String {
         let mut text = String::new();
         for entry in &self.inner().entries {

@@ -1,4 +1,4 @@
-//! A client of one node. It speaks gRPC to the layer without a socket, and shows its answers to the oracle.
+//! A client of one node. It speaks gRPC to the etcd layer without a socket, and passes the responses to the oracle.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -13,35 +13,35 @@ use matrixkv_etcd::{Caller, Code, ConnectedClient, Connection, Message, Permit, 
 
 use crate::world::World;
 
-/// Bytes before each message of gRPC.
+/// The length of the prefix before each gRPC message.
 const PREFIX_BYTES: usize = 5;
 
-/// A request for all keys that begin with `prefix`.
+/// Returns a request for all keys that begin with `prefix`.
 pub fn prefix(prefix: &str) -> RangeRequest {
     let KeyRange { start, end } = KeyRange::of_prefix(prefix.as_bytes());
     RangeRequest { key: start.into(), range_end: end.into(), ..RangeRequest::default() }
 }
 
-/// A call ends when its future is dropped, as when its client gives up.
+/// An etcd client of one node. Dropping a call's future cancels the call, as when a real client gives up.
 #[derive(Clone)]
 pub struct Client {
     world: Arc<World>,
     node: usize,
     keyspace: &'static str,
-    /// Whether its calls demand a leader.
+    /// Whether calls require the node to have a leader (the `hasleader` header).
     pub needs_leader: bool,
-    /// Without one, each call has its own.
+    /// The connection that all calls share. If `None`, each call opens its own.
     connection: Option<Arc<Connection>>,
 }
 
-/// A call that has begun.
+/// A gRPC call in progress.
 pub struct Stream {
     requests: mpsc::UnboundedSender<Bytes>,
     body: Body,
     buffer: BytesMut,
 }
 
-/// Anyone may write the keyspace with this name.
+/// A user with full access to the keyspace of the same name.
 struct User(&'static str);
 
 struct AbortOnDrop(AbortHandle);
@@ -71,7 +71,7 @@ impl Client {
         Client { world, node, keyspace, needs_leader: false, connection: None }
     }
 
-    /// This client, with one connection for all calls. Its node must stay alive.
+    /// Makes this client use one connection for all calls. Its node must stay alive.
     pub fn on_one_connection(self) -> Client {
         let (_, layer) = self.world.state().nodes[self.node].process.clone().expect("the node runs");
         Client { connection: Some(Arc::new(Connection::new(layer, Box::new(User(self.keyspace))))), ..self }
@@ -97,7 +97,7 @@ impl Client {
         self.ask(method, request).await?.next().await
     }
 
-    /// Makes such a call, and does not read its response yet.
+    /// Starts a unary call without reading its response.
     pub async fn ask(&self, method: &str, request: &impl Message) -> Result<Stream, Status> {
         let body = self.send(method, frame(request).into()).await?;
         Ok(Stream { requests: mpsc::unbounded().0, body, buffer: BytesMut::new() })
@@ -110,14 +110,14 @@ impl Client {
         Ok(Stream { requests, body, buffer: BytesMut::new() })
     }
 
-    /// Puts a key with a lease, or with zero for none. Gives its revision.
+    /// Puts a key with a lease, or without one if `lease` is zero. Returns the new revision.
     pub async fn put(&self, key: &str, value: &str, lease: i64) -> Result<i64, Status> {
         let put =
             PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), lease, ..Default::default() };
         Ok(self.call::<PutResponse>("KV/Put", &put).await?.header.unwrap_or_default().revision)
     }
 
-    /// Deletes all keys that begin with `keys`. Gives their number.
+    /// Deletes all keys that begin with `keys`, and returns their number.
     pub async fn delete(&self, keys: &str) -> Result<i64, Status> {
         let RangeRequest { key, range_end, .. } = prefix(keys);
         let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
@@ -134,7 +134,7 @@ impl Client {
         Ok(response)
     }
 
-    /// The value of a key.
+    /// Returns the value of `key`.
     pub async fn get(&self, key: &str) -> Result<Option<Bytes>, Status> {
         let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
         Ok(self.range(request).await?.kvs.pop().map(|kv| kv.value))
@@ -145,7 +145,7 @@ impl Client {
         self.call::<HeaderResponse>("KV/Compact", &CompactionRequest { revision, physical: false }).await.map(drop)
     }
 
-    /// Takes the lease `id` for so many seconds.
+    /// Grants the lease `id` for `ttl` seconds.
     pub async fn grant(&self, id: i64, ttl: i64) -> Result<(), Status> {
         let sent = self.world.now();
         let granted: LeaseResponse = self.call("Lease/LeaseGrant", &LeaseGrantRequest { id, ttl }).await?;
@@ -153,7 +153,7 @@ impl Client {
         Ok(())
     }
 
-    /// Renews a lease. Gives its TTL, or zero if it is gone.
+    /// Renews a lease. Returns its TTL, or zero if it no longer exists.
     pub async fn keep_alive(&self, id: i64) -> Result<i64, Status> {
         let sent = self.world.now();
         let renewed: LeaseResponse = self.call("Lease/LeaseKeepAlive", &LeaseId { id }).await?;
@@ -161,7 +161,7 @@ impl Client {
         Ok(renewed.ttl)
     }
 
-    /// The whole seconds that a lease has left, or -1 if it is gone.
+    /// Returns a lease's remaining time in whole seconds, or -1 if it no longer exists.
     pub async fn time_to_live(&self, id: i64) -> Result<i64, Status> {
         let sent = self.world.now();
         let request = LeaseTimeToLiveRequest { id, keys: false };
@@ -178,19 +178,19 @@ impl Client {
 }
 
 impl Stream {
-    /// Queues a request. If the call has ended, its responses say why.
+    /// Queues a request. If the call has already ended, the response stream reports why.
     pub fn send(&self, request: &impl Message) {
         let _ = self.requests.unbounded_send(frame(request));
     }
 
-    /// The one response of a call that ends well.
+    /// Returns the only response of a unary call, and checks the call's final status.
     pub async fn only<R: Message + Default>(mut self) -> Result<R, Status> {
         let response = self.next().await?;
         let end = self.body.frame().await.and_then(Result::ok).ok_or_else(broken)?;
         failure(end.trailers_ref().expect("the call has one response")).map_or(Ok(response), Err)
     }
 
-    /// The next response. Nothing is lost if the future is dropped.
+    /// Returns the next response. Cancel-safe: dropping the future loses nothing.
     pub async fn next<R: Message + Default>(&mut self) -> Result<R, Status> {
         loop {
             let length = self.buffer.get(1..PREFIX_BYTES).map(|mut length| length.get_u32() as usize);
@@ -200,7 +200,7 @@ impl Stream {
             }
             match self.body.frame().await.and_then(Result::ok).ok_or_else(broken)?.into_data() {
                 Ok(data) => self.buffer.extend_from_slice(&data),
-                // Go's gRPC ignores the status then.
+                // Mimic Go's gRPC, which ignores the status if the stream ends in the middle of a message.
                 Err(_) if !self.buffer.is_empty() => return Err(Status::new(Code(13), "unexpected EOF")),
                 Err(frame) => return Err(frame.trailers_ref().and_then(failure).unwrap_or_else(broken)),
             }

@@ -1,4 +1,4 @@
-//! Three nodes, and the faults that a test or a search can give them.
+//! A cluster of three nodes, and the faults that a test or a search can inject into it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,14 +19,14 @@ use crate::{
     world::{Access, Fate, NodeState, Setup, World},
 };
 
-/// The nodes of each cluster.
+/// The number of nodes in a cluster.
 pub const NODES: usize = 3;
 
-/// A run that takes longer hangs.
+/// A run that takes more simulated time than this counts as hung.
 const TIME_MAX: Duration = Duration::from_secs(1200);
 
-/// Runs `test` on a new cluster whose shards node 0 leads. The error is the first failure of the oracle or of an
-/// invariant.
+/// Runs `test` on a new cluster in which node 0 leads all shards. The error is the first violation found by the oracle
+/// or by an invariant check.
 pub fn simulate<T>(setup: Setup, test: impl AsyncFnOnce(&Cluster) -> T) -> Result<T, String> {
     threshold::set_overrides(setup.thresholds.iter().map(|(name, value)| (name.to_string(), *value)).collect());
     let mut runtime = Runtime::with_seed_and_config(setup.seed, madsim::Config::default());
@@ -36,7 +36,7 @@ pub fn simulate<T>(setup: Setup, test: impl AsyncFnOnce(&Cluster) -> T) -> Resul
         cluster.world.state().nodes.resize_with(NODES, NodeState::default);
         (0..NODES).for_each(|node| cluster.start(node));
         let output = test(&cluster).await;
-        // The layers and the world hold each other.
+        // Kill the nodes to break the reference cycle between the layers and the world.
         (0..NODES).for_each(|node| cluster.kill(node));
         let failure = cluster.world.state().oracle.failures.first().cloned();
         failure.map_or(Ok(output), Err)
@@ -45,61 +45,61 @@ pub fn simulate<T>(setup: Setup, test: impl AsyncFnOnce(&Cluster) -> T) -> Resul
     broken.into_iter().next().map_or(outcome, Err)
 }
 
-/// The nodes are numbered from zero.
+/// A simulated cluster of etcd layers. Its nodes are numbered from zero.
 pub struct Cluster {
     world: Arc<World>,
 }
 
 impl Cluster {
-    /// The time since its start.
+    /// Returns the time since the cluster started.
     pub fn now(&self) -> Duration {
         self.world.now()
     }
 
-    /// A client of the keyspace without users.
+    /// Returns a client of the default keyspace, which is used when there are no users.
     pub fn client(&self, node: usize) -> Client {
         self.user(node, "")
     }
 
-    /// A client of a user's keyspace.
+    /// Returns a client of a user's keyspace.
     pub fn user(&self, node: usize, keyspace: &'static str) -> Client {
         Client::new(self.world.clone(), node, keyspace)
     }
 
-    /// Looks at the rows, or splits their shards.
+    /// Gives `work` access to the rows, to inspect them or to split shards.
     pub fn rows<T>(&self, work: impl FnOnce(&mut Rows) -> T) -> T {
         work(&mut self.world.state().rows)
     }
 
-    /// Changes rows behind the back of the layer, as a tool does. The oracle judges nothing from now on.
+    /// Modifies rows without going through the layer, as an external tool would. Disables the oracle from then on.
     pub fn tamper(&self, work: impl FnOnce(&mut Rows)) {
         self.world.state().oracle.is_blind = true;
         self.rows(work);
     }
 
-    /// The head of the keyspace without users.
+    /// Returns the head row of the default keyspace.
     pub fn head(&self) -> Head {
         Head::decode_row(self.rows(|stored| stored.get(&rows::RowKeyBuilder::for_keyspace("").head_row_key())).as_ref())
             .expect("it is sound")
     }
 
-    /// The node of that keyspace's sequencer.
+    /// Returns the node that runs the default keyspace's sequencer.
     pub fn sequencer(&self) -> Option<usize> {
         (self.head().node as usize).checked_sub(1)
     }
 
-    /// Lets `fates` decide about each access from now on.
+    /// Lets `fates` decide the fate of every access from now on.
     pub fn decide(&self, fates: impl FnMut(&Access) -> Fate + Send + 'static) {
         self.world.state().fates = Box::new(fates);
     }
 
-    /// Gives `fate` to the next access that `is_meant`, and lets all others pass.
+    /// Applies `fate` to the next access that matches `is_meant`, and lets all others pass.
     pub fn once(&self, fate: Fate, is_meant: impl Fn(&Access) -> bool + Send + 'static) {
         let mut fate = Some(fate);
         self.decide(move |access| fate.take_if(|_| is_meant(access)).unwrap_or(Fate::Pass));
     }
 
-    /// Makes `leader` lead all shards. The nodes in `unaware` do not hear of it.
+    /// Makes `leader` the leader of all shards. The nodes in `unaware` do not learn of the change.
     pub fn elect(&self, leader: usize, unaware: &[usize]) {
         let mut state = self.world.state();
         for (place, node) in state.nodes.iter_mut().enumerate() {
@@ -111,17 +111,17 @@ impl Cluster {
         state.term += 1;
     }
 
-    /// Cuts a node off from the others and from the rows, or ends that. Its clients still reach it.
+    /// Isolates a node from its peers and from the rows, or reconnects it. Its clients can still reach it.
     pub fn isolate(&self, node: usize, is_isolated: bool) {
         self.world.state().nodes[node].is_isolated = is_isolated;
     }
 
-    /// While the disks are full, only removals and writes in the reserve work.
+    /// Sets whether the disks are full. While they are, only deletions and writes that may use the reserve succeed.
     pub fn fill_disks(&self, is_full: bool) {
         self.world.state().is_disk_full = is_full;
     }
 
-    /// No access that begins within `time` happens before that is over.
+    /// Stalls all disks for `time`. Accesses that begin during the stall wait for its end.
     pub fn stall_disks(&self, time: Duration) {
         self.world.state().stalled_until = Some(self.now() + time);
     }
@@ -130,7 +130,7 @@ impl Cluster {
         self.world.state().nodes[node].process.as_ref().map(|(process, _)| process.clone())
     }
 
-    /// Stops a node and its clock for `time`, as the suspension of its machine does.
+    /// Pauses a node and its clock for `time`, as if its machine were suspended.
     pub async fn suspend(&self, node: usize, time: Duration) {
         let Some(process) = self.process(node) else { return };
         Handle::current().pause(process.id());
@@ -139,7 +139,7 @@ impl Cluster {
         Handle::current().resume(process.id());
     }
 
-    /// Ends a node at once.
+    /// Kills a node immediately.
     pub fn kill(&self, node: usize) {
         let process = self.world.state().nodes[node].process.take();
         if let Some((process, _)) = process {
@@ -147,7 +147,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a node that is dead.
+    /// Starts a node that is not running.
     pub fn start(&self, place: usize) {
         let node = Box::new(Node { world: self.world.clone(), place });
         let layer = Arc::new(EtcdLayer::new(node.clone(), node, &self.world.config, None));
@@ -157,7 +157,7 @@ impl Cluster {
         process.spawn(async move { layer.supervise().await });
     }
 
-    /// As [`Self::restore`], for a recovery from a lost majority.
+    /// Restarts all nodes like [`Self::restore`], but as a recovery from quorum loss.
     pub fn recover(&self, work: impl FnOnce(&mut Rows)) {
         self.restore(work);
         let mut state = self.world.state();
@@ -165,7 +165,7 @@ impl Cluster {
         state.recoveries += 1;
     }
 
-    /// Restarts all nodes as after a restore from snapshots, on the rows that `work` leaves.
+    /// Simulates a restore from snapshots: stops all nodes, lets `work` modify the rows, and restarts the nodes.
     pub fn restore(&self, work: impl FnOnce(&mut Rows)) {
         (0..NODES).for_each(|node| self.kill(node));
         self.tamper(work);

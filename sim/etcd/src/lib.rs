@@ -1,8 +1,8 @@
-//! Runs the etcd layer without a node. A [`Cluster`] has three layers on one map of [`Rows`], and each access to that
-//! map has a [`Fate`]: it may be refused, delayed or executed after its timeout, and its answer may be lost. An oracle
-//! sees each commit, and judges the rows, the reads and the leases of the keyspace without users.
+//! Tests the etcd layer without real nodes. A [`Cluster`] runs three layers on one shared map of [`Rows`]. Each access
+//! to that map has a [`Fate`]: it may be refused, delayed or executed after its timeout, or its response may be lost.
+//! An oracle sees every commit, and checks the rows, reads and leases of the default keyspace.
 //!
-//! The tests aim at one rule each, and [`search()`] draws its faults from a seed.
+//! Each test targets one rule, while [`search()`] generates random faults from a seed.
 
 mod client;
 mod cluster;

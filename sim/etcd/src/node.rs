@@ -1,4 +1,4 @@
-//! One node as its layer sees it: the doubles of [`Host`] and of [`Storage`].
+//! A node as the etcd layer sees it: test doubles for [`Host`] and [`Storage`].
 
 use std::{future::pending, ops::Range, sync::Arc, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::world::{Access, Kind, World};
 #[derive(Clone)]
 pub(crate) struct Node {
     pub world: Arc<World>,
-    /// Its id is one more.
+    /// The node's index. Its id is `place + 1`.
     pub place: usize,
 }
 
@@ -174,7 +174,7 @@ impl Host for Node {
 }
 
 impl Node {
-    /// The first rows of `range` in one shard, which this node's replica then has too.
+    /// Reads the first page of `range`, within one shard, and brings this node's replica of that shard up to date.
     async fn page(
         &self,
         range: KeyRange,
@@ -197,7 +197,8 @@ impl Node {
         Ok(page)
     }
 
-    /// As [`Self::page`], from this node's replica if that is recent enough. A replica mostly lags as far as it may.
+    /// Reads a page like [`Self::page`], but from this node's replica if that is recent enough. The replica usually
+    /// lags as far as `recency` allows.
     async fn recent_page(
         &self,
         range: KeyRange,
@@ -228,7 +229,7 @@ impl Node {
         Ok(StaleRead { rows, as_of: Some(as_of) })
     }
 
-    /// The rows of as many shards as it takes.
+    /// Scans across shards until the range or a limit of the scan is exhausted.
     async fn pages(&self, mut rest: Scan, recency: Option<StalenessBound>) -> Result<StaleRead<RowPage>, Error> {
         let mut rows = Vec::new();
         let mut as_of = None;
@@ -320,7 +321,7 @@ fn bytes_of(rows: &[(Bytes, Bytes)]) -> usize {
     rows.iter().map(|(key, value)| key.len() + value.len()).sum()
 }
 
-/// As in a real cluster, a transaction locks its keys beyond the first shard for three round trips.
+/// Executes a transaction. As in a real cluster, keys outside its first shard stay locked for three round trips.
 async fn execute(world: Arc<World>, program: Program, space: DiskSpacePolicy) -> Result<ProgramResult, Error> {
     let round_trip = world.setup.round_trip;
     let keys = Vec::from_iter(program.keys().into_iter().map(|(key, _)| key));

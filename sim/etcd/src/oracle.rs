@@ -1,4 +1,4 @@
-//! Follows the commits of the keyspace without users, and so knows each key at each revision.
+//! The checker of the default keyspace. It follows all commits, and so knows the value of each key at each revision.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,20 +11,20 @@ use matrixkv_etcd::{
 
 use crate::rows::Rows;
 
-/// The layer counts whole milliseconds.
+/// Tolerance for lease deadlines, because the layer measures time in whole milliseconds.
 const ROUNDING: Duration = Duration::from_millis(2);
 
 #[derive(Default)]
 pub(crate) struct Oracle {
-    /// The last revision, once there is one.
+    /// The latest revision, or `None` before the first commit.
     revision: Option<i64>,
     mark: i64,
-    /// Of each key: its contents from each revision on that has changed it.
+    /// The history of each key: the revisions that changed it, each with the new contents.
     keys: BTreeMap<Bytes, Vec<(i64, Option<KeyValue>)>>,
-    /// The time until which each lease is promised to its holder, and the time at which its row has gone.
+    /// For each lease, the latest deadline promised to its holder, and the time at which its row was deleted.
     promised: BTreeMap<i64, Duration>,
     ended: BTreeMap<i64, Duration>,
-    /// It judges nothing after a test has replaced rows.
+    /// Disables all checks. Set once a test has modified rows directly.
     pub is_blind: bool,
     pub failures: Vec<String>,
 }
@@ -44,7 +44,7 @@ impl Oracle {
         self.keys.get(key)?.iter().rev().find(|(since, _)| *since <= revision)?.1.as_ref()
     }
 
-    /// A transaction has `changed` these keys at `now`.
+    /// Records and checks a transaction that `changed` these rows at `now`.
     pub fn see(&mut self, changed: &[Bytes], stored: &Rows, now: Duration) {
         let rows = rows::RowKeyBuilder::for_keyspace("");
         let mut suspects = Vec::new();
@@ -96,7 +96,7 @@ impl Oracle {
         }
     }
 
-    /// Judges a plain, ascending range that was asked for when the last revision was `asked_at`.
+    /// Checks the response to an unfiltered, ascending range request that was sent at revision `asked_at`.
     pub fn judge_range(&mut self, request: &RangeRequest, response: &RangeResponse, asked_at: i64) {
         let header = response.header.as_ref().map_or(0, |header| header.revision);
         let revision = if request.revision > 0 { request.revision } else { header };
@@ -114,7 +114,7 @@ impl Oracle {
         }
     }
 
-    /// A client was told that a lease lasts `until` then. It does not revoke that lease.
+    /// Records that a client was told that a lease lasts at least `until`. Assumes that the client does not revoke it.
     pub fn promise(&mut self, id: i64, until: Duration) {
         let promised = self.promised.entry(id).or_default();
         *promised = until.max(*promised);

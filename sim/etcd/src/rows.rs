@@ -9,27 +9,27 @@ use matrixkv_base::{
 };
 use matrixkv_etcd::RowPage;
 
-/// A moment is the number of transactions that had written by then.
+/// A multi-version map of rows. Versions are identified by a *moment*: the number of transactions executed so far.
 #[derive(Default)]
 pub struct Rows {
     versions: BTreeMap<Bytes, Vec<(u64, Option<Bytes>)>>,
-    /// The first key of each shard but the first.
+    /// The start keys of all shards except the first.
     boundaries: BTreeSet<Bytes>,
     now: u64,
 }
 
 impl Rows {
-    /// The present moment.
+    /// Returns the current moment.
     pub fn now(&self) -> u64 {
         self.now
     }
 
-    /// Begins a shard at `key`.
+    /// Splits a shard at `key`.
     pub fn split(&mut self, key: Bytes) {
         self.boundaries.insert(key);
     }
 
-    /// The range of the shard that has `key`.
+    /// Returns the range of the shard that contains `key`.
     pub fn shard_of(&self, key: &[u8]) -> KeyRange {
         let key = Bytes::copy_from_slice(key);
         let start = self.boundaries.range(..=key.clone()).next_back();
@@ -38,7 +38,7 @@ impl Rows {
         KeyRange { start, end }
     }
 
-    /// The present value of a row.
+    /// Returns the current value of a row.
     pub fn get(&self, key: &[u8]) -> Option<Bytes> {
         self.get_at(key, self.now)
     }
@@ -47,13 +47,14 @@ impl Rows {
         self.versions.get(key)?.iter().rev().find(|(written, _)| *written <= moment)?.1.clone()
     }
 
-    /// The rows that `range` had at `moment`, ascending.
+    /// Returns the rows in `range` as of `moment`, in key order.
     pub fn scan<'a>(&'a self, range: &'a KeyRange, moment: u64) -> impl Iterator<Item = (Bytes, Bytes)> + 'a {
         let keys = self.versions.range(Bytes::from(range.start.clone())..).map(|(key, _)| key);
         keys.take_while(|key| range.contains(key)).filter_map(move |key| Some((key.clone(), self.get_at(key, moment)?)))
     }
 
-    /// The first rows that `range` had at `moment` in one shard, and the start of the next page.
+    /// Returns the first page of `range` as of `moment`, and the start key of the next page. A page ends at a shard
+    /// boundary.
     pub(crate) fn page(
         &self,
         range: &KeyRange,
@@ -76,7 +77,7 @@ impl Rows {
         (rows, (inside.end != range.end).then(|| inside.end.clone().into()))
     }
 
-    /// Writes or removes rows at one moment.
+    /// Writes or removes rows atomically.
     pub fn write(&mut self, changes: impl IntoIterator<Item = (Bytes, Option<Bytes>)>) {
         self.now += 1;
         for (key, value) in changes {
@@ -84,14 +85,14 @@ impl Rows {
         }
     }
 
-    /// Takes the shard of `key` back to an earlier `moment`, as a restore from snapshots may.
+    /// Rolls the shard of `key` back to an earlier `moment`, as a restore from snapshots may.
     pub fn take_back(&mut self, key: &[u8], moment: u64) {
         let shard = self.shard_of(key);
         let keys = self.versions.keys().filter(|key| shard.contains(key));
         self.write(Vec::from_iter(keys.map(|key| (key.clone(), self.get_at(key, moment)))));
     }
 
-    /// Runs a transaction, and also gives the keys that it has changed.
+    /// Runs a transaction, and returns its result and the keys that it changed.
     pub fn run(&mut self, program: &Program) -> (ProgramResult, Vec<Bytes>) {
         let slot = |(key, _): (Bytes, _)| {
             let found = self.get(&key).map(|value| FoundValue { value, version: 0, remaining_ttl_millis: None });

@@ -1,5 +1,5 @@
-//! One run with random clients and faults. The oracle judges it, and at its end the keyspace must work again, and all
-//! its leases must end.
+//! A randomized run with clients and faults, checked by the oracle. After the faults end, the keyspace must become
+//! available again, and all leases must expire.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use crate::{
     world::{Fate, Setup},
 };
 
-/// The clients and the faults go on for so long.
+/// How long the clients and the faults run.
 const LENGTH: Duration = Duration::from_secs(30);
-/// After them, this is more than the longest held access, the longest lease and a failover together.
+/// The wait before the final audit. It exceeds the longest delayed access, the longest lease and a failover combined.
 const CALM: Duration = Duration::from_secs(40);
-/// A client gives a call up after this time.
+/// The client's timeout for a call.
 const PATIENCE: Duration = Duration::from_secs(7);
 const KEYS: u64 = 12;
-/// In seconds.
+/// Lease TTLs, in seconds.
 const TTLS: [i64; 4] = [2, 3, 6, 15];
-/// Each threshold with a value at which few keys reach it.
+/// Threshold values small enough to be reached with only a few keys.
 const SMALL: [(&str, u64); 5] = [
     ("etcd-apply-keys", 2),
     ("etcd-long-lease-seconds", 2),
@@ -32,7 +32,7 @@ const SMALL: [(&str, u64); 5] = [
     ("etcd-tail-bytes", 4000),
 ];
 
-/// Runs one seed. The error says what must not be.
+/// Runs one seed. The error describes the violation.
 pub fn search(seed: u64) -> Result<(), String> {
     let mut rng = Rng::new(seed);
     let setup = Setup {
@@ -67,13 +67,13 @@ fn any_node(rng: &mut Rng) -> usize {
     rng.below(NODES as u64) as usize
 }
 
-/// Waits up to `pause`, and gives a client of any node unless the run is over.
+/// Sleeps for up to `pause`, and returns a client of a random node, or `None` if the run is over.
 async fn next_client(cluster: &Cluster, rng: &mut Rng, pause: Duration) -> Option<Client> {
     sleep(rng.duration(millis(1), pause)).await;
     (cluster.now() < LENGTH).then(|| cluster.client(any_node(rng)))
 }
 
-/// Any call may fail, and the oracle sees all that happens.
+/// Runs `call` with a timeout. Errors are ignored, because any call may fail and the oracle checks its effects.
 async fn attempt<T, E>(call: impl Future<Output = Result<T, E>>) -> Option<T> {
     timeout(PATIENCE, call).await.ok()?.ok()
 }
@@ -100,7 +100,7 @@ async fn read(cluster: &Cluster, mut rng: Rng) {
     }
 }
 
-/// Takes one lease after the other, renews each a few times, and abandons it.
+/// Repeatedly acquires a lease, renews it a few times, and abandons it.
 async fn hold_leases(cluster: &Cluster, mut rng: Rng) {
     while let Some(client) = next_client(cluster, &mut rng, millis(500)).await {
         let id = (rng.nonzero_id() >> 2) as i64 + 1;
@@ -177,7 +177,8 @@ async fn harm(cluster: &Cluster, mut rng: Rng) {
     cluster.decide(|_| Fate::Pass);
 }
 
-/// Renews all leases at a node that is about to wake after `time`. Its sequencer may have a successor by then.
+/// Sends keep-alives for all leases to a node just before it resumes after `time`. Its sequencer may have been replaced
+/// by then.
 async fn renew_at(cluster: &Cluster, node: usize, time: Duration) {
     sleep(time - millis(1)).await;
     let client = cluster.client(node);

@@ -1,4 +1,4 @@
-//! The state that the nodes of a cluster and their test share, and the fate of each access to it.
+//! The state shared by a cluster's nodes and their test, and the faults that can affect each access to it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,16 +20,16 @@ use matrixkv_etcd::{Error, ErrorCause, EtcdLayer};
 
 use crate::{oracle::Oracle, rows::Rows};
 
-/// The choices of a run.
+/// The parameters of a run.
 #[derive(Clone)]
 pub struct Setup {
-    /// Decides all that is random.
+    /// The seed for all random choices.
     pub seed: u64,
-    /// Between nodes. A read, a transaction in one shard and a call each take one.
+    /// The round-trip time between nodes. A read, a single-shard transaction and a call each take one round trip.
     pub round_trip: Duration,
     /// The text of the nodes' configuration.
     pub config: &'static str,
-    /// Thresholds with other values than the usual ones.
+    /// Overrides of default thresholds.
     pub thresholds: Vec<(&'static str, u64)>,
 }
 
@@ -51,39 +51,39 @@ pub enum Kind {
     Call,
 }
 
-/// A request of a node.
+/// A request from a node to the storage or to another node.
 pub struct Access {
-    /// Its sender.
+    /// The sending node.
     pub node: usize,
-    /// What it does.
+    /// The kind of request.
     pub kind: Kind,
     /// The first key of a read, or the keys that a transaction may write.
     pub keys: Vec<Bytes>,
 }
 
 impl Access {
-    /// Whether it is of this kind, and has a key that begins with `prefix`.
+    /// Returns whether this access is of `kind` and has a key that begins with `prefix`.
     pub fn is(&self, kind: Kind, prefix: &[u8]) -> bool {
         self.kind == kind && self.keys.iter().any(|key| key.starts_with(prefix))
     }
 }
 
-/// What becomes of an [`Access`].
+/// The fault, if any, that is applied to an [`Access`].
 #[derive(Clone, Copy, Debug)]
 pub enum Fate {
-    /// It takes its round trip.
+    /// The access completes normally, in one round trip.
     Pass,
-    /// It fails at once, and does not happen.
+    /// The access fails immediately, without effect.
     Refuse,
-    /// A full disk refuses it, even its reserve.
+    /// The access fails because the disk is full, including its reserve.
     NoSpace,
-    /// It is held for so long before it happens, which may be after its timeout.
+    /// The access is delayed by this duration, and may execute after its timeout.
     Hold(Duration),
-    /// It happens, and its answer is held for so long.
+    /// The access executes, but its response is delayed by this duration.
     HoldAnswer(Duration),
-    /// Its sender hears at once that the outcome is unknown, and it happens after so long.
+    /// The sender immediately gets an unknown outcome, and the access executes after this duration.
     Postpone(Duration),
-    /// It never happens, and its sender waits in vain.
+    /// The access never executes, and the sender times out.
     Lose,
 }
 
@@ -92,9 +92,9 @@ pub(crate) type Fates = Box<dyn FnMut(&Access) -> Fate + Send>;
 /// A node's copy of a shard.
 #[derive(Default)]
 pub(crate) struct Replica {
-    /// When its last linearizable read began, by the clock of its node.
+    /// When the replica's last linearizable read began, by its node's clock.
     pub confirmed: types::Instant,
-    /// It has the rows of this moment.
+    /// The version of the rows that the replica has applied.
     pub moment: u64,
 }
 
@@ -102,14 +102,14 @@ pub(crate) struct Replica {
 pub(crate) struct NodeState {
     /// `None` while the node is dead.
     pub process: Option<(NodeHandle, Arc<EtcdLayer>)>,
-    /// The time for which its clock has stood still.
+    /// The total time for which the node's clock was suspended.
     pub clock_lag: Duration,
-    /// The node that it takes for the leader of all shards.
+    /// The node that this node believes to lead all shards.
     pub leader: usize,
     pub is_isolated: bool,
-    /// By the start and the end of their shards.
+    /// The node's replicas, by the start and end keys of their shards.
     pub replicas: BTreeMap<(Vec<u8>, Vec<u8>), Replica>,
-    /// The bytes that it has taken of each pool.
+    /// The bytes reserved from each memory pool.
     pub memory: [usize; 3],
 }
 
@@ -119,7 +119,7 @@ pub(crate) struct State {
     pub locks: BTreeSet<Bytes>,
     pub oracle: Oracle,
     pub nodes: Vec<NodeState>,
-    /// The node that really leads all shards, and the number of its election.
+    /// The actual leader of all shards, and its term.
     pub leader: usize,
     pub term: u64,
     pub fates: Fates,
@@ -137,7 +137,7 @@ pub(crate) struct World {
     pub setup: Setup,
     pub config: Config,
     began: Instant,
-    /// Carries the accesses, so that they go on when their senders die or are paused.
+    /// Executes the accesses, so that they continue when their senders die or are paused.
     network: NodeHandle,
     state: Mutex<State>,
 }
@@ -164,7 +164,7 @@ impl World {
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
-        // After the panic of a test, destructors still return their memory.
+        // Ignore poisoning, because destructors still release their memory after a test has panicked.
         self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
@@ -172,7 +172,8 @@ impl World {
         self.began.elapsed()
     }
 
-    /// Lets `work` happen half a round trip from now, unless the fate of `access` is another.
+    /// Runs `work` after half a round trip and returns its result after the other half, subject to the fate of
+    /// `access`. Times out after `patience`.
     pub async fn carry<T: Send + 'static>(
         &self,
         access: Access,

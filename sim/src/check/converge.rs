@@ -1,8 +1,9 @@
-//! After healing, every shard has min(`max-replicas`, live stores) voters on different live stores, in as many zones
-//! as there are for them, and one leader. Each node must show that over HTTP.
+//! Checks that a healed cluster has converged. Every shard must have one leader and min(`max-replicas`, live stores)
+//! voters, on different live stores and spread over as many zones as possible. Each node must report this over HTTP.
 //!
-//! If a plan loses a folder and the down-times are longer than the run, replicas on that store are never replaced. Then
-//! its voter counts as if it were alive. A leader on that store, or a second missing voter, is still a violation.
+//! If a plan destroys a data directory and the configured down-times are longer than the run, the replicas on that
+//! store are never replaced. Its voter then counts as alive. A leader on that store, or a second missing voter, is
+//! still a violation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,21 +14,21 @@ use matrixkv::{
 
 use crate::{knobs::zone, show};
 
-/// The state that every node must show.
+/// The converged state that every node must report.
 #[derive(Clone, Debug)]
 pub struct Demand {
     /// `max-replicas`.
     pub replicas: usize,
-    /// Whether the folder of one store was lost for good.
+    /// Whether one store has permanently lost its data directory, and its replicas are not replaced.
     pub lost_store: bool,
-    /// The number of nodes that showed all shards; the others showed those of their own store.
+    /// The number of nodes that were queried for all shards. The others listed only the shards of their own store.
     pub views: usize,
-    /// How many zones the nodes stand in, by turns; 0 is none.
+    /// The number of zones, to which nodes are assigned round-robin. 0 means no zones.
     pub zones: usize,
 }
 
-/// Judges the answers to `GET /shards` of all live nodes; only the first [`Demand::views`] are of all shards. Gives the
-/// first fault in words.
+/// Checks the `GET /shards` responses of all live nodes, and describes the first problem. Only the first
+/// [`Demand::views`] responses list all shards.
 pub fn judge(demand: &Demand, answers: &BTreeMap<usize, Shards>) -> Result<(), String> {
     let live: Live = answers.iter().map(|(node, answer)| (answer.store_id, *node)).collect();
     if live.len() < answers.len() || live.contains_key(&0) {
@@ -38,10 +39,10 @@ pub fn judge(demand: &Demand, answers: &BTreeMap<usize, Shards>) -> Result<(), S
     })
 }
 
-/// The stores of nodes that run.
+/// Maps the store id of each running node to that node.
 type Live = BTreeMap<u64, usize>;
 
-/// Stores by name; those of nodes that are away have none here.
+/// Formats a list of stores, naming the node of each live one.
 fn stores<'a>(live: &Live, stores: impl IntoIterator<Item = &'a u64>) -> String {
     show::list(stores.into_iter().map(|store| match live.get(store) {
         Some(node) => format!("store {store} (node{node})"),
@@ -57,8 +58,9 @@ fn judge_answer(demand: &Demand, live: &Live, answer: &Shards) -> Result<(), Str
     })
 }
 
-/// The ranges cover all keys once: one is the first, and each boundary ends as many as it begins. An answer shows keys
-/// as text, so the boundaries in the reserved range of etcd's API have lost their order.
+/// Checks that the ranges cover each key exactly once: one range is the first, and each boundary ends as many ranges as
+/// it begins. Comparing neighbours would not work, because responses render keys as text, which does not preserve the
+/// order of boundaries in the range reserved for the etcd API.
 fn judge_cover(shards: &[Shard]) -> Result<(), String> {
     let mut ranges: Vec<_> = shards.iter().map(|shard| (&shard.range.start, &shard.range.end)).collect();
     ranges.sort();
@@ -97,7 +99,7 @@ fn judge_shard(demand: &Demand, live: &Live, shard: &Shard) -> Result<(), String
         let learners = if learners.is_empty() { String::new() } else { format!(", and learners on {}", on(&learners)) };
         return Err(format!("it should have {expected} voters, and has voters on {}{learners}", on(&voters)));
     }
-    // No shard is moved for balance or location while one of its replicas is silent.
+    // Prophet does not move a shard for balance or location while one of its replicas is unresponsive.
     if !gone.is_empty() {
         return Ok(());
     }
@@ -114,7 +116,7 @@ fn judge_shard(demand: &Demand, live: &Live, shard: &Shard) -> Result<(), String
 mod tests {
     use super::{ReplicaRole::*, *};
 
-    /// The answers of so many nodes, which all show one shard with these replicas.
+    /// Builds the responses of `nodes` nodes, which all report one shard with these replicas.
     fn answers(replicas: &[Replica], nodes: u64) -> BTreeMap<usize, Shards> {
         let shard = Shard { shard_id: 3, replicas: replicas.to_vec(), ..Shard::default() };
         (0..nodes)
@@ -159,7 +161,7 @@ mod tests {
         };
         assert_eq!(judge(5, 0), Ok(()));
         assert_eq!(judge(5, 2), Ok(()));
-        // Stores 1 and 4 are in one zone of three.
+        // With three zones, stores 1 and 4 share a zone.
         assert!(judge(5, 3).unwrap_err().contains("could be in 3"));
         assert_eq!(judge(4, 4), Ok(()));
     }

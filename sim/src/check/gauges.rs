@@ -1,5 +1,5 @@
-//! No leak: once the clients have left, each [gauge](matrixkv::gauge) of each node returns to zero. Reading a gauge
-//! sends no message and wakes no task, but the wait for zero may prolong a run.
+//! Checks for resource leaks: once the clients have left, each [gauge](matrixkv::gauge) of each node must return to
+//! zero. Reading a gauge sends no message and wakes no task, but waiting for zero may prolong a run.
 
 use std::{cell::RefCell, collections::BTreeMap};
 
@@ -7,7 +7,7 @@ use madsim::{plugin, task::NodeId};
 use matrixkv::gauge::{self, Gauge};
 
 thread_local! {
-    /// By machine: its node, and the gauges of that node's present incarnation.
+    /// Maps each machine to its node and the gauges of that node's current incarnation.
     static DECLARED: RefCell<BTreeMap<NodeId, (usize, Vec<Gauge>)>> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -23,8 +23,8 @@ pub fn collect(node: usize) {
     });
 }
 
-/// Describes the gauges of `nodes` that no call has found at zero. They need not be zero at the same moment, since a
-/// node also works for itself and for its peers.
+/// Describes the gauges of `nodes` that no call to this function has yet seen at zero. The gauges need not all be zero
+/// at once, because a node also does background work and serves its peers.
 pub fn leak(nodes: &[usize]) -> Option<String> {
     let mut leaks = Vec::new();
     DECLARED.with_borrow_mut(|declared| {

@@ -1,4 +1,4 @@
-//! The checks that need knobs, simulated disks or HTTP. All others are those of [`matrixkv_story::check`].
+//! The checks that need knobs, simulated disks or HTTP. All others are re-exported from [`matrixkv_story::check`].
 
 pub mod converge;
 pub mod gauges;

@@ -1,5 +1,5 @@
-//! Members of Prophet that have applied the same entries have the same rows on their disks. A member works from its
-//! memory, so a wrong row would show only if that member restarted and then led.
+//! Checks that Prophet members that have applied the same entries have the same rows on disk. A member serves from
+//! memory, so a wrong row would otherwise show only if that member restarted and then became leader.
 
 use std::collections::BTreeMap;
 
@@ -16,12 +16,12 @@ use crate::show;
 
 type Rows = BTreeMap<Vec<u8>, Bytes>;
 
-/// The first node and its rows, for each applied index with the machine's own row.
+/// Maps each pair of applied index and state machine metadata to the first node seen with it, and that node's rows.
 #[derive(Default)]
 pub(super) struct Members(BTreeMap<(u64, Bytes), (usize, Rows)>);
 
 impl Members {
-    /// Compares Prophet's file on the stopped `node` with those before.
+    /// Compares Prophet's rows on the stopped `node` with those of the nodes checked earlier.
     pub fn judge(&mut self, node: usize, view: &View) -> Result<Vec<(Invariant, String)>, EngineError> {
         let Some(group) = view.get(Table::Group, &group_key(ShardId::METADATA))? else { return Ok(Vec::new()) };
         let ApplyState { applied, machine_metadata: machine, .. } = decode(&group)?;

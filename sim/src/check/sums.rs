@@ -1,6 +1,6 @@
-//! The size and content that a replica has counted as entries were applied, through splits and
-//! snapshots, are what its rows add up to. No two replicas of a store overlap, and every row has an
-//! owner. Looked at on the disks of nodes that have stopped, with the eyes of `matrixkv inspect`.
+//! Checks the disks of stopped nodes, using the same code as `matrixkv inspect`. The shard stats (size and checksum)
+//! that a replica maintains across applied entries, splits and snapshots must match its stored rows. No two replicas of
+//! a store may overlap, and every row must belong to a replica.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -16,25 +16,25 @@ use matrixkv::{
 use super::{Invariant, matching::Kept, prophet_rows::Members};
 use crate::{env::SimDisk, show};
 
-/// Where a node of a run keeps its replicas.
+/// The database file that holds a simulated node's replicas.
 pub const STORE: &str = "/data/matrixkv/store.redb";
 
-/// The batches since the last checkpoint.
+/// The store's WAL, which holds the batches since the last checkpoint.
 pub const JOURNAL: &str = "/data/matrixkv/store.journal";
 
-/// Its long values.
+/// The file that holds the store's large values.
 pub const VALUES: &str = "/data/matrixkv/store.values";
 
-/// A node has met damage, and has not read its files again since.
+/// Marker file: the node has detected corruption, and has not verified its files since.
 pub const DAMAGE_MARK: &str = "/data/matrixkv/store.damaged";
 
-/// The next start sets the files of the node aside.
+/// Marker file: the node will quarantine its files at the next start.
 pub const GIVEN_UP: &str = "/data/matrixkv/store.given-up";
 
-/// Where a member of Prophet keeps what it knows.
+/// The database file of a Prophet member.
 pub const PROPHET: &str = "/data/matrixkv/prophet.redb";
 
-/// The journal of Prophet's file.
+/// The WAL of Prophet's database file.
 pub const PROPHET_JOURNAL: &str = "/data/matrixkv/prophet.journal";
 
 /// The rows of a replica on a stopped node.
@@ -45,7 +45,7 @@ struct Rows {
     by_key: BTreeMap<Vec<u8>, ShardStats>,
 }
 
-/// The contradictions on these disks of nodes and between them, in words.
+/// Checks each node's disk, compares the disks with each other, and describes all inconsistencies.
 pub fn recount_all(disks: impl IntoIterator<Item = (usize, SimDisk)>) -> Vec<(Invariant, String)> {
     let (mut kept, mut replicas, mut found) = (Kept::default(), Vec::new(), Vec::new());
     let mut members = Members::default();
@@ -57,24 +57,25 @@ pub fn recount_all(disks: impl IntoIterator<Item = (usize, SimDisk)>) -> Vec<(In
     odd.chain(found).chain(kept.judge().into_iter().map(|why| (Invariant::LogMatching, why))).collect()
 }
 
-/// The contradictions on this disk alone, in words. Its logs are added to those in `kept`.
+/// Describes the inconsistencies within one disk, and adds its Raft logs to `kept`.
 pub fn recount(node: usize, disk: &SimDisk, kept: &mut Kept) -> Vec<(Invariant, String)> {
     look(node, disk, kept, &mut Vec::new(), &mut Members::default())
 }
 
-/// The contradictions in a `view` of a store's file, in words. Its logs are added to those in `kept`.
+/// Describes the inconsistencies in a `view` of a store's file, and adds its Raft logs to `kept`.
 pub fn inspect_store(node: usize, view: &View, kept: &mut Kept) -> Result<Vec<(Invariant, String)>, EngineError> {
     kept.read(node, view)?;
     judge(node, view, &mut Vec::new())
 }
 
-/// The key of a damaged value in a replica on this disk, which no node runs on.
+/// Returns the key of a corrupt value in any replica on `disk`. No node may be running on the disk.
 pub fn damaged_value(disk: &SimDisk) -> Option<String> {
     let rows = Engine::open(&disk.mount(), Path::new(STORE)).and_then(|engine| read(0, &engine.view()));
     if let Err(EngineError::CorruptValue(key)) = rows { Some(show::bytes(&key)) } else { None }
 }
 
-/// The contradictions on one disk. Its logs are added to `kept`, and its rows to `replicas` and `members`.
+/// Describes the inconsistencies within one disk. Adds its Raft logs to `kept`, and its rows to `replicas` and
+/// `members`, for comparison with other disks.
 fn look(
     node: usize,
     disk: &SimDisk,
@@ -112,8 +113,8 @@ fn judge(node: usize, view: &View, replicas: &mut Vec<Rows>) -> Result<Vec<(Inva
     Ok(faults.into_iter().map(|why| (Invariant::Ranges, why)).collect())
 }
 
-/// `matrixkv inspect` rescues each value of these replicas, and calls every other row doubtful. The rows do not show
-/// which of their values a range deletion has covered.
+/// Checks that `matrixkv inspect` rescues every value of these replicas, and reports all other rows as doubtful.
+/// Replicas with range deletions may omit values, because their rows do not show which values a deletion covers.
 fn judge_rescue(view: &View, machines: &[KvMachine]) -> Result<Option<String>, EngineError> {
     let mut left = BTreeMap::new();
     for range in machines.iter().map(|machine| &machine.shard().range) {
@@ -136,7 +137,7 @@ fn judge_rescue(view: &View, machines: &[KvMachine]) -> Result<Option<String>, E
     Ok(wrong.or_else(|| left.keys().next().map(|key| format!("a rescue lacks the value of {}", show::bytes(key)))))
 }
 
-/// The replicas with data, except for those whose rows are being replaced.
+/// Reads the rows of all initialised replicas, except those that are installing a snapshot.
 fn read(node: usize, view: &View) -> Result<Vec<Rows>, EngineError> {
     let mut replicas = Vec::new();
     for row in view.scan(Table::Group, &[], &[])? {
@@ -157,7 +158,7 @@ fn read(node: usize, view: &View) -> Result<Vec<Rows>, EngineError> {
 }
 
 impl Rows {
-    /// The difference between the replica's count and its rows, if there is one.
+    /// Describes the mismatch between the replica's shard stats and its stored rows, if any.
     fn miscount(&self) -> Option<String> {
         let (counted, rows) =
             (self.machine.stats(), self.by_key.values().copied().fold(ShardStats::default(), ShardStats::plus));
@@ -166,7 +167,8 @@ impl Rows {
             .then(|| format!("{replica} of {shard} has counted {counted:?}, but its rows add up to {rows:?}"))
     }
 
-    /// If this replica has miscounted: its first key that differs from a replica whose rows do add up to that count.
+    /// Locates a mismatch between this replica's stats and its rows. Describes the first key that differs from a peer
+    /// whose rows do match the same stats.
     fn blame(&self, all: &[Rows]) -> Option<String> {
         self.miscount()?;
         let shard = self.machine.shard().id;

@@ -1,9 +1,9 @@
-//! Election safety and durability, by what nodes send and what their disks hold, since a node that is wrong may report
-//! wrong facts too.
+//! Checks election safety and durability from the messages that nodes send and the contents of their disks. Trace
+//! events are not enough, because a buggy node may also report wrong ones.
 //!
-//! - One replica of a group sends heartbeats in a term, and each replica supports one candidate in a term.
-//! - A vote or an acknowledgement of entries leaves a node only when a power cut could not take it back. A sample of
-//!   them is compared with the synced bytes of the node's disk.
+//! - In each term, only one replica of a group sends heartbeats, and each replica votes for at most one candidate.
+//! - A node sends a vote or acknowledges entries only once that state would survive a power failure. A sample of these
+//!   messages is compared with the synced bytes of the node's disk.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,30 +23,30 @@ use raft::eraftpb::{HardState, Message, MessageType};
 use super::sums::{PROPHET, STORE};
 use crate::env::SimDisk;
 
-/// A term of a group. The terms may begin anew after each lost majority, which the second number counts.
+/// A Raft term, as (shard, quorum loss count, term number). Term numbers may restart after each loss of a quorum.
 type Term = (ShardId, u64, u64);
 
-/// The raft messages of a run so far.
+/// The leaders and votes observed in a run's Raft messages so far.
 #[derive(Default)]
 pub struct Wire {
     /// The replica that has sent heartbeats in each term, and its node.
     leaders: BTreeMap<Term, (ReplicaId, usize)>,
-    /// The terms whose leader has asked a follower to take over.
+    /// The terms in which the leader started a leadership transfer.
     handed_over: BTreeSet<Term>,
     votes: BTreeMap<(Term, ReplicaId), ReplicaId>,
 }
 
-/// A message that other replicas rely on after its sender has lost power.
+/// A vote or append acknowledgement. Other replicas rely on it even after its sender loses power.
 #[derive(Clone, Copy, Debug)]
 pub struct Promise {
     shard: ShardId,
     replica: ReplicaId,
     term: u64,
-    /// The content.
+    /// What must be durable on the sender's disk.
     pub kept: Kept,
 }
 
-/// The content of a promise.
+/// The state that a promise declares durable.
 #[derive(Clone, Copy, Debug)]
 pub enum Kept {
     /// The vote for this candidate.
@@ -55,13 +55,15 @@ pub enum Kept {
     Entries(u64),
 }
 
-/// The type of a raft message, without a copy of its entries. protobuf writes that field first.
+/// Returns whether an encoded Raft message has one of `types`. Reads only the type field, which protobuf writes first,
+/// to avoid copying the entries.
 fn is_of_type(message: &[u8], types: &[MessageType]) -> bool {
     matches!(message, [0x08, found, ..] if types.iter().any(|wanted| *wanted as u8 == *found))
 }
 
 impl Wire {
-    /// `node` sends `sent`. Gives the promise in it, or the reason why it breaks election safety.
+    /// Records that `node` sends `sent`. Returns the promise that the message makes, if any, or an error if it violates
+    /// election safety.
     pub fn send(&mut self, node: usize, sent: &RaftMessage) -> Result<Option<Promise>, String> {
         use MessageType::{MsgAppendResponse, MsgHeartbeat, MsgRequestVote, MsgRequestVoteResponse, MsgTimeoutNow};
         let judged = [MsgHeartbeat, MsgTimeoutNow, MsgRequestVote, MsgRequestVoteResponse, MsgAppendResponse];
@@ -106,7 +108,7 @@ impl Wire {
         Ok(Kept::Vote(candidate))
     }
 
-    /// The terms whose leader has a successor although it has not handed over, each with that leader's node.
+    /// Returns the shard, term and node of each leader that was replaced without starting a leadership transfer.
     pub fn lost_leaders(&self) -> BTreeSet<(ShardId, u64, usize)> {
         let successions = self.leaders.iter().zip(self.leaders.keys().skip(1));
         let lost = successions.filter(|((term, _), next)| term.0 == next.0 && !self.handed_over.contains(term));
@@ -115,7 +117,7 @@ impl Wire {
 }
 
 impl Promise {
-    /// Whether the synced part of `disk` keeps the promise. If not, the reason.
+    /// Checks that the synced contents of `disk` back this promise.
     pub fn judge(&self, disk: &SimDisk) -> Result<(), String> {
         let Promise { shard, replica, term, kept } = *self;
         let (prefix, file) = if shard == ShardId::METADATA { ("prophet.", PROPHET) } else { ("store.", STORE) };
@@ -132,7 +134,8 @@ impl Promise {
 
     fn lack(&self, view: &View) -> Result<Option<String>, EngineError> {
         let Some(row) = ApplyState::read(view, self.shard)?.filter(|row| row.replica == self.replica) else {
-            // A message may have waited for a sync that has also destroyed its sender. Prophet keeps no tombstones.
+            // The sync that released this message may also have destroyed its sender. Prophet keeps no tombstones, so a
+            // missing member is always accepted.
             let may_be_gone =
                 self.shard == ShardId::METADATA || view.get(Table::Tombstone, &group_key(self.shard))?.is_some();
             return Ok((!may_be_gone).then(|| "no such replica".into()));

@@ -1,4 +1,4 @@
-//! `chaos`: a plan against real processes.
+//! The `chaos` subcommand, which runs a plan against real processes.
 
 use std::{
     ffi::OsString,
@@ -22,17 +22,17 @@ use matrixkv_sim::{
 
 use super::{hunt::fresh_seed, output::Output};
 
-/// The shortest run: nodes must have started before anything can be harmed.
+/// The minimum length of a run. Nodes need time to start before faults can be injected.
 const SECONDS_MIN: u64 = 10;
 
-/// The longest one.
+/// The maximum length of a run.
 const SECONDS_MAX: u64 = 24 * 60 * 60;
 
-/// A command that has met fewer faults of the default plan has met only lost answers and an outage, and no node has
-/// failed.
+/// A command that exits after fewer faults of the default plan gets a warning. It has seen only lost responses and an
+/// outage, and no node failure.
 const FAULTS_ENOUGH: usize = 4;
 
-/// The history in the folder of a run, if that is kept.
+/// The name of the history file in a run's directory, written if that directory is kept.
 const HISTORY: &str = "history.jsonl";
 
 #[derive(Args)]
@@ -91,7 +91,7 @@ pub struct Chaos {
     command: Vec<OsString>,
 }
 
-/// Runs it; whether nothing was violated.
+/// Runs the `chaos` subcommand. Returns whether the run passed.
 pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
     if arguments.profile().only_selects_scenarios() {
         return Err(format!(
@@ -101,7 +101,7 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
     }
     let own = std::env::temp_dir().join(format!("matrixkv-chaos-{}", std::process::id()));
     let folder = arguments.dir.clone().unwrap_or(own);
-    // Commands of a target file run in another folder.
+    // Make the path absolute, because the commands of a target file run in a different directory.
     let folder = std::path::absolute(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     if !arguments.command.is_empty() {
         return arguments.run_command(folder);
@@ -134,7 +134,7 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
     } else {
         say(&report.brief().to_string());
     }
-    // A run cannot be repeated, so a wrong path for one output must not cost its history.
+    // Defer write errors: the run is not reproducible, so a bad path for one output must not lose its history.
     let written = arguments.write(&options, &report).and(arguments.output.write(&[(&report).into()]));
     let good = report.verdict() == Verdict::Passed;
     match (good, &arguments.dir) {
@@ -156,7 +156,7 @@ impl Chaos {
         self.seconds.unwrap_or(60)
     }
 
-    /// Runs the user's command; whether it has succeeded.
+    /// Runs the user's command under faults. Returns whether it passed.
     fn run_command(&self, folder: PathBuf) -> Result<bool, String> {
         let drawn_from = self.seed.unwrap_or_else(fresh_seed);
         let (knobs, plan) = self.what_for_command(drawn_from)?;
@@ -204,7 +204,7 @@ impl Chaos {
     }
 
     fn what_for_command(&self, seed: u64) -> Result<(Knobs, Plan), String> {
-        // A real program may write so much that small shards would be thousands.
+        // Use large shards, because a real program may write enough to split small ones into thousands.
         let knobs = Knobs { shard_capacity: 64 << 20, ..Knobs::draw_for_program(seed) };
         let Some(path) = &self.plan else {
             if self.profile.as_ref().is_some_and(Profile::has_lasting_fault) {
@@ -219,22 +219,22 @@ impl Chaos {
         let text = matrixkv::text::read_limited(path, PlanFile::BYTES_MAX).map_err(|error| error.to_string());
         let file = text.and_then(|text| PlanFile::parse_for_program(&text, &knobs));
         let file = file.map_err(|why| format!("{}: {why}", path.display()))?;
-        // The real processes have no users.
+        // The real processes are not configured with user accounts.
         Ok((Knobs { has_users: false, old_builds: false, has_peers: false, ..file.knobs }, file.plan))
     }
 
-    /// The target, unless it is MatrixKV.
+    /// Returns the target store, unless it is MatrixKV.
     fn other_store(&self) -> Option<&str> {
         self.target.as_deref().filter(|target| *target != "matrixkv")
     }
 
-    /// A run of MatrixKV.
+    /// Builds the options for a run of MatrixKV.
     fn own(&self, folder: PathBuf) -> Result<Options, String> {
         let (mut knobs, plan, planned) = self.what()?;
         knobs.old_builds = self.old_server.is_some();
-        // The real processes have no users.
+        // The real processes are not configured with user accounts.
         knobs.has_users = false;
-        // They share one host, and `peers` tells nodes apart by their hosts.
+        // The processes share one host, and `peers` identifies nodes by host.
         knobs.has_peers = false;
         let bug = self.bug.as_deref().map(super::bug).transpose()?.or(planned);
         if bug.is_some() && !matrixkv::planted::CAN_PLANT_BUGS {
@@ -245,7 +245,7 @@ impl Chaos {
         Ok(Options { knobs, plan, software, folder })
     }
 
-    /// A run of another store.
+    /// Builds the options for a run of another store.
     fn foreign(&self, target: &TargetFile, folder: PathBuf) -> Options {
         let knobs = Knobs::draw_foreign(self.seed.unwrap_or_else(fresh_seed), target.nodes);
         let plan =
@@ -286,7 +286,7 @@ impl Chaos {
         Ok(())
     }
 
-    /// The arguments that name the binaries.
+    /// Returns the arguments that select the server binaries.
     fn servers(&self) -> Vec<String> {
         let flags = [("--server", &self.server), ("--old-server", &self.old_server)];
         let given =
@@ -294,7 +294,7 @@ impl Chaos {
         given.flatten().collect()
     }
 
-    /// The command for another run of this kind.
+    /// Returns the command that repeats a run with these arguments and `seed`.
     fn command(&self, seed: u64) -> String {
         let mut words = vec!["chaos".to_owned()];
         let mut add = |flag: &str, value: String| words.extend([flag.to_owned(), value]);
@@ -320,7 +320,7 @@ fn write_history(path: &Path, report: &Report) -> Result<(), String> {
     write_events(path, &recorded.history).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// The words with which the user has started this program.
+/// Returns the command with which the user started this program, without arguments.
 fn program_words() -> String {
     if is_quick_build() { "cargo sim".into() } else { shell_word(&std::env::args().next().unwrap_or_default()) }
 }

@@ -1,4 +1,4 @@
-//! Seeds of one component alone: the storage engine, or the etcd layer over a double of its storage.
+//! Runs seeds of a single component: the storage engine, or the etcd layer over a test double of its storage.
 
 use std::{ops::Range, thread};
 
@@ -31,7 +31,7 @@ pub const ENGINE: Component = Component { name: "the engine", command: "engine",
 pub const ETCD_LAYER: Component = Component { name: "the etcd layer", command: "etcd", run: run_etcd_layer };
 
 fn run_etcd_layer(seed: u64, bug: Option<Bug>) -> Result<(), String> {
-    // A seed sets the thresholds of its thread, and a panic is a failure like any other.
+    // Use a fresh thread, because a seed sets thread-local thresholds, and a panic must count as an ordinary failure.
     let outcome = thread::spawn(move || {
         plant(bug);
         matrixkv_etcd_sim::search(seed)
@@ -50,7 +50,7 @@ impl Component {
         Ok(has_passed)
     }
 
-    /// Runs one seed, and reports it if it fails.
+    /// Runs one seed, and prints a report if it fails. Returns whether it passed.
     pub fn passes(&self, seed: u64, bug: Option<Bug>) -> bool {
         let Err(why) = (self.run)(seed, bug) else { return true };
         let again = explore::command(&format!("{} --seeds {seed}..{}", self.command, seed + 1), bug);

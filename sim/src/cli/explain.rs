@@ -1,5 +1,5 @@
-//! Explains the faults and knobs of plans. The texts are those of the reference pages, which a test generates from the
-//! comments of the sources. `sim/snapshots` is a link to their folder, since a package holds only its own.
+//! Explains the faults and knobs of plans. The texts come from the reference pages, which a test generates from doc
+//! comments. `sim/snapshots` is a symlink to their directory, because a package can only include its own files.
 
 use clap::Args;
 use matrixkv::buggify::{self, FaultInjectionSite};
@@ -8,7 +8,7 @@ use matrixkv_sim::{plan::kinds, run::simulator};
 const FAULTS: &str = include_str!("../../snapshots/fault-reference.md");
 const KNOBS: &str = include_str!("../../snapshots/knobs.md");
 
-/// The columns of a name, and of a whole line.
+/// The widths of the name column and of a whole line.
 const NAME_WIDTH: usize = 32;
 const LINE_WIDTH: usize = 110;
 
@@ -33,7 +33,7 @@ struct Field {
     meaning: &'static str,
 }
 
-/// Prints a list, or all that has the name.
+/// Prints a list, or every fault and knob that matches the given name.
 pub fn explain(arguments: &Explain) -> Result<bool, String> {
     let parts = match arguments.name.as_deref() {
         None => vec![list_faults(), list_knobs()],
@@ -95,7 +95,7 @@ fn faults() -> impl Iterator<Item = Section> {
     sections(FAULTS).skip(1)
 }
 
-/// Each knob, with its key in the table `[knobs]`.
+/// Returns all knobs, each with its key in the table `[knobs]`.
 fn knobs() -> impl Iterator<Item = (String, Field)> {
     sections(KNOBS).flat_map(|Section { title, fields, .. }| {
         let table = if title == "Links" { "links." } else { "" };
@@ -129,7 +129,7 @@ impl Field {
     }
 }
 
-/// `name`, and beside it `text` in as many lines as it needs.
+/// Formats `name` with `text` beside it, wrapped to the line width.
 fn row(name: &str, text: &str) -> String {
     let mut lines = String::new();
     let mut line = format!("  {name:NAME_WIDTH$} ");

@@ -60,7 +60,7 @@ pub fn bug(name: Option<&str>) -> Result<Option<Bug>, String> {
     name.map(super::bug).transpose()
 }
 
-/// Searches until a schedule fails or the limit is reached; whether none failed.
+/// Explores schedules until one fails or the limit is reached. Returns whether all passed.
 pub fn explore(arguments: &Explore) -> Result<bool, String> {
     let Explore { seed, minutes, schedules, jobs, .. } = *arguments;
     let bug = bug(arguments.bug.as_deref())?;
@@ -107,7 +107,7 @@ pub fn keep(failure: &Failure, bug: Option<Bug>, path: &Path) -> Result<(), Stri
     Ok(())
 }
 
-/// The command line that runs the simulator with these `arguments`, and with `bug` planted.
+/// Returns the command line that runs the simulator with `arguments`, and with `bug` planted.
 pub fn command(arguments: &str, bug: Option<Bug>) -> String {
     match bug {
         Some(bug) => format!("{} {arguments} --bug {}", simulator(" --features planted"), bug.name()),
@@ -115,10 +115,10 @@ pub fn command(arguments: &str, bug: Option<Bug>) -> String {
     }
 }
 
-/// The limit of a story's file.
+/// Maximum size of a story file.
 const STORY_BYTES_MAX: u64 = 16 << 20;
 
-/// Prints a story with the output of this build; whether it passes its checks.
+/// Runs a story, and prints it with this build's output. Returns whether it passed its checks.
 pub fn story(arguments: &Story) -> Result<bool, String> {
     let path = &arguments.file;
     let file =

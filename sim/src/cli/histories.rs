@@ -1,4 +1,4 @@
-//! Histories in files: `check` judges them, and `convert` writes them in another format.
+//! The subcommands for history files: `check` checks them, and `convert` writes them in another format.
 
 use std::{
     path::{Path, PathBuf},
@@ -19,7 +19,7 @@ use matrixkv_checker::{
 };
 use matrixkv_sim::{replay, run};
 
-/// Of several files, the exit status is the first of these that one of them has.
+/// The precedence of exit statuses when several files are checked.
 const WORST_FIRST: [Status; 3] = [Status::Violation, Status::Unreadable, Status::Undecided];
 
 #[derive(Args)]
@@ -97,7 +97,7 @@ impl Check {
 }
 
 pub fn check(arguments: &Check) -> ExitCode {
-    // A folder without a history stays in the list, and gets its error as a file would.
+    // Keep a directory without a history in the list, so that it is reported like an unreadable file.
     let files = arguments.files.iter().flat_map(|path| judge::find(path).unwrap_or_else(|_| vec![path.clone()]));
     let files: Vec<PathBuf> = files.collect();
     if (arguments.html.is_some() || arguments.svg.is_some()) && files.len() > 1 {
@@ -116,7 +116,7 @@ fn check_file(file: &Path, arguments: &Check) -> (Status, junit::Case) {
     let (name, began) = (name(file), Instant::now());
     let mut report = judge::check_file(file, &arguments.options());
     let status = report.status;
-    // A closed pipe ends the process, so the files come first.
+    // Write the files before printing, because printing to a closed pipe terminates the process.
     let page = (arguments.html.is_some() && status != Status::Unreadable).then(|| page(&name, &mut report));
     let is_written = write(&arguments.svg, report.card.take()) && write(&arguments.html, page);
     match status {
@@ -129,18 +129,18 @@ fn check_file(file: &Path, arguments: &Check) -> (Status, junit::Case) {
     (if is_written { status } else { Status::Unreadable }, case)
 }
 
-/// JSON need not escape DEL and the C1 controls, but a terminal obeys them.
+/// Serializes `json` with DEL and the C1 controls escaped. JSON allows them unescaped, but a terminal interprets them.
 fn printable_json(json: &serde_json::Value) -> String {
     replace_controls(&json.to_string(), |control| format!("\\u{:04x}", u32::from(control)))
 }
 
-/// The page of a history of registers has all of it, on a time axis.
+/// Renders the HTML page for a checked history. A register history is drawn in full on a time axis.
 fn page(name: &str, report: &mut Report) -> String {
     let Some((events, verdict)) = report.registers.take() else { return report.page() };
     replay::page_of_history(name, events, &verdict, format!("matrixkv-sim check {name}"))
 }
 
-/// Writes a file, if it was asked for and has a content. False after an error, which is printed.
+/// Writes a file if it was requested and there is content for it. On an error, prints it and returns false.
 fn write(path: &Option<PathBuf>, content: Option<String>) -> bool {
     let Some((path, content)) = path.as_ref().zip(content) else { return true };
     let name = printable(&path.display().to_string());
@@ -171,8 +171,9 @@ pub fn convert(options: &Convert) -> Result<bool, String> {
     Ok(true)
 }
 
-/// The run of a plan's file is no pass if a function never worked, as its history is none. A seed only gets a warning:
-/// it may draw faults that leave no time, and it must serve reads and writes in the end. A sweep judges the sums.
+/// Marks a passing run of a plan file as undecided if some function never succeeded, as `check` would for its history.
+/// A seed only gets a warning: its faults may leave no time for a success, and it must serve reads and writes at the
+/// end anyway. A sweep applies this check to its totals.
 pub fn deny_hollow_pass(report: &mut run::Report) {
     let Some(why) = report.counters.never_worked().filter(|_| report.verdict() == run::Verdict::Passed) else { return };
     if report.plan_file.is_some() {

@@ -27,14 +27,15 @@ use super::{
     rate::processor_seconds,
 };
 
-/// The shares of the time in a hunt without `--profile`.
+/// Each target's share of the time in a hunt without `--profile`.
 const CROSSED_SHARE: f64 = 0.55;
 const DIRECTED_SHARE: f64 = 0.3;
 const EXPLORER_SHARE: f64 = 0.1;
 const ENGINE_SHARE: f64 = 0.03;
 const ETCD_LAYER_SHARE: f64 = 0.02;
 
-/// With `--runs`, the explorer has one round for so many seeds of clusters, and each component has one seed for each.
+/// With `--runs`, the explorer runs one round per this many cluster seeds. Each component runs as many seeds as the
+/// clusters do.
 const RUNS_PER_ROUND: u64 = 5;
 
 const CLUSTERS: &str = "clusters";
@@ -80,7 +81,7 @@ struct Hunter<'a> {
 struct Totals {
     by_target: BTreeMap<&'static str, Tally>,
     coverage: Coverage,
-    /// A failure could not be saved, which ends the hunt.
+    /// Set if a failure could not be saved, which ends the hunt.
     error: Option<String>,
 }
 
@@ -91,7 +92,7 @@ struct Tally {
     undecided: u64,
 }
 
-/// Hunts, and returns whether nothing has failed.
+/// Runs the `hunt` subcommand. Returns whether everything passed.
 pub fn hunt(arguments: &Hunt) -> Result<bool, String> {
     let (minutes, jobs) = (arguments.minutes, arguments.jobs.max(1));
     if minutes == 0 {
@@ -107,7 +108,8 @@ pub fn hunt(arguments: &Hunt) -> Result<bool, String> {
     hunter.totals.into_inner().expect("no job panics").conclude(arguments)
 }
 
-/// A seed that no run had before: the clock counts them up, and a millisecond is shorter than a run.
+/// Returns a seed that no earlier run has used: the Unix time in milliseconds. A run takes longer than a millisecond,
+/// so the clock advances faster than seeds are consumed.
 pub(super) fn fresh_seed() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_millis() as u64)
 }
@@ -132,7 +134,7 @@ impl Hunter<'_> {
         clusters.chain(others).collect()
     }
 
-    /// A target with `count` seeds. An error of `run` ends the hunt.
+    /// Creates a target with `count` seeds. An error from `run` ends the hunt.
     fn target<'a>(&'a self, share: f64, count: u64, run: impl Fn(u64) -> Result<(), String> + Sync + 'a) -> Target<'a> {
         let run = Box::new(move |seed| match run(seed) {
             Ok(()) => ControlFlow::Continue(()),
@@ -153,7 +155,7 @@ impl Hunter<'_> {
             Options { bug: self.bug, until: Until::FirstViolation, ..Options::of_profile(seed, LENGTH, profile) };
         let Some(mut report) = unless_interrupted(|| run(options)) else { return Ok(()) };
         let (scenario, has_passed) = (Scenario::of(seed, profile), report.verdict() == Verdict::Passed);
-        // The lock also keeps the reports of two threads apart.
+        // Holding the lock also keeps the reports of different threads from interleaving.
         let mut totals = self.totals();
         totals.add(CLUSTERS, Tally { runs: 1, failed: u64::from(!has_passed), undecided: 0 });
         totals.coverage.add(scenario, &report.counters);
@@ -171,7 +173,7 @@ impl Hunter<'_> {
 
     fn keep(&self, report: &Report, profile: &Profile) -> Result<PathBuf, String> {
         let seed = report.knobs.seed;
-        // The name of a user's profile is a path, which would lead out of the directory.
+        // A custom profile is named by its path. Use only the file name, so that the plan stays inside the directory.
         let name = profile.name().rsplit('/').next().unwrap_or_default();
         let why = report.violations.first().map_or("undecided".to_owned(), ToString::to_string);
         let about = Some(format!("seed {seed} under {name}: {why}"));
@@ -192,12 +194,12 @@ impl Hunter<'_> {
         self.totals().coverage.add_probes(explorer.probes.keys().copied());
         idle().push((seed, explorer));
         let Some(failure) = failure else { return Ok(()) };
-        // The tests take each file of the default directory for a plan, so stories go into a subdirectory.
+        // The tests treat every file in the default directory as a plan, so stories go into a subdirectory.
         let path = self.arguments.keep.join(format!("schedules/{seed}-{}.txt", failure.number));
         super::explore::keep(&failure, self.bug, &path)
     }
 
-    /// A failure needs no file, since its seed repeats it.
+    /// Runs one seed of `component`. A failure is not saved to a file, since the seed reproduces it.
     fn run_component(&self, component: &'static Component, seed: u64) {
         let bug = self.bug;
         if let Some(has_passed) = unless_interrupted(move || component.passes(seed, bug)) {

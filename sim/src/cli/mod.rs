@@ -1,8 +1,8 @@
 //! The command line: run a seed or a plan, sweep over many, compare runs, shrink a failing one, check a history, hunt
 //! planted bugs, measure Prophet.
 
-/// Replaces the standard macro in this module and all below it. A message may quote a key, a file or a node's answer,
-/// and a terminal must not obey the control characters in those.
+/// Shadows the standard macro in this module and its children, to escape control characters. A message may quote a key,
+/// a file or a node's response, which must not be able to control the terminal.
 macro_rules! eprintln {
     ($($message:tt)+) => { std::eprintln!("{}", matrixkv::text::printable_lines(&format!($($message)+))) };
 }
@@ -96,12 +96,13 @@ enum Command {
 }
 
 impl Command {
-    /// Whether it has results to save or to sum up after a signal. The others print each result as it comes.
+    /// Returns whether the command has results to save or summarize after a signal. Other commands print each result
+    /// immediately.
     fn concludes_after_signal(&self) -> bool {
         matches!(self, Command::Sweep(_) | Command::Hunt(_) | Command::Shrink(_) | Command::Explore(_))
     }
 
-    /// Whether it computes for so long that an optimized build pays.
+    /// Returns whether the command runs long enough to justify an optimized build.
     fn is_heavy(&self) -> bool {
         use Command::{Explore, Hunt, Mutants, Prophet, Rate, Scale, Shrink, Sweep, Twice};
         matches!(
@@ -182,12 +183,14 @@ struct Mutants {
     shrink_to: Option<PathBuf>,
 }
 
-/// Does what the command line says; exit status 0 for good, 1 for a finding, 2 for a command that cannot be done.
-/// `check` has one more. A command that a signal has interrupted before any finding has 128 plus the signal's number.
+/// Runs the command line. Exits with 0 on success, 1 if a problem was found, and 2 if the command could not be
+/// executed; `check` also uses 3 for undecided. A command that a signal interrupts before it finds a problem exits with
+/// 128 plus the signal number.
 pub fn main() -> ExitCode {
     let command = Cli::parse().command;
     if !matches!(command, Command::Chaos(_)) {
-        // `matrixkv-sim run ... | head` ends quietly, as other tools do. Chaos has sockets, and hears of their errors.
+        // Let `matrixkv-sim run ... | head` exit quietly, as other tools do. `chaos` keeps ignoring SIGPIPE, because it
+        // must see write errors on its sockets.
         sigpipe::reset();
     }
     if command.concludes_after_signal() {
@@ -236,7 +239,7 @@ fn suggest_release_build() {
     eprintln!("  {} {}", run::release_simulator(features), words.join(" "));
 }
 
-/// The first word of the last line of a search.
+/// Returns the verdict that starts the last line of a search's output.
 fn verdict(is_good: bool) -> &'static str {
     match (is_good, interrupt::is_interrupted()) {
         (true, false) => "ok",
@@ -246,7 +249,7 @@ fn verdict(is_good: bool) -> &'static str {
     }
 }
 
-/// `A..B`.
+/// Parses a non-empty range of seeds, `A..B`.
 fn seeds(text: &str) -> Result<Range<u64>, String> {
     let (start, end) = text.split_once("..").ok_or("expected A..B, as 0..1000")?;
     let number = |text: &str| text.parse::<u64>().map_err(|error| format!("{text:?}: {error}"));
@@ -258,7 +261,7 @@ fn run_one(arguments: Run) -> Result<bool, String> {
     let PlanFile { bug, knobs, plan, .. } = arguments.chosen.load(arguments.without_bug)?;
     let (history, trace, log) = (arguments.history, arguments.trace, arguments.log);
     let mut report = run::run(Options { bug, history, trace, log, ..Options::of_plan(knobs, plan) });
-    // A plan's file names its bug: without that it is another plan.
+    // The plan file names its bug, so it does not reproduce a run with `--without-bug`.
     report.plan_file = arguments.chosen.plan_file().filter(|_| !arguments.without_bug);
     histories::deny_hollow_pass(&mut report);
     if arguments.hash_only {
@@ -274,7 +277,7 @@ fn run_one(arguments: Run) -> Result<bool, String> {
 fn twice(compare: Compare) -> Result<bool, String> {
     let Compare { seed, seeds, seconds, other_binary, together, bug: name } = compare;
     let first = std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
-    // One seed more than asked for: two seeds must differ, or equal traces prove nothing.
+    // Run one extra seed. Equal traces prove nothing unless different seeds produce different traces.
     let seeds = seeds.map_or_else(|| seed.map_or(0..=0, |seed| seed..=seed + 1), |seeds| seeds.start..=seeds.end);
     let how = How { seconds, bug: name.as_deref().map(bug).transpose()? };
     let second = match together {

@@ -1,4 +1,4 @@
-//! Files with results for other programs.
+//! Writes machine-readable result files.
 
 use std::path::PathBuf;
 
@@ -16,7 +16,7 @@ pub struct Output {
 }
 
 impl Output {
-    /// Writes the files that were asked for.
+    /// Writes the files that were requested.
     pub fn write(&self, results: &[RunResult]) -> Result<(), String> {
         for (path, text) in [(&self.json, json_lines as fn(&_) -> _), (&self.junit, junit)] {
             let Some(path) = path else { continue };

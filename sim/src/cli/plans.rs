@@ -22,7 +22,7 @@ use matrixkv_sim::{
     shrink::{self, Case, Progress, Shrunk, shrink},
 };
 
-/// Where regressions are kept, seen from the root of the repository.
+/// The directory of regression plans, relative to the repository root.
 pub const REGRESSIONS: &str = "sim/tests/regressions";
 
 /// How many random seeds are tried on each smaller plan, by default.
@@ -122,9 +122,9 @@ impl Expand {
 }
 
 impl Chosen {
-    /// The plan with its bug: that of the file, unless another one is named, or none is wanted.
+    /// Loads the plan. Its bug is the one from `--bug`, or else from the plan file, or none if `without_bug` is set.
     pub fn load(&self, without_bug: bool) -> Result<PlanFile, String> {
-        // Releases have accepted both flags together, so this is no error.
+        // Only warn, because released versions accept both flags together.
         if self.which.plan.is_some() && self.expand.seconds.is_some() {
             eprintln!("warning: --seconds has no effect on a plan, which ends at its own `end-at`");
         }
@@ -138,12 +138,12 @@ impl Chosen {
         Ok(file)
     }
 
-    /// The file of its plan, if it has one.
+    /// Returns the path of the plan file, if one was given.
     pub fn plan_file(&self) -> Option<PathBuf> {
         self.which.plan.clone()
     }
 
-    /// The origin of the plan, for the reader of a shrunk one.
+    /// Describes where the plan came from, for the description in a shrunk plan.
     fn origin(&self, seed: u64) -> String {
         match &self.which.plan {
             Some(_) => format!("a plan of seed {seed}"),
@@ -151,7 +151,7 @@ impl Chosen {
         }
     }
 
-    /// The command that repeats the run.
+    /// Returns the command that repeats the run.
     fn command(&self, bug: Option<Bug>) -> String {
         let features = if bug.is_some() { " --features planted" } else { "" };
         let Expand { seconds, profile } = &self.expand;
@@ -178,7 +178,7 @@ pub fn print(arguments: &Print) -> Result<bool, String> {
     Ok(true)
 }
 
-/// Draws a run.
+/// Runs a seed or plan, and draws it as an HTML page or an SVG picture.
 pub fn replay(arguments: &Replay) -> Result<bool, String> {
     let PlanFile { bug, knobs, plan, .. } = arguments.chosen.load(false)?;
     let report = run(Options { bug, recording: true, ..Options::of_plan(knobs, plan) });
@@ -201,7 +201,7 @@ pub fn replay(arguments: &Replay) -> Result<bool, String> {
     Ok(report.verdict() == Verdict::Passed)
 }
 
-/// Shrinks a failing run, and writes what is left.
+/// Shrinks a failing run, and writes the resulting plan.
 pub fn shrink_one(arguments: &Shrink) -> Result<bool, String> {
     let PlanFile { bug, knobs, plan, .. } = arguments.chosen.load(false)?;
     let seed = knobs.seed;
@@ -220,7 +220,7 @@ pub fn shrink_one(arguments: &Shrink) -> Result<bool, String> {
     Ok(true)
 }
 
-/// Shrinks what found a bug, and writes what is left into `folder`.
+/// Shrinks the run that found a planted bug, and writes the resulting plan into `folder`.
 pub fn shrink_mutant(mutant: &mut Mutant, folder: &Path) -> Result<(), String> {
     let Some((report, source)) = &mutant.found_by else { return Ok(()) };
     let origin = origin(report.knobs.seed, source.name());
@@ -229,12 +229,13 @@ pub fn shrink_mutant(mutant: &mut Mutant, folder: &Path) -> Result<(), String> {
     let done = mutant.shrink(options, &show_progress);
     bar.finish_and_clear();
     done?;
-    // A failure that the seed does not decide cannot be shrunk.
+    // A nondeterministic failure cannot be shrunk.
     let Some(shrunk) = &mutant.left else { return Ok(()) };
     write(&folder.join(format!("{}.toml", mutant.bug.name())), &shrunk.file(about(shrunk, &origin)).text()?)
 }
 
-/// The folder for the plans of failing runs: the regressions in a checkout, and the present folder elsewhere.
+/// Returns the directory for the plans of failing runs: the regressions directory in a checkout, and the current
+/// directory elsewhere.
 pub fn default_folder() -> PathBuf {
     if Path::new(REGRESSIONS).is_dir() { REGRESSIONS.into() } else { PathBuf::new() }
 }
@@ -279,7 +280,7 @@ pub fn write(path: &Path, text: &str) -> Result<(), String> {
     folder.and_then(|()| std::fs::write(path, text)).map_err(|error| format!("{}: {error}", path.display()))
 }
 
-/// A bar on a terminal, a line for each step elsewhere.
+/// Returns a progress bar and the callback that updates it. Without a terminal, the callback prints a line per step.
 fn screen(runs_max: u64) -> (ProgressBar, impl Fn(Progress)) {
     let style = ProgressStyle::with_template("{bar:32} {pos}/{len} runs, {elapsed}  {msg}");
     let bar = ProgressBar::with_draw_target(Some(runs_max), ProgressDrawTarget::stderr());

@@ -1,4 +1,4 @@
-//! Prophet alone, with simulated stores and many shards.
+//! Benchmarks Prophet in isolation, with simulated stores and many shards.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub struct Prophet {
     minutes: u64,
 }
 
-/// Measures and prints a table; an error if the cluster is not repaired and even at the end.
+/// Runs the benchmark and prints a table. Returns false if the cluster is not repaired and balanced at the end.
 pub fn prophet(arguments: &Prophet) -> Result<bool, String> {
     let Prophet { stores, shards, heartbeat, minutes } = *arguments;
     let options = Options { stores, shards, heartbeat, limit: Duration::from_secs(minutes * 60) };

@@ -1,4 +1,4 @@
-//! The yield of the simulator: planted bugs found in a minute of one processor.
+//! Measures the simulator's effectiveness as planted bugs found per CPU minute.
 
 use std::ops::Range;
 
@@ -22,10 +22,10 @@ pub struct Rate {
     jobs: usize,
 }
 
-/// Plants each bug in each of the seeds.
+/// Runs every seed with every planted bug, and prints the rate at which bugs are found.
 pub fn rate(arguments: &Rate) -> Result<bool, String> {
     super::bug(Bug::ALL[0].name())?;
-    // A bug that makes a run differ from itself takes two runs to see.
+    // Skip bugs that break determinism, since detecting them requires comparing two runs.
     let bugs = Bug::ALL.iter().copied().filter(|bug| !expected(*bug).contains(&Invariant::Repeatable));
     let runs: Vec<_> = bugs.flat_map(|bug| arguments.seeds.clone().map(move |seed| (bug, seed))).collect();
     let began = processor_seconds();
@@ -49,7 +49,7 @@ pub fn rate(arguments: &Rate) -> Result<bool, String> {
     Ok(true)
 }
 
-/// The processor time of this process so far, all threads together.
+/// Returns the CPU time that this process has used so far, summed over all threads.
 pub(super) fn processor_seconds() -> f64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9

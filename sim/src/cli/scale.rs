@@ -10,7 +10,7 @@ pub struct Scale {
     nodes: Vec<u8>,
 }
 
-/// Measures and prints a table; false if a cluster does not form, or a request fails.
+/// Measures throughput and prints a table. Returns false if a cluster does not form or a request fails.
 pub fn scale(arguments: &Scale) -> Result<bool, String> {
     println!(
         "| nodes | sets of replicas | sets for a CPU second | over the first | gets for a CPU second | over the first |"

@@ -1,4 +1,4 @@
-//! Many seeds: a line for each, and the verdict last.
+//! The `sweep` subcommand, which runs many seeds, prints a line for each, and ends with the verdict.
 
 use std::{
     collections::BTreeSet,
@@ -43,7 +43,7 @@ pub struct Arguments {
     output: Output,
 }
 
-/// Sweeps; whether the seeds that have finished give no reason to complain.
+/// Runs the sweep. Returns whether the seeds that finished all passed, with enough coverage.
 pub fn sweep(arguments: &Arguments) -> Result<bool, String> {
     let Arguments { seeds, jobs, profile, .. } = arguments;
     let length = Length::of_flag(arguments.seconds);
@@ -77,9 +77,11 @@ fn sweep_plan(arguments: &Arguments, sweep: &Sweep, path: &Path) -> Result<bool,
     conclude(arguments, &sums, &details, &sums.failures())
 }
 
-/// Writes the files, and prints the verdict. `details` are what is shown of the probes and counters without `--verbose`.
+/// Writes the result files and prints the verdict. Without `--verbose`, `details` replace the full list of probes and
+/// counters.
 fn conclude(arguments: &Arguments, sums: &Sums, details: &[String], complaints: &[String]) -> Result<bool, String> {
-    // The files come first: a signal may have ended the reader of the output, and then the next line ends this process.
+    // Write the files first. A signal may have killed the reader of stdout, in which case the next print terminates
+    // this process.
     let written = arguments.output.write(&sums.results);
     if arguments.verbose {
         print!("{}\n{}", sums.describe_probes(), sums.counters);

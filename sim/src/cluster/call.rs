@@ -1,4 +1,4 @@
-//! An administrator's requests to nodes. Each has a connection of its own, and an outcome that is judged.
+//! An administrator's HTTP requests to nodes. Each request opens its own connection, and its outcome is checked.
 
 use std::{fmt, time::Duration};
 
@@ -12,66 +12,66 @@ use serde_json::Value;
 use super::{Cluster, PATIENCE};
 use crate::{check::register::Fate, world::World};
 
-/// A request.
+/// An HTTP request.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// The method.
+    /// The HTTP method.
     pub method: &'static str,
-    /// The path, with its parameters.
+    /// The path, including the query string.
     pub path: String,
-    /// One header beside the token.
+    /// An optional header, sent in addition to the token.
     pub header: Option<(&'static str, String)>,
-    /// The body.
+    /// The request body.
     pub body: String,
 }
 
-/// The answer to a [`Call`], or why there is none.
+/// The response to a [`Call`], or the error that prevented one.
 #[derive(Clone, Debug)]
 pub struct Called(pub Result<Answer, RequestError>);
 
-/// `text` as a part of a path.
+/// Percent-encodes `text` for use in a URL.
 pub fn encoded(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
-/// The elements of a list; none if it is no list.
+/// Returns the elements of a JSON array, or an empty slice for any other value.
 pub fn elements(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 
 impl Call {
-    /// A request without a further header.
+    /// Creates a request without an extra header.
     pub fn new(method: &'static str, path: impl Into<String>, body: impl Into<String>) -> Call {
         Call { method, path: path.into(), header: None, body: body.into() }
     }
 
-    /// `GET path`.
+    /// Creates a `GET` request.
     pub fn get(path: impl Into<String>) -> Call {
         Call::new("GET", path, "")
     }
 
-    /// `POST path`.
+    /// Creates a `POST` request with a JSON body.
     pub fn post(path: &str, body: Value) -> Call {
         Call::new("POST", path, body.to_string())
     }
 
-    /// The same request with this header.
+    /// Sets the request's extra header.
     pub fn with(self, name: &'static str, value: impl Into<String>) -> Call {
         Call { header: Some((name, value.into())), ..self }
     }
 
-    /// Sends it to `node`, with the administrator's token.
+    /// Sends the request to `node`, with the administrator's token.
     pub async fn to(&self, world: &World, node: usize) -> Called {
         let began = world.now();
         let called = self.at(world, world.client_address(node), PATIENCE).await;
-        // Only a fault can keep a body from its head for so long.
+        // 408 means that the body arrived long after the headers, which only a fault can cause.
         if called.status() == Some(408) && world.model().is_calm_since(began) {
             world.misleads(format!("node{node} answers {self} with {called}, although nothing has delayed it"));
         }
         called
     }
 
-    /// Sends it to one of the nodes that run, which `number` picks.
+    /// Sends the request to a running node, chosen by `number` modulo the number of running nodes.
     pub async fn to_any(&self, world: &World, number: u64) -> Called {
         let up = world.nodes_up();
         match number.checked_rem(up.len() as u64) {
@@ -80,12 +80,12 @@ impl Call {
         }
     }
 
-    /// Sends it to `address`, and waits for so long at most.
+    /// Sends the request to `address`, with `patience` as the timeout.
     pub async fn at(&self, world: &World, address: String, patience: Duration) -> Called {
         world.send(self, address, patience).await
     }
 
-    /// As [`Self::at`], from the machine of `env`.
+    /// Sends the request like [`Self::at`], but from the machine of `env`.
     pub(crate) async fn exchange(&self, env: &Platform, address: &str, patience: Duration) -> Called {
         let Call { method, path, header, body } = self;
         let header = header.as_ref().map(|(name, value)| (*name, value.as_str()));
@@ -100,27 +100,28 @@ impl Call {
 }
 
 impl Called {
-    /// The status, if there is an answer.
+    /// Returns the HTTP status, or `None` if there was no response.
     pub fn status(&self) -> Option<u16> {
         self.0.as_ref().ok().map(|answer| answer.status)
     }
 
-    /// The body; empty if there is no answer.
+    /// Returns the response body, or an empty string if there was no response.
     pub fn text(&self) -> String {
         self.0.as_ref().map_or_else(|_| String::new(), |answer| String::from_utf8_lossy(&answer.body).into_owned())
     }
 
-    /// The body; `null` if it is no JSON.
+    /// Returns the body parsed as JSON, or `null` if it is not valid JSON.
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.text()).unwrap_or_default()
     }
 
-    /// Whether the node has said neither yes nor no, as it may during faults. With 408 it has not seen the body.
+    /// Returns whether the request was neither accepted nor rejected, which is allowed during faults. 408 counts
+    /// because the node never saw the body.
     pub fn is_undecided(&self) -> bool {
         matches!(self.status(), None | Some(408 | 503 | 504))
     }
 
-    /// The outcome of a write that was answered like this, `now`.
+    /// Returns the outcome of a write that got this result at time `now`.
     pub fn fate(&self, now: Duration) -> Fate {
         match &self.0 {
             Ok(Answer { status: 200, .. }) => Fate::Done(now),

@@ -1,11 +1,12 @@
-//! What `matrixkv ctl status` says of a cluster that has not recovered, for the report of the run.
+//! Adds the output of `matrixkv ctl status` to the report of a run whose cluster did not recover.
 
 use matrixkv::{api::status::Status, text::printable};
 
 use super::{Cluster, probe};
 use crate::show;
 
-/// Notes the status after the first failure to recover. Any other run sends no request, and so keeps its trace.
+/// Records the cluster's status after the first failure to recover. In any other run it sends no request, so the trace
+/// is unaffected.
 pub async fn note_if_unrecovered(cluster: &impl Cluster) {
     if cluster.foreign().is_some() {
         return;
@@ -19,13 +20,13 @@ pub async fn note_if_unrecovered(cluster: &impl Cluster) {
     }
 }
 
-/// The lines of the first answer, after the reason of each node that gave none.
+/// Queries nodes until one responds. Returns the errors of those that failed, followed by the lines of the status.
 async fn ask(cluster: &impl Cluster) -> Vec<String> {
     let mut nodes = cluster.nodes_up();
     if nodes.is_empty() {
         return vec!["no node is up".into()];
     }
-    // A node with an empty folder may know nothing of its cluster.
+    // Query nodes that lost their data directory last, because they may know nothing about the cluster.
     nodes.sort_by_key(|node| cluster.lost_its_folder(*node));
     let mut lines = Vec::new();
     for node in nodes {

@@ -1,5 +1,6 @@
-//! `GET /status` is true. "Healthy" means that any one node can be lost next, and "can stop" that this one can. Both
-//! are judged by the replicas that were out of service from the request to its answer.
+//! Checks that `GET /status` tells the truth. "Healthy" promises that the cluster survives the loss of any one node,
+//! and "can stop" that it survives the loss of the named node. Both are checked against the replicas that were out of
+//! service for the whole request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,14 +12,14 @@ use crate::world::{State, World};
 /// The voters of a group at one moment.
 #[derive(PartialEq)]
 struct Voters {
-    /// The nodes of those that run and have data.
+    /// The nodes of the voters that are running and have data.
     serving: Vec<usize>,
-    /// The others, each with the incarnation of its node if it has one.
+    /// All other voters, each with the incarnation of its node if the node is known.
     missing: BTreeSet<(ReplicaId, Option<u64>)>,
 }
 
 impl Voters {
-    /// Whether most voters are in service without `node`, or without any one node.
+    /// Returns whether a quorum remains in service without `node`, or without any one node if `node` is `None`.
     fn can_spare(&self, node: Option<usize>) -> bool {
         let lost = usize::from(node.is_none_or(|node| self.serving.contains(&node)));
         2 * self.serving.len().saturating_sub(lost) > self.serving.len() + self.missing.len()
@@ -42,18 +43,18 @@ fn all_voters(world: &World) -> BTreeMap<ShardId, Voters> {
     groups.collect()
 }
 
-/// Whether some shard has a voter with data on each of `nodes`.
+/// Returns whether some shard has a running voter with data on each of `nodes`.
 pub fn share_a_shard(world: &World, nodes: &[usize]) -> bool {
     all_voters(world).values().any(|voters| nodes.iter().all(|node| voters.serving.contains(node)))
 }
 
-/// Whether some shard has its voters on exactly these nodes.
+/// Returns whether the running voters with data of some shard are on exactly `nodes`.
 pub fn has_shard_on(world: &World, nodes: &[usize]) -> bool {
     let is_on = |voters: &Voters| nodes.iter().all(|node| voters.serving.contains(node));
     all_voters(world).values().any(|voters| voters.serving.len() == nodes.len() && is_on(voters))
 }
 
-/// Asks `node` for the status, and whether `to_stop` may stop. Judges the answer.
+/// Requests the status from `node`, optionally asking whether `to_stop` can stop, and checks the response.
 pub async fn ask(world: &World, node: usize, to_stop: Option<usize>) -> Called {
     let question = to_stop.map_or_else(String::new, |node| format!("?can-stop={}", world.name(node)));
     let (call, before, began) = (Call::get(format!("/status{question}")), all_voters(world), world.now());
@@ -81,7 +82,7 @@ pub async fn ask(world: &World, node: usize, to_stop: Option<usize>) -> Called {
     called
 }
 
-/// The problems in an answer that are more than notices.
+/// Returns the problems in a status response that are more severe than notices.
 pub fn troubles(called: &Called) -> Vec<String> {
     let view = called.json();
     let troubles = elements(&view["problems"]).iter().filter(|problem| problem["severity"] != "notice");

@@ -1,5 +1,5 @@
-//! The cluster of a run: a simulated world, or real processes on this machine. Clients, administrators and checks use
-//! both in the same way.
+//! The cluster under test: either a simulated world or real processes on this machine. Clients, administrators and
+//! checks use both through the same interface.
 
 pub mod call;
 pub(crate) mod diagnosis;
@@ -21,99 +21,100 @@ use crate::{
     world::{FIRST_CLIENT, State, World, client_machine},
 };
 
-/// How long a node may take to answer.
+/// Timeout for a node's response.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 
-/// A cluster, whatever it is made of, and the record of what happens to it.
+/// A simulated or real cluster, and the record of its run.
 pub trait Cluster: Clone + Send + Sync + 'static {
-    /// The time within which a healed cluster must come to each part of its settled state. It is generous, since no
-    /// check is to know how the product gets there.
+    /// The time that a healed cluster has to meet each condition of its settled state. The limit is generous so that
+    /// checks do not depend on how the product converges.
     const SETTLES_WITHIN: Duration = Duration::from_secs(90);
 
-    /// The world of client `number`.
+    /// Returns the platform on which client `number` runs.
     fn client_env(&self, number: usize) -> Platform;
 
-    /// The knobs of the run.
+    /// Returns the knobs of the run.
     fn knobs(&self) -> &Knobs;
 
-    /// Where it is written down.
+    /// Returns the record of the run.
     fn record(&self) -> &Record;
 
-    /// Since the start of the run.
+    /// Returns the time since the start of the run.
     fn now(&self) -> Duration;
 
-    /// The nodes that run.
+    /// Returns the running nodes.
     fn nodes_up(&self) -> Vec<usize>;
 
-    /// Where `node` serves HTTP.
+    /// Returns the HTTP address of `node`.
     fn http_address(&self, node: usize) -> String;
 
-    /// The name by which the cluster knows `node`.
+    /// Returns the name by which the cluster knows `node`.
     fn name(&self, node: usize) -> String {
         Knobs::host(node)
     }
 
-    /// Where `node` speaks the Redis protocol.
+    /// Returns the Redis address of `node`.
     fn redis_address(&self, node: usize) -> String {
         redis_address(&self.http_address(node))
     }
 
-    /// The store, if it is not MatrixKV.
+    /// Returns the store under test if it is not MatrixKV.
     fn foreign(&self) -> Option<Arc<crate::foreign::ForeignStore>> {
         None
     }
 
-    /// Whether a node may join the pages of a plain scan without a check, as release 0.1.7 does.
+    /// Returns whether a node may join the pages of a plain scan without checking their consistency, as release 0.1.7
+    /// does.
     fn may_tear_scans(&self) -> bool {
         false
     }
 
-    /// Waits.
+    /// Sleeps for `duration`.
     fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + Send;
 
-    /// Waits for this long, or until all clients are to ask at once.
+    /// Waits out a client's think time. Ends early if all clients are woken to send requests at once.
     fn think(&self, duration: Duration) -> impl Future<Output = ()> + Send;
 
-    /// Runs `task` from now on, as client `number`; then its result, or how it died.
+    /// Starts `task` immediately as client `number`. The returned future yields its result, or why it died.
     fn spawn<T: Send + 'static>(
         &self,
         number: usize,
         task: impl Future<Output = T> + Send + 'static,
     ) -> impl Future<Output = Result<T, String>> + Send + 'static;
 
-    /// Where `node` serves HTTP, with the token that its clients send.
+    /// Returns the HTTP address of `node`, including the clients' token if the cluster has users.
     fn client_address(&self, node: usize) -> String {
         let address = self.http_address(node);
         if self.knobs().has_users { login::with_token(&address) } else { address }
     }
 
-    /// Sends a request of the simulator itself, which the history does not record. Waits for `patience` at most.
+    /// Sends one of the simulator's own requests, with `patience` as the timeout. The history does not record it.
     fn send(&self, call: &Call, address: String, patience: Duration) -> impl Future<Output = Called> + Send;
 
-    /// Whether the folder of a node was lost for good.
+    /// Returns whether any node has permanently lost its data directory.
     fn lost_a_folder(&self) -> bool;
 
-    /// Whether the folder of `node` was lost for good.
+    /// Returns whether `node` has permanently lost its data directory.
     fn lost_its_folder(&self, _node: usize) -> bool {
         self.lost_a_folder()
     }
 
-    /// Whether the cluster has been fully replicated and without faults since `at`, as far as that is known.
+    /// Returns whether the cluster is known to have been fully replicated and free of faults since `at`.
     fn is_healed_since(&self, _at: Duration) -> bool {
         false
     }
 
-    /// Whether the settings of the cluster may differ from those of the knobs.
+    /// Returns whether the cluster's settings may differ from those in the knobs.
     fn has_changed_settings(&self) -> bool {
         false
     }
 
-    /// The nodes that are to be members of Prophet.
+    /// Returns the nodes that should be members of Prophet.
     fn members(&self) -> BTreeSet<usize> {
         (0..self.knobs().prophet_nodes).collect()
     }
 
-    /// The step at which an administrator's procedure stands, if one is under way.
+    /// Returns the current step of an administrator's procedure, if one is in progress.
     fn procedure(&self) -> Option<String> {
         None
     }

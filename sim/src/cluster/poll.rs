@@ -1,4 +1,4 @@
-//! Polls a cluster until something holds, or until a deadline.
+//! Polls a cluster until a condition holds or a deadline passes.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Asks the nodes over HTTP what an administrator would ask, from a machine of its own.
+//! Queries the cluster's state over HTTP as an administrator would, from a separate machine.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,20 +24,21 @@ use crate::{
     show,
 };
 
-/// How long until the cluster is looked at again.
+/// The interval between two polls of the cluster.
 const PERIOD: Duration = Duration::from_millis(200);
 const PERIOD_MAX: Duration = Duration::from_secs(5);
 
-/// The settings that decide where the replicas of a converged cluster are.
+/// The settings that determine replica placement in a converged cluster.
 struct Wanted {
     replicas: usize,
-    /// The zones that replicas are moved apart by; 0 is none.
+    /// The number of zones to spread replicas over, or 0 if zones are ignored.
     zones: usize,
     forgives_silence: bool,
 }
 
 impl Wanted {
-    /// Those of the knobs, or those that Prophet shows after a change. Another check judges what it shows.
+    /// Takes the settings from the knobs, or from Prophet if they were changed during the run. A separate check
+    /// verifies what Prophet reports.
     async fn of(cluster: &impl Cluster) -> Result<Wanted, String> {
         let knobs = cluster.knobs();
         if !cluster.has_changed_settings() {
@@ -59,14 +60,14 @@ impl Wanted {
         })
     }
 
-    /// Whether the replicas of a lost store are rebuilt: its silence can end in "down", and another store can take
-    /// them.
+    /// Returns whether the replicas of a lost store get rebuilt. That requires the store to be declared down
+    /// eventually, and enough running stores to take them.
     fn is_replaced(&self, up: usize) -> bool {
         !self.forgives_silence && self.replicas <= up
     }
 }
 
-/// `GET path` of `node`: the body of a 200, or what came instead.
+/// Sends `GET path` to `node`, and returns the body. Any status other than 200 is an error.
 pub async fn get(cluster: &impl Cluster, node: usize, path: &'static str) -> Result<String, String> {
     match ask(cluster, node, cluster.client_address(node), Call::get(path)).await? {
         answer if answer.status == 200 => Ok(String::from_utf8_lossy(&answer.body).into_owned()),
@@ -74,7 +75,7 @@ pub async fn get(cluster: &impl Cluster, node: usize, path: &'static str) -> Res
     }
 }
 
-/// As [`get`], with the body parsed as JSON.
+/// Sends a request like [`get`], and parses the body as JSON.
 pub async fn get_json<T: DeserializeOwned>(
     cluster: &impl Cluster,
     node: usize,
@@ -84,12 +85,13 @@ pub async fn get_json<T: DeserializeOwned>(
     serde_json::from_str(&body).map_err(|error| format!("node{node} answers {path} with {body}: {error}"))
 }
 
-/// `POST path` of `node`: the status of the answer.
+/// Sends `POST path` to `node`, and returns the HTTP status.
 pub async fn post(cluster: &impl Cluster, node: usize, path: &'static str, body: String) -> Result<u16, String> {
     Ok(ask(cluster, node, cluster.client_address(node), Call::new("POST", path, body)).await?.status)
 }
 
-/// Whether the cluster is as a healed one must be, right now, and calm; if not, the first thing that is wrong.
+/// Checks that the cluster is currently fully replicated and healthy, with no operators running. The error describes
+/// the first problem.
 pub async fn is_fully_replicated(cluster: &impl Cluster) -> Result<(), String> {
     let wanted = Wanted::of(cluster).await?;
     has_replicas(cluster, &wanted).await?;
@@ -112,16 +114,18 @@ pub async fn is_fully_replicated(cluster: &impl Cluster) -> Result<(), String> {
     cluster.record().observer.model().shards.lingering().map_or(Ok(()), Err)
 }
 
-/// The node that is asked for the others: node1, which loses its folder in few plans.
+/// Picks the node to query about the whole cluster. Prefers node1, because few plans destroy its data directory.
 fn someone(cluster: &impl Cluster) -> Result<usize, String> {
     let up = cluster.nodes_up();
     let first = up.iter().find(|node| **node == 1).or(up.first());
     first.copied().ok_or_else(|| "no node is up".into())
 }
 
-/// Whether every shard and Prophet's group have all that they should, right now; else the first thing that is wrong. A
-/// node that is asked for all shards learns all routes by that, and stale ones are never seen again; so in every second
-/// seed only one node is, and the others only report their store id.
+/// Checks that every shard and Prophet's group currently have all their replicas. The error describes the first
+/// problem.
+///
+/// Listing all shards refreshes a node's route cache, which would hide stale routes from the rest of the run. So with
+/// even seeds only one node lists all shards, and the others only report their store id.
 pub async fn is_replicated(cluster: &impl Cluster) -> Result<(), String> {
     has_replicas(cluster, &Wanted::of(cluster).await?).await
 }
@@ -144,7 +148,7 @@ async fn has_replicas(cluster: &impl Cluster, wanted: &Wanted) -> Result<(), Str
     has_all_members(cluster).await
 }
 
-/// Whether Prophet's group has all its voters; else how many it has.
+/// Checks that Prophet's group has the expected number of voters, and every expected member.
 pub async fn has_all_members(cluster: &impl Cluster) -> Result<(), String> {
     let members = cluster.members();
     let shown: Prophet = get_json(cluster, someone(cluster)?, "/prophet").await?;
@@ -157,21 +161,21 @@ pub async fn has_all_members(cluster: &impl Cluster) -> Result<(), String> {
     missing.map_or(Ok(()), |name| Err(format!("{name} is no member of Prophet")))
 }
 
-/// Whether each voter of Prophet's group is a running replica. After the loss of a data folder the old one counts as a
-/// voter until its successor has come.
+/// Returns whether every voter in Prophet's group is a live replica. After a data directory is lost, the old replica
+/// remains a voter until it is replaced.
 pub async fn is_prophet_alive(cluster: &impl Cluster) -> Result<bool, String> {
     let Prophet { members, .. } = get_json(cluster, someone(cluster)?, "/prophet").await?;
     let living = cluster.record().observer.model().shards.prophet_members();
     Ok(members.iter().filter(|member| member.voter).all(|voter| living.values().any(|living| living.0 == voter.id)))
 }
 
-/// Waits until the cluster is fully replicated, and gives the time. If it is not at `until`, gives the reason.
+/// Waits until the cluster is fully replicated, and returns that time. Fails with the last problem at `until`.
 pub async fn wait_until_fully_replicated(cluster: &impl Cluster, until: Duration) -> Result<Duration, String> {
     retry(cluster, until, PERIOD, || is_fully_replicated(cluster)).await.map(|()| cluster.now())
 }
 
-/// The judge of progress: tries `reach` until it succeeds, within [`Cluster::SETTLES_WITHIN`]. Otherwise it reports the
-/// last obstacle as a violation. Whether it has succeeded.
+/// Checks liveness: retries `reach` for up to [`Cluster::SETTLES_WITHIN`], and returns whether it succeeded. On
+/// timeout, reports the last error as a violation.
 pub async fn eventually<G: Cluster>(cluster: &G, mut reach: impl AsyncFnMut() -> Result<(), String>) -> bool {
     let began = cluster.now();
     while let Err(why) = reach().await {

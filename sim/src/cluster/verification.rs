@@ -1,5 +1,6 @@
-//! An administrator's `ctl verify`. After damage it has to end with all data sound, and it never finds replicas that
-//! differ. The simulator does not believe that verdict: it reads the values from the disks.
+//! Runs `ctl verify` as an administrator would. After corruption, verification must eventually report all data as
+//! intact, and it must never find diverged replicas. The simulator does not trust that result, and also reads the
+//! values from the disks.
 
 use std::time::Duration;
 
@@ -22,20 +23,20 @@ const POLL_EVERY: Duration = Duration::from_millis(400);
 /// The state of a verification.
 enum Seen {
     Sound,
-    /// It has to go on, for this reason.
+    /// The verification must continue, for the given reason.
     Waits(String),
-    /// A node has not taken part, or has restarted since.
+    /// A node did not take part or has restarted since, so the verification must start over.
     Incomplete(String),
 }
 
-/// Verifies, and reports a violation unless all data are sound in time. Says whether they are.
+/// Verifies the cluster, and returns whether all data was found intact in time. Reports a violation if not.
 pub async fn demand_sound(world: &World) -> bool {
     let Err(why) = wait_until_sound(world, World::SETTLES_WITHIN).await else { return true };
     world.record().violation(Invariant::Recovery, world.now(), why);
     false
 }
 
-/// Verifies again and again, until all nodes have read their data and no damage is left.
+/// Repeats verification until all nodes have read their data and no corruption remains, or until `limit` has passed.
 pub async fn wait_until_sound(world: &World, limit: Duration) -> Result<(), String> {
     let (until, mut must_begin) = (world.now() + limit, true);
     for turn in 0.. {
@@ -73,7 +74,8 @@ pub async fn wait_until_sound(world: &World, limit: Duration) -> Result<(), Stri
     Ok(())
 }
 
-/// Looks at copies of the disks at once, since the next write of a key would hide its damage.
+/// Returns the node and key of a corrupt value, if any. Reads copies of the disks without waiting, because the next
+/// write to the key would hide the corruption.
 pub fn damaged_value(world: &World) -> Option<(usize, String)> {
     if !world.model().intents.damage.has_rot {
         return None;
@@ -92,7 +94,7 @@ fn see(world: &World, answer: &Value, has_just_begun: bool) -> Seen {
         let why = format!("node{node} is {}", own.unwrap_or(&Value::Null));
         match own.and_then(|own| Some((own["state"].as_str()?, own["damaged"].as_u64()?))) {
             Some(("done", 0)) => {}
-            // Another verification would hold up those that the node needs for its refill.
+            // Starting another verification would delay those that the node needs to refill its replicas.
             Some(("idle", _)) if own.is_some_and(|own| !own["damaged-file"].is_null()) => seen = Seen::Waits(why),
             Some(("silent", _)) if !has_just_begun => seen = Seen::Waits(why),
             Some(("done" | "reading", _)) => seen = Seen::Waits(why),

@@ -1,5 +1,5 @@
-//! Administrators' commands at bad moments: splits, moves of leaderships and replicas, drains. They go over HTTP, as an
-//! administrator's would. A refusal with a reason counts as skipped.
+//! Administrative commands at awkward moments: splits, leadership transfers, replica moves and drains. They are sent
+//! over HTTP, like a real administrator's. If the cluster rejects a command, the fault counts as skipped.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,17 +21,17 @@ use crate::{
     world::World,
 };
 
-/// The pause before a command is repeated that was refused for now.
+/// The delay before retrying a command that was temporarily refused.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// The maximum number of such attempts by the administrator.
+/// The maximum number of attempts at a command that is refused with 503.
 const NOT_NOW_MAX: u32 = 4;
 
-/// Drains that have not ended: the store, by the place of the fault in its plan. Drains of one store may overlap.
+/// The stores of the active drains, keyed by the fault's index in the plan. Drains of the same store may overlap.
 #[derive(Clone, Default)]
 pub struct Drained(Arc<Mutex<BTreeMap<usize, u64>>>);
 
-/// The shards that have a replica on `node`.
+/// Returns the shards that have a replica on `node`.
 pub(super) async fn local_shards(world: &impl Cluster, node: usize) -> Option<Shards> {
     probe::get_json(world, node, "/shards?local=true").await.ok()
 }
@@ -40,7 +40,7 @@ async fn shards_on(world: &impl Cluster, node: usize) -> Vec<u64> {
     local_shards(world, node).await.iter().flat_map(Shards::all).map(|shard| shard.shard_id).collect()
 }
 
-/// The store of `node`, if it runs.
+/// Returns the store id of `node`, or `None` if the node is down or reports no store.
 pub(crate) async fn store_of(world: &impl Cluster, node: usize) -> Option<u64> {
     if !world.nodes_up().contains(&node) {
         return None;
@@ -50,13 +50,13 @@ pub(crate) async fn store_of(world: &impl Cluster, node: usize) -> Option<u64> {
     Some(store)
 }
 
-/// A node that runs and can be asked.
+/// Returns the running node that `number` selects, or `None` if all nodes are down.
 pub(super) fn running_node(world: &impl Cluster, number: u64) -> Option<usize> {
     let up = world.nodes_up();
     up.get(number.checked_rem(up.len() as u64)? as usize).copied()
 }
 
-/// Sends a command, and repeats it a few times while it is refused for now. Whether it was done.
+/// Sends a command, and retries a few times while the response is 503. Returns whether the command succeeded.
 pub async fn post(world: &impl Cluster, number: u64, path: &'static str, body: String) -> bool {
     for _ in 0..NOT_NOW_MAX {
         let Some(node) = running_node(world, number) else { return false };
@@ -68,7 +68,7 @@ pub async fn post(world: &impl Cluster, number: u64, path: &'static str, body: S
     false
 }
 
-/// Asks for a split at `key`. Whether it was done.
+/// Requests a split at `key`. Returns whether it succeeded.
 pub(crate) async fn split(world: &impl Cluster, number: u64, key: &str) -> bool {
     let command = world.record().observer.intend(|intents| intents.boundaries.begin(key, true, world.now()));
     let is_done = post(world, number, "/split", serde_json::json!({ "key": key }).to_string()).await;
@@ -78,7 +78,7 @@ pub(crate) async fn split(world: &impl Cluster, number: u64, key: &str) -> bool 
     is_done
 }
 
-/// A shard is split at a key.
+/// Splits a shard at a key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SplitAt {
@@ -108,7 +108,7 @@ impl FaultType for SplitAt {
         Ok(())
     }
 
-    /// A split that was acknowledged has been applied, unless an administrator has merged it since.
+    /// Also checks that an acknowledged split was applied, unless an administrator may have merged the shards since.
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let (world, key) = (&site.cluster, site.cluster.knobs().key(self.key));
         self.inject(site).await?;
@@ -123,7 +123,7 @@ impl FaultType for SplitAt {
     }
 }
 
-/// The change that an administrator asks for.
+/// The change that an administrator requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::VariantArray)]
 #[serde(rename_all = "kebab-case")]
 pub enum MoveKind {
@@ -139,7 +139,7 @@ impl MoveKind {
     const ALL: &[MoveKind] = <Self as strum::VariantArray>::VARIANTS;
 }
 
-/// A leadership or a replica moves.
+/// Transfers a shard's leadership, or adds or removes a replica.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Move {
@@ -152,7 +152,7 @@ pub struct Move {
 }
 
 impl FaultType for Move {
-    /// The commands of `/operators` too.
+    /// These are also the command names of `/operators`.
     const NAMES: &'static [&'static str] = &["transfer-leader", "add-replica", "remove-replica"];
 
     fn name(&self) -> &'static str {
@@ -173,7 +173,7 @@ impl FaultType for Move {
         let store = store_of(cluster, self.node).await.ok_or(skip::NO_STORE)?;
         let asked = running_node(cluster, group).ok_or("no node runs")?;
         let (own, mut all) = (shards_on(cluster, self.node).await, shards_on(cluster, asked).await);
-        // A shard that the command fits, if there is one. Otherwise the command must be refused.
+        // Prefer a shard for which the command is valid. If there is none, the cluster must reject the command.
         let fits = |shard: &u64| own.contains(shard) != (self.what == MoveKind::Add);
         if all.iter().any(fits) {
             all.retain(fits);
@@ -196,7 +196,7 @@ impl FaultType for Move {
     }
 }
 
-/// The store of a node is drained, and taken back.
+/// Drains the store of a node, and later ends the drain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Drain {
@@ -226,19 +226,19 @@ impl FaultType for Drain {
     }
 }
 
-/// Drains `store` until [`end_drain`] or the healing. Whether that was acknowledged.
+/// Drains `store` until [`end_drain`] or the healing. Returns whether the command was acknowledged.
 pub(super) async fn begin_drain<C: Breakable>(site: &Site<C>, store: u64) -> bool {
     site.drained.0.lock().expect("no holder panics").insert(site.number, store);
     post(&site.cluster, store, "/operators", format!("{{\"command\":\"drain\",\"store\":{store}}}")).await
 }
 
-/// Follows each [`begin_drain`], since a command without an answer may have been decided all the same.
+/// Ends the drain. Call it after every [`begin_drain`], because a command may take effect without a response.
 pub(super) async fn end_drain<C: Breakable>(site: &Site<C>, store: u64) {
     undrain(site.cluster.clone(), store).await;
     site.drained.0.lock().expect("no holder panics").remove(&site.number);
 }
 
-/// Ends the drain of `store`, and of each store that has inherited it because its node came back with a new folder.
+/// Ends the drain of `store`, and of each store that inherited it when its node restarted with an empty data directory.
 async fn undrain(world: impl Cluster, store: u64) {
     let mut next = Some(store);
     while let Some(store) = next {
@@ -261,7 +261,7 @@ async fn undrain_store(world: &impl Cluster, store: u64) {
     }
 }
 
-/// A later store of the same node that is being drained, by a fresh answer of Prophet.
+/// Returns a newer store of the same node that is draining. Waits for a fresh response from Prophet.
 pub(super) async fn drained_successor(world: &impl Cluster, store: u64) -> Option<u64> {
     let mut number = 0;
     loop {
@@ -278,7 +278,7 @@ pub(super) async fn drained_successor(world: &impl Cluster, store: u64) -> Optio
 }
 
 impl Drained {
-    /// Ends all drains, as soon as Prophet can be asked: a task for each store.
+    /// Returns one task per drained store, which ends that drain as soon as Prophet is reachable.
     pub fn end<G: Cluster>(&self, world: &G) -> Vec<impl Future<Output = ()> + Send + use<G>> {
         let stores: BTreeSet<_> = self.0.lock().expect("no holder panics").values().copied().collect();
         stores.into_iter().map(|store| undrain(world.clone(), store)).collect()

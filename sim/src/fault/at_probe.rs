@@ -1,5 +1,5 @@
-//! The general fault: it strikes when a node reaches a probe. So each rare situation that the product declares is also
-//! a place for a crash, from its first day.
+//! A generic fault that strikes when a node reaches a probe. Every rare situation that the product declares with a
+//! probe thereby becomes a crash point too, with no further work.
 
 use std::{cell::RefCell, collections::BTreeSet, time::Duration};
 
@@ -14,10 +14,10 @@ use tokio::sync::oneshot;
 use super::{Drawn, FaultType, Harm, Injected, Site, draw_soon, draw_span, pick};
 use crate::{env::pause, knobs::Knobs, show, span, world::World};
 
-/// A probe counts as rare until a run has reached it so often.
+/// A probe counts as rare for this many hits in a run.
 const RARE_HITS: u64 = 20;
 
-/// A fault that waits for one of some probes.
+/// A fault that is waiting for any probe of a set.
 struct Waiter {
     situations: BTreeSet<&'static str>,
     hits_left: u64,
@@ -27,9 +27,10 @@ struct Waiter {
 }
 
 thread_local! {
-    /// Each run has a thread of its own. A probe may be reached under any lock of the world, so this takes none.
+    /// The waiting faults of this run, which has its own thread. Thread-local rather than locked, because a probe can
+    /// be reached while any of the world's locks is held.
     static WAITERS: RefCell<Vec<Waiter>> = const { RefCell::new(Vec::new()) };
-    /// The hits since the first fault began to wait.
+    /// The hits of each probe since the first fault began to wait.
     static HITS: RefCell<probe::ProbeHitCounts> = const { RefCell::new(probe::ProbeHitCounts::new()) };
 }
 
@@ -46,13 +47,13 @@ fn reach(situation: &'static str) {
             waiter.hits_left == 0
         };
         for waiter in waiters.extract_if(.., is_due) {
-            // The fault may have ended, or have got its probe from another waiter.
+            // The receiver is gone if the fault has ended, or if another of its waiters fired first.
             let _ = waiter.machine.send((madsim::plugin::node(), situation));
         }
     });
 }
 
-/// After `delay`, waits for so many `hits` of the `probes`, and gives the machine and the probe of the last one.
+/// Sleeps for `delay`, then waits for `hits` hits of the `probes`. Returns the machine and the probe of the last hit.
 async fn wait(delay: Duration, probes: &[Probe], hits: u64, wants_rare: bool) -> (NodeId, &'static str) {
     pause(delay).await;
     let (situations, (machine, reached)) = (probes.iter().map(|probe| probe.description).collect(), oneshot::channel());
@@ -60,20 +61,20 @@ async fn wait(delay: Duration, probes: &[Probe], hits: u64, wants_rare: bool) ->
     reached.await.expect("a waiter is only removed by its hit")
 }
 
-/// Waits for the next rare probe of any area, and gives its machine.
+/// Waits for the next rare probe of any subsystem, and returns the machine that reached it.
 pub(crate) async fn next_inner_probe() -> NodeId {
     probe::set_listener(reach);
     wait(Duration::ZERO, &inner_probes(), 1, true).await.0
 }
 
-/// Routes and commands are left out, since faults at any time meet them.
+/// Returns all probes except those of routes and commands, which faults at random times hit anyway.
 fn inner_probes() -> Vec<Probe> {
     let (mut probes, requests) = (probe::all_probes(), BTreeSet::from_iter(probe::route_and_command_probes()));
     probes.retain(|probe| !requests.contains(probe));
     probes
 }
 
-/// Waits until nodes have reached a probe so often, and harms the last one of them or its neighbour.
+/// Waits for a given hit of a probe, then injects a fault into the node that reached it or into another node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AtProbe {
@@ -98,7 +99,7 @@ pub struct AtProbe {
 }
 
 impl AtProbe {
-    /// Lets it wait for a probe of one of these `areas`.
+    /// Replaces the awaited probe with a random one from `areas`.
     pub(crate) fn aim(&mut self, areas: &[probe::Subsystem], rng: &mut Rng) {
         let mut probes = probe::all_probes();
         probes.retain(|probe| areas.contains(&probe.subsystem));
@@ -110,7 +111,7 @@ impl FaultType for AtProbe {
     const NAMES: &'static [&'static str] = &["at-probe"];
     const WAITS: bool = true;
 
-    /// All probes have the same chance, so a rare one is struck in as many seeds as it can be.
+    /// Picks uniformly among the probes, so that a rarely reached one is targeted as often as a common one.
     fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let crash = Harm::ArmedCrash(rng.between(1, 4));
         let usual = [Harm::Kill, Harm::PowerLoss, Harm::Pause, Harm::Isolate, Harm::Rush, crash, Harm::LostAnswer];
@@ -158,7 +159,7 @@ impl FaultType for AtProbe {
             hit = wait(self.patience * 2, &of_area, 1, false), if has_others => hit,
             hit = wait(self.patience * 2, &others, 1, true), if has_others => hit,
         };
-        // The Rust client has probes too, and runs on no node.
+        // The Rust client has probes too, but does not run on a node.
         let node = world.node_on(machine).ok_or("a client has reached the probe, and no node")?;
         if situation != self.probe {
             world.record().observer.reporter().fault(

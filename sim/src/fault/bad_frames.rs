@@ -1,5 +1,5 @@
-//! Frames that break the rules of the link, where nodes talk to each other over streams. The node must refuse each,
-//! and take nothing that follows it.
+//! Sends frames that violate the peer protocol to a node's peer port. The node must reject each one, and must not
+//! process anything that follows it on the connection.
 
 use std::time::Duration;
 
@@ -31,29 +31,29 @@ use crate::{
     world::{FIRST_CLIENT, World},
 };
 
-/// A node that is in no cluster yet. Every node lets it connect, so that it can join.
+/// The identity of a node that has no cluster yet. Every node accepts its connections, so that it can join.
 const NEWCOMER: Identity =
     Identity { cluster: ClusterId::NONE, node: NodeToken(78), store: StoreId::NONE, incarnation: Incarnation(1) };
 
-/// A rule that a connection breaks.
+/// A violation of the peer protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, VariantArray)]
 enum Breach {
-    // In place of the hello:
+    // Sent instead of the handshake:
     AnotherProtocol,
     NoHello,
     NoName,
     WrongChannel,
-    // After the hellos:
+    // Sent after the handshake:
     DamagedFrame,
     EndlessFrame,
     ChangedHello,
     WrongSender,
     WrongReceiver,
-    /// The frames are sound, but a node without a cluster may not ask for routes.
+    /// The frames are valid, but a node without a cluster may not request routes.
     AsksForRoutes,
 }
 
-/// A connection for each rule of the link breaks that rule.
+/// Opens one connection for each rule of the peer protocol, and violates that rule on it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BadFrames {
@@ -87,7 +87,7 @@ impl FaultType for BadFrames {
 
 impl Breach {
     async fn judge(self, world: &World, env: &Platform, node: usize) {
-        // Without an answer the node has died, or its links are bad.
+        // A missing response is no violation: the node may have died, or its links may be faulty.
         let Some(answer) = within(env, PATIENCE, self.commit(env, &world.peer_address(node))).await.flatten() else {
             return;
         };
@@ -107,7 +107,7 @@ impl Breach {
         }
     }
 
-    /// Breaks the rule, and gives the node's answer.
+    /// Commits this violation on a new connection, and returns the node's response.
     async fn commit(self, env: &Platform, address: &str) -> Option<Frame> {
         let (mut stream, mut input) = (env.connect(address).await.ok()?, BytesMut::new());
         if let Some(opening) = self.opening() {
@@ -119,14 +119,14 @@ impl Breach {
         stream.write_all(&self.sequel(theirs.identity.incarnation)).await.ok()?;
         loop {
             match hear(&mut stream, &mut input).await? {
-                // The node has just learnt its cluster or its store.
+                // The node sends another hello when it learns its cluster id or store id.
                 Frame::Hello(_) => {}
                 answer => return Some(answer),
             }
         }
     }
 
-    /// The bytes in place of the hello, if the breach is there.
+    /// Returns the bytes to send instead of the hello, or `None` if this violation comes after the handshake.
     fn opening(self) -> Option<Vec<u8>> {
         Some(match self {
             Breach::AnotherProtocol => b"GET / HTTP/1.1\r\n\r\n".to_vec(),
@@ -137,7 +137,8 @@ impl Breach {
         })
     }
 
-    /// The bytes after the hellos. They end in a question, which a node answers if it has overlooked the breach.
+    /// Returns the bytes to send after the handshake. They end with a valid request, to which a node responds only if
+    /// it missed the violation.
     fn sequel(self, theirs: Incarnation) -> Vec<u8> {
         let sound = question(NEWCOMER, theirs);
         let mut bytes = match self {
@@ -162,7 +163,7 @@ fn hello(identity: Identity, channel: Channel) -> Vec<u8> {
     bytes
 }
 
-/// A request for routes from `sender`.
+/// Encodes a request for routes from `sender`.
 pub(super) fn question(sender: Identity, to_incarnation: Incarnation) -> Vec<u8> {
     let body = Body::Request { call: CallId(1), request: Request::Routes };
     let Identity { node: from, store: from_store, incarnation: from_incarnation, .. } = sender;
@@ -174,7 +175,7 @@ pub(super) fn question(sender: Identity, to_incarnation: Incarnation) -> Vec<u8>
     bytes
 }
 
-/// The next frame; `None` if the stream ends before.
+/// Reads the next frame. Returns `None` if the stream ends first or cannot be decoded.
 pub(super) async fn hear(stream: &mut Box<dyn ByteStream>, input: &mut BytesMut) -> Option<Frame> {
     loop {
         if let Some(frame) = take_frame(input, u64::MAX).ok()? {

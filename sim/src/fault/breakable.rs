@@ -1,4 +1,4 @@
-//! A cluster that can be broken: its processes and its links.
+//! The interface through which faults act on the processes and links of a cluster, simulated or real.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,54 +11,54 @@ use crate::{
     world::{ClientLinks, State, World},
 };
 
-/// How long a node may take to stop when it is asked to. Then it is killed.
+/// How long a graceful shutdown may take before the node is killed.
 const STOPPING_MAX: Duration = Duration::from_secs(10);
 
-/// A cluster whose processes and links a fault can reach.
+/// A cluster into whose processes and links faults can be injected.
 pub trait Breakable: Cluster {
-    /// The node that is meant now, if there is one.
+    /// Returns the node that `target` currently refers to, if any.
     fn resolve(&self, target: Target) -> impl Future<Output = Option<usize>> + Send;
 
-    /// The node that leads the shard of `key` now, if there is one.
+    /// Returns the node that currently leads the shard of `key`, if any.
     fn leader_of(&self, key: &str) -> impl Future<Output = Option<usize>> + Send;
 
-    /// Changes the links between a user's program and the nodes. Whether there is such a program.
+    /// Changes the links between a user's program and the nodes. Returns false if the run has no such program.
     fn change_client_links(&self, change: impl FnOnce(&mut ClientLinks)) -> bool;
 
-    /// Asks a node to stop. Whether it runs.
+    /// Begins a graceful shutdown of a node. Returns whether the node was running.
     fn ask_to_stop(&self, node: usize) -> bool;
 
-    /// Waits for the end of a node that was asked to stop. Kills it if it takes too long.
+    /// Waits until a node that is shutting down has exited. Kills it if that takes too long.
     fn wait_until_gone(&self, node: usize) -> impl Future<Output = ()> + Send;
 
-    /// Kills a process. Whether there was one.
+    /// Kills a node's process. Returns whether there was a process to kill.
     fn kill(&self, node: usize) -> impl Future<Output = bool> + Send;
 
-    /// Starts a node that is away.
+    /// Starts a node that is down.
     fn restart(&self, node: usize);
 
-    /// Has a process stand still. The number of its incarnation, if it runs.
+    /// Pauses a node's process. Returns its incarnation, or `None` if it is not running.
     fn pause(&self, node: usize) -> Option<u64>;
 
-    /// Has it go on, if it is still in that incarnation.
+    /// Resumes a paused process, if the node is still in that incarnation.
     fn resume(&self, node: usize, incarnation: u64);
 
-    /// Messages from `from` to `to` are lost from now on.
+    /// Blocks all further messages from `from` to `to`.
     fn cut(&self, from: usize, to: usize);
 
-    /// They arrive again.
+    /// Lets messages from `from` to `to` through again.
     fn mend(&self, from: usize, to: usize);
 
-    /// Breaks all connections between two nodes. Whether both run.
+    /// Resets all connections between two nodes. Returns whether both nodes are running.
     fn reset(&self, a: usize, b: usize) -> impl Future<Output = bool> + Send;
 
-    /// Whether links can get as bad as that.
+    /// Returns whether this cluster can emulate such links.
     fn can_have(&self, links: &Links) -> bool;
 
-    /// From now on messages travel in the `usual` way, but for those from one node to another that are in `single`.
+    /// Applies `usual` to all links, except for the (sender, receiver) pairs that `single` overrides.
     fn set_links(&self, usual: Links, single: BTreeMap<(usize, usize), Links>);
 
-    /// The address at which `node` hears other nodes.
+    /// Returns the address at which `node` accepts connections from its peers.
     fn peer_address(&self, node: usize) -> String;
 }
 

@@ -1,5 +1,5 @@
-//! Faults of clocks. Those of the monotonic clock affect a node's current incarnation: the next one starts with a clock
-//! that runs right. A wall clock stays wrong.
+//! Clock faults. A fault of the monotonic clock affects only the node's current incarnation, so a restart corrects it.
+//! A wrong wall clock stays wrong across restarts.
 
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -15,16 +15,16 @@ use crate::{
     world::World,
 };
 
-/// How many millionths a clock may run too fast.
+/// The allowed clock drift, in parts per million. A positive drift makes the clock run fast.
 const DRIFTS: RangeInclusive<i32> = -500_000..=1_000_000;
 
-/// A store uses the last reading of a silent store's wall clock for less than this time.
+/// A store stops using its last reading of a silent store's wall clock within this time.
 const READINGS_EXPIRE: Duration = Duration::from_secs(3);
 
-/// The drift of a clock that stands still.
+/// The drift of a frozen clock.
 pub(crate) const STILL: i32 = -1_000_000;
 
-/// A node's clock jumps ahead.
+/// Makes a node's monotonic clock jump ahead.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClockJump {
@@ -56,7 +56,7 @@ impl FaultType for ClockJump {
     }
 }
 
-/// A node's clock runs wrong.
+/// Makes a node's monotonic clock run too fast or too slow.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClockDrift {
@@ -98,7 +98,7 @@ impl FaultType for ClockDrift {
     }
 }
 
-/// A node's clock stands still, and so do its timers. The node still answers what comes in.
+/// Freezes a node's monotonic clock, and with it the node's timers. The node still handles incoming messages.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClockFreeze {
@@ -122,8 +122,8 @@ impl FaultType for ClockFreeze {
     }
 }
 
-/// A node's wall clock steps. It stays wrong until that of another node steps, since the product tolerates one wrong
-/// clock at a time.
+/// Steps a node's wall clock. The clock stays wrong until the next such fault, which corrects it first because the
+/// product tolerates only one wrong wall clock at a time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WallClockStep {
@@ -134,7 +134,7 @@ pub struct WallClockStep {
 }
 
 impl WallClockStep {
-    /// From a small slip to a clock that boots with 1970.
+    /// The clock errors that seeds draw, in seconds: from a small offset to a clock that was reset to 1970.
     pub(crate) const SECONDS: [i32; 8] = [2, -2, 40, -40, 3600, -3600, i32::MAX, i32::MIN];
 
     /// Corrects all wrong wall clocks, and waits until no node uses their last readings.

@@ -1,4 +1,4 @@
-//! Damage at rest: to the rows of one replica, or to one bit of a node's files. Everything else on the disk is sound.
+//! Corruption at rest: of one replica's rows, or of one bit in a node's files. The rest of the disk stays intact.
 
 use std::{ops::Range, path::Path, time::Duration};
 
@@ -20,19 +20,19 @@ use crate::{
     world::{State, World},
 };
 
-/// How long a fault waits for a moment in which everything has all its voters.
+/// How long a fault waits for every Raft group to have all its voters.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// How often it looks.
+/// How often it polls for that.
 const GLANCE: Duration = Duration::from_millis(100);
 
-/// Where a round of a journal begins, its head before it: most of the file is seldom in use.
+/// The start of a WAL file: its header, and the first records of a round. The rest of the file is rarely in use.
 const JOURNAL_USED: Range<u64> = 0..16 << 10;
 
-/// Bytes that no row begins with.
+/// Bytes that no valid row begins with.
 const RUBBISH: &[u8] = &[0xff; 16];
 
-/// The damage to a replica's rows.
+/// The kind of corruption in a replica's rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 pub enum Broken {
@@ -50,8 +50,7 @@ pub enum Broken {
     Field,
 }
 
-/// The process dies, one of its replicas is damaged, and it starts again. Only while every shard has its other
-/// replicas.
+/// Kills a node, corrupts one of its replicas, and restarts it. Happens only while every shard is fully replicated.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Damage {
@@ -95,7 +94,7 @@ impl FaultType for Damage {
     }
 }
 
-/// Which bytes of a node's files a bit flips in.
+/// The part of a node's files in which a bit flips.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 pub enum Part {
@@ -115,8 +114,9 @@ pub enum Part {
     ProphetJournal,
 }
 
-/// The process dies, one bit of its files changes, and it starts again. If the node reads that bit, it must notice the
-/// damage, and repair the value or be refilled. Only while everything has all its voters.
+/// Kills a node, flips one bit in its files, and restarts it. If the node reads that bit, it must detect the
+/// corruption, and either repair the value or be refilled from its peers. Happens only while every Raft group has all
+/// its voters.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BitFlip {
@@ -128,7 +128,7 @@ pub struct BitFlip {
 }
 
 impl BitFlip {
-    /// Whether a bit could be flipped. Prophet's files are there on Prophet's nodes only.
+    /// Flips the bit, and returns whether that was possible. Only Prophet's members have Prophet's files.
     fn flip(&self, world: &World, node: usize) -> bool {
         let file = match self.part {
             Part::Any => [PROPHET, JOURNAL, STORE, STORE][world.knobs().seed as usize % 4],
@@ -176,7 +176,7 @@ impl FaultType for BitFlip {
     }
 }
 
-/// Which bytes of which file hold the value of a row of `table`, with the row chosen by the seed.
+/// Returns the file and the byte range that hold the value of one row of `table`. The seed chooses the row.
 fn place_of_a_row(world: &World, node: usize, table: Table) -> Option<(&'static str, Range<u64>)> {
     let disk = world.disk(node);
     disk.revive();
@@ -189,7 +189,8 @@ fn place_of_a_row(world: &World, node: usize, table: Table) -> Option<(&'static 
     drop(engine);
     let nth = (world.knobs().seed as usize).checked_rem(rows.len());
     let place = nth.map(|nth| &rows[nth]).and_then(|(key, value)| {
-        // Opened anew, since a page is read once: that of a small table already when the file is opened.
+        // Reopen the engine for each read, because a page is read from disk only once. A small table's page is already
+        // read when the file is opened.
         let read = || {
             let engine = open();
             engine.view().get(table, key).unwrap_or_else(|error| sound(node, &error));
@@ -205,13 +206,13 @@ fn sound(node: usize, error: &EngineError) -> ! {
     panic!("the disk of node{node} was sound: {error}")
 }
 
-/// Waits for a moment in which everything has all its voters, and ends the process of a node then.
+/// Waits until every Raft group has all its voters, then kills the target. Returns the node that was killed.
 async fn kill_when_fully_replicated(world: &World, node: Target) -> Option<usize> {
     let node = wait_for_all_voters(world).await.then(|| world.resolve(node))??;
     (world.kill(node, KillKind::Process).await && world.state(node) == State::Down).then_some(node)
 }
 
-/// Whether a moment comes soon in which everything has all its voters.
+/// Waits until every Raft group has all its voters. Returns false on timeout.
 pub(super) async fn wait_for_all_voters(world: &World) -> bool {
     retry(world, world.now() + PATIENCE, GLANCE, || async { has_all(world).await.ok_or(()) }).await.is_ok()
 }
@@ -219,11 +220,11 @@ pub(super) async fn wait_for_all_voters(world: &World) -> bool {
 async fn has_all(world: &World) -> bool {
     let seems_so =
         || world.model().intents.damage.replicas.is_empty() && world.nodes_in(State::Up).len() == world.knobs().nodes;
-    // Another fault may begin while nodes are asked.
+    // Check again afterwards, because another fault may begin while the nodes are queried.
     seems_so() && probe::is_fully_replicated(world).await.is_ok() && seems_so()
 }
 
-/// Writes the damage, unless there is nothing to damage.
+/// Corrupts a replica on the disk of the stopped `node`. Returns its shard, or `None` if there is nothing to corrupt.
 fn at_rest(world: &World, node: usize, group: u64, what: Broken) -> Result<Option<ShardId>, EngineError> {
     let disk = world.disk(node);
     disk.revive();
@@ -261,12 +262,12 @@ fn write(shard: ShardId, what: Broken, batch: &mut Batch) -> Result<(), EngineEr
     match (what, last.transpose()?) {
         (Broken::Entry, Some((key, _))) => batch.put(Table::Log, key, RUBBISH.into()),
         (Broken::Contradiction, _) => {
-            // raft-rs never goes back behind what is truncated.
+            // An applied index below the truncated index is impossible in raft-rs.
             let row = ApplyState { applied: row.truncated_index - 1, ..row };
             batch.put(Table::Group, group_key(shard), encode(&row).into());
         }
         (Broken::Field, _) => {
-            // The first byte of a number that has more.
+            // Append the first byte of a multi-byte varint.
             let row = ApplyState { machine_metadata: [&row.machine_metadata[..], &[0x80]].concat().into(), ..row };
             batch.put(Table::Group, group_key(shard), encode(&row).into());
         }

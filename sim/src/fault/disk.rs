@@ -1,4 +1,4 @@
-//! Faults of disks that lose nothing, and of disks that get more to do than they can.
+//! Disk faults that lose no data: stalls, slowness, I/O errors, full disks and overload.
 
 use std::time::Duration;
 
@@ -16,16 +16,16 @@ use crate::{
     world::{State, World},
 };
 
-/// How long an error waits for its operation.
+/// How long an armed disk error waits for its operation.
 const ERROR_PATIENCE: Duration = Duration::from_secs(5);
 
-/// How often the world looks whether it came.
+/// How often to poll for whether the error has stopped the node.
 const GLANCE: Duration = Duration::from_millis(20);
 
-/// The file that reserves space for a start.
+/// The file that reserves disk space, so that a node can start on a full disk.
 const BALLAST: &str = "/data/matrixkv/ballast";
 
-/// No operation of the disk ends.
+/// Stalls a node's disk, so that no operation completes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DiskStall {
@@ -50,7 +50,7 @@ impl FaultType for DiskStall {
         world.disk(node).stall_for(self.lasts);
         site.report(self.lasts, &format!("no operation of the disk of node{node} ends"));
         world.sleep(self.lasts).await;
-        // An administrator would have given it another disk.
+        // Restart a node that exited because of the stall, as an administrator would after replacing the disk.
         if world.gave_up(node) {
             world.restart(node);
         }
@@ -58,7 +58,7 @@ impl FaultType for DiskStall {
     }
 }
 
-/// Each operation of the disk takes long.
+/// Makes every operation of a node's disk slow.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SlowDisk {
@@ -110,7 +110,7 @@ pub enum Access {
     Sync,
 }
 
-/// One operation of the disk fails. The node must stop, and is started again.
+/// Fails one operation of a node's disk. The node must exit, and is then restarted.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DiskError {
@@ -171,7 +171,7 @@ impl FaultType for DiskError {
     }
 }
 
-/// The disk is nearly full. No node may end for that.
+/// Nearly fills a node's disk. No node may exit because of that.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DiskFull {
@@ -188,7 +188,7 @@ impl FaultType for DiskFull {
     const NAMES: &'static [&'static str] = &["disk-full"];
     const AIMS_AT_LEADERS: bool = true;
 
-    /// Between too little for writes and too little for entries, or below.
+    /// Draws the free space around the levels at which a node refuses writes and then log entries, or below both.
     fn draw(_: &str, Drawn { node, lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         DiskFull { node, left: knobs.disk_reserve() * rng.between(3, 9) / 8, lasts: lasts * 2 }
     }
@@ -212,8 +212,8 @@ impl FaultType for DiskFull {
     }
 }
 
-/// The process dies, its disk fills up to the last byte, and it starts again. It must start, with the space that it
-/// reserved for that.
+/// Kills a node, fills its disk completely, and restarts it. The node must start, using the space that it reserved for
+/// this case.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FullStart {
@@ -248,7 +248,7 @@ impl FaultType for FullStart {
     }
 }
 
-/// All clients ask without a pause, while all disks are slow.
+/// Makes all clients send requests without pausing, while all disks are slow.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Overload {

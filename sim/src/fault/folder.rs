@@ -1,5 +1,5 @@
-//! A node returns without its data, or with an old copy of them. Both wait for a moment in which everything has all its
-//! voters.
+//! Restarts a node with an empty data directory, or with an old copy of its directory. Both faults first wait until
+//! every Raft group has all its voters.
 
 use std::time::Duration;
 
@@ -24,32 +24,32 @@ use crate::{
     world::{State, World},
 };
 
-/// By when a running cluster must have contacted a node with an empty folder, beyond the time that the node itself
-/// waits: the slowest reconnect, doubled.
+/// The time, on top of the node's own founding wait, within which a running cluster must contact a node with an empty
+/// data directory. It is twice the slowest reconnect.
 pub const CONTACT_MARGIN: Duration = Duration::from_secs(6);
 
-/// How long a fault waits for a moment in which everything has all its voters.
+/// How long a fault waits for every Raft group to have all its voters.
 pub const EMPTY_PATIENCE: Duration = Duration::from_secs(3);
 
-/// The time for which a node runs on after its folder was copied, so that others hear of that incarnation.
+/// How long a node keeps running after its data directory was copied, so that its peers learn of that incarnation.
 const OLD_INCARNATION: Duration = Duration::from_secs(4);
 
-/// The time by which a node returns before all others: the shortest and the longest that a seed draws.
+/// The range from which a seed draws how long a node starts before all others.
 const AHEAD: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(8));
 
-/// The time for all nodes to save the new incarnation of another one.
+/// The time within which all nodes persist a peer's new incarnation.
 const SAVED_WITHIN: Duration = Duration::from_secs(8);
 
-/// The time for which a node misses writes before an outage, and for which it then runs beside the old copy alone.
+/// How long one node misses writes before the outage, and how long it later runs with only the old copy as its peer.
 const BEHIND: Duration = Duration::from_secs(2);
 const BESIDE_COPY: Duration = Duration::from_secs(4);
 
-/// How much later than a store a member of Prophet may come back: its leader, which may change, must miss the lost one
-/// first.
+/// The extra time that a member of Prophet may need to rejoin, compared with a store. Prophet's leader, which may
+/// change meanwhile, must first notice that the old member is gone.
 const MEMBER_MARGIN: Duration = Duration::from_secs(10);
 
-/// A node comes back with an empty folder: its store is a new one, and so is its replica of Prophet's group. The first
-/// one founds no second cluster, even if it starts while all others are away.
+/// Restarts a node with an empty data directory, so that it gets a new store and a new replica of Prophet's group. The
+/// first node must not found a second cluster, even if it starts while all others are down.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EmptyFolder {
@@ -75,12 +75,12 @@ pub struct EmptyFolder {
 }
 
 impl EmptyFolder {
-    /// All nodes that lose their folders.
+    /// Returns all nodes that lose their data directories.
     fn nodes(&self) -> Vec<usize> {
         std::iter::once(self.node).chain(self.also.iter().copied()).collect()
     }
 
-    /// The others lose power too if the node is to start before them. Gives those.
+    /// Cuts the power of the other nodes too, if this node is to start before them. Returns the nodes that it stopped.
     async fn stop_others(&self, world: &World) -> Vec<usize> {
         if self.ahead.is_zero() {
             return Vec::new();
@@ -91,7 +91,7 @@ impl EmptyFolder {
         lose_power_everywhere(world).await
     }
 
-    /// All these nodes lose their folders at once, and an administrator gives up their stores.
+    /// Wipes the data directories of all named nodes at once, and has an administrator give up their stores.
     async fn lose_majorities(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         let mut nodes = self.nodes();
@@ -109,7 +109,7 @@ impl EmptyFolder {
             false => format!(", with every replica of {names}, whose keys cannot be recovered"),
             true => String::new(),
         };
-        // Without a pause between them, in which the nodes that are left could fall behind again.
+        // Do not await between the nodes, or the survivors could fall behind again.
         for node in &nodes {
             world.end(*node, KillKind::Power);
             // This also gives the first node a `join`. Without one it would exit after the recovery of Prophet.
@@ -118,10 +118,11 @@ impl EmptyFolder {
         site.report(self.down, &format!("{} lose all that was on their disks{beyond_recovery}", self.words()));
         // The tasks of a killed node must be dropped before it starts again.
         let down = self.down.max(GLANCE);
-        // The healing would end this task, and the cluster cannot recover without its administrator.
+        // Run as a procedure, because the healing would abort this task, and the cluster cannot recover without the
+        // administrator.
         Procedure::begin(world, async move |procedure| {
             let world = &procedure.world;
-            // The healing starts the nodes early.
+            // The healing may start the nodes before `down` has passed.
             let are_back = || nodes.iter().all(|node| world.state(*node) != State::Down);
             wait_until(world, world.now() + down, GLANCE, are_back).await;
             nodes.iter().for_each(|node| procedure.world.restart(*node));
@@ -142,14 +143,14 @@ fn living_shards(world: &World) -> Vec<Shard> {
     world.model().shards.unabsorbed()
 }
 
-/// The nodes with a voter of `shard`, other than the `lost` ones.
+/// Returns the nodes with a voter of `shard`, other than the `lost` ones.
 fn surviving_voters(world: &World, shard: &Shard, lost: &[usize]) -> Vec<usize> {
     let nodes = shard.voters().filter_map(|peer| world.model().shards.node_of(shard.id, peer.replica));
     nodes.filter(|node| !lost.contains(node)).collect()
 }
 
-/// Waits for a moment in which the `lost` nodes run, and each shard that has a voter elsewhere has all its data there. A
-/// recovery at another moment may lose acknowledged writes, as docs/disasters.md says. False if there is none.
+/// Waits until the `lost` nodes are running, and each shard with a voter on another node has all its data there.
+/// Returns false on timeout. A recovery from any other state may lose acknowledged writes, as docs/disasters.md says.
 async fn wait_for_survivors(world: &World, lost: &[usize]) -> bool {
     let is_caught_up = |shard: &Shard| {
         let left = surviving_voters(world, shard, lost);
@@ -166,12 +167,13 @@ async fn wait_for_survivors(world: &World, lost: &[usize]) -> bool {
     false
 }
 
-/// An administrator begins to give up these `nodes` and their `stores`.
+/// Starts a procedure in which an administrator gives up these `nodes` and their `stores`.
 pub(crate) fn begin_recovery(world: &World, nodes: Vec<usize>, stores: Vec<u64>) {
     Procedure::begin(world, async move |procedure| give_up(procedure, &nodes, &stores).await);
 }
 
-/// The requests of `matrixkv ctl recover`. They go to the nodes in turn, since one with an empty folder refuses them.
+/// Sends the requests of `matrixkv ctl recover`. They go to each node in turn, because a node with an empty data
+/// directory refuses them.
 async fn give_up(mut procedure: Procedure, nodes: &[usize], stores: &[u64]) {
     let names: Vec<_> = nodes.iter().copied().map(Knobs::host).collect();
     let recover = Call::post("/prophet", json!({ "lost": names, "stores": stores }));
@@ -195,7 +197,7 @@ impl FaultType for EmptyFolder {
     const NAMES: &'static [&'static str] = &["empty-folder"];
     const LOSES_A_FOLDER: bool = true;
 
-    /// Most often the first one, which is where a second cluster could come from.
+    /// Favours the first node, because that one could found a second cluster.
     fn draw(_: &str, Drawn { down, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let node = if rng.chance(0.4) { 0 } else { draw_node(knobs, rng) };
         let is_drained = !knobs.old_builds && rng.chance(0.6);
@@ -256,9 +258,9 @@ impl FaultType for EmptyFolder {
     }
 }
 
-/// The folder of a node is copied, and the node goes on. Then its power goes, and it comes back with the copy, twice.
-/// It must not serve, and it is taken away. Nodes with an odd number are copied while they run, the others between two
-/// incarnations.
+/// Copies a node's data directory and lets the node continue. Later the node loses power and starts from the copy,
+/// twice. It must not serve requests, and is finally taken out of the run. Odd-numbered nodes are copied while they
+/// run, unless `ahead` is set; the others are copied between two incarnations.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OldFolder {
@@ -276,7 +278,8 @@ pub struct OldFolder {
 impl OldFolder {
     async fn copy(&self, world: &World) -> Option<Image> {
         let node = self.node;
-        // Others save what they have heard only every few seconds, so an outage may make them forget the last batches.
+        // Copy a running node only if no outage follows. Peers persist what they have heard only every few seconds, so
+        // an outage may make them forget the node's last batches.
         if node % 2 == 1 && self.ahead.is_zero() {
             return Some(world.disk(node).image());
         }
@@ -289,7 +292,7 @@ impl OldFolder {
         Some(image)
     }
 
-    /// The node returns with `image` while all others run.
+    /// Restarts the node from `image` while all other nodes keep running.
     async fn replace_among_others(&self, site: &Site<World>, image: &Image) -> Injected {
         let (world, node) = (&site.cluster, self.node);
         world.sleep(OLD_INCARNATION).await;
@@ -303,7 +306,7 @@ impl OldFolder {
         Ok(())
     }
 
-    /// The node returns with `image` after an outage, before all others.
+    /// Cuts the power of all nodes, and restarts this node from `image` before the others.
     async fn replace_in_outage(&self, site: &Site<World>, image: &Image) -> Injected {
         let (world, node) = (&site.cluster, self.node);
         let mut others: Vec<_> = (0..world.knobs().nodes).filter(|other| *other != node).collect();
@@ -351,7 +354,7 @@ impl FaultType for OldFolder {
     fn lasts(&self) -> Duration {
         let first_start = match self.ahead {
             Duration::ZERO => OLD_INCARNATION,
-            // At most five other nodes return.
+            // At most five other nodes restart.
             ahead => SAVED_WITHIN + BEHIND + ahead + BESIDE_COPY + self.down * 4,
         };
         self.down * 3 + first_start + EMPTY_PATIENCE + CONTACT_MARGIN
@@ -373,7 +376,7 @@ impl FaultType for OldFolder {
             _ => self.replace_in_outage(site, &image).await?,
         }
         demand_silence(world, node).await;
-        // A copy must be refused each time that it starts.
+        // The copy must be rejected every time it starts, not only the first time.
         world.kill(node, KillKind::Process).await;
         world.sleep(self.down).await;
         world.restart(node);
@@ -384,8 +387,8 @@ impl FaultType for OldFolder {
     }
 }
 
-/// Whether everything has its voters. A replica on its way to a lost store is under way until that store counts as
-/// down. If the run is too short for that, no replica may be under way.
+/// Returns whether every Raft group has its voters. A replica move to a lost store stays pending until that store
+/// counts as down. If the run is too short for that, no move may be in progress either.
 async fn is_ready_for_a_loss(world: &World) -> bool {
     match world.knobs().forgives_silence() {
         true => probe::is_fully_replicated(world).await.is_ok(),
@@ -393,7 +396,8 @@ async fn is_ready_for_a_loss(world: &World) -> bool {
     }
 }
 
-/// Waits for a moment in which everything has all its voters, and nothing is missing of a folder that was lost before.
+/// Waits until all nodes are up, every Raft group has all its voters, and the cluster can afford to lose a data
+/// directory despite any earlier loss.
 async fn wait_for_a_loss(world: &World) -> Result<(), SkipReason> {
     retry(world, world.now() + EMPTY_PATIENCE, GLANCE * 50, || async {
         let all_up = world.nodes_in(State::Up).len() == world.knobs().nodes;
@@ -403,7 +407,7 @@ async fn wait_for_a_loss(world: &World) -> Result<(), SkipReason> {
     .await
 }
 
-/// A member of Prophet that forgot its votes is another replica. It must come to be one.
+/// Checks that a member of Prophet that forgot its votes does not rejoin under its old replica id.
 async fn demand_another_member(world: &World, node: usize, before: ReplicaId) {
     let patience = world.now() + MEMBER_MARGIN;
     while world.now() < patience {
@@ -419,19 +423,19 @@ async fn demand_another_member(world: &World, node: usize, before: ReplicaId) {
     }
 }
 
-/// A store that forgot everything is taken in, and never for the one that promised something.
+/// Checks that a node that lost its data rejoins under a new store id. The old id made promises that it has forgotten.
 async fn demand_another(world: &World, node: usize, before: Option<u64>) {
     let message = match store_of(world, node).await {
         Some(after) if Some(after) == before => format!("is store {after} again"),
         Some(_) => return world.record().count("stores that came back as another one", 1),
-        // Settling demands that it starts, and an end by itself is reported.
+        // Other checks cover this: the settle phase requires the node to start, and an unexpected exit is reported.
         None => return,
     };
     let message = format!("node{node} came back with an empty folder, and {message}");
     world.record().violation(Invariant::Ranges, world.now(), message);
 }
 
-/// A node with an old copy ends, or no other node listens to it.
+/// Checks that a node that started from an old copy is not ready. It must exit, or be ignored by all its peers.
 async fn demand_silence(world: &World, node: usize) {
     if let Ok(reports) = probe::get(world, node, "/ready").await {
         let message = format!("node{node} came back with an old copy of its folder, and is ready: {reports}");

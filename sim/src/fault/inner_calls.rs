@@ -1,8 +1,12 @@
-//! Faults at the [sites](matrixkv::buggify) of the product: calls between its parts fail, and its tasks are late.
+//! Faults at the product's injection [sites](matrixkv::buggify): calls between its components fail, and its tasks are
+//! delayed.
 //!
-//! A site rests after it has struck. So one chance fits all sites: a rare call is struck often, and most of the
-//! frequent ones are spared. A failure may begin a *streak*, in which the next call of that area on that machine is likely
-//! to fail too, since many bugs need a lost answer and then a refused retry. When the fault ends or is healed, each delay that it has begun ends too.
+//! After a site strikes, it *rests*: it does not strike for a while. One probability therefore suits all sites, because
+//! a rare call is struck often while most frequent calls are spared. A failure may begin a *streak*, in which the next
+//! call of that subsystem on that machine is likely to fail too, because many bugs need a lost response followed by a
+//! refused retry.
+//!
+//! When the fault ends or is healed, all delays that it began end too.
 
 use std::{
     collections::BTreeMap,
@@ -32,7 +36,7 @@ use crate::{
     world::{FIRST_CLIENT, World},
 };
 
-/// The shares of the sites that a seed enables in the areas that it aims at, and in the others.
+/// The fractions of the sites that a seed enables in the subsystems that it targets, and in the others.
 const AIMED_SHARE: f64 = 0.75;
 const OTHER_SHARE: f64 = 0.25;
 
@@ -42,21 +46,21 @@ const NO_REST: f64 = 0.4;
 /// A streak lasts for about one call and its backoff.
 const STREAK_MAX: Duration = Duration::from_millis(250);
 
-/// The least chance that a site strikes in a streak, whether it rests or not.
+/// The minimum probability that a site strikes during a streak, whether or not it is resting.
 const IN_STREAK: f64 = 0.4;
 
-/// A delay is drawn below its limit, which is first halved up to so many times. Most delays should outlast a commit,
-/// and some only change the order of two tasks.
+/// Bounds on how often a delay's limit is halved before the delay is drawn. Most delays should outlast a commit, while
+/// some should only reorder two tasks.
 const HALVINGS: [u64; 3] = [4, 10, 20];
 
 /// The site in `Platform::yield_now`. It stands for a busy thread, so its delays are short and it never rests.
 const YIELD: &str = "let-others-run";
 const YIELD_MAX: Duration = Duration::from_millis(2);
 
-/// The limit of `rest` and `delay-max`.
+/// The maximum of `rest` and `delay-max`.
 const SPAN_MAX: Duration = Duration::from_secs(60);
 
-/// Calls fail or are late at some sites, on all nodes and in the Rust client.
+/// Fails or delays calls at some injection sites, on all nodes and in the Rust client.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct InnerCalls {
@@ -83,10 +87,10 @@ impl InnerCalls {
     /// The name of this kind of fault.
     pub const NAME: &str = "inner-calls";
 
-    /// Draws most sites of `areas`, and some of the others.
+    /// Draws a fault that enables most sites of `areas`, and some of the others.
     pub(crate) fn aimed_at(areas: &[Subsystem], lasts: Duration, knobs: &Knobs, rng: &mut Rng) -> Self {
         let seed = rng.nonzero_id();
-        // Each site has a generator of its own, so that a new site leaves the others as they were.
+        // Each site has its own generator, so that adding a site does not change the choice for the others.
         let is_enabled = |site: &buggify::FaultInjectionSite| {
             let share = if areas.contains(&site.subsystem) { AIMED_SHARE } else { OTHER_SHARE };
             site.name == YIELD || seeded_rng(seed, site.name).chance(share)
@@ -94,7 +98,7 @@ impl InnerCalls {
         InnerCalls {
             sites: Some(buggify::all_sites().into_iter().filter(is_enabled).map(|site| site.name.into()).collect()),
             chance: pick(rng, &[0.1, 0.25, 0.5]),
-            // Busier clients can spare more of their requests, for streaks and for shorter rests.
+            // Busier clients can afford more failed requests, so they get streaks and shorter rests.
             streak: if knobs.load_factor > 1 { 0.5 } else { 0.0 },
             rest: millis(pick(rng, &[1000, 3000, 6000])) / knobs.load_factor.isqrt(),
             delay_max: (knobs.election_timeout() * pick(rng, &[1, 4, 12]) / 4).min(SPAN_MAX),
@@ -102,7 +106,7 @@ impl InnerCalls {
         }
     }
 
-    /// Makes the work of these `areas` late for longer than any seed lasts, and lets no call fail.
+    /// Returns a fault that delays work in `areas` for the whole run, and fails no call.
     pub(crate) fn delays_in(areas: &[Subsystem]) -> Self {
         let mut sites = buggify::all_sites();
         sites.retain(|site| areas.contains(&site.subsystem) && site.effect == FaultKind::Delay);
@@ -111,7 +115,7 @@ impl InnerCalls {
         InnerCalls { sites, chance: 0.5, streak: 0.0, rest: millis(1000), delay_max: millis(1000), lasts }
     }
 
-    /// Lets each site of these `areas` strike early, and then rest for long enough that a retry gets through.
+    /// Returns a fault in which each site of `areas` strikes early, and then rests long enough for a retry to succeed.
     pub(crate) fn early_in(areas: &[Subsystem]) -> Self {
         let mut sites = buggify::all_sites();
         sites.retain(|site| areas.contains(&site.subsystem));
@@ -126,7 +130,7 @@ impl InnerCalls {
         self.sites = Some(sites);
     }
 
-    /// Lets the sites strike until the fault is over, or this future is dropped.
+    /// Enables the sites until the fault's time is over or this future is dropped.
     pub(crate) async fn inflict(self, world: World) {
         let mut states = BTreeMap::new();
         for name in self.enabled() {
@@ -147,7 +151,7 @@ impl InnerCalls {
         world.sleep(self.lasts).await;
     }
 
-    /// The names of the enabled sites.
+    /// Returns the names of the enabled sites.
     pub fn enabled(&self) -> Vec<String> {
         self.sites.clone().unwrap_or_else(|| buggify::all_sites().iter().map(|site| site.name.into()).collect())
     }
@@ -180,11 +184,11 @@ impl FaultType for InnerCalls {
         if !(0.0..=1.0).contains(&self.chance) {
             return Err(format!("chance: {}, must be 0 to 1", self.chance));
         }
-        // Sites do not rest in a streak, so each one has to end.
+        // Sites do not rest during a streak, so every streak must end eventually.
         if !(0.0..=0.9).contains(&self.streak) {
             return Err(format!("streak: {}, must be 0 to 0.9", self.streak));
         }
-        // A refusal takes no time, so without a rest a loop of retries might never wait.
+        // A refusal takes no simulated time, so without a rest a retry loop might spin forever.
         for (key, span) in [("rest", self.rest), ("delay-max", self.delay_max)] {
             if !(millis(1)..=SPAN_MAX).contains(&span) {
                 return Err(format!("{key}: {span:?}, must be 1ms to {SPAN_MAX:?}"));
@@ -200,12 +204,12 @@ impl FaultType for InnerCalls {
     }
 }
 
-/// The fault while it lasts.
+/// The state of the fault while it is active.
 struct Active {
     fault: InnerCalls,
     world: World,
     states: Mutex<BTreeMap<String, SiteState>>,
-    /// The end of each streak.
+    /// When the streak of each machine and subsystem ends.
     streaks: Mutex<BTreeMap<(NodeId, Subsystem), Duration>>,
     ended: Shared<oneshot::Receiver<()>>,
 }
@@ -216,7 +220,7 @@ struct SiteState {
 }
 
 impl SiteState {
-    /// The delay, if `site` strikes at `now`.
+    /// Decides whether `site` strikes at `now`, and returns the delay if it does. A failure has a delay of zero.
     fn draw(
         &mut self,
         fault: &InnerCalls,
@@ -275,7 +279,7 @@ impl Injector for Active {
         let node = world.node_on(madsim::plugin::node()).unwrap_or(FIRST_CLIENT);
         world.trace().note(world.now().as_nanos() as u64, node, site.name, []);
         let ended = ended.clone();
-        // The timer starts at the first poll, since a late answer begins its pause after the call.
+        // Start the timer at the first poll, because a late response is delayed only after the call has finished.
         Some(Box::pin(async move {
             select(std::pin::pin!(pause(delay)), ended).await;
         }))

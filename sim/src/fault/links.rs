@@ -1,4 +1,4 @@
-//! Links that lose, delay, repeat or reorder messages. They are as bad as the worst of the faults that act on them.
+//! Links that lose, delay, duplicate or reorder messages. Where faults overlap, each property takes its worst value.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,7 +12,7 @@ use crate::{
     span,
 };
 
-/// The way in which links get worse.
+/// The way in which links degrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::VariantArray)]
 #[serde(rename_all = "kebab-case")]
 pub enum Worse {
@@ -45,7 +45,7 @@ impl Worse {
     }
 }
 
-/// All links get worse.
+/// Degrades all links.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BadLinks {
@@ -91,7 +91,7 @@ impl FaultType for BadLinks {
     }
 }
 
-/// One link gets worse, in one direction.
+/// Degrades one link, in one direction.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BadLink {
@@ -159,14 +159,14 @@ impl Links {
         }
     }
 
-    /// As the network takes it.
+    /// Converts these settings to a policy of the simulated network.
     pub fn policy(self) -> Policy {
         let Links { latency, loss, duplicate, late, late_by } = self;
         Policy { latency, loss, duplicate, late, late_by }
     }
 }
 
-/// Whether all chances are chances.
+/// Checks that all probabilities are between 0 and 1.
 pub(crate) fn check_links(links: &Links) -> Result<(), String> {
     let chances = [("loss", links.loss), ("duplicate", links.duplicate), ("late", links.late)];
     match chances.iter().find(|(_, chance)| !(0.0..=1.0).contains(chance)) {

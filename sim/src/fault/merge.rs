@@ -1,4 +1,4 @@
-//! An administrator merges two shards at a bad moment, and may split them again at once.
+//! An administrator merges two shards at an awkward moment, and may split them again at once.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use super::{
 };
 use crate::{cluster::Cluster, knobs::Knobs, show, span, target::Target, world::World};
 
-/// The pause before a split is asked for again.
+/// The delay before a split is retried.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// The first key of the shard that `number` picks among those that a node has, but for the first shard.
+/// Returns the start key of the shard that `number` picks among a node's shards. Skips the first shard and the witness.
 async fn choose_boundary(cluster: &impl Cluster, number: u64) -> Option<String> {
     let shards = local_shards(cluster, running_node(cluster, number)?).await?;
     let starts = shards.all().iter().map(|shard| shard.range.start.as_str());
@@ -26,7 +26,7 @@ async fn choose_boundary(cluster: &impl Cluster, number: u64) -> Option<String> 
     Some(boundaries[number.checked_rem(boundaries.len() as u64)? as usize].to_owned())
 }
 
-/// Asks for a merge of the shard that begins at `key`. Whether it was done.
+/// Requests a merge of the shard that begins at `key` into its left neighbour. Returns whether it succeeded.
 pub(crate) async fn merge(cluster: &impl Cluster, number: u64, key: &str) -> bool {
     let command = cluster.record().observer.intend(|intents| intents.boundaries.begin(key, false, cluster.now()));
     let is_done = post(cluster, number, "/merge", json!({ "key": key }).to_string()).await;
@@ -36,7 +36,7 @@ pub(crate) async fn merge(cluster: &impl Cluster, number: u64, key: &str) -> boo
     is_done
 }
 
-/// The same, and a merge that was acknowledged has been committed.
+/// Requests a merge like `merge`, and checks that an acknowledged merge was really committed.
 async fn merge_and_judge(site: &Site<World>, number: u64, key: &str) -> bool {
     let (world, observer) = (&site.cluster, &site.cluster.record().observer);
     let right = observer.model().shards.descriptors().into_iter().find(|shard| shard.range.start == key.as_bytes());
@@ -54,7 +54,7 @@ fn report(site: &Site<impl Cluster>, key: &str) {
     site.report(Duration::ZERO, &format!("an administrator merges two shards at {}", show::text(key)));
 }
 
-/// A shard is merged into its left neighbour.
+/// Merges a shard into its left neighbour.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MergeAt {
@@ -86,8 +86,8 @@ impl FaultType for MergeAt {
     }
 }
 
-/// Two shards are merged, and split at the same key, while a node stands still. Its replicas then meet a shard with the
-/// keys of the one that has ended.
+/// Merges two shards and splits them again at the same key, while a node is paused. When the node resumes, its replicas
+/// meet a new shard that has the keys of the absorbed one.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MergeAndSplit {
@@ -109,7 +109,7 @@ pub struct MergeAndSplit {
 impl FaultType for MergeAndSplit {
     const NAMES: &'static [&'static str] = &["merge-and-split"];
 
-    /// A merge takes about ten messages and commits, one after the other.
+    /// Draws a delay that falls within the merge, which takes about ten sequential messages and commits.
     fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let delay = rng.duration(Duration::ZERO, (knobs.latency_max() + knobs.disk_latency.1) * 6);
         let (group, node, lasts) = (rng.below(64), draw_node(knobs, rng), draw_span(rng, 500, 4000));

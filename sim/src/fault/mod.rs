@@ -1,8 +1,8 @@
-//! The faults. Each is a type, declared in one file of this folder with all that belongs to it: its fields as a plan
-//! file has them, how a seed draws it, its words, and what it does to a cluster. [`Fault`] lists them all.
+//! The faults. Each fault is a type, and one file of this directory holds everything about it: its fields in a plan
+//! file, how a seed draws it, its description, and its effect on a cluster. [`Fault`] lists them all.
 //!
-//! A fault acts on any [`Breakable`] cluster. Faults of power, disks and clocks act on the simulated [`World`] alone:
-//! they cannot be done to a machine that is in use.
+//! A fault acts on any [`Breakable`] cluster. Power, disk and clock faults act only on the simulated [`World`], because
+//! they cannot be injected into a real machine that is in use.
 
 mod admin;
 mod at_probe;
@@ -88,43 +88,43 @@ use crate::{
     world::{State, World},
 };
 
-/// How often the world looks whether something happened.
+/// How often a fault polls for a condition.
 const GLANCE: Duration = Duration::from_millis(2);
 
 /// A type of fault.
 pub trait FaultType: Serialize + Sized + Sync {
-    /// The names under which it is drawn and counted. A profile gives a chance to each.
+    /// The names under which this type is drawn and counted. A profile gives each name a probability.
     const NAMES: &'static [&'static str];
-    /// Whether half of those that a seed draws aim at a leader.
+    /// Whether half of the drawn faults of this type target a leader.
     const AIMS_AT_LEADERS: bool = false;
-    /// Whether it waits for something, so that its time is not known before.
+    /// Whether the fault waits for some event, so that its timing is not known in advance.
     const WAITS: bool = false;
-    /// Whether a node loses its folder for good.
+    /// Whether a node permanently loses its data directory.
     const LOSES_A_FOLDER: bool = false;
-    /// Whether a voter may be gone for good.
+    /// Whether a voter may be lost permanently.
     const TAKES_A_VOTER: bool = Self::LOSES_A_FOLDER;
-    /// Whether it is meant for a user's program, and not for the simulator's own clients.
+    /// Whether the fault is meant for a user's program, rather than for the simulator's own clients.
     const IS_FOR_PROGRAMS: bool = false;
 
-    /// The one of [`Self::NAMES`] under which this one is counted.
+    /// Returns the entry of [`Self::NAMES`] under which this fault is counted.
     fn name(&self) -> &'static str {
         Self::NAMES[0]
     }
 
-    /// Draws one that is counted as `name`.
+    /// Draws a random fault that is counted as `name`.
     fn draw(name: &str, drawn: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self;
 
-    /// How long it lasts, as planned. The default is its field `lasts` or `down`.
+    /// Returns the planned duration. The default is the field `lasts` or `down`.
     fn lasts(&self) -> Duration {
         fields::duration(self)
     }
 
-    /// Its target and its details. The default lists the nodes that its fields name.
+    /// Describes the fault's target and parameters. The default lists the nodes that its fields name.
     fn words(&self) -> String {
         show::list(fields::targets(self).into_iter().map(Target::words))
     }
 
-    /// Whether it makes sense in a run with these knobs. The nodes that it names exist.
+    /// Checks that the fault is valid with these knobs. The caller has already checked that its nodes exist.
     fn check(&self, _knobs: &Knobs) -> Result<(), String> {
         Ok(())
     }
@@ -140,48 +140,48 @@ pub trait FaultType: Serialize + Sized + Sync {
     }
 }
 
-/// Why a fault found nothing to harm. A report prints it after "since".
+/// Why a fault could not be injected. A report prints it after "since".
 pub type SkipReason = &'static str;
 
 /// Whether a fault was injected, or why it was skipped.
 pub type Injected = Result<(), SkipReason>;
 
-/// The place of a fault.
+/// The context in which a fault is injected: the cluster, the state shared between faults, and the fault's identity.
 #[derive(Clone)]
 pub struct Site<C> {
     /// The cluster.
     pub cluster: C,
-    /// The state that all faults of the network share.
+    /// The state that all network faults share.
     pub network: Network,
     /// The state that all drains share.
     pub drained: Drained,
-    /// The fault's place in its plan.
+    /// The fault's index in its plan.
     pub number: usize,
     /// The name under which the fault is counted.
     pub name: &'static str,
 }
 
 impl<C: Cluster> Site<C> {
-    /// The fault has happened, and lasts for so long.
+    /// Records that the fault was injected, and how long it lasts.
     fn report(&self, lasts: Duration, what: &str) {
         self.cluster.record().fault(self.name, self.cluster.now(), lasts, what);
     }
 }
 
-/// The node that is meant, if it runs.
+/// Resolves `node`, and fails unless that node is running.
 fn running(world: &World, node: Target) -> Result<usize, SkipReason> {
     world.resolve(node).filter(|node| world.state(*node) == State::Up).ok_or(skip::NODE_AWAY)
 }
 
-/// The parts of most faults.
+/// Randomly drawn values that most types of faults need.
 pub struct Drawn {
-    /// A node; or a leader, for half of the faults that aim at leaders.
+    /// A random node. For a type that targets leaders, this is `leader` half of the time.
     pub node: Target,
-    /// A leader.
+    /// The leader of a random shard, or of Prophet.
     pub leader: Target,
-    /// The time for which a node is away.
+    /// How long a node stays down.
     pub down: Duration,
-    /// The time for which a fault lasts.
+    /// How long the fault lasts.
     pub lasts: Duration,
 }
 
@@ -198,19 +198,19 @@ fn draw_node(knobs: &Knobs, rng: &mut Rng) -> usize {
     rng.below(knobs.nodes as u64) as usize
 }
 
-/// Short times are as likely as long ones: the exponent is drawn, not the value.
+/// Draws a duration from a roughly log-uniform distribution, so that short durations are as likely as long ones.
 fn draw_span(rng: &mut Rng, low_ms: u64, high_ms: u64) -> Duration {
     let doublings = (high_ms / low_ms).ilog2() as u64;
     let low = low_ms << rng.below(doublings + 1);
     Duration::from_millis(rng.between(low, (low * 2).min(high_ms)))
 }
 
-/// Long enough for all connections that a fault has silenced to break, and for nodes to work around it.
+/// Draws a duration long enough for all silenced connections to break, and for the nodes to work around the fault.
 fn draw_lasting(rng: &mut Rng) -> Duration {
     Duration::from_millis(rng.between(8000, 16_000))
 }
 
-/// Two different nodes.
+/// Draws two different nodes.
 fn draw_pair(knobs: &Knobs, rng: &mut Rng) -> (usize, usize) {
     let nodes = knobs.nodes as u64;
     let a = rng.below(nodes);
@@ -218,15 +218,15 @@ fn draw_pair(knobs: &Knobs, rng: &mut Rng) -> (usize, usize) {
     (a as usize, b as usize)
 }
 
-/// Whether a cluster of one node can have this kind of fault.
+/// Returns whether a single-node cluster can have this kind of fault.
 pub fn needs_no_link(kind: &str) -> bool {
     [Restart::NAMES, Kill::NAMES, KillLoop::NAMES, Pause::NAMES].concat().contains(&kind)
 }
 
-/// A kind of fault, as profiles and counters know it.
+/// A kind of fault: the unit that profiles weight and counters count.
 #[derive(Clone, Copy)]
 pub struct Kind {
-    /// Its name.
+    /// The name in plans, profiles and counters.
     pub name: &'static str,
     /// See [`FaultType::LOSES_A_FOLDER`].
     pub loses_a_folder: bool,
@@ -238,7 +238,7 @@ pub struct Kind {
 }
 
 impl Kind {
-    /// The kind with this name, which must exist.
+    /// Returns the kind with this name. Panics if there is none.
     pub(crate) fn named(name: &str) -> Kind {
         Fault::kinds().into_iter().find(|kind| kind.name == name).expect("the simulator names faults that exist")
     }
@@ -265,7 +265,7 @@ macro_rules! faults {
         })*
 
         impl Fault {
-            /// All kinds. A sweep in which one of them never happened has not tested it.
+            /// Returns all kinds. A sweep has tested only those that it injected at least once.
             pub fn kinds() -> Vec<Kind> {
                 let mut kinds = Vec::new();
                 $(kinds.extend($fault::NAMES.iter().map(|name| Kind {
@@ -281,32 +281,32 @@ macro_rules! faults {
                 kinds
             }
 
-            /// The name of its kind.
+            /// Returns the name of the fault's kind.
             pub fn name(&self) -> &'static str {
                 match self { $(Fault::$fault(fault) => fault.name(),)* }
             }
 
-            /// How long it lasts, as planned.
+            /// Returns the planned duration.
             pub fn lasts(&self) -> Duration {
                 match self { $(Fault::$fault(fault) => fault.lasts(),)* }
             }
 
-            /// The nodes that it names.
+            /// Returns the nodes that the fault names by number.
             pub fn nodes(&self) -> Vec<usize> {
                 fields::targets(self).into_iter().filter_map(Target::named).collect()
             }
 
-            /// Whether it waits for something, so that its time is not known before.
+            /// Returns whether the fault waits for some event, so that its timing is not known in advance.
             pub fn waits(&self) -> bool {
                 match self { $(Fault::$fault(_) => $fault::WAITS,)* }
             }
 
-            /// Whether a node loses its folder for good.
+            /// Returns whether a node permanently loses its data directory.
             pub fn loses_a_folder(&self) -> bool {
                 match self { $(Fault::$fault(_) => $fault::LOSES_A_FOLDER,)* }
             }
 
-            /// Whether a voter may be gone for good.
+            /// Returns whether a voter may be lost permanently.
             pub fn takes_a_voter(&self) -> bool {
                 match self { $(Fault::$fault(_) => $fault::TAKES_A_VOTER,)* }
             }
@@ -315,7 +315,7 @@ macro_rules! faults {
                 match self { $(Fault::$fault(fault) => fault.words(),)* }
             }
 
-            /// Whether it makes sense in a run with these knobs.
+            /// Checks that the fault is valid with these knobs.
             pub fn check(&self, knobs: &Knobs) -> Result<(), String> {
                 if let Some(node) = self.nodes().into_iter().find(|node| *node >= knobs.nodes) {
                     return Err(format!("node{node}: there are {} nodes", knobs.nodes));

@@ -1,4 +1,4 @@
-//! Faults that wait for a moment which facts show, such as a split that is proposed.
+//! Faults that wait for a moment that a trace event reports, such as the proposal of a split.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::{
     world::World,
 };
 
-/// The harm to a node.
+/// The fault to inject into a node when the awaited moment comes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
 pub enum Harm {
@@ -60,11 +60,11 @@ pub enum Harm {
     LostAnswer,
 }
 
-/// The requests that clients make without a pause in a rush.
+/// The number of back-to-back requests that clients send in a rush.
 const RUSH_REQUESTS: u64 = 30;
 
 impl Harm {
-    /// Harms the node with this `number`.
+    /// Injects this fault into the node with this `number`.
     pub(super) async fn inflict(self, site: &Site<World>, number: usize, lasts: Duration) -> Injected {
         let node = Target::Node(number);
         match self {
@@ -90,7 +90,7 @@ impl Harm {
     }
 }
 
-/// Waits for the next such moment, and harms a node.
+/// Waits for the next occurrence of a moment, then injects a fault into a node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AtMoment {
@@ -110,8 +110,8 @@ pub struct AtMoment {
 }
 
 impl AtMoment {
-    /// Soon after the moment, within what a commit or a message takes. Half of them last about as long as an election,
-    /// so that some groups have a new leader when they are over and some have not.
+    /// Draws a fault that strikes within about one commit or message after the moment. Half of these faults last about
+    /// as long as an election, so that some groups have a new leader when the fault ends and others do not.
     fn draw_any(knobs: &Knobs, rng: &mut Rng) -> Self {
         let moment = pick(rng, &[Moment::Proposed, Moment::Applied, Moment::Receiving, Moment::Installing]);
         let moment = if rng.chance(0.1) { Moment::Voted } else { moment };
@@ -132,25 +132,29 @@ impl AtMoment {
         AtMoment { moment, delay, victim: None, harm, lasts }
     }
 
-    /// An old leader that hears no other node does not know that there is a new one.
+    /// Draws a fault at a leadership transfer. It often blocks the old leader's incoming messages, so that the old
+    /// leader does not learn of the new one.
     fn draw_at_transfer(rng: &mut Rng, lasts: Duration) -> Self {
         let harm = pick(rng, &[Harm::Deaf, Harm::Deaf, Harm::Deaf, Harm::Isolate, Harm::Pause, Harm::Kill]);
         AtMoment { moment: Moment::Transferring, delay: draw_soon(rng, 5), victim: None, harm, lasts }
     }
 
-    /// The next disk operations stage the other chunks, and then install the rows slice by slice.
+    /// Draws a crash during an incoming snapshot. The next disk operations stage the remaining chunks, and then install
+    /// the rows slice by slice.
     fn draw_at_chunk(rng: &mut Rng, lasts: Duration) -> Self {
         let harm = Harm::ArmedCrash(rng.between(1, 12));
         AtMoment { moment: Moment::ReceivingMore, delay: Duration::ZERO, victim: None, harm, lasts }
     }
 
-    /// The shard gets another leader while its follower still needs the rest of the snapshot.
+    /// Draws a fault of a snapshot's sender, so that leadership changes while the follower has only part of the
+    /// snapshot.
     fn draw_at_sender(rng: &mut Rng, lasts: Duration) -> Self {
         let harm = pick(rng, &[Harm::Kill, Harm::Pause, Harm::Isolate, Harm::Stop]);
         AtMoment { moment: Moment::Sending, delay: Duration::ZERO, victim: None, harm, lasts }
     }
 
-    /// A commit has a record, its sync, and the head of the journal. Later operations belong to the next one.
+    /// Draws a crash while a vote is persisted. A commit writes a record, syncs it, and writes the WAL's header; later
+    /// operations belong to the next commit.
     fn draw_at_vote(rng: &mut Rng, lasts: Duration) -> Self {
         let harm = Harm::ArmedCrash(rng.between(1, 4));
         AtMoment { moment: Moment::Voting, delay: Duration::ZERO, victim: None, harm, lasts }
@@ -195,7 +199,7 @@ impl FaultType for AtMoment {
     }
 }
 
-/// Waits for the next such moment. Then all clients that are not waiting for an answer ask at once.
+/// Waits for the next occurrence of a moment, then makes all idle clients send a request at once.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rush {
@@ -210,7 +214,7 @@ impl FaultType for Rush {
     const NAMES: &'static [&'static str] = &["rush"];
     const WAITS: bool = true;
 
-    /// Most often before any replica has applied the split: a client that asks then does not know of it.
+    /// Favours the moment before any replica has applied the split, when a client cannot know of it yet.
     fn draw(_: &str, _: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
         let moment = if rng.chance(0.8) { Moment::Proposed } else { Moment::Applied };
         Rush { moment, delay: draw_soon(rng, 4) }
@@ -229,7 +233,7 @@ impl FaultType for Rush {
     }
 }
 
-/// At once, or within half a millisecond and up to so many doublings less one of that.
+/// Draws a short delay: either zero, or up to 0.5 ms doubled at most `doublings - 1` times.
 pub(crate) fn draw_soon(rng: &mut Rng, doublings: u64) -> Duration {
     let doublings = rng.below(doublings);
     if rng.chance(0.3) { Duration::ZERO } else { Duration::from_micros(rng.between(0, 500 << doublings)) }

@@ -1,5 +1,5 @@
-//! Names and addresses that lead nowhere, or to the wrong node. A node resolves a name only when it connects, so each
-//! of these faults begins with a restart, as when containers are moved.
+//! Host names and addresses that lead nowhere, or to the wrong node. A node resolves a name only when it connects, so
+//! each of these faults begins with a restart, as happens when containers are moved.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,10 +16,10 @@ use crate::{
     world::{Advertised, World},
 };
 
-/// The time for which a node is away when it is restarted.
+/// How long a node is down during a restart.
 const DOWN: Duration = Duration::from_millis(20);
 
-/// The way in which names are wrong.
+/// The way in which name resolution fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::VariantArray)]
 #[serde(rename_all = "kebab-case")]
 pub enum NamesDo {
@@ -33,7 +33,7 @@ pub enum NamesDo {
     Slow,
 }
 
-/// Some nodes are killed and start again at once, and names are wrong for a while.
+/// Kills and immediately restarts some nodes, and breaks name resolution for a while.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BadNames {
@@ -53,7 +53,7 @@ impl FaultType for BadNames {
         Self::NAMES[self.kind as usize]
     }
 
-    /// Two nodes in a row at least, and all of them in half of the faults.
+    /// Draws at least two consecutive nodes, and all nodes in half of the faults.
     fn draw(name: &str, Drawn { lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let nth = Self::NAMES.iter().position(|known| *known == name).expect("the name is one of NAMES");
         let kind = <NamesDo as strum::VariantArray>::VARIANTS[nth];
@@ -86,7 +86,7 @@ impl FaultType for BadNames {
     }
 }
 
-/// A node restarts with an advertised address at which nothing listens, and later with the right one.
+/// Restarts a node with an advertised address at which nothing listens, and later with the correct one.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WrongAddress {

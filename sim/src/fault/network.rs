@@ -1,6 +1,6 @@
-//! Cuts between nodes. Clients reach every running node, so that each side of a cut has its clients.
+//! Network partitions between nodes. Clients still reach every running node, so each side of a partition has clients.
 //!
-//! Cuts overlap: a direction is mended when the last fault that cut it is over.
+//! Partitions may overlap: a direction is restored only when the last fault that cut it has ended.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use super::{Breakable, Drawn, FaultType, Injected, Site, draw_lasting, draw_node, draw_pair, skip};
 use crate::{knobs::Knobs, knobs::Links, show, span, target::Target, world::World};
 
-/// From one node to another.
+/// One direction of a link: the sender and the receiver.
 type Direction = (usize, usize);
 
-/// The state that all faults of the network share. Cheap to clone.
+/// The state that all network faults share. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Network(Arc<Mutex<Harm>>);
 
@@ -25,9 +25,9 @@ pub struct Network(Arc<Mutex<Harm>>);
 pub(super) struct Harm {
     /// How many faults cut each direction.
     cuts: BTreeMap<Direction, u32>,
-    /// The faults that make all links worse, by their place in the plan.
+    /// The faults that degrade all links, by their index in the plan.
     pub links: BTreeMap<usize, Links>,
-    /// Faults of a single direction.
+    /// The faults that degrade a single direction, by their index in the plan.
     pub single: BTreeMap<usize, (Direction, Links)>,
 }
 
@@ -73,14 +73,15 @@ impl<C: Breakable> Site<C> {
         (0..self.cluster.knobs().nodes).filter(|node| !side.contains(node)).collect()
     }
 
-    /// `node` hears no other one, and is heard.
+    /// Blocks all messages from other nodes to `node`. Its outgoing messages still arrive.
     pub(super) async fn deafen(&self, node: usize, lasts: Duration) -> Injected {
         self.report(lasts, &format!("node{node} hears no other node"));
         let directions: Vec<_> = self.others(&[node]).into_iter().map(|other| (other, node)).collect();
         self.cut_for(&directions, lasts).await
     }
 
-    /// `node` hears nothing for as long as another node needs to commit its request. Then its connections break.
+    /// Loses the responses to `node`. Blocks its incoming messages for long enough that a peer can commit its request,
+    /// and then resets its connections.
     pub(super) async fn lose_answers(&self, node: usize) -> Injected {
         let knobs = self.cluster.knobs();
         let lasts = knobs.latency_max() * 4 + knobs.sync_max() * 4;
@@ -95,26 +96,26 @@ impl<C: Breakable> Site<C> {
         Ok(())
     }
 
-    /// All directions from and to a node.
+    /// Returns both directions of every link of `node`.
     pub(super) fn around(&self, node: usize) -> Vec<Direction> {
         self.others(&[node]).into_iter().flat_map(|other| [(node, other), (other, node)]).collect()
     }
 }
 
-/// Mends all links, and makes them as good as the knobs say.
+/// Ends all partitions, and restores the link quality that the knobs specify.
 pub(crate) fn heal_links(world: &World) {
     world.net().mend_all();
     world.net().set_default_policy(world.knobs().links.policy());
-    // A disaster narrows a link until its recovery is over, which may need more bandwidth than that.
+    // A disaster limits a node's bandwidth until its recovery is over, but the recovery may need more bandwidth.
     (0..world.knobs().nodes).for_each(|node| world.net().set_bandwidth(node, None));
 }
 
-/// For faults between two nodes.
+/// Checks that a fault between two nodes names two different ones.
 pub(super) fn check_pair(a: usize, b: usize) -> Result<(), String> {
     if a == b { Err("two nodes are needed".into()) } else { Ok(()) }
 }
 
-/// Two nodes do not hear each other.
+/// Cuts the link between two nodes, in both directions.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CutPair {
@@ -148,7 +149,7 @@ impl FaultType for CutPair {
     }
 }
 
-/// Two nodes do not hear each other for a long time, and must work through the others.
+/// Cuts the link between two nodes for so long that they must communicate through the other nodes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CutLink {
@@ -180,7 +181,7 @@ impl FaultType for CutLink {
     }
 }
 
-/// One node does not hear another, which hears it.
+/// Cuts the link between two nodes in one direction only.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CutOneWay {
@@ -215,7 +216,7 @@ impl FaultType for CutOneWay {
     }
 }
 
-/// One node and all others do not hear each other. Clients still reach it.
+/// Isolates one node from all others. Clients still reach it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Isolate {
@@ -243,7 +244,7 @@ impl FaultType for Isolate {
     }
 }
 
-/// Two sides do not hear each other.
+/// Partitions the nodes into two sides.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Split {
@@ -276,7 +277,7 @@ impl FaultType for Split {
     }
 }
 
-/// Every connection between two nodes breaks, with what is under way on it. It may be made anew at once.
+/// Resets every connection between two nodes, losing the data in flight. The nodes may reconnect at once.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Reset {
@@ -315,7 +316,7 @@ impl FaultType for Reset {
     }
 }
 
-/// Nodes are cut off one by one, and taken back one by one in another order.
+/// Isolates nodes one by one, and reconnects them one by one in another order.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Swizzle {
@@ -331,7 +332,7 @@ pub struct Swizzle {
 impl FaultType for Swizzle {
     const NAMES: &'static [&'static str] = &["swizzle"];
 
-    /// Two nodes at least, and all of them now and then.
+    /// Draws at least two nodes, and sometimes all of them.
     fn draw(_: &str, _: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let mut order: Vec<_> = (0..knobs.nodes).collect();
         shuffle(&mut order, rng);
@@ -378,7 +379,7 @@ fn shuffle(nodes: &mut [usize], rng: &mut Rng) {
     }
 }
 
-/// Two nodes do not hear each other, do, do not, and so on.
+/// Repeatedly cuts and restores the link between two nodes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Flapping {
@@ -397,7 +398,7 @@ pub struct Flapping {
 impl FaultType for Flapping {
     const NAMES: &'static [&'static str] = &["flapping"];
 
-    /// About the time after which a follower gives its leader up.
+    /// Draws an interval near the election timeout, after which a follower gives up on its leader.
     fn draw(_: &str, Drawn { lasts, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let every = knobs.election_timeout() * rng.between(4, 14) as u32 / 10;
         let (a, b) = draw_pair(knobs, rng);

@@ -1,4 +1,4 @@
-//! Messages that arrive many election time-outs after their time, at a node that hears nothing newer.
+//! Delivers messages many election timeouts late, often to a node that receives nothing newer.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{Drawn, FaultType, Injected, Site, draw_span, pick, running};
 use crate::{cluster::Cluster, knobs::Knobs, show, span, target::Target, world::World};
 
-/// How often old messages arrive in one fault.
+/// The number of bursts of old messages in one fault.
 const BURSTS: u32 = 6;
 
 /// The state of a node while old messages arrive.
@@ -23,8 +23,8 @@ pub enum Meanwhile {
     Paused,
 }
 
-/// A node gets copies of messages that it got before, in several bursts, each just after all clients have asked. Some
-/// messages may have been held back for that, and come for the first time.
+/// Redelivers messages that a node received earlier. They come in several bursts, each just after all clients have sent
+/// a request. Some messages may have been held back instead, and then arrive for the first time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OldMessages {
@@ -52,7 +52,8 @@ impl FaultType for OldMessages {
         Self::NAMES[usize::from(!self.holds.is_zero())]
     }
 
-    /// The bursts span the time in which others elect a leader and the old one has not stepped down yet.
+    /// Times the bursts to span the period in which the others have elected a new leader and the old one has not yet
+    /// stepped down.
     fn draw(name: &str, Drawn { node, leader, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let tenths = |tenths: u64| knobs.election_timeout() * tenths as u32 / 10;
         OldMessages {
@@ -108,7 +109,7 @@ impl OldMessages {
     async fn deliver(&self, world: &World, node: usize) {
         let mut paused = if self.meanwhile == Meanwhile::Paused { world.pause(node) } else { None };
         world.sleep(self.after).await;
-        // A client may have to connect first. Its request must be waiting in the node when the burst comes.
+        // Allow time for a client to connect. Its request must be pending in the node when the burst arrives.
         let asking = (world.knobs().latency_max() * 4).min(self.every);
         for _ in 0..BURSTS {
             world.rush();

@@ -1,4 +1,4 @@
-//! Nodes come back at other addresses. Their configuration files name the new ones, as docs/disasters.md asks for.
+//! Restarts nodes at other addresses. Their configuration files name the new addresses, as docs/disasters.md requires.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{
     world::World,
 };
 
-/// A process dies and starts again at other ports; or all do, at once.
+/// Kills one node, or all nodes at once, and restarts them on other ports.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewPorts {
@@ -31,8 +31,8 @@ impl FaultType for NewPorts {
     const NAMES: &'static [&'static str] = &["new-ports"];
     const AIMS_AT_LEADERS: bool = true;
 
-    /// Never all nodes: after that an old copy of a folder would name no address at which its node could ask the others
-    /// for its last version.
+    /// Never draws all nodes. An old copy of a data directory would then know no valid address at which its node could
+    /// ask the others for its latest version.
     fn draw(_: &str, Drawn { node, down, .. }: Drawn, _: &Knobs, _: &mut Rng) -> Self {
         NewPorts { node: Some(node), down }
     }
@@ -41,8 +41,8 @@ impl FaultType for NewPorts {
         self.node.map_or_else(|| "all nodes".into(), Target::words)
     }
 
-    /// Only while Prophet's group has all its voters: a new member that has no data yet does not report its address, so
-    /// the leader would look for it at the old one for ever.
+    /// Skips the fault unless Prophet's group has all its voters. A new member without data does not report its
+    /// address, so the leader would look for it at the old address forever.
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         if probe::has_all_members(world).await.is_err() {

@@ -1,4 +1,4 @@
-//! Faults of power: what was not synced is lost, kept or torn.
+//! Power failures. Data that was not synced may be lost, kept or torn.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use crate::{
     world::{State, World},
 };
 
-/// How long an armed crash waits for its disk operation. Then any next operation will do, for as long again.
+/// How long an armed crash waits for its disk operation. After that, it waits as long again for any operation.
 const ARMED_MAX: Duration = Duration::from_millis(2500);
 
-/// A node loses power.
+/// Cuts a node's power.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PowerLoss {
@@ -49,7 +49,7 @@ impl FaultType for PowerLoss {
     }
 }
 
-/// All nodes lose power at once, those that are away too. Each comes back after a time of its own.
+/// Cuts the power of all nodes at once, including those that are down. Each node restarts after its own delay.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PowerLossAll {
@@ -91,7 +91,7 @@ impl FaultType for PowerLossAll {
     }
 }
 
-/// All nodes lose power, those that are away too. Gives those that ran.
+/// Cuts the power of all nodes, including those that are down. Returns the nodes that were running.
 pub(super) async fn lose_power_everywhere(world: &World) -> Vec<usize> {
     let nodes: Vec<_> = (0..world.knobs().nodes).filter(|node| world.end(*node, KillKind::Power)).collect();
     if !nodes.is_empty() {
@@ -101,7 +101,7 @@ pub(super) async fn lose_power_everywhere(world: &World) -> Vec<usize> {
     nodes
 }
 
-/// A node loses power inside one of its next disk operations.
+/// Cuts a node's power in the middle of one of its next disk operations.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ArmedCrash {
@@ -133,7 +133,7 @@ impl FaultType for ArmedCrash {
     }
 }
 
-/// A node loses power inside a checkpoint, which is when redb's file is written.
+/// Cuts a node's power in the middle of a checkpoint, which is when redb's file is written.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CheckpointCrash {
@@ -164,7 +164,7 @@ impl FaultType for CheckpointCrash {
     }
 }
 
-/// Waits until the disk of `node` loses power, as it was armed to.
+/// Waits until the armed crash of `node`'s disk fires, then kills the node and restarts it after `down`.
 async fn crash_as_armed(site: &Site<World>, node: usize, what: &str, down: Duration) -> Injected {
     let world = &site.cluster;
     let disk = world.disk(node);

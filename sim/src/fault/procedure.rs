@@ -1,5 +1,6 @@
-//! An administrator's procedure of several steps. It runs beside all other faults, and is not cut short by the healing:
-//! the cluster has converged only when it is over. A run that does not converge names the step at which it stands.
+//! A multi-step procedure of an administrator. It runs concurrently with all other faults, and the healing does not
+//! abort it: the cluster counts as converged only once the procedure has finished. A run that fails to converge reports
+//! the step at which the procedure is stuck.
 
 use std::time::Duration;
 
@@ -15,28 +16,28 @@ use crate::{
     world::World,
 };
 
-/// The time that a procedure takes in a cluster without other faults, about.
+/// The approximate duration of a procedure in a cluster without other faults.
 pub(super) const LASTS: Duration = Duration::from_secs(15);
 
-/// The pause before a step is tried again.
+/// The delay before a step is retried.
 const AGAIN: Duration = Duration::from_millis(300);
 
-/// The one procedure that is under way.
+/// The procedure in progress. There is at most one at a time.
 pub(super) struct Procedure {
     pub world: World,
-    /// Each request goes to the next node.
+    /// The number of requests sent so far, which rotates them over the nodes.
     requests: u64,
 }
 
 impl Procedure {
-    /// Waits until no other one is under way.
+    /// Waits until no other procedure is in progress.
     pub async fn wait_for_turn(world: &World) {
         while world.agenda().procedure.is_some() {
             world.sleep(AGAIN).await;
         }
     }
 
-    /// Runs `steps` to their end, in a task of their own.
+    /// Runs `steps` to completion in a task of their own.
     pub fn begin<F: Future<Output = ()> + Send + 'static>(world: &World, steps: impl FnOnce(Procedure) -> F) {
         let before = world.agenda().procedure.replace("begins a procedure".into());
         assert_eq!(before, None, "one procedure at a time");
@@ -48,13 +49,13 @@ impl Procedure {
         }));
     }
 
-    /// The next step cannot be taken yet, for this reason.
+    /// Records `why` the next step cannot be taken yet, and sleeps before the retry.
     pub async fn wait(&self, why: String) {
         self.world.agenda().procedure = Some(why);
         self.world.sleep(AGAIN).await;
     }
 
-    /// The next one of the nodes that run.
+    /// Returns the next running node, round-robin.
     pub fn next_node(&mut self) -> Option<usize> {
         let up = self.world.nodes_up();
         self.requests += 1;
@@ -67,7 +68,7 @@ impl Procedure {
         call.to_any(&self.world, self.requests).await
     }
 
-    /// Sends `call` until its answer `is_final`.
+    /// Resends `call` until `is_final` accepts the response.
     pub async fn insist(&mut self, call: &Call, is_final: impl Fn(&Called) -> bool) -> Called {
         loop {
             let called = self.send(call).await;
@@ -78,22 +79,22 @@ impl Procedure {
         }
     }
 
-    /// Asks for `path` until Prophet's own answer `is_final`.
+    /// Polls `path` until `is_final` accepts a fresh response from Prophet.
     pub async fn watch(&mut self, path: &str, is_final: impl Fn(&Value) -> bool) -> Value {
         let is_final =
             |called: &Called| Some(called.json()).is_some_and(|view| view["fresh"] == true && is_final(&view));
         self.insist(&Call::get(path), is_final).await.json()
     }
 
-    /// `node` gets an empty folder. Nothing that was on the old one is missed.
+    /// Kills `node` and gives it an empty data directory. The caller ensures that the cluster can spare the old one.
     pub async fn wipe(&self, node: usize) {
-        // Another fault may start it again while its tasks are dropped.
+        // Loop, because another fault may restart the node while its tasks are being dropped.
         while self.world.kill(node, KillKind::Power).await {}
         self.world.replace_folder(node);
     }
 }
 
-/// The state of `store` in the answer to `GET /stores`.
+/// Returns the state of `store` in a response to `GET /stores`.
 pub(super) fn state_of(stores: &Value, store: u64) -> Option<&str> {
     stores["stores"].as_array()?.iter().find(|view| view["store-id"] == store)?["state"].as_str()
 }

@@ -1,4 +1,4 @@
-//! Faults of processes.
+//! Process faults: graceful restarts, kills and pauses.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 use super::{Breakable, Drawn, FaultType, Injected, Site, draw_span, skip};
 use crate::{knobs::Knobs, show, span, target::Target};
 
-/// How long a node that dies in a loop stays away each time.
+/// How long a node stays down after each kill of a kill loop.
 const LOOP_DOWN: Duration = Duration::from_millis(20);
 
-/// A node is asked to stop, and started again.
+/// Shuts a node down gracefully, and restarts it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Restart {
@@ -40,7 +40,7 @@ impl FaultType for Restart {
     }
 }
 
-/// A process dies. The operating system keeps the data that it was given.
+/// Kills a process, and restarts it. Unsynced writes survive, because the operating system keeps running.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Kill {
@@ -72,7 +72,7 @@ impl FaultType for Kill {
     }
 }
 
-/// A process dies again and again, soon after each start.
+/// Kills a process repeatedly, soon after each start.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KillLoop {
@@ -115,7 +115,7 @@ impl FaultType for KillLoop {
     }
 }
 
-/// A process stands still.
+/// Pauses a process, and resumes it later.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pause {
@@ -130,7 +130,7 @@ impl FaultType for Pause {
     const NAMES: &'static [&'static str] = &["pause"];
     const AIMS_AT_LEADERS: bool = true;
 
-    /// From half an election time-out to ten.
+    /// Draws a pause of between half an election timeout and ten.
     fn draw(_: &str, Drawn { node, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         Pause { node, lasts: knobs.election_timeout() * rng.between(5, 100) as u32 / 10 }
     }

@@ -1,4 +1,4 @@
-//! Faults that a user's program has to bear: those between it and the nodes, and those of its own machines.
+//! Faults that a user's program must tolerate: those between the program and the nodes, and those of its own machines.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::{
     world::World,
 };
 
-/// A drawn fault names one of so many machines.
+/// The exclusive upper bound of the number with which a drawn fault picks a machine.
 const MACHINES: u64 = 60;
 
-/// No node hears another one. Clients still reach all of them.
+/// Cuts all links between nodes. Clients still reach every node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CutAll {
@@ -45,7 +45,7 @@ impl FaultType for CutAll {
     }
 }
 
-/// Connections of the program break just before their answers arrive.
+/// Breaks the program's connections just before their responses arrive.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LostAnswers {
@@ -83,7 +83,7 @@ impl FaultType for LostAnswers {
     }
 }
 
-/// The program and the nodes do not hear each other.
+/// Partitions the program from all nodes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CutClients {
@@ -113,7 +113,7 @@ impl FaultType for CutClients {
     }
 }
 
-/// A machine of the program is killed, and starts again.
+/// Kills one of the program's machines, and restarts it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CrashMachine {
@@ -147,7 +147,7 @@ impl FaultType for CrashMachine {
     }
 }
 
-/// A machine of the program stands still, while its clock goes on.
+/// Pauses one of the program's machines, while its clock keeps running.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PauseMachine {

@@ -1,5 +1,5 @@
-//! Read errors that pass, on several nodes at once, as shared storage gives them. No byte is harmed, so no node may
-//! give its files up, and the cluster must be healthy again without an administrator.
+//! Transient read errors on several nodes at once, as shared storage can cause. No data is corrupted, so no node may
+//! discard its files, and the cluster must become healthy again without an administrator.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use crate::{
     world::{State, World},
 };
 
-/// With more errors in a row a node may take its disk for broken.
+/// The maximum number of consecutive errors. After more, a node may consider its disk broken.
 const ERRORS_MAX: u64 = 3;
-/// The time for which a running node may wait for its error. Its reads are rare, since it has a cache.
+/// How long the errors stay armed. A running node rarely reads from disk, because it has a cache.
 const WAIT: Duration = Duration::from_secs(5);
 
-/// Some reads of each of these nodes fail with `EIO`.
+/// Fails some reads of each of these nodes with `EIO`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct ReadErrors {
@@ -44,7 +44,7 @@ impl FaultType for ReadErrors {
         ReadErrors {
             nodes,
             at_start,
-            // A start makes about a hundred reads, and later ones are those of a running node.
+            // A start makes about a hundred reads, so higher counts hit the node once it is running.
             after: rng.below(if at_start { 160 } else { 4 }),
             errors: rng.between(1, ERRORS_MAX),
         }

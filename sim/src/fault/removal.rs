@@ -1,5 +1,6 @@
-//! An administrator takes a voter out of a shard, a member out of Prophet's group, or a whole node out of the cluster,
-//! as docs/operations.md describes it, or rashly. Other faults go on meanwhile.
+//! An administrator removes a voter from a shard, a member from Prophet's group, or a whole node from the cluster. The
+//! removal either follows docs/operations.md, or is *rash*: attempted when it would cost a quorum. Other faults
+//! continue meanwhile.
 
 use std::time::Duration;
 
@@ -28,13 +29,14 @@ use crate::{
     world::{State, World},
 };
 
-/// After so many election time-outs Prophet's leader knows that a dead member is not in touch.
+/// The number of election timeouts after which Prophet's leader has noticed that a dead member is unreachable.
 const MISSED_AFTER: u32 = 4;
 
-/// The time for which an order to remove a voter is watched.
+/// How long to wait after a command to remove a voter before checking its effect.
 const ORDER_WATCHED: Duration = Duration::from_secs(2);
 
-/// One of a shard's three voters dies, and an administrator asks for the removal of another one.
+/// Kills one of a shard's three voters, and then requests the removal of another. The cluster must not carry that out
+/// while the first is dead.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveVoter {
@@ -99,7 +101,8 @@ impl FaultType for RemoveVoter {
     }
 }
 
-/// A member leaves Prophet's group for good, and its store goes on. The last member must be refused.
+/// Permanently removes a member from Prophet's group, while its store keeps running. Removing the last member must be
+/// refused.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct RemoveMember {
@@ -146,8 +149,8 @@ impl FaultType for RemoveMember {
     }
 }
 
-/// A store is drained and removed, and so is its member of Prophet. The node must end by itself, also when it is
-/// started again. Then it returns with an empty folder, as a new store and a new member.
+/// Drains and removes a store, along with its node's member of Prophet. The node must exit on its own, and again when
+/// it is restarted. It then rejoins with an empty data directory, as a new store and a new member.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveStore {
@@ -193,7 +196,7 @@ fn command(name: &str, field: &str, id: u64) -> Call {
 }
 
 impl Procedure {
-    /// The id of the member on `node`, once all members are voters.
+    /// Waits until all members are voters, and returns the id of the member on `node`.
     async fn member_on(&mut self, node: usize) -> u64 {
         let members = self.world.model().intents.members.clone();
         let id = |view: &Value, node: usize| {
@@ -204,8 +207,8 @@ impl Procedure {
         id(&view, node).expect("the node is a member")
     }
 
-    /// Sends the removal of `node` while the other members are no healthy majority. Whether it was done: another fault
-    /// may have started a dead member.
+    /// Kills enough other members that the rest have no majority without `node`, and then sends `removal`. Returns
+    /// whether it succeeded, which is legitimate only if another fault restarted a dead member.
     async fn remove_rashly(&mut self, node: usize, removal: &Call) -> bool {
         let world = self.world.clone();
         let mut dead: Vec<_> = world.model().intents.members.iter().copied().filter(|other| *other != node).collect();
@@ -225,7 +228,7 @@ impl Procedure {
     }
 
     async fn remove_member(&mut self, node: usize, member: u64) {
-        // An earlier request without an answer may have removed it.
+        // An earlier request that got no response may already have removed the member.
         let call = command("remove-member", "member", member);
         while self.send(&call).await.status() != Some(200) {
             let view = self.watch("/prophet", |_| true).await;
@@ -246,11 +249,13 @@ impl Procedure {
                 None => self.wait(format!("waits for the store of node{node}")).await,
             }
         };
-        // The node ends with its store, and a group of two needs it for the removal.
+        // Remove the member before the store. The node exits when its store is removed, and a group of two needs it to
+        // commit the member's removal.
         let is_member = world.model().intents.members.contains(&node);
         if is_member {
             let member = self.member_on(node).await;
-            // If another fault lets the removal pass, the members that are left must still be a majority.
+            // Require three members: if another fault lets the rash removal succeed, the remaining members must still
+            // form a majority.
             if is_rash && world.model().intents.members.len() >= 3 {
                 self.empty(store).await;
                 world.dismiss(node);
@@ -261,10 +266,10 @@ impl Procedure {
         world.dismiss(node);
         self.remove_store(store).await;
         world.forget_store(node);
-        // After a rash removal that was done, the node has ended already.
+        // If a rash removal succeeded, the node has already exited.
         world.restart(node);
         self.wait_for_end(node).await;
-        // The node stays out with its old folder.
+        // Restarted with its old data directory, the node must exit again.
         world.sleep(down).await;
         world.dismiss(node);
         world.restart(node);
@@ -289,7 +294,8 @@ impl Procedure {
         }
     }
 
-    /// The removal is asked for all the time, since Prophet must refuse it until the store is empty.
+    /// Requests the removal repeatedly while the store drains, to check that Prophet refuses it until the store is
+    /// empty.
     async fn remove_store(&mut self, store: u64) {
         let world = self.world.clone();
         loop {

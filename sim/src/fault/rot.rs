@@ -1,4 +1,4 @@
-//! Bits flip in the long values of all nodes, while they run and while they are away.
+//! Flips bits in the long values of all nodes, whether they are running or down.
 
 use std::{ops::Range, time::Duration};
 
@@ -19,16 +19,16 @@ use crate::{
 
 /// The time between two rounds of flips.
 const INTERVAL: Duration = Duration::from_millis(700);
-/// Values that are damaged on a node in one round, at most.
+/// The average number of values that one round corrupts on a node, if it has that many.
 const VALUES_MAX: usize = 64;
-/// The chance that a bit flips in the bytes before a value, which only a scrub reads.
+/// The probability that a bit flips in a record's header instead of its value. Only a scrub reads the header.
 const IN_HEAD: f64 = 0.1;
-/// Bytes of a record before its key: table, length of the key, length of the value.
+/// The size of a record's header, which precedes the key: table, key length and value length.
 const HEAD_BYTES: usize = 9;
 
-/// Each key has one node on which its values are damaged, again and again. So each value keeps a sound copy, as long as
-/// every shard has three replicas and no folder is lost. A replica whose peers all stay behind is spared: they may be
-/// stalled at damage of their own, and then it has the only copy of each new value.
+/// Repeatedly corrupts long values, each key on one fixed node only. Every value therefore keeps an intact copy, as
+/// long as each shard has three replicas and no data directory is lost. A replica is spared while all its peers lag:
+/// they may be stalled on corruption of their own, which leaves it with the only copy of each new value.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BitRot {
@@ -57,7 +57,7 @@ impl FaultType for BitRot {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        // The first replicas of a cluster have no peers yet.
+        // Wait for full replication, because the first replicas of a new cluster have no peers yet.
         if !world.model().intents.damage.has_rot && !wait_for_all_voters(world).await {
             return Err(skip::NEVER_WHOLE);
         }
@@ -91,7 +91,7 @@ impl FaultType for BitRot {
     }
 }
 
-/// The node and the range of each replica that alone has all changes of its shard.
+/// Returns the node and key range of each replica that is the only one with all changes of its shard.
 fn replicas_alone(world: &World) -> Vec<(usize, KeyRange)> {
     let model = world.model();
     let alone = model.shards.iter().filter_map(|shard| {
@@ -103,13 +103,14 @@ fn replicas_alone(world: &World) -> Vec<(usize, KeyRange)> {
 
 /// A user's row in the file of long values.
 struct Record<'a> {
-    /// Without the key, whose damage would give the record to another node in the next round.
+    /// The header's bytes. They exclude the key, because a corrupt key would assign the record to another node in the
+    /// next round.
     head: Range<u64>,
     key: &'a [u8],
     value: Range<u64>,
 }
 
-/// The records in `file`, live or not. The product's own tables are not asked where they are.
+/// Finds all records in `file`, live or not, by scanning its bytes. It does not consult the product's own tables.
 fn records(file: &[u8]) -> Vec<Record<'_>> {
     let (mut found, mut at) = (Vec::<Record>::new(), 0);
     while let Some(head) = file.get(at..at + HEAD_BYTES) {
@@ -117,10 +118,11 @@ fn records(file: &[u8]) -> Vec<Record<'_>> {
         let (key, value) = (at + HEAD_BYTES, at + HEAD_BYTES + length(1));
         let end = value + length(5);
         if head[0] == Table::Data as u8 && length(1) > 0 && end > value && end <= file.len() {
-            // A record that reaches into this one has a damaged length. Its "value" has bytes of other nodes' keys.
+            // If the previous record overlaps this one, its length is corrupt. Drop it, because its "value" covers
+            // records that are assigned to other nodes.
             found.pop_if(|last| last.value.end > at as u64);
             found.push(Record { head: at as u64..key as u64, key: &file[key..value], value: value as u64..end as u64 });
-            // Not behind the value, since a damaged length could hide the next records.
+            // Continue at the key rather than after the value, because a corrupt length could hide the next records.
             at = key;
         }
         at += 1;

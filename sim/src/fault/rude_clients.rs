@@ -1,5 +1,6 @@
-//! Clients that are slow, silent, wrong or too many. Each must get the answer that the docs name, and none changes a
-//! key. While faults act a node may also not answer at all; in a calm cluster it must, and at the right time.
+//! HTTP clients that are slow, silent, malformed or too numerous. Each must get the documented response, and none
+//! changes a key. While faults are active a node may also fail to respond. In a calm cluster it must respond, and at
+//! the expected time.
 
 use std::time::Duration;
 
@@ -22,14 +23,14 @@ use crate::{
     world::{FIRST_CLIENT, World},
 };
 
-/// The time for the way to a node and back, and for a read.
+/// The time allowed for a round trip to a node, plus one read.
 const MARGIN: Duration = Duration::from_secs(1);
 
-/// Connections beyond the limit of one address. A higher limit than [`CROWD_MAX`] is not tried.
+/// How many connections are opened beyond the per-address limit. Limits above [`CROWD_MAX`] are not tested.
 const TOO_MANY: usize = 3;
 const CROWD_MAX: usize = 256;
 
-/// Rude clients of all kinds visit the HTTP port of a node.
+/// Sends misbehaving clients of every kind to a node's HTTP port.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RudeClients {
@@ -57,7 +58,7 @@ impl FaultType for RudeClients {
 }
 
 impl RudeClients {
-    /// Sends the clients to the node of a cluster that is calm from now on.
+    /// Runs the clients against a cluster that has no more faults, where the responses and their timing must be exact.
     pub async fn visit_calm(&self, world: &World) {
         self.visit(world, self.node).await;
         world.record().count("rude clients in a calm cluster", 1);
@@ -76,19 +77,19 @@ impl RudeClients {
     }
 }
 
-/// The time for which a node waits for a probe on a connection over its limits.
+/// How long a node waits for a health check on a connection that exceeds its limits.
 const SPARE_WAITS: Duration = Duration::from_secs(2);
 
-/// The requests of one client, and their due end.
+/// What one misbehaving client sends, and the expected outcome.
 struct Manner {
     name: &'static str,
-    /// The pieces that it sends, with a pause between two.
+    /// The pieces that the client sends, with a pause after each.
     pieces: Vec<String>,
-    /// Whether it closes its side then.
+    /// Whether the client then closes its side of the connection.
     hangs_up: bool,
-    /// The status of the answer; `None` if the node closes the connection without one.
+    /// The expected status, or `None` if the node should close the connection without a response.
     status: Option<u16>,
-    /// The time that the node must wait for more.
+    /// How long the node must wait for more input before it gives up.
     waits: Duration,
 }
 
@@ -105,7 +106,8 @@ struct Visit {
 impl Visit {
     fn new(world: World, node: usize) -> Self {
         let is_calm = world.model().is_calm_since(world.now());
-        // Behind all clients and the stranger. The calm visit has an address without the connections of earlier ones.
+        // Use a machine numbered after all clients and the stranger. The calm visit gets its own address, so that
+        // connections from earlier visits do not count against its limit.
         let env = world.env(FIRST_CLIENT + world.knobs().lanes() + 1 + usize::from(is_calm));
         let address = world.client_address(node);
         let token = address.rsplit_once('@').map(|(token, _)| format!("authorization: Bearer {token}\r\n"));
@@ -137,7 +139,8 @@ impl Visit {
             manner("sends too many headers", vec![format!("{get}{}\r\n", "a: b\r\n".repeat(headers_max))], Some(431)),
             manner("sends an endless header", vec![format!("{get}a: {}", "b".repeat(header_bytes_max))], Some(431)),
         ];
-        // This one takes memory that the other clients may need while faults make their requests wait.
+        // Send an oversized body only in a calm cluster. It takes memory that other clients may need while faults delay
+        // their requests.
         if self.is_calm {
             let too_long = vec![put(body_bytes_max + 1), "x".repeat(body_bytes_max + 1)];
             manners.push(manner("sends too long a body", too_long, Some(413)));
@@ -151,7 +154,7 @@ impl Visit {
         let took = self.world.now() - began;
         let is_right = match answer {
             _ if self.is_calm => answer == Some(manner.status) && (manner.waits..manner.waits + MARGIN).contains(&took),
-            // The node may be overloaded, may not know the user yet, or may have a clock that jumps.
+            // Under faults the node may be overloaded, may not know the user yet, or may have a clock that jumps.
             Some(Some(status)) => Some(status) == manner.status || [401, 408, 503].contains(&status),
             Some(None) | None => true,
         };
@@ -165,11 +168,12 @@ impl Visit {
         }
     }
 
-    /// The status of the answer, or `None` inside if the connection ends without one.
+    /// Plays one client, and returns the response's status. Returns `Some(None)` if the connection closes without a
+    /// response, and `None` if connecting or hanging up fails.
     async fn behave(&self, manner: &Manner) -> Option<Option<u16>> {
         let mut stream = self.connect().await?;
         for piece in &manner.pieces {
-            // A node may answer and close before it has read all.
+            // Ignore write errors, because the node may respond and close before it has read everything.
             let _ = stream.write_all(piece.as_bytes()).await;
             self.env.sleep(MARGIN / 20).await;
         }
@@ -183,8 +187,8 @@ impl Visit {
         self.env.connect(&self.world.http_address(self.node)).await.ok()
     }
 
-    /// Exactly the connections over the limit of one address are closed, and their places are free again afterwards. A
-    /// probe is served meanwhile.
+    /// Checks that the node closes exactly the connections over the per-address limit, that it serves a health check
+    /// meanwhile, and that the slots are free again afterwards.
     async fn crowd(&self) {
         let most = self.limits.connections_per_client_max;
         if most > CROWD_MAX {
@@ -220,7 +224,7 @@ impl Visit {
     }
 }
 
-/// The status of the answer; `None` if the stream ends before.
+/// Reads the status of the response. Returns `None` if the stream ends first.
 async fn status(stream: &mut Box<dyn ByteStream>) -> Option<u16> {
     let mut line = [0; "HTTP/1.1 200".len()];
     stream.read_exact(&mut line).await.ok()?;

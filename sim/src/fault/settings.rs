@@ -1,4 +1,4 @@
-//! An administrator changes a setting of the cluster, or tries to with a value that is not valid. The change stays.
+//! An administrator changes a cluster setting, or tries to set an invalid value. The change is never undone.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use crate::{
     world::World,
 };
 
-/// The pause before a change is sent again.
+/// The delay before a change is resent.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// A change is sent so often at most.
+/// The maximum number of attempts to send a change.
 const TRIES_MAX: u64 = 6;
 
 const REPLICAS: &str = "max-replicas";
 
-/// Each setting with its section, valid values as `GET /config` shows them, and values that are not valid. Any valid
-/// values fit together, and none of them stops repairs.
+/// Each setting's full path, its valid values as `GET /config` shows them, and its invalid values. All combinations of
+/// valid values are compatible, and none of them stops repairs.
 const SETTINGS: [(&str, &[&str], &[&str]); 16] = [
     ("prophet.replication.max-replicas", &["1", "2", "3", "3", "4", "4", "5", "5"], &["0", "10", "three", ""]),
     (
@@ -47,10 +47,10 @@ const SETTINGS: [(&str, &[&str], &[&str]); 16] = [
     ("prophet.schedule.prefer-leaders", &["[]", r#"[["zone", "z0"]]"#, r#"[["zone", "z1"]]"#], &["z0", r#"["z0"]"#]),
 ];
 
-/// Keys that name no setting of the cluster.
+/// Keys that are not cluster settings.
 const NO_SETTINGS: [&str; 4] = ["max-replica", "tick-interval", "raft.max-replicas", ""];
 
-/// A setting is changed.
+/// Changes a cluster setting.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Configure {
@@ -64,16 +64,17 @@ pub struct Configure {
 }
 
 impl Configure {
-    /// The number of replicas that it asks for, if it does.
+    /// Returns the new number of replicas, if this is a valid change of `max-replicas`.
     pub fn replicas(&self) -> Option<usize> {
         self.value.parse().ok().filter(|_| self.key.ends_with(REPLICAS) && !self.is_invalid)
     }
 
-    /// Sends it once, and notes what may have become of it.
+    /// Sends the change once, and records its possible outcome in the model.
     pub(crate) async fn send(&self, world: &World, number: u64) -> Fate {
         let value = self.value.trim_matches('"').to_owned();
         let write = world.intend(|intents| {
-            // An operator that begins under a lower number may outlast a higher one.
+            // Keep the minimum, because an operator that starts under a lower replica count may still finish after the
+            // count is raised.
             intents.voters = intents.voters.min(self.replicas().unwrap_or(usize::MAX));
             Some(intents.settings.register(&self.key).filter(|_| !self.is_invalid)?.begin(value, world.now()))
         });
@@ -94,7 +95,7 @@ impl Configure {
 impl FaultType for Configure {
     const NAMES: &'static [&'static str] = &["configure"];
 
-    /// The number of replicas is drawn most often, since it moves data.
+    /// Favours the number of replicas, because changing it moves data.
     fn draw(_: &str, _: Drawn, _: &Knobs, rng: &mut Rng) -> Self {
         let (path, valid, invalid) = if rng.chance(0.2) { SETTINGS[0] } else { pick(rng, &SETTINGS) };
         let name = path.rsplit('.').next().expect("a path has a last part");

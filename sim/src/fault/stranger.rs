@@ -1,4 +1,4 @@
-//! Strangers that connect where nodes talk to each other, over streams. Nothing may change because of them.
+//! Strangers that connect to a node's peer port. They must have no effect on the cluster.
 
 use std::time::Duration;
 
@@ -41,8 +41,8 @@ pub enum Who {
     HalfFrame,
 }
 
-/// A stranger connects where the nodes talk to each other. It must be refused. Without streams between nodes there is
-/// nothing to connect to.
+/// Connects a stranger to a node's peer port. The node must reject it. This needs byte streams between the nodes, or
+/// there is nothing to connect to.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Stranger {
@@ -65,7 +65,7 @@ impl Stranger {
         Some(stream)
     }
 
-    /// Hears the answer of the node, which must be a refusal as long as it `is_in_a_cluster`.
+    /// Reads the node's response, which must be a refusal as long as the node `is_in_a_cluster`.
     async fn listen<C: Breakable>(
         &self,
         site: &Site<C>,
@@ -84,19 +84,20 @@ impl Stranger {
         }
     }
 
-    /// On the machine from which the run looks at the cluster.
+    /// Plays the stranger in the simulated world. Runs on the watcher, the machine from which the run observes the
+    /// cluster.
     async fn enter_world(&self, site: &Site<World>) -> Injected {
-        // Behind the numbers of all clients.
+        // The stranger's machine is numbered after all clients.
         let (world, node) = (&site.cluster, self.node);
         let (own, incarnation) = (FIRST_CLIENT + world.knobs().lanes(), world.incarnation(node));
         let env = world.env(own);
         let stream = self.enter(site, &env).await.ok_or(skip::NODE_AWAY)?;
         if self.who == Who::HalfFrame {
-            // As long as it is open: a stream that was closed ends in an orderly way.
+            // Reset while the stream is still open, because dropping it would close it cleanly.
             world.net().reset(own, node);
             return Ok(());
         }
-        // Another incarnation may have lost its folder, and is in no cluster.
+        // A later incarnation may have lost its data directory, and then belongs to no cluster.
         self.listen(site, &env, stream, || world.incarnation(node) == incarnation).await;
         Ok(())
     }
@@ -113,36 +114,36 @@ impl FaultType for Stranger {
         format!("{} at node{}", self.who, self.node)
     }
 
-    /// The node is in its cluster, and stays in it: processes lose no folder.
+    /// Always expects a refusal, because real processes never lose their data directory and so stay in their cluster.
     async fn inject<C: Breakable>(&self, site: &Site<C>) -> Injected {
         if probe::get(&site.cluster, self.node, "/ready").await.is_err() {
             return Err(skip::NOT_READY);
         }
         let env = site.cluster.client_env(0);
         let stream = self.enter(site, &env).await.ok_or(skip::NODE_AWAY)?;
-        // Half a frame is all that comes: the stream ends here.
+        // After half a frame, just drop the stream.
         if self.who != Who::HalfFrame {
             self.listen(site, &env, stream, || true).await;
         }
         Ok(())
     }
 
-    /// A node that is in no cluster yet may talk to any.
+    /// Skips a node that is not ready, because a node without a cluster may talk to any peer.
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
         if probe::get(world, self.node, "/ready").await.is_err() {
             return Err(skip::NOT_READY);
         }
-        // It judges by itself: this task may be aborted before it ends.
+        // The spawned task does its own checking, because the healing may abort this one first.
         let (stranger, site) = (self.clone(), site.clone());
         let talking = world.watcher().spawn(async move { stranger.enter_world(&site).await });
         talking.await.expect("it does not panic")
     }
 }
 
-/// A hello, and right behind it a question; or half of a hello.
+/// Returns the bytes that the stranger sends: a hello followed directly by a request, or half of a hello.
 fn words(who: Who) -> Vec<u8> {
-    // A node with another version belongs to no cluster yet, so that only its version is wrong.
+    // The stranger with another protocol version claims no cluster, so that only its version is wrong.
     let (cluster, protocol) = match who {
         Who::Protocol => (ClusterId::NONE, DEFAULT_PROTOCOL_NUMBER + 1),
         Who::Cluster | Who::HalfFrame => (ClusterId(77), DEFAULT_PROTOCOL_NUMBER),

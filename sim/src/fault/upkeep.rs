@@ -1,5 +1,5 @@
-//! An administrator restarts nodes or replaces their disks, one after the other, as docs/operations.md describes it.
-//! The cluster's own answers decide when the next node may go. Other faults go on meanwhile.
+//! An administrator restarts nodes or replaces their disks one at a time, as docs/operations.md describes. The
+//! cluster's own responses decide when the next node may be taken down. Other faults continue meanwhile.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::{
     world::{State, World},
 };
 
-/// Nodes go one after the other, each as soon as the cluster says that it may.
+/// Takes nodes down one at a time, each as soon as the cluster reports that this is safe.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Upkeep {
@@ -45,10 +45,10 @@ impl FaultType for Upkeep {
         Self::NAMES[usize::from(self.replaces_disks)]
     }
 
-    /// The shorter a node is away, the older are the heartbeats that call it alive.
+    /// Keeps the downtime short, so that heartbeats from before the restart can still make the node look alive.
     fn draw(name: &str, Drawn { down, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         let first = draw_node(knobs, rng);
-        // An upgrade ends only when each node has started again.
+        // An upgrade finishes only when every node has restarted.
         let count = if knobs.old_builds { knobs.nodes } else { knobs.nodes.min(3) };
         let nodes = (first..first + count).map(|node| node % knobs.nodes).collect();
         Upkeep { nodes, replaces_disks: name == Self::NAMES[1], asks_for_node: rng.chance(0.5), down: down / 4 }
@@ -101,7 +101,8 @@ impl Upkeep {
 }
 
 impl Procedure {
-    /// Waits until the cluster calls itself healthy without a notice about a loss, or says that `to_stop` can stop.
+    /// Waits until the cluster reports that `to_stop` can stop. Without `to_stop`, waits until it reports itself
+    /// healthy, with no warning about the loss of one node.
     async fn wait_for_leave(&mut self, to_stop: Option<usize>) {
         loop {
             let Some(node) = self.next_node() else {
@@ -118,7 +119,8 @@ impl Procedure {
         }
     }
 
-    /// An orchestrator would take the next node now, so no shard may count on the `lost` store any more.
+    /// Waits until `node` is strictly ready, and checks that no shard still has a voter on the `lost` store. An
+    /// orchestrator would take down the next node at this point.
     async fn wait_until_rejoined(&self, node: usize, lost: Option<u64>) {
         self.wait_until_ready(node, "/ready?strict=true").await;
         let observer = &self.world.record().observer;

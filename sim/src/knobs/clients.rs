@@ -1,17 +1,17 @@
-//! The groups of clients that a plan names in `workloads`, and the mix of their reads and writes. These clients write
-//! into the history, so each has a number, and they run against real processes too.
+//! The groups of clients that a plan names in `workloads`, and the mix of reads and writes. These clients record their
+//! operations in the history, so each has a number. They also run against real processes.
 
 use std::{fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-/// About how long an answer takes; a client pauses for half of its longest pause.
+/// The approximate latency of a request. On average, a client then pauses for half of its longest pause.
 pub const USUAL_ANSWER: Duration = Duration::from_millis(40);
 
-/// The key of the transactions at which a shard begins from the start.
+/// A key of the transaction workload at which the shards are split from the start.
 pub(super) const TRANSACTION_BOUNDARY: &str = "txn/2";
 
-/// A group of clients beside those of the registers.
+/// A group of clients that runs in addition to the register clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::VariantArray)]
 #[serde(rename_all = "kebab-case")]
 pub enum Clients {
@@ -33,7 +33,7 @@ pub enum Clients {
     Tide,
 }
 
-/// The requests of the registers' clients.
+/// The mix of requests that the register clients send.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mix {
@@ -65,17 +65,17 @@ impl Clients {
         }
     }
 
-    /// Its name.
+    /// Returns the group's name.
     pub const fn name(self) -> &'static str {
         self.row().0
     }
 
-    /// How many clients it has.
+    /// Returns the number of clients in the group.
     pub const fn count(self) -> usize {
         self.row().1
     }
 
-    /// How its keys begin.
+    /// Returns the prefix of the group's keys.
     pub const fn prefix(self) -> &'static str {
         self.row().2
     }

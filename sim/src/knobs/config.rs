@@ -1,4 +1,4 @@
-//! The configuration of each node, as the text of its file.
+//! Generates the configuration file of each node.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ impl Knobs {
         self.joiners_replicas.filter(|_| joins).unwrap_or(self.replicas)
     }
 
-    /// The keys of `[prophet.schedule]` for merges and splits by load.
+    /// Returns the keys of `[prophet.schedule]` for merges and for splits by load.
     fn boundary_keys(&self) -> String {
         let (millis, load) = (self.merge_after.as_millis(), self.split_load);
         format!("merge-after = \"{millis}ms\"\nsplit-load = {load}\n")
@@ -28,7 +28,7 @@ impl Knobs {
             return String::new();
         }
         let retention = self.etcd_retention.as_millis();
-        // Few seeds turn the default off, and none that makes its leases count as long.
+        // Only a few seeds turn lease checkpoints off, and never one that lowers the threshold for long leases.
         let has_checkpoints = self.keeps_other_defaults
             || self.thresholds.contains_key("etcd-long-lease-seconds")
             || !self.seed.is_multiple_of(4);
@@ -39,21 +39,21 @@ impl Knobs {
         )
     }
 
-    /// The keys for the first start, the shutdown and the upgrade of `node`.
+    /// Returns the keys that control the first start, the shutdown and the upgrade of `node`.
     fn operation_keys(&self, node: usize, place: &dyn Fn(usize) -> Place) -> String {
         let hold = if self.is_upgrade_held() { "hold-upgrade = true\n" } else { "" };
         if !self.uses_peers() {
             return hold.into();
         }
-        // The order of the list does not matter.
+        // Rotate the list for each node, because its order must not matter.
         let mut peers: Vec<_> = (0..self.prophet_nodes).map(|member| place(member).host).collect();
         peers.rotate_left(node % self.prophet_nodes);
         let delay = self.shutdown_delay().as_millis();
         format!("{hold}host = {:?}\npeers = {peers:?}\nshutdown-delay = \"{delay}ms\"\n", place(node).host)
     }
 
-    /// The configuration of `node`, through the very parser that reads a file, and with `--shard-capacity`. `place`
-    /// says where each node is.
+    /// Returns the configuration of `node`, parsed by the server's own file parser and with `--shard-capacity` applied.
+    /// `place` gives each node's addresses.
     pub(crate) fn config(&self, node: usize, place: &dyn Fn(usize) -> Place) -> Config {
         let text = self.config_text_at(node, place);
         let file = format!("{}.toml", Self::host(node));
@@ -67,12 +67,12 @@ impl Knobs {
         }
     }
 
-    /// The first configuration of `node` as text.
+    /// Returns the initial configuration of `node` as text.
     pub(crate) fn config_text(&self, node: usize) -> String {
         self.config_text_at(node, &Place::simulated)
     }
 
-    /// The configuration of `node` as text, where `place` says where each node is.
+    /// Returns the configuration of `node` as text. `place` gives each node's addresses.
     pub(crate) fn config_text_at(&self, node: usize, place: &dyn Fn(usize) -> Place) -> String {
         let Place { bind, host, port, bind_offset, data } = place(node);
         let ms = |duration: Duration| format!("\"{}ms\"", duration.as_millis());
@@ -80,7 +80,8 @@ impl Knobs {
         let others: Vec<_> = (0..members).filter(|member| *member != node).map(place).collect();
         let membership = match (node < members, self.uses_peers()) {
             (true, false) => member_keys(&bind, port + bind_offset),
-            // The URLs that follow from `peers` have the usual ports, and a fault may have changed those.
+            // List the URLs explicitly. Those derived from `peers` have the default ports, which a fault may have
+            // changed.
             (true, true) => member_keys(&bind, port + bind_offset) + &external_keys(&others),
             (false, _) => external_keys(&others),
         };
@@ -113,7 +114,7 @@ impl Knobs {
             queues = if self.short_queues { SHORT_QUEUES } else { "" },
             labels =
                 if self.zones > 0 { format!("[[\"zone\", \"z{}\"]]", zone(node, self.zones)) } else { "[]".into() },
-            // The label `zone` also counts without the setting.
+            // Set this in only half of the seeds, because the label `zone` must also work without it.
             names = if self.zones > 0 && self.seed.is_multiple_of(2) { "[\"zone\"]" } else { "[]" },
             requests = self.requests_max,
             reserve = self.disk_reserve(),
@@ -122,7 +123,7 @@ impl Knobs {
             bound_raft = port + bind_offset + 1,
             bound_client = port + bind_offset + 2,
             redis = self.redis_section(place(node)),
-            // Several nodes without TLS take users only on a trusted network.
+            // Without TLS, a cluster of several nodes allows users only on a trusted network.
             security = if self.has_users { "[security]\ntrusted-networks = [\"127.0.0.0/8\"]\n" } else { "" },
             etcd_api = self.etcd_api_section(place(node)),
             tick = ms(self.tick),

@@ -13,18 +13,18 @@ use super::{
     usual_log_bytes, usual_requests,
 };
 
-/// The share of the seeds in which shards split, if their capacity is small.
+/// The fraction of the seeds that keep their drawn shard capacity, so that shards split if it is small.
 const SPLITTING: f64 = 0.6;
 
-/// Registers where each may get a shard of its own. Each shard's heartbeats cost as much as a client.
+/// The maximum number of registers when each may get its own shard. A shard's heartbeats cost as much as a client.
 const KEYS_IN_TINY_SHARDS: usize = 6;
 
-/// The commits for which a transaction may have to wait.
+/// The number of commits that a transaction may have to wait for.
 const COMMITS_IN_LINE: u32 = 50;
 
 impl Knobs {
-    /// The knobs of `seed` before a scenario shapes them: a cluster with few requests on short keys, and without any
-    /// further feature.
+    /// Draws the knobs of `seed` before a scenario adjusts them: a cluster with few requests on short keys, and no
+    /// optional features.
     pub fn draw(seed: u64) -> Self {
         let (plain, mut rng) = (Self::draw_plain(seed), seeded_rng(seed, "cluster"));
         let mut knobs = Knobs {
@@ -45,7 +45,7 @@ impl Knobs {
             thresholds: thresholds::draw_tiny(seed).into_iter().chain(thresholds::draw_age(seed)).collect(),
             ..plain
         };
-        // Heartbeats that are rarer than elections and restarts, as they are by default.
+        // Some seeds have store heartbeats that are rarer than elections and restarts, as in the default configuration.
         if rng.chance(0.12) {
             knobs.store_heartbeat = RARE_HEARTBEAT;
             (knobs.peer_down_time, knobs.store_down_time) = (LONG_DOWN_TIME, LONG_DOWN_TIME);
@@ -66,14 +66,15 @@ impl Knobs {
         self.shards = self.shards.div_ceil(2).min(self.keys);
     }
 
-    /// Makes space for long values or thousands of keys, which tiny thresholds and a slow CPU would starve.
+    /// Prepares for long values or thousands of keys, which tiny thresholds or a slow CPU would starve.
     pub(crate) fn allow_heavy_load(&mut self) {
         thresholds::remove_tiny(&mut self.thresholds);
         (self.cpu_slowdown, self.scrub_interval) = (self.cpu_slowdown.min(1), Duration::ZERO);
     }
 
-    /// These knobs with a deadline in which a transaction can wait for those of all other clients. With tiny thresholds
-    /// any request takes many turns. The deadline is never raised above the server's default, which has to suffice.
+    /// Raises the request deadline so that a transaction can wait for those of all other clients. Tiny thresholds need
+    /// this too, because they make any request take many turns. The deadline is never raised above the server's
+    /// default, which has to be enough.
     pub(crate) fn with_enough_time(mut self) -> Self {
         if self.has_transactions() || self.has_etcd() || !self.thresholds.is_empty() {
             let commit = self.latency_max() * 2 + self.sync_max();
@@ -83,7 +84,7 @@ impl Knobs {
         self
     }
 
-    /// These knobs with the usual limits that a trial needs, and with its last faults.
+    /// Adapts these knobs to a trial: restores the usual limits, and draws the last faults.
     pub(crate) fn for_trial(mut self) -> Self {
         thresholds::remove_tiny(&mut self.thresholds);
         if self.has_transactions() {
@@ -93,8 +94,8 @@ impl Knobs {
         Knobs { requests_max: usual_requests(), last_faults: LastFault::draw(self.seed), starts, ..self }
     }
 
-    /// The knobs of `seed` with the plain load that scenarios begin from: five keys at least, which each client reads
-    /// and writes.
+    /// Draws the knobs of `seed` with the basic load that scenarios start from: at least five keys, which every client
+    /// reads and writes.
     pub fn draw_plain(seed: u64) -> Self {
         let mut world = seeded_rng(seed, "world");
         let nodes = PROPHET_NODES + world.between(1, 2) as usize;
@@ -107,7 +108,8 @@ impl Knobs {
         let mut split = seeded_rng(seed, "split");
         let mut down = seeded_rng(seed, "down-times");
         let mut chunks = seeded_rng(seed, "chunks");
-        // Many clients that ask now and then: some are free to ask while others wait for a node that does not answer.
+        // Some seeds have many clients with long pauses, so that some clients are free to send requests while others
+        // wait for an unresponsive node.
         let crowd = seeded_rng(seed, "crowd").chance(0.25);
         let clients = load.between(3, 8) as usize;
         let clients = if crowd { clients * 8 } else { clients };
@@ -167,7 +169,7 @@ impl Knobs {
             batch_bytes_max: pick(&mut raft, &[64, 1024, 256 * 1024]),
             inflight_max: pick(&mut raft, &[2, 16, 256]),
             compact_threshold: pick(&mut raft, &[4, 16, 64, 256]),
-            // Where values are long, or batches large.
+            // The byte limit below takes effect only with long values or large batches.
             compacts_replicated: seeded_rng(seed, "replicated").chance(0.6),
             compact_bytes: pick(&mut seeded_rng(seed, "log-bytes"), &[usual_log_bytes(), usual_log_bytes(), 16 << 10]),
             chunk_bytes: pick(&mut chunks, &[64, 256, 4096, 4 << 20]),
@@ -183,12 +185,13 @@ impl Knobs {
                 &[(micros(20), micros(100)), (micros(50), millis(2)), (millis(1), millis(8))],
             ),
             disks_used: Vec::new(),
-            // From every few commits to hardly ever.
+            // These sizes range from a checkpoint every few commits to hardly any.
             journal_bytes_max: pick(
                 &mut seeded_rng(seed, "checkpoint"),
                 &[8 << 10, 32 << 10, 128 << 10, usual_journal_bytes()],
             ),
-            // From every start to none: a file is a few hundred kilobytes, and grows by doubling.
+            // These limits range from shrinking the file at every start to never. A file has a few hundred kilobytes,
+            // and grows by doubling.
             file_slack_max: pick(&mut seeded_rng(seed, "slack"), &[1, 256 << 10, 64 << 20]),
             scrub_interval: Duration::ZERO,
             disk_stall_max: millis(pick(&mut seeded_rng(seed, "disk-stall-max"), &[60_000, 60_000, 2000])),
@@ -200,7 +203,7 @@ impl Knobs {
             holds_upgrade: false,
             old_builds,
             old_version: None,
-            // Older builds refuse most of it.
+            // Older builds reject most Redis commands.
             speaks_redis: !old_builds && seeded_rng(seed, "redis").chance(0.4),
             orders_by_shard: false,
             etcd_clients: 0,
@@ -215,7 +218,7 @@ impl Knobs {
         }
     }
 
-    /// The knobs of `seed` for real processes: what only a simulated disk bears is left out.
+    /// Draws the knobs of `seed` for real processes, without the extremes that only a simulated disk can sustain.
     pub fn draw_real(seed: u64) -> Self {
         let drawn = Knobs::draw_plain(seed);
         let mut down = seeded_rng(seed, "real down-times");
@@ -230,7 +233,7 @@ impl Knobs {
             store_down_time: pick(&mut down, &[millis(6000), LONG_DOWN_TIME]),
             disk_stall_max: millis(60_000),
             workloads: Clients::ALL.iter().copied().collect(),
-            // Real processes take many more transactions in a second.
+            // Real processes run many more transactions per second.
             of_workloads: toml::toml! { transaction-round = "200ms" },
             old_builds: false,
             short_queues: false,
@@ -240,8 +243,8 @@ impl Knobs {
         }
     }
 
-    /// The knobs of `seed` for a user's program: a small and plain cluster. Some seeds split its keys into many shards,
-    /// and some keep so few changes that a watcher soon has to read again.
+    /// Draws the knobs of `seed` for a user's program: a small, plain cluster. Some seeds split the keys into many
+    /// shards, and some keep so little history that a watcher soon has to read the keys again.
     pub fn draw_for_program(seed: u64) -> Self {
         let mut rng = seeded_rng(seed, "program");
         Knobs {
@@ -260,13 +263,13 @@ impl Knobs {
         }
     }
 
-    /// The knobs of `seed` for another store than MatrixKV: those of its clients are used, and those that faults are
-    /// drawn from.
+    /// Draws the knobs of `seed` for a store other than MatrixKV. Only the knobs of the clients, and those from which
+    /// faults are drawn, have an effect.
     pub fn draw_foreign(seed: u64, nodes: usize) -> Self {
         let drawn = Knobs::draw_real(seed);
         Knobs {
             nodes,
-            // Each node may have the only copy of a key.
+            // Assume that any node may hold the only copy of a key.
             replicas: 1,
             keys: drawn.keys.min(10),
             key_shape: KeyShape::Short,
@@ -290,7 +293,7 @@ impl Knobs {
     }
 }
 
-/// Links are quick or slow, and now and then somewhat unreliable without any fault.
+/// Draws fast or slow links, which in some seeds are slightly unreliable even without a fault.
 fn draw_links(rng: &mut Rng) -> Links {
     let latency = pick(rng, &[(micros(50), micros(300)), (micros(200), millis(3)), (millis(1), millis(15))]);
     let flaky = rng.chance(0.3);
@@ -304,7 +307,8 @@ fn draw_links(rng: &mut Rng) -> Links {
     }
 }
 
-/// The counter wherever the nodes know it. About every second seed has one more workload, and now and then all.
+/// Draws the workloads. The counter runs whenever the nodes support Redis. About half of the seeds add one of three
+/// other workloads, and a few add all three.
 fn draw_workloads(seed: u64, has_redis: bool) -> BTreeSet<Clients> {
     let mut rng = seeded_rng(seed, "workloads");
     let mut workloads = match rng.below(16) {
@@ -320,12 +324,12 @@ fn draw_workloads(seed: u64, has_redis: bool) -> BTreeSet<Clients> {
     workloads
 }
 
-/// All at once, or any order over some seconds.
+/// Draws the start times of the nodes: all at once, or in any order over a few seconds.
 fn draw_starts(seed: u64, nodes: usize) -> Vec<Duration> {
     let mut rng = seeded_rng(seed, "starts");
     let spread = millis(pick(&mut rng, &[0, 200, 4000]));
     let mut starts: Vec<_> = (0..nodes).map(|_| rng.duration(Duration::ZERO, spread)).collect();
-    // A store that joins a cluster which is at work.
+    // In some seeds the last store joins a cluster that is already serving.
     if rng.chance(0.25) {
         starts[nodes - 1] = rng.duration(millis(6000), millis(14_000));
     }

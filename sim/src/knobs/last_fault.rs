@@ -1,10 +1,11 @@
-//! The faults at the end of a run. Each meets a whole and calm cluster alone, so its effect has a known bound in time.
+//! The faults at the end of a run. Each strikes alone, in a fully replicated cluster without other faults, so the time
+//! to recover from it has a known bound.
 
 use serde::{Deserialize, Serialize};
 
 use super::{pick, seeded_rng};
 
-/// A fault of a node that leads.
+/// A fault of a node that leads shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LastFault {
@@ -23,7 +24,8 @@ pub enum LastFault {
 }
 
 impl LastFault {
-    /// Every trial loses a node in the end. In every second one a fault that passes comes before.
+    /// Draws the last faults of a trial. Every trial ends by losing a node, and half have a transient fault before
+    /// that.
     pub(super) fn draw(seed: u64) -> Vec<LastFault> {
         use LastFault::{HungDisk, Isolate, Kill, Pause, PowerLoss, Stop};
         let mut rng = seeded_rng(seed, "last faults");
@@ -32,17 +34,17 @@ impl LastFault {
         passing.map(|fault| pick(&mut rng, &[fault, fault, HungDisk])).into_iter().chain([lasting]).collect()
     }
 
-    /// Whether the node returns.
+    /// Returns whether the fault is transient, so that the node comes back.
     pub fn passes(self) -> bool {
         matches!(self, LastFault::Isolate | LastFault::Pause | LastFault::HungDisk)
     }
 
-    /// Whether its followers notice nothing but silence.
+    /// Returns whether the node just falls silent, without its followers seeing a connection close.
     pub fn is_silent(self) -> bool {
         !matches!(self, LastFault::Kill | LastFault::Stop)
     }
 
-    /// Its name in plans and counters.
+    /// Returns the fault's name in plans and counters.
     pub fn name(self) -> &'static str {
         match self {
             LastFault::Isolate => "isolate",

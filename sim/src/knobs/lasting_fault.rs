@@ -1,4 +1,5 @@
-//! A fault that never ends, and the plain cluster that meets it. `trial::lasting` injects and judges it.
+//! Faults that are never healed, and the knobs of the plain cluster that they strike. `trial::lasting` injects them and
+//! checks the outcome.
 
 use std::{collections::BTreeSet, fmt, num::NonZeroU64, time::Duration};
 
@@ -8,13 +9,13 @@ use serde::{Deserialize, Serialize};
 use super::{KeyShape, Knobs, LONG_DOWN_TIME, Links, Transport, micros, millis, pick, seeded_rng, usual_knobs};
 use crate::{show, span};
 
-/// Limits that keep a run short, and its times within the simulated clock.
+/// Limits that keep a run short, and its times within the range of the simulated clock.
 const SPAN_MAX: Duration = Duration::from_secs(60);
 const SLOWDOWN_MAX: u32 = 1_000_000;
 const CLIENTS_MAX: usize = 1000;
 const TRANSFER_SECONDS_MAX: u64 = 3600;
 
-/// A fault of one node, or of its disk or link.
+/// A permanent fault of a node, its disk or its link.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "fault", rename_all = "kebab-case", rename_all_fields = "kebab-case", deny_unknown_fields)]
 pub enum LastingFault {
@@ -95,7 +96,7 @@ pub enum LastingFault {
     ColdDamage {},
 }
 
-/// The harm to the node with the last sound copy of a value.
+/// What happens to the node that holds the last intact copy of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::VariantArray)]
 #[serde(rename_all = "kebab-case")]
 pub enum Keeper {
@@ -126,7 +127,7 @@ impl LastingFault {
         }
     }
 
-    /// One of those that make a node, a link or all requests slow.
+    /// Draws a fault that slows down a node, a link or all requests.
     pub(crate) fn draw_slow(seed: u64) -> Self {
         let rng = &mut seeded_rng(seed, "lasting fault");
         let kilobytes = |kilobytes: u64| NonZeroU64::new(kilobytes * 1000).expect("it is not zero");
@@ -145,7 +146,7 @@ impl LastingFault {
         }
     }
 
-    /// One of each kind that concerns the size of a disk or corruption, except for last copies.
+    /// Draws one fault of each kind that concerns disk space or corruption, except for `LastCopy`.
     pub(crate) fn draw_each_of_disk(rng: &mut Rng) -> [Self; 6] {
         [
             LastingFault::DamagedValues { nodes: rng.between(1, 3) as usize },
@@ -157,13 +158,13 @@ impl LastingFault {
         ]
     }
 
-    /// Whether bits flip, or rows vanish.
+    /// Returns whether the fault flips bits or deletes rows. `WrongBlock` does not count.
     pub(crate) fn is_damage(self) -> bool {
         use LastingFault::{ColdDamage, DamagedFiles, DamagedValues, LastCopy, LostValues};
         matches!(self, DamagedValues { .. } | DamagedFiles { .. } | LostValues { .. } | LastCopy { .. } | ColdDamage {})
     }
 
-    /// Whether it makes sense in a run with these knobs.
+    /// Checks that the fault is valid with these knobs.
     pub(crate) fn check(&self, knobs: &Knobs) -> Result<(), String> {
         match *self {
             _ if knobs.replicas != knobs.nodes => Err("each node needs every shard: set replicas to nodes".into()),
@@ -211,8 +212,8 @@ impl LastingFault {
 }
 
 impl Knobs {
-    /// The knobs of `seed` with a lasting fault: three nodes on byte streams with raft's default settings, since the
-    /// tiny limits of other seeds would make any cluster slow.
+    /// Draws the knobs of `seed` with a lasting fault: three nodes on byte streams, with Raft's default settings. The
+    /// tiny limits of other seeds would make even a healthy cluster slow.
     pub fn draw_lasting(seed: u64) -> Self {
         let usual = usual_knobs();
         Knobs {
@@ -248,7 +249,7 @@ impl Knobs {
         .enduring(LastingFault::draw(seed))
     }
 
-    /// These knobs with another lasting fault.
+    /// Replaces the lasting fault, and sets the scrub interval that it needs.
     pub fn enduring(self, fault: LastingFault) -> Self {
         let scrub_interval = millis(if fault == (LastingFault::ColdDamage {}) { 8000 } else { 0 });
         Knobs { lasting_fault: Some(fault), scrub_interval, ..self }

@@ -1,5 +1,5 @@
-//! An administrator edits the output of `matrixkv config default`, and makes one mistake. The node must refuse the
-//! file, and name the key.
+//! Checks the errors for a bad configuration file. An administrator edits the output of `matrixkv config default` and
+//! makes one mistake. The node must reject the file, and name the key in its error.
 
 use matrixkv::{
     config::{Config, KEYS, KeyInfo, SettingType, default_toml},
@@ -7,7 +7,7 @@ use matrixkv::{
 };
 use toml::{Table, Value};
 
-/// Values that are valid alone but do not fit the other defaults, each with the key that the error names.
+/// Values that are valid on their own but conflict with other defaults, each with the key that the error must name.
 const CONTRADICTIONS: [(&str, &str, &str); 7] = [
     ("raft.heartbeat-ticks", "100", "raft.election-timeout-ticks"),
     ("prophet.schedule.low-space-ratio", "0.01", "prophet.schedule.high-space-ratio"),
@@ -18,7 +18,7 @@ const CONTRADICTIONS: [(&str, &str, &str); 7] = [
     ("raft.max-entry-bytes", "'1GB'", "raft.max-entry-bytes"),
 ];
 
-/// Makes the mistake that `rng` draws.
+/// Makes a random mistake in the default file, and panics unless the parser rejects it and names the key.
 pub(super) fn demand_refusal(file: &str, rng: &mut Rng) {
     let (path, value, named) = if rng.chance(0.3) {
         let (path, value, named) = CONTRADICTIONS[rng.below(CONTRADICTIONS.len() as u64) as usize];
@@ -39,7 +39,7 @@ pub(super) fn demand_refusal(file: &str, rng: &mut Rng) {
     }
 }
 
-/// A value just outside of the key's range, or one of another type.
+/// Returns a value just outside the key's range, or one of the wrong type.
 fn invalid(key: &KeyInfo, rng: &mut Rng) -> Value {
     let is_outside = rng.chance(0.7);
     match key.kind {

@@ -1,5 +1,6 @@
-//! A node's configuration as an administrator may have saved it: in any encoding, with any line ends, and perhaps with
-//! a misspelt key. The node must refuse that key with a suggestion, and start with the same configuration without it.
+//! A node's configuration as an administrator might have saved it: in any encoding, with any line endings, and
+//! sometimes with a misspelt key. The node must reject that key with a suggestion, and must otherwise read the same
+//! configuration.
 
 use matrixkv::{
     config::{Config, ConfigError},
@@ -11,7 +12,7 @@ use super::mistaken;
 
 const MISSPELT: &str = "dir_data = \"/elsewhere\"\n";
 
-/// Saves `text` in a form that `rng` draws, and reads it as a node reads its file.
+/// Encodes `text` in a random form, and reads it back as a node reads its file.
 pub(super) fn read_as_saved(text: &str, file: &str, mut rng: Rng) -> Result<Config, ConfigError> {
     let mark = if rng.chance(0.5) { "\u{feff}" } else { "" };
     let misspelt = if rng.chance(0.1) { MISSPELT } else { "" };

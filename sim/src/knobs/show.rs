@@ -1,4 +1,4 @@
-//! Knobs for people: a few lines, as a report has them.
+//! Formats the knobs as the short summary in a report.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! The values that seeds give the server's [thresholds](matrixkv::threshold), so that a small cluster takes the paths
-//! of a large one.
+//! The values that seeds give the server's [thresholds](matrixkv::threshold), so that a small cluster takes the code
+//! paths of a large one.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,13 @@ use matrixkv::{threshold, types::Rng};
 
 use super::{pick, seeded_rng};
 
-/// The threshold with which a cluster begins old.
+/// The threshold that starts a new cluster's shards at high revisions and times, as if the cluster were old.
 pub(crate) const FIRST_AGE: &str = "first-shard-age";
 
-/// Revisions and milliseconds that lie just before the end of 32 bits, and some years of them.
+/// Initial ages, in revisions and in milliseconds: just below the 32-bit limit, and several years.
 const AGES: [u64; 2] = [(1 << 32) - 100, 1 << 38];
 
-/// Each other threshold with its tiny value. No request may fail for that value in a calm cluster.
+/// Every other threshold, with its tiny value. No such value may make a request fail in a cluster without faults.
 const TINY: &[(&str, u64)] = &[
     ("admitted-bytes", 4096),
     ("apply-bytes", 100),
@@ -133,20 +133,20 @@ const TINY: &[(&str, u64)] = &[
     ("window-bytes", 2048),
 ];
 
-/// The tiny thresholds of `seed`: none, a few, or a quarter of all. Many more would make any cluster slow.
+/// Draws the tiny thresholds of `seed`: none, a few, or a quarter of them. Many more would make any cluster slow.
 pub(super) fn draw_tiny(seed: u64) -> BTreeMap<String, u64> {
     let chance = pick(&mut seeded_rng(seed, "tiny thresholds"), &[0.0, 0.1, 0.25]);
-    // Each has a generator of its own, so that a new threshold leaves the others as they were.
+    // Each threshold has its own generator, so that adding one does not change the choice for the others.
     let tiny = TINY.iter().filter(|(name, _)| seeded_rng(seed, name).chance(chance));
     tiny.map(|(name, value)| (name.to_string(), *value)).collect()
 }
 
-/// The thresholds whose names begin with `prefix`, with their tiny values.
+/// Returns the thresholds whose names begin with `prefix`, with their tiny values.
 pub(crate) fn tiny_with_prefix(prefix: &str) -> impl Iterator<Item = (String, u64)> {
     TINY.iter().filter(move |(name, _)| name.starts_with(prefix)).map(|(name, value)| (name.to_string(), *value))
 }
 
-/// Lowers some thresholds of the etcd layer. With the least value it handles one event or row at a time.
+/// Lowers some thresholds of the etcd layer. At the lowest values it handles one event or row at a time.
 pub(crate) fn draw_small_for_etcd(thresholds: &mut BTreeMap<String, u64>, rng: &mut Rng) {
     for (name, values) in [
         ("etcd-apply-keys", [1, 3, 60]),
@@ -161,23 +161,23 @@ pub(crate) fn draw_small_for_etcd(thresholds: &mut BTreeMap<String, u64>, rng: &
     }
 }
 
-/// Whether one of these thresholds makes requests take more turns than usual.
+/// Returns whether any of these thresholds makes requests take more turns than usual.
 pub(super) fn has_tiny(thresholds: &BTreeMap<String, u64>) -> bool {
     thresholds.keys().any(|name| name != FIRST_AGE)
 }
 
-/// Gives each tiny threshold its usual value.
+/// Resets each tiny threshold to its default.
 pub(super) fn remove_tiny(thresholds: &mut BTreeMap<String, u64>) {
     thresholds.retain(|name, _| name == FIRST_AGE);
 }
 
-/// The threshold of a cluster that begins old, for some seeds.
+/// Draws an initial age for the cluster in some seeds, and returns it as a threshold.
 pub(super) fn draw_age(seed: u64) -> Option<(String, u64)> {
     let mut rng = seeded_rng(seed, FIRST_AGE);
     rng.chance(0.35).then(|| (FIRST_AGE.into(), pick(&mut rng, &AGES)))
 }
 
-/// Whether the server has these thresholds, and can work with their values.
+/// Checks that the server declares these thresholds, and that their values are in range.
 pub(crate) fn check(thresholds: &BTreeMap<String, u64>) -> Result<(), String> {
     let declared = threshold::all_thresholds();
     for (name, value) in thresholds {

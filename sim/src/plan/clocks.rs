@@ -8,14 +8,14 @@ use crate::{check::model::FastClocks, fault::Fault};
 /// How much later than planned a fault may act.
 const TIMER: Duration = Duration::from_millis(5);
 
-/// The clocks that the faults of `plan` make run ahead.
+/// Returns when, and by how much, the faults of `plan` make clocks run ahead.
 pub fn fast_clocks(plan: &Plan) -> FastClocks {
     let gain = |fault: &Fault| match fault {
         Fault::ClockJump(jump) => Some(jump.by),
         Fault::ClockDrift(drift) => Some(drift.lasts * u32::try_from(drift.millionths).ok()? / 1_000_000),
         _ => None,
     };
-    // The faults of a second phase begin when the cluster is ready for them.
+    // Faults of the liveness phase wait for the cluster to be ready, so they may act at any later time.
     let acts = |timed: &Timed| match &plan.liveness {
         Some(liveness) if timed.at >= liveness.from => timed.at..Duration::MAX,
         _ => timed.at..timed.at + timed.fault.lasts() + TIMER,

@@ -1,5 +1,5 @@
-//! Draws a plan from a seed. Each kind of fault has a random generator of its own, so that removing one leaves the
-//! others as they were. Each seed leaves some kinds out, since frequent faults can hide bugs.
+//! Draws a plan from a seed. Each kind of fault has its own random generator, so that removing one kind does not change
+//! the others. Each seed leaves some kinds out, because frequent faults can hide bugs.
 
 use std::time::Duration;
 
@@ -15,20 +15,20 @@ use crate::{
     target::Target,
 };
 
-/// The time without other faults before a damage.
+/// How long before a corruption fault no other fault may be active.
 const CALM: Duration = Duration::from_secs(6);
 
-/// The faults of a program are drawn anew for each such time, so that a long run has as many in a minute.
+/// A program's faults are drawn in rounds of this length, so that long runs have the same fault rate as short ones.
 const PROGRAM_ROUND: Duration = Duration::from_secs(20);
 
-/// The share of its kinds that a sparse plan keeps.
+/// The fraction of the kinds of faults that a sparse plan keeps.
 const SPARSE_KINDS: f64 = 0.25;
 
 impl Kind {
-    /// Whether a fault of this kind can find something to harm in a run with these knobs.
+    /// Returns whether a fault of this kind can have any effect in a run with these knobs.
     pub(crate) fn is_possible(&self, knobs: &Knobs) -> bool {
         let fits = match self.name {
-            // In a large journal no value is flushed.
+            // With a large WAL, no value is ever flushed to the file that this fault corrupts.
             "bit-rot" => knobs.replicas >= 3 && knobs.journal_bytes_max <= 128 << 10,
             "add-replica" => knobs.nodes > knobs.replicas,
             "merge-at" | "merge-and-split" => knobs.shards > 1 || knobs.splits(),
@@ -39,22 +39,23 @@ impl Kind {
 }
 
 impl Plan {
-    /// The plan of the knobs' seed for a run of `length`, with the faults of `profile`.
+    /// Draws the plan of the knobs' seed for a run of `length`, with the faults of `profile`.
     pub fn draw(knobs: &Knobs, length: Duration, profile: &Profile) -> Self {
         Plan::empty(length).with_drawn_faults(knobs, profile)
     }
 
-    /// This plan, which has no faults yet, with those of `profile` up to its healing.
+    /// Fills this plan, which must have no faults yet, with faults of `profile` up to its healing.
     pub fn with_drawn_faults(self, knobs: &Knobs, profile: &Profile) -> Self {
         let mut plan = self;
         let faulty = plan.draw_liveness(knobs, profile.liveness());
         let until = plan.liveness.as_ref().map_or(plan.heal_at, |liveness| liveness.from);
-        // Among many faults hardly any shard is steady, so that nearly every request may fail.
+        // Some seeds keep only a few kinds. With many faults hardly any shard is stable, so the checks would have to
+        // let nearly every request fail.
         let mut sparse = seeded_rng(knobs.seed, "sparse faults");
         let kept = if sparse.chance(profile.sparse()) { SPARSE_KINDS } else { 1.0 };
         let kinds = Fault::kinds().into_iter().filter(|kind| sparse.chance(kept) && kind.is_possible(knobs));
         let kinds = kinds.filter(|kind| kind.name != InnerCalls::NAME);
-        // Before a minority fails for good, no voter may be lost: each group must be able to spare the minority.
+        // No voter may be lost before a minority fails permanently, because each group must survive that failure.
         for kind in kinds.filter(|kind| faulty.is_none() || !kind.takes_a_voter) {
             let Some(Frequency { chance, most }) = profile.frequency(kind.name) else { continue };
             let mut rng = seeded_rng(knobs.seed, kind.name);
@@ -76,7 +77,7 @@ impl Plan {
         plan
     }
 
-    /// One fault of `kind`, when the cluster has formed. The second half of the run is calm.
+    /// Draws a trial: one fault of `kind`, after the cluster has formed. The second half of the run has no faults.
     pub(crate) fn draw_trial(knobs: &Knobs, length: Duration, profile: &Profile, kind: &str) -> Self {
         let mut plan = Plan { heal_at: length / 2, ..Plan::empty(length) };
         if profile.frequency(kind).is_some() {
@@ -86,14 +87,14 @@ impl Plan {
         plan
     }
 
-    /// Leaves out the faults that break the [rules for plans](super) together with others.
+    /// Removes the faults that, combined with others, would break the [rules for plans](super).
     pub(crate) fn keep_bearable(&mut self, knobs: &Knobs) {
         self.keep_health_in_reach();
         self.drop_beside("old-folder", &["empty-folder"]);
         self.keep_names_right();
         self.make_quiet(knobs);
         if knobs.replicas < 3 {
-            // These two take a voter only after its data are safe.
+            // Keep these two, because they remove a voter only after its data is safe elsewhere.
             let is_removal = |fault: &Fault| matches!(fault, Fault::RemoveMember(_) | Fault::RemoveStore(_));
             self.faults.retain(|timed| !timed.fault.takes_a_voter() || is_removal(&timed.fault));
         }
@@ -102,8 +103,8 @@ impl Plan {
         self.make_calm_before_damage();
     }
 
-    /// This plan with one fault at inner calls, at most sites of `areas` and at a quarter of the others. The fault lasts
-    /// until the plan first demands service or quiet, so all other faults must be in the plan already.
+    /// Adds one fault at inner calls, which enables most sites of `areas` and a quarter of the others. It lasts until
+    /// the plan first requires availability or a fault-free period, so all other faults must already be in the plan.
     pub fn with_inner_calls(mut self, knobs: &Knobs, areas: &[probe::Subsystem]) -> Self {
         self.faults.retain(|timed| !matches!(timed.fault, Fault::InnerCalls(_)));
         let until = (self.serving.iter().map(|serving| serving.from))
@@ -114,14 +115,14 @@ impl Plan {
         self.with(Duration::ZERO, InnerCalls::aimed_at(areas, until, knobs, &mut rng))
     }
 
-    /// The plan for a user's program, with faults of `profile` during `lasts`. None of them takes a voter away, since
-    /// only the simulator's own clients know when a cluster can bear that.
+    /// Draws the plan for a user's program, with faults of `profile` during `lasts`. None of them removes a voter,
+    /// because only the simulator's own clients know when a cluster can tolerate that.
     pub fn draw_for_program(knobs: &Knobs, lasts: Duration, profile: &Profile) -> Self {
         let mut plan = Plan { heal_at: lasts, ..Plan::empty(lasts) };
         let starts = (0..).map(|round| (round, PROGRAM_ROUND * round)).take_while(|(_, from)| *from < lasts);
         for (round, from) in starts {
             let seed = seeded_rng(knobs.seed, &format!("round {round}")).nonzero_id();
-            // A drawn plan has its faults in the first three quarters.
+            // Stretch the length, because a drawn plan has faults only in its first three quarters.
             let length = (lasts - from).min(PROGRAM_ROUND) * 4 / 3;
             let drawn = Plan::draw(&Knobs { seed, ..knobs.clone() }, length, &profile.for_program());
             let harmless = drawn.faults_of(false).filter(|(_, timed)| !timed.fault.takes_a_voter());
@@ -130,7 +131,8 @@ impl Plan {
         plan
     }
 
-    /// This plan with a node wherever it has a leader, as another store than MatrixKV does not show its leaders.
+    /// Replaces each leader that a fault targets with a fixed node, because stores other than MatrixKV do not report
+    /// their leaders.
     pub fn without_leaders(mut self, nodes: usize) -> Self {
         for Timed { fault, .. } in &mut self.faults {
             let (Fault::Kill(Kill { node, .. })
@@ -148,20 +150,21 @@ impl Plan {
         self
     }
 
-    /// The time around the loss of a folder in which nothing else happens, if there is one.
+    /// Returns the period after the loss of a data directory in which no other fault may happen, if the plan has one.
     pub fn quiet(&self, knobs: &Knobs) -> Option<Quiet> {
         let loss = self.faults.iter().find(|timed| timed.fault.loses_a_folder())?;
         let until = loss.at + EMPTY_PATIENCE + loss.fault.lasts() + knobs.founding_wait + CONTACT_MARGIN;
         Some(Quiet { from: loss.at, until })
     }
 
-    /// Whether a workload may harm nodes beside the faults of this plan.
+    /// Returns whether a workload may inject faults of its own in addition to this plan's.
     pub(crate) fn allows_more_faults(&self, knobs: &Knobs) -> bool {
         self.quiet(knobs).is_none() && self.liveness.is_none() && !self.is_trial(knobs)
     }
 
-    /// An administrator who waits for a healthy cluster needs one that comes to be so. And the cluster can promise
-    /// nothing of a second voter that is lost while a disk is replaced.
+    /// Removes the faults that conflict with rolling maintenance. An administrator who waits for a healthy cluster
+    /// needs one that can become healthy, and the cluster guarantees nothing if a second voter is lost during a disk
+    /// replacement.
     fn keep_health_in_reach(&mut self) {
         for kind in ["empty-folder", "old-folder", "bit-flip", "lose-majority", "remove-member"] {
             self.drop_beside(kind, Upkeep::NAMES);
@@ -171,12 +174,13 @@ impl Plan {
         }
     }
 
-    /// With one replica damaged, or one node lost for good, no other voter may go before that was replaced.
+    /// Removes the faults that could cost a majority. While a replica is corrupt or a node is permanently lost, no
+    /// other voter may be lost until the first has been replaced.
     fn keep_majorities(&mut self) {
         let folders = ["empty-folder", "old-folder"];
         self.drop_beside("damage", &[&folders[..], &["remove-replica"]].concat());
         self.drop_beside("bit-flip", &[&folders[..], &["remove-replica", "damage"]].concat());
-        // The sound copies of a value must stay.
+        // Bit rot relies on the intact copies of each value surviving.
         self.drop_beside(
             "bit-rot",
             &[&folders[..], &["bit-flip", "damage", "lose-majority", "replace-disks"]].concat(),
@@ -190,8 +194,9 @@ impl Plan {
         }
     }
 
-    /// A node without its folder must be called by its cluster, and an old copy must find the nodes that it knows.
-    /// An administrator who gives nodes up must not hear others answer under their names.
+    /// Removes the faults of names and addresses where other faults need them correct. The cluster must be able to
+    /// contact a node with an empty data directory, and an old copy must find the peers that it knows. An administrator
+    /// who gives up nodes must not get responses from other nodes under their names.
     fn keep_names_right(&mut self) {
         for kind in [BadNames::NAMES, WrongAddress::NAMES].concat() {
             self.drop_beside(kind, &["empty-folder", "old-folder"]);
@@ -199,8 +204,8 @@ impl Plan {
         self.drop_beside("names-swap", &["lose-majority"]);
     }
 
-    /// Leaves out the changes of `max-replicas` that other faults could not bear: a lost voter needs a majority without
-    /// it, and a store that is removed needs other stores for its replicas.
+    /// Removes the changes of `max-replicas` that conflict with other faults. Losing a voter requires a majority
+    /// without it, and removing a store requires enough other stores for its replicas.
     fn keep_replicas(&mut self, knobs: &Knobs) {
         let has = |is_meant: fn(&Fault) -> bool| self.faults.iter().any(|timed| is_meant(&timed.fault));
         let bearable =
@@ -215,8 +220,8 @@ impl Plan {
         });
     }
 
-    /// Damage and the removal of a voter wait for a fully replicated cluster, which they would hardly ever find among
-    /// other faults. So the faults just before the last of them are left out.
+    /// Removes the other faults around the last corruption or voter removal. Those wait for a fully replicated cluster,
+    /// which they would rarely find while other faults are active.
     fn make_calm_before_damage(&mut self) {
         let needs_calm = |fault: &Fault| {
             matches!(fault, Fault::Damage(_) | Fault::BitFlip(_) | Fault::BitRot(_) | Fault::RemoveVoter(_))
@@ -228,14 +233,14 @@ impl Plan {
         self.faults.retain(|Timed { at, fault, .. }| needs_calm(fault) || *at + fault.lasts() < from || *at > until);
     }
 
-    /// Leaves the faults of `kind` out where there is one of the others.
+    /// Removes the faults of `kind` if the plan has a fault of one of the `others`.
     fn drop_beside(&mut self, kind: &str, others: &[&str]) {
         if self.faults.iter().any(|timed| others.contains(&timed.fault.name())) {
             self.faults.retain(|timed| timed.fault.name() != kind);
         }
     }
 
-    /// Ends what would reach into the quiet time before it, and drops what would begin in it.
+    /// Removes the faults that could still be active in the quiet period, or that would begin in it.
     fn make_quiet(&mut self, knobs: &Knobs) {
         let Some(quiet) = self.quiet(knobs) else { return };
         self.faults.retain(|Timed { at, fault, .. }| {
@@ -245,8 +250,8 @@ impl Plan {
     }
 }
 
-/// Most faults may come at any time, during bootstrap too. A lost folder needs a cluster that stands, and a disaster
-/// needs time to wait for its moment.
+/// Draws a fault of `kind` and its time. Most faults may come at any time, even during bootstrap. Losing a data
+/// directory needs a cluster that has formed, and a disaster needs time to wait for its moment.
 fn draw_timed(kind: &Kind, knobs: &Knobs, until: Duration, rng: &mut Rng) -> Timed {
     let (earliest, latest) = match kind.name {
         "lose-majority" => (until / 6, until * 2 / 3),

@@ -1,4 +1,4 @@
-//! The names by which plans know the faults, with the defaults of their fields.
+//! The names of the faults in plan files, with the defaults of their fields.
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
@@ -10,10 +10,10 @@ use crate::fault::Fault;
 static KINDS: LazyLock<BTreeMap<String, Described>> =
     LazyLock::new(|| toml::from_str(include_str!("kinds.toml")).expect("the built-in kinds are valid"));
 
-/// A word in more descriptions than this, such as "node", suggests nothing.
+/// A word that occurs in more descriptions than this, such as "node", is too common to yield a suggestion.
 const SUGGESTIONS_MAX: usize = 6;
 
-/// A kind of fault, as `kinds.toml` has it.
+/// The entry of a kind of fault in `kinds.toml`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Described {
@@ -26,7 +26,8 @@ pub struct Described {
     pub defaults: Table,
 }
 
-/// The kind with this name. For the tag of a variant, which `plan --seed` prints, it is the first kind of that variant.
+/// Returns the kind with this name. Also accepts the tag of a variant, which `plan --seed` prints, and then returns the
+/// first kind of that variant.
 pub fn find(name: &str) -> Result<&'static Described, String> {
     let in_order = || Fault::kinds().into_iter().filter_map(|kind| KINDS.get(kind.name));
     let found = KINDS.get(name).or_else(|| in_order().find(|kind| kind.variant.as_deref() == Some(name)));
@@ -36,7 +37,8 @@ pub fn find(name: &str) -> Result<&'static Described, String> {
     })
 }
 
-/// Names the kinds whose description has a word that begins with `unknown`, in brackets. Empty if there is none.
+/// Returns a "did you mean" hint with the kinds whose description has a word that begins with `unknown`. The hint is
+/// empty if no kind matches, or too many do.
 pub fn suggestion(unknown: &str) -> String {
     let unknown = unknown.to_lowercase();
     let has_word = |about: &str| about.to_lowercase().split(' ').any(|word| word.starts_with(&unknown));
@@ -49,7 +51,7 @@ pub fn suggestion(unknown: &str) -> String {
     }
 }
 
-/// Whether `name` is that of a kind whose variant has other kinds too.
+/// Returns whether the kind `name` shares its variant with other kinds.
 pub(super) fn is_narrow(name: &str) -> bool {
     KINDS.get(name).is_some_and(|kind| kind.variant.is_some())
 }

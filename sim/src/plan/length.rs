@@ -4,30 +4,31 @@ use std::{fmt, time::Duration};
 
 use crate::show;
 
-/// The simulated time of the longest seeds by default.
+/// The default simulated duration of the longest seeds.
 pub const LENGTH: Duration = Duration::from_secs(60);
 
-/// The simulated time of a seed's plan.
+/// The simulated duration of a seed's plan.
 #[derive(Clone, Copy, Debug)]
 pub enum Length {
-    /// The seed takes this time or a part of it, since many short runs find more bugs than a few long ones.
+    /// Each seed runs for this long or for a fraction of it, because many short runs find more bugs than a few long
+    /// ones.
     AtMost(Duration),
-    /// Every seed takes this time, for example to reach a slow timer.
+    /// Every seed runs for exactly this long, for example to reach a slow timer.
     Exactly(Duration),
 }
 
 impl Length {
-    /// The meaning of `--seconds`, and of its absence.
+    /// Returns the length that `--seconds` specifies, or the default if the flag is absent.
     pub fn of_flag(seconds: Option<u64>) -> Length {
         seconds.map_or(Length::AtMost(LENGTH), |seconds| Length::Exactly(Duration::from_secs(seconds)))
     }
 
-    /// The time of the longest seeds.
+    /// Returns the duration of the longest seeds.
     pub fn longest(self) -> Duration {
         self.part(1)
     }
 
-    /// The time of a seed that needs `own`.
+    /// Returns the duration of a seed whose scenario asks for `own`.
     pub(crate) fn or(self, own: Duration) -> Duration {
         match self {
             Length::AtMost(longest) => own.min(longest),
@@ -35,7 +36,7 @@ impl Length {
         }
     }
 
-    /// The time of a seed that would divide the longest one by `divisor`.
+    /// Returns the duration of a seed that asks for the longest duration divided by `divisor`.
     pub(crate) fn part(self, divisor: u32) -> Duration {
         match self {
             Length::AtMost(longest) => longest / divisor,

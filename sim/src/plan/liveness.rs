@@ -1,5 +1,6 @@
-//! The optional second phase of a run. The faults of the first are healed, and when the cluster is fully replicated a
-//! minority fails for good. Then all others must make progress, until everything is healed.
+//! The optional second phase of a run, which tests liveness. The faults of the first phase are healed, and once the
+//! cluster is fully replicated, a minority of the nodes fails until the final healing. All other nodes must make
+//! progress meanwhile.
 
 use std::{ops::Range, time::Duration};
 
@@ -13,13 +14,13 @@ use crate::{
     target::Target,
 };
 
-/// The least time that the cluster has to become fully replicated before the minority fails.
+/// The minimum time that the cluster gets to become fully replicated before the minority fails.
 const CONVERGED_WITHIN: Duration = Duration::from_secs(5);
 
-/// The time for requests to all other nodes, one after the other, without elections and deadlines.
+/// The time for sending requests to each healthy node in turn, not counting elections and timeouts.
 const REQUESTS: Duration = Duration::from_secs(10);
 
-/// The phase.
+/// The liveness phase of a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Liveness {
@@ -34,40 +35,42 @@ pub struct Liveness {
 /// The way in which a node fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::VariantArray)]
 pub enum Failing {
-    /// It hears no other node, but is heard.
+    /// The node receives no messages from its peers, but its own arrive.
     Deaf,
-    /// No other node hears it, but it hears them.
+    /// The node's messages are lost, but it receives those of its peers.
     Mute,
-    /// It neither hears nor is heard.
+    /// The node is isolated in both directions.
     CutOff,
-    /// Its messages take longer and longer in both directions, until an answer takes more than two election time-outs.
-    /// Its disk is slow too.
+    /// The node's latency grows in both directions, until a round trip exceeds two election timeouts. Its disk is slow
+    /// too.
     Slow,
-    /// It does not run.
+    /// The node is killed.
     Dead,
 }
 
 impl Liveness {
-    /// The time within which all others must serve. After it each request for any key must succeed at the first try.
+    /// Returns the time within which all healthy nodes must serve again. After it, every request for any key must
+    /// succeed on the first attempt.
     pub fn patience(knobs: &Knobs) -> Duration {
         knobs.election_timeout() * 10 + knobs.request_deadline * 2 + REQUESTS
     }
 
-    /// The nodes that must serve.
+    /// Returns the nodes that must keep serving.
     pub fn healthy(&self, knobs: &Knobs) -> Vec<usize> {
         (0..knobs.nodes).filter(|node| !self.faulty.contains(node)).collect()
     }
 }
 
 impl Plan {
-    /// Gives the plan such a phase with this chance, where its time is long enough: it takes the last two thirds.
+    /// Adds a liveness phase with probability `chance`, if the plan is long enough. The phase takes the last two thirds
+    /// of the run. Returns the failing node and how it fails.
     pub(super) fn draw_liveness(&mut self, knobs: &Knobs, chance: f64) -> Option<(usize, Failing)> {
         let mut rng = seeded_rng(knobs.seed, "liveness");
         let (from, heal_at) = (self.end_at / 3, self.end_at * 11 / 12);
         let fits = from + CONVERGED_WITHIN + Liveness::patience(knobs) <= heal_at;
         let drawn = rng.chance(chance);
         let (node, failing) = (rng.below(knobs.nodes as u64) as usize, rng.below(Failing::ALL.len() as u64) as usize);
-        // With fewer than three replicas one node is no minority.
+        // With fewer than three replicas, one node is not a minority.
         if !drawn || !fits || knobs.replicas < 3 {
             return None;
         }
@@ -76,7 +79,7 @@ impl Plan {
         Some((node, Failing::ALL[failing]))
     }
 
-    /// This plan with a failing `node` from `at` on.
+    /// Adds the faults that make `node` fail in the given way, from `at` on.
     pub fn fail_for_good(self, knobs: &Knobs, node: usize, failing: Failing, at: Duration, lasts: Duration) -> Self {
         let others = || (0..knobs.nodes).filter(|other| *other != node);
         match failing {
@@ -91,7 +94,7 @@ impl Plan {
             Failing::Slow => {
                 let slow = SlowDisk { node: Target::Node(node), latency: Failing::SLOW_DISK, lasts };
                 let plan = self.with(at, slow);
-                // Links get slower by degrees: a sudden change would look like silence, and the node would lose its
+                // Slow the links down in steps. A sudden change would look like silence, and the node would lose its
                 // leaderships at once.
                 let (fair, bad) = (Failing::slow_links(knobs, 55..65), Failing::slow_links(knobs, 105..130));
                 let later = Failing::ONSET.min(lasts / 2);
@@ -105,15 +108,15 @@ impl Plan {
 }
 
 impl Failing {
-    /// All of them.
+    /// All ways in which a node can fail.
     pub const ALL: &[Failing] = <Self as strum::VariantArray>::VARIANTS;
 
     const SLOW_DISK: Duration = Duration::from_millis(200);
 
-    /// How long it takes until links are as slow as they get.
+    /// The time until the links reach their final latency.
     const ONSET: Duration = Duration::from_secs(2);
 
-    /// Links on which a message takes so many hundredths of the election time-out.
+    /// Returns links whose latency is in the range of `percent` of the election timeout.
     fn slow_links(knobs: &Knobs, percent: Range<u32>) -> Links {
         let part = |percent| knobs.election_timeout() * percent / 100;
         let latency = (part(percent.start), part(percent.end));

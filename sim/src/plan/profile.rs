@@ -6,10 +6,10 @@ use serde::Deserialize;
 
 use crate::fault::{Fault, InnerCalls};
 
-/// How often at most a fault may come in one plan.
+/// The maximum number of faults of one kind that a profile may ask for in a plan.
 pub const MOST_MAX: u64 = 1000;
 
-/// The profiles that come with the simulator. `sim/profiles` is a link, since a package holds only its own folder.
+/// The built-in profiles. `sim/profiles` is a symlink, because a package can include only files in its own directory.
 const KNOWN: [(&str, &str); 9] = [
     ("all", include_str!("../../profiles/all.toml")),
     ("calm", include_str!("../../profiles/calm.toml")),
@@ -22,11 +22,11 @@ const KNOWN: [(&str, &str); 9] = [
     ("program", include_str!("../../profiles/program.toml")),
 ];
 
-/// The profiles that have the faults of `all`, and only a part of its scenarios.
+/// The profiles that have the faults of `all`, but only some of its scenarios.
 const CROSSED: &str = "crossed";
 const FOCUSED: &str = "focused";
 
-/// A profile.
+/// The probabilities with which seeds draw each scenario and each kind of fault.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Profile {
@@ -71,86 +71,87 @@ pub struct Frequency {
 }
 
 impl Profile {
-    /// The default profile.
+    /// Returns the default profile.
     pub fn all() -> Self {
         "all".parse().expect("the built-in profiles are valid")
     }
 
-    /// The profile whose seeds are all crossed runs.
+    /// Returns the profile whose seeds are all crossed runs.
     pub fn crossed() -> Self {
         let (name, about) = (CROSSED.into(), "small and busy clusters with many features at once".into());
         let all = Profile { directed_every: 0, lasting_disk_fault: 0.0, lasting_slow_fault: 0.0, ..Profile::all() };
         Profile { name, about, trial: 0.0, aimed: 1.0, ..all }
     }
 
-    /// The profile whose seeds take the directed scenarios in turn.
+    /// Returns the profile whose seeds take the directed scenarios in turn.
     pub fn focused() -> Self {
         let (name, about) = (FOCUSED.into(), "each directed scenario in turn".into());
         Profile { name, about, directed_every: 1, ..Profile::all() }
     }
 
-    /// Whether it selects scenarios and not faults, so that only the simulator's own clients can use it.
+    /// Returns whether the profile selects scenarios rather than faults. Such a profile works only with the simulator's
+    /// own clients.
     pub fn only_selects_scenarios(&self) -> bool {
         [CROSSED, FOCUSED].contains(&self.name())
     }
 
-    /// The default profile for real processes.
+    /// Returns the default profile for real processes.
     pub fn chaos() -> Self {
         "chaos".parse().expect("the built-in profiles are valid")
     }
 
-    /// The default profile for another store than MatrixKV.
+    /// Returns the default profile for stores other than MatrixKV.
     pub fn target() -> Self {
         "target".parse().expect("the built-in profiles are valid")
     }
 
-    /// The default profile for a user's own program.
+    /// Returns the default profile for a user's own program.
     pub fn program() -> Self {
         "program".parse().expect("the built-in profiles are valid")
     }
 
-    /// The names of those that come with the simulator.
+    /// Returns the names of the built-in profiles.
     pub fn names() -> impl Iterator<Item = &'static str> {
         KNOWN.iter().map(|(name, _)| *name).chain([CROSSED, FOCUSED])
     }
 
-    /// Its name, or where it was read.
+    /// Returns the profile's name, or the path of its file.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Whether it is the default profile.
+    /// Returns whether this is the default profile.
     pub fn is_usual(&self) -> bool {
         self.name == "all"
     }
 
-    /// How likely a kind is; `None` if it never comes.
+    /// Returns how likely a kind of fault is, or `None` if it is never drawn.
     pub fn frequency(&self, kind: &str) -> Option<Frequency> {
         self.faults.get(kind).copied().filter(|frequency| frequency.chance > 0.0)
     }
 
-    /// The chance of a phase in which a minority fails for good.
+    /// Returns the probability of a liveness phase, in which a minority fails permanently.
     pub fn liveness(&self) -> f64 {
         self.liveness
     }
 
-    /// The chance that a seed keeps only a few of its kinds.
+    /// Returns the probability that a seed keeps only a few of the kinds of faults.
     pub fn sparse(&self) -> f64 {
         self.sparse
     }
 
-    /// Whether each seed ends with a [`crate::knobs::LastingFault`].
+    /// Returns whether each seed ends with a [`crate::knobs::LastingFault`].
     pub fn has_lasting_fault(&self) -> bool {
         self.has_lasting_fault
     }
 
-    /// This profile with one fault of this `kind` alone.
+    /// Returns a copy of this profile that draws exactly one fault, of this `kind`.
     pub fn only(&self, kind: &str) -> Profile {
         let faults = [(kind.to_owned(), Frequency { chance: 1.0, most: 1 })].into();
         Profile { faults, liveness: 0.0, sparse: 0.0, ..self.clone() }
     }
 
-    /// This profile for a user's program, which gets faults at inner calls only from a profile of its own.
+    /// Adapts this profile to a user's program. A program gets faults at inner calls only from a custom profile.
     pub(super) fn for_program(&self) -> Profile {
         let mut profile = self.clone();
         if Self::names().any(|name| name == self.name) {
@@ -159,12 +160,12 @@ impl Profile {
         profile
     }
 
-    /// This profile with no other fault than a minority that fails for good.
+    /// Returns a copy of this profile whose only fault is a minority that fails permanently.
     pub(crate) fn only_minority(&self) -> Profile {
         Profile { faults: BTreeMap::new(), liveness: 1.0, ..self.clone() }
     }
 
-    /// The kinds that it draws for the simulator's own clients.
+    /// Returns the kinds of faults that the profile draws for the simulator's own clients.
     pub fn kinds(&self) -> impl Iterator<Item = &'static str> {
         Fault::kinds()
             .into_iter()
@@ -207,7 +208,7 @@ impl Profile {
 impl FromStr for Profile {
     type Err = String;
 
-    /// A name, or else the path of a file.
+    /// Loads the built-in profile of this name, or else the file at this path.
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
             CROSSED => return Ok(Profile::crossed()),

@@ -1,5 +1,5 @@
-//! A fault and its moment, as people write them. Each kind has a name and defaults, and each field for a node takes
-//! each name of a node.
+//! Reads and writes a fault and its time as they appear in a plan file. Each kind of fault has a name and default
+//! fields, and every field that holds a node accepts every way to name one.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -15,18 +15,18 @@ use crate::{
     target::{Aim, Target},
 };
 
-/// A fault and its moment.
+/// A fault and the time at which it is injected.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Timed {
-    /// Since the start of the run.
+    /// The time since the start of the run.
     pub at: Duration,
     /// The fault.
     pub fault: Fault,
-    /// The nodes of the fault that only stand in for a leader, which is not known before its moment.
+    /// Maps the fault's placeholder nodes to the leaders that they stand for, which are unknown until it is injected.
     pub aims: BTreeMap<usize, Aim>,
 }
 
-/// Calls `visit` with the name of the field for each node that `fields` has.
+/// Calls `visit` for each node in `fields`, with the name of its field.
 fn for_nodes(fields: &mut Table, mut visit: impl FnMut(&str, &mut Value) -> Result<(), String>) -> Result<(), String> {
     for (field, value) in fields.iter_mut().filter(|(field, _)| NODE_FIELDS.contains(&field.as_str())) {
         match value {
@@ -37,7 +37,7 @@ fn for_nodes(fields: &mut Table, mut visit: impl FnMut(&str, &mut Value) -> Resu
     Ok(())
 }
 
-/// The number of the node that `value` names, if it names no leader.
+/// Returns the number of the node that `value` names, or `None` if it names a leader or is invalid.
 fn number(value: &Value) -> Option<usize> {
     Target::named(value.clone().try_into().ok()?)
 }
@@ -47,17 +47,17 @@ fn to_fault(fields: &Table) -> Result<Fault, String> {
 }
 
 impl Timed {
-    /// A fault that names its nodes itself.
+    /// Schedules a fault that has no placeholder nodes.
     pub fn new(at: Duration, fault: Fault) -> Self {
         Timed { at, fault, aims: BTreeMap::new() }
     }
 
-    /// The same fault, so much later.
+    /// Returns the same fault, delayed by `later`.
     pub fn later(&self, later: Duration) -> Self {
         Timed { at: self.at + later, ..self.clone() }
     }
 
-    /// Reads a `[[fault]]` of a plan, and checks it. An error begins with the field.
+    /// Reads and validates a `[[fault]]` of a plan. An error message begins with the name of the field.
     pub fn read(mut written: Table, knobs: &Knobs) -> Result<Self, String> {
         let at = written.remove("at").ok_or("at: it is missing; write a time such as \"5s\"")?;
         let at = at.as_str().ok_or_else(|| format!("at: {at} is no time such as \"5s\""))?;
@@ -65,7 +65,7 @@ impl Timed {
         Ok(Self::read_fault(written, knobs)?.later(at))
     }
 
-    /// As [`Self::read`], for a fault that comes at once.
+    /// Like [`Self::read`], for a fault without `at`, which is injected immediately.
     pub fn read_fault(mut written: Table, knobs: &Knobs) -> Result<Self, String> {
         let name = written.remove("fault").ok_or("fault: it is missing; write a kind such as \"kill\"")?;
         let name = name.as_str().ok_or_else(|| format!("fault: {name} is no kind such as \"kill\""))?;
@@ -79,7 +79,7 @@ impl Timed {
         name_by_numbers(&mut defaults);
         name_by_numbers(&mut written);
         avoid_written_nodes(&mut defaults, &written);
-        // serde names no field inside of a variant, so each one is tried alone.
+        // serde's errors do not name the field inside a variant, so try each field on its own.
         let alone = |field: &str, value: &Value| {
             let mut fields = defaults.clone();
             fields.insert(field.into(), value.clone());
@@ -97,7 +97,7 @@ impl Timed {
         Ok(Timed { at: Duration::ZERO, fault, aims })
     }
 
-    /// The fields of the fault, with these values in place of some nodes.
+    /// Returns the fault's fields, with each node replaced for which `replacement` returns a value.
     fn fields_with(&self, replacement: impl Fn(usize) -> Option<Value>) -> Result<Table, String> {
         let mut fields = Table::try_from(&self.fault).map_err(|error| error.to_string())?;
         for_nodes(&mut fields, |_, node| {
@@ -109,7 +109,8 @@ impl Timed {
         Ok(fields)
     }
 
-    /// The fault for the present leaders. `None` if one is missing, or if two of its nodes turn out to be the same.
+    /// Returns the fault with its placeholders replaced by the current leaders. Returns `None` if a leader is missing,
+    /// or if two of the fault's nodes turn out to be the same.
     pub async fn aimed(&self, cluster: &impl Breakable) -> Option<Fault> {
         if self.aims.is_empty() {
             return Some(self.fault.clone());
@@ -127,7 +128,7 @@ impl Timed {
     }
 }
 
-/// Replaces `"node1"` by 1, which each field for a node takes.
+/// Replaces names such as `"node1"` with numbers, which every field that holds a node accepts.
 fn name_by_numbers(fields: &mut Table) {
     let replace = |_: &str, node: &mut Value| {
         if let Some(number) = number(node).and_then(|number| i64::try_from(number).ok()) {
@@ -138,7 +139,8 @@ fn name_by_numbers(fields: &mut Table) {
     for_nodes(fields, replace).expect("no visit fails");
 }
 
-/// Fits the default nodes to the written ones, since the two ends of a link must differ, and two orders must agree.
+/// Adapts the default nodes to the written ones. The two ends of a link must differ, and `order` and `back` must list
+/// the same nodes.
 fn avoid_written_nodes(defaults: &mut Table, written: &Table) {
     for (one, other) in [("a", "b"), ("b", "a"), ("from", "to"), ("to", "from")] {
         if written.get(one).is_some_and(|node| defaults.get(other) == Some(node)) {
@@ -151,7 +153,8 @@ fn avoid_written_nodes(defaults: &mut Table, written: &Table) {
     }
 }
 
-/// Replaces each leader that its field cannot hold by a node that the fault does not name otherwise.
+/// Replaces each leader that its field's type cannot hold with a placeholder: a node that the fault does not otherwise
+/// name. Returns what each placeholder stands for.
 fn take_aims(
     fields: &mut Table,
     knobs: &Knobs,
@@ -197,13 +200,13 @@ impl Serialize for Timed {
     }
 }
 
-/// The fault in words, without its moment.
+/// Describes the fault, without its time.
 impl fmt::Display for Timed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let words = self.fault.to_string();
         let mut parts = words.split("node");
         f.write_str(parts.next().unwrap_or_default())?;
-        // A plan has fewer than ten nodes.
+        // A plan has fewer than ten nodes, so a node's number is one digit.
         for part in parts {
             match part.get(..1).and_then(|digit| self.aims.get(&digit.parse().ok()?)) {
                 Some(aim) => write!(f, "the {}{}", matrixkv::text::printable(&aim.to_string()), &part[1..])?,

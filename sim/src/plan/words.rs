@@ -1,4 +1,4 @@
-//! A plan in words.
+//! Formats a plan for people to read.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! Shows each part of a batch as the request for one key that it stands for. A program has made single calls, and its
-//! client has gathered them.
+//! Splits a batch into the equivalent single-key requests. The user's program made individual calls that its client
+//! library batched, so reports show those calls.
 
 use httparse::{EMPTY_HEADER, Status};
 use matrixkv::{api::batch::BATCH_ENDPOINT_PATH, client::key_path};
@@ -10,13 +10,13 @@ use super::{
     readable::bytes_of,
 };
 
-/// The fields of a part that are headers of a request.
+/// The fields of a batch part that correspond to HTTP headers of a single request.
 const HEADERS: [&str; 4] = ["if-match", "if-none-match", "client-session", "idempotency-key"];
 
 type Line = Map<String, Value>;
 
 impl Captured {
-    /// The requests of its parts if it is a batch, and otherwise itself.
+    /// Returns one request per part if this is a batch, and otherwise the request itself.
     pub fn into_parts(self) -> Vec<Captured> {
         self.parts().unwrap_or_else(|| vec![self])
     }
@@ -30,7 +30,7 @@ impl Captured {
         let answers = self.answers();
         let part = |(place, (part, _)): (usize, &(Line, usize))| {
             let (received, ended) = match &answers {
-                // The refusal of a whole batch is the answer of each part.
+                // If the batch as a whole was rejected or got no response, that applies to every part.
                 None => (self.received.clone(), self.ended),
                 Some(answers) => match answers.iter().find(|(line, _)| line.get("part") == Some(&place.into())) {
                     Some((line, end)) => {
@@ -44,7 +44,7 @@ impl Captured {
         parts.iter().enumerate().map(part).collect::<Option<Vec<_>>>().filter(|parts| !parts.is_empty())
     }
 
-    /// The lines of the answer, if it has the status 200.
+    /// Returns the lines of the response, or `None` unless its status is 200.
     fn answers(&self) -> Option<Vec<(Line, usize)>> {
         let mut headers = [EMPTY_HEADER; HEADERS_MAX];
         let mut head = httparse::Response::new(&mut headers);
@@ -53,7 +53,7 @@ impl Captured {
     }
 }
 
-/// The complete lines of `body`, each with the place of its last byte in `message`.
+/// Parses the complete JSON lines of `body`. Returns each with the offset of its last byte in `message`.
 fn lines(message: &[u8], body: &Body) -> Vec<(Line, usize)> {
     let (mut lines, mut line) = (Vec::new(), Vec::new());
     for place in body.parts.iter().cloned().flatten() {

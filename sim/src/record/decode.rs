@@ -1,4 +1,4 @@
-//! Turns the bytes of a request and of its answer into an [`Exchange`], after the run.
+//! Decodes the bytes of a request and its response into an [`Exchange`], after the run.
 
 use std::{ops::Range, time::Duration};
 
@@ -20,7 +20,7 @@ pub(super) const HEADERS_MAX: usize = 64;
 /// The headers by which a node recognises a retry.
 const RETRY_HEADERS: [&str; 2] = ["client-session", "idempotency-key"];
 
-/// The bytes of one request and of its answer, as the program's connection has carried them.
+/// The raw bytes of one request and its response, as captured on the program's connection.
 #[derive(Default)]
 pub(super) struct Captured {
     pub machine: usize,
@@ -32,14 +32,14 @@ pub(super) struct Captured {
     /// The length of `received` after each read, and the time of that read.
     pub reads: Vec<(usize, Duration)>,
     pub is_lost: bool,
-    /// Whether further bytes were too many to keep.
+    /// Whether bytes were dropped because a message exceeded the size limit.
     pub is_truncated: bool,
 }
 
-/// A request in words.
+/// A request and its response, decoded into readable text.
 pub(super) struct Decoded {
     pub exchange: Exchange,
-    /// The events, if the answer is a watch.
+    /// The events, if the response is a watch stream.
     pub events: Vec<Note>,
     /// The range, if the request deletes one.
     pub deleted: Option<Keys>,
@@ -79,7 +79,7 @@ fn header<'a>(headers: &[Header<'a>], name: &str) -> Option<&'a str> {
     str::from_utf8(headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?.value).ok()
 }
 
-/// A header as a field, without the quotes of a version.
+/// Formats a header as `name=value`, without the quotes around a version.
 fn header_in_words(name: &str, value: &str) -> String {
     format!("{name}={}", printable(&value.replace('"', "")))
 }
@@ -93,7 +93,7 @@ fn join(mut words: Vec<String>) -> String {
     words.join(" ")
 }
 
-/// The parts of an answer.
+/// A decoded response.
 #[derive(Default)]
 struct Answer {
     status: Option<u16>,
@@ -104,7 +104,7 @@ struct Answer {
 }
 
 impl Captured {
-    /// `None` unless the bytes are a request over HTTP.
+    /// Decodes the request and its response. Returns `None` unless the request is HTTP.
     pub fn decode(&self) -> Option<Decoded> {
         let mut headers = [EMPTY_HEADER; HEADERS_MAX];
         let mut head = httparse::Request::new(&mut headers);
@@ -163,7 +163,8 @@ impl Captured {
         Some(Decoded { exchange, events: answer.events, deleted })
     }
 
-    /// `None` if not even its head has arrived. The body of a success is a value if the request `with_value_response_headers`.
+    /// Decodes the response, or returns `None` if its headers are incomplete. If `reads_value` is set, the body of a
+    /// successful response is the key's value.
     fn answer(&self, reads_value: bool, reader: &mut Reader) -> Option<Answer> {
         let mut headers = [EMPTY_HEADER; HEADERS_MAX];
         let mut head = httparse::Response::new(&mut headers);
@@ -180,7 +181,7 @@ impl Captured {
         if reads_value && head.code == Some(200) {
             words.push(reader.field("value", &bytes));
         } else if let Some(mut json) = json_object(&bytes) {
-            // This repeats the key of the request, and loses its bytes that are not UTF-8.
+            // Drop the echoed key: it repeats the request, and loses any bytes that are not UTF-8.
             json.retain(|name, _| !matches!(name.as_str(), "key" | "key-base64"));
             words.push(reader.object(&json));
             answer.json = json;
@@ -193,7 +194,8 @@ impl Captured {
         Some(Answer { text: join(words), ..answer })
     }
 
-    /// The events of a watch, each at the time of its last byte. Those that only move the position are left out.
+    /// Returns the events of a watch, each stamped with the arrival time of its last byte. Omits events that only
+    /// advance the position.
     fn events(&self, body: &Body) -> Vec<Note> {
         let (mut events, mut line, mut name) = (Vec::new(), Vec::new(), String::new());
         for place in body.parts.iter().cloned().flatten() {
@@ -216,7 +218,8 @@ impl Captured {
     }
 }
 
-/// A request and the start of its answer, in words; `None` unless they are HTTP. A batch is shown as its parts.
+/// Formats a request and the start of its response as readable text, or returns `None` unless they are HTTP. A batch is
+/// shown as its parts.
 pub fn http_in_words(sent: &[u8], received: &[u8]) -> Option<(String, String)> {
     let reads = vec![(received.len(), Duration::ZERO)];
     let captured = Captured { sent: sent.into(), received: received.into(), reads, ..Captured::default() };
@@ -226,7 +229,7 @@ pub fn http_in_words(sent: &[u8], received: &[u8]) -> Option<(String, String)> {
     Some((requests.join("; "), reply))
 }
 
-/// The effect of the branch that the answer names, or else of either branch.
+/// Returns the effect of the branch that the response reports, or the strongest effect of both if it reports none.
 fn effect_of_transaction(request: &Map<String, Value>, answer: &Map<String, Value>) -> Effect {
     let taken = answer.get("branch").and_then(Value::as_str);
     let branches = ["then", "else"].into_iter().filter(|branch| taken.is_none_or(|taken| taken == *branch));

@@ -1,78 +1,78 @@
-//! The requests and the notes of a user's program, in words.
+//! The requests and notes of a user's program, as readable text.
 
 use std::time::Duration;
 
 use crate::{history::Outcome, show};
 
-/// All that a user's program has done in a run.
+/// Everything that a user's program did during a run.
 #[derive(Clone, Debug, Default)]
 pub struct Activity {
-    /// The names of its machines. There are none if the run had no such program.
+    /// The names of the program's machines. Empty if the run had no user program.
     pub machines: Vec<String>,
-    /// Its requests, in the order of sending.
+    /// The program's requests, in the order in which they were sent.
     pub exchanges: Vec<Exchange>,
-    /// Its notes, and the events of its watches.
+    /// The program's notes, and the events that its watches received.
     pub notes: Vec<Note>,
-    /// The number of earlier requests and notes that were too many to keep.
+    /// The number of older requests and notes that were dropped to stay within the size limit.
     pub forgotten: usize,
 }
 
-/// The most that a request can have done to its keys, by its answer.
+/// The strongest effect that a request may have had on its keys, given its response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effect {
-    /// It has only read, or was refused.
+    /// The request was read-only, or was rejected.
     #[default]
     Nothing,
-    /// It has written a key.
+    /// The request may have written a key.
     Write,
-    /// It has removed a key.
+    /// The request may have deleted a key.
     Delete,
 }
 
-/// A request over HTTP, and its answer.
+/// An HTTP request and its response.
 #[derive(Clone, Debug, Default)]
 pub struct Exchange {
-    /// The number of the machine that asked.
+    /// The number of the machine that sent the request.
     pub machine: usize,
-    /// The node that it asked.
+    /// The node to which the request was sent.
     pub node: Option<usize>,
     /// The whole request.
     pub request: String,
-    /// The version and the body of the answer.
+    /// The version and the body of the response.
     pub answer: String,
-    /// The keys in both. A range deletion has those keys of the run that lie in its range.
+    /// The keys in the request and the response. For a range deletion, all keys seen in the run that lie in its range.
     pub keys: Vec<Vec<u8>>,
-    /// The values in both.
+    /// The values in the request and the response.
     pub values: Vec<Vec<u8>>,
-    /// Its effect. A lost answer counts, although the program has not seen it.
+    /// The request's effect. It takes a lost response into account, even though the program never saw it.
     pub effect: Effect,
-    /// The header that all tries of this write share, if it has one.
+    /// The header that identifies all retries of this write, if there is one.
     pub retry_id: Option<String>,
-    /// When it was sent.
+    /// When the request was sent.
     pub began: Duration,
-    /// When its answer began, or its connection ended.
+    /// When the response began to arrive, or the connection closed.
     pub ended: Option<Duration>,
-    /// The status of the answer.
+    /// The HTTP status of the response.
     pub status: Option<u16>,
-    /// Whether a fault has kept that answer from the program.
+    /// Whether a fault prevented the response from reaching the program.
     pub is_lost: bool,
 }
 
-/// A line of the program's own, or an event that one of its watches has received.
+/// A line that the program logged, or an event that one of its watches received.
 #[derive(Clone, Debug)]
 pub struct Note {
     /// The number of the machine.
     pub machine: usize,
-    /// The time of the run.
+    /// The simulated time since the start of the run.
     pub at: Duration,
     /// The text, without control characters.
     pub text: String,
-    /// The keys of an event; `None` for a line of the program's own.
+    /// The keys of a watch event, or `None` for a line that the program logged.
     pub event_keys: Option<Vec<Vec<u8>>>,
 }
 
 impl Exchange {
-    /// The outcome as the program knows it.
+    /// Returns the outcome from the program's point of view.
     pub fn outcome(&self) -> Outcome {
         match self.status.filter(|_| !self.is_lost) {
             None | Some(500 | 504) => Outcome::Unknown,
@@ -81,7 +81,7 @@ impl Exchange {
         }
     }
 
-    /// The status, the latency and the answer.
+    /// Formats the status, latency and content of the response.
     pub fn reply(&self) -> String {
         let mut text = self.status.map_or_else(|| "no answer".to_owned(), |status| status.to_string());
         if self.is_lost {

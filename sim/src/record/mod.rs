@@ -1,4 +1,4 @@
-//! The record of a run. The world writes into it, and a panic does not destroy it.
+//! Collects the history, counters and violations of a run. The world writes to the record, which survives a panic.
 
 mod batch;
 mod counters;
@@ -28,64 +28,65 @@ pub use exchange::{Activity, Effect, Exchange, Note};
 pub use readable::{quoted, replace_quoted};
 pub use transcript::{Conversation, Transcript};
 
-/// Finds the fault in a history that grows, if it is time for a look and there is one.
+/// An incremental checker, called after each event with the history so far. It decides when to check, and returns a
+/// violation if it finds one.
 pub type Look = Box<dyn FnMut(&[Event]) -> Option<(Invariant, Finding)> + Send>;
 
-/// The record of a run. Cheap to clone; all clones are one.
+/// The record of a run. Cheap to clone; clones share their state.
 #[derive(Clone, Default)]
 pub struct Record {
-    /// Hears every fact, and collects violations.
+    /// Receives every trace event, and collects violations.
     pub observer: Observer,
     /// The requests on the keys of the workload `transactions`.
     pub ledger: Ledger,
     counters: Arc<Mutex<Counters>>,
     history: Arc<Mutex<Vec<Event>>>,
-    /// Events with a time that has not come, by time and process.
+    /// Events scheduled for a future time, by time and process.
     later: Arc<Mutex<BTreeMap<(u64, u64), Event>>>,
-    /// Events that were written down after their time.
+    /// Events that were recorded retroactively.
     earlier: Arc<Mutex<Vec<Event>>>,
-    /// Values with a TTL: when each was acknowledged, and for how long it lives.
+    /// For each value with a TTL, the time at which its write was acknowledged, and the TTL.
     ttls: Arc<Mutex<BTreeMap<String, (Duration, Duration)>>>,
     /// The keys whose operations are left out of the history.
     excused: Arc<Mutex<BTreeSet<String>>>,
     look: Arc<Mutex<Option<Look>>>,
     asked: Arc<Mutex<Vec<Asked>>>,
-    /// Prints a line, in a record that is aloud.
+    /// Prints a progress line. Set only by `aloud`.
     print: Option<fn(&str)>,
 }
 
-/// Ignores poison, since a panic of a node must not hide what led to it.
+/// Locks `mutex` and ignores poisoning, because a node's panic must not hide the events that led to it.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
 impl Record {
-    /// A record that prints each fault as it happens.
+    /// Creates a record that prints each fault as it happens.
     pub fn aloud(print: fn(&str)) -> Self {
         Record { print: Some(print), ..Record::default() }
     }
 
-    /// The record of the same clients, whose cluster `observer` hears.
+    /// Returns a record that shares this one's clients and history, but uses `observer` for the cluster.
     pub fn with_observer(&self, observer: Observer) -> Self {
         Record { observer, ..self.clone() }
     }
 
-    /// The record of a cluster with clients of its own. Only the counters and the violations are those of the whole run.
+    /// Returns a record for a cluster that has its own clients. It shares only counters and violations with the run.
     pub fn of_other_clients(&self, observer: Observer) -> Self {
         Record { observer, counters: self.counters.clone(), ..Record::default() }
     }
 
-    /// Prints a line if the record is aloud.
+    /// Prints `line` if this record was created with `aloud`.
     pub fn announce(&self, line: &str) {
         self.print.inspect(|print| print(line));
     }
 
-    /// A fault of `kind` found nothing to harm, for this reason.
+    /// Counts a fault of `kind` that was skipped because it had no target. `why` gives the reason.
     pub fn skip(&self, kind: &'static str, why: &'static str) {
         lock(&self.counters).skip(kind, why);
     }
 
-    /// How often a fault was skipped so far.
+    /// Returns how many faults of `kind` have been skipped so far.
     pub fn skips(&self, kind: &str) -> u64 {
         lock(&self.counters).skips(kind)
     }
@@ -95,12 +96,12 @@ impl Record {
         lock(&self.counters).add(name, n);
     }
 
-    /// The site of a fault at inner calls has struck `n` more times.
+    /// Counts `n` more faults injected at `site`, a site of the fault `inner-calls`.
     pub fn count_strikes(&self, site: &str, n: u64) {
         lock(&self.counters).strike(site, n);
     }
 
-    /// A client has called `function`.
+    /// Counts a client's call of `function`, and whether it worked.
     pub fn count_call(&self, function: &str, has_worked: bool) {
         lock(&self.counters).call(function, has_worked);
     }
@@ -111,7 +112,8 @@ impl Record {
         reached.into_iter().for_each(|(situation, times)| counters.probe(situation, times));
     }
 
-    /// A fault happened: `what`, which lasts for so long, if it lasts.
+    /// Records a fault that was injected at time `at`, and is described by `what`. `lasts` is zero if it is
+    /// instantaneous.
     pub fn fault(&self, kind: &str, at: Duration, lasts: Duration, what: &str) {
         lock(&self.counters).fault(kind);
         let lasting = if lasts.is_zero() { String::new() } else { format!(" (for {})", show::time(lasts)) };
@@ -120,13 +122,13 @@ impl Record {
         self.observer.reporter().fault(at, lasts, text);
     }
 
-    /// How often a fault happened so far.
+    /// Returns how many faults of `kind` have been injected so far.
     pub fn faults(&self, kind: &str) -> u64 {
         lock(&self.counters).faults(kind)
     }
 
-    /// A client asked, or was answered. Where clients are threads, one that looked at the clock first may come later:
-    /// the order of events is what counts, and their times do not go backwards.
+    /// Appends a client's invocation or completion to the history. Clients on real threads may get here in a different
+    /// order than they read the clock. The order of events is authoritative, so times are raised to stay monotonic.
     pub fn event(&self, mut event: Event) {
         let mut history = lock(&self.history);
         let mut later = lock(&self.later);
@@ -143,46 +145,46 @@ impl Record {
         }
     }
 
-    /// This event happens at its own time, which has not come.
+    /// Schedules an event with a future timestamp. It enters the history once the history reaches that time.
     pub fn event_later(&self, event: Event) {
         lock(&self.later).insert((event.time, event.process), event);
     }
 
-    /// This operation took place at the times of its events, which are over. Only the complete history has it.
+    /// Records an operation retroactively, at the past timestamps of its events. It appears only in the final history.
     pub fn operation_earlier(&self, asked: Event, answered: Event) {
         lock(&self.earlier).extend([asked, answered]);
     }
 
-    /// A write of `value` was acknowledged at `now`; the key is removed after `ttl`.
+    /// Records that a write of `value` was acknowledged at `now`, and that its key expires after `ttl`.
     pub fn note_ttl(&self, value: &str, now: Duration, ttl: Duration) {
         lock(&self.ttls).insert(value.to_owned(), (now, ttl));
     }
 
-    /// When this value was acknowledged, and its TTL, if it has one.
+    /// Returns when the write of `value` was acknowledged and its TTL, or `None` if it has no TTL.
     pub fn ttl(&self, value: &str) -> Option<(Duration, Duration)> {
         lock(&self.ttls).get(value).copied()
     }
 
-    /// From now on the history is judged while it grows.
+    /// Installs `look` to check the history incrementally as events are added.
     pub fn judge_as_it_grows(&self, look: Look) {
         *lock(&self.look) = Some(look);
     }
 
-    /// The keys that begin with `prefix` and were asked for so far.
+    /// Returns the keys in the history so far that start with `prefix`.
     pub fn keys_asked(&self, prefix: &str) -> BTreeSet<String> {
         let history = lock(&self.history);
         let keys = history.iter().map(|event| &event.key);
         keys.filter(|key| key.starts_with(prefix)).cloned().collect()
     }
 
-    /// `client` takes `step` now. The number of the request, for [`Self::answered`].
+    /// Records that `client` starts `step` at `now`. Returns the request number to pass to [`Self::answered`].
     pub fn asks(&self, client: usize, step: Step, now: Duration) -> usize {
         let mut asked = lock(&self.asked);
         asked.push(Asked { client, step, began: now, ended: now });
         asked.len() - 1
     }
 
-    /// The client does not wait any more.
+    /// Records that the client stopped waiting for request `number` at `now`.
     pub fn answered(&self, number: usize, now: Duration) {
         // The list is gone if a panic ended the run.
         if let Some(asked) = lock(&self.asked).get_mut(number) {
@@ -190,30 +192,31 @@ impl Record {
         }
     }
 
-    /// Takes out what was asked, in the order of asking.
+    /// Removes and returns all requests, in the order in which they started.
     pub fn take_asked(&self) -> Vec<Asked> {
         std::mem::take(&mut *lock(&self.asked))
     }
 
-    /// Something must not be.
+    /// Reports a violation of `invariant`.
     pub fn violation(&self, invariant: Invariant, at: Duration, message: String) {
         self.observer.reporter().violation(invariant, at, message);
     }
 
-    /// The counters so far.
+    /// Returns a snapshot of the counters.
     pub fn counters(&self) -> Counters {
         lock(&self.counters).clone()
     }
 
-    /// A restore may lose the writes of `key`, so the history is to have no operation on it.
+    /// Excludes all operations on `key` from the history, because a restore may lose its writes.
     pub fn excuse(&self, key: String) {
         lock(&self.excused).insert(key);
     }
 
-    /// Takes out the history.
+    /// Removes and returns the complete history, sorted by time.
     pub fn take_history(&self) -> Vec<Event> {
         let earlier = std::mem::take(&mut *lock(&self.earlier));
-        // Such an operation overlaps all others of its first and its last instant.
+        // The sort is stable, so putting invocations first and completions last makes a retroactive operation overlap
+        // all events that share its start or end time.
         let (asked, answered): (Vec<_>, Vec<_>) =
             earlier.into_iter().partition(|event| event.event_type == EventType::Invoke);
         let mut history = asked;

@@ -1,4 +1,4 @@
-//! Keys, values and the JSON of the HTTP API as people read them: without base64, and without control characters.
+//! Formats keys, values and the JSON of the HTTP API for humans: without base64, and without control characters.
 
 use std::collections::BTreeSet;
 
@@ -6,13 +6,14 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use matrixkv::text::printable;
 use serde_json::{Map, Value};
 
-/// The fields that come first, in this order. The others follow by their names.
+/// The fields that are printed first, in this order. The others follow alphabetically.
 const ORDER: [&str; 9] = ["if", "then", "else", "op", "from", "key", "start", "branch", "found"];
 
-/// The end of the name of a field that has its bytes in base64.
+/// The name suffix of fields whose value is base64-encoded.
 const BASE64: &str = "-base64";
 
-/// Bytes in quotes: text as it is, and anything else with `\xNN` for each byte that is not printable ASCII.
+/// Returns `bytes` in quotes. Text stays readable, and binary data has `\xNN` for each byte that is not printable
+/// ASCII.
 pub fn quoted(bytes: &[u8]) -> String {
     let is_binary = |letter: char| letter.is_control() && !matches!(letter, '\n' | '\r' | '\t');
     if let Some(text) = str::from_utf8(bytes).ok().filter(|text| !text.contains(is_binary)) {
@@ -26,7 +27,7 @@ pub fn quoted(bytes: &[u8]) -> String {
     format!("\"{}\"", bytes.iter().map(escape).collect::<String>())
 }
 
-/// `text` with the result of `replace` in place of each part that [`quoted`] has made.
+/// Returns `text` with each substring that [`quoted`] produced replaced by the result of `replace`.
 pub fn replace_quoted(text: &str, replace: impl Fn(&str) -> String) -> String {
     let (mut replaced, mut start, mut is_escaped) = (String::new(), None, false);
     for (at, letter) in text.char_indices() {
@@ -43,14 +44,14 @@ pub fn replace_quoted(text: &str, replace: impl Fn(&str) -> String) -> String {
     replaced + start.map_or("", |from| &text[from..])
 }
 
-/// The bytes of a field that is text, or that comes in base64.
+/// Returns the bytes of the field `name`, from its base64 form if there is one, and otherwise from its text.
 pub fn bytes_of(object: &Map<String, Value>, name: &str) -> Option<Vec<u8>> {
     let exact = object.get(&format!("{name}{BASE64}")).and_then(Value::as_str);
     let text = || object.get(name).and_then(Value::as_str).or(exact).map(Vec::from);
     exact.and_then(|exact| BASE64_STANDARD.decode(exact).ok()).or_else(text)
 }
 
-/// Puts fields into words, and collects their keys and values.
+/// Formats fields as readable text, and collects the keys and values that they contain.
 #[derive(Default)]
 pub struct Reader {
     pub keys: Vec<Vec<u8>>,
@@ -58,7 +59,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// A field that has text or bytes.
+    /// Formats a field that contains text or bytes.
     pub fn field(&mut self, name: &str, bytes: &[u8]) -> String {
         match name {
             "key" | "from" => self.keys.push(bytes.to_vec()),
@@ -74,7 +75,7 @@ impl Reader {
         }
     }
 
-    /// A parameter of a URL.
+    /// Formats a query parameter of a URL.
     pub fn parameter(&mut self, name: &str, bytes: &[u8]) -> String {
         match name.strip_suffix(BASE64).zip(BASE64_STANDARD.decode(bytes).ok()) {
             Some((name, exact)) => self.field(name, &exact),
@@ -82,7 +83,7 @@ impl Reader {
         }
     }
 
-    /// All fields of an object, apart from an empty `error`.
+    /// Formats all fields of an object, except an empty `error`.
     pub fn object(&mut self, object: &Map<String, Value>) -> String {
         let rank = |name| (ORDER.iter().position(|known| *known == name).unwrap_or(ORDER.len()), name);
         let names: BTreeSet<_> = object.keys().map(|name| rank(name.strip_suffix(BASE64).unwrap_or(name))).collect();

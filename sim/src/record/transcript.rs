@@ -1,6 +1,6 @@
-//! Keeps the bytes on the connections of a user's program, and its notes.
+//! Captures the bytes on the connections of a user's program, and its notes.
 //!
-//! Invariant: a transcript only listens, so a run is the same with one and without one.
+//! Invariant: a transcript only observes, so a run is identical with and without one.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -15,9 +15,9 @@ use super::{
     exchange::{Activity, Note},
 };
 
-/// Bytes of a run that are kept. Beyond them the oldest requests and notes are forgotten.
+/// Size limit of a run's transcript. Beyond it, the oldest requests and notes are dropped.
 const BYTES_MAX: usize = 64 << 20;
-/// Bytes of a request, and of an answer.
+/// Maximum number of bytes kept of each request and each response.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 enum Entry {
@@ -43,7 +43,7 @@ struct Entries {
 }
 
 impl Entries {
-    /// Gives the number of the entry.
+    /// Appends `entry`, evicting the oldest ones if necessary, and returns its sequence number.
     fn push(&mut self, entry: Entry) -> usize {
         self.bytes += entry.bytes();
         while self.bytes > BYTES_MAX
@@ -61,31 +61,32 @@ fn lock(entries: &Mutex<Entries>) -> MutexGuard<'_, Entries> {
     entries.lock().expect("no holder panics")
 }
 
-/// The transcript of a run. Cheap to clone; all clones are one.
+/// The transcript of a run. Cheap to clone; clones share their state.
 #[derive(Clone)]
 pub struct Transcript(Option<Arc<Mutex<Entries>>>);
 
 impl Transcript {
-    /// An empty one. Unless it `is_kept`, it stays empty.
+    /// Creates an empty transcript, which records nothing unless `is_kept` is set.
     pub fn new(is_kept: bool) -> Self {
         Transcript(is_kept.then(Arc::default))
     }
 
-    /// Adds a line of the program's own.
+    /// Adds a line that the program logged.
     pub fn note(&self, machine: usize, at: Duration, text: &str) {
         if let Some(entries) = &self.0 {
             lock(entries).push(Entry::Note(Note { machine, at, text: printable(text), event_keys: None }));
         }
     }
 
-    /// The part for a new connection of `machine`.
+    /// Returns the recorder for a new connection from `machine` to `node`.
     pub fn connection(&self, machine: usize, node: Option<usize>) -> Conversation {
         Conversation { transcript: self.clone(), machine, node, last: None, is_asking: false }
     }
 
-    /// Takes out all of it, in words. `machines` may lack names if the run has ended by a panic of a node.
+    /// Removes all entries and returns them decoded. Names missing from `machines`, as after a node's panic, are
+    /// generated.
     pub fn take(&self, machines: Vec<String>) -> Activity {
-        // A run that loops may hold the lock for ever.
+        // Do not block: a stuck run may hold the lock forever.
         let taken = self.0.as_ref().and_then(|entries| Some(std::mem::take(&mut *entries.try_lock().ok()?)));
         let Entries { kept, forgotten, .. } = taken.unwrap_or_default();
         let mut activity = Activity { machines, forgotten, ..Activity::default() };
@@ -115,18 +116,18 @@ impl Transcript {
     }
 }
 
-/// The part of a transcript for one connection. A request begins with the first bytes that are sent after an answer.
+/// Records one connection into a transcript. A new request starts with the first bytes sent after a response.
 pub struct Conversation {
     transcript: Transcript,
     machine: usize,
     node: Option<usize>,
-    /// The number of the last request.
+    /// The sequence number of this connection's latest request.
     last: Option<usize>,
     is_asking: bool,
 }
 
 impl Conversation {
-    /// The program has sent these bytes.
+    /// Records bytes that the program sent.
     pub fn sent(&mut self, now: Duration, bytes: &[u8]) {
         let Some(entries) = &self.transcript.0 else { return };
         if !std::mem::replace(&mut self.is_asking, true) {
@@ -136,7 +137,7 @@ impl Conversation {
         self.change(|request| request.is_truncated |= !append(&mut request.sent, bytes));
     }
 
-    /// These bytes have arrived. If they are lost, the program gets an error instead.
+    /// Records bytes that arrived. `is_lost` means that the program gets an error instead of them.
     pub fn received(&mut self, now: Duration, bytes: &[u8], is_lost: bool) {
         self.is_asking = false;
         self.change(|request| {
@@ -149,7 +150,7 @@ impl Conversation {
         });
     }
 
-    /// The connection has ended.
+    /// Records that the connection has closed.
     pub fn closed(&mut self, now: Duration) {
         self.change(|request| _ = request.ended.get_or_insert(now));
     }
@@ -166,7 +167,7 @@ impl Conversation {
     }
 }
 
-/// Whether all of `bytes` have fitted.
+/// Appends as much of `bytes` as the size limit allows. Returns whether all of them fit.
 fn append(message: &mut Vec<u8>, bytes: &[u8]) -> bool {
     let fitting = bytes.len().min(MESSAGE_BYTES_MAX - message.len());
     message.extend_from_slice(&bytes[..fitting]);
@@ -180,7 +181,7 @@ mod tests {
     use super::*;
     use crate::{history::Outcome, record::Effect};
 
-    /// Requests and answers on one connection, a byte in each microsecond.
+    /// Records requests and responses on one connection, one byte per microsecond, and decodes them.
     fn heard(exchanges: &[(&str, &str)]) -> Activity {
         let transcript = Transcript::new(true);
         let mut connection = transcript.connection(0, None);

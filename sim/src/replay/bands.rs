@@ -1,4 +1,4 @@
-//! States that last: nodes that are away or paused, cuts, leaderships.
+//! The time intervals that the page draws as bands: nodes that are down or paused, cut links, and leaderships.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::env::{NodeState, Recording};
 
-/// From, until, node, whether it stands still (and is not away).
+/// An interval in which a node did not run: start, end, node, and whether it was paused rather than down.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Away(pub u64, pub u64, pub usize, pub bool);
 
@@ -15,7 +15,7 @@ pub struct Away(pub u64, pub u64, pub usize, pub bool);
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Cut(pub u64, pub u64, pub usize, pub usize);
 
-/// From, until, node, shard, term, replica.
+/// A leadership: start, end, node, shard, term, replica.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Led(pub u64, pub u64, pub usize, pub u64, pub u64, pub u64);
 
@@ -23,7 +23,7 @@ fn micros(nanos: u64) -> u64 {
     nanos / 1000
 }
 
-/// When nodes did not run. A node that was never started yet is away.
+/// Returns the intervals in which nodes did not run. A node counts as down until its first start.
 pub fn away(recording: &Recording, end: u64) -> Vec<Away> {
     let mut since: BTreeMap<usize, (u64, NodeState)> = BTreeMap::new();
     let mut bands = Vec::new();
@@ -38,7 +38,7 @@ pub fn away(recording: &Recording, end: u64) -> Vec<Away> {
     bands
 }
 
-/// When nodes did not hear each other.
+/// Returns the intervals in which links between nodes were cut.
 pub fn cuts(recording: &Recording, end: u64) -> Vec<Cut> {
     let mut open: BTreeMap<(usize, usize), u64> = BTreeMap::new();
     let mut bands = Vec::new();
@@ -53,7 +53,8 @@ pub fn cuts(recording: &Recording, end: u64) -> Vec<Cut> {
     bands
 }
 
-/// The leaderships. One ends when its node is away, when its replica is destroyed, or with a leader in a later term.
+/// Returns all leaderships. A leadership ends when its node goes down, when its replica steps down or is destroyed, or
+/// when a leader is elected in a later term.
 pub fn led(recording: &Recording, end: u64) -> Vec<Led> {
     let mut leading: BTreeMap<u64, Led> = BTreeMap::new();
     let mut bands = Vec::new();

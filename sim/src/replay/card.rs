@@ -1,13 +1,13 @@
-//! The card of a run: the operations that have no order, and the faults that were under way.
+//! The card of a run: a small picture of the operations that have no valid order, with the faults active at the time.
 
 use matrixkv_checker::card::card_of_piece;
 
 use crate::run::Report;
 
-/// Faults that are named, the last ones.
+/// Maximum number of faults listed on a card. The latest ones are kept.
 const FAULTS_MAX: usize = 3;
 
-/// The picture of what clients saw in a run that cannot be; `None` if they saw nothing of the kind.
+/// Draws the anomaly that clients observed in a run, or returns `None` if they observed none.
 pub fn card_of_run(report: &Report) -> Option<String> {
     let (kind, shown) = report.violations.iter().find_map(|violation| Some((violation.kind?, violation)))?;
     let faults = &shown.faults[shown.faults.len().saturating_sub(FAULTS_MAX)..];

@@ -1,4 +1,4 @@
-//! The lines of a user's program in the order of time, and the choice of those that a report of its failure shows.
+//! Lists the activity of a user's program chronologically, and selects the lines to show in a failure report.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,39 +8,40 @@ use crate::{
     run::Recorded,
 };
 
-/// A run with at most so many lines is shown whole.
+/// A run with at most this many lines is shown in full.
 const SHORT_RUN: usize = 20;
-/// Requests that are shown for each reason.
+/// Maximum number of requests shown for each reason of suspicion.
 const REQUESTS_MAX: usize = 6;
-/// Of those, the requests that differ only in keys, values and numbers. Renewals of a lock must not hide other writes.
+/// How many of those requests may differ only in keys, values and numbers. The limit keeps repetitive requests, such as
+/// lock renewals, from hiding other writes.
 const ALIKE_MAX: usize = 3;
-/// The last requests of the run that are shown, and the last notes.
+/// How many of the run's last requests, and of its last notes, are always shown.
 const LAST: usize = 3;
 
 /// The source of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// The request at this place of the program's exchanges.
+    /// The request at this index of the program's exchanges.
     Request(usize),
-    /// The program itself.
+    /// A note that the program logged.
     Note,
-    /// A watch of the program.
+    /// An event that one of the program's watches received.
     Event,
-    /// The simulator.
+    /// A fault that the simulator injected.
     Fault,
 }
 
 /// A request, a note, an event or a fault.
 pub struct Line<'a> {
-    /// The time at which it began.
+    /// When the request, note, event or fault began.
     pub at: Duration,
     /// The machine; `None` for a fault.
     pub machine: Option<usize>,
-    /// Its source.
+    /// Where the line came from.
     pub source: Source,
-    /// Its text, without the answer of a request.
+    /// The line's text. For a request, it excludes the response.
     pub text: &'a str,
-    /// Its keys.
+    /// The keys that the line refers to.
     pub keys: &'a [Vec<u8>],
     /// Whether the report shows it.
     pub is_chosen: bool,
@@ -50,12 +51,12 @@ pub struct Line<'a> {
 pub struct Excerpt<'a> {
     /// The lines, by time.
     pub lines: Vec<Line<'a>>,
-    /// The place of the line to look at first, and the reason. It is never a fault.
+    /// The index of the line that the user should read first, and the reason. It is never a fault.
     pub focus: Option<(usize, String)>,
 }
 
 impl<'a> Excerpt<'a> {
-    /// The lines of a run that has failed with `message`.
+    /// Collects the lines of a run that failed with `message`, and selects those for the report.
     pub fn of(recorded: &'a Recorded, message: &str) -> Self {
         let mut excerpt = Excerpt { lines: lines(recorded), focus: None };
         let exchanges = &recorded.program.exchanges;
@@ -91,10 +92,10 @@ impl<'a> Excerpt<'a> {
         }
     }
 
-    /// Chooses the next lines of the machine whose request is at `place`, and the history of `key` around it.
+    /// Selects the context of the request at index `place`: the next lines of its machine, and nearby changes to `key`.
     fn choose_around(&mut self, place: usize, key: Option<&Vec<u8>>, exchanges: &[Exchange]) {
         let machine = self.lines[place].machine;
-        // A request without a key is mostly the client's own, such as `GET /ready`.
+        // Skip requests without a key. Most come from the client library itself, such as `GET /ready`.
         let is_own = |line: &&mut Line<'_>| match line.source {
             Source::Request(_) => !line.keys.is_empty(),
             source => source == Source::Note,
@@ -137,7 +138,7 @@ fn lines(recorded: &Recorded) -> Vec<Line<'_>> {
     lines
 }
 
-/// The first of the `ranked` requests, with few of each shape.
+/// Returns the indexes of the top `ranked` requests, with at most `ALIKE_MAX` of each shape.
 fn varied<'a>(ranked: impl Iterator<Item = &'a Suspect<'a>>, exchanges: &[Exchange]) -> Vec<usize> {
     let mut counts = BTreeMap::<String, usize>::new();
     let is_rare = |place: &usize| {

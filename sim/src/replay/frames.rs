@@ -1,5 +1,5 @@
-//! The messages of a run on streams. Frames are found again in the written bytes, with the time at which the last byte
-//! of each arrived. Other bytes are left out.
+//! Reconstructs the messages of a run from its byte streams. Parses frames out of the written bytes, and finds when the
+//! last byte of each arrived. Bytes of other protocols are ignored.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,7 +8,7 @@ use matrixkv::env::link::frame::{self, Frame};
 
 use crate::env::recording::{Moved, Piece};
 
-/// A frame on its way. Times are nanoseconds.
+/// A frame with its send and arrival times, in nanoseconds.
 pub struct Framed {
     /// When its first byte was written.
     pub at: u64,
@@ -26,14 +26,14 @@ struct Lane {
     direction: (usize, usize),
     /// Bytes of an incomplete frame.
     input: BytesMut,
-    /// Where each write ended, counted from the first byte, and when it was.
+    /// The stream offset at which each write ended, and the time of that write.
     writes: VecDeque<(u64, u64)>,
     written: u64,
-    /// Bytes of all frames so far.
+    /// Total length of the frames parsed so far.
     framed: u64,
     is_foreign: bool,
     arrived: u64,
-    /// Frames that have not arrived, each with the place of its end.
+    /// Frames in flight, each with the stream offset of its end.
     under_way: VecDeque<(u64, Framed)>,
 }
 
@@ -48,7 +48,7 @@ impl Lane {
         while let Some(frame) = self.take() {
             let start = self.framed;
             self.framed = self.written - self.input.len() as u64;
-            // Its first byte is of the first write that ended behind it.
+            // The frame's first byte belongs to the first write that ends after `start`.
             while self.writes.front().is_some_and(|(end, _)| *end <= start) {
                 self.writes.pop_front();
             }
@@ -77,7 +77,7 @@ impl Lane {
     }
 }
 
-/// All frames of these pieces, in the order in which they were sent.
+/// Returns all frames in `pieces`, in the order in which they were sent.
 pub fn frames(pieces: &[Piece]) -> Vec<Framed> {
     let (mut lanes, mut frames) = (BTreeMap::<_, Lane>::new(), Vec::new());
     for Piece { at, stream, direction, moved } in pieces {

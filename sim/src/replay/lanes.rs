@@ -1,4 +1,4 @@
-//! The names of the clients' lanes. Each has the number of its client, which histories and reports have too.
+//! Names the clients' lanes on the page. Each name includes the client number that histories and reports use.
 
 use std::{collections::BTreeSet, iter::repeat_n};
 
@@ -7,7 +7,7 @@ use crate::{
     knobs::{Knobs, READERS},
 };
 
-/// The lanes of a run, each named for the work of its client, in the order that [`Knobs::prober`] describes.
+/// Returns the lane names of a run, based on each client's workload, in the order that [`Knobs::prober`] describes.
 pub fn of_run(knobs: &Knobs) -> Vec<String> {
     let first = repeat_n("client", knobs.clients).chain(["reader"; READERS]).chain(["watcher"]);
     let beside = knobs.workloads.iter().flat_map(|workload| repeat_n(workload.name(), workload.count()));
@@ -16,7 +16,7 @@ pub fn of_run(knobs: &Knobs) -> Vec<String> {
     names
 }
 
-/// The lanes of a history whose processes share `lanes` lanes.
+/// Returns the lane names for a history whose processes share `lanes` lanes.
 pub fn of_history(history: &[Event], lanes: u64) -> Vec<String> {
     let processes: BTreeSet<u64> = history.iter().map(|event| event.process).collect();
     let name = |lane| match processes.iter().filter(|process| *process % lanes == lane).collect::<Vec<_>>()[..] {

@@ -1,4 +1,4 @@
-//! Events of a moment: messages, facts, faults, and requests of clients.
+//! The individual events on the page: messages, trace events, faults, and client requests.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,26 +23,27 @@ use crate::{
     record::{Exchange, quoted},
 };
 
-/// Bytes of a text that are shown.
+/// Maximum number of bytes shown of a text.
 const TEXT_MAX: usize = 400;
 
-/// Characters of a value that are shown.
+/// Maximum number of characters shown of a value.
 const VALUE_CHARS_MAX: usize = 24;
 
-/// When, from, to, arrival (missing: none), fate, kind, shard (0: none), text.
+/// A message: send time, sender, receiver, arrival time (if it arrived), fate, kind, shard (0 for none), text.
 #[derive(Serialize)]
 pub struct Message(pub u64, pub usize, pub usize, pub Option<u64>, Word, Word, pub u64, Word);
 
-/// When, node (missing: all), kind, shard (0: none), text.
+/// A trace event or a fault: time, node (`None` for all), kind, shard (0 for none), text.
 #[derive(Serialize)]
 pub struct Happening(pub u64, Option<usize>, Word, u64, Word);
 
-/// Client, when, answered (missing: never), outcome, what, node, whether it is part of what has no order.
+/// A client request: lane, start, end (`None` if it never ended), outcome, text, node, and whether it is part of the
+/// linearizability counterexample.
 #[derive(Serialize)]
 pub struct Ask(pub usize, pub u64, pub Option<u64>, pub &'static str, Word, Option<u64>, bool);
 
-/// A line of a user's program: when, lane (missing: a fault), kind, text, answer, keys, the place of its [`Ask`], and
-/// whether the report shows it.
+/// A line of a user's program: time, lane (`None` for a fault), kind, text, response, keys, the index of its [`Ask`],
+/// and whether the report shows it.
 #[derive(Serialize)]
 pub struct Row(u64, Option<usize>, &'static str, Word, Word, Vec<Word>, Option<usize>, bool);
 
@@ -55,7 +56,7 @@ fn cut(mut text: String) -> String {
     text
 }
 
-/// A value; of a long one its start, which has its name.
+/// Formats a value. A long one is truncated to its prefix, which identifies it.
 fn named(value: &str) -> String {
     match value.char_indices().nth(VALUE_CHARS_MAX) {
         Some((end, _)) => format!("{:?}… ({} bytes)", &value[..end], value.len()),
@@ -63,7 +64,7 @@ fn named(value: &str) -> String {
     }
 }
 
-/// All messages between nodes.
+/// Returns all messages between nodes.
 pub fn messages(recording: &Recording, words: &mut Words) -> Vec<Message> {
     let mut message = |at: u64, (from, to), arrives: Option<u64>, fate: &str, (kind, shard, text): Described| {
         let (fate, kind, text) = (words.of(fate), words.of(kind), words.of(cut(text)));
@@ -88,7 +89,7 @@ pub fn messages(recording: &Recording, words: &mut Words) -> Vec<Message> {
     messages
 }
 
-/// Kind, shard (0: none), text.
+/// The kind, shard (0 for none) and text of a message.
 type Described = (&'static str, u64, String);
 
 fn describe(envelope: &Envelope) -> Described {
@@ -153,7 +154,7 @@ fn raft(message: &RaftMessage) -> Described {
     (kind, shard, text)
 }
 
-/// All facts but commits of a disk, which say nothing of a shard.
+/// Returns all trace events except routine ones, such as disk commits, which say nothing about a shard.
 pub fn facts(recording: &Recording, words: &mut Words) -> Vec<Happening> {
     let is_routine = |fact: &TraceEvent| {
         matches!(
@@ -217,7 +218,7 @@ fn kind(fact: &TraceEvent) -> (&'static str, u64) {
     }
 }
 
-/// All faults that happened.
+/// Returns all faults that were injected.
 pub fn faults(faults: &[(std::ops::Range<Duration>, String)], words: &mut Words) -> Vec<Happening> {
     let shown = faults.iter().map(|(span, text)| {
         let node = text.split(|c: char| !c.is_alphanumeric()).find_map(|word| word.strip_prefix("node")?.parse().ok());
@@ -226,8 +227,8 @@ pub fn faults(faults: &[(std::ops::Range<Duration>, String)], words: &mut Words)
     shown.collect()
 }
 
-/// The clients' requests, in lanes. There is one for each of the first processes; later ones, after an unknown outcome,
-/// use lanes with space. `verdict` is about `operations`, which are those of `history`.
+/// Returns the clients' requests, assigned to lanes by process number modulo `lanes`. `operations` must be those of
+/// `history`, and `verdict` the result of checking them.
 pub fn asks(
     history: &[Event],
     operations: &[Operation],
@@ -245,7 +246,7 @@ pub fn asks(
         .filter(|event| event.event_type == EventType::Info)
         .map(|event| (event.process, event.time / 1000))
         .collect();
-    // The end of a TTL is in the history as a request that is never answered, but no client has sent it.
+    // The history models a TTL expiry as a request that never completes. No client sent it, so it is normally hidden.
     let is_expiry = |one: &&Operation| {
         let removes = matches!(one.value, Value::Pair([_, None])) && one.f == Function::Cas;
         removes && one.node.is_none() && one.return_time.is_none() && !gave_up.contains_key(&one.process)
@@ -267,7 +268,7 @@ pub fn asks(
     asked.collect()
 }
 
-/// The requests of a user's program, in a lane for each machine.
+/// Returns the requests of a user's program, with one lane per machine.
 pub fn exchanges(exchanges: &[Exchange], words: &mut Words) -> Vec<Ask> {
     let micros = |at: Duration| at.as_micros() as u64;
     let ask = |one: &Exchange| {
@@ -277,7 +278,7 @@ pub fn exchanges(exchanges: &[Exchange], words: &mut Words) -> Vec<Ask> {
     exchanges.iter().map(ask).collect()
 }
 
-/// All lines of a user's program, whole.
+/// Returns all lines of a user's program, untruncated.
 pub fn rows(excerpt: &Excerpt<'_>, exchanges: &[Exchange], words: &mut Words) -> Vec<Row> {
     let mut rows = Vec::new();
     for line in &excerpt.lines {

@@ -35,16 +35,16 @@ use crate::{
     run::{Recorded, Report},
 };
 
-/// How many lanes the clients of a foreign history get at most: others have a process for each operation.
+/// Maximum number of client lanes for an imported history. Some tools use a new process for every operation.
 const LANES_MAX: u64 = 64;
 
-/// The page, with a mark where the run goes.
+/// The HTML template of the page.
 const PAGE: &str = include_str!("page.html");
 
-/// Where the run goes.
+/// The placeholder in `PAGE` that is replaced with the run's data.
 const MARK: &str = "@RUN@";
 
-/// The run as the page reads it. Times are microseconds; words are numbers of `words`.
+/// The data that the page's script reads. Times are in microseconds, and a `Word` is an index into `words`.
 #[derive(Default, Serialize)]
 struct Run<'a> {
     title: String,
@@ -65,10 +65,10 @@ struct Run<'a> {
     asks: Vec<lines::Ask>,
     /// The lines of a user's program, if the run had one.
     program: Option<Vec<lines::Row>>,
-    /// The place of the line to look at first, and the reason.
+    /// The index of the line that the user should read first, and the reason.
     focus: Option<(usize, String)>,
     states: Vec<bands::Away>,
-    /// From, until, and the fault in words.
+    /// The start, end and description of each fault.
     faults: Vec<(u128, u128, String)>,
     cuts: Vec<bands::Cut>,
     leaders: Vec<bands::Led>,
@@ -83,40 +83,42 @@ struct Wrong<'a> {
     text: &'a str,
 }
 
-/// The page of a run that was recorded.
+/// Renders the HTML page of a recorded run.
 ///
 /// # Panics
-/// If it was not.
+///
+/// If the run was not recorded.
 pub fn page(report: &Report, command: String) -> String {
     titled_page(report, format!("seed {}", report.knobs.seed), command)
 }
 
-/// As [`page`], for a run that its seed alone does not give.
+/// Like [`page`], but with a custom title, for a run that its seed alone does not reproduce.
 pub fn titled_page(report: &Report, title: String, command: String) -> String {
     let recorded = report.recorded.as_ref().expect("a page is drawn of a run that was recorded");
     Run { title, ..run(report, recorded, command) }.draw()
 }
 
-/// The lines of the user's program in a run, with a choice for its first violation.
+/// Returns the lines of the user's program, with those relevant to the run's first violation selected.
 pub fn excerpt<'a>(report: &Report, recorded: &'a Recorded) -> Excerpt<'a> {
     let message = report.violations.first().map_or("", |violation| match violation.invariant {
-        // The line number in the place of a panic names no key.
+        // Strip the panic's location, so that its line number is not mistaken for the number in a key.
         Invariant::Panic => violation.message.rsplit_once(" (").map_or(&*violation.message, |(message, _)| message),
         _ => "",
     });
     Excerpt::of(recorded, message)
 }
 
-/// A picture of a recorded run between two moments.
+/// Draws the time range `from..until` of a recorded run as an SVG picture.
 ///
 /// # Panics
+///
 /// If the run was not recorded.
 pub fn picture(report: &Report, from: Duration, until: Duration) -> String {
     let recorded = report.recorded.as_ref().expect("a picture needs a recorded run");
     svg::draw(&run(report, recorded, String::new()), from.as_micros() as u64, until.as_micros() as u64)
 }
 
-/// The page of a history alone, with its verdict; `name` is where it came from.
+/// Renders the HTML page for a standalone history and its verdict. `name` says where the history came from.
 pub fn page_of_history(name: &str, mut history: Vec<Event>, verdict: &linear::Verdict, command: String) -> String {
     give_times(&mut history);
     let operations = operations(&history).expect("it was checked");
@@ -150,7 +152,7 @@ pub fn page_of_history(name: &str, mut history: Vec<Event>, verdict: &linear::Ve
     run.draw()
 }
 
-/// Some formats have no times: then events are a millisecond apart.
+/// Spaces the events one millisecond apart if the history has no timestamps, as in some formats.
 fn give_times(history: &mut [Event]) {
     if history.iter().all(|event| event.time == 0) {
         for (event, n) in history.iter_mut().zip(1..) {
@@ -233,11 +235,11 @@ mod tests {
         target::Target,
     };
 
-    /// A short run in which a node dies, messages are lost, and a value tries to end the script.
+    /// Records a short run in which one node goes down and another is isolated, so that messages are lost.
     fn recorded(transport: Transport) -> Report {
         let knobs = Knobs { transport, ..Knobs::draw_plain(3) };
         let (at, lasts) = (Duration::from_secs(4), Duration::from_secs(2));
-        // A machine without power reports nothing to its peers.
+        // A machine that loses power does not close its connections, so its peers keep sending.
         let kill_kind: Fault = match transport {
             Transport::Datagrams => Kill { node: Target::Node(1), down: lasts }.into(),
             Transport::Streams => PowerLoss { node: Target::Node(1), down: lasts }.into(),
@@ -248,7 +250,7 @@ mod tests {
         run(Options { recording: true, ..Options::of_plan(knobs, plan) })
     }
 
-    /// The run in a page.
+    /// Extracts the run's data from a page.
     fn unpacked(page: &str) -> Value {
         let (_, data) = page.split_once("<script id=\"run\" type=\"text/plain\">").unwrap();
         let packed = BASE64_STANDARD.decode(data.split_once("</script>").unwrap().0).unwrap();

@@ -1,7 +1,7 @@
-//! The requests of a user's program that may have caused its failure.
+//! Ranks the requests of a user's program that may have caused its failure.
 //!
-//! The simulator does not know the program's invariant, so this is a guess. It takes the writes whose outcome the
-//! program may not have handled, and the requests that the message of the failure names.
+//! The simulator does not know the program's invariant, so this is a heuristic. The suspects are writes whose outcome
+//! the program may not have handled, and requests that the failure message mentions.
 
 use std::{
     cmp::Reverse,
@@ -16,9 +16,9 @@ use crate::{
     run::Recorded,
 };
 
-/// A crash or a pause of a machine may have interrupted the handling of so many of its last writes.
+/// How many of a machine's last writes are considered as possibly interrupted by its crash or pause.
 const INTERRUPTED_MAX: usize = 8;
-/// A shorter value may be in a message by chance.
+/// Minimum length of a value to search for in the failure message. A shorter one could match by chance.
 const VALUE_BYTES_MIN: usize = 3;
 
 /// A reason to doubt that the program has handled a write.
@@ -28,11 +28,11 @@ enum Doubt {
     Interrupted,
     /// The outcome is unknown, and a later write of the same shape has succeeded on its key.
     Redone,
-    /// The outcome was unknown until a try with the same id was answered.
+    /// The outcome was unknown until a retry with the same id succeeded.
     Retried,
 }
 
-/// How a text names a request.
+/// How a text refers to a request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Naming {
     /// By a value, or by the number at the end of a key.
@@ -42,9 +42,9 @@ pub enum Naming {
 
 /// A request, and the evidence against it.
 pub struct Suspect<'a> {
-    /// Its place among the program's exchanges.
+    /// The request's index in the program's exchanges.
     pub place: usize,
-    /// The key that is most its own.
+    /// The key that best identifies the request: preferably one in the failure message, then the least used.
     pub key: Option<&'a Vec<u8>>,
     doubt: Option<Doubt>,
     naming: Option<Naming>,
@@ -70,7 +70,7 @@ impl Suspect<'_> {
         doubt + naming + self.effect as usize
     }
 
-    /// The evidence in words.
+    /// Describes the evidence for the report.
     pub fn reason(&self) -> String {
         let doubt = self.doubt.map(|doubt| match doubt {
             Doubt::Unknown | Doubt::Redone => "the program has not learnt the outcome of this write",
@@ -85,7 +85,7 @@ impl Suspect<'_> {
     }
 }
 
-/// The suspects of a run that has failed with `message`, the likeliest first.
+/// Returns the suspects of a run that failed with `message`, most likely first.
 pub fn rank<'a>(recorded: &'a Recorded, message: &str) -> Vec<Suspect<'a>> {
     let exchanges = &recorded.program.exchanges;
     let mut keys = BTreeMap::<&Vec<u8>, (Option<Naming>, Reverse<usize>)>::new();
@@ -98,7 +98,7 @@ pub fn rank<'a>(recorded: &'a Recorded, message: &str) -> Vec<Suspect<'a>> {
     let mut written = BTreeSet::<(Option<&Vec<u8>>, String)>::new();
     let mut suspects = Vec::new();
     for (place, one) in exchanges.iter().enumerate().rev() {
-        // The key of a job says more than that of the counter or the lock which all jobs share.
+        // Prefer a rare key: a job's own key is more informative than a counter or lock that all jobs share.
         let key = one.keys.iter().max_by_key(|key| keys[key]);
         let is_unknown = one.effect != Effect::Nothing && one.outcome() == Outcome::Unknown;
         let is_retried = one.retry_id.as_ref().is_some_and(|id| answered.contains(id));
@@ -122,7 +122,8 @@ pub fn rank<'a>(recorded: &'a Recorded, message: &str) -> Vec<Suspect<'a>> {
             }
         }
     }
-    // A mistake shows first at the earliest unknown outcome. Of other requests the latest is nearest to the failure.
+    // Break ties. Among unknown outcomes prefer the earliest, where the mistake first shows. Among other requests
+    // prefer the latest, which is closest to the failure.
     suspects.sort_by_key(|suspect| {
         let is_unknown = suspect.doubt.is_some_and(|doubt| doubt != Doubt::Interrupted);
         (Reverse(suspect.weight()), if is_unknown { suspect.place } else { usize::MAX })
@@ -130,8 +131,8 @@ pub fn rank<'a>(recorded: &'a Recorded, message: &str) -> Vec<Suspect<'a>> {
     suspects
 }
 
-/// The last write of each shape that a machine has sent before one of its crashes or pauses, unless the machine has
-/// written all its keys again.
+/// Returns the indexes of the writes that a crash or pause may have interrupted: the last write of each shape that the
+/// machine sent before the fault, unless it had since overwritten all of that write's keys.
 fn interrupted(recorded: &Recorded) -> BTreeSet<usize> {
     let Activity { machines, exchanges, .. } = &recorded.program;
     let mut places = BTreeSet::new();
@@ -152,24 +153,24 @@ fn interrupted(recorded: &Recorded) -> BTreeSet<usize> {
     places
 }
 
-/// A request without its keys, values, numbers and session.
+/// Returns a request's text without keys, values, numbers and retry id, so that similar requests compare equal.
 pub fn shape(exchange: &Exchange) -> String {
     let request = exchange.request.strip_suffix(exchange.retry_id.as_deref().unwrap_or_default());
     replace_quoted(request.unwrap_or_default(), |_| String::new()).replace(|letter: char| letter.is_ascii_digit(), "")
 }
 
-/// How `text` names `key`, if it does.
+/// Returns how `text` refers to `key`, if it does.
 pub fn naming_of_key(text: &str, key: &[u8]) -> Option<Naming> {
     if has_bytes(text, key) {
         return Some(Naming::ByKey);
     }
-    // The two sides of `assert_eq!` are mostly counts.
+    // Ignore the operands that `assert_eq!` prints. They are usually counts, not parts of keys.
     let mut lines = text.lines().filter(|line| !line.starts_with("  left: ") && !line.starts_with(" right: "));
     let number = number_of(key)?.to_string();
     lines.any(|line| has_word(line, &number)).then_some(Naming::Loosely)
 }
 
-/// The number at the end of a key, in decimal digits or in big-endian bytes.
+/// Returns the number at the end of a key, encoded as decimal digits or as big-endian bytes.
 fn number_of(key: &[u8]) -> Option<u64> {
     match str::from_utf8(key).ok().filter(|text| !text.contains(char::is_control)) {
         Some(text) => text.rsplit(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok(),
@@ -177,7 +178,7 @@ fn number_of(key: &[u8]) -> Option<u64> {
     }
 }
 
-/// Whether `text` has `bytes` in one of the forms in which Rust prints them.
+/// Returns whether `text` contains `bytes` in one of the forms in which Rust prints them.
 fn has_bytes(text: &str, bytes: &[u8]) -> bool {
     if bytes.is_empty() || bytes.len() > text.len() {
         return false;
@@ -189,7 +190,7 @@ fn has_bytes(text: &str, bytes: &[u8]) -> bool {
         || plain.iter().any(|form| has_word(text, form))
 }
 
-/// Whether `text` has `word`, other than as a part of a longer word or key.
+/// Returns whether `text` contains `word`, other than as part of a longer word or key.
 fn has_word(text: &str, word: &str) -> bool {
     let is_inside = |letter: char| letter.is_alphanumeric() || letter == '/';
     let mut found = text.match_indices(word);
@@ -213,7 +214,7 @@ mod tests {
         assert!(naming_of_key("a job is lost\n  left: 7\n right: 8", b"jobs/7").is_none());
     }
 
-    /// The places of the suspects among these requests of one machine, which has a `fault` after the last one.
+    /// Returns the ranked indexes of the suspects among one machine's `requests`, with `fault` following the last one.
     fn ranked(requests: &[(&str, &str, u16)], fault: &str) -> Vec<usize> {
         let exchange = |(method, key, status): &(&str, &str, u16)| Exchange {
             request: format!("{method} {key:?}"),

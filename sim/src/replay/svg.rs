@@ -1,5 +1,5 @@
-//! A stretch of a run as one picture, for a document: faults, nodes with their leaderships, messages between them, and
-//! clients' requests. The picture grows in height until each label has a place of its own.
+//! Draws a time range of a run as an SVG picture for documents: faults, nodes with their leaderships, messages between
+//! nodes, and client requests. The picture grows in height so that no labels overlap.
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
@@ -8,12 +8,12 @@ use matrixkv_checker::{card::wrap, xml::escape};
 use super::Run;
 
 const WIDTH: f64 = 920.0;
-/// The ends of the time axis. The names of the lanes stand before it.
+/// The x coordinates of the ends of the time axis. Lane names are drawn to its left.
 const LEFT: f64 = 104.0;
 const RIGHT: f64 = WIDTH - 10.0;
 /// The width of a character, in a wide font.
 const CHARACTER: f64 = 7.7;
-/// The height of a line of a label with a bar below it.
+/// The height of one line of a label plus the bar below it.
 const ROW_HEIGHT: f64 = 21.0;
 const CLIENT_HEIGHT: f64 = 15.0;
 const STYLE: &str = "text{font:12px system-ui,sans-serif;fill:#24292f}.paper{fill:#fff}.lane{stroke:#d0d7de}.away{fill:#ffd7d5}\
@@ -21,7 +21,7 @@ const STYLE: &str = "text{font:12px system-ui,sans-serif;fill:#24292f}.paper{fil
                      .lost{stroke:#cf222e;stroke-opacity:.5}.done{fill:#4ac26b}.failed,.unknown{fill:#d4a72c}.time{fill:#57606a}\
                      .label{paint-order:stroke;stroke:#fff;stroke-width:4;stroke-linejoin:round}.middle{text-anchor:middle}";
 
-/// A stretch of time with a label.
+/// A labelled time interval.
 struct Span {
     class: &'static str,
     from: u64,
@@ -33,7 +33,7 @@ struct Picture<'a> {
     run: &'a Run<'a>,
     from: u64,
     until: u64,
-    /// The lower end of what is drawn so far.
+    /// The y coordinate of the bottom of what has been drawn so far.
     bottom: f64,
     /// The layers, from the back to the front.
     shades: String,
@@ -73,7 +73,7 @@ impl Picture<'_> {
             let is_free = |row: &usize| ends.iter().skip(*row).take(lines.len()).all(|end| *end <= left);
             let row = (0..ends.len()).find(is_free).unwrap_or(ends.len());
             ends.resize(ends.len().max(row + lines.len()), 0.0);
-            // One more character, since a short word may have only wide letters.
+            // Reserve an extra character, since a short word may consist of wide letters only.
             ends[row..row + lines.len()].fill(self.x(until).max(left + width + CHARACTER));
             let mut baseline = self.bottom + ROW_HEIGHT * row as f64 - 3.0;
             for line in &lines {
@@ -98,7 +98,7 @@ impl Picture<'_> {
         self.bottom += 8.0;
     }
 
-    /// Draws the lane of a node, and returns the place of its line.
+    /// Draws the lane of a node, and returns the y coordinate of its line.
     fn node(&mut self, node: usize) -> f64 {
         let (run, top) = (self.run, self.bottom);
         let states = || run.states.iter().filter(|away| away.2 == node);
@@ -141,7 +141,7 @@ impl Picture<'_> {
         }
     }
 
-    /// Each client that asks something in this stretch has a lane.
+    /// Draws a lane for each client that has a request in the time range.
     fn clients(&mut self) {
         let run = self.run;
         let asks: Vec<_> = run.asks.iter().filter(|ask| self.shows(ask.1, ask.2.unwrap_or(run.end))).collect();
@@ -157,7 +157,7 @@ impl Picture<'_> {
         }
     }
 
-    /// At most eight times, in round steps.
+    /// Draws the time axis, with at most eight ticks at round times.
     fn times(&mut self) {
         let mut steps = (0..19).flat_map(|power| [1, 2, 5].map(|factor| factor * 10_u64.pow(power)));
         let step = steps.find(|step| (self.until - self.from) / step < 8).expect("the last step is long");
@@ -175,7 +175,7 @@ impl Picture<'_> {
     }
 }
 
-/// Draws `run` between two moments, in microseconds.
+/// Draws `run` between the times `from` and `until`, in microseconds.
 pub(super) fn draw(run: &Run<'_>, from: u64, until: u64) -> String {
     let [shades, shapes, labels] = <[String; 3]>::default();
     let mut picture = Picture { run, from, until: until.max(from + 1), bottom: 10.0, shades, shapes, labels };

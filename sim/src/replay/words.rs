@@ -1,22 +1,22 @@
-//! Texts by number: a run repeats the same few thousand things a hundred thousand times.
+//! Interns strings for the page, because a run repeats the same few thousand texts a hundred thousand times.
 
 use std::collections::BTreeMap;
 
-/// The number of a text.
+/// The index of an interned string.
 pub type Word = usize;
 
-/// All texts so far.
+/// A table of interned strings.
 #[derive(Default)]
 pub struct Words(BTreeMap<String, Word>);
 
 impl Words {
-    /// The number of `text`.
+    /// Interns `text` and returns its index.
     pub fn of(&mut self, text: impl Into<String>) -> Word {
         let next = self.0.len();
         *self.0.entry(text.into()).or_insert(next)
     }
 
-    /// All texts, each at its number.
+    /// Returns all strings, ordered by index.
     pub fn into_list(self) -> Vec<String> {
         let mut list = vec![String::new(); self.0.len()];
         self.0.into_iter().for_each(|(text, number)| list[number] = text);

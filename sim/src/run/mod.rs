@@ -1,9 +1,9 @@
-//! One seed, from its number to its report.
+//! Runs one seed and produces its report.
 //!
 //! Invariants:
-//! - a seed runs on a fresh thread of its own: hash maps draw their keys once a thread, and a bug is planted on one;
-//! - a run ends with a report whatever happens in it, a panic of a node and an endless loop included;
-//! - the trace is over before anything is checked, and a check adds nothing to it.
+//! - each seed runs on a fresh thread, because the random keys of hash maps and the planted bug are thread-local;
+//! - a run always produces a report, even if a node panics or loops forever;
+//! - the trace is complete before the final checks start, and no check adds to it.
 
 mod log;
 mod report;
@@ -50,11 +50,11 @@ use crate::{
 /// The options of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The knobs, of a seed or of a scenario.
+    /// The configuration of the run, drawn from a seed or by a scenario.
     pub knobs: Knobs,
     /// The faults and requests.
     pub plan: Plan,
-    /// A bug on purpose; needs the feature `planted`.
+    /// The bug to plant, if any. Requires the feature `planted`.
     pub bug: Option<Bug>,
     /// Where to write the history.
     pub history: Option<PathBuf>,
@@ -62,46 +62,47 @@ pub struct Options {
     pub trace: Option<PathBuf>,
     /// Where to write the logs of the nodes.
     pub log: Option<PathBuf>,
-    /// Whether to keep what a page of the run is drawn from.
+    /// Whether to record the data from which the run's HTML page is drawn.
     pub recording: bool,
-    /// When it is over.
+    /// When to stop the run.
     pub until: Until,
 }
 
-/// When a run is over. Up to its first violation it is the same run either way.
+/// When a run stops. The choice does not affect the run up to its first violation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Until {
-    /// When all of its plan is done.
+    /// After the whole plan has been executed.
     #[default]
     End,
     /// At the first violation: enough for mutation tests and for shrinking.
     FirstViolation,
 }
 
-/// The material for a page of a run.
+/// The recorded data from which a run's HTML page is drawn.
 #[derive(Clone, Debug, Default)]
 pub struct Recorded {
-    /// Messages, facts, cuts and node states.
+    /// Messages, trace events, cut links and node states.
     pub recording: Recording,
     /// Which faults happened, and when.
     pub faults: Vec<(std::ops::Range<Duration>, String)>,
-    /// The clients' requests and answers.
+    /// The clients' requests and responses.
     pub history: Vec<Event>,
     /// The requests and notes of a user's program.
     pub program: Activity,
 }
 
 impl Options {
-    /// `plan` instead of the seed's own.
+    /// Returns the default options for running `plan` with `knobs`.
     pub fn of_plan(knobs: Knobs, plan: Plan) -> Self {
         Options { knobs, plan, bug: None, history: None, trace: None, log: None, recording: false, until: Until::End }
     }
 }
 
-/// Takes a run from its empty world to its end, and returns the time of that end.
+/// Drives a run, starting from an empty world, and returns the simulated time at which it ended.
 type Course = Box<dyn FnOnce(World) -> LocalBoxFuture<'static, Duration> + Send>;
 
-/// Runs `work` in a world without a plan and without clients. Returns its result, unless the run has ended before.
+/// Runs `work` in a world that has no faults and no clients. Returns its result, or `None` if the run ended before
+/// `work` finished, together with the report.
 pub(crate) fn run_in_world<T: Send + 'static>(
     knobs: Knobs,
     work: impl AsyncFnOnce(&World) -> T + Send + 'static,
@@ -115,7 +116,8 @@ pub(crate) fn run_in_world<T: Send + 'static>(
     (result.try_recv().ok(), report)
 }
 
-/// Takes `course` on a thread of its own: the simulator's own clients and checks, or a user's program.
+/// Runs `course` on a fresh thread and returns the report. `course` drives either the simulator's own clients and
+/// checks, or a user's program.
 pub(crate) fn run_course(options: Options, course: impl AsyncFnOnce(World) -> Duration + Send + 'static) -> Report {
     run_on_thread(options, Box::new(|world| Box::pin(course(world))))
 }
@@ -133,7 +135,8 @@ fn run_on_thread(options: Options, course: Course) -> Report {
     }
 }
 
-/// The report of a run whose thread loops. It may hold any lock of the record, so only the trace is read.
+/// Builds the report for a run whose thread is stuck. That thread may hold any of the record's locks, so only the trace
+/// is read.
 fn stuck(options: Options, trace: &Trace, began: Instant) -> Report {
     let (at, limit) = (Duration::from_nanos(trace.last_at()), watchdog::stuck_after().as_secs());
     let last = trace.tail().pop().unwrap_or_default();
@@ -154,7 +157,8 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
     threshold::set_overrides(options.knobs.thresholds.clone());
     probe::start_counting_hits();
     let record = Record::default();
-    // A planted bug is to show that its own check can fail, so assertions must not end its run before that.
+    // With a planted bug, report failed assertions only after the run. Otherwise they could end it before the check
+    // that should detect the bug has had a chance to fail.
     let live_record = options.bug.is_none().then(|| record.clone());
     let report = move |message: &str| {
         if let Some(record) = &live_record {
@@ -190,7 +194,7 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
     write_files(&options, &history, &trace);
     let report = Report::new(options.knobs, options.plan, options.bug, &record, end);
     let recorded = trace.take_recording().map(|mut recording| {
-        // A page has lanes for the nodes of the cluster only.
+        // The HTML page only has lanes for the cluster's own nodes.
         recording.keep_nodes(report.knobs.nodes);
         Recorded { recording, faults: record.observer.reporter().faults(), history, ..Recorded::default() }
     });
@@ -201,7 +205,7 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
 
 fn simulate(options: &Options, course: Course, record: &Record, trace: &Trace) -> Duration {
     let runtime = Runtime::with_seed_and_config(options.knobs.seed, madsim::Config::default());
-    // After a panic it is left as it is: dropping what is half broken would panic again, and end the process.
+    // Leak the runtime on a panic: dropping its half-broken state would panic again and abort the process.
     let runtime = ManuallyDrop::new(runtime);
     let (world, end) = runtime.block_on(async {
         let world = World::new(options.knobs.clone(), trace.clone(), record.clone());
@@ -214,7 +218,8 @@ fn simulate(options: &Options, course: Course, record: &Record, trace: &Trace) -
     end
 }
 
-/// The checks that need the complete history: linearizability, serializability, and the progress that the plan demands.
+/// Runs the checks that need the complete history: linearizability, serializability, and the progress that the plan
+/// requires. Returns the reason if the linearizability checker could not decide.
 pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Event], at: Duration) -> Option<String> {
     let undecided = match linear::check(history) {
         linear::Judgement::Linearizable => None,
@@ -233,8 +238,8 @@ pub(crate) fn judge(knobs: &Knobs, plan: &Plan, record: &Record, history: &[Even
     undecided
 }
 
-/// The judge of safety: the operations of the history, and those that workloads have noted, against the committed
-/// changes.
+/// Checks safety by comparing the operations in the history, and those that workloads have recorded, with the model of
+/// committed changes.
 pub(crate) fn compare_with_model(record: &Record, history: &[Event]) {
     for operation in operations(history).expect("a recorded history is well-formed") {
         let (key, asked) = (operation.key.as_bytes(), Duration::from_nanos(operation.invoke_time));
@@ -249,7 +254,7 @@ pub(crate) fn compare_with_model(record: &Record, history: &[Event]) {
                     found.as_deref().map(str::as_bytes),
                 ));
             }
-            // Each value but the empty one has one write.
+            // Every non-empty value is written only once, so it identifies its write.
             (Function::Set, Value::Text(Some(value))) | (Function::Cas, Value::Pair([_, Some(value)]))
                 if !value.is_empty() =>
             {
@@ -264,7 +269,8 @@ pub(crate) fn compare_with_model(record: &Record, history: &[Event]) {
     }
 }
 
-/// If a file cannot be written, that is reported but fails nothing: the verdict is about the seed.
+/// Writes the history and trace files, if requested. A write error only prints a warning, because it must not change
+/// the seed's verdict.
 fn write_files(options: &Options, history: &[Event], trace: &Trace) {
     let warn_unwritten = |path: &PathBuf, error: std::io::Error| eprintln!("cannot write {}: {error}", path.display());
     if let Some(path) = &options.history {

@@ -22,7 +22,7 @@ use crate::{
     show::shell_word,
 };
 
-/// Kinds of faults in a line of a brief report.
+/// Maximum number of fault kinds per line of a brief report.
 const KINDS_IN_A_LINE: usize = 7;
 
 /// The verdict on a run.
@@ -31,9 +31,9 @@ const KINDS_IN_A_LINE: usize = 7;
 pub enum Verdict {
     /// Nothing was violated.
     Passed,
-    /// The checker ran out of its budget: neither good nor bad.
+    /// The linearizability checker exhausted its budget, so the run neither passed nor failed.
     Undecided,
-    /// Something was violated.
+    /// At least one invariant was violated.
     Failed,
 }
 
@@ -46,34 +46,34 @@ pub struct Report {
     pub plan: Plan,
     /// The bug that was planted.
     pub bug: Option<Bug>,
-    /// The command for another run of this kind, if it was not MatrixKV that ran.
+    /// The command that repeats the run, if it tested another store or a user's command.
     pub foreign_command: Option<String>,
-    /// Where the plan lies as a file, if it does.
+    /// The path of the plan file, if there is one.
     pub plan_file: Option<PathBuf>,
-    /// Further arguments that the command for another run needs.
+    /// Extra arguments for the command that repeats the run.
     pub arguments: Vec<String>,
     /// The violations in the order in which they were found.
     pub violations: Vec<Violation>,
     /// Why the linearizability checker could not decide.
     pub undecided: Option<String>,
-    /// The story of the first violation.
+    /// The events that led to the first violation.
     pub story: Story,
     /// The clients' requests.
     pub asked: Vec<Asked>,
-    /// The material for a page, if it was kept.
+    /// The data for the HTML page, if the run was recorded.
     pub recorded: Option<Recorded>,
-    /// All numbers.
+    /// The run's counters.
     pub counters: Counters,
-    /// The hash of the trace; real processes have none.
+    /// The hash of the trace, or `None` for a run on real processes.
     pub trace_hash: Option<u64>,
-    /// Simulated time, or real time where it is.
+    /// The simulated duration of the run, or the elapsed time for a run on real processes.
     pub simulated: Duration,
-    /// Real time.
+    /// The wall-clock duration of the run.
     pub wall: Duration,
 }
 
 impl Verdict {
-    /// Its word in the last line of a run.
+    /// Returns the word that represents this verdict in a run's summary line.
     pub fn headline(self) -> &'static str {
         match self {
             Verdict::Passed => "ok",
@@ -84,7 +84,7 @@ impl Verdict {
 }
 
 impl Report {
-    /// The report of a run that has ended at `end`, with the violations, requests and counters of its `record`.
+    /// Creates the report for a run that ended at `end`, from the violations, requests and counters in `record`.
     pub(crate) fn new(knobs: Knobs, plan: Plan, bug: Option<Bug>, record: &Record, end: Duration) -> Self {
         let (violations, story) = record.observer.finish();
         Report {
@@ -106,7 +106,7 @@ impl Report {
         }
     }
 
-    /// The verdict.
+    /// Returns the run's verdict.
     pub fn verdict(&self) -> Verdict {
         match (&self.violations[..], &self.undecided) {
             ([], None) => Verdict::Passed,
@@ -115,7 +115,7 @@ impl Report {
         }
     }
 
-    /// One line.
+    /// Returns a one-line summary of the run.
     pub fn summary(&self) -> String {
         let (done, all) = self.counters.operations();
         let words = self.verdict().headline();
@@ -127,8 +127,8 @@ impl Report {
         }
     }
 
-    /// Writes the plan of a run that did not pass into `folder`, unless it lies somewhere or is drawn from the seed
-    /// alone. An earlier report may name a file of another plan there, so that file stays.
+    /// Saves the plan of a run that did not pass in `folder`, unless it already has a file or the seed alone reproduces
+    /// it. Never overwrites the file of a different plan, because an earlier report may refer to it.
     pub fn keep_plan(&mut self, folder: &Path) {
         let is_known = self.plan_file.is_some() || self.foreign_command.is_some();
         if self.verdict() == Verdict::Passed || is_known || self.seed_arguments().is_some() {
@@ -142,7 +142,7 @@ impl Report {
         let written = text.and_then(|text| std::fs::write(&path, text).map_err(|error| error.to_string()));
         match written {
             Ok(()) => self.plan_file = Some(path),
-            // The report has the plan itself then.
+            // Without a file, the report prints the plan inline.
             Err(why) => eprintln!("cannot write {}: {why}", path.display()),
         }
     }
@@ -151,7 +151,7 @@ impl Report {
         format!("failed-{}.toml", self.knobs.seed)
     }
 
-    /// The plan as a file.
+    /// Serializes the plan in the format of a plan file.
     fn plan_text(&self) -> Result<String, String> {
         let first = self.violations.first();
         let (about, breaks) = (first.map(Violation::to_string), first.map(|violation| violation.invariant));
@@ -162,7 +162,7 @@ impl Report {
         super::seed_arguments(&self.knobs, &self.plan, self.trace_hash.is_none())
     }
 
-    /// The command that does this run again, where `plan` is its plan as a file.
+    /// Returns the command that repeats this run. It refers to the file `plan` if the seed alone is not enough.
     fn command(&self, plan: &Path) -> String {
         let which = self.seed_arguments().unwrap_or_else(|| format!("--plan {}", shell_word(&plan.to_string_lossy())));
         let (features, bug) = match self.bug {
@@ -174,13 +174,14 @@ impl Report {
         format!("{} {command} {which}{bug}{further}", simulator(features))
     }
 
-    /// The command that does this run again, once its plan is a file if it needs one.
+    /// Returns the command that repeats this run. The command may refer to a plan file that has yet to be saved.
     pub fn again(&self) -> String {
         let own = || self.command(self.plan_file.as_ref().unwrap_or(&self.plan_name().into()));
         self.foreign_command.clone().unwrap_or_else(own)
     }
 
-    /// How to see it again: the last lines, so that a plan that has no file yet can be copied from here to the end.
+    /// Writes the instructions for repeating the run. They come last, so that the user can copy an unsaved plan from
+    /// here to the end of the output.
     fn write_again(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.plan_file.is_some() || self.seed_arguments().is_some() {
             return write!(f, "again: {}", self.again());
@@ -195,7 +196,7 @@ impl Report {
         }
     }
 
-    /// The whole report, or about ten lines for a run that has passed.
+    /// Returns a summary of about ten lines if the run passed, and the full report otherwise.
     pub fn brief(&self) -> impl fmt::Display {
         fmt::from_fn(move |f| if self.verdict() == Verdict::Passed { self.write_brief(f) } else { write!(f, "{self}") })
     }
@@ -220,7 +221,7 @@ impl Report {
             writeln!(f, "  lasting  skipped, since the faults before have taken a replica or a member away")?;
         }
         writeln!(f, "  skipped  {}", counted(&|name| counters.skips(name) + late(name) as u64))?;
-        // A simulated seed draws many faults that its user has not asked for.
+        // Omit the reasons for a simulated seed, which draws many faults that the user did not request.
         if self.plan_file.is_some() || self.trace_hash.is_none() {
             counters.skip_reasons().iter().try_for_each(|line| writeln!(f, "           {line}"))?;
         }
@@ -273,7 +274,7 @@ impl fmt::Display for Report {
             writeln!(f, "linearizability [{}] is {why}", Invariant::Linearizable.letter())?;
         }
         if let Some(command) = &self.foreign_command {
-            // The other knobs are MatrixKV's.
+            // Omit the knobs, most of which only apply to MatrixKV.
             return write!(f, "plan:\n{}\ncounters:\n{}again: {command}", self.plan, self.counters);
         }
         writeln!(f, "knobs:\n{}\nplan:\n{}", self.knobs, self.plan)?;
@@ -282,7 +283,8 @@ impl fmt::Display for Report {
     }
 }
 
-/// The words that start the simulator again: cargo's with these `features`, unless this is an installed program.
+/// Returns the command that starts the simulator: a cargo invocation with `features`, or the binary's name if this is
+/// an installed program.
 #[allow(clippy::disallowed_methods, reason = "only a report depends on it")]
 pub fn simulator(features: &str) -> String {
     if is_quick_build() {
@@ -292,12 +294,13 @@ pub fn simulator(features: &str) -> String {
     if is_in_checkout { release_simulator(features) } else { "matrixkv-sim".into() }
 }
 
-/// The words that build and start an optimized simulator with these `features`.
+/// Returns the command that builds and starts an optimized simulator with `features`.
 pub fn release_simulator(features: &str) -> String {
     format!("cargo run --release -p matrixkv-sim{features} --")
 }
 
-/// Whether the alias `cargo sim` of .cargo/config.toml has started this program, which is then hardly optimized.
+/// Returns whether this program was started by the `cargo sim` alias of .cargo/config.toml, which builds with little
+/// optimization.
 pub fn is_quick_build() -> bool {
     std::env::var_os("MATRIXKV_SIM_ALIAS").is_some_and(|value| value == "1")
 }
@@ -344,7 +347,8 @@ mod tests {
         let path = folder.join("failed-3.toml");
         assert!(report.to_string().ends_with(&format!("run --plan {}", path.display())), "{report}");
 
-        // The same plan keeps its file. Another plan of that seed gets its own, and the shell can read its name.
+        // The same plan reuses its file, and a different plan with the same seed gets a new one. Paths are quoted for
+        // the shell.
         let mut kept = |plan: Plan, folder: &Path| {
             (report.plan, report.plan_file) = (plan, None);
             report.keep_plan(folder);

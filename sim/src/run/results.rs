@@ -1,4 +1,4 @@
-//! Results of runs for other programs: JSON, one object a line, and the XML of JUnit, which build servers show.
+//! Machine-readable results of runs: JSON with one object per line, and JUnit XML for CI servers.
 
 use std::time::Duration;
 
@@ -11,24 +11,23 @@ use crate::{junit, linear::operation_json};
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct RunResult {
-    /// Its seed.
+    /// The run's seed.
     pub seed: u64,
     /// `passed`, `failed` or `undecided`.
     verdict: &'static str,
     operations: u64,
     operations_done: u64,
-    /// Real time.
+    /// Wall-clock duration.
     seconds: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
     trace: Option<String>,
     violations: Vec<Violated>,
     #[serde(skip_serializing_if = "Option::is_none")]
     undecided: Option<String>,
-    /// The command that does the run again.
+    /// The command that repeats the run.
     again: String,
 }
 
-/// A violation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 struct Violated {
     /// The letter of the invariant.
@@ -38,7 +37,7 @@ struct Violated {
     why: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     kind: Option<&'static str>,
-    /// The operations that show it, and the faults during them.
+    /// The operations that demonstrate the violation. `faults` lists the faults that were active during them.
     piece: Vec<serde_json::Value>,
     faults: Vec<String>,
 }
@@ -72,12 +71,12 @@ impl From<&Report> for RunResult {
     }
 }
 
-/// These results as JSON, one object a line.
+/// Formats `results` as JSON, one object per line.
 pub fn json_lines(results: &[RunResult]) -> String {
     results.iter().map(|result| serde_json::to_string(result).expect("a result serializes to JSON") + "\n").collect()
 }
 
-/// These results as JUnit's XML: each run is a test case.
+/// Formats `results` as JUnit XML, with one test case per run.
 pub fn junit(results: &[RunResult]) -> String {
     junit::xml(&results.iter().map(RunResult::case).collect::<Vec<_>>())
 }

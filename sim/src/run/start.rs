@@ -1,10 +1,10 @@
-//! The start of the nodes, with which each simulated run begins.
+//! Starts the nodes at the beginning of a simulated run.
 
 use madsim::task::spawn;
 
 use crate::world::World;
 
-/// Starts each node at its time.
+/// Schedules each node to start at the time that the knobs give for it.
 pub fn start_nodes(world: &World) {
     for (node, at) in world.knobs().starts.iter().copied().enumerate() {
         let world = world.clone();

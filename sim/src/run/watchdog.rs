@@ -1,8 +1,8 @@
-//! Notices a run whose simulated time stands still, because a task loops without waiting, or blocks on a lock.
+//! Detects a run whose simulated time has stopped advancing, because a task loops without yielding or blocks on a lock.
 //!
-//! The watchdog counts the CPU time of the run's thread, so a busy machine or a low priority fails no seed. Where the
-//! system does not show that time, nothing is noticed. A thread that sleeps at every look is blocked, since a run never
-//! waits for anything real. A thread cannot be killed, so it loops until the process exits.
+//! The watchdog measures the CPU time of the run's thread, so a busy machine or a low priority cannot fail a seed. It
+//! detects nothing on systems that do not expose that time. A thread that is asleep at every poll counts as blocked,
+//! since a run never waits for real I/O. Threads cannot be killed, so a stuck one lives until the process exits.
 
 use std::{
     path::{Path, PathBuf},
@@ -15,15 +15,15 @@ use std::{
 
 use crate::env::Trace;
 
-/// The CPU time after which a run without progress fails. A whole ordinary run takes less.
+/// Returns the CPU time after which a run that makes no progress fails. A whole ordinary run takes less.
 pub(super) fn stuck_after() -> Duration {
     Duration::from_secs(if super::is_quick_build() { 150 } else { 30 })
 }
 
-/// The watchdog looks so many times within its limit.
+/// Number of times that the watchdog polls the thread within its time limit.
 const LOOKS: u32 = 10;
 
-/// Bytes of the stack of a run's thread.
+/// Stack size of a run's thread.
 const STACK_BYTES: usize = 16 << 20;
 
 /// The unit of the times in `/proc` (`USER_HZ`).
@@ -34,7 +34,7 @@ const CLOCK_TICK: Duration = Duration::from_millis(10);
 pub(super) struct Watchdog {
     trace: Trace,
     limit: Duration,
-    /// The `stat` file of the run's thread, while it simulates. The checks afterwards have budgets of their own.
+    /// The `stat` file of the run's thread, set only while it simulates. The final checks have their own budgets.
     watched: Arc<Mutex<Option<PathBuf>>>,
 }
 
@@ -43,7 +43,7 @@ impl Watchdog {
         Watchdog { trace, limit, watched: Arc::default() }
     }
 
-    /// Runs `work` on a new thread. `None` if it is stuck inside [`Self::watch`].
+    /// Runs `work` on a new thread. Returns `None` if it gets stuck inside [`Self::watch`].
     pub fn run<T: Send + 'static>(&self, name: String, work: impl FnOnce(&Self) -> T + Send + 'static) -> Option<T> {
         let ((running, ended), watchdog) = (mpsc::channel::<()>(), self.clone());
         let thread = std::thread::Builder::new().name(name).stack_size(STACK_BYTES).spawn(move || {
@@ -70,7 +70,7 @@ impl Watchdog {
         Some(thread.join().unwrap_or_else(|_| std::process::abort()))
     }
 
-    /// Does `work`, during which the time of the trace must advance.
+    /// Runs `work` under the watchdog, which requires the trace's simulated time to keep advancing.
     pub fn watch<T>(&self, work: impl FnOnce() -> T) -> T {
         *self.watched.lock().expect("no holder panics") = std::fs::canonicalize("/proc/thread-self/stat").ok();
         let result = work();
@@ -79,13 +79,14 @@ impl Watchdog {
     }
 }
 
-/// Whether the state in a thread's `stat` file is an interruptible sleep. A thread that waits for a CPU is running.
+/// Returns whether a thread's `stat` file shows an interruptible sleep. A thread that waits for a CPU counts as
+/// running.
 fn is_asleep(stat: &Path) -> bool {
     std::fs::read_to_string(stat)
         .is_ok_and(|text| text.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('S')))
 }
 
-/// The user and system time in a thread's `stat` file, which are its fields 14 and 15.
+/// Returns the sum of user and system time from a thread's `stat` file (fields 14 and 15).
 fn cpu_time(stat: &Path) -> Option<Duration> {
     let text = std::fs::read_to_string(stat).ok()?;
     // The second field is the thread's name in brackets, and may have spaces.

@@ -30,10 +30,10 @@ use crate::{
 /// The closure of a test.
 pub(super) type Program = Arc<dyn Fn(Sim) -> LocalBoxFuture<'static, ()> + Send + Sync>;
 
-/// The invariants that judge such a run. The others count on the simulator's own clients and administrators.
+/// The invariants that apply to a user's test. The others rely on the simulator's own clients and administrators.
 const JUDGED: [Invariant; 3] = [Invariant::Panic, Invariant::Stopped, Invariant::Program];
 
-/// Runs `program` in `case`. With `recording` the report has the material for a page.
+/// Runs `program` with the knobs and plan of `case`. If `recording` is set, the report includes the data for a page.
 pub(super) fn attempt(program: &Program, case: &Case, time_limit: Duration, recording: bool) -> Report {
     let (transcript, machines) = (Transcript::new(recording), Arc::<Mutex<Vec<String>>>::default());
     let given = (program.clone(), case.plan.clone(), transcript.clone(), machines.clone());
@@ -80,7 +80,7 @@ async fn drive(shared: Arc<Shared>, program: Program, plan: &Plan, time_limit: D
     })
 }
 
-/// Adds the remedy to the message of a panic that the simulator has caused.
+/// Appends advice to the message of a failure that a limitation of the simulator caused.
 fn explain(violation: &mut Violation) {
     let has = |words: &str| violation.message.contains(words);
     let remedy = if has("Tokio 1.x") {

@@ -1,4 +1,5 @@
-//! The world of a user's program: that of the simulator, with connections that note their requests and lose answers.
+//! The environment of a user's program. It wraps the simulator's, with connections that record requests and can lose
+//! responses.
 
 use std::{
     io,
@@ -32,12 +33,12 @@ use crate::{
 pub(super) struct Shared {
     pub world: World,
     pub transcript: Transcript,
-    /// Ends the run.
+    /// Notified to end the run.
     pub end: Notify,
 }
 
 impl Shared {
-    /// Runs code of the user. Its panic ends the run in order, and the panic hook keeps the message.
+    /// Runs user code, and ends the run cleanly if it panics. The panic hook records the message.
     pub async fn guard(&self, work: impl Future<Output = ()>) {
         if AssertUnwindSafe(work).catch_unwind().await.is_err() {
             self.end.notify_one();
@@ -59,7 +60,7 @@ struct TestHost {
     inner: Platform,
     shared: Arc<Shared>,
     machine: usize,
-    /// Weak, since the runtime's tasks hold a `TestEnv`. It is gone after a crash.
+    /// Weak to avoid a cycle, since the runtime's tasks hold a `TestEnv`. A crash drops the runtime.
     runtime: Weak<MachineRuntime>,
 }
 
@@ -115,7 +116,8 @@ impl Clock for TestHost {
     }
 
     fn unix_time(&self) -> Duration {
-        // The monotonic clocks of two machines lie years apart, and their wall clocks must not.
+        // Use the world's time: the monotonic clocks of two machines can be years apart, but their wall clocks must
+        // agree.
         Duration::from_secs(1_780_000_000) + self.shared.world.now()
     }
 
@@ -169,12 +171,12 @@ struct TestStream {
 
 impl ByteStream for TestStream {}
 
-/// The view of a connection that the program has opened.
+/// Records the traffic on one of the program's connections, and decides which responses are lost.
 struct Tap {
     shared: Arc<Shared>,
     conversation: Conversation,
     rng: Rng,
-    /// Whether the next bytes that arrive begin an answer.
+    /// Whether the next bytes that arrive start a response.
     is_asked: bool,
     is_broken: bool,
 }
@@ -185,7 +187,7 @@ impl Tap {
         self.conversation.sent(self.shared.world.now(), bytes);
     }
 
-    /// These bytes have arrived. If they begin an answer, decides whether the connection breaks instead.
+    /// Records received bytes. At the start of a response, decides whether to break the connection instead.
     fn note_answer(&mut self, bytes: &[u8]) {
         let world = &self.shared.world;
         if std::mem::take(&mut self.is_asked) {
@@ -197,7 +199,7 @@ impl Tap {
 
 impl Drop for Tap {
     fn drop(&mut self) {
-        // A stream may be dropped after the run, when there is no time any more.
+        // A stream may be dropped after the run, when the simulated clock no longer exists.
         if crate::env::now().is_some() {
             self.conversation.closed(self.shared.world.now());
         }

@@ -1,4 +1,4 @@
-//! The report of a user's test that has failed, and its files.
+//! Builds the report of a user's failed test, and writes its plan, log and page.
 
 use std::{
     fmt::{self, Write as _},
@@ -13,18 +13,19 @@ use crate::{
     run::Report,
 };
 
-/// Characters of a key or a value, and of an answer or a note, that a report prints. Its files have the rest.
+/// Maximum number of characters that a report prints of a key or value, and (below) of a response or note. The log and
+/// the page have the full text.
 const VALUE_CHARS_MAX: usize = 1000;
 const TEXT_CHARS_MAX: usize = 4000;
 
-/// A request and its answer share a line up to this length.
+/// A request and its response are printed on one line if together they are no longer than this.
 const ONE_LINE_MAX: usize = 100;
 
-/// The columns before the text of a line.
+/// Indentation that aligns with the text column of the report.
 const INDENT: &str = "               ";
 
-/// A run that has failed, after its faults were shrunk unless it is a replay. It prints as a report, with the command
-/// that replays it.
+/// A failed run, with its faults shrunk unless it is a replay. It prints as a report that includes the command to
+/// replay it.
 #[derive(Clone)]
 pub struct TestFailure(Box<Details>);
 
@@ -39,32 +40,33 @@ struct Details {
 }
 
 impl TestFailure {
-    /// The lowest seed that fails.
+    /// Returns the lowest seed that fails.
     pub fn seed(&self) -> u64 {
         self.0.seed
     }
 
-    /// The message of the panic with its place, or another reason.
+    /// Returns the panic message with its source location, or another reason for the failure.
     pub fn message(&self) -> &str {
         &self.0.message
     }
 
-    /// The drawn or planned faults that are left, in words.
+    /// Returns descriptions of the drawn or planned faults that remain after shrinking.
     pub fn faults(&self) -> &[String] {
         &self.0.faults
     }
 
-    /// The file with the plan of those faults, if it could be written.
+    /// Returns the path of the plan file with those faults, if it could be written.
     pub fn plan(&self) -> Option<&Path> {
         self.0.plan.as_deref()
     }
 
-    /// The HTML page of the run, if it could be written.
+    /// Returns the path of the run's HTML page, if it could be written.
     pub fn page(&self) -> Option<&Path> {
         self.0.page.as_deref()
     }
 
-    /// Describes `report`, a run of `seed`, and writes its files. If it is shrunk, `drawn` counts the faults before.
+    /// Builds the failure for `report`, a run of `seed`, and writes its files. `drawn` is the number of faults before
+    /// shrinking, or `None` if the run was not shrunk.
     pub(super) fn save(seed: u64, drawn: Option<usize>, report: &Report, origin: &Origin<'_>) -> Self {
         let (title, name) = (origin.title(seed), origin.file_name(seed, drawn.is_some()));
         let violation = &report.violations[0];
@@ -118,7 +120,7 @@ impl TestFailure {
     }
 }
 
-/// The time, the machine and the text of a line, and the answer of a request.
+/// Formats the time, machine and text of a line. For a request, also returns the formatted response.
 fn in_words(program: &Activity, line: &Line<'_>) -> (String, Option<String>) {
     let machine = line.machine.map_or("", |machine| program.machines[machine].as_str());
     let (label, reply) = match line.source {
@@ -130,7 +132,7 @@ fn in_words(program: &Activity, line: &Line<'_>) -> (String, Option<String>) {
     (format!("{:>9.3} s  {label} {}", line.at.as_secs_f64(), line.text), reply)
 }
 
-/// The part of the report between the failure and the commands.
+/// Formats the selected lines, which the report shows between the failure message and the replay commands.
 fn chosen_lines(program: &Activity, excerpt: &Excerpt<'_>) -> String {
     let short_values = |text: &str| replace_quoted(text, |value| shortened(value, VALUE_CHARS_MAX));
     let mut text = String::new();
@@ -163,7 +165,7 @@ fn chosen_lines(program: &Activity, excerpt: &Excerpt<'_>) -> String {
     text
 }
 
-/// The log: each request with its answer on one line, for `grep`.
+/// Formats the log file. Each request shares one line with its response, to suit `grep`.
 fn all_lines(program: &Activity, excerpt: &Excerpt<'_>) -> String {
     let mut text = String::new();
     if program.forgotten > 0 {
@@ -178,7 +180,7 @@ fn all_lines(program: &Activity, excerpt: &Excerpt<'_>) -> String {
     text
 }
 
-/// A long text without its middle.
+/// Removes the middle of `text` if it has more than `chars_max` characters.
 fn shortened(text: &str, chars_max: usize) -> String {
     let letters: Vec<_> = text.chars().collect();
     if letters.len() <= chars_max {
@@ -189,10 +191,10 @@ fn shortened(text: &str, chars_max: usize) -> String {
     format!("{start}[... {} more characters in the log]{end}", letters.len() - 2 * half)
 }
 
-/// Writes a file into cargo's target folder, in which the test program lies, or else into the temporary one.
+/// Writes a file under the cargo target directory that contains the test binary, or else under the temporary directory.
 fn write(name: &str, text: &str) -> Result<PathBuf, String> {
     let program = std::env::current_exe().unwrap_or_default();
-    // It is `target/PROFILE/build/PACKAGE/HASH/out/PROGRAM`.
+    // The binary's path is `target/PROFILE/build/PACKAGE/HASH/out/PROGRAM`.
     let build = program.ancestors().nth(4).filter(|folder| folder.ends_with("build"));
     let target = build.and_then(|build| build.parent()?.parent());
     let folder = target.map_or_else(std::env::temp_dir, Path::to_owned).join("matrixkv-sim");
@@ -208,7 +210,7 @@ impl fmt::Display for TestFailure {
     }
 }
 
-/// The same, so that `unwrap` prints the report.
+/// Same as `Display`, so that `unwrap` prints the report.
 impl fmt::Debug for TestFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)

@@ -65,12 +65,13 @@ impl Default for Test {
 }
 
 impl Test {
-    /// The seeds 0 to 19, each with 15 simulated seconds of the faults of the profile `program`, on three nodes.
+    /// Creates a test of seeds 0 to 19. Each runs three nodes under 15 simulated seconds of faults from the profile
+    /// `program`.
     pub fn new() -> Self {
         Test { seeds: 0..20, profile: None, faults_for: None, plan: None, time_limit: Duration::from_secs(300) }
     }
 
-    /// Runs these seeds. The variable `MATRIXKV_SEED` takes their place, with one seed or with `A..B`.
+    /// Sets the seeds to run. The environment variable `MATRIXKV_SEED` overrides them with one seed or a range `A..B`.
     pub fn seeds(self, seeds: Range<u64>) -> Self {
         Test { seeds, ..self }
     }
@@ -80,26 +81,27 @@ impl Test {
         Test { profile: Some(profile.into()), ..self }
     }
 
-    /// Draws faults for so long. With zero there are only those of [`Sim::inject`].
+    /// Sets how long the drawn faults go on. With zero, the only faults are those of [`Sim::inject`].
     pub fn faults_for(self, time: Duration) -> Self {
         Test { faults_for: Some(time), ..self }
     }
 
-    /// Takes faults and knobs from this text of a plan, instead of drawing them. Its times count from the start of the
-    /// test's closure.
+    /// Takes faults and knobs from the plan in `text`, instead of drawing them. Times in the plan are relative to the
+    /// start of the test's closure.
     pub fn plan(self, text: &str) -> Self {
         Test { plan: Some(text.into()), ..self }
     }
 
-    /// Fails a run that still goes on so long after the time of its faults, instead of five simulated minutes.
+    /// Sets how long a run may continue after the fault period before it fails. The default is five simulated minutes.
     pub fn time_limit(self, time_limit: Duration) -> Self {
         Test { time_limit, ..self }
     }
 
-    /// Runs `test` once for each seed, beside a new cluster that is ready.
+    /// Runs `test` once for each seed, against a new cluster that is ready to serve.
     ///
     /// # Panics
-    /// If a run fails, with the [`TestFailure`]; and as [`Self::try_run`].
+    ///
+    /// If a run fails, with the [`TestFailure`] as the message. Also panics in the same cases as [`Self::try_run`].
     #[track_caller]
     pub fn run<F: Future<Output = ()> + 'static>(self, test: impl Fn(Sim) -> F + Send + Sync + 'static) {
         if let Err(failure) = self.try_run(test) {
@@ -107,10 +109,12 @@ impl Test {
         }
     }
 
-    /// As [`Self::run`], and gives the failure of the lowest seed that fails.
+    /// Like [`Self::run`], but returns the failure of the lowest failing seed.
     ///
     /// # Panics
-    /// If the test gives no verdict: its settings are wrong, it is not deterministic, or it has met no fault.
+    ///
+    /// If the test gives no verdict: its settings are invalid, it is not deterministic, or it always ended before the
+    /// first fault.
     #[track_caller]
     pub fn try_run<F: Future<Output = ()> + 'static>(
         self,

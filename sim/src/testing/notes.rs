@@ -1,4 +1,4 @@
-//! Takes the events of `tracing` that a user's program logs as its notes, so production code needs no `Sim` for them.
+//! Records the `tracing` events of a user's program as notes, so that production code can add notes without a `Sim`.
 
 use tracing::{
     dispatcher::{self, DefaultGuard},
@@ -7,13 +7,13 @@ use tracing::{
 
 use crate::{listener::Listener, record::Transcript, world::World};
 
-/// The crates whose events are no notes.
+/// The crates whose events are not recorded.
 const OTHER_CRATES: [&str; 2] = ["matrixkv", "madsim"];
 
-/// Listens on this thread while the guard lives. A test that has its own subscriber keeps that one.
+/// Records events on this thread until the guard is dropped. Does nothing if the test has installed its own subscriber.
 ///
-/// Runs that keep no transcript listen too: formatting an event runs code of the program, and all runs of a seed must
-/// be the same.
+/// Runs without a transcript subscribe too, because formatting an event executes the program's code, and all runs of a
+/// seed must be identical.
 pub(super) fn listen(world: &World, transcript: &Transcript) -> Option<DefaultGuard> {
     let (world, transcript) = (world.clone(), transcript.clone());
     let hear = move |text: &str| {

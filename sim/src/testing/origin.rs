@@ -6,11 +6,11 @@ use std::{panic::Location, path::Path};
 
 use crate::show::shell_word;
 
-/// The variables that replay a run: a seed or a range `A..B` of seeds, and the file of a plan.
+/// The environment variables that replay a run: a seed or a range `A..B` of seeds, and the path of a plan file.
 pub(super) const SEED_VARIABLE: &str = "MATRIXKV_SEED";
 pub(super) const PLAN_VARIABLE: &str = "MATRIXKV_PLAN";
 
-/// A call of `Test::run`, and the values of the variables.
+/// The call site of `Test::run`, and the values of the environment variables.
 pub(super) struct Origin<'a> {
     pub caller: &'a Location<'a>,
     pub seeds: Option<String>,
@@ -18,22 +18,23 @@ pub(super) struct Origin<'a> {
 }
 
 impl Origin<'_> {
-    /// Whether the test has chosen its runs itself.
+    /// Returns whether the test chose its runs itself, without an override from the environment.
     pub fn is_own(&self) -> bool {
         self.seeds.is_none() && self.plan.is_none()
     }
 
-    /// Whether the variables name one run, which is shown as it is. A range is a search, whose failure is shrunk.
+    /// Returns whether the variables select a single run, which is reported without shrinking. A range of seeds is a
+    /// search instead, and its failure is shrunk.
     pub fn is_replay(&self) -> bool {
         self.seeds.as_ref().map_or(self.plan.is_some(), |seeds| !seeds.contains(".."))
     }
 
-    /// The file that holds all of the run, its seed too.
+    /// Returns the plan file if it defines the whole run, including the seed.
     pub fn whole_plan(&self) -> Option<&str> {
         self.plan.as_deref().filter(|_| self.seeds.is_none())
     }
 
-    /// The run of `seed` in words.
+    /// Returns the title of the run of `seed` in reports.
     pub fn title(&self, seed: u64) -> String {
         match (&self.plan, &self.seeds) {
             (None, _) => format!("seed {seed}"),
@@ -42,13 +43,13 @@ impl Origin<'_> {
         }
     }
 
-    /// The command that repeats the run of `seed`, before any shrinking.
+    /// Returns the command that repeats the run of `seed`, before any shrinking.
     pub fn again(&self, seed: u64) -> String {
         let seed = self.whole_plan().is_none().then_some(seed);
         command(seed, self.plan.as_deref().map(Path::new))
     }
 
-    /// The name of the files of that run, without an extension.
+    /// Returns the base name for the files of the run of `seed`, without an extension.
     pub fn file_name(&self, seed: u64, is_shrunk: bool) -> String {
         let plain = |name: &str| name.replace(|letter: char| !letter.is_alphanumeric() && letter != '_', "-");
         let mut name = plain(&format!("{}-{}", test().as_deref().unwrap_or(self.caller.file()), self.caller.line()));
@@ -63,7 +64,7 @@ impl Origin<'_> {
     }
 }
 
-/// The command that runs the present test with these variables.
+/// Returns the command that runs the current test with the given seed and plan.
 pub(super) fn command(seed: Option<u64>, plan: Option<&Path>) -> String {
     let seed = seed.map(|seed| format!("{SEED_VARIABLE}={seed}"));
     let plan = plan.map(|path| format!("{PLAN_VARIABLE}={}", shell_word(&path.display().to_string())));
@@ -71,7 +72,8 @@ pub(super) fn command(seed: Option<u64>, plan: Option<&Path>) -> String {
     words.join(" ")
 }
 
-/// The test harness gives the name of a test to its thread, unless it has only one.
+/// Returns the name of the current test. The test harness names each thread after its test, unless it runs
+/// single-threaded.
 fn test() -> Option<String> {
     std::thread::current().name().filter(|name| *name != "main").map(str::to_owned)
 }

@@ -39,8 +39,8 @@ pub(super) struct MachineRuntime {
 impl MachineRuntime {
     pub fn new(env: TestEnv) -> Self {
         let mut builder = Builder::new_current_thread();
-        // This generator picks the first branch of a `select!`, and orders the waiters of a `watch`. Without the flag
-        // tokio seeds it from a counter that all threads of the process share.
+        // Seed the generator that picks the first branch of a `select!` and orders the waiters of a `watch`. Without
+        // `tokio_unstable`, tokio seeds it from a counter that all threads of the process share.
         #[cfg(tokio_unstable)]
         builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&matrixkv::env::Env::rng(&env).id().to_le_bytes()));
         let tokio = builder.enable_time().build().expect("a runtime without I/O needs nothing of the system");
@@ -76,7 +76,7 @@ impl MachineRuntime {
             result
         };
         let result = with_network(self.env.clone(), || self.tokio().block_on(turn));
-        // tokio catches the panic of a task, and the program may never look at its `JoinHandle`.
+        // Detect panics here: tokio catches a task's panic, and the program may never await the `JoinHandle`.
         if panic::count() > panics {
             self.env.end_run();
         }
@@ -112,7 +112,7 @@ impl<F: Future> Future for Hosted<F> {
 
 impl<F> Drop for Hosted<F> {
     fn drop(&mut self) {
-        // A destructor of the user may call `tokio::spawn`, which panics outside of a runtime.
+        // Enter the runtime, because a user's destructor may call `tokio::spawn`, which panics outside of one.
         let _entered = self.runtime.tokio().enter();
         self.task = None;
     }

@@ -21,9 +21,10 @@ use crate::{
     run::Report,
 };
 
-/// Removing a fault shifts all later random choices, so a smaller plan is tried with so many seeds.
+/// Number of seeds to try for each smaller plan. Removing a fault shifts all later random choices, which can hide the
+/// failure.
 const TRIES: u64 = 4;
-/// The most runs of a shrinking.
+/// Maximum number of runs spent on shrinking.
 const RUNS_MAX: u64 = 200;
 
 pub(super) struct Search<'a> {
@@ -33,7 +34,7 @@ pub(super) struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// The failure of the lowest seed that fails. An error says why there is no verdict.
+    /// Runs `seeds`, and returns the failure of the lowest one that fails. An error explains why there is no verdict.
     pub fn run(
         &self,
         seeds: &Range<u64>,
@@ -71,7 +72,7 @@ impl Search<'_> {
         attempt(&self.program, case, self.time_limit, false)
     }
 
-    /// Runs `case` again, and demands the same as in `before`.
+    /// Runs `case` again to check determinism. Returns an error if the run differs from `before`.
     fn repeat(&self, case: &Case, before: &Report, recording: bool) -> Result<Report, String> {
         let again = attempt(&self.program, case, self.time_limit, recording);
         let first = |report: &Report| report.violations.first().map(Violation::to_string);
@@ -91,7 +92,7 @@ impl Search<'_> {
 
     fn examine(&self, found: Failing) -> Result<TestFailure, String> {
         let (seed, faults) = (found.case.knobs.seed, found.case.plan.faults.len());
-        // The thread of a run that loops cannot be ended, so each further run would take a core for good.
+        // Do not repeat or shrink a stuck run. Its thread cannot be killed, so each rerun would occupy a core forever.
         if found.report.violations[0].invariant == Invariant::Stopped {
             return Ok(TestFailure::save(seed, None, &found.report, &self.origin));
         }
@@ -104,7 +105,7 @@ impl Search<'_> {
         Ok(TestFailure::save(seed, Some(faults), &recorded, &self.origin))
     }
 
-    /// Removes faults while the test still fails at the same place.
+    /// Removes faults as long as the test still fails at the same location.
     fn shrink(&self, mut best: Failing) -> Failing {
         let (wanted, mut runs) = (place(&best.report.violations[0]), 0);
         minimise(best.case.plan.faults.clone(), |lists| {
@@ -131,7 +132,8 @@ fn has_met_a_fault(report: &Report) -> bool {
     Fault::kinds().iter().any(|kind| report.counters.faults(kind.name) > 0)
 }
 
-/// The invariant, and for a panic its file and line. Its message may have values that differ from run to run.
+/// Identifies a failure by its invariant and, for a panic, its source location. The message is not compared, because it
+/// may contain values that differ between runs.
 fn place(violation: &Violation) -> (Invariant, String) {
     let place = violation.message.rsplit_once(" (").filter(|_| violation.invariant == Invariant::Panic);
     (violation.invariant, place.map(|(_, place)| place.to_owned()).unwrap_or_default())

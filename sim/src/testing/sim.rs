@@ -7,7 +7,7 @@ use matrixkv::{client::Client, env::Env};
 use super::env::{Shared, TestEnv};
 use crate::{orders::Orders, world::World};
 
-/// The pause between two looks at a machine whose end is awaited.
+/// The polling interval while waiting for a machine's program to return.
 const GLANCE: Duration = Duration::from_millis(20);
 
 /// One run of a test, as one of its machines sees it. Cheap to clone.
@@ -19,14 +19,14 @@ pub struct Sim {
     began: Duration,
 }
 
-/// A simulated machine with a program of the test. Cheap to clone.
+/// A simulated machine that runs one of the test's programs. Cheap to clone.
 #[derive(Clone)]
 pub struct Machine {
     world: World,
     number: usize,
 }
 
-/// Starts a machine with `program`, in a test that `began` then.
+/// Starts a machine that runs `program`. `began` is the time at which the test started.
 pub(super) fn start_machine<F: Future<Output = ()> + 'static>(
     (shared, orders, began): (Arc<Shared>, Orders<World>, Duration),
     name: &str,
@@ -37,35 +37,35 @@ pub(super) fn start_machine<F: Future<Output = ()> + 'static>(
         let (shared, program) = (shared.clone(), program.clone());
         let (env, runtime) = TestEnv::start(env, shared.clone(), number);
         let sim = Sim { env, shared: shared.clone(), orders: orders.clone(), began };
-        // The call is inside, since a closure can panic before it has a future.
+        // Call `program` inside the guard, since the closure can panic before it returns a future.
         runtime.host(async move { shared.guard(async { program(sim).await }).await })
     });
     Machine { world, number }
 }
 
 impl Sim {
-    /// A new client on this machine. It is the client of production, without retries until you ask for them.
+    /// Creates a client on this machine. It is the production client, and does not retry unless you enable retries.
     pub fn client(&self) -> Client<TestEnv> {
         Client::with_env(self.env(), self.nodes())
     }
 
-    /// The clock, tasks and network of this machine, for code that is generic over [`Env`].
+    /// Returns the clock, tasks and network of this machine, for code that is generic over [`Env`].
     pub fn env(&self) -> TestEnv {
         self.env.clone()
     }
 
-    /// The HTTP addresses of the nodes, for [`Client::new`] or [`Client::with_env`].
+    /// Returns the HTTP addresses of the nodes, for [`Client::new`] or [`Client::with_env`].
     pub fn nodes(&self) -> Vec<String> {
         let world = &self.shared.world;
         (0..world.knobs().nodes).map(|node| world.http_address(node)).collect()
     }
 
-    /// The seed of this run.
+    /// Returns the seed of this run.
     pub fn seed(&self) -> u64 {
         self.shared.world.knobs().seed
     }
 
-    /// The simulated time since the test's closure began.
+    /// Returns the simulated time since the test's closure started.
     pub fn now(&self) -> Duration {
         self.shared.world.now() - self.began
     }
@@ -81,9 +81,10 @@ impl Sim {
         self.env.note(&text.to_string());
     }
 
-    /// A number in `range` that the seed decides.
+    /// Returns a random number in `range`, determined by the seed.
     ///
     /// # Panics
+    ///
     /// If the range is empty.
     #[track_caller]
     pub fn random(&self, range: Range<u64>) -> u64 {
@@ -101,60 +102,62 @@ impl Sim {
         start_machine((self.shared.clone(), self.orders.clone(), self.began), name, program)
     }
 
-    /// Injects a fault, and returns when it has begun. It is a name such as `"kill-leader"`, or the fields of a plan's
-    /// fault without `at`, such as `"fault = 'pause', node = 'leader of key lock', lasts = '8s'"`. False if the fault
-    /// has found nothing to harm, for example since its node is down.
+    /// Injects a fault, and returns once it has started. `fault` is a name such as `"kill-leader"`, or the fields of a
+    /// plan's fault without `at`, such as `"fault = 'pause', node = 'leader of key lock', lasts = '8s'"`. Returns false
+    /// if the fault had no target, for example because its node is down.
     ///
     /// # Panics
+    ///
     /// If there is no such fault.
     pub async fn inject(&self, fault: &str) -> bool {
         let injected = async { self.orders.inject(Orders::<World>::parse(fault)?).await };
         injected.await.unwrap_or_else(|why| panic!("cannot inject `{fault}`: {why}")).is_ok()
     }
 
-    /// Whether the time of the drawn or planned faults is over. The cluster may still be electing and catching up.
+    /// Returns whether the period of drawn or planned faults is over. The cluster may still be electing leaders and
+    /// catching up.
     pub fn is_healed(&self) -> bool {
         self.orders.is_plan_over()
     }
 
-    /// Waits until the time of the drawn or planned faults is over, and then does [`Self::heal`].
+    /// Waits until the period of drawn or planned faults is over, and then calls [`Self::heal`].
     pub async fn healed(&self) {
         self.orders.heal_after_plan().await.unwrap_or_else(|why| panic!("{why}"));
     }
 
-    /// Ends all faults now, those of machines too, and drops the rest of the plan. Returns when every shard has its
-    /// replicas and a leader.
+    /// Ends all faults now, including those on the test's machines, and drops the rest of the plan. Returns when every
+    /// shard has its replicas and a leader.
     pub async fn heal(&self) {
         self.orders.heal().await.unwrap_or_else(|why| panic!("{why}"));
     }
 }
 
 impl Machine {
-    /// Kills its program, unless that has returned.
+    /// Kills the machine's program, unless it has already returned.
     pub fn crash(&self) {
         if self.world.crash_machine(self.number) {
             self.report("crash-machine");
         }
     }
 
-    /// Runs its program again from the start, if it has crashed.
+    /// Restarts the machine's program from the beginning, if it has crashed.
     pub fn restart(&self) {
         self.world.restart_machine(self.number);
     }
 
-    /// Has its program stand still while all clocks go on, as in a long pause for garbage collection.
+    /// Pauses the machine's program while all clocks keep running, like a long garbage collection pause.
     pub fn pause(&self) {
         if self.world.pause_machine(self.number) {
             self.report("pause-machine");
         }
     }
 
-    /// Lets it go on after a pause.
+    /// Resumes the machine's program after a pause.
     pub fn resume(&self) {
         self.world.resume_machine(self.number);
     }
 
-    /// Waits until its program has returned.
+    /// Waits until the machine's program has returned.
     pub async fn join(&self) {
         while !self.world.is_machine_done(self.number) {
             madsim::time::sleep(GLANCE).await;

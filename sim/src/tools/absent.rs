@@ -1,14 +1,14 @@
-//! What the rest of the crate asks of the tools, in a build without them.
+//! Stubs for the parts of the tools that the rest of the crate uses, for a build without the tools.
 
 pub(crate) mod foreign {
-    /// Only the tools run another store.
+    /// Has no variants, because only the tools can run a store other than MatrixKV.
     pub enum ForeignStore {}
 }
 
 pub(crate) mod run {
     use crate::{knobs::Knobs, plan::Plan};
 
-    /// No profile draws the run of a user's program.
+    /// Returns `None`, because the run of a user's program is not generated from a profile.
     pub(crate) fn seed_arguments(_: &Knobs, _: &Plan, _is_real: bool) -> Option<String> {
         None
     }
@@ -17,7 +17,7 @@ pub(crate) mod run {
 pub(crate) mod workload {
     use crate::knobs::Knobs;
 
-    /// Refuses every knob of a workload.
+    /// Returns an error if any workload knob is set, because this build has no workloads.
     pub fn check(knobs: &Knobs) -> Result<(), String> {
         let Some(key) = knobs.of_workloads.keys().next() else { return Ok(()) };
         let key = matrixkv::text::printable(key);

@@ -1,11 +1,12 @@
-//! The engine on a disk that loses power inside any of its operations, fails, or outlives a killed process.
+//! Crash tests for the storage engine. The disk loses power inside any operation or returns an error, or the process is
+//! killed.
 //!
-//! Whenever it opens again,
-//! - a batch whose commit returned Ok is there, unless it skipped the sync and no synced batch followed it;
+//! Each time the engine is reopened:
+//! - a batch whose commit returned Ok is present, unless it skipped the sync and no synced batch followed it;
 //! - a prefix of the unsynced batches survives (a batch whose commit failed counts as the last of them), and no batch
 //!   survives in part;
 //! - rows that were visible after a recovery survive every later crash, since the node acts on them;
-//! - its extents, their live bytes and its runs are those that a recount finds, as they are after each flush;
+//! - the recorded extents, their live bytes and the sorted runs match a recount, as they must after each flush too;
 //! - opening succeeds, even after a crash during the creation of the file or during recovery.
 
 use std::{
@@ -28,22 +29,24 @@ use crate::env::{SimDisk, Trace, run_seed};
 /// The folder of the engine's files.
 pub const FOLDER: &str = "/data";
 
-/// The incarnations of a seed.
+/// Number of times that the engine is killed and reopened per seed.
 const KILLS: u64 = 40;
 
-/// Each view that is held adds a layer to the memtable.
+/// Maximum number of views held at once. Each one adds a layer to the memtable.
 const VIEWS_MAX: usize = 3;
 
-/// Small enough that keys are written over and removed all the time.
+/// Number of distinct keys. It is small, so that keys are constantly overwritten and deleted.
 const KEYS: u64 = 60;
 
-/// Small values are still in the journal at the crash; a few large ones force a checkpoint.
+/// Maximum value sizes, of which each seed uses one. Small values are still in the WAL at the crash, while a few large
+/// ones force a checkpoint.
 const VALUE_BYTES_MAX: [u64; 2] = [3_000, 60_000];
 
-/// From a segment that holds a few batches to one that holds all batches of an incarnation.
+/// WAL segment sizes, from one that holds a few batches to one that holds all batches of an incarnation.
 const SEGMENT_BYTES: [usize; 3] = [32 << 10, 256 << 10, 1 << 20];
 
-/// Crashes come in the middle of opening as well as many commits later.
+/// Usual maximum number of disk operations before a fault. With this range, crashes occur both during opening and many
+/// commits later.
 const OPERATIONS_MAX: u64 = 90;
 
 /// The rows of the table `data`.
@@ -56,44 +59,45 @@ pub enum KillKind {
     Power,
     /// The first disk error ends the process; the page cache survives.
     Error,
-    /// Between two commits, killed; then the power goes.
+    /// The process is killed between two commits, and then the power fails.
     Kill,
 }
 
-/// An engine that is killed again and again, and what it must hold.
+/// An engine that is killed repeatedly, and a model of the rows that it must hold.
 pub struct Victim {
-    /// Its disk.
+    /// The engine's simulated disk.
     pub disk: SimDisk,
     random: Rng,
     value_bytes_max: u64,
-    /// The sizes for its next start.
+    /// The options for the engine's next start.
     pub sizes: EngineOptions,
-    /// The states that it may have: the durable one, and that after each batch since.
+    /// The states that may survive a crash: the last durable one, and the state after each later batch.
     states: Vec<Rows>,
     /// Whether the commit of the last batch failed, so that the batch may or may not be there.
     is_undecided: bool,
-    /// How often it has died in each way.
+    /// Number of kills of each kind.
     pub kills: BTreeMap<KillKind, u64>,
-    /// How undecided batches ended: absent, there.
+    /// How many batches whose commit failed were absent after recovery, and how many were present.
     pub decided: (u64, u64),
-    /// Unsynced commits that were lost.
+    /// Number of unsynced commits that were lost.
     pub lost: u64,
-    /// Starts that a fault has ended.
+    /// Number of starts that failed because of a fault.
     pub failed_opens: u64,
-    /// Starts that have given space back.
+    /// Number of starts that shrank the file.
     pub compacted: u64,
-    /// Whether it raises the file to formats 12 to 15 at some time.
+    /// Whether the file is upgraded to formats 12 to 15 at some point.
     may_raise: bool,
-    /// The last entry of the log. A crash may have lost it.
+    /// The last Raft log entry written. A crash may have lost it.
     entry: Bytes,
 }
 
-/// Runs one seed, on a thread of its own. The error is the check that has failed.
+/// Runs one seed on its own thread. Returns the failed check as an error.
 pub fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
     panic::install();
     run_seed(seed, move || async move {
         plant(bug);
-        // The few keys of a victim would never be enough neighbours for the paths of a load.
+        // Lower the thresholds in some seeds. There are too few adjacent keys here to reach the bulk load paths
+        // otherwise.
         if seed % 5 < 2 {
             threshold::set_overrides(["cursor-rows", "dense-rows"].map(|name| (name.into(), 2 + seed % 5)).into());
         }
@@ -103,7 +107,7 @@ pub fn run(seed: u64, bug: Option<Bug>) -> Result<(), String> {
 }
 
 impl Victim {
-    /// An engine without files. The `seed` decides all that happens to it.
+    /// Creates an engine with no files yet. The `seed` determines all its operations and faults.
     pub fn new(seed: u64, trace: Trace) -> Self {
         Victim {
             disk: powered(seed, trace),
@@ -125,14 +129,14 @@ impl Victim {
         }
     }
 
-    /// Runs so many incarnations, and checks the rows after the last one.
+    /// Runs `kills` incarnations, and checks the rows after the last one.
     pub fn run(&mut self, kills: u64) {
         (0..kills).for_each(|_| self.run_incarnation());
         let engine = Engine::open(&self.disk.mount(), &path()).expect("the last incarnation has no fault");
         self.check(&engine);
     }
 
-    /// One incarnation: opens the engine, checks its rows, and commits until it is killed.
+    /// Runs one incarnation: opens the engine, checks its rows, and commits until it is killed.
     pub fn run_incarnation(&mut self) {
         let kill_kind = [KillKind::Power, KillKind::Power, KillKind::Power, KillKind::Error, KillKind::Kill]
             [self.random.below(5) as usize];
@@ -143,11 +147,11 @@ impl Victim {
             KillKind::Error => self.disk.arm_error(operation),
             KillKind::Kill => {}
         }
-        // A start with less memory has to move the deferred rows into the tree.
+        // Vary the memory limits, because a start with less memory has to move the deferred rows into the tree.
         let segments = if self.random.chance(0.15) { 0 } else { self.random.between(2, 32) as usize };
         self.sizes.sorted_run_bytes_max = (segments * self.sizes.wal_segment_bytes).max(256);
         self.sizes.cache_bytes = if self.random.chance(0.3) { 32 << 10 } else { EngineOptions::default().cache_bytes };
-        // Often through a compaction, which is a good place to die in.
+        // Often compact the file on opening, so that crashes hit compactions too.
         let engine = if self.random.chance(0.4) {
             open_and_shrink(&self.disk, &self.sizes).map(|(engine, done)| {
                 self.compacted += u64::from(done.after < done.before);
@@ -168,12 +172,13 @@ impl Victim {
         }
         *self.kills.entry(kill_kind).or_default() += 1;
         if kill_kind == KillKind::Error && self.random.chance(0.5) {
-            // A clean shutdown, with whatever redb writes then.
+            // Shut down cleanly, and let redb write whatever it writes on close.
             drop(engine);
             self.disk.fence();
             self.disk.power_loss();
         } else {
-            // The fence comes first: a clean shutdown, which redb writes when dropped, would be too kind.
+            // Fence the disk before dropping the engine. Otherwise redb would shut down cleanly, which a crash does not
+            // allow.
             self.disk.fence();
             drop(engine);
         }
@@ -189,7 +194,7 @@ impl Victim {
         let mut held = VecDeque::new();
         let mut shrinking = None;
         for _ in 0..commits {
-            // Now and then there is no time for a flush between two commits.
+            // Sometimes skip flushing between two commits.
             let parts = if self.random.chance(0.3) { 0 } else { self.random.below(12) };
             let ends_segment = self.random.chance(0.1);
             if ends_segment && engine.close_wal_segment().is_err()
@@ -229,7 +234,7 @@ impl Victim {
                     assert!(self.has_met_fault(), "a commit failed without a fault");
                     self.states.push(after);
                     self.is_undecided = true;
-                    // A flush that was under way may go on.
+                    // A flush that was already in progress may continue.
                     let _ = (0..12).try_for_each(|_| engine.flush().map(drop));
                     let (next, _) = self.batch(engine);
                     assert!(engine.commit(next).is_err(), "a commit succeeded after a failed commit");
@@ -237,12 +242,13 @@ impl Victim {
                 }
             }
         }
-        // redb swallows an error that it meets while it closes a new file; the sync that follows has made the file
-        // durable all the same.
+        // Only a power failure is checked. redb swallows an I/O error while it closes a new file, and the following
+        // sync makes the file durable anyway.
         assert!(kill_kind != KillKind::Power || !self.disk.crashed(), "it commits without power");
     }
 
-    /// Scans some keys of a `view` that had these `rows` when it was taken, and reads each of them alone.
+    /// Checks that `view` still shows `rows`, its contents when it was taken, by scanning a random range and reading
+    /// each key in it.
     fn compare(&mut self, view: &View, rows: &Rows) {
         let first = self.random.below(KEYS);
         let keys = first..first + self.random.between(1, KEYS / 4);
@@ -276,7 +282,7 @@ impl Victim {
         self.disk.crashed() || self.disk.failed()
     }
 
-    /// Now and then it raises the format, or gives space back between the commits.
+    /// Occasionally upgrades the file format or reclaims disk space between commits.
     fn upkeep(&mut self, engine: &Engine, shrinking: &mut Option<ShrinkJob>) -> Result<(), EngineError> {
         let disk = self.disk.mount();
         if self.may_raise && self.random.chance(0.05) {
@@ -290,7 +296,7 @@ impl Victim {
         }
         for _ in 0..self.random.below(10) {
             *shrinking = shrinking.map(|shrinking| engine.shrink(&disk, &path(), shrinking)).transpose()?;
-            // A copy of the file has few parts, and flushes shall come between them.
+            // Copying the file takes only a few steps, so stop here to let flushes run between them.
             if disk.list(Path::new(FOLDER)).is_ok_and(|names| names.iter().any(|name| name.ends_with(".new"))) {
                 engine.close_wal_segment()?;
                 break;
@@ -299,7 +305,7 @@ impl Victim {
         engine.release_space()
     }
 
-    /// A batch, and the rows after it.
+    /// Returns a random batch, and the rows expected after it commits.
     fn batch(&mut self, engine: &Engine) -> (Batch, Rows) {
         let mut batch = Batch::new(engine.view());
         let mut after = self.states.last().expect("there is one").clone();
@@ -321,12 +327,12 @@ impl Victim {
                     put(&mut batch, &key, row.clone(), row.len() - LOCK.len());
                 }
             } else {
-                // The first byte says whether the index has the row.
+                // The first byte decides whether the row appears in the row metadata index.
                 let byte = self.random.below(512).saturating_sub(256) as u8;
                 let bytes_max = if self.may_raise && self.random.chance(0.3) { 40 } else { self.value_bytes_max };
                 let mut value = vec![byte; self.random.below(bytes_max) as usize];
                 if engine.has_value_log() && self.random.chance(0.1) {
-                    // The beginning of a place of a long value.
+                    // Start the value with the same bytes as a pointer into the value log.
                     value.splice(..0, [0xff, 0]);
                 }
                 let value = if self.random.chance(0.2) { self.quote(value, &mut batch) } else { value.into() };
@@ -339,7 +345,8 @@ impl Victim {
         (batch, after)
     }
 
-    /// A row that ends in a part of an entry. Now and then that is a new one, of the length of `value`.
+    /// Returns a row that ends with part of the last Raft log entry. Sometimes first writes a new entry, as long as
+    /// `value`.
     fn quote(&mut self, mut value: Vec<u8>, batch: &mut Batch) -> Bytes {
         const ENTRY: [u8; 16] = [1; 16];
         if self.random.chance(0.3) {
@@ -370,31 +377,31 @@ impl Victim {
     }
 }
 
-/// Does a part of a flush, and recounts the files after the last one.
+/// Runs one step of a flush. After the last step, checks the engine's bookkeeping against its files.
 fn flush_and_audit(engine: &Engine) -> Result<(), EngineError> {
     let was_due = engine.must_flush();
     let has_more = engine.flush()?;
     if was_due && !has_more { engine.assert_bookkeeping_matches_files() } else { Ok(()) }
 }
 
-/// The engine's file.
+/// Returns the path of the engine's file.
 pub fn path() -> PathBuf {
     Path::new(FOLDER).join("store.redb")
 }
 
-/// A new disk with [`FOLDER`].
+/// Creates a disk that contains the directory [`FOLDER`].
 pub fn powered(seed: u64, trace: Trace) -> SimDisk {
     let disk = SimDisk::new(seed, 0, trace);
     disk.mount().create_dir(Path::new(FOLDER)).expect("a new disk works");
     disk
 }
 
-/// All rows of the table `data`.
+/// Returns all rows of the table `data`.
 pub fn rows(engine: &Engine) -> Result<Rows, EngineError> {
     engine.view().scan(Table::Data, &[], &[])?.collect()
 }
 
-/// The bytes that redb's file has occupied before a shrinking, and after it.
+/// The disk space that redb's file occupied before and after it was shrunk.
 #[derive(Debug)]
 pub struct Compaction {
     /// Bytes before.
@@ -403,7 +410,7 @@ pub struct Compaction {
     pub after: u64,
 }
 
-/// Opens the file, and gives all the space back that it can.
+/// Opens the engine, and reclaims as much disk space as possible.
 pub fn open_and_shrink(disk: &SimDisk, sizes: &EngineOptions) -> Result<(Engine, Compaction), EngineError> {
     let mount = disk.mount();
     let occupied =

@@ -1,4 +1,4 @@
-//! SIGINT, SIGTERM and SIGHUP, for a command that saves and judges its results before it exits.
+//! Handles SIGINT, SIGTERM and SIGHUP, so that a command can save and check its results before it exits.
 
 use std::{
     sync::{
@@ -15,12 +15,12 @@ use tokio::signal::unix::{SignalKind, signal};
 /// Signals within this time count as one. `timeout`, for example, signals its child and then the child's group.
 const REPEATS_WITHIN: Duration = Duration::from_secs(1);
 
-/// How often [`unless_interrupted`] looks for a signal.
+/// How often [`unless_interrupted`] checks for a signal.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
 static FIRST: OnceLock<Signal> = OnceLock::new();
 
-/// From now on the first signal only sets [`is_interrupted`]. A later one ends the process.
+/// Installs the signal handlers. The first signal only sets [`is_interrupted`], and a later one exits the process.
 pub fn catch() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.expect("the system has descriptors to spare");
@@ -37,12 +37,13 @@ pub fn catch() {
     });
 }
 
-/// Whether a signal has come since [`catch`].
+/// Returns whether a signal has arrived since [`catch`].
 pub fn is_interrupted() -> bool {
     FIRST.get().is_some()
 }
 
-/// After a signal, the exit status that a shell reports for a process which that signal has killed.
+/// Returns the exit status that a shell would report for a process killed by the first signal, or `None` if none has
+/// arrived.
 pub fn exit_status() -> Option<u8> {
     FIRST.get().copied().map(status_of)
 }
@@ -51,8 +52,8 @@ fn status_of(signal: Signal) -> u8 {
     128 + signal.as_raw() as u8
 }
 
-/// The result of `work`, or `None` as soon as a signal has come. A run can take hours and its thread cannot be killed,
-/// so the work is then left running until the process exits.
+/// Returns the result of `work`, or `None` as soon as a signal arrives. A run can take hours and its thread cannot be
+/// killed, so the work is then left running until the process exits.
 pub fn unless_interrupted<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     if is_interrupted() {
         return None;
@@ -69,11 +70,11 @@ pub fn unless_interrupted<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
     None
 }
 
-/// Resolves at the next of the three signals. From this call on, none of them ends the process.
+/// Returns a future that waits for the next of the three signals. After this call, none of them kills the process.
 ///
 /// # Panics
 ///
-/// Outside of a tokio runtime.
+/// Panics if called outside a tokio runtime.
 pub fn next_signal() -> impl Future<Output = Signal> {
     let stop = stop_signal();
     let mut hangup = is_hangup_fatal().then(|| signal(SignalKind::hangup()).expect("it can be caught"));
@@ -86,7 +87,8 @@ pub fn next_signal() -> impl Future<Output = Signal> {
     }
 }
 
-/// Under `nohup` SIGHUP is ignored, and a handler would undo that. Only Linux shows it, so elsewhere there is none.
+/// Returns whether SIGHUP is known not to be ignored. `nohup` ignores it, and installing a handler would undo that.
+/// Only Linux exposes this, so other systems get no handler.
 fn is_hangup_fatal() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());

@@ -1,4 +1,4 @@
-//! All that a test of a user's program does not need: the simulator's own clients, and the tools of its command line.
+//! The simulator's own clients and its command-line tools: everything that a test of a user's program does not need.
 //!
 //! The crate's root re-exports these modules. Without the feature `tools`, `absent.rs` stands in for this file.
 

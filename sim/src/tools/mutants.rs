@@ -17,7 +17,8 @@ use crate::{
 
 pub use crate::bugs::expected;
 
-/// Whether `bug` may violate this invariant. A wrong register also means wrong transactions and backups.
+/// Returns whether `bug` is expected to violate `invariant`. A bug that breaks linearizability may also break
+/// transactions, backups and durability.
 pub fn may_break(bug: Bug, invariant: Invariant) -> bool {
     let is_of_a_workload = matches!(invariant, Invariant::Transactions | Invariant::Backup | Invariant::Durable);
     expected(bug).contains(&invariant) || is_of_a_workload && expected(bug).contains(&Invariant::Linearizable)
@@ -28,26 +29,26 @@ pub fn may_break(bug: Bug, invariant: Invariant) -> bool {
 pub struct Mutant {
     /// The bug.
     pub bug: Bug,
-    /// The run that found it, and where it came from.
+    /// The run that found the bug, and the profile that generated it.
     pub found_by: Option<(Report, Profile)>,
-    /// Seeds that were run, from all profiles.
+    /// Number of seeds run, across all profiles.
     pub tried: u64,
-    /// Profiles and seeds that failed for another reason than this bug can have.
+    /// Profiles and seeds that violated an invariant that this bug is not expected to break.
     pub misfires: Vec<(String, u64)>,
     /// The run after shrinking, if it was shrunk.
     pub left: Option<Shrunk>,
 }
 
-/// Where bugs are hunted.
+/// The settings of a search for planted bugs.
 #[derive(Clone, Debug)]
 pub struct Hunt {
-    /// Which seeds, from the first on.
+    /// The seeds to try, in order.
     pub seeds: Range<u64>,
-    /// Simulated time of each.
+    /// Simulated duration of each run.
     pub length: Length,
-    /// Where the runs come from: what is not found in those of the first is hunted in those of the next.
+    /// The profiles that generate the runs. Each is tried only if the earlier ones did not find the bug.
     pub profiles: Vec<Profile>,
-    /// How many seeds are run at a time. It does not change which one is found.
+    /// Number of seeds run in parallel. It does not affect which seed is reported.
     pub jobs: usize,
 }
 
@@ -66,7 +67,7 @@ impl Hunt {
     }
 }
 
-/// The run that gave `report` gives the same trace once more.
+/// Repeats the run that produced `report`, and adds a violation if the trace differs.
 fn demand_the_same(mut report: Report, options: Options) -> Report {
     let again = run(options);
     if again.trace_hash != report.trace_hash {
@@ -76,7 +77,7 @@ fn demand_the_same(mut report: Report, options: Options) -> Report {
     report
 }
 
-/// Hunts `bug`.
+/// Plants `bug`, and runs seeds until one finds it or all have been tried.
 pub fn hunt(bug: Bug, setup: &Hunt) -> Mutant {
     let mut mutant = Mutant { bug, found_by: None, tried: 0, misfires: Vec::new(), left: None };
     for profile in setup.profiles.clone() {
@@ -97,7 +98,7 @@ impl Mutant {
                 self.tried += 1;
                 match report.violations.first() {
                     Some(violation) if may_break(self.bug, violation.invariant) => return Some(report),
-                    // The bug has run, but has not reached its own check.
+                    // The bug tripped an assertion before it reached the check aimed at it.
                     Some(violation) if violation.invariant == Invariant::Assertion => {}
                     Some(_) => self.misfires.push((profile.name().to_owned(), report.knobs.seed)),
                     None => {}
@@ -107,11 +108,11 @@ impl Mutant {
         None
     }
 
-    /// Shrinks the run that found it.
+    /// Shrinks the run that found the bug, if there is one.
     pub fn shrink(&mut self, options: shrink::Options, progress: &dyn Fn(Progress)) -> Result<(), String> {
         let Some((report, _)) = &self.found_by else { return Ok(()) };
         if expected(self.bug).contains(&Invariant::Repeatable) {
-            // Such a run differs each time.
+            // A nondeterministic run cannot be shrunk, because it differs each time.
             return Ok(());
         }
         let case = Case { knobs: report.knobs.clone(), plan: report.plan.clone() };
@@ -128,7 +129,7 @@ impl Mutant {
     }
 }
 
-/// The table of a hunt.
+/// Formats the results as a table with one row per bug.
 pub fn table(mutants: &[Mutant]) -> impl fmt::Display {
     let mut table = Table::new();
     let header = ["bug", "found by seed", "profile", "seeds tried", "invariant", "may break", "left after shrinking"];

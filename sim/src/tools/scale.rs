@@ -1,6 +1,6 @@
-//! The throughput by the simulator's [cost model](crate::env::Cpu), for more nodes than one machine can run.
+//! Estimates throughput with the simulator's [cost model](crate::env::Cpu), for more nodes than one machine can run.
 //!
-//! It counts as `tests/bench/scale.sh` does: requests for one CPU second of the busiest node. The model charges only
+//! The metric is that of `tests/bench/scale.sh`: requests per CPU second of the busiest node. The model charges only
 //! the turns of Store and Prophet, so it shows the limits of replication and scheduling, and not those of sockets.
 
 use std::{collections::BTreeSet, time::Duration};
@@ -15,34 +15,34 @@ use crate::{
     world::World,
 };
 
-/// The shards and the connections for each node.
+/// Shards and connections per node.
 const SHARDS: usize = 8;
 const CONNECTIONS: usize = 64;
 /// Requests on each connection.
 const REQUESTS: usize = 12;
 const VALUE_BYTES: usize = 1000;
-/// The simulated time for the cluster to form, and after that for its leaders to spread.
+/// Simulated time allowed for the cluster to form, and after that for its leaders to be balanced.
 const FORMS_WITHIN: Duration = Duration::from_secs(1200);
 const SPREADS_WITHIN: Duration = Duration::from_secs(20);
 
-/// The figures of one cluster.
+/// The results for one cluster size.
 #[derive(Clone, Copy, Debug)]
 pub struct Served {
     /// The number of different sets of nodes that hold a shard.
     pub replica_sets: usize,
-    /// Sets for one CPU second of the busiest node.
+    /// Sets per CPU second of the busiest node.
     pub sets: f64,
-    /// Gets, likewise.
+    /// Gets per CPU second of the busiest node.
     pub gets: f64,
 }
 
-/// Measures a calm cluster of so many `nodes`, whose clients spread their connections over all of them.
+/// Measures a fault-free cluster of `nodes` nodes, whose clients spread their connections over all of them.
 pub fn measure(nodes: usize) -> Result<Served, String> {
     let (served, report) = run_in_world(knobs(nodes), serve);
     served.unwrap_or_else(|| Err(report.to_string()))
 }
 
-/// A fast local network and SSDs, and the server's defaults where a seed has smaller ones.
+/// Returns knobs for a fast local network and SSDs, with the server's default limits where seeds use smaller ones.
 fn knobs(nodes: usize) -> Knobs {
     let (usual, micros) = (Knobs::usual(), Duration::from_micros);
     Knobs {
@@ -65,7 +65,8 @@ fn knobs(nodes: usize) -> Knobs {
 }
 
 async fn serve(world: &World) -> Result<Served, String> {
-    // The model is one of CPU time, and slow reads would also change which nodes found the cluster.
+    // Cache all pages, because the model measures only CPU time. Slow reads would also change which nodes bootstrap the
+    // cluster.
     (0..world.knobs().nodes).for_each(|node| world.disk(node).cache_all_pages());
     start_nodes(world);
     probe::wait_until_fully_replicated(world, FORMS_WITHIN).await?;
@@ -74,12 +75,12 @@ async fn serve(world: &World) -> Result<Served, String> {
     shards.retain(|shard| shard.id != ShardId::METADATA);
     let stores = shards.iter().map(|shard| shard.voters().map(|peer| peer.store).collect::<BTreeSet<_>>());
     let replica_sets = stores.collect::<BTreeSet<_>>().len();
-    // The nodes learn their routes and open their connections.
+    // Warm up, so that the nodes learn their routes and open their connections.
     rate(world, "PUT").await?;
     Ok(Served { replica_sets, sets: rate(world, "PUT").await?, gets: rate(world, "GET").await? })
 }
 
-/// Requests with this method for one CPU second of the busiest node.
+/// Runs a load with this `method`, and returns the requests per CPU second of the busiest node.
 async fn rate(world: &World, method: &'static str) -> Result<f64, String> {
     let nodes = world.knobs().nodes;
     let used = || (0..nodes).map(|node| world.cpu(node).used()).collect::<Vec<_>>();
@@ -90,7 +91,7 @@ async fn rate(world: &World, method: &'static str) -> Result<f64, String> {
     Ok((nodes * CONNECTIONS * REQUESTS) as f64 / busiest.as_secs_f64())
 }
 
-/// One connection, with one request after the other.
+/// Sends one client's requests sequentially over one connection.
 async fn ask(world: World, method: &'static str, client: usize) -> Result<(), String> {
     let (knobs, mut rng) = (world.knobs(), seeded_rng(client as u64, "scale"));
     let (address, env) = (world.client_address(client % knobs.nodes), world.watcher_env());

@@ -1,6 +1,6 @@
-//! Many seeds, some at a time. It fails if a seed fails or cannot be decided; and, when it is long enough to tell, if a
-//! kind of fault never happened, a probe was never reached, or fewer than half of the
-//! operations were done: such a sweep has tested little.
+//! Sweeps: run many seeds in parallel. A sweep fails if any seed fails or is undecided. It also fails if it has tested
+//! too little: fewer than half of the operations succeeded or, given enough seeds to tell, a kind of fault never
+//! happened or a probe was never reached.
 
 use std::{
     ops::Range,
@@ -21,11 +21,12 @@ use crate::{
     search::for_each,
 };
 
-/// From how many seeds on every kind of fault must have happened. Where a profile has directed scenarios only those
-/// count, since no other run has the long faults.
+/// Number of seeds from which every kind of fault must have happened. If a profile has directed scenarios, only their
+/// seeds count, because no other run has the long faults.
 const SEEDS_TO_JUDGE: u64 = 100;
 
-/// From how many ordinary seeds on every probe must have been reached. The rarest come in one seed of a hundred.
+/// Number of ordinary seeds from which every probe must have been reached. The rarest probes occur in one seed in a
+/// hundred.
 const SEEDS_TO_REACH_ALL: u64 = 500;
 
 /// The probes that need two messages in one turn. The explorer reaches them, and seeds need not.
@@ -34,45 +35,45 @@ const LEFT_TO_THE_EXPLORER: [&str; 1] = ["a confirmed read waits while a snapsho
 /// The options of a sweep.
 #[derive(Clone, Debug)]
 pub struct Sweep {
-    /// Which seeds.
+    /// The seeds to run.
     pub seeds: Range<u64>,
-    /// How many at a time.
+    /// Number of seeds run in parallel.
     pub jobs: usize,
-    /// How long each.
+    /// Simulated duration of each run.
     pub length: Length,
-    /// With which faults.
+    /// The profile that generates the runs.
     pub profile: Profile,
 }
 
 /// The result of a sweep.
 #[derive(Clone, Debug, Default)]
 pub struct Sums {
-    /// Seeds that were run.
+    /// Number of seeds run.
     pub seeds: u64,
     /// Failed seeds, ascending.
     pub failed: Vec<u64>,
     /// Seeds that the checker could not decide, ascending.
     pub undecided: Vec<u64>,
-    /// The results for other programs, ascending by seed.
+    /// Machine-readable results, ascending by seed.
     pub results: Vec<RunResult>,
-    /// All counters together.
+    /// The counters, summed over all runs.
     pub counters: Counters,
-    /// All simulated time.
+    /// Total simulated time.
     pub simulated: Duration,
-    /// All time of all threads.
+    /// Real time, summed over all threads.
     pub busy: Duration,
-    /// Real time.
+    /// Elapsed real time.
     pub wall: Duration,
 }
 
 impl Sweep {
-    /// Runs it, and reports each seed as it ends; a plan that only the sweep's own profile draws is kept as a
-    /// file here.
+    /// Runs the sweep, and prints each seed's result as it ends. A plan that only the sweep's own profile can reproduce
+    /// is saved as a file in the current directory.
     pub fn run(&self) -> Sums {
         self.run_each(|seed| Options::of_profile(seed, self.length, &self.profile))
     }
 
-    /// As [`Self::run`], with the runs that `options` makes of the seeds.
+    /// Like [`Self::run`], but calls `options` to turn each seed into a run.
     pub fn run_each(&self, options: impl Fn(u64) -> Options + Sync) -> Sums {
         let began = Instant::now();
         // The bar shows only on a terminal.
@@ -120,7 +121,7 @@ impl Sums {
         format!("last {last}, {hours:.1} simulated hours, {} failed", self.failed.len())
     }
 
-    /// The complaints about single seeds, and about a function that worked in none.
+    /// Returns messages about failed and undecided seeds, and about a function that succeeded in no seed.
     pub fn failures(&self) -> Vec<String> {
         let mut complaints = Vec::from_iter(self.counters.never_worked());
         if !self.failed.is_empty() {
@@ -132,7 +133,7 @@ impl Sums {
         complaints
     }
 
-    /// The reasons why the sweep as a whole is not good.
+    /// Returns all reasons why the sweep fails, including gaps in its coverage.
     pub fn complaints(&self, profile: &Profile, length: Duration) -> Vec<String> {
         let mut complaints = self.failures();
         if self.seeds / profile.directed_every.max(1) >= SEEDS_TO_JUDGE && *profile != Profile::crossed() {
@@ -160,17 +161,17 @@ impl Sums {
         complaints
     }
 
-    /// Whether there were enough ordinary seeds to demand every probe.
+    /// Returns whether enough ordinary seeds ran to require that every probe was reached.
     pub fn judges_probes(&self, profile: &Profile, length: Duration) -> bool {
         *profile == Profile::all() && length >= LENGTH && self.seeds >= SEEDS_TO_REACH_ALL
     }
 
-    /// The probes that no seed reached.
+    /// Returns the probes that no seed reached.
     pub fn unreached(&self) -> Vec<Probe> {
         probe::all_probes().into_iter().filter(|probe| self.counters.reaches(probe.description).runs == 0).collect()
     }
 
-    /// A line for each probe, the rarest last.
+    /// Formats a table with one line per probe, the rarest last.
     pub fn describe_probes(&self) -> String {
         let mut probes: Vec<_> =
             probe::all_probes().into_iter().map(|probe| (self.counters.reaches(probe.description), probe)).collect();
@@ -184,7 +185,7 @@ impl Sums {
         text + &format!("{reached} of {all} probes reached, {rare} of all in fewer than 1 seed in 100")
     }
 
-    /// How fast it was.
+    /// Formats a summary of the sweep's speed.
     pub fn describe_speed(&self) -> String {
         let per_minute = self.seeds as f64 * 60.0 / self.wall.as_secs_f64().max(1e-9);
         let per_core = self.simulated.as_secs_f64() / self.busy.as_secs_f64().max(1e-9);

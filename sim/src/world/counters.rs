@@ -1,4 +1,4 @@
-//! The world's numbers for the record of a run.
+//! Copies the world's statistics into the record of a run.
 
 use matrixkv::types::StaleMessageKind;
 
@@ -17,13 +17,13 @@ fn words_of(what: StaleMessageKind) -> &'static str {
 }
 
 impl World {
-    /// Adds to the record how many stores were declared down so far. Asked before the run itself takes one away for
-    /// good.
+    /// Records how many stores have been declared down so far. Call it before the run itself removes a store
+    /// permanently.
     pub fn report_stores_down(&self) {
         self.0.record.count("stores declared down", self.0.record.observer.model().tally.stores_down);
     }
 
-    /// Adds what disks and network counted to the record.
+    /// Records the counters of the model, the network and the disks.
     pub fn report_counters(&self) {
         let tally = self.0.record.observer.model().tally.clone();
         self.0.record.count("elections", tally.elections);

@@ -1,5 +1,5 @@
-//! The machines on which a user's program runs, and their links to the nodes. Machine 0 has the test itself, so no
-//! fault picks it.
+//! The machines on which a user's program runs, and their links to the nodes. Machine 0 runs the test itself, so faults
+//! never target it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,20 +12,20 @@ use super::{FIRST_CLIENT, World};
 use crate::env::KillKind;
 use matrixkv::env::Platform;
 
-/// Machine `n` is the node `FIRST_MACHINE + n` of the network, behind all clients of the simulator.
+/// Machine `n` has the network number `FIRST_MACHINE + n`, above all of the simulator's own clients.
 const FIRST_MACHINE: usize = FIRST_CLIENT + 10_000;
 
-/// The faults between a program and the nodes, by their places in the plan.
+/// The active faults between a user's program and the nodes, identified by their index in the plan.
 #[derive(Clone, Debug, Default)]
 pub struct ClientLinks {
-    /// The chances that an answer is lost.
+    /// The probability with which each fault drops a response.
     pub losses: BTreeMap<usize, f64>,
-    /// The partitions.
+    /// The active partitions.
     pub cuts: BTreeSet<usize>,
 }
 
 impl ClientLinks {
-    /// The chance that the next answer is lost.
+    /// Returns the probability that the next response is dropped.
     pub fn loss(&self) -> f64 {
         self.losses.values().copied().fold(0.0, f64::max)
     }
@@ -42,11 +42,10 @@ struct Machine {
     name: String,
     id: NodeId,
     state: MachineState,
-    /// Whether its program has returned. No fault concerns it then.
+    /// Whether the machine's program has returned. Faults skip such a machine.
     is_done: bool,
 }
 
-/// All of them.
 #[derive(Default)]
 pub(super) struct Machines {
     all: Vec<Machine>,
@@ -58,7 +57,8 @@ impl World {
         super::lock(&self.0.machines)
     }
 
-    /// Starts a machine, and gives its number. Each incarnation runs `program` with that number and its own Env.
+    /// Starts a machine, and returns its number. Each incarnation runs `program` with that number and its own
+    /// `Platform`.
     pub fn start_machine<F: Future<Output = ()> + 'static>(
         &self,
         name: &str,
@@ -70,7 +70,8 @@ impl World {
             async move {
                 program(machine, world.env(FIRST_MACHINE + machine)).await;
                 world.machines().all[machine].is_done = true;
-                // madsim ends a machine with this task, and a client that was made here may be in use elsewhere.
+                // Never return: madsim would shut the machine down, and a client created here may still be in use
+                // elsewhere.
                 std::future::pending::<()>().await;
             }
         };
@@ -82,28 +83,29 @@ impl World {
         machine
     }
 
-    /// The machine that a fault means by `number`, if the test has started any.
+    /// Maps a fault's `number` to a machine other than machine 0. Returns `None` if the test has started none.
     pub fn pick_machine(&self, number: usize) -> Option<usize> {
         Some(1 + number.checked_rem(self.machines().all.len().checked_sub(1)?)?)
     }
 
-    /// The machine of the task that calls this, unless that is a task of a node or of the simulator.
+    /// Returns the machine of the calling task, or `None` if the task belongs to a node or to the simulator.
     pub fn running_machine(&self) -> Option<usize> {
         let id = madsim::plugin::node();
         self.machines().all.iter().position(|machine| machine.id == id)
     }
 
-    /// The name that the test has given to `machine`.
+    /// Returns the name that the test gave to `machine`.
     pub fn machine_name(&self, machine: usize) -> String {
         self.machines().all[machine].name.clone()
     }
 
-    /// Whether the program of `machine` has returned.
+    /// Returns whether the program of `machine` has returned.
     pub fn is_machine_done(&self, machine: usize) -> bool {
         self.machines().all[machine].is_done
     }
 
-    /// Gives `machine` a new state if it has the state `from`. It frees the lock, since madsim may drop tasks.
+    /// Moves `machine` to state `to` if it is in state `from`, and returns its madsim id. The lock is released on
+    /// return, because the caller's next madsim call may drop tasks.
     fn change_machine(&self, machine: usize, from: MachineState, to: MachineState) -> Option<NodeId> {
         let machine = &mut self.machines().all[machine];
         if machine.state != from {
@@ -113,13 +115,13 @@ impl World {
         Some(machine.id)
     }
 
-    /// Kills the program of `machine`. Whether it ran.
+    /// Kills the program of `machine`. Returns whether it was running.
     pub fn crash_machine(&self, machine: usize) -> bool {
         !self.is_machine_done(machine) && self.end_machine(machine)
     }
 
     fn end_machine(&self, machine: usize) -> bool {
-        // madsim drops the tasks of a paused node inside the kill itself, out of their context.
+        // Resume first: madsim would drop a paused node's tasks inside the kill call, outside their context.
         self.resume_machine(machine);
         let Some(id) = self.change_machine(machine, MachineState::Up, MachineState::Down) else { return false };
         self.0.net.kill_node(FIRST_MACHINE + machine, KillKind::Process);
@@ -134,7 +136,7 @@ impl World {
         }
     }
 
-    /// Has `machine` stand still. Whether it ran.
+    /// Pauses `machine`. Returns whether it was running.
     pub fn pause_machine(&self, machine: usize) -> bool {
         if self.is_machine_done(machine) {
             return false;
@@ -143,14 +145,14 @@ impl World {
         id.map(|id| Handle::current().pause(id)).is_some()
     }
 
-    /// Lets a paused machine go on.
+    /// Resumes a paused machine.
     pub fn resume_machine(&self, machine: usize) {
         if let Some(id) = self.change_machine(machine, MachineState::Paused, MachineState::Up) {
             Handle::current().resume(id);
         }
     }
 
-    /// Changes the links of all machines. Whether there are any.
+    /// Applies `change` to the link faults of all machines. Returns whether any machine exists.
     pub fn change_client_links(&self, change: impl FnOnce(&mut ClientLinks)) -> bool {
         let mut machines = self.machines();
         let (count, was_cut) = (machines.all.len(), !machines.links.cuts.is_empty());
@@ -170,7 +172,7 @@ impl World {
         }
     }
 
-    /// The chance that the next answer to a machine is lost.
+    /// Returns the probability that the next response to a machine is dropped.
     pub fn answer_loss(&self) -> f64 {
         self.machines().links.loss()
     }
@@ -185,7 +187,7 @@ impl World {
         }
     }
 
-    /// Kills all machines, so that nothing of them is left when the runtime goes. Gives their names.
+    /// Kills all machines, so that none of their tasks outlives the runtime. Returns their names.
     pub fn end_machines(&self) -> Vec<String> {
         let names: Vec<_> = self.machines().all.iter().map(|machine| machine.name.clone()).collect();
         (0..names.len()).for_each(|machine| _ = self.end_machine(machine));

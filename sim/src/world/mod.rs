@@ -1,13 +1,14 @@
 //! The simulated world: nodes, their disks, the network between them, and the checks. A node is a madsim node that runs
-//! [`matrixkv::node::run`], the server's own code, over a [`Platform`]. It can die and come back on the same disk.
+//! [`matrixkv::node::run`], the server's own code, on a [`Platform`]. It can be killed and restarted on the same disk.
 //!
 //! Invariants:
-//! - a node dies in one order: the disk is fenced, the network forgets the node, its tasks are dropped. So no
-//!   destructor of a dead process writes anything;
-//! - a process that was killed reports nothing more. A process that ended by itself must have had a reason that the
-//!   world knows (it was asked to, its disk failed, its folder was lost). Otherwise that is a violation;
-//! - a fault on a node that is away has no effect;
-//! - every node of a run is started by a world and heard by its judges, also those of [other clusters](others).
+//! - A node is always killed in the same order: its disk is fenced, the network forgets it, and then its tasks are
+//!   dropped. So the destructors of a dead process cannot write anything.
+//! - A killed process reports nothing more. A process may exit on its own only for a reason that the world knows about,
+//!   such as a shutdown request, a disk failure or a lost data directory. Any other exit is a violation.
+//! - A fault on a node that is down has no effect.
+//! - Every node of a run, including those of [other clusters](others), is started by a world and observed by its
+//!   checkers.
 
 mod counters;
 mod machines;
@@ -47,26 +48,26 @@ use crate::{
 
 pub use self::{machines::ClientLinks, places::Advertised};
 
-/// Client `n` is the node `FIRST_CLIENT + n` of the network and of the trace.
+/// Client `n` has the number `FIRST_CLIENT + n` in the network and in the trace.
 pub const FIRST_CLIENT: usize = 100;
 
-/// The interval at which a client that must wait looks whether it may go on.
+/// How often a blocked client checks whether it may continue.
 const WAITING_GLANCE: Duration = Duration::from_millis(50);
 
-/// Where a node is in its incarnation.
+/// The lifecycle state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// It was never started.
+    /// The node has never been started.
     NotStarted,
-    /// It runs.
+    /// The node is running.
     Up,
-    /// It stands still.
+    /// The node's process is paused.
     Paused,
-    /// It was asked to stop.
+    /// The node has been told to shut down gracefully.
     Stopping,
-    /// It is away and may come back.
+    /// The node is not running, and may be restarted.
     Down,
-    /// It refused to go on with an empty folder, and stays out.
+    /// The node is not running, and healing does not restart it, for example because its data directory is unusable.
     Gone,
 }
 
@@ -75,41 +76,44 @@ type Edit = Arc<dyn Fn(&mut NodeOptions) + Send + Sync>;
 struct Node {
     machine: Option<NodeId>,
     disk: SimDisk,
-    /// The changes that an administrator has made to its configuration.
+    /// An administrator's changes to the node's configuration.
     edits: Vec<Edit>,
     cpu: Cpu,
-    /// Where it serves HTTP; its other ports follow.
+    /// The HTTP port. The node's other ports are at fixed offsets from it.
     port: u16,
-    /// The address that its configuration has wrong, if there is one.
+    /// The advertised address that is misconfigured, if any.
     wrong_address: Option<Advertised>,
-    /// Whether it may found a cluster, by its configuration.
+    /// Whether the configuration allows the node to bootstrap a new cluster.
     may_found: bool,
-    /// Whether its configuration names members to join although it is the first node.
+    /// Whether the configuration lists members to join even if this is the first node.
     joins: bool,
-    /// Whether an administrator may have removed its store, and whether it has ended for that.
+    /// Whether an administrator may have removed the node's store. `was_refused` is set once the node exits for that
+    /// reason.
     is_dismissed: bool,
     was_refused: bool,
     state: State,
-    /// When it was paused the last time.
+    /// When the node was last paused.
     paused_at: Duration,
-    /// Counts its starts, so that a late report of an earlier run is told apart.
+    /// Increases at each start and kill, so that a late report from an earlier process can be recognised.
     incarnation: u64,
     stop: SignalSender,
     lost_folder: bool,
-    /// Its folder is an old copy.
+    /// Whether the data directory was replaced by an old copy.
     is_old_copy: bool,
-    /// Others may know better than its folder, and make it exit. Unlike an old copy it outlasts the healing.
+    /// Whether peers may detect that the data directory is stale, and make the node exit. Unlike with `is_old_copy`,
+    /// healing does not remove the node.
     may_be_refused: bool,
-    /// Something of its files changed at rest: it may be lost for good.
+    /// Whether a file was corrupted on disk, which may cause the permanent loss of the store.
     spoiled: bool,
-    /// Its last incarnation ended by itself because its disk stood still.
+    /// Whether the last incarnation exited on its own, for example after a disk stall, and should be restarted.
     gave_up: bool,
     starts: u64,
-    /// Whether it has opened a replica since its start: others may send it anything that the cluster knows.
+    /// Whether the node has opened a shard replica since it started. From then on, peers may send it anything that the
+    /// cluster version allows.
     is_store: bool,
 }
 
-/// The world. Cheap to clone; all clones are one.
+/// A simulated cluster and its environment. Clones are cheap and share the same state.
 #[derive(Clone)]
 pub struct World(Arc<Inner>);
 
@@ -119,39 +123,39 @@ struct Inner {
     trace: Trace,
     record: Record,
     began: time::Instant,
-    /// The number of its node 0 in the network.
+    /// The network number of this world's node 0.
     first: usize,
-    /// The worlds that were made from this one.
+    /// The worlds derived from this one.
     others: Mutex<Vec<World>>,
     nodes: Mutex<Vec<Node>>,
-    /// The machine from which the run looks at the cluster.
+    /// The machine from which the simulator queries the cluster.
     watcher: NodeHandle,
-    /// Wakes all clients that think.
+    /// Wakes all clients from their think time.
     rush: Notify,
-    /// Until when clients do not think at all.
+    /// Clients skip their think time until this time.
     flooded_until: Mutex<Duration>,
     agenda: Mutex<Agenda>,
     tapped: Mutex<Tapped>,
     machines: Mutex<Machines>,
-    /// How many pauses clients leave out.
+    /// How many more think times the clients skip.
     burst_left: AtomicU64,
 }
 
-/// What the faults of a run have under way.
+/// The state of a run's long-running faults.
 #[derive(Default)]
 pub struct Agenda {
-    /// The step at which an administrator's procedure stands. It goes on after the healing, and the cluster has not
-    /// converged before its end.
+    /// The current step of an administrator's procedure. The procedure continues after healing, and the cluster does
+    /// not count as converged until it ends.
     pub procedure: Option<String>,
     /// Whether the loss of a majority has been prepared.
     pub has_disaster: bool,
-    /// Until when clients begin no request.
+    /// Clients start no requests until this time.
     pub clients_wait_until: Duration,
 }
 
 impl World {
-    /// Frees disks and messages when the run is over. madsim never drops the tasks that still wait, and they hold the
-    /// world.
+    /// Frees disks and messages at the end of the run. They would otherwise leak, because madsim never drops pending
+    /// tasks, and those hold references to the world.
     pub(crate) fn release(&self) {
         self.nodes().clear();
         self.0.net.release();
@@ -161,12 +165,12 @@ impl World {
         }
     }
 
-    /// A world in which nothing was started yet. To be called inside the runtime.
+    /// Creates a world with no node started yet. Must be called inside the madsim runtime.
     pub fn new(knobs: Knobs, trace: Trace, record: Record) -> Self {
         Self::founded(knobs, trace, record, time::Instant::now())
     }
 
-    /// A new cluster on a network of its own, in a run that `began` then.
+    /// Creates a new cluster on its own network, in a run that started at `began`.
     fn founded(knobs: Knobs, trace: Trace, record: Record, began: time::Instant) -> Self {
         let net = Net::new(knobs.seed, trace.clone());
         net.set_default_policy(knobs.links.policy());
@@ -208,69 +212,70 @@ impl World {
         lock(&self.0.nodes)
     }
 
-    /// What the faults have under way.
+    /// Locks and returns the state of the long-running faults.
     pub fn agenda(&self) -> MutexGuard<'_, Agenda> {
         lock(&self.0.agenda)
     }
 
-    /// The state of the cluster.
+    /// Returns the checkers' model of the cluster.
     pub fn model(&self) -> RwLockReadGuard<'_, ClusterModel> {
         self.0.record.observer.model()
     }
 
-    /// Tells the model what a fault or an administrator does on purpose.
+    /// Tells the model what a fault or an administrator does on purpose, so that the checks can allow for it.
     pub fn intend<T>(&self, change: impl FnOnce(&mut Intents) -> T) -> T {
         self.0.record.observer.intend(change)
     }
 
-    /// The lowest `max-replicas` that the cluster may have now.
+    /// Returns the lowest value that `max-replicas` may currently have.
     pub fn fewest_replicas(&self) -> usize {
         let fewest = self.model().intents.settings.numbers("max-replicas", self.now()).min();
         fewest.map_or(self.knobs().replicas, |fewest| fewest as usize)
     }
 
-    /// An answer to an administrator, or the effect of a command, is wrong.
+    /// Reports a violation: an administrative request got a wrong response or had a wrong effect.
     pub fn misleads(&self, message: String) {
         self.record().violation(Invariant::Administration, self.now(), message);
     }
 
-    /// Adds a line to the events that the report of a failure shows.
+    /// Adds a line to the event log in the failure report.
     pub fn event(&self, text: String) {
         self.record().observer.reporter().event(self.now(), text);
     }
 
-    /// The knobs of the run.
+    /// Returns the knobs of the run.
     pub fn knobs(&self) -> &Knobs {
         &self.0.knobs
     }
 
-    /// The network between the nodes.
+    /// Returns the network between the nodes.
     pub fn net(&self) -> &Net {
         &self.0.net
     }
 
-    /// The record of the run.
+    /// Returns the record of the run.
     pub fn record(&self) -> &Record {
         &self.0.record
     }
 
-    /// Since the start of the run.
+    /// Returns the time since the start of the run.
     pub fn now(&self) -> Duration {
         time::Instant::now().duration_since(self.0.began)
     }
 
-    /// Resolves at `at` since the start of the run.
+    /// Sleeps until `at`, measured from the start of the run.
     pub async fn sleep_until(&self, at: Duration) {
         time::sleep(at.saturating_sub(self.now())).await;
     }
 
-    /// Sleeps for this long, or until the next [`Self::rush`].
+    /// Waits out a client's think time of `pause`, or until the next [`Self::rush`].
     pub async fn think(&self, pause: Duration) {
         let skip = |left: u64| left.checked_sub(1);
         let is_burst = self.0.burst_left.try_update(Ordering::Relaxed, Ordering::Relaxed, skip).is_ok();
-        // A client that finds no node to ask may wait for nothing else, and time would stand still.
+        // Always sleep if no node is available. The client might otherwise loop without waiting, and simulated time
+        // would never advance.
         if self.now() >= *self.flooded() && !is_burst || !self.has_node_to_ask() {
-            // Whichever comes first; that it was the time is no error here.
+            // Both the timeout and the notification are normal ways to wake up.
             let _ = time::timeout(pause, self.0.rush.notified()).await;
         }
         while self.now() < self.agenda().clients_wait_until {
@@ -286,26 +291,26 @@ impl World {
         lock(&self.0.flooded_until)
     }
 
-    /// No client thinks for so long.
+    /// Makes all clients skip their think time for the duration `lasts`.
     pub fn flood(&self, lasts: Duration) {
         *self.flooded() = self.now() + lasts;
         self.rush();
     }
 
-    /// No client thinks before one of the next `requests`.
+    /// Makes the clients skip their think time before the next `requests` requests.
     pub fn burst(&self, requests: u64) {
         self.0.burst_left.store(requests, Ordering::Relaxed);
         self.rush();
     }
 
-    /// Breaks all connections between nodes; they are made anew at once.
+    /// Resets all connections between nodes. The nodes can reconnect immediately.
     pub fn break_connections(&self) {
         let nodes = self.0.knobs.nodes;
         let pairs = (0..nodes).flat_map(|a| (a + 1..nodes).map(move |b| (a, b)));
         pairs.for_each(|(a, b)| self.0.net.reset(a, b));
     }
 
-    /// From now on the links lose nothing.
+    /// Turns off message loss in the default link policy.
     pub fn end_losses(&self) {
         self.0.net.set_default_policy(Links { loss: 0.0, ..self.0.knobs.links }.policy());
     }
@@ -315,46 +320,47 @@ impl World {
         self.0.rush.notify_waiters();
     }
 
-    /// Pauses `node` in the midst of a workload's `request`, and records that as a fault. Gives its incarnation.
+    /// Pauses `node` in the middle of a workload's `request`, and records that as a fault. Returns the paused
+    /// incarnation.
     pub(crate) fn pause_under(&self, node: usize, request: &str) -> Option<u64> {
         let incarnation = self.pause(node)?;
         self.record().fault("pause", self.now(), Duration::ZERO, &format!("node{node} stands still under {request}"));
         Some(incarnation)
     }
 
-    /// The disk of `node`.
+    /// Returns the disk of `node`.
     pub fn disk(&self, node: usize) -> SimDisk {
         self.nodes()[node].disk.clone()
     }
 
-    /// The CPU of `node`.
+    /// Returns the CPU of `node`.
     pub fn cpu(&self, node: usize) -> Cpu {
         self.nodes()[node].cpu.clone()
     }
 
-    /// Where `node` is in its incarnation.
+    /// Returns the lifecycle state of `node`.
     pub fn state(&self, node: usize) -> State {
         self.nodes()[node].state
     }
 
-    /// The nodes in this state, ascending.
+    /// Returns the nodes in `state`, in ascending order.
     pub fn nodes_in(&self, state: State) -> Vec<usize> {
         let nodes = self.nodes();
         (0..nodes.len()).filter(|node| nodes[*node].state == state).collect()
     }
 
-    /// Whether some node's folder was lost for good.
+    /// Returns whether any node has permanently lost its data directory.
     pub fn lost_a_folder(&self) -> bool {
         self.nodes().iter().any(|node| node.lost_folder)
     }
 
-    /// Whether the folder of `node` was lost for good.
+    /// Returns whether `node` has permanently lost its data directory.
     pub fn lost_its_folder(&self, node: usize) -> bool {
         self.nodes()[node].lost_folder
     }
 
-    /// Whether a lost folder has left a gap: a node that stays out, or a replica that is not replaced. A check that
-    /// needs a whole cluster is left out then.
+    /// Returns whether a lost data directory has left a node down or a replica unreplaced. Checks that need a complete
+    /// cluster are skipped in that case.
     pub fn is_incomplete(&self) -> bool {
         let has_gap = || {
             self.nodes_in(State::Up).len() < self.0.knobs.nodes
@@ -363,33 +369,33 @@ impl World {
         self.lost_a_folder() && has_gap()
     }
 
-    /// Whether a merge waits for a member whose folder is lost, and that no other one has replaced.
+    /// Returns whether a merge is blocked on a replica whose data directory was lost and that has not been replaced.
     pub fn has_stuck_merge(&self) -> bool {
         self.lost_a_folder() && self.0.record.observer.model().shards.has_stuck_merge()
     }
 
-    /// Whether one more folder may be lost, once everything has all its voters: what was on the last one is rebuilt
-    /// elsewhere only where a silent store is eventually declared down.
+    /// Returns whether another data directory may be destroyed once all groups have their voters. A second loss is safe
+    /// only if the first store's replicas get rebuilt elsewhere, which requires that store to be declared down.
     pub fn may_lose_a_folder(&self) -> bool {
         !self.lost_a_folder() || !self.0.knobs.forgives_silence() && self.0.knobs.replicas <= self.0.knobs.nodes
     }
 
-    /// The clock of the incarnation that `node` has now.
+    /// Returns the clock of the current incarnation of `node`, or `None` unless the node is up.
     pub fn clock(&self, node: usize) -> Option<Clock> {
         self.0.net.clock(self.0.first + node).filter(|_| self.state(node) == State::Up)
     }
 
-    /// The wall clock of `node`'s machine.
+    /// Returns the wall clock of `node`'s machine.
     pub fn wall_clock(&self, node: usize) -> WallClock {
         self.0.net.wall_clock(self.0.first + node)
     }
 
-    /// How `node`'s clock runs from now on, in millionths too fast, in this incarnation.
+    /// Makes `clock` run fast by `millionths` parts per million, for the rest of its incarnation.
     pub fn set_drift(&self, clock: &Clock, millionths: i32) {
         clock.set_drift(crate::env::now().expect("faults happen inside of the run"), millionths);
     }
 
-    /// The node that is meant right now; `None` where the group has no leader yet.
+    /// Returns the node that `target` currently refers to, or `None` if the targeted group has no leader yet.
     pub fn resolve(&self, target: Target) -> Option<usize> {
         let leaders = self.0.record.observer.model().leaders();
         match target {
@@ -402,17 +408,17 @@ impl World {
         }
     }
 
-    /// The machine from which the run looks at the cluster.
+    /// Returns the watcher: the machine from which the simulator queries the cluster.
     pub fn watcher(&self) -> &NodeHandle {
         &self.0.watcher
     }
 
-    /// Its Env, to be made on it.
+    /// Creates a `Platform` for use on the watcher's machine.
     pub fn watcher_env(&self) -> Platform {
         self.env(self.watcher_number())
     }
 
-    /// Starts the watcher's machine like [`Self::watcher_env`], optionally with a wall clock of its own. Also returns the
+    /// Starts the watcher's machine like [`Self::watcher_env`], optionally with its own wall clock. Also returns the
     /// machine's disk.
     pub fn watcher_env_and_disk(&self, wall_clock: Option<WallClock>) -> (Platform, SimDisk) {
         let number = self.watcher_number();
@@ -420,27 +426,27 @@ impl World {
         (self.setup(number, disk.clone()).start_client(wall_clock), disk)
     }
 
-    /// Its number in the network.
+    /// Returns the watcher's network number.
     pub fn watcher_number(&self) -> usize {
         FIRST_CLIENT + self.0.knobs.clients + READERS
     }
 
-    /// The number of the incarnation that `node` has, or had last.
+    /// Returns the current or most recent incarnation number of `node`.
     pub fn incarnation(&self, node: usize) -> u64 {
         self.nodes()[node].incarnation
     }
 
-    /// The trace of the run.
+    /// Returns the trace of the run.
     pub(crate) fn trace(&self) -> &Trace {
         &self.0.trace
     }
 
-    /// The Env of the client with this `number` in the network, made on its own machine.
+    /// Creates a `Platform` for the client with network number `number`, for use on that client's machine.
     pub fn env(&self, number: usize) -> Platform {
         self.env_with(number, new_disk(&self.0.knobs, number, &self.0.trace))
     }
 
-    /// The same with this `disk`.
+    /// Creates a client's `Platform` like `env`, but with the given `disk`.
     pub(crate) fn env_with(&self, number: usize, disk: SimDisk) -> Platform {
         self.setup(number, disk).start_client(None)
     }
@@ -450,7 +456,7 @@ impl World {
     }
 }
 
-/// The intents of those who found a cluster with these knobs.
+/// Returns the initial intents of a cluster that is bootstrapped with these knobs.
 fn first_intents(knobs: &Knobs) -> Intents {
     let mut intents = Intents {
         voters: knobs.replicas.min(knobs.nodes),
@@ -499,16 +505,16 @@ impl Node {
         }
     }
 
-    /// The newest version that its build knows.
+    /// Returns the newest cluster version that the node's current build supports.
     fn build(&self, knobs: &Knobs) -> ClusterVersion {
         match self.starts {
-            // The new build disappoints, and the node goes back once.
+            // Simulate one rollback: the node runs the old build, upgrades, downgrades, and upgrades again.
             1 | 3 if knobs.old_builds => knobs.old_build(),
             _ => ClusterVersion::NEWEST_SUPPORTED,
         }
     }
 
-    /// Gets ready for a new incarnation.
+    /// Resets the node's state for a new incarnation.
     fn revive(&mut self) {
         self.is_store = false;
         self.starts += 1;
@@ -524,7 +530,7 @@ impl Node {
     }
 }
 
-/// A machine for client `client`. It has no address, so a later task of the same client can get another machine.
+/// Creates a machine for `client`. The machine has no address, so a later task of the same client can use another one.
 pub fn client_machine(client: usize) -> NodeHandle {
     Handle::current().create_node().name(format!("client{client}")).build()
 }

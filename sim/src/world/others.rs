@@ -1,7 +1,9 @@
-//! The other clusters of a run: one that is founded after the first, copies of folders that run beside their originals,
-//! and a cluster that returns from snapshots. Each is a world, with the same launcher, faults and judges as the first.
+//! The additional clusters of a run: one bootstrapped after the first, one that runs on copied data directories next to
+//! the original, and one restored from snapshots. Each is a world, with the same launcher, faults and checkers as the
+//! first.
 //!
-//! A model follows one history. So wherever history forks or goes back, another world with another observer begins.
+//! A model follows a single history. So whenever history forks or is rewound, a new world with its own observer is
+//! created.
 
 use matrixkv::node::NodeOptions;
 
@@ -13,33 +15,34 @@ use crate::{
     record::Record,
 };
 
-/// The starts after which a node has this build for good.
+/// The number of starts after which a node always runs the current build.
 const UPGRADED: u64 = 3;
 
 impl World {
-    /// A new cluster with empty folders, on a network of its own.
+    /// Creates a new cluster with empty data directories, on its own network.
     pub(crate) fn another(&self, knobs: Knobs) -> World {
         let record = self.record().of_other_clients(self.record().observer.another());
         self.adopt(World::founded(knobs, self.0.trace.clone(), record, self.0.began))
     }
 
-    /// A world for copies of the folders as they are now, whose node 0 has the number `first` in the network. With 0
-    /// each copy takes the addresses of its original, which must not run meanwhile.
+    /// Creates a world for copies of the current data directories, whose node 0 has the network number `first`. If
+    /// `first` is 0, each copy takes the addresses of its original, which must not run at the same time.
     pub(crate) fn fork(&self, first: usize) -> World {
         self.beside(first, self.record().of_other_clients(self.record().observer.fork()))
     }
 
-    /// A world for the folders of this one at other addresses.
+    /// Creates a world that runs this world's data directories at other addresses.
     pub(crate) fn moved(&self, first: usize) -> World {
         self.beside(first, self.record().clone())
     }
 
-    /// A world for folders of earlier moments, at the same addresses. The clients' history goes on.
+    /// Creates a world for earlier copies of the data directories, at the same addresses. The clients' history
+    /// continues.
     pub(crate) fn rewound(&self, past: Past) -> World {
         let observer = self.record().observer.another();
         let boundaries = Default::default();
         observer.intend(|intents| *intents = Intents { past, boundaries, ..self.model().intents.clone() });
-        // This model hears nothing of the requests that follow.
+        // The original world's model will not see the requests that follow.
         self.intend(|intents| intents.past = Past::Forked);
         self.beside(self.0.first, self.record().with_observer(observer))
     }
@@ -56,13 +59,13 @@ impl World {
         other
     }
 
-    /// This world, and all that were made from it.
+    /// Returns this world and all worlds derived from it.
     pub(super) fn with_others(&self) -> Vec<World> {
         std::iter::once(self.clone()).chain(lock(&self.0.others).iter().flat_map(World::with_others)).collect()
     }
 
-    /// Gives `node`, which does not run, a copy as its folder. With `may_be_refused` the node may exit because others
-    /// know better.
+    /// Replaces the data directory of the stopped `node` with `image`. With `may_be_refused`, the node is allowed to
+    /// exit if its peers find the copy stale.
     pub(crate) fn give_folder(&self, node: usize, image: &Image, may_be_refused: bool) {
         let state = self.state(node);
         assert!(matches!(state, State::NotStarted | State::Down | State::Gone), "node{node} still runs");
@@ -70,7 +73,7 @@ impl World {
         self.expect_refusal(node, may_be_refused);
     }
 
-    /// Whether `node` may exit from now on because others know better.
+    /// Sets whether `node` is allowed to exit because its peers find its data directory stale.
     pub(crate) fn expect_refusal(&self, node: usize, may_be_refused: bool) {
         self.nodes()[node].may_be_refused = may_be_refused;
     }

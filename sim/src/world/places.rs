@@ -1,4 +1,4 @@
-//! Where the nodes are, and what an administrator writes into their configuration files.
+//! The addresses of the nodes, and the configuration that an administrator gives them.
 
 use matrixkv::{config::Config, node::NodeOptions};
 use serde::{Deserialize, Serialize};
@@ -6,17 +6,17 @@ use serde::{Deserialize, Serialize};
 use super::World;
 use crate::knobs::{Knobs, Place};
 
-/// How far the next ports of a node are from its last ones. It has fewer.
+/// How far `change_ports` shifts a node's ports. A node uses fewer ports than this, so old and new ones do not overlap.
 const NEXT_PORTS: u16 = 10;
 
-/// How far the ports of a member of Prophet are from the HTTP port: that of its client URL, and that of its peer URL.
+/// Offsets from the HTTP port of a Prophet member's client URL and peer URL.
 const CLIENT_PORT: u16 = 4;
 const PEER_PORT: u16 = 5;
 
-/// How far a port at which nothing listens is from the HTTP port.
+/// Offset from the HTTP port of a port on which nothing listens.
 const UNUSED_PORT: u16 = 9;
 
-/// The same for a port that no client and no other node knows.
+/// Offset from the HTTP port of a port that no client and no other node knows.
 const HIDDEN_PORT: u16 = 6;
 
 /// An address that a node advertises.
@@ -30,7 +30,7 @@ pub enum Advertised {
 }
 
 impl Advertised {
-    /// Its key in the configuration.
+    /// Returns the configuration key of this address.
     pub fn key(self) -> &'static str {
         match self {
             Advertised::Raft => "addr-advertise-raft",
@@ -44,17 +44,17 @@ impl World {
         Place { port: self.nodes()[node].port, ..Place::simulated(self.0.first + node) }
     }
 
-    /// Where `node` serves HTTP.
+    /// Returns the HTTP address of `node`.
     pub fn http_address(&self, node: usize) -> String {
         self.address(node, 0)
     }
 
-    /// Where the member of Prophet on `node` has its client URL.
+    /// Returns the address in the client URL of the Prophet member on `node`.
     pub fn member_address(&self, node: usize) -> String {
         self.address(node, CLIENT_PORT)
     }
 
-    /// No client finds the ports of `node` from its next start on. The other nodes do.
+    /// Makes `node` unreachable for clients from its next start. Other nodes can still reach it.
     pub(crate) fn hide(&self, node: usize) {
         let address = self.address(node, HIDDEN_PORT);
         self.configure(node, move |NodeOptions { config, http_address, .. }| {
@@ -63,12 +63,12 @@ impl World {
         });
     }
 
-    /// The name by which the cluster knows `node`.
+    /// Returns the name by which the cluster knows `node`.
     pub fn name(&self, node: usize) -> String {
         if self.nodes()[node].edits.is_empty() { Knobs::host(node) } else { self.options(node).config.prophet.name }
     }
 
-    /// The options with which `node` would start now.
+    /// Returns the options with which `node` would start now.
     pub(crate) fn options(&self, node: usize) -> NodeOptions {
         let (config, http_address) = (self.config(node), self.http_address(node));
         let slot = &self.nodes()[node];
@@ -82,7 +82,7 @@ impl World {
         format!("{host}:{}", port + behind_http)
     }
 
-    /// The configuration with which `node` would start now.
+    /// Returns the configuration with which `node` would start now.
     pub fn config(&self, node: usize) -> Config {
         let mut config = self.0.knobs.config(node, &|node| self.place(node));
         if self.0.knobs.has_users {
@@ -104,25 +104,25 @@ impl World {
         config
     }
 
-    /// The address at which nothing listens although the configuration of `node` advertises it.
+    /// Returns which address `node` advertises although nothing listens on it, if any.
     pub fn wrong_address(&self, node: usize) -> Option<Advertised> {
         self.nodes()[node].wrong_address
     }
 
-    /// `node` has this address wrong from its next start on, or none.
+    /// Makes `node` advertise a wrong `address` from its next start. `None` restores the correct addresses.
     pub fn advertise_wrongly(&self, node: usize, address: Option<Advertised>) {
         self.nodes()[node].wrong_address = address;
     }
 
-    /// `node` is at other ports from its next start on. The configuration of each node that starts later names them.
+    /// Moves `node` to new ports from its next start. Every node that starts later is configured with the new ports.
     pub fn change_ports(&self, node: usize) {
         let slot = &mut self.nodes()[node];
         slot.port += NEXT_PORTS;
-        // A simulated disk cannot prove that it is no copy, so the first member must name others.
+        // A simulated disk cannot prove that it is not a copy, so even the first member must list members to join.
         slot.joins = true;
     }
 
-    /// The configuration of `node` says from its next start on that its cluster exists.
+    /// Configures `node`, from its next start, to join an existing cluster and never bootstrap one.
     pub fn forbid_founding(&self, node: usize) {
         self.nodes()[node].may_found = false;
     }

@@ -1,4 +1,4 @@
-//! How nodes start, are killed, pause and restart, and what becomes of their folders.
+//! Starts, kills, pauses and restarts nodes, and corrupts or replaces their data directories.
 
 use std::{ops::Range, time::Duration};
 
@@ -15,32 +15,32 @@ use crate::{
     knobs::Knobs,
 };
 
-/// How long the destructors of a dead process may take.
+/// How long to wait for the destructors of a killed process.
 const KILL_WAIT: Duration = Duration::from_millis(1);
 
 impl World {
-    /// Whether `node` has opened replicas with the folder that it has now.
+    /// Returns whether `node` has opened shard replicas from its current data directory.
     pub fn is_store(&self, node: usize) -> bool {
         self.nodes()[node].is_store
     }
 
-    /// The node that runs on this simulated machine.
+    /// Returns the node that runs on the simulated `machine`.
     pub(crate) fn node_on(&self, machine: NodeId) -> Option<usize> {
         self.nodes().iter().position(|node| node.machine == Some(machine))
     }
 
-    /// The name of the node of any cluster that runs on this machine.
+    /// Returns the host name of the node on `machine`, searching all clusters of the run.
     pub(crate) fn host_on(&self, machine: NodeId) -> Option<String> {
         self.with_others().iter().find_map(|world| Some(Knobs::host(world.0.first + world.node_on(machine)?)))
     }
 
-    /// Whether `node`'s files were changed at rest.
+    /// Returns whether the files of `node` were corrupted on disk.
     pub fn is_spoiled(&self, node: usize) -> bool {
         self.nodes()[node].spoiled
     }
 
-    /// Changes a bit in one of the files of a node that is away, among `bytes` if any are named. Whether it has such a
-    /// file.
+    /// Flips a bit in `file` of a node that is down, within `bytes` if given. Returns whether the node now has a
+    /// corrupt file; nothing is flipped if `file` does not exist.
     pub fn spoil(&self, node: usize, file: &str, bytes: Option<Range<u64>>) -> bool {
         let slot = &mut self.nodes()[node];
         assert_eq!(slot.state, State::Down, "node{node} still runs");
@@ -48,13 +48,14 @@ impl World {
         slot.spoiled
     }
 
-    /// The same for a node that runs, and may have these bytes in its cache.
+    /// Flips a bit like `spoil`, but on a running node, which may still have the original bytes cached.
     pub fn spoil_running(&self, node: usize, file: &str, bytes: Range<u64>) {
         let slot = &mut self.nodes()[node];
         slot.spoiled |= slot.disk.flip_bit(file, Some(bytes));
     }
 
-    /// Changes a bit among these `bytes` of the long values of `node`. The node loses nothing by that, and may run.
+    /// Flips a bit within `bytes` of the large-value file of `node`, which may be running. This corruption does not
+    /// cost the node its store.
     pub fn rot(&self, node: usize, bytes: Range<u64>) {
         let is_flipped = self.disk(node).flip_bit(VALUES, Some(bytes));
         self.intend(|intents| intents.damage.has_rot |= is_flipped);
@@ -72,7 +73,7 @@ impl World {
         self.nodes()[node].machine = Some(machine.id());
     }
 
-    /// One incarnation of `node`, from its start to its end.
+    /// Runs one incarnation of `node` until it exits.
     async fn live(self, node: usize) {
         gauges::collect(node);
         self.notice_files_given_up(node);
@@ -84,11 +85,11 @@ impl World {
         self.intend(|intents| intents.builds.insert(node, options.newest_supported_version));
         let outcome = matrixkv::run(self.server_env(node), options, stop).await;
         self.end_incarnation(node, incarnation, outcome);
-        // Its remaining tasks end too, from outside.
+        // Kill the node's remaining tasks. This has to happen from another machine.
         let world = self.clone();
         self.0.watcher.spawn(async move {
             world.reap(node, incarnation);
-            // A stall that is over already is no reason to stay away.
+            // Restart a node that gave up, unless its disk is still stalled.
             if world.gave_up(node) && world.disk(node).stall().is_none_or(|left| left.is_zero()) {
                 time::sleep(KILL_WAIT).await;
                 world.restart(node);
@@ -96,8 +97,8 @@ impl World {
         });
     }
 
-    /// A node that has given its damaged files up returns as a new store. The disk tells it, since the node may have
-    /// been killed before it could.
+    /// Records the loss of the data directory if `node` has abandoned its corrupt files and will return as a new store.
+    /// Checks the marker file on disk, because the node may have been killed before it could report that.
     fn notice_files_given_up(&self, node: usize) {
         if !self.disk(node).has_file(GIVEN_UP) {
             return;
@@ -111,7 +112,7 @@ impl World {
         self.0.record.observer.lost_folder(node);
     }
 
-    /// Drops what an incarnation that ended by itself left behind.
+    /// Kills the tasks left over from an incarnation that exited on its own.
     fn reap(&self, node: usize, incarnation: u64) {
         let nodes = self.nodes();
         let slot = &nodes[node];
@@ -122,7 +123,7 @@ impl World {
         }
     }
 
-    /// An incarnation ended by itself: with a good reason, or it is a violation.
+    /// Handles an incarnation that exited on its own. Reports a violation unless the exit has an expected cause.
     fn end_incarnation(&self, node: usize, incarnation: u64, outcome: Result<(), NodeError>) {
         let mut nodes = self.nodes();
         let slot = &mut nodes[node];
@@ -130,7 +131,7 @@ impl World {
             return;
         }
         let is_unreadable = slot.disk.is_unreadable();
-        // The process is over: its disk handles and its sockets go with it, before it can be started again.
+        // Close the dead process's disk handles and sockets before the node can be restarted.
         slot.disk.fence();
         self.0.net.kill_node(self.0.first + node, KillKind::Process);
         let asked = slot.state == State::Stopping;
@@ -140,13 +141,14 @@ impl World {
         let reported = match outcome {
             Ok(()) if asked => return,
             Err(NodeError::Disk(_)) if disk_failed => return,
-            // A node without peers exits, and has a supervisor.
+            // After a read error, a node without peers exits and relies on its supervisor to restart it.
             Err(NodeError::Disk(_) | NodeError::Corrupt { .. }) if is_unreadable && !slot.spoiled => {
                 slot.gave_up = true;
                 self.0.record.count("restarts after a read error", 1);
                 return;
             }
-            // A node whose mark has made witnesses starts once more when it removes that mark.
+            // A node whose corruption marker turned replicas into witnesses restarts once more when it removes the
+            // marker.
             Err(NodeError::Corrupt { is_abandoned: false, .. }) if slot.disk.was_unreadable() && !slot.spoiled => {
                 slot.gave_up = true;
                 return;
@@ -156,8 +158,8 @@ impl World {
                 self.event(format!("node{node} starts again, since a file is damaged"));
                 return;
             }
-            // Without peers a node cannot be refilled. A bit that flipped in the last records of a journal looks like
-            // writes that never ended; others heard of them.
+            // A node without peers cannot be refilled. Also, a flipped bit in the last WAL records looks like an
+            // incomplete write, although other nodes have already seen those writes.
             Err(NodeError::Disk(_) | NodeError::DataDirRejected(_) | NodeError::StoreRemoved(_)) if slot.spoiled => {
                 slot.state = State::Gone;
                 slot.lost_folder = true;
@@ -171,7 +173,8 @@ impl World {
                 self.event(format!("node{node} stops because its disk stalls"));
                 return;
             }
-            // An empty folder is that of a new store and a new member, and its node must stay.
+            // Only a stale data directory may be rejected. A node with an empty one is a new store and a new member,
+            // and must keep running.
             Err(NodeError::DataDirRejected(_) | NodeError::StoreRemoved(_))
                 if slot.is_old_copy || slot.may_be_refused =>
             {
@@ -183,7 +186,7 @@ impl World {
                 self.event(format!("node{node} stops because its store was removed"));
                 return;
             }
-            // It came when all others had the new build, or went back when all had it.
+            // An old build is rejected if it joins, or is rolled back to, after all other nodes have upgraded.
             Err(NodeError::DataDirRejected(_) | NodeError::StoreRemoved(_) | NodeError::StartupFailed(_))
                 if slot.build(&self.0.knobs) < ClusterVersion::NEWEST_SUPPORTED =>
             {
@@ -198,17 +201,17 @@ impl World {
         self.0.record.violation(Invariant::Stopped, self.now(), format!("node{node} {reported}"));
     }
 
-    /// Ends the incarnation of `node` at once. False if it has none.
+    /// Kills `node` immediately. Returns false if it has no process.
     pub async fn kill(&self, node: usize, kill_kind: KillKind) -> bool {
         if !self.end(node, kill_kind) {
             return false;
         }
-        // Now the tasks are dropped; what their destructors write meets the fence.
+        // Let madsim drop the tasks. The disk is fenced, so their destructors cannot write.
         time::sleep(KILL_WAIT).await;
         true
     }
 
-    /// As [`Self::kill`], without waiting for what the dead process drops.
+    /// Kills `node` like [`Self::kill`], but does not wait for its tasks to be dropped.
     pub fn end(&self, node: usize, kill_kind: KillKind) -> bool {
         let mut nodes = self.nodes();
         let slot = &mut nodes[node];
@@ -225,14 +228,14 @@ impl World {
         self.0.record.observer.ended(node, self.now());
         let handle = Handle::current();
         if state == State::Paused {
-            // madsim drops the tasks of a paused node inside the kill itself, out of their context.
+            // Resume first: madsim would drop a paused node's tasks inside the kill call, outside their context.
             handle.resume(machine);
         }
         handle.kill(machine);
         true
     }
 
-    /// Ends all nodes, also those of other clusters, so that nothing of them is left when the runtime goes.
+    /// Kills all nodes, including those of other clusters, so that none of their tasks outlives the runtime.
     pub async fn abandon(&self) {
         for world in self.with_others() {
             (0..world.knobs().nodes).for_each(|node| _ = world.end(node, KillKind::Process));
@@ -240,13 +243,13 @@ impl World {
         time::sleep(KILL_WAIT).await;
     }
 
-    /// The disk of a node that is away loses what was not synced.
+    /// Simulates a power failure on the disk of a stopped node, which may lose any unsynced data.
     pub fn lose_power(&self, node: usize) {
         assert!(matches!(self.state(node), State::Down | State::Gone), "node{node} still runs");
         self.disk(node).power_loss();
     }
 
-    /// Starts a node that is away.
+    /// Restarts `node` if it is down.
     pub fn restart(&self, node: usize) {
         let mut nodes = self.nodes();
         let slot = &mut nodes[node];
@@ -259,7 +262,7 @@ impl World {
         Handle::current().restart(machine);
     }
 
-    /// Whether `node` has ended by itself, and its supervisor starts it again.
+    /// Returns whether `node` has exited on its own, and its supervisor should restart it.
     pub fn gave_up(&self, node: usize) -> bool {
         self.nodes()[node].gave_up
     }
@@ -269,7 +272,7 @@ impl World {
         self.0.trace.recording(|recording| recording.states.push((now, self.0.first + node, state)));
     }
 
-    /// Asks `node` to stop in an orderly way. False if it does not run.
+    /// Requests a graceful shutdown of `node`. Returns false if it is not running.
     pub fn ask_to_stop(&self, node: usize) -> bool {
         let slot = &mut self.nodes()[node];
         if slot.state != State::Up {
@@ -280,7 +283,7 @@ impl World {
         true
     }
 
-    /// Stops the clock of a process. The number of its incarnation, to resume that one and no other.
+    /// Pauses the process of `node`. Returns its incarnation, so that a later resume cannot affect a newer process.
     pub fn pause(&self, node: usize) -> Option<u64> {
         let slot = &mut self.nodes()[node];
         if slot.state != State::Up {
@@ -293,7 +296,7 @@ impl World {
         Some(slot.incarnation)
     }
 
-    /// Lets a paused process go on.
+    /// Resumes `node` if this `incarnation` of it is paused.
     pub fn resume(&self, node: usize, incarnation: u64) {
         let slot = &mut self.nodes()[node];
         if slot.state == State::Paused && slot.incarnation == incarnation {
@@ -304,7 +307,7 @@ impl World {
         }
     }
 
-    /// Gives a node that is away an empty folder, for good.
+    /// Permanently replaces the data directory of a node that is down with an empty one.
     pub fn lose_folder(&self, node: usize) {
         let slot = &mut self.nodes()[node];
         assert_eq!(slot.state, State::Down, "node{node} still runs");
@@ -313,9 +316,9 @@ impl World {
         self.0.record.observer.lost_folder(node);
     }
 
-    /// Gives a node that is away an empty folder, where an administrator removes or gives up its store. So nothing of
-    /// the old folder is missed in the end. The node is to be a member of Prophet again if it was one at first, and its
-    /// configuration names the others, as docs/disasters.md asks for.
+    /// Gives a stopped node an empty data directory, in a procedure where an administrator removes or gives up its
+    /// store. The directory does not count as lost, because the cluster ends up complete again. An original Prophet
+    /// member is expected to rejoin, and is configured with the other members, as docs/disasters.md requires.
     pub fn replace_folder(&self, node: usize) {
         let slot = &mut self.nodes()[node];
         assert!(matches!(slot.state, State::NotStarted | State::Down | State::Gone), "node{node} still runs");
@@ -325,42 +328,43 @@ impl World {
         self.intend(|intents| intents.members.extend((node < self.0.knobs.prophet_nodes).then_some(node)));
     }
 
-    /// `node` is away, and neither a fault nor the healing starts it until [`Self::bring_back`].
+    /// Keeps `node` down: neither faults nor healing restart it until [`Self::bring_back`].
     pub fn keep_away(&self, node: usize) {
         let before = std::mem::replace(&mut self.nodes()[node].state, State::Gone);
         assert_eq!(before, State::Down, "node{node} still runs");
     }
 
-    /// Starts a node that was kept away.
+    /// Restarts a node that `keep_away` has kept down.
     pub fn bring_back(&self, node: usize) {
         let before = std::mem::replace(&mut self.nodes()[node].state, State::Down);
         assert_eq!(before, State::Gone, "node{node} was not kept away");
         self.restart(node);
     }
 
-    /// An administrator removes the store of `node`, which is to end from now on.
+    /// Notes that an administrator is removing the store of `node`, so the node is expected to exit.
     pub fn dismiss(&self, node: usize) {
         let slot = &mut self.nodes()[node];
         (slot.is_dismissed, slot.was_refused) = (true, false);
     }
 
-    /// The store of `node` is removed, so the version of the cluster does not wait for its build.
+    /// Notes that the store of `node` was removed, so its build no longer holds back the cluster version.
     pub fn forget_store(&self, node: usize) {
         self.nodes()[node].is_store = false;
     }
 
-    /// Whether `node` has ended because its store was removed.
+    /// Returns whether `node` has exited because its store was removed.
     pub fn was_refused(&self, node: usize) -> bool {
         self.nodes()[node].was_refused
     }
 
-    /// Whether `node` may run without something that it had written: its folder is an old copy, or has a flipped bit.
+    /// Returns whether `node` may be missing data that it wrote, because its data directory is an old copy or is
+    /// corrupt.
     pub fn may_have_forgotten(&self, node: usize) -> bool {
         let slot = &self.nodes()[node];
         slot.is_old_copy || slot.may_be_refused || slot.spoiled
     }
 
-    /// Gives a node that is away an old copy of its folder, for good.
+    /// Permanently replaces the data directory of a node that is down with an old copy.
     pub fn put_back(&self, node: usize, image: &Image) {
         let slot = &mut self.nodes()[node];
         assert_eq!(slot.state, State::Down, "node{node} still runs");
@@ -369,27 +373,27 @@ impl World {
         self.0.record.observer.lost_folder(node);
     }
 
-    /// `node` was found to have an old copy, and is taken away for good.
+    /// Kills `node` and keeps it down permanently, because its data directory is an old copy.
     pub fn take_away(&self, node: usize) {
         self.end(node, KillKind::Power);
         self.nodes()[node].state = State::Gone;
         self.0.record.observer.lost_folder(node);
     }
 
-    /// The nodes whose disk lost power inside an operation, and that the world has not killed for it yet.
+    /// Returns the nodes whose disk lost power during an operation, and that the world has not killed yet.
     pub fn crashed(&self) -> Vec<usize> {
         let nodes = self.nodes();
         (0..nodes.len()).filter(|node| nodes[*node].state != State::Down && nodes[*node].disk.crashed()).collect()
     }
 
-    /// The nodes that run although an operation of their disk failed.
+    /// Returns the nodes that are still alive although one of their disk operations failed.
     pub fn erred(&self) -> Vec<usize> {
         let nodes = self.nodes();
         let runs = |node: &usize| matches!(nodes[*node].state, State::Up | State::Paused);
         (0..nodes.len()).filter(runs).filter(|node| nodes[*node].disk.failed()).collect()
     }
 
-    /// Ends what the disks still have before them.
+    /// Cancels pending disk faults, and restores the latency and free space of all disks.
     pub fn heal_disks(&self) {
         let disks: Vec<_> = self.nodes().iter().map(|node| node.disk.clone()).collect();
         let (low, high) = self.0.knobs.disk_latency;
@@ -402,7 +406,8 @@ impl World {
             .for_each(|node| self.disk(node).set_foreign_share(0));
     }
 
-    /// Ends every fault of processes and disks.
+    /// Ends all process faults: resumes and restarts nodes, stops clock drift, and removes nodes that run on an old
+    /// copy.
     pub fn heal_nodes(&self) {
         self.intend(|intents| intents.has_only_copy_and_witness = false);
         for node in 0..self.0.knobs.nodes {

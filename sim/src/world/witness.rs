@@ -1,5 +1,5 @@
-//! Passes all that a node does to the judges: its facts and claims to the observer, and its raft messages to [`Wire`].
-//! It also chooses the promises that are compared with a disk.
+//! Forwards a node's activity to the checkers: trace events to the observer, and Raft messages to [`Wire`]. Also
+//! samples the votes and acknowledgements that are audited against the sender's disk.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -20,13 +20,13 @@ use crate::{
     knobs::{Knobs, seeded_rng},
 };
 
-/// The mean time between two looks at a disk. A look opens a copy of an engine, which costs as much as 100 messages.
+/// The mean interval between disk audits. An audit opens a copy of an engine, which costs as much as 100 messages.
 const AUDIT_EVERY: Duration = Duration::from_secs(4);
 
-/// The chance that a vote is looked at in between. Votes are too rare to come just when a look is due.
+/// The probability of auditing a vote when no audit is due. Votes are so rare that periodic audits would miss them.
 const VOTE_AUDITS: f64 = 0.02;
 
-/// The state of the tap.
+/// The state for checking and sampling a world's Raft messages.
 pub(super) struct Tapped {
     wire: Wire,
     rng: Rng,
@@ -47,7 +47,7 @@ impl Tapped {
     }
 }
 
-/// A node of a world.
+/// Observes one node of a world.
 struct Watched(World, usize);
 
 impl Witness for Watched {
@@ -83,7 +83,7 @@ impl Witness for Watched {
 }
 
 impl World {
-    /// The Env of the incarnation of `node` that starts on the calling machine.
+    /// Creates the `Platform` for the incarnation of `node` that is starting on the calling machine.
     pub(super) fn server_env(&self, node: usize) -> Platform {
         let setup = self.setup(self.0.first + node, self.disk(node));
         setup.start_server(self.cpu(node), Arc::new(Watched(self.clone(), node)))
@@ -94,7 +94,8 @@ impl World {
         lock(&self.0.tapped).wire.lost_leaders()
     }
 
-    /// `node` got a request that only builds with `version` know. Its command may reach any other store.
+    /// Checks that every store's build supports `version`, which a request to `node` requires. The request's command
+    /// may be replicated to any store.
     fn check_version(&self, node: usize, version: ClusterVersion) {
         let is_behind =
             |other: &super::Node| other.is_store && other.state != State::Gone && other.build(self.knobs()) < version;
@@ -104,7 +105,7 @@ impl World {
     }
 
     fn tap_raft(&self, node: usize, message: &RaftMessage) {
-        // A folder that is an old copy, or has a flipped bit, breaks these rules until its node notices.
+        // A node with a stale or corrupt data directory may break these rules until it detects the problem.
         if self.may_have_forgotten(node) || self.model().intents.past == Past::Forked {
             return;
         }

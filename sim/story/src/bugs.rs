@@ -8,7 +8,7 @@ use crate::invariant::Invariant::{self, *};
 /// A test that must find a planted bug.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Finder {
-    /// This scenario of `sim/tests/runs` breaks one of the bug's invariants, see `bugs.rs` there.
+    /// This scenario of `sim/tests/runs` breaks one of the bug's invariants. See `bugs.rs` there.
     Scenario(&'static str),
     /// This story of `tests/stories` fails or changes its output.
     Story(&'static str),
@@ -22,29 +22,30 @@ pub enum Finder {
     Processes(&'static str),
     /// The schedule explorer finds the bug and shrinks the schedule to a story.
     Explorer,
-    /// A seed of `sim/tests/runs/engine_crash` fails, which has many more crashes than a cluster's run.
+    /// A seed of `sim/tests/runs/engine_crash` fails. Those runs have many more crashes than a cluster run.
     EngineCrashes,
-    /// A seed of the etcd layer over its double fails, see `sim/etcd/tests/layer/search.rs`.
+    /// A seed that runs the etcd layer on its test double fails. See `sim/etcd/tests/layer/search.rs`.
     EtcdLayer,
     /// A test in this file of `sim/tests/runs` plants the bug itself, and asserts a particular effect.
     Test(&'static str),
     /// Two runs of one seed have different traces, see `.ci/leaks.sh`.
     Twice,
-    /// No test aims at the bug: it measures how soon `matrixkv-sim mutants` finds it with ordinary seeds.
+    /// No test targets the bug. It exists to measure how soon `matrixkv-sim mutants` finds it with ordinary seeds.
     Seeds,
 }
 
-/// The invariants that a bug breaks: what finds it must be one of them, since a crash by accident proves little.
+/// Returns the invariants that `bug` may break. A test must report one of them, since an accidental crash proves
+/// little.
 pub fn expected(bug: Bug) -> &'static [Invariant] {
     row(bug).0
 }
 
-/// Each bug with each test that must find it, in the order of [`Bug::ALL`].
+/// Returns each bug paired with each test that must find it, in the order of [`Bug::ALL`].
 pub fn finders() -> impl Iterator<Item = (Bug, Finder)> {
     Bug::ALL.iter().flat_map(|&bug| row(bug).1.iter().map(move |&finder| (bug, finder)))
 }
 
-/// The bugs that `finder` must find.
+/// Returns the bugs that `finder` must find.
 pub fn found_by(finder: Finder) -> impl Iterator<Item = Bug> {
     finders().filter(move |(_, other)| *other == finder).map(|(bug, _)| bug)
 }
@@ -73,13 +74,13 @@ const ANY: &[Invariant] = &[
     Recovery,
 ];
 
-/// The cluster does not cope with a fault that lasts.
+/// The cluster does not cope with a lasting fault.
 const NOT_COPING: &[Invariant] = &[Service, Recovery, Cost];
 
-/// After a crash rows are missing, or are back.
+/// After a crash, rows are missing or deleted rows reappear.
 const LOST_ROWS: &[Invariant] = &[Linearizable, Durable, Applied, LogMatching, Election, Quarantined, Stopped];
 
-/// Values are missing or old, or a node ends since it finds its disk damaged.
+/// Values are missing or stale, or a node exits because it finds corruption on its disk.
 const LOST_VALUES: &[Invariant] = &[Linearizable, Durable, Applied, Keys, LogMatching, Quarantined, Stopped];
 
 fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
@@ -100,7 +101,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
                 Test("causes.rs"),
             ],
         ),
-        // After a split, a later page from the newest state names another end of the shard.
+        // After a split, a later page that is read from the newest state reports a different end key for the shard.
         Bug::ExportFromNewest => (&[Linearizable, Answer], &[Scenario("moves::exports_go_on_while_replicas_move")]),
         Bug::SkipReadLocks => (&[Transactions, Linearizable], &[Story("a_key_that_is_only_read_is_locked_too")]),
         Bug::ReadIgnoresLock | Bug::FollowerReadsPastLock | Bug::ReadOnlyTxnIgnoresLocks => {
@@ -226,13 +227,13 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::AssumeRowAbsentAfterRestart => (LOST_VALUES, &[Test("engine_crash/mod.rs")]),
         Bug::DeferRowsDespitePinnedExtents => (LOST_VALUES, &[Test("engine_crash/space.rs")]),
 
-        // A power cut loses writes that were not synced: acknowledged entries, votes, or a log behind its own data.
+        // A power cut loses unsynced writes: acknowledged entries or votes vanish, or a log falls behind its own data.
         Bug::SkipSync => (
             &[Linearizable, Durable, LogMatching, Applied, Election],
             &[Scenario("crashes::all_nodes_lose_power_at_once"), Test("causes.rs")],
         ),
 
-        // The workload `commands` has transactions too, and judges each of their keys as a register.
+        // The workload `commands` has transactions too, and checks each of their keys as a register.
         Bug::WriteOverLock | Bug::TxnIgnoresOtherLocks => {
             (&[Transactions, Keys, Linearizable], &[Story("a_locked_key_is_written_only_by_its_transaction")])
         }
@@ -253,7 +254,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             &[Scenario("crashes::power_lost_right_after_a_vote"), Explorer],
         ),
 
-        // A copy of a write overwrites a newer value, or brings a deleted key back.
+        // A retried write overwrites a newer value, or brings a deleted key back.
         Bug::ForgetWriteIds => (
             &[Keys, Linearizable, Durable],
             &[Scenario("workloads::copies_of_a_write_change_nothing"), Explorer, Test("causes.rs")],
@@ -268,7 +269,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             (&[Linearizable], &[Scenario("workloads::clients_race_to_replace_the_same_value")])
         }
 
-        // Values go before their TTL is over.
+        // Values expire before their TTL has elapsed.
         Bug::UseNodeClockForTtls => {
             (&[Keys, Linearizable, Durable], &[Story("a_new_leader_goes_on_with_the_time_of_the_shard")])
         }
@@ -288,8 +289,8 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             ],
         ),
 
-        // A write lands in rows that another shard counts, or a membership goes where its decider did not mean it. A
-        // shard whose counts cannot be is put out of service at its next split.
+        // A write lands in rows that another shard owns, or a membership change is applied to an epoch that it was not
+        // meant for. A shard with impossible stats is quarantined at its next split.
         Bug::DropEpochCheck => (
             &[Applied, Linearizable, Durable, Ranges, LogMatching, Quarantined],
             &[Story("a_write_behind_a_split_is_void")],
@@ -304,24 +305,24 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             (&[Election, LogMatching, Applied, Linearizable], &[Story("a_split_has_one_first_leader")])
         }
 
-        // A replica's data are behind its applied index, and it goes on from there.
+        // A replica's data lag behind its applied index, and it continues from that index.
         Bug::PersistAppliedIndexEarly => {
             (&[Applied, Linearizable, Durable], &[Story("a_restart_applies_the_entries_that_were_committed")])
         }
 
-        // Stores that the member never knew are refused, users go back, and shards go on with old rows.
+        // Stores that the member never knew are refused, users revert, and shards continue with stale rows.
         Bug::RecoverAlone => (
             &[Stopped, Access, Ranges, Durable, Linearizable, Administration],
             &[Scenario("disasters::the_last_member_has_missed_a_store")],
         ),
 
-        // Two clusters under the same names: both elect, and each serves its own data.
+        // Two clusters have the same names: both elect leaders, and each serves its own data.
         Bug::BootstrapTwice => (
             &[Ranges, Linearizable, Durable, Election, LogMatching, Applied],
             &[Scenario("crashes::the_first_prophet_node_returns_empty")],
         ),
 
-        // The copy lacks writes and votes that others count on.
+        // The copy lacks writes and votes that other nodes rely on.
         Bug::AdmitStaleDataDir => (
             &[Ranges, Durable, Linearizable, Election, LogMatching, Applied, Quarantined],
             &[Scenario("machines::a_node_returns_with_an_old_copy")],
@@ -346,13 +347,13 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::AdmitPeerWithoutHandshake => (ANY, &[Plan("old-copy-starts-first.toml")]),
         Bug::AcceptRemovedStore => (ANY, &[Plan("given-up-nodes-start-first.toml")]),
 
-        // A vote and a log that a majority counted on are gone.
+        // A vote and a log that a majority relied on are lost.
         Bug::ReviveMember => (
             &[Ranges, Election, LogMatching, Applied, Panic],
             &[Scenario("prophet::members_return_empty_again_and_again")],
         ),
 
-        // Chosen without reading the code of the checks: whichever notices one of these counts.
+        // These bugs were chosen without reading the checks, so any invariant that detects one counts.
         Bug::ForgetSnapshotTerm => (ANY, &[Story("a_new_replica_starts_from_a_snapshot")]),
         Bug::ReadIndexBeforeFirstCommit => (ANY, &[Story("a_new_leader_confirms_no_read_before_its_first_commit")]),
         Bug::CountSplitKey => (ANY, &[Explorer]),
@@ -375,7 +376,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::CountLoadOfRemovedReplica => (ANY, &[Scenario("moves::everything_moves_at_once")]),
         Bug::LeakRejectedRequestCount => (ANY, &[Scenario("machines::ten_times_the_clients_on_slow_disks")]),
 
-        // A shard that has lost keys, or has them twice, is wrong for every workload.
+        // A shard that has lost or duplicated keys can fail any workload.
         Bug::FreezeAnyRows => (ANY, &[Story("a_write_before_the_freeze_calls_off_the_merge")]),
         Bug::FrozenWrites
         | Bug::FrozenReads
@@ -460,7 +461,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         ),
         Bug::ScrubReportsFalseRepair => (ANY, &[Core("a_wrong_block_counts_until_its_file_is_rewritten")]),
 
-        // Regressions: each takes back the fix of a fault that lost data or service.
+        // Regressions: each reverts the fix of a bug that lost data or service.
         Bug::AnnounceUnsavedChange => (ANY, &[Story("a_leader_does_not_forget_a_removal_that_it_announced")]),
         Bug::ApplyBehindSnapshot => (ANY, &[Story("a_snapshot_covers_entries_that_wait_to_be_applied")]),
         Bug::CandidateCreatesNoVoter => (ANY, &[Story("a_candidate_creates_a_missing_voter")]),
@@ -524,7 +525,7 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
         Bug::EtcdConfirmAfterTakeover => (&[Keys], &[EtcdLayer]),
         Bug::ReserveEtcdRangeWithoutLock => (&[Durable], &[Scenario("etcd::plain_writes_race_with_the_reservation")]),
 
-        // Their author had not read the simulator.
+        // The author of these bugs had not read the simulator.
         Bug::VoteWithoutSync
         | Bug::JoinReadIndex
         | Bug::StayUnreachableWhenQuiesced

@@ -1,4 +1,4 @@
-//! The invariants that the checks know, with their letters and words.
+//! The invariants that the checks enforce, with their letters and descriptions.
 
 use std::fmt;
 
@@ -7,9 +7,9 @@ use std::fmt;
 pub enum Invariant {
     /// L: each key is a linearizable register.
     Linearizable,
-    /// D: what was acknowledged is there after everything is healed.
+    /// D: every acknowledged write is present after all faults are healed.
     Durable,
-    /// E: at most one leader a term in each group, and no replica goes back on its term or its vote.
+    /// E: each group has at most one leader per term, and no replica reverts its term or its vote.
     Election,
     /// M: a committed entry never changes.
     LogMatching,
@@ -17,56 +17,56 @@ pub enum Invariant {
     Applied,
     /// P: the same seed gives the same trace.
     Repeatable,
-    /// R: the key space is covered once, and no replica that was destroyed comes back; nor is there a second cluster.
+    /// R: shards cover the key space exactly once, no destroyed replica comes back, and there is no second cluster.
     Ranges,
-    /// V: after healing the cluster settles, and in a trial it keeps its bounds.
+    /// V: after healing the cluster settles, and in a trial it meets its time bounds.
     Converged,
     /// No code of a node panics.
     Panic,
-    /// No replica is out of service but those that were damaged on purpose.
+    /// Only deliberately corrupted replicas are quarantined.
     Quarantined,
     /// No node stops on its own without a reason.
     Stopped,
-    /// No node uses what another one does not know.
+    /// No node uses a feature that another node's build does not support.
     Versions,
-    /// A node that has refused a request without a token takes none later.
+    /// Once a node has refused a request without a token, it accepts no later one.
     Access,
     /// Each user may do exactly what an administrator has granted, and a refused request changes nothing.
     Rights,
-    /// Answers to an administrator agree with what is known, and a command that was acknowledged has its effect.
+    /// Responses to an administrator agree with the known state, and an acknowledged command takes effect.
     Administration,
-    /// K: the versions of a key rise, it stays until its expiry, and a write with an id is applied once.
+    /// K: a key's versions increase, the key stays until its expiry, and a write with an id is applied once.
     Keys,
-    /// Each answer is one that the documentation allows for its request.
+    /// Each response is one that the documentation allows for its request.
     Answer,
-    /// A backup has what was acknowledged before it, and a cluster that is restored from it equals it.
+    /// A backup has every write acknowledged before it, and a cluster that is restored from it has the same data.
     Backup,
     /// T: transactions are strictly serializable, and only its lock owner changes a locked key.
     Transactions,
     /// W: a watcher gets each change of its keys once and in order, or is told to read them again.
     Watch,
-    /// Beside a lasting fault of one node, requests through the others succeed about as quickly as without it.
+    /// While one node has a lasting fault, requests through the others succeed about as quickly as without it.
     Service,
-    /// During a lasting fault the cluster catches up, frees space and repairs damage by itself.
+    /// During a lasting fault the cluster catches up, frees space and repairs corruption by itself.
     Recovery,
-    /// The bytes that are sent and kept stay within a multiple of the work.
+    /// The bytes that are sent and stored stay within a fixed multiple of the work done.
     Cost,
-    /// A user's own program ends, and succeeds.
+    /// A user's own program exits successfully.
     Program,
     /// No `invariant!` of the product fails.
     Assertion,
 }
 
 impl Invariant {
-    /// All of them.
+    /// All invariants.
     pub const ALL: &[Invariant] = <Self as strum::VariantArray>::VARIANTS;
 
-    /// Whether it demands that the cluster recovers.
+    /// Returns whether the invariant requires the cluster to recover.
     pub fn is_of_recovery(self) -> bool {
         matches!(self, Invariant::Converged | Invariant::Recovery)
     }
 
-    /// The violation in words.
+    /// Returns a short description of a violation of this invariant.
     pub fn words(self) -> &'static str {
         match self {
             Invariant::Linearizable => "not linearizable",
@@ -97,7 +97,8 @@ impl Invariant {
         }
     }
 
-    /// Its letter in sim/src/run/README.md, in plans and in tables; what has none there has a word.
+    /// Returns the invariant's letter, as used in sim/src/run/README.md, in plans and in tables. An invariant without a
+    /// letter has a word instead.
     pub fn letter(self) -> &'static str {
         match self {
             Invariant::Linearizable => "L",
@@ -129,7 +130,7 @@ impl Invariant {
     }
 }
 
-/// `not linearizable [L]`.
+/// Formats as `not linearizable [L]`.
 impl fmt::Display for Invariant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.letter() {

@@ -1,7 +1,7 @@
 //! Stories, which run the state machines of MatrixKV step by step, and the checks that they share with the simulator.
-//! This crate needs no node, so a story runs soon after an edit of the core.
+//! This crate does not depend on the node, so a story rebuilds quickly after a change to the core.
 //!
-//! Programs depend on the crate `matrixkv-sim`, which exports the items that later releases keep.
+//! Programs should depend on the crate `matrixkv-sim`, which exports the items that stay stable across releases.
 
 #![cfg_attr(not(feature = "stories"), allow(dead_code, unused_imports, reason = "the stories use the rest"))]
 

@@ -1,6 +1,6 @@
-//! A node's panic ends the run and becomes a violation in its report, with message and place, instead of lines on the
-//! terminal that no seed can be assigned to. A panic that a store contains does not end the run, but is reported as
-//! well: a shard that contradicts itself is a bug, unless its rows were damaged on purpose.
+//! Captures panics. A node's panic ends the run and becomes a violation in its report, with message and location,
+//! instead of terminal output that cannot be attributed to a seed. A panic that a store contains does not end the run,
+//! but is reported too: an inconsistent shard is a bug, unless its rows were corrupted on purpose.
 
 use std::{
     cell::RefCell,
@@ -10,19 +10,19 @@ use std::{
 };
 
 thread_local! {
-    /// The first panics of this thread; those after one that ended the run are what it broke.
+    /// The first panics of this thread. Any that follow a panic that ended the run are its consequences.
     static MESSAGES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
     /// Whether this thread runs a seed.
     static CAUGHT: RefCell<bool> = const { RefCell::new(false) };
 }
 
-/// Panics of one run that are reported.
+/// The number of panics that are reported for one run.
 const MESSAGES_MAX: usize = 8;
 
 /// The messages with which Rust aborts the process, instead of unwinding.
 const ABORTS: [&str; 2] = ["panic in a destructor during cleanup", "panic in a function that cannot unwind"];
 
-/// Catches the panics of threads that ask for it; those of others are printed as ever.
+/// Installs a panic hook that records the panics of threads inside `catch`. Other panics are printed as usual.
 pub fn install() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
@@ -35,7 +35,8 @@ pub fn install() {
                 if messages.len() < MESSAGES_MAX {
                     messages.push(describe(info));
                 }
-                // No report will follow. The thread is named after its seed, and a test would capture `eprintln!`.
+                // The process aborts without a report, so print the seed, which is the thread's name. Write to stderr
+                // directly, because a test would capture `eprintln!`.
                 if info.payload_as_str().is_some_and(|message| ABORTS.contains(&message)) {
                     let (thread, why) = (std::thread::current(), messages.join("; then "));
                     let _ = writeln!(std::io::stderr(), "{} aborts: {why}", thread.name().unwrap_or("a run"));
@@ -54,13 +55,13 @@ fn describe(info: &panic::PanicHookInfo<'_>) -> String {
     format!("{message} ({place})\n{}", std::backtrace::Backtrace::force_capture())
 }
 
-/// The number of panics that the present [`catch`] will report.
+/// Returns the number of panics that the current [`catch`] will report.
 pub fn count() -> usize {
     MESSAGES.with_borrow(Vec::len)
 }
 
-/// Runs `work`. Gives its result with the messages of contained panics, or the messages of all panics if one was not
-/// contained.
+/// Runs `work`, and returns its result with the messages of contained panics. If a panic was not contained, returns the
+/// messages of all panics as the error.
 pub fn catch<T>(work: impl FnOnce() -> T) -> Result<(T, Vec<String>), String> {
     CAUGHT.set(true);
     MESSAGES.take();

@@ -1,4 +1,4 @@
-//! Times, texts and ids as a report shows them to people who never saw this code.
+//! Formats times, keys and ids for reports, whose readers may never have seen this code.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,13 +7,13 @@ use matrixkv::types::{KeyRange, Peer, PeerRole, ReplicaId, Shard, ShardId, Store
 /// The node of each store.
 pub type Homes = BTreeMap<StoreId, usize>;
 
-/// Characters of a key or a value that are shown.
+/// The maximum number of characters of a key or a value that are shown.
 const TEXT_CHARS_MAX: usize = 24;
 
-/// Below this a span is shown in milliseconds: disks and links are quick.
+/// Shorter durations, which are typical of disks and links, are shown in milliseconds.
 const SHORT: Duration = Duration::from_millis(100);
 
-/// A moment or a span, in seconds: `12.345 s`; a very short one in milliseconds.
+/// Formats a time or a duration in seconds, such as `12.345 s`, or a very short one in milliseconds.
 pub fn time(time: Duration) -> String {
     let (number, unit) =
         if time < SHORT && !time.is_zero() { (time.as_secs_f64() * 1e3, "ms") } else { (time.as_secs_f64(), "s") };
@@ -21,13 +21,13 @@ pub fn time(time: Duration) -> String {
     format!("{} {unit}", digits.trim_end_matches('0').trim_end_matches('.'))
 }
 
-/// The same of nanoseconds, as a history has them.
+/// Formats a time in nanoseconds, the unit of histories.
 pub fn nanos(nanos: u64) -> String {
     time(Duration::from_nanos(nanos))
 }
 
-/// A key or a value in quotes, a long one without its middle: keys of a kilobyte differ only at the end. Clients fill a
-/// value up with dots behind its name.
+/// Quotes a key or a value. A long one loses its middle, because kilobyte keys differ only at the end. The dots with
+/// which clients pad a value become an ellipsis.
 pub fn text(text: &str) -> String {
     let name = text.trim_end_matches('.');
     if name.len() + 1 < text.len() {
@@ -42,12 +42,12 @@ pub fn text(text: &str) -> String {
     }
 }
 
-/// The same of any bytes.
+/// Quotes a key or a value that need not be UTF-8.
 pub fn bytes(bytes: &[u8]) -> String {
     text(&String::from_utf8_lossy(bytes))
 }
 
-/// A list for people: `a, b and c`.
+/// Joins items into an English list: `a, b and c`.
 pub fn list(items: impl IntoIterator<Item = String>) -> String {
     let mut items: Vec<_> = items.into_iter().collect();
     match items.pop() {
@@ -57,12 +57,12 @@ pub fn list(items: impl IntoIterator<Item = String>) -> String {
     }
 }
 
-/// Nodes by their names.
+/// Lists nodes by name.
 pub fn nodes<'a>(nodes: impl IntoIterator<Item = &'a usize>) -> String {
     list(nodes.into_iter().map(|node| format!("node{node}")))
 }
 
-/// A range of keys.
+/// Describes a range of keys.
 pub fn range(range: &KeyRange) -> String {
     let key = |key: &[u8]| text(&String::from_utf8_lossy(key));
     match (&range.start[..], &range.end[..]) {
@@ -73,7 +73,7 @@ pub fn range(range: &KeyRange) -> String {
     }
 }
 
-/// A shard's descriptor.
+/// Describes a shard's descriptor.
 pub fn shard(shard: &Shard) -> String {
     let Shard { id, range, epoch, peers } = shard;
     let peer = |Peer { replica, store, role }: &Peer| {
@@ -84,7 +84,7 @@ pub fn shard(shard: &Shard) -> String {
     format!("{id} has {range}, epoch {epoch:?} and {peers}")
 }
 
-/// An id in a text: which kind it is of, its number, and the bytes that it takes.
+/// An id in a text: its kind, its number, and its byte range.
 struct Id {
     kind: &'static str,
     number: u64,
@@ -92,7 +92,7 @@ struct Id {
     end: usize,
 }
 
-/// The first id in `text`, as the types print them: `shard-5`.
+/// Finds the first id in `text`, in the form in which the id types print themselves: `shard-5`.
 fn first_id(text: &str) -> Option<Id> {
     text.match_indices('-').find_map(|(dash, _)| {
         let kind = ["shard", "replica", "store"].into_iter().find(|kind| text[..dash].ends_with(kind))?;
@@ -102,7 +102,7 @@ fn first_id(text: &str) -> Option<Id> {
     })
 }
 
-/// `text` with its ids as people read them, and behind each store the name of its node.
+/// Returns `text` with its ids in readable form, and with the name of its node after each store.
 pub fn named(text: &str, homes: &Homes) -> String {
     let (mut shown, mut rest) = (String::with_capacity(text.len()), text);
     while let Some(Id { kind, number, start, end }) = first_id(rest) {
@@ -117,12 +117,12 @@ pub fn named(text: &str, homes: &Homes) -> String {
     shown + rest
 }
 
-/// The shards that `text` names.
+/// Returns the shards that `text` names.
 pub fn shards_in(text: &str) -> Vec<ShardId> {
     ids_in(text, "shard").into_iter().map(ShardId).collect()
 }
 
-/// The replicas that `text` names.
+/// Returns the replicas that `text` names.
 pub fn replicas_in(text: &str) -> Vec<ReplicaId> {
     ids_in(text, "replica").into_iter().map(ReplicaId).collect()
 }
@@ -136,12 +136,12 @@ fn ids_in(mut text: &str, kind: &str) -> Vec<u64> {
     numbers
 }
 
-/// The nodes that `text` names.
+/// Returns the nodes that `text` names.
 pub fn nodes_in(text: &str) -> impl Iterator<Item = usize> {
     text.split(|c: char| !c.is_alphanumeric()).filter_map(|word| word.strip_prefix("node")?.parse().ok())
 }
 
-/// `text` as one word of a shell.
+/// Quotes `text`, if necessary, so that a shell reads it as one word.
 pub fn shell_word(text: &str) -> String {
     let is_plain =
         !text.is_empty() && text.chars().all(|letter| letter.is_alphanumeric() || "/._-=:,".contains(letter));

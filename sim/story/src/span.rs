@@ -14,7 +14,7 @@ pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duratio
     parse(&String::deserialize(deserializer)?).map_err(D::Error::custom)
 }
 
-/// Several.
+/// The same format for a list of durations.
 pub mod many {
     use super::{Deserialize, Deserializer, Duration, Error, Serialize, Serializer, format_duration, parse};
 
@@ -29,7 +29,7 @@ pub mod many {
     }
 }
 
-/// The shortest and the longest.
+/// The same format for a pair of durations: a minimum and a maximum.
 pub mod pair {
     use super::{Deserializer, Duration, Error, Serializer, many};
 

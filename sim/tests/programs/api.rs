@@ -1,4 +1,4 @@
-//! The API for a user's tests: its faults, its machines, its reports and its refusals.
+//! Tests the API for users' tests: fault injection, machines, reports, and the rejection of invalid tests.
 
 use std::{
     assert_matches,
@@ -20,7 +20,7 @@ fn calm() -> Test {
     Test::new().seeds(0..2).faults_for(Duration::ZERO)
 }
 
-/// The message with which `test` panics.
+/// Returns the message with which `test` panics.
 fn refusal(test: fn()) -> String {
     *catch_unwind(test).expect_err("it has a verdict").downcast().unwrap()
 }
@@ -93,7 +93,7 @@ pub async fn writes_for_ever(sim: Sim) {
     }
 }
 
-/// It also runs as its own child, with the variables of its report.
+/// This test also runs itself as a child process, with the environment variables that its report prints.
 #[test]
 fn a_failure_is_shrunk_drawn_and_replayed() {
     let plan = "fault = [{ at = '1s', fault = 'reset' }, { at = '3s', fault = 'lost-answers' }]";

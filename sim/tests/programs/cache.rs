@@ -1,5 +1,5 @@
-//! A cache follows its keys with a watch. When the cluster has lost some changes it says `read-again` and lists the
-//! keys anew. A list has no deletions, so a cache that ignores the event keeps deleted keys for ever.
+//! A cache follows its keys with a watch. When the cluster can no longer deliver some changes, it sends `read-again`
+//! and lists the keys again. A listing has no deletions, so a cache that ignores the event keeps deleted keys forever.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +16,7 @@ type Cache = Arc<Mutex<BTreeMap<Bytes, Bytes>>>;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 async fn follow(sim: Sim, cache: Cache, reads_again: bool) {
-    // A machine that has crashed begins with an empty memory.
+    // A crashed machine restarts with empty memory.
     cache.lock().unwrap().clear();
     let mut watch = sim.client().with_retries(PATIENCE).watch(Keys::prefix("price/"), Start::List).await.unwrap();
     loop {

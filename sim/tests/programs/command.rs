@@ -1,4 +1,5 @@
-//! `matrixkv-sim chaos -- COMMAND`. The command is this test program again, which sees by the variables that it is one.
+//! Tests `matrixkv-sim chaos -- COMMAND`. The command is this test binary itself, which detects that role from its
+//! environment variables.
 
 use std::{
     collections::BTreeSet,
@@ -14,11 +15,12 @@ use crate::skipped::skipped;
 
 fn chaos(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv-sim"));
-    // Without this variable it takes the server that lies beside it, and builds none.
+    // Without `CARGO`, the simulator uses the server binary next to it instead of building one.
     command.env_remove("CARGO").arg("chaos").args(arguments).output().unwrap()
 }
 
-/// Runs the test `name` as the command, unless this is that command.
+/// Returns true if this process is the command under `chaos`. Otherwise runs the test `name` as that command, asserts
+/// that it passes, and returns false.
 pub fn is_command(name: &str, seconds: &str) -> bool {
     if std::env::var_os("MATRIXKV_CHAOS").is_some() {
         return true;
@@ -30,7 +32,8 @@ pub fn is_command(name: &str, seconds: &str) -> bool {
     false
 }
 
-/// The whole answer of the first address in `variable`; empty if the connection breaks.
+/// Sends `request` to the first address in `variable`. Returns the whole response, which is empty if the connection
+/// breaks.
 fn exchange(variable: &str, request: &str) -> String {
     exchange_at(std::env::var(variable).unwrap().split(',').next().unwrap(), request)
 }
@@ -42,7 +45,7 @@ fn exchange_at(address: &str, request: &str) -> String {
     answer
 }
 
-/// The status and the body.
+/// Sends an HTTP request, and returns the status and body of the response.
 pub fn ask(variable: &str, line: &str, body: &str) -> Option<(u16, String)> {
     let head = format!("{line} HTTP/1.1\r\nhost: 127.0.0.1\r\nconnection: close\r\ncontent-length: {}", body.len());
     let answer = exchange(variable, &format!("{head}\r\n\r\n{body}"));
@@ -224,7 +227,7 @@ fn the_run_fails_with_its_command_and_leaves_no_process() {
     if !Path::new("/proc/self").exists() {
         return skipped("the search for processes that are left needs /proc");
     }
-    // A process that waits for its parent has no command line any more.
+    // A zombie process has an empty command line.
     let command_line = |process: &Path| std::fs::read_to_string(process.join("cmdline")).unwrap_or_default();
     assert_eq!(command_line(&Path::new("/proc").join(left.to_string())), "");
     let mut processes = std::fs::read_dir("/proc").unwrap().flatten();

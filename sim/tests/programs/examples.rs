@@ -1,4 +1,4 @@
-//! The files of `examples/`.
+//! Tests the files in `examples/`.
 
 #[path = "../../../examples/client.rs"]
 mod client;
@@ -12,7 +12,7 @@ use crate::{
     skipped::skipped,
 };
 
-/// The output and the errors of the simulator in the root of the checkout, which must exit with `status`.
+/// Runs the simulator in the repository root, asserts that it exits with `status`, and returns its stdout and stderr.
 #[track_caller]
 fn simulator(arguments: &str, status: i32) -> [String; 2] {
     let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv-sim"));

@@ -1,5 +1,5 @@
-//! A lock with a TTL ends while its holder is paused or cut off, and the holder does not know. The right form passes
-//! the lock's version along as a fencing token, and the resource refuses a token that is older than one it has seen.
+//! A lock with a TTL can expire while its holder is paused or partitioned, without the holder noticing. The correct
+//! version passes the lock's version as a fencing token, and the resource rejects tokens older than one it has seen.
 
 use std::{
     sync::{Arc, Mutex},
@@ -26,7 +26,7 @@ impl Resource {
     }
 }
 
-/// Takes the lock, and gives its version, which is higher for each holder.
+/// Tries to take the lock. Returns its version, which increases with each holder.
 async fn acquire(client: &Client<TestEnv>, name: &str) -> Option<u64> {
     let take = Txn::new().when("lock", When::Absent).then(Step::set("lock", name).with_lifetime(TTL));
     client.txn(&take).await.ok().filter(|result| result.is_then)?;

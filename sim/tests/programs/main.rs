@@ -1,5 +1,6 @@
-//! Programs under a failing cluster, written with nothing but the promised API. Each example has a wrong and a right
-//! form. `api` tests the API itself, `report` its reports, and `command` tests `matrixkv-sim chaos -- COMMAND`.
+//! Tests example programs against a failing cluster, using only the public testing API. Each example has a buggy and a
+//! correct version. `api` tests the API itself, `report` its reports, and `command` tests `matrixkv-sim chaos --
+//! COMMAND`.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs on the real world")]
 
@@ -17,10 +18,11 @@ mod visits;
 
 use matrixkv_sim::testing::{Sim, Test};
 
-/// The seeds that a right form has to pass. The variable `MATRIXKV_SEED` asks for more.
+/// The seeds that the correct version of each example must pass. Set `MATRIXKV_SEED` to run more.
 const SEEDS: std::ops::Range<u64> = 0..20;
 
-/// Demands that `test` fails with `message` within 20 seeds, and needs at most three faults for that.
+/// Asserts that `test` fails with `message` within 20 seeds, and that the failure shrinks to between one and three
+/// faults.
 #[track_caller]
 fn must_fail<F: Future<Output = ()> + 'static>(message: &str, test: impl Fn(Sim) -> F + Send + Sync + 'static) {
     let failure = Test::new().seeds(0..20).try_run(test).expect_err("no seed finds the mistake");

@@ -1,5 +1,5 @@
-//! A payment that is sent again after a 504 or a broken connection may be booked twice. The right form books it in one
-//! transaction with a receipt, so that a second copy changes nothing.
+//! A payment that is retried after a 504 or a broken connection may be booked twice. The correct version writes a
+//! receipt in the same transaction, which makes the retry idempotent.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use matrixkv::{
 };
 use matrixkv_sim::testing::{Sim, Test};
 
-/// Books a payment of 10, and retries until it has an answer. It is generic over `Env`, so production runs it too.
+/// Books a payment of 10, and retries until it succeeds. It is generic over `Env`, so the same code can run in
+/// production.
 async fn pay<E: Env>(env: &E, client: &Client<E>, order: u64, keeps_receipt: bool) {
     let mut txn = Txn::new().then(Step::add("balance", 10));
     if keeps_receipt {
@@ -19,7 +20,7 @@ async fn pay<E: Env>(env: &E, client: &Client<E>, order: u64, keeps_receipt: boo
     loop {
         match client.txn(&txn).await {
             Ok(_) => return,
-            // `Unknown` means that it may have happened.
+            // `Unknown` means that the transaction may have committed.
             Err(Failure::NotNow(_) | Failure::Unknown(_)) => env.sleep(Duration::from_millis(100)).await,
             Err(refusal) => panic!("{refusal}"),
         }

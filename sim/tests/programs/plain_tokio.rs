@@ -1,5 +1,5 @@
-//! Code that is written for plain tokio, with a client from `Client::new`. `tests/soak/own-program.sh` runs a
-//! whole service.
+//! Tests code written for plain tokio, with a client from `Client::new`. `tests/soak/own-program.sh` runs a whole
+//! service.
 
 #![allow(unexpected_cfgs, reason = "the guide sets `tokio_unstable`, and this workspace does not")]
 
@@ -56,7 +56,7 @@ fn timers_follow_the_simulated_clock() {
     });
 }
 
-/// Cleans up as async code often does.
+/// Spawns a task from its destructor, as async cleanup code often does.
 struct SpawnsOnDrop;
 
 impl Drop for SpawnsOnDrop {

@@ -1,4 +1,4 @@
-//! The report of a failure: the requests that it shows, its commands and its files.
+//! Tests the failure report: the requests that it shows, its replay commands and its files.
 
 use std::{
     collections::BTreeSet,
@@ -32,7 +32,7 @@ enum Mishap {
     Slip,
 }
 
-/// Takes each job out of the queue before it has done it, which is the mistake.
+/// Processes the jobs. The bug is that it removes each job from the queue before doing it.
 async fn work(sim: Sim, mishap: Mishap, done: Arc<Mutex<BTreeSet<u64>>>) {
     let client = sim.client();
     for job in 0..JOBS {
@@ -77,12 +77,13 @@ async fn queue(sim: Sim, mishap: Mishap) {
     worker.join().await;
     let missing = (0..JOBS).find(|job| !done.lock().unwrap().contains(job));
     if let Some(job) = missing {
-        // Only a slip leaves no trace in the run, so only its message has to name the job.
+        // Only `Slip` involves no fault that points to the request, so only its message needs to name the job.
         panic!("{}", if mishap == Mishap::Slip { format!("job {job} is lost") } else { "a job is lost".into() });
     }
 }
 
-/// The failure, and the line with `>` together with the next one. These must show the request that took the job.
+/// Runs a test that loses a job. Returns the failure, and the report line marked `>` joined with the next line. Asserts
+/// that these lines show the request that took the job.
 #[track_caller]
 fn lose_a_job(mishap: Mishap) -> (TestFailure, String) {
     let test = Test::new().seeds(0..1).faults_for(Duration::ZERO);
@@ -99,7 +100,7 @@ fn lose_a_job(mishap: Mishap) -> (TestFailure, String) {
     (failure, marked)
 }
 
-/// The rest of the line that begins with `label`.
+/// Returns the rest of the report line that starts with `label`.
 fn entry<'a>(report: &'a str, label: &str) -> Option<&'a str> {
     report.lines().find_map(|line| line.strip_prefix(label)).map(str::trim)
 }
@@ -144,7 +145,7 @@ fn a_job_is_lost_without_a_fault() {
     assert!(lose_a_job(Mishap::Slip).0.to_string().contains("the failure names"));
 }
 
-/// It also runs as its own child, with the variables of its reports.
+/// This test also runs itself as a child process, with the environment variables that its reports print.
 #[test]
 fn each_printed_command_repeats_its_run_and_spares_the_files_of_others() {
     let plan = "fault = [{ at = '1s', fault = 'reset' }, { at = '3s', fault = 'lost-answers' }]";
@@ -177,7 +178,7 @@ fn each_printed_command_repeats_its_run_and_spares_the_files_of_others() {
     assert_eq!((entry(&replayed, "again:"), entry(&replayed, "shrunk:")), (Some(shrunk), None), "{replayed}");
     assert_eq!(timeline(&replayed), timeline(&first));
 
-    // A range is a search, with the test's own faults or with those of a file.
+    // A range of seeds starts a search, with either the test's own faults or those of a plan file.
     let plan_of_whole = format!("MATRIXKV_PLAN='{}'", entry(&whole, "plan:").unwrap());
     for variable in ["", &plan_of_whole] {
         let searched = run(&format!("MATRIXKV_SEED=6..9 {variable} cargo test"));

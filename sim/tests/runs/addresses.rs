@@ -1,12 +1,14 @@
-//! A store has the address of another one on its disk before they share a shard. Otherwise a copy of its folder could
-//! not ask that store whether it is old. It stops asking at an address that the store has left.
+//! A store must persist another store's address before they share a shard. Otherwise a node started from a copy of its
+//! data directory could not contact that store to learn whether the copy is stale. It must also stop contacting an
+//! address that the other store has left.
 
 use matrixkv::{planted::Bug, types::TraceEvent};
 use matrixkv_sim::{knobs::Knobs, plan::Plan, plan_file::PlanFile, run::Options, workload::Copies};
 
 use crate::support::{at_least, must_hold, passes, secs};
 
-/// node1 leads the shard when node3 joins. Prophet orders a replica there, and dies before node1 has the address.
+/// node1 leads the shard when node3 joins. Prophet orders a replica on node3, and dies before node1 has node3's
+/// address.
 const PLAN: &str = r#"
 heal-at = "20s"
 end-at = "21s"
@@ -40,7 +42,7 @@ harm = "kill"
 lasts = "8s"
 "#;
 
-/// Whether the shard gets its fourth replica while Prophet is down.
+/// Returns whether the shard gets its fourth replica while Prophet is down.
 fn adds_without_prophet(bug: Option<Bug>) -> bool {
     let PlanFile { knobs, plan, .. } = PlanFile::parse(PLAN).unwrap();
     let report = passes(Options { bug, recording: true, ..Options::of_plan(knobs, plan) });
@@ -58,7 +60,7 @@ fn an_order_for_a_new_store_waits_for_its_address() {
     assert!(!adds_without_prophet(None));
 }
 
-/// node1 leads the shard, and its disk is slow. node4 registers while node1 saves the address of node3.
+/// node1 leads the shard, and its disk is slow. node4 registers while node1 is persisting the address of node3.
 const TWO_JOIN: &str = r#"
 heal-at = "20s"
 end-at = "21s"
@@ -88,7 +90,7 @@ latency = "300ms"
 lasts = "3s"
 "#;
 
-/// The node itself compares the stores that it takes for saved with its row.
+/// The check is inside the node, which compares the addresses that it considers persisted with the stored row.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn an_address_that_arrives_during_a_write_does_not_count_as_saved() {
@@ -99,7 +101,8 @@ fn an_address_that_arrives_during_a_write_does_not_count_as_saved() {
     }
 }
 
-/// A copy ends its allow-list a minute after it has heard all nodes. It must not call their originals after that either.
+/// In a restore drill, a copy of the cluster drops its allow-list one minute after it has heard from all nodes. It must
+/// not contact the original nodes after that either.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_drill_that_lasts_for_minutes_calls_no_original() {

@@ -15,7 +15,7 @@ use matrixkv_sim::{
 
 use crate::support::{at_least, millis, must_hold, patient, secs, splitting};
 
-/// Aims at `backup`: a cluster with a user and a changed setting, whose shards split and whose leaders die.
+/// Exercises `backup` on a cluster that has a user and a changed setting, while shards split and leaders are killed.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_restored_cluster_equals_its_backup() {
@@ -35,7 +35,8 @@ pub fn a_restored_cluster_equals_its_backup() {
     assert!(report.counters.reaches("HTTP serves POST /import").runs > 0, "{report}");
 }
 
-/// Aims at `backup`: two increments follow while shards split and a leader dies, and the last one is restored.
+/// Exercises `backup` with two incremental backups, taken while shards split and a leader is killed. The last one is
+/// restored.
 #[test]
 pub fn a_chain_of_increments_restores_exactly() {
     let knobs = Knobs { shard_capacity: 1024, ..patient(splitting(4)) }.with(Backups {
@@ -49,7 +50,8 @@ pub fn a_chain_of_increments_restores_exactly() {
     at_least(&report, "backups restored", 1);
 }
 
-/// Aims at `backup::points`: transactions commit and shards split while leaders die, and one point is restored.
+/// Exercises `backup::points`: transactions commit and shards split while leaders are killed, and then one restore
+/// point is restored.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn each_point_of_a_continuous_backup_shows_its_cut() {

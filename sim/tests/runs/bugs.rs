@@ -1,5 +1,6 @@
-//! Each planted bug breaks a scenario that is built to trigger it. So detection does not depend on lucky seeds, which
-//! change with the code. `matrixkv-sim mutants` hunts all bugs with seeds. `BUGS=NAME,NAME` plants only those.
+//! Checks that each planted bug fails the scenario that is built to trigger it. Detection therefore does not depend on
+//! lucky seeds, which change with the code. `matrixkv-sim mutants` hunts all bugs with seeds instead. `BUGS=NAME,NAME`
+//! plants only the named bugs.
 
 use std::sync::Mutex;
 
@@ -19,7 +20,7 @@ macro_rules! by_name {
     };
 }
 
-/// The functions behind the names in [`matrixkv_sim::bugs`], which cannot refer to a test.
+/// Maps the scenario names in [`matrixkv_sim::bugs`] to their functions, since that module cannot refer to tests.
 const SCENARIOS: &[(&str, fn())] = by_name![
     backups::a_chain_of_increments_restores_exactly,
     backups::a_restored_cluster_equals_its_backup,
@@ -98,7 +99,7 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     workloads::ttls_run_while_nodes_are_frozen,
 ];
 
-/// Each bug that has a scenario, with that scenario.
+/// Returns each bug that has a scenario, with that scenario.
 fn scenarios() -> Vec<(Bug, fn())> {
     let mut scenarios = Vec::new();
     for (bug, finder) in finders() {
@@ -137,7 +138,7 @@ fn each_bug_breaks_its_scenario() {
     assert!(missed.is_empty(), "their scenarios pass with these bugs: {missed:?}");
 }
 
-/// The tests of `tests/cluster` pass their environment on to the nodes and to `ctl`.
+/// The tests in `tests/cluster` pass their environment on to the nodes and to `ctl`, so the bug is planted there too.
 #[test]
 #[ignore = "long: run by `just soak`"]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs another one")]

@@ -1,5 +1,5 @@
-//! A planted bug is found at its first wrong step, without a fault that would show it to a client, and the failure
-//! leads to its cause.
+//! Checks that a planted bug is detected at its first incorrect step, without needing a fault to expose it to a client,
+//! and that the report points to the cause.
 
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
@@ -11,7 +11,7 @@ use matrixkv_sim::{
 
 use crate::support::{LENGTH, busy, eager, splitting};
 
-/// A run without faults whose first violation is of this invariant, and has these words.
+/// Runs with `bug` and no faults, and asserts that the first violation is of `invariant` and mentions `words`.
 fn fails(bug: Bug, knobs: Knobs, invariant: Invariant, words: &str) -> Report {
     let options = Options::of_plan(eager(knobs), Plan::empty(LENGTH));
     let report = run(Options { bug: Some(bug), until: Until::FirstViolation, ..options });
@@ -40,13 +40,13 @@ fn a_retry_that_is_applied_again_is_found_then() {
     fails(Bug::ForgetWriteIds, busy(1), Invariant::Keys, "with an id again");
 }
 
-/// The flush of one node brings a deleted key back.
+/// The planted bug makes one node's flush resurrect a deleted key.
 #[test]
 fn replicas_that_differ_are_explained_by_the_key_the_odd_replica_and_its_flushes() {
     let knobs = Knobs { journal_bytes_max: 8 << 10, keys: 50, skew: 1, value_bytes_max: 20, ..busy(1) };
-    // Without splits and moves no replica is destroyed, whose rows the bug could bring back first.
+    // Avoid splits and moves. They destroy replicas, whose rows the bug could resurrect first.
     let knobs = Knobs { shard_capacity: 64 << 20, replicas: knobs.nodes, ..knobs };
-    // Without reads no client sees the key before a replica does.
+    // Avoid reads, so that no client sees the key before the replicas are found to differ.
     let knobs = Knobs { mix: Mix::Writes, ..knobs };
     let report = fails(Bug::FlushNoRemovals, knobs, Invariant::Applied, "is the odd replica");
     let message = &report.violations[0].message;
@@ -56,7 +56,7 @@ fn replicas_that_differ_are_explained_by_the_key_the_odd_replica_and_its_flushes
     assert!(report.story.lines.iter().any(|line| line.text == flush), "{report}");
 }
 
-/// The node's facts say that its entries are durable, so only its messages and its disk show the bug.
+/// The node's trace events claim that its entries are durable, so only its messages and its disk reveal the bug.
 #[test]
 fn a_sync_that_is_only_reported_is_found_without_a_power_cut() {
     fails(Bug::PretendSync, busy(1), Invariant::Durable, "a power cut now would leave");

@@ -1,5 +1,5 @@
-//! One store whose data are several times its caches. These tests count the reads that wait for the disk, and who
-//! waits for them: a turn, a reader thread or the flush.
+//! Tests a single store whose data is several times larger than its caches. The tests count the reads that block on the
+//! disk, and where they block: in a turn of the store's loop, on a reader thread, or in the flush.
 
 use std::{assert_matches, collections::BTreeMap, time::Duration};
 
@@ -26,7 +26,7 @@ use crate::engines::{commit, flush_all, open_upgraded, put};
 
 const SHARD: ShardId = ShardId(7);
 const KEYS: u64 = 24_000;
-/// Pages of the machine's cache. The tree has about 1,300.
+/// Size of the simulated page cache, in pages. The tree has about 1,300.
 const CACHED_PAGES: usize = 256;
 
 fn sizes() -> EngineOptions {
@@ -38,17 +38,17 @@ fn sizes() -> EngineOptions {
     }
 }
 
-/// Keys in no order.
+/// Returns the key for `number`, scrambled so that consecutive numbers are not adjacent.
 fn key(number: u64) -> Bytes {
     format!("{:016x}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)).into()
 }
 
-/// One in twenty is long.
+/// Returns the value for `number`. One value in twenty is long.
 fn value(number: u64) -> Bytes {
     vec![number as u8; if number.is_multiple_of(20) { 600 } else { 100 }].into()
 }
 
-/// The pages that some work has read from the disk, and the times that it has waited for them.
+/// The number of pages that some work read from disk, and how often it blocked on those reads.
 #[derive(Clone, Copy, Debug, Default)]
 struct Cost {
     pages: u64,
@@ -56,12 +56,12 @@ struct Cost {
     waits_of_readers: u64,
 }
 
-/// A plain scan of values.
+/// Builds a plain scan that returns values.
 pub fn scan(range: KeyRange, order: Order, rows_max: u32) -> Op {
     Op::Scan { range, rows_max, bytes_max: u32::MAX, detail: ScanDetail::Values, order, is_verifiable: false }
 }
 
-/// A disk with an empty file of the layout that a store has.
+/// Returns a disk with an empty engine file in the format that stores use.
 pub fn store_disk() -> SimDisk {
     let disk = powered(1, Trace::new());
     open_upgraded(&disk, &sizes());
@@ -77,7 +77,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts on `disk` with empty caches, and is elected.
+    /// Starts a node on `disk` with empty caches, and ticks until it is elected leader.
     pub fn start(disk: SimDisk, incarnation: u64) -> Node {
         let mut node = Node::open(disk, incarnation, 1, CACHED_PAGES);
         for _ in 0..2 * Config::default().raft.election_timeout_ticks {
@@ -86,7 +86,7 @@ impl Node {
         node
     }
 
-    /// Its replica is the first of so many `voters`. The others never answer.
+    /// Opens a node whose replica is the first of `voters` voters. The others never respond.
     fn open(disk: SimDisk, incarnation: u64, voters: u64, cached_pages: usize) -> Node {
         disk.set_page_cache(cached_pages, Duration::ZERO);
         let engine = Engine::open_with(&disk.mount(), &path(), &sizes()).unwrap();
@@ -126,7 +126,7 @@ impl Node {
         Node::start(disk, 2)
     }
 
-    /// Gives the answers, in the order of the requests.
+    /// Executes `ops`, and returns their results in request order.
     pub fn ask(&mut self, ops: impl IntoIterator<Item = Op>) -> Vec<OpResult> {
         let arrived = self.now;
         let request = |(ticket, op)| {
@@ -141,7 +141,8 @@ impl Node {
         answers.into_values().map(done).collect()
     }
 
-    /// Does what a node does, until nothing is left. The jobs of a turn run one after the other, each before a turn.
+    /// Feeds `inputs` to the store and drives it as a node would, until it is idle. Read jobs run one at a time, each
+    /// followed by a turn.
     pub fn settle(&mut self, inputs: impl IntoIterator<Item = Input>) -> BTreeMap<Ticket, DataReply> {
         let (mut answers, mut jobs) = (BTreeMap::new(), Vec::new());
         inputs.into_iter().for_each(|input| self.store.step(self.now, input));
@@ -180,8 +181,8 @@ impl Node {
         answers
     }
 
-    /// Demands that `work` reads cold rows, that turns wait for 2 % of its pages at most, and that readers wait once
-    /// for so many pages.
+    /// Runs `work` and asserts that it reads cold rows, that turns block for at most 2% of its pages, and that readers
+    /// block at most once per `pages_per_wait` pages.
     fn judge(&mut self, what: &str, pages_per_wait: u64, work: impl FnOnce(&mut Node)) {
         self.disk.set_page_cache(CACHED_PAGES, Duration::ZERO);
         self.cost = Cost::default();
@@ -228,7 +229,7 @@ fn no_turn_waits_for_cold_rows_and_bulk_work_reads_many_at_once() {
             bytes_max: 512 << 10,
         }))]);
     });
-    // A short page is read in a turn, and a long one beside the turns.
+    // A short scan page is read inside a turn, and a long one is offloaded.
     for (rows_max, pages_per_wait) in [(15, 1), (2000, 5)] {
         node.judge("a reverse scan", pages_per_wait, |node| {
             let mut keys = Vec::new();
@@ -276,7 +277,7 @@ fn an_election_reads_only_the_rows_with_locks_and_ttls() {
     let expiring =
         |number| Write { ttl: Ttl::Millis(60_000), ..Write::unconditional(key(number), Edit::Put(value(1))) };
     node.ask((0..TTLS).map(|number| Op::Write(expiring(number))));
-    // These take the rows with TTLs into the tree.
+    // Write enough other rows to flush the rows with TTLs into the tree.
     for first in (TTLS..KEYS - 500).step_by(500) {
         node.ask((first..first + 500).map(|number| Op::set(key(number), value(number))));
     }
@@ -290,13 +291,13 @@ fn an_election_reads_only_the_rows_with_locks_and_ttls() {
     println!("{without_index} pages without the index, and with it {:?}", node.cost);
     assert!(without_index > 500 && node.cost.pages <= 20 + 3 * TTLS, "{without_index} pages, then {:?}", node.cost);
 
-    // Nobody asks for these keys, so the leader has to know them.
+    // No client reads these keys, so they only expire if the leader has loaded their TTLs.
     node.now = node.now + Duration::from_secs(61);
     node.settle([Input::Tick]);
     assert_eq!(node.rows() as u64, KEYS - TTLS);
 }
 
-/// The walk for TTLs reads the values of these rows, which are many times what one prefetch brings.
+/// The scan for TTLs after an election reads the values of these rows, which total many times the size of one prefetch.
 #[test]
 fn an_election_does_not_wait_for_the_long_values_of_rows_with_write_ids() {
     const ROWS: u64 = 800;
@@ -317,14 +318,14 @@ fn an_election_does_not_wait_for_the_long_values_of_rows_with_write_ids() {
     assert!(node.cost.pages > 3 * ROWS && node.cost.waits_of_turns < ROWS / 20, "{:?}", node.cost);
 }
 
-/// The head of a row with a write id is read from its value. Here a prefetch for a slice evicts its own first
-/// pages, but for those of the row that was missed.
+/// The header of a row with a write id is read from its value. The cache is so small here that prefetching a slice
+/// evicts the slice's own first pages, except those of the row that caused the miss.
 #[test]
 fn a_split_whose_slices_exceed_the_cache_does_not_prefetch_one_for_each_row() {
     const ROWS: u64 = 4000;
     for has_index in [false, true] {
         let mut node = Node::start(powered(1, Trace::new()), 1);
-        // The new index of a file that has a row already is incomplete, until it is built.
+        // Write a row before the upgrade, so that the new index is incomplete until it is built.
         node.ask([Op::set("0".into(), "short".into())]);
         flush_all(&node.engine);
         node.engine.upgrade_format(&node.disk.mount(), &path()).unwrap();
@@ -346,7 +347,7 @@ fn a_split_whose_slices_exceed_the_cache_does_not_prefetch_one_for_each_row() {
     }
 }
 
-/// A local read needs no leader, so it can reach a candidate, or a follower in the turn in which that campaigns.
+/// A local read needs no leader, so it can reach a candidate, or a follower in the very turn in which it campaigns.
 #[test]
 fn a_candidate_refuses_a_local_read_of_a_cold_row_and_stays_in_service() {
     let mut node = Node::open(store_disk(), 1, 3, CACHED_PAGES);
@@ -366,7 +367,7 @@ fn a_candidate_refuses_a_local_read_of_a_cold_row_and_stays_in_service() {
     assert_eq!(node.store.status().quarantine_reasons, BTreeMap::new());
 }
 
-/// Commits these keys and flushes them. Gives the bytes that this writes for a byte.
+/// Commits and flushes the given keys. Returns the write amplification.
 fn overwrite(engine: &Engine, disk: &SimDisk, numbers: Vec<u64>) -> f64 {
     let before = disk.counters().bytes_written;
     for numbers in numbers.chunks(200) {
@@ -431,7 +432,7 @@ fn memory_saves_writes_and_a_start_with_less_memory_keeps_all_rows() {
     assert_eq!(engine.view().scan(Table::Data, &[], &[]).unwrap().flatten().count() as u64, 2 * KEYS - 100);
 }
 
-/// The view keeps its runs, so the flushes beside it defer fewer rows.
+/// The view pins its sorted runs in memory, so concurrent flushes can defer fewer rows.
 #[test]
 fn a_view_that_is_held_takes_its_part_of_the_memory_for_deferred_rows() {
     let sizes = EngineOptions { wal_segment_bytes: 64 << 10, sorted_run_bytes_max: 1 << 20, ..sizes() };
@@ -446,7 +447,7 @@ fn a_view_that_is_held_takes_its_part_of_the_memory_for_deferred_rows() {
     assert!(beside_view > 1.3 * alone, "{alone:.1} bytes for a byte, and {beside_view:.1} beside a view");
 }
 
-/// A raft entry can be as long as a value, and no budget would count it in a view.
+/// A Raft entry can be as long as a value, and no memory budget would account for it while a view holds it.
 #[test]
 fn a_view_keeps_no_long_row_in_memory() {
     const BYTES: usize = 2 << 20;
@@ -456,7 +457,7 @@ fn a_view_keeps_no_long_row_in_memory() {
     put(&engine, Table::Log, "k", vec![1; BYTES]).unwrap();
 
     let view = engine.view();
-    // A read must not keep the row either.
+    // Read twice, since a read must not cache the row either.
     for _ in 0..2 {
         let before = disk.counters().pages_read;
         assert_eq!(view.get(Table::Log, b"k").unwrap().unwrap().len(), BYTES);

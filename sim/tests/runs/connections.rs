@@ -1,5 +1,5 @@
-//! Connections and routes heal by themselves. Each fault of names or of one link comes again at the end of its run,
-//! where its bound is judged.
+//! Checks that connections and routes recover without intervention. Each name resolution or single-link fault is
+//! repeated at the end of its run, where its recovery time is checked.
 
 use crate::support::{at_least, everywhere, millis, must_hold, secs};
 use matrixkv_sim::{
@@ -25,7 +25,7 @@ fn names(kind: NamesDo) -> BadNames {
     BadNames { kind, nodes: vec![0, 1, 2], lasts: secs(2) }
 }
 
-/// All nodes restart with each other's addresses, and the names follow two seconds later. Seen to fail with the planted
+/// All nodes restart with each other's addresses, and DNS is updated two seconds later. Seen to fail with the planted
 /// bug `keep-wrong-peer`.
 #[test]
 pub fn names_lead_to_the_wrong_nodes() {
@@ -33,7 +33,7 @@ pub fn names_lead_to_the_wrong_nodes() {
     heals(small(71, Transport::Datagrams), names(NamesDo::Swap));
 }
 
-/// Each look-up takes longer than a connect may. Seen to fail with the planted bug `wait-for-slow-name`.
+/// Each DNS lookup takes longer than the connect timeout. Seen to fail with the planted bug `wait-for-slow-name`.
 #[test]
 pub fn the_first_name_server_is_dead() {
     heals(small(72, Transport::Streams), names(NamesDo::Slow));

@@ -1,4 +1,4 @@
-//! What large data and ordinary programs cost one store, in bytes and rows.
+//! Measures what large data sets and typical workloads cost a single store, in bytes and rows.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -29,7 +29,7 @@ fn key(number: u64) -> Bytes {
     format!("k{number:015}").into()
 }
 
-/// Gives each of these keys this row, and flushes all.
+/// Sets each of the given keys to `row`, or deletes it, and flushes everything.
 fn write(engine: &Engine, numbers: impl Iterator<Item = u64>, row: Option<&[u8]>) {
     for numbers in Vec::from_iter(numbers).chunks(500) {
         commit(engine, Table::Data, numbers.iter().copied().map(key), row);
@@ -38,7 +38,7 @@ fn write(engine: &Engine, numbers: impl Iterator<Item = u64>, row: Option<&[u8]>
     flush_all(engine);
 }
 
-/// Two shards are loaded side by side, before the rows of a third one.
+/// Bulk-loads two shards in interleaved order. Their keys sort before an existing row of a third shard.
 fn loaded(disk: &SimDisk) -> Engine {
     let engine = open_upgraded(disk, &EngineOptions::default());
     let row = Bytes::from(vec![0; ROW_BYTES as usize - key(0).len()]);
@@ -53,7 +53,7 @@ fn sorted_rows_fill_their_leaves_and_are_written_to_no_run() {
     let engine = loaded(&disk);
     let per_byte = |bytes: u64| bytes as f64 / (ROWS * ROW_BYTES) as f64;
     let (used, written) = (per_byte(engine.bytes_used().unwrap()), per_byte(disk.counters().bytes_written));
-    // The journal has each row once, and the tree has it once.
+    // Each row is written once to the WAL and once to the tree.
     assert!(used < 1.25 && written < 3.0, "{used} bytes in the file and {written} written for a byte");
     engine.assert_bookkeeping_matches_files().unwrap();
 }
@@ -136,7 +136,7 @@ fn the_head_of_a_queue_costs_the_same_behind_many_finished_jobs() {
         }
         let mean = rows_for_head.iter().sum::<u64>() / rows_for_head.len() as u64;
         assert!(mean < 50, "{rows_for_head:?}");
-        // The producer's retry still finds its id.
+        // The producer's retry is still deduplicated by its write id.
         node.ask([add(7)]);
         assert_eq!(scan(&mut node, KeyRange::of_prefix(b"k"), order, 1), [job(5000)]);
     }
@@ -178,7 +178,8 @@ fn a_new_ttl_writes_no_long_value_and_other_replicas_can_still_repair_it() {
     let mut node = node.restart();
     let Some(OpResult::Found(Some(found), _)) = node.ask([Op::get(key(1))]).pop() else { panic!("the key is gone") };
     assert_eq!(found.value, value);
-    // One replica has the value under its first head, and one has got it in a snapshot under the present one.
+    // One replica has the value with its original row header, and another received it in a snapshot with the current
+    // header. Both must be able to rebuild their row.
     let view = node.engine.view();
     for row in [first, view.get(Table::Data, &key(1)).unwrap().unwrap()] {
         assert_eq!(rebuild_row_with_header(&view, &key(1), row_hash(&key(1), &row), &row[..10]).unwrap(), Some(row));

@@ -1,5 +1,5 @@
-//! Named scenarios of nodes that die, are cut off or stand still, and come back, some of them empty. Each demands all
-//! invariants, and that its fault did happen.
+//! Named scenarios in which nodes crash, are partitioned or stall, and then return, some with an empty data directory.
+//! Each checks all invariants, and that its fault was injected.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,7 +18,7 @@ use matrixkv_sim::{
     target::Target,
 };
 
-/// Runs `plan`; all invariants hold, and faults of `kind` happened `times` at least.
+/// Runs `plan`, and asserts that all invariants hold and that at least `times` faults of `kind` were injected.
 fn must_hold(knobs: Knobs, plan: Plan, kind: &str, times: u64) -> Report {
     let report = support::must_hold(knobs, plan);
     let happened = report.counters.faults(kind);
@@ -26,13 +26,13 @@ fn must_hold(knobs: Knobs, plan: Plan, kind: &str, times: u64) -> Report {
     report
 }
 
-/// Many clients that ask for few keys.
+/// Returns knobs for many clients that contend on few keys.
 fn few_keys(seed: u64) -> Knobs {
     Knobs { keys: 6, shards: 3, key_shape: KeyShape::Short, ..crowd(patient(busy(seed))) }
 }
 
-/// Nothing applies twice, nothing acknowledged is lost. Aims at linearizability and identical replicas. Seen to fail
-/// with the planted bugs `acknowledge-before-commit` and `apply-twice-after-restart`.
+/// No entry is applied twice, and no acknowledged write is lost. Aims at linearizability and identical replicas. Seen
+/// to fail with the planted bugs `acknowledge-before-commit` and `apply-twice-after-restart`.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn leader_killed_with_proposals_in_flight() {
@@ -40,8 +40,8 @@ pub fn leader_killed_with_proposals_in_flight() {
     must_hold(few_keys(1), repeated(secs(6), millis(1200), 24, kill), "kill-leader", 15);
 }
 
-/// A node loses power when its vote is durable and on its way. Aims at election safety. Seen to fail with the planted
-/// bug `forget-vote`.
+/// A node loses power just after it has persisted and sent its vote. Aims at election safety. Seen to fail with the
+/// planted bug `forget-vote`.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn power_lost_right_after_a_vote() {
@@ -58,9 +58,9 @@ pub fn power_lost_right_after_a_vote() {
     }
 }
 
-/// A node loses power while it persists its vote: in the journal's record, its sync, or the head after it. Either the
-/// vote is durable and counts, or it is lost and was never sent. Aims at election safety. Seen to fail with the planted
-/// bugs `skip-sync` and `forget-vote`.
+/// A node loses power while it persists its vote: while writing the WAL record, syncing it, or writing the header that
+/// follows. Either the vote is durable and counts, or it is lost and was never sent. Aims at election safety. Seen to
+/// fail with the planted bugs `skip-sync` and `forget-vote`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn power_lost_inside_the_commit_of_a_vote() {
@@ -77,9 +77,9 @@ fn power_lost_inside_the_commit_of_a_vote() {
     }
 }
 
-/// A node loses power inside a checkpoint, which takes over what the journal held. Aims at identical replicas and
-/// durability. Seen to fail with the planted bug `skip-sync`, and when the journal begins anew before the checkpoint is
-/// durable.
+/// A node loses power during a checkpoint, which moves the WAL's contents into the data files. Aims at identical
+/// replicas and durability. Seen to fail with the planted bug `skip-sync`, and when the WAL is reset before the
+/// checkpoint is durable.
 #[test]
 #[ignore = "long: run by `just soak`"]
 fn power_lost_inside_a_checkpoint() {
@@ -93,13 +93,13 @@ fn power_lost_inside_a_checkpoint() {
     }
 }
 
-/// A sync fails, at each point during and after a start. The next process reads unwritten data from the page cache and
-/// goes on; then that node, or every node, loses power. Aims at durability and election safety. Seen to fail when a
-/// sync that failed is tried again and believed.
+/// A sync fails, at each point during and after startup. The next process reads data from the page cache that never
+/// reached the disk, and continues; then that node, or every node, loses power. Aims at durability and election safety.
+/// Seen to fail when a failed sync is retried and the retry's success is trusted.
 #[test]
 #[ignore = "long: run by `just soak`"]
 fn power_lost_after_a_sync_that_failed_and_a_restart() {
-    // Slow enough that a start has not got to its disk yet when the error is armed.
+    // Make the disk slow enough that the error is armed before the restarted node's first disk operation.
     let disk_latency = (millis(6), millis(12));
     let knobs = Knobs { disk_latency, journal_bytes_max: 16 << 10, file_slack_max: 1, ..busy(502) };
     let (down, mut plan) = (millis(50), Plan::empty(LENGTH));
@@ -115,7 +115,7 @@ fn power_lost_after_a_sync_that_failed_and_a_restart() {
     must_hold(knobs, plan, "disk-error", 15);
 }
 
-/// All nodes lose power at once, and what was acknowledged is there. Aims at durability and election safety. Seen to
+/// All nodes lose power at once, and every acknowledged write survives. Aims at durability and election safety. Seen to
 /// fail with the planted bug `skip-sync`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
@@ -126,7 +126,7 @@ pub fn all_nodes_lose_power_at_once() {
     must_hold(knobs, plan, "power-loss-all", 4);
 }
 
-/// A node dies again and again while it starts. Aims at identical replicas. Seen to fail with the planted bug
+/// A node is killed repeatedly during startup. Aims at identical replicas. Seen to fail with the planted bug
 /// `apply-twice-after-restart`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
@@ -136,8 +136,8 @@ pub fn a_node_dies_at_every_moment_of_its_start() {
     must_hold(busy(8), plan, "kill-loop", 20);
 }
 
-/// A node loses power inside each of the first operations on its disk. Aims at election safety and durability. Seen to
-/// fail with the planted bugs `skip-sync` and `forget-vote`.
+/// A node loses power during each of its first disk operations after a restart. Aims at election safety and durability.
+/// Seen to fail with the planted bugs `skip-sync` and `forget-vote`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn power_lost_at_every_durable_step_of_a_start() {
@@ -152,8 +152,8 @@ pub fn power_lost_at_every_durable_step_of_a_start() {
     must_hold(knobs, plan, "armed-crash", 20);
 }
 
-/// A leader that is cut off with its clients acknowledges nothing and reads nothing stale. Aims at linearizability.
-/// Seen to fail with the planted bug `read-without-quorum`.
+/// A leader that is partitioned together with its clients acknowledges no writes and serves no stale reads. Aims at
+/// linearizability. Seen to fail with the planted bug `read-without-quorum`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn leader_cut_off_with_clients_on_its_side() {
@@ -161,10 +161,12 @@ pub fn leader_cut_off_with_clients_on_its_side() {
     must_hold(few_keys(9), repeated(secs(6), secs(4), 6, cut), "cut-leader", 4);
 }
 
-/// A node can send but not receive. It gives up its leaderships, so that other nodes serve. As a follower it asks for
-/// votes for ever without raising the term. Aims at liveness. Seen to fail without pre-vote, and when a leader neither
-/// checks its quorum nor counts its rounds (either is enough): followers then campaign only when they lose their
-/// connections to it, after six seconds, and every key must be served before that.
+/// A node can send but not receive. It must step down from its leaderships, so that other nodes serve. As a follower it
+/// requests pre-votes forever without raising the term. Aims at liveness.
+///
+/// Seen to fail without pre-vote, and when a leader neither checks its quorum nor counts its heartbeat rounds (either
+/// is enough). Followers then campaign only when their connections to it time out after six seconds, but every key must
+/// be served sooner.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_deaf_node_leads_nothing_and_disturbs_no_leader() {
@@ -173,7 +175,7 @@ pub fn a_deaf_node_leads_nothing_and_disturbs_no_leader() {
         let (tick, heartbeat_ticks, election_ticks) = (millis(50), 2, 10);
         let knobs = Knobs { shards: 1, tick, heartbeat_ticks, election_ticks, ..everywhere(11) };
         let plan = Plan::empty(LENGTH).fail_for_good(&knobs, node, Failing::Deaf, secs(8), secs(25));
-        // Two election time-outs until the leader notices, two more until there is a new leader.
+        // Allow two election timeouts for the leader to notice, and two more to elect a new leader.
         let plan = plan.must_serve(secs(10), secs(14)).must_serve(secs(14), secs(32));
         let report = support::must_hold_recorded(knobs, plan);
         support::at_least(&report, "fault cut-one-way", 4);
@@ -182,14 +184,15 @@ pub fn a_deaf_node_leads_nothing_and_disturbs_no_leader() {
         for (at, winner, fact) in facts {
             let (at, TraceEvent::BecameLeader { shard, .. }) = (Duration::from_nanos(*at), fact) else { continue };
             let before = leaders.insert(shard, *winner);
-            // The return of the node counts too. The faults at the end of the run do not.
+            // Also check elections caused by the node's return, but not those caused by the faults at the end of the
+            // run.
             let is_judged = (secs(8)..LENGTH).contains(&at);
             assert!(!is_judged || before == Some(node) && *winner != node, "{fact:?} at {at:?}\n{report}");
         }
     }
 }
 
-/// One link in one direction is gone. Aims at linearizability. Seen to fail with the planted bug
+/// One link at a time is cut in one direction. Aims at linearizability. Seen to fail with the planted bug
 /// `acknowledge-before-commit`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
@@ -200,8 +203,8 @@ pub fn one_way_cuts() {
     must_hold(few_keys(11), plan, "cut-one-way", 6);
 }
 
-/// A third of all envelopes is lost, a third comes twice, and many come late, some over a restart of their receiver.
-/// Aims at linearizability and election safety. Seen to fail with the planted bug `propose-doubled-envelope`.
+/// A third of all envelopes are lost, a third are duplicated, and many are delayed, some past a restart of their
+/// receiver. Aims at linearizability and election safety. Seen to fail with the planted bug `propose-doubled-envelope`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_storm_of_duplicate_and_late_envelopes() {
@@ -219,8 +222,9 @@ pub fn a_storm_of_duplicate_and_late_envelopes() {
     support::at_least(&report, "messages lost", 1500);
 }
 
-/// The process of a leader dies. The others see that nothing listens at its address, and each key is read and written
-/// long before an election time-out is over. Aims at liveness. Seen to fail when followers wait for their time-out.
+/// A leader's process is killed. The other nodes notice that its address refuses connections, so every key is read and
+/// written long before an election timeout elapses. Aims at liveness. Seen to fail when followers wait for their
+/// election timeout.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_dead_leader_is_replaced_before_the_time_out() {
@@ -235,8 +239,8 @@ pub fn a_dead_leader_is_replaced_before_the_time_out() {
     must_hold(knobs, plan, "kill-leader", 4);
 }
 
-/// The disk of a leader stands still for half a minute: leadership moves, and every key is read and written meanwhile.
-/// Aims at liveness. Seen to fail with the planted bug `acknowledge-before-commit`.
+/// A leader's disk stalls for half a minute. Leadership moves, and every key is read and written during the stall. Aims
+/// at liveness. Seen to fail with the planted bug `acknowledge-before-commit`.
 #[test]
 #[ignore = "takes a minute: run by `just soak`"]
 pub fn a_leaders_disk_stands_still() {
@@ -247,7 +251,7 @@ pub fn a_leaders_disk_stands_still() {
     }
 }
 
-/// Each node has a voter, and a third of the reads go through the one whose disk stands still.
+/// Every node has a voter, and a third of the reads go through the node whose disk is stalled.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn reads_pass_through_a_node_whose_disk_stands_still() {
@@ -260,8 +264,9 @@ pub fn reads_pass_through_a_node_whose_disk_stands_still() {
     assert!(asked >= 5 && done == asked, "{done} of {asked} reads are done:\n{report}");
 }
 
-/// A disk stalls for longer than `disk-stall-max`: the node acknowledges nothing meanwhile and exits, other nodes lead
-/// at once, and it rejoins after a restart. Seen to fail without the watchdog on the driver's commits.
+/// A disk stalls for longer than `disk-stall-max`. The node acknowledges nothing during the stall and then exits, other
+/// nodes take over at once, and the node rejoins after a restart. Seen to fail without the watchdog on the driver's
+/// commits.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_disk_that_hangs_ends_its_node() {
@@ -273,10 +278,12 @@ pub fn a_disk_that_hangs_ends_its_node() {
     }
 }
 
-/// The connections between two nodes break again and again, on datagrams and on streams; no live leader is deposed.
-/// Prophet has no quorum meanwhile, so it moves no leader either. Aims at liveness. Seen to fail when a follower that
-/// loses the connection to its leader campaigns at once, without a pre-vote; and when a follower wakes because it
-/// misses another follower, since its quiet leader sends no heartbeats.
+/// Connections between pairs of nodes are reset repeatedly, on both transports, and no live leader may be deposed.
+/// Prophet has no quorum during that time, so it cannot move leaders either. Aims at liveness.
+///
+/// Seen to fail when a follower that loses the connection to its leader campaigns at once, without a pre-vote. Also
+/// seen to fail when losing the connection to another follower wakes a follower, since its quiesced leader sends no
+/// heartbeats.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn broken_connections_change_no_leader() {
@@ -294,18 +301,18 @@ pub fn broken_connections_change_no_leader() {
     }
 }
 
-/// A node returns with an empty folder, as soon as every group has all its voters.
+/// Restarts a node with an empty data directory, at a time when every group has all its voters.
 fn returns_empty(seed: u64, node: usize) -> Report {
     let plan = repeated(secs(12), millis(3100), 4, |_| empty_folder(node));
-    // Without splits and late stores, so that such a moment comes.
+    // Disable splits and late node starts, so that such a time occurs.
     let mut knobs = Knobs { shard_capacity: 64 << 20, ..busy(seed) };
     knobs.starts.fill(Duration::ZERO);
     must_hold(knobs, plan, "empty-folder", 1)
 }
 
-/// The first Prophet node returns with an empty folder and an empty `join`. It founds no second cluster, but joins the
-/// one that calls it. Aims at linearizability, consistent ranges and members. Seen to fail with the planted bug
-/// `found-second-cluster`.
+/// The first Prophet node returns with an empty data directory and an empty `join`. It must not bootstrap a second
+/// cluster, but join the one that contacts it. Aims at linearizability, consistent ranges and members. Seen to fail
+/// with the planted bug `found-second-cluster`.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn the_first_prophet_node_returns_empty() {
@@ -314,10 +321,11 @@ pub fn the_first_prophet_node_returns_empty() {
     }
 }
 
-/// All nodes lose power, and the first Prophet node starts before the others, with an empty folder and an empty `join`.
-/// It serves nothing until they call it. In the first run they do so within `founding-wait`; in the second its
-/// configuration says that its cluster exists. A founder that did not wait would answer that all keys are missing, and
-/// acknowledge writes that exist nowhere else. Aims at linearizability, durability, consistent ranges and members.
+/// All nodes lose power, and the first Prophet node starts before the others, with an empty data directory and an empty
+/// `join`. It must serve nothing until they contact it. In the first run they do so within `founding-wait`; in the
+/// second its configuration says that its cluster exists. If it bootstrapped without waiting, it would report all keys
+/// as missing, and acknowledge writes that exist nowhere else. Aims at linearizability, durability, consistent ranges
+/// and members.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn the_first_prophet_node_returns_empty_and_alone() {
@@ -329,9 +337,9 @@ pub fn the_first_prophet_node_returns_empty_and_alone() {
     }
 }
 
-/// Another node returns empty. It is a new member of Prophet and a new store: it never votes under its old id. Aims at
-/// election safety, consistent ranges and members. Seen to fail with the planted bug `revive-lost-member`, and when
-/// Prophet gives such a store its old id.
+/// A node other than the founder returns with an empty data directory. It becomes a new Prophet member and a new store,
+/// and never votes under its old id. Aims at election safety, consistent ranges and members. Seen to fail with the
+/// planted bug `revive-lost-member`, and when Prophet gives such a store its old id.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_known_node_returns_empty() {

@@ -1,4 +1,4 @@
-//! Damage and small disks that are never healed, and bits that flip under load.
+//! Scenarios with corruption and small disks that the simulator never heals, and with bit flips under load.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -21,8 +21,8 @@ fn endure(fault: LastingFault, seed: u64) -> Report {
     report
 }
 
-/// Each node has damaged values at once, and loses power inside a repair. Then a verification has to find one in a
-/// snapshot that is still arriving. Aims at recovery and durability.
+/// All nodes have corrupt values at the same time, and lose power during a repair. Then a verification must find a
+/// corrupt value in a snapshot that is still being received. Aims at recovery and durability.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn values_are_damaged_on_all_nodes() {
@@ -31,15 +31,16 @@ pub fn values_are_damaged_on_all_nodes() {
     at_least(&report, "values damaged in an arriving snapshot", 1);
 }
 
-/// Two of three nodes have a damaged page, so they have to be refilled one after the other. Aims at recovery.
+/// Two of three nodes have a corrupt page, so they must be refilled from their peers one at a time. Aims at recovery.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn files_are_damaged_on_two_nodes() {
     at_least(&endure(LastingFault::DamagedFiles { nodes: 2 }, 1), "flipped bits that were noticed", 2);
 }
 
-/// A node that has met a damaged page may meet it again only in the turn of a shard, whose replica is a witness from
-/// then on. Any other read would end the node again and again. These seeds have disks whose cache misses.
+/// Asserts that a node that has hit a corrupt page hits it again only in a shard's turn, which makes that replica a
+/// witness. Any other read of the page would put the node into a crash loop. The disks of these seeds have cache
+/// misses.
 fn only_ready_cycles_meet_the_page_again(seed: u64) {
     let knobs = Knobs::draw_lasting(COLD_SEED).enduring(LastingFault::DamagedFiles { nodes: 2 });
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("damage-{seed}-{}.log", std::process::id()));
@@ -70,8 +71,8 @@ fn a_witness_reads_no_rows_ahead_of_a_request() {
     only_ready_cycles_meet_the_page_again(8);
 }
 
-/// No copy is left, and a committed write needs the value. The shard has a second such value, which keeps the followers
-/// from their snapshot. With small logs they also have a backlog. Aims at recovery.
+/// A committed write depends on a value of which no intact copy is left. The shard has a second lost value, which
+/// prevents sending a snapshot to the followers. With small logs they also have a backlog. Aims at recovery.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_shard_that_stops_at_a_lost_value_goes_on_without_it() {
@@ -81,7 +82,7 @@ fn a_shard_that_stops_at_a_lost_value_goes_on_without_it() {
     }
 }
 
-/// The power is cut at most operations with which a node sets its files aside. Aims at recovery.
+/// Cuts the power during most of the disk operations with which a node quarantines its files. Aims at recovery.
 #[test]
 #[ignore = "long: run by `just soak`"]
 fn a_refill_survives_a_power_cut_at_each_step() {
@@ -97,7 +98,7 @@ pub fn the_last_copy_of_a_value_is_kept() {
     }
 }
 
-/// The two other copies of a value are damaged, and their logs still have it. Aims at durability.
+/// The other two copies of a value are corrupt, but the logs of those replicas still contain it. Aims at durability.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_value_waits_for_a_replica_that_is_behind() {
@@ -118,15 +119,15 @@ fn deleting_frees_a_small_disk() {
     endure(LastingFault::SmallDisk { holes: false, majority: false }, 1);
 }
 
-/// Their leader has space, and must leave them theirs for the deletions.
+/// The followers' leader has free space, and must not use up the space that they need for the deletions.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn deleting_frees_the_disks_of_two_followers() {
     endure(LastingFault::SmallDisk { holes: true, majority: true }, 1);
 }
 
-/// Transactions need values that are damaged, also on a node that returns when the others have replaced them. Aims at
-/// identical replicas and linearizability.
+/// Transactions depend on corrupt values, including on a node that returns after the others have overwritten them. Aims
+/// at identical replicas and linearizability.
 #[test]
 pub fn bits_rot_under_transactions() {
     let workloads = [Clients::Transactions].into();
@@ -137,8 +138,8 @@ pub fn bits_rot_under_transactions() {
     at_least(&must_hold(Knobs { key_shape: KeyShape::Short, ..knobs }, plan), "fault bit-rot", 1);
 }
 
-/// The engine opens, and in most of these runs the store does not. Its node must still ask Prophet whether it can be
-/// spared. Aims at recovery.
+/// The engine opens, but in most of these runs the store does not. The node must still check with Prophet whether the
+/// cluster can do without its data. Aims at recovery.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_node_whose_store_cannot_open_is_refilled() {
@@ -150,7 +151,8 @@ pub fn a_node_whose_store_cannot_open_is_refilled() {
     }
 }
 
-/// All nodes start again, and one read of each fails `after` so many. Their trees have more pages than a start reads.
+/// Restarts all nodes, and fails one disk read on each after `after` successful ones. The trees have more pages than
+/// startup reads.
 fn read_errors_pass(after: u64) -> Report {
     let text = "heal-at = '21s'\nend-at = '22s'\n[knobs]\nnodes = 3\nkeys = 400\njournal-bytes-max = 8192\n\
         value-bytes-max = 60\nthink-max = '60ms'";
@@ -159,21 +161,22 @@ fn read_errors_pass(after: u64) -> Report {
     must_hold(Knobs { seed: busy(1).seed, ..knobs }, plan.with(secs(14), fault))
 }
 
-/// Aims at recovery: no node gives up its sound files.
+/// No node may discard its healthy files. Aims at recovery.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn read_errors_meet_the_starts_of_all_nodes() {
     at_least(&read_errors_pass(3), "fault read-errors", 1);
 }
 
-/// A node marks its folder and starts again. Aims at recovery: the mark goes, and no node gives up its sound files.
+/// A node marks its data directory after a read error, and restarts. The mark must be cleared, and no node may discard
+/// its healthy files. Aims at recovery.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn read_errors_meet_all_running_nodes() {
     at_least(&read_errors_pass(110), "restarts after a read error", 1);
 }
 
-/// Beside a slow disk the commands of many clients share an entry. Aims at identical replicas.
+/// With a slow disk, the commands of many clients are batched into one entry. Aims at identical replicas.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn entries_of_many_commands_meet_damaged_values() {
@@ -184,8 +187,8 @@ pub fn entries_of_many_commands_meet_damaged_values() {
     at_least(&must_hold(Knobs { seed: busy(1).seed, ..knobs }, plan), "fault bit-rot", 1);
 }
 
-/// The slow scrub rests 19 times as long as a step that has met a hanging disk. The verification after the rot must not
-/// wait for that. Aims at recovery.
+/// The slow scrub sleeps 19 times as long as its last step took, even if that step hit a stalled disk. The verification
+/// after the bit rot must not wait out that sleep. Aims at recovery.
 #[test]
 fn a_verification_ends_the_rest_of_the_slow_scrub() {
     let text = "heal-at = '36s'\nend-at = '37s'\nfault = [{ at = '6s', fault = 'bit-rot', lasts = '4s' }, \

@@ -1,4 +1,5 @@
-//! Most members of Prophet lose their disks, after the other one has been away. The administrator asks its node.
+//! A majority of Prophet's members lose their disks, after the remaining member has been down and missed updates. The
+//! administrator recovers the cluster through that member's node.
 
 use matrixkv_sim::{
     fault::{Drain, LoseMajority, Loss, SplitAt},
@@ -10,7 +11,7 @@ use matrixkv_sim::{
 
 use crate::support::{at_least, busy, millis, must_hold, patient, secs, splitting};
 
-/// Aims at `stopped` and `access`. Seen to fail: `recover-from-own-knowledge`.
+/// Aims at `stopped` and `access`. Seen to fail with the planted bug `recover-from-own-knowledge`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn the_last_member_has_missed_a_store() {
@@ -23,28 +24,29 @@ pub fn the_last_member_has_missed_a_store() {
     at_least(&report, "shards in previews: one-replica", 1);
 }
 
-/// Aims at `administration`. Seen to fail: `preview-from-own-routes`.
+/// Aims at `administration`. Seen to fail with the planted bug `preview-from-own-routes`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn the_last_member_has_missed_moves() {
-    // With this pick the administrator asks the member that was away.
+    // With this `pick`, the administrator uses the member that was down.
     let disaster = LoseMajority { pick: 0, loss: Loss::Forgotten, down: millis(161) };
     let plan = Plan::empty(secs(40)).with(secs(8), disaster);
     let seed = busy(3).seed;
 
-    // The absent member misses all splits, and a drain then moves some halves to nodes of which it knows nothing.
+    // The absent member misses all splits, and a drain then moves some of the new shards to other nodes without its
+    // knowledge.
     let usual = "heal-at = '1s'\nend-at = '1s'\n[knobs]\nnodes = 5\nclients = 2\nkeys = 24\nthink-max = '400ms'";
     let knobs = patient(PlanFile::parse(usual).unwrap().knobs);
     let drained = plan.with(secs(9), Drain { node: 2, lasts: secs(6) });
     let split = |plan: Plan, key: usize| plan.with(millis(8400 + 10 * key as u64), SplitAt { key });
     let drained = (1..24).step_by(2).fold(drained, split);
-    // About one seed in five loses a half that its routes lack.
+    // Only about one seed in five loses a shard that is missing from that member's routes.
     for seed in seed - 3..=seed {
         at_least(&must_hold(Knobs { seed, ..knobs.clone() }, drained.clone()), "majorities lost: forgotten", 1);
     }
 }
 
-/// The first node is among the lost ones, and the healing comes before the administrator is done.
+/// The first node is among those that lose their data, and the faults are healed before the administrator has finished.
 #[test]
 fn two_of_three_nodes_return_empty() {
     let plan = |also: &str| {
@@ -58,7 +60,7 @@ fn two_of_three_nodes_return_empty() {
     assert!(plan("[1, 2]").unwrap_err().contains("every member of Prophet"));
 }
 
-/// The only replica of a shard is lost, and nobody gives its store up.
+/// The only replica of a shard is lost, and no administrator gives up its store.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn the_report_of_a_cluster_that_does_not_recover_has_its_status() {

@@ -1,4 +1,5 @@
-//! etcd's API. The workload itself pauses the sequencer, splits the keyspace and moves its leader.
+//! Named scenarios for the etcd API. The workload itself pauses the sequencer, splits the keyspace and moves its
+//! leader.
 
 use matrixkv_sim::{
     fault::{Harm, Kill, PowerLossAll},
@@ -10,7 +11,7 @@ use matrixkv_sim::{
 
 use crate::support::*;
 
-/// Three nodes, whose other clients hardly ask.
+/// Returns knobs for three nodes with `etcd_clients` etcd clients, and almost no other load.
 fn serving_etcd(seed: u64, etcd_clients: usize) -> Knobs {
     let knobs =
         Knobs { nodes: 3, starts: vec![secs(0); 3], shards: 1, shard_capacity: 64 << 20, ..patient(busy(seed)) };
@@ -43,21 +44,21 @@ pub fn sequencers_change() {
     }
 }
 
-/// Sequencers are paused as they send a commit, which arrives after those of the successor. Aims at the order of
-/// revisions.
+/// Sequencers are paused while sending a commit, so that it arrives after their successor's commits. Aims at the order
+/// of revisions.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn commits_of_replaced_sequencers_come_late() {
     let pause = |_| at_probe("an etcd sequencer sends a commit with revisions", Harm::Pause, secs(4));
-    // The node would give the commit up if its deadline passed during the pause.
+    // Use a long deadline: the node would abandon the commit if its deadline passed during the pause.
     let knobs = Knobs { request_deadline: secs(6), ..serving_etcd(1, 8) };
     let report = must_hold(knobs, repeated(secs(4), secs(5), 5, pause));
     at_least(&report, "fault at-probe", 3);
     assert!(report.counters.reaches("an etcd sequencer is replaced by a failover").runs > 0, "{report}");
 }
 
-/// Each revision is staged in parts, no node keeps the log's tail, and history is compacted after two seconds. A
-/// watcher gets one row of the log at a time, so progress is asked for while it is behind.
+/// Each revision is staged in parts, no node caches the log's tail, and history is compacted after two seconds. A
+/// watcher receives one log row at a time, so it is still behind when progress is requested.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_user_has_tiny_limits_and_a_short_history() {
@@ -67,7 +68,7 @@ pub fn a_user_has_tiny_limits_and_a_short_history() {
     at_least(&must_hold(knobs, crashes()), "etcd revisions", 10);
 }
 
-/// A cluster reserves the range once, so each short run has one race.
+/// A cluster reserves the etcd key range only once, so each short run has just one race.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn plain_writes_race_with_the_reservation() {
@@ -80,7 +81,7 @@ pub fn plain_writes_race_with_the_reservation() {
     assert!(written > 0, "no plain write came before the reservation");
 }
 
-/// The node closes the crowd's connection if the stall is long, so not every run has events to judge.
+/// The node closes the stalled watchers' connection if the stall is long, so not every run has events to check.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn stalled_watchers_miss_no_event() {

@@ -1,4 +1,4 @@
-//! The schedule explorer passes on sound code, depends on its seed alone, and makes a story of a planted bug.
+//! Checks that the schedule explorer passes on correct code, is deterministic, and turns a planted bug into a story.
 
 use matrixkv::planted::{Bug, plant};
 use matrixkv_sim::{
@@ -9,7 +9,7 @@ use matrixkv_sim::{
     story,
 };
 
-/// Searches until a schedule fails or so many have run.
+/// Explores until a schedule fails or `schedules` of them have run.
 fn search(bug: Option<Bug>, jobs: usize, schedules: u64) -> (Search, Option<Failure>) {
     let mut search = Search::new(Options { seed: 1, bug, jobs, is_steered: true });
     let mut failure = None;
@@ -32,8 +32,8 @@ fn schedules_pass_and_do_not_depend_on_the_jobs() {
     assert_eq!(one, two);
 }
 
-/// A wrong read, a broken invariant of the observer, a wrong version, a copy that acts again, a replica that stays,
-/// and wrong sums after a split.
+/// The bugs cause a wrong read, a violated observer invariant, a wrong version, a duplicate write that is applied
+/// again, a replica that is never removed, and wrong shard stats after a split.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_planted_bug_becomes_a_short_story_that_fails_only_with_it() {
@@ -65,7 +65,7 @@ fn an_export_may_show_an_old_value_only_until_its_key_is_released() {
         verdict.violations.first().map(|violation| violation.invariant)
     };
     assert_eq!(export_after("deliver"), None);
-    // Another leader releases the key, and the deposed one answers.
+    // A new leader releases the key, and the deposed leader serves the export.
     plant(Some(Bug::ReadWithoutQuorum));
     let stale = export_after("cut 1; pause 1; run 60; step f1; deliver");
     plant(None);

@@ -1,4 +1,4 @@
-//! Plans, profiles, targets and histories as editors save them.
+//! Checks that plans, profiles, targets and histories are read in the encodings and line endings that editors produce.
 
 use std::{
     fs,
@@ -9,7 +9,7 @@ use matrixkv_sim::{foreign::TargetFile, linear::History, plan::Profile, plan_fil
 
 use crate::support::passes;
 
-/// `text` with each kind of mark, encoding and line end, in files whose names begin with `name`.
+/// Saves `text` with various byte order marks, encodings and line endings, in files whose names start with `name`.
 fn saved(name: &str, text: &str) -> [PathBuf; 4] {
     let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     let wide = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();

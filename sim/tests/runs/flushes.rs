@@ -1,4 +1,4 @@
-//! Named scenarios in which journals are small, so that most rows are flushed.
+//! Named scenarios with small WALs, so that most rows are flushed.
 
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
@@ -11,7 +11,7 @@ use matrixkv_sim::{
 
 use crate::support::{at_least, busy, eager, millis, must_hold, passes, secs, splitting};
 
-/// The sums of a shard follow from the heads of its rows, wherever their values are.
+/// Shard stats are computed from row headers, regardless of where the values are stored.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn shards_of_long_values_split() {
@@ -19,7 +19,7 @@ pub fn shards_of_long_values_split() {
     at_least(&must_hold(knobs, Plan::empty(secs(20))), "splits applied", 3);
 }
 
-/// Each commit that overtakes a flush stops its whole store, reads and heartbeats too.
+/// A commit that overtakes a flush stalls its whole store, including reads and heartbeats.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn writes_slow_down_to_the_speed_of_the_flush() {
@@ -36,15 +36,16 @@ fn writes_slow_down_to_the_speed_of_the_flush() {
     assert!(planted >= 20 && overtaken < planted / 3);
 }
 
-/// Its leader has a quick disk, and so never delays a write. One batch of a follower that catches up can fill the rest
-/// of a segment before any throttle sees it, so a single seed shows little.
+/// The leader has a fast disk, so it never throttles writes. A follower that is catching up can fill the rest of a WAL
+/// segment with one batch, before any throttling applies, so the test sums over several seeds.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_follower_slows_down_to_the_speed_of_its_flush() {
     let overtaken_in = |seed, bug| {
         let knobs = Knobs { seed, nodes: 3, starts: vec![secs(0); 3], shards: 1, ..Knobs::usual() };
         let knobs = Knobs { clients: 10, keys: 400, skew: 1, think_max: millis(10), value_bytes_max: 16_000, ..knobs };
-        // The smallest journal that a reserve gives a server, and a log that needs no snapshot.
+        // Use the smallest WAL that a server derives from its disk reserve, and a Raft log long enough to avoid
+        // snapshots.
         let knobs = Knobs { journal_bytes_max: 1 << 20, compact_threshold: 100_000, ..knobs };
         let knobs = Knobs { disk_latency: (millis(1), millis(1)), ..knobs };
         let plan = Plan::empty(secs(10))

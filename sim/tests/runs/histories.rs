@@ -1,4 +1,4 @@
-//! `check` and `convert` as a shell or another program meets them.
+//! Tests `check` and `convert` through their command line, as a shell or another program uses them.
 
 use std::{
     assert_matches,
@@ -13,7 +13,7 @@ use matrixkv_sim::{
 };
 use serde_json::Value;
 
-/// A write, another one, and a read of the first.
+/// Two sequential writes, followed by a stale read of the first.
 const STALE: &str = r#"{"process":1,"type":"invoke","f":"set","key":"k0","value":"old","time":1000000,"node":0}
 {"process":1,"type":"ok","f":"set","key":"k0","value":"old","time":3000000,"node":0}
 {"process":2,"type":"invoke","f":"set","key":"k0","value":"new","time":5000000,"node":1}
@@ -22,7 +22,7 @@ const STALE: &str = r#"{"process":1,"type":"invoke","f":"set","key":"k0","value"
 {"process":3,"type":"ok","f":"get","key":"k0","value":"old","time":21000000,"node":2}
 "#;
 
-/// A fresh folder under that of the build.
+/// Creates an empty directory under cargo's temporary directory.
 fn folder(name: &str) -> PathBuf {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     _ = std::fs::remove_dir_all(&folder);
@@ -35,7 +35,7 @@ fn sim(folder: &Path, arguments: &[&str], input: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_matrixkv-sim"));
     command.args(arguments).current_dir(folder);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // A command that refuses its arguments reads nothing.
+    // Ignore write errors: a command that rejects its arguments exits without reading.
     _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     child.wait_with_output().unwrap()
 }

@@ -1,4 +1,4 @@
-//! Faults at inner calls: who gets them, what they reach, and when they end.
+//! Tests the fault `inner-calls`: which runs get it, which code it reaches, and when it ends.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use matrixkv_sim::{
 
 use crate::support::*;
 
-/// A short run of three nodes, with further `knobs`, and with these `fields` of the fault.
+/// Builds a short three-node run with extra `knobs`, and an `inner-calls` fault with the given `fields`.
 fn case(knobs: &str, fields: &str) -> Result<Case, String> {
     let cluster = format!("heal-at = '8s'\nend-at = '9s'\n[knobs]\nnodes = 3\nshards = 1\nkeys = 3\n{knobs}");
     let PlanFile { knobs, plan, .. } =
@@ -84,7 +84,7 @@ fn forwarded_etcd_writes_share_a_call_when_others_may_run() {
     assert!(report.counters.reaches("several etcd writes go to the sequencer in one call").runs > 0, "{report}");
 }
 
-/// The planted bug repeats a write whose answer was lost.
+/// The planted bug retries a write whose response was lost.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn shrinking_keeps_the_site_that_shows_a_bug() {

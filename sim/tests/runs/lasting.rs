@@ -1,4 +1,4 @@
-//! Faults that never end. Each seed of the profile `limits` draws one.
+//! Scenarios with a fault that is never healed. Each seed of the profile `limits` draws one.
 
 use std::num::NonZeroU64;
 
@@ -44,7 +44,8 @@ pub fn leaders_leave_a_distant_node() {
     endure(LastingFault::DistantNode { round_trip: millis(200) });
 }
 
-/// A read through a node that does not lead needs two round trips, and so more than its first try. Aims at service.
+/// A read through a node that is not the leader needs two round trips, which is longer than its first attempt waits.
+/// Aims at service.
 #[test]
 pub fn a_cluster_that_is_slow_everywhere_serves_and_moves_no_leader() {
     endure(LastingFault::AllDistant { round_trip: millis(550) });
@@ -70,7 +71,7 @@ pub fn greedy_scans_starve_no_small_write() {
     endure(LastingFault::GreedyScans { clients: 64 });
 }
 
-/// One page has the rows of many small shards. Aims at recovery.
+/// One corrupt page holds the rows of many small shards. Aims at recovery.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_needed_node_does_not_restart_for_each_shard_of_a_damaged_page() {
@@ -78,7 +79,7 @@ fn a_needed_node_does_not_restart_for_each_shard_of_a_damaged_page() {
     at_least(&must_hold(knobs, Plan::empty(secs(8))), "fault lasting", 1);
 }
 
-/// A follower can call a value lost while the leader still seeks it. Aims at recovery.
+/// A follower can declare a value lost while the leader is still searching for a copy. Aims at recovery.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn no_shard_splits_beside_a_lost_value_while_repairs_are_late() {
@@ -87,7 +88,7 @@ fn no_shard_splits_beside_a_lost_value_while_repairs_are_late() {
     at_least(&report, "lost values that were given up", 1);
 }
 
-/// With two replicas each commit needs the distant one, so no cluster could pass this.
+/// With two replicas, every commit needs the distant one. No cluster could pass, so the service check must fail.
 #[test]
 fn a_distant_majority_is_poor_service() {
     let far = knobs(LastingFault::DistantNode { round_trip: millis(200) });
@@ -112,7 +113,8 @@ fn the_plan_of_each_kind_can_be_saved_and_read() {
     assert_eq!(kinds.len(), 15);
 }
 
-/// The commits of this disk are too quick for the verdict "slow", and its smallest flush outlasts an election timeout.
+/// Commits on this disk are too fast for it to be classified as slow, but even its smallest flush takes longer than an
+/// election timeout.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_flush_on_a_narrow_disk_causes_no_election() {

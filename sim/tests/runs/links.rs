@@ -1,5 +1,5 @@
-//! Named scenarios of bad links, and of answers that reach clients late or never. Each demands all invariants, and that
-//! its fault did happen.
+//! Named scenarios with bad links, and with responses that reach clients late or never. Each checks all invariants, and
+//! that its fault was injected.
 
 use std::time::Duration;
 
@@ -13,17 +13,19 @@ use matrixkv_sim::{
     target::Target,
 };
 
-/// Pairs of nodes do not hear each other from `from` on for ten seconds, and every key is served meanwhile.
+/// Returns a plan that cuts the links between `pairs` for ten seconds starting at `from`, and requires every key to be
+/// served during the cut.
 fn served_without(pairs: &[(usize, usize)], from: Duration) -> Plan {
     let lasts = secs(10);
     let cut = |plan: Plan, (a, b): &(usize, usize)| plan.with(from, CutPair { a: *a, b: *b, lasts });
-    // The first leaders may be on the wrong side.
+    // Allow time for elections, since the initial leaders may be unable to reach a majority.
     let plan = pairs.iter().fold(Plan::empty(LENGTH), cut);
     plan.must_serve(from + secs(3), from + lasts)
 }
 
-/// Two nodes on either side do not hear the other side, and both hear the one in the middle. Aims at liveness. Seen to
-/// fail without pre-vote and check-quorum; without one of them leaders change hands, and keys are served in between.
+/// A bridge partition: two pairs of nodes cannot reach each other, but both reach the fifth node. Aims at liveness.
+/// Seen to fail when both pre-vote and check-quorum are disabled. With only one disabled, leadership changes
+/// repeatedly, but keys are served in between.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_bridge_between_two_sides() {
@@ -34,8 +36,8 @@ pub fn a_bridge_between_two_sides() {
     }
 }
 
-/// Five nodes in a ring, each hears its two neighbours alone: every three in a row are a majority, and no other three.
-/// Aims at liveness. Seen to fail without pre-vote.
+/// Five nodes form a ring in which each reaches only its two neighbours, so only three consecutive nodes can form a
+/// majority. Aims at liveness. Seen to fail without pre-vote.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_ring_of_overlapping_majorities() {
@@ -46,8 +48,8 @@ pub fn a_ring_of_overlapping_majorities() {
     }
 }
 
-/// The links of a node come and go at the period of the election time-out; the others serve every key every two
-/// seconds. Aims at liveness. Seen to fail without pre-vote.
+/// One node's links flap with the period of the election timeout. The other nodes must serve every key in every
+/// two-second window. Aims at liveness. Seen to fail without pre-vote.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn links_that_flap_at_the_period_of_elections() {
@@ -62,8 +64,8 @@ pub fn links_that_flap_at_the_period_of_elections() {
     }
 }
 
-/// Nodes are cut off one by one and come back in another order, again and again. Aims at linearizability and liveness.
-/// Seen to fail with the planted bugs `read-without-quorum`, `honour-any-destroy` and `lingering-learner`.
+/// Nodes are repeatedly isolated one by one, and reconnected in a different order. Aims at linearizability and
+/// liveness. Seen to fail with the planted bugs `read-without-quorum`, `honour-any-destroy` and `lingering-learner`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn swizzles_over_subsets() {
@@ -82,7 +84,7 @@ pub fn swizzles_over_subsets() {
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn connections_break_in_mid_frame() {
-    // Frames of many segments, so that most breaks are inside of one.
+    // Make frames span many segments, so that most resets happen inside a frame.
     let knobs = Knobs { transport: Transport::Streams, value_bytes_max: 4000, ..busy(18) };
     let nodes = knobs.nodes;
     let reset = |n: u32| Reset { a: n as usize % nodes, b: (n as usize + 1 + n as usize / nodes % 2) % nodes };
@@ -90,7 +92,7 @@ pub fn connections_break_in_mid_frame() {
     at_least(&report, "fault reset", 150);
 }
 
-/// Writes time out and commit late, while others come between; nothing acts twice. Aims at linearizability. Seen to
+/// Writes time out and commit late, after other writes, and none may be applied twice. Aims at linearizability. Seen to
 /// fail with the planted bug `retry-unknown-write`.
 #[test]
 #[ignore = "long: run by `just soak`"]
@@ -115,9 +117,10 @@ fn reads_on_a_leader_that_has_committed_nothing() {
     at_least(&report, "elections", 20);
 }
 
-/// Nodes of another cluster and of another protocol version connect all the time, and connections break in the middle
-/// of the handshake: each complete handshake is refused, and the cluster is unaffected. Aims at consistent ranges and
-/// members. Seen to fail when clusters are not compared, and when protocol versions are not.
+/// Nodes from another cluster, or with another protocol version, keep connecting, and some connections break during the
+/// handshake. Every complete handshake is rejected, and the cluster is unaffected. Aims at consistent ranges and
+/// members. Seen to fail when the handshake does not compare cluster ids, and when it does not compare protocol
+/// versions.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn strangers_are_refused_and_nothing_changes() {

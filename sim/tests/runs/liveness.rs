@@ -1,4 +1,4 @@
-//! Liveness: a minority that is faulty for good does not keep the others from serving.
+//! Liveness scenarios: a permanently faulty minority must not keep the other nodes from serving.
 
 use std::time::Duration;
 
@@ -14,18 +14,19 @@ use matrixkv_sim::{
 /// When the faults begin.
 const FROM: Duration = Duration::from_secs(20);
 
-/// How long they last.
+/// How long the faults last.
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// In every stretch of this length each key must be read and written.
+/// Every key must be read and written in each window of this length.
 const STRETCH: Duration = Duration::from_secs(30);
 
 /// The faulty nodes; one is also a member of Prophet. Each shard has a replica on all five nodes.
 const MINORITY: [usize; 2] = [2, 4];
 
-/// Two of five nodes are deaf, mute and slow in turn, for an hour without a break. All the while every key is read and
-/// written, by clients that ask the faulty nodes as well. The deadlines are generous, and several mechanisms suffice to
-/// meet them; the scenarios below, and that of the deaf node in `crashes.rs`, have tighter ones. Aims at liveness.
+/// For a whole hour, two of five nodes are in turn unable to receive, unable to send, and slow. Every key must be read
+/// and written throughout, by clients that also send requests to the faulty nodes. The deadlines are generous, and any
+/// of several mechanisms is enough to meet them; the scenarios below, and that of the deaf node in `crashes.rs`, have
+/// tighter ones. Aims at liveness.
 #[test]
 #[ignore = "takes a minute: run by `just soak`"]
 fn two_of_five_are_faulty_for_an_hour() {
@@ -48,10 +49,10 @@ fn two_of_five_are_faulty_for_an_hour() {
     at_least(&report, "fault bad-link", 16);
 }
 
-/// Requests come seldom, so that shards are quiet most of the time; a follower's store is cut off, and then one that
-/// leads. The other replicas go quiet all the same, miss their leader although no shard ticks, elect another one, and
-/// every key is read and written. The store that was cut off has all data in the end. Aims at liveness and
-/// linearizability. Seen to fail when neither a lost store nor a request wakes a follower; one of the two is enough.
+/// Requests are rare, so shards are quiesced most of the time. A follower's store is isolated, and then a leader's
+/// store. The remaining replicas must still quiesce, notice the loss of their leader although no shard ticks, and elect
+/// a new one, so that every key is read and written. The isolated store must have all data in the end. Aims at liveness
+/// and linearizability. Seen to fail when neither a lost store nor a request wakes a follower; either is enough.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn quiet_shards_miss_their_leader() {
@@ -68,9 +69,9 @@ fn quiet_shards_miss_their_leader() {
     }
 }
 
-/// A node that leads many quiet shards becomes slow, and a single client sends an occasional request. When one leader
-/// on the store steps down, all the others check their quorums and step down too. Seen to fail when each leader checks
-/// only once it gets a request.
+/// A node that leads many quiesced shards becomes slow, and a single client sends an occasional request. When one
+/// leader on the store steps down, all the others check their quorums and step down too. Seen to fail when each leader
+/// checks only once it gets a request.
 #[test]
 #[ignore = "takes a minute: run by `just soak`"]
 fn quiet_leaders_of_a_slow_node_give_up_together() {
@@ -89,7 +90,7 @@ fn quiet_leaders_of_a_slow_node_give_up_together() {
             |fact: &TraceEvent| matches!(fact, TraceEvent::SteppedDown { shard, .. } if *shard != ShardId::METADATA);
         let gave_up = recording.facts.iter().filter(|(_, node, fact)| *node == 2 && is_shards(fact));
         let gave_up: Vec<u64> = gave_up.map(|(at, ..)| *at).collect();
-        // A leader that gives up later than this has another reason.
+        // A later step-down has a different cause.
         let Some(began) = gave_up.first().filter(|at| **at < 35_000_000_000) else { continue };
         first += 1;
         together += gave_up.iter().filter(|at| **at - began < 4_000_000_000).count() - 1;
@@ -97,10 +98,10 @@ fn quiet_leaders_of_a_slow_node_give_up_together() {
     assert!(first >= 3 && together >= 2 * first, "{together} of the others within 4 s, in {first} runs");
 }
 
-/// A node that leads shards, and Prophet in one case, becomes slow: its messages take longer than an election time-out,
-/// but keep arriving. It steps down, is not asked to lead again, and every key is read and written meanwhile. (A
-/// follower may campaign before the first delayed message arrives, so step-downs are counted over several runs.) Aims
-/// at liveness. Seen to fail when leaders do not count their rounds.
+/// A node that leads shards, and in one case Prophet, becomes slow: its messages take longer than an election timeout,
+/// but keep arriving. It steps down and is not made leader again, and every key is read and written meanwhile. A
+/// follower may campaign before the first delayed message arrives, so step-downs are counted over several runs. Aims at
+/// liveness. Seen to fail when leaders do not count their heartbeat rounds.
 #[test]
 #[ignore = "takes a minute: run by `just soak`"]
 fn a_slow_leader_gives_up() {
@@ -116,7 +117,8 @@ fn a_slow_leader_gives_up() {
     assert!(gave_up >= 3, "{gave_up}");
 }
 
-/// A short run without other faults, on fast links and disks, so that the bounds are far below an election time-out.
+/// Checks the failover after `fault` in a short run without other faults. Links and disks are fast, so that the time
+/// bounds are far below an election timeout.
 fn ends_with(seed: u64, fault: LastFault) {
     let knobs = Knobs { clients: 2, think_max: millis(500), election_ticks: 14, ..everywhere(seed) };
     let fast = (Duration::from_micros(50), Duration::from_micros(300));
@@ -126,7 +128,7 @@ fn ends_with(seed: u64, fault: LastFault) {
     at_least(&report, &format!("failovers after {}", fault.name()), 1);
 }
 
-/// The followers of a killed leader ask for votes as soon as its port refuses them. Aims at the bounds in time. Seen to
+/// The followers of a killed leader campaign as soon as its port refuses connections. Aims at the time bounds. Seen to
 /// fail with the planted bug `no-fast-failover`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
@@ -134,16 +136,16 @@ pub fn a_killed_leader_is_replaced_before_a_time_out() {
     ends_with(62, LastFault::Kill);
 }
 
-/// A node that is asked to stop hands its leaderships over at once, and answers the writes in flight. Aims at the
-/// bounds in time. Seen to fail with the planted bug `stop-without-hand-over`.
+/// A node that shuts down gracefully transfers its leaderships at once, and responds to the writes in flight. Aims at
+/// the time bounds. Seen to fail with the planted bug `stop-without-hand-over`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_node_that_stops_hands_over() {
     ends_with(63, LastFault::Stop);
 }
 
-/// Nodes without the replica still reach the old leader's node, whose disk hangs. They must leave it after one election,
-/// at all of its shards. Aims at the bounds in time.
+/// Nodes without a replica of the shard can still reach the old leader's node, whose disk is stalled. After one
+/// election they must stop routing to it, for all of its shards. Aims at the time bounds.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_hung_disk_among_five_nodes_costs_one_election() {

@@ -1,4 +1,5 @@
-//! Named scenarios of bad disks, wrong clocks and overload. Each demands all invariants, and that its fault did happen.
+//! Named scenarios with bad disks, wrong clocks and overload. Each checks all invariants, and that its fault was
+//! injected.
 
 use crate::support::{
     LENGTH, at_least, busy, crowd, eager, empty_folder, everywhere, fair, millis, moving, must_hold,
@@ -19,22 +20,22 @@ use matrixkv_sim::{
 /// `[limits] disk-reserve` of the simulator's nodes.
 const RESERVE: u64 = matrixkv_sim::knobs::DISK_RESERVE;
 
-/// Nodes die at any moment, many times, between applying entries and persisting the result. Aims at identical replicas.
-/// Seen to fail with the planted bug `apply-twice-after-restart`.
+/// Nodes are killed many times at arbitrary points between applying entries and persisting the result. Aims at
+/// identical replicas. Seen to fail with the planted bug `apply-twice-after-restart`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn crashes_between_data_and_applied_index() {
     let lives = [300, 450, 600, 750].map(millis).to_vec();
     let kills = |n: u32| KillLoop { node: Target::Node(n as usize % 4), lives: lives.clone() };
-    // A node that missed messages gets entries that are committed already, and applies them in a later batch. A batch
-    // takes so long that the node dies in the midst of one.
+    // A node that missed messages receives entries that are already committed, and applies them in a later batch. The
+    // slow disk makes it likely that the node is killed in the middle of a batch.
     let knobs = Knobs { batch_bytes_max: 64, disk_latency: (millis(5), millis(15)), ..patient(moving(3)) };
     let lossy = BadLinks { kind: Worse::Loss, links: Links { loss: 0.1, ..knobs.links }, lasts: secs(23) };
     let report = must_hold(knobs, repeated(secs(6), millis(2600), 9, kills).with(secs(6), lossy));
     at_least(&report, "fault kill-loop", 9);
 }
 
-/// Syncs take 30 ms and messages hardly any time, so a read that waited for a sync would show.
+/// Syncs take 30 ms and messages 1 ms, so a read that waited for a sync would stand out.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn reads_do_not_wait_for_the_syncs_of_writes() {
@@ -54,20 +55,20 @@ fn reads_do_not_wait_for_the_syncs_of_writes() {
     assert!(get < 15 && set >= 30, "half of the gets take {get} ms, and half of the sets {set} ms");
 }
 
-/// A group of one, and power is lost right after it answered. Aims at durability. Seen to fail with the planted bugs
+/// A single-replica group loses power right after it responds. Aims at durability. Seen to fail with the planted bugs
 /// `acknowledge-before-commit` and `skip-sync`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_group_of_one_loses_power() {
-    // A commit takes so long that the power goes in the midst of it.
+    // Make commits slow enough that the power fails in the middle of one.
     let knobs = Knobs { replicas: 1, disk_latency: (millis(5), millis(15)), ..patient(splitting(6)) };
     let cut = |n: u32| PowerLoss { node: Target::Leader(n as u64), down: millis(300) };
     let report = must_hold(knobs, repeated(secs(6), millis(700), 30, cut));
     at_least(&report, "fault power-loss", 20);
 }
 
-/// One clock jumps by an hour, runs 10 % wrong, stands still, and every key is served all the while. Aims at
-/// linearizability and liveness. Seen to fail when a clock that leaps is taken for silence.
+/// One clock jumps by an hour, drifts by 10% and freezes, and every key must be served throughout. Aims at
+/// linearizability and liveness. Seen to fail when a clock jump is mistaken for missed heartbeats.
 #[test]
 #[ignore = "takes a minute: run by `just soak`"]
 pub fn one_clock_is_wrong() {
@@ -89,8 +90,8 @@ pub fn one_clock_is_wrong() {
     }
 }
 
-/// A write or a sync fails once, at any place; the node stops at once, and what it had acknowledged is there. Aims at
-/// durability. Seen to fail when an error of a commit is passed over.
+/// A disk write or sync fails once, at varying points. The node exits at once, and loses nothing that it acknowledged.
+/// Aims at durability. Seen to fail when a commit error is ignored.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_sync_fails_once() {
@@ -104,8 +105,8 @@ pub fn a_sync_fails_once() {
     at_least(&report, "fault disk-error", 12);
 }
 
-/// Disks fail just before the faults are healed, and some nodes have not noticed yet: healing must kill and restart
-/// them. Aims at liveness. Seen to fail when it restarts only nodes that are down already (seed 1798400202505 of
+/// Disks fail just before the faults are healed, and some nodes have not noticed yet, so healing must kill and restart
+/// them. Aims at liveness. Seen to fail when healing restarts only nodes that are already down (seed 1798400202505 of
 /// `disk`).
 #[test]
 #[ignore = "long: run by `just soak`"]
@@ -123,10 +124,9 @@ pub fn disks_err_as_all_is_healed() {
     assert!(errors >= 6, "{errors}");
 }
 
-/// The disks of nodes are nearly full, two at a time, and then all at once: writes are refused before one fails, and
-/// accepted again when there is free space; reads go on all the while, and so do removals. Aims at linearizability and
-/// liveness. Seen to fail with the planted bug `check-space-once`, and when a store refuses removals as early as
-/// writes.
+/// Disks become nearly full, first two at a time and then all at once. Writes are rejected before a disk write fails,
+/// and accepted again when there is free space. Reads and deletes keep working. Aims at linearizability and liveness.
+/// Seen to fail with the planted bug `check-space-once`, and when a store rejects deletes as early as writes.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn disks_are_full() {
@@ -142,8 +142,8 @@ pub fn disks_are_full() {
             plan.with(secs(18), full(RESERVE * 3 / 4)).with(secs(24), full(RESERVE * 3 / 8))
         };
         let plan = (0..4).fold(repeated(secs(7), secs(3), 3, full), all_full);
-        // No node is started late: its address would refuse connections, and a refused client tries again until its
-        // deadline.
+        // Start all nodes at once. A node that started late would refuse connections, and its clients would keep
+        // retrying until their deadline.
         let (starts, request_deadline) = (vec![secs(0); 4], millis(500));
         let knobs = Knobs { nodes: 4, starts, request_deadline, value_bytes_max: 4000, ..patient(fair(busy(seed))) };
         let report = must_hold_recorded(knobs, plan);
@@ -156,20 +156,21 @@ pub fn disks_are_full() {
     }
 }
 
-/// All disks are full, and no node is restarted. Rows are deleted, and new rows take their place in the data files.
-/// Aims at liveness. Seen to fail when only the disk's own free space counts, and when the free pages count only while
-/// the disk has three quarters of the reserve: the flush of the rows that waited in memory takes more.
+/// All disks are full, and no node is restarted. Rows are deleted, and new rows reuse their space in the data files.
+/// Aims at liveness. Seen to fail when only the disk's own free space counts. Also seen to fail when free pages count
+/// only while the disk has three quarters of the reserve left, because flushing the rows buffered in memory leaves
+/// less.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn deleted_rows_free_space_on_full_disks() {
     const LARGE: usize = 300_000;
-    // A node on a short disk gives its slack back, so the disk is filled again until there is none.
+    // A node that is low on disk space releases its preallocated slack, so keep refilling the disk until none is left.
     let full = |plan: Plan, node| {
         let fill = |at| DiskFull { node: Target::Node(node), left: RESERVE * 7 / 8, lasts: secs(29) - at };
         (9..13).fold(plan, |plan, at| plan.with(secs(at), fill(secs(at))))
     };
-    // Each client has a key. It is made large, and cannot be changed. Most of them are deleted and written again: more
-    // than the flush of the rows that waited in memory has taken.
+    // Each client has one key. It writes a large value, and then fails to overwrite it on the full disk. Most keys are
+    // then deleted and written again, which frees more space than flushing the buffered rows has used.
     let asks = |key| {
         let ask = |rest, act| Step { rest, think: secs(0), node: key % 4, act, key };
         let first = [ask(secs(6) + millis(100) * key as u32, Act::Set(LARGE)), ask(secs(7), Act::Set(9))];
@@ -189,9 +190,9 @@ pub fn deleted_rows_free_space_on_full_disks() {
     assert!(asked >= 40 && done * 10 >= asked * 9, "{done} of {asked} sets were done after deletes\n{report}");
 }
 
-/// All nodes die, and start again on disks without a free byte. They serve reads, and no write. Aims at liveness. Seen
-/// to fail when they reserve no space for a start, and when followers take no entry at all from the leader of a new
-/// term.
+/// All nodes are killed, and restart on completely full disks. They must serve reads, and reject writes. Aims at
+/// liveness. Seen to fail when nodes reserve no space for startup, and when followers accept no entry at all from the
+/// leader of a new term.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn nodes_start_on_full_disks() {
@@ -216,10 +217,10 @@ pub fn nodes_start_on_full_disks() {
     assert!(asked > 200 && done * 100 >= asked * 98, "{done} of {asked} gets were done on full disks\n{report}");
 }
 
-/// A bit of a node's files flips while it is down, in an entry of a log, among the data, in Prophet's journal, or
-/// anywhere. The node notices it when it reads the block, never serves it, and the others go on. Aims at
-/// linearizability, durability, election safety. Seen to fail when blocks are read without their checksum, and when a
-/// journal that lacks what was durable is opened.
+/// A bit flips in a node's files while it is down: in a Raft log entry, in the data, in Prophet's WAL, or anywhere. The
+/// node detects the corruption when it reads the block and never serves it, and the other nodes keep running. Aims at
+/// linearizability, durability and election safety. Seen to fail when blocks are read without verifying their checksum,
+/// and when a WAL that is missing durable records is opened.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_bit_flips_at_rest() {
@@ -250,7 +251,8 @@ pub fn a_bit_flips_at_rest() {
     assert!(noticed(Part::Any, 16..22, 200) > 0, "no flipped bit was in a block that was read");
     noticed(Part::Log, 4..6, 200);
     assert!(noticed(Part::ProphetJournal, 12..15, 200) > 0, "no member of Prophet's reads its journal when it starts");
-    // A short value lies in a page, whose damage costs the node its files. A long one lies apart, and is repaired alone.
+    // A short value is stored inline in a page, whose corruption makes the node discard its files. A long value is
+    // stored separately, and can be repaired on its own.
     assert!(noticed(Part::Data, 8..10, 16) > 0, "no key was read on the node whose row it was");
     for seed in 8..10 {
         // Busy clients would replace the value before its repair.
@@ -260,13 +262,14 @@ pub fn a_bit_flips_at_rest() {
     }
 }
 
-/// A node returns with an old copy of its folder, made while it ran or one incarnation ago, and is started twice. The
-/// planted bug lets it take part. Aims at durability, election safety, consistent ranges and members.
+/// A node returns with a stale copy of its data directory, taken while it ran or one incarnation ago, and is started
+/// twice. It must exit; the planted bug lets it participate. Aims at durability, election safety, consistent ranges and
+/// members.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_node_returns_with_an_old_copy() {
-    // In the last case the node dies once before it has written down where the others are, and starts without
-    // asking them.
+    // In the last case the node is killed once before it has persisted its peers' addresses, so it starts without
+    // checking with them.
     for (seed, node, early) in [(31, 3, false), (131, 0, false), (231, 1, false), (331, 3, true)] {
         let mut plan = Plan::empty(LENGTH);
         if early {
@@ -279,20 +282,21 @@ pub fn a_node_returns_with_an_old_copy() {
     }
 }
 
-/// Two nodes lose their disks for good, and with them most replicas of some shards. An administrator gives up their
-/// stores, and each shard goes on with all its keys. Aims at durability, linearizability, consistent ranges and
-/// members, liveness.
+/// Two nodes permanently lose their disks, and with them the majority of some shards. An administrator gives up their
+/// stores, and every shard resumes with all its keys. Aims at durability, linearizability, consistent ranges and
+/// members, and liveness.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn most_replicas_are_lost_for_good() {
-    // A write that was acknowledged just before may stand on lost disks only, so the clients are quiet then.
+    // Keep the clients idle around the loss, because a write acknowledged just before it might exist only on the lost
+    // disks.
     let asks = |key| {
         let ask = |rest, act| Step { rest, think: secs(0), node: 0, act, key };
         let first = [ask(secs(6), Act::Set(50)), ask(millis(500), Act::Set(70))];
         let later = (0..16).map(|n| ask(millis(500), if n % 4 == 3 { Act::Set(60) } else { Act::Get }));
         first.into_iter().chain([ask(secs(22), Act::Get)]).chain(later).collect()
     };
-    // The second time Prophet loses two of its three members as well.
+    // In the second run Prophet also loses two of its three members.
     for (seed, node, also) in [(32, 3, 4), (132, 1, 2)] {
         let scripts = (0..20).map(|client| Script { client, asks: asks(client) }).collect();
         let lost = EmptyFolder { also: vec![also], ..empty_folder(node) };
@@ -303,8 +307,8 @@ pub fn most_replicas_are_lost_for_good() {
     }
 }
 
-/// A tenfold load of clients on slow disks: an overloaded node refuses further requests at once, and recovers when the
-/// load ends. Aims at linearizability and liveness. Seen to fail when every request is admitted.
+/// Ten times the usual number of clients run against slow disks. An overloaded node rejects further requests at once,
+/// and recovers when the load ends. Aims at linearizability and liveness. Seen to fail when every request is admitted.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn ten_times_the_clients_on_slow_disks() {

@@ -1,8 +1,8 @@
-//! Simulated clusters under faults: named scenarios (hand-written plans that random search seldom finds), fixed seeds,
-//! regressions and workloads. Every scenario checks all invariants. In its comment, "aims at" names those that it puts
-//! at risk, and "seen to fail" names a deliberate bug that it has caught.
+//! Tests simulated clusters under faults: named scenarios (hand-written plans that random search seldom finds), fixed
+//! seeds, regressions and workloads. Every scenario checks all invariants. In a scenario's comment, "aims at" names the
+//! invariants that it stresses, and "seen to fail" names a deliberate bug that it has caught.
 //!
-//! One binary, so that the last long run of one file does not leave a core idle before the next begins.
+//! All tests share one binary, so that cores do not sit idle while the last long run of a file finishes.
 
 mod addresses;
 mod backups;
@@ -49,6 +49,6 @@ mod upgrades;
 mod watches;
 mod workloads;
 
-/// With the system's allocator a run spends a sixth of its time there.
+/// With the system allocator, a run spends a sixth of its time on allocation.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

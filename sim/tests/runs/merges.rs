@@ -14,7 +14,7 @@ use matrixkv_sim::{
 
 use crate::support::*;
 
-/// Four nodes with quick links and disks, and few requests on short keys. Shards are merged after a second.
+/// Returns knobs for four nodes with fast links and disks, and few requests on short keys. Shards merge after a second.
 pub fn merging(seed: u64) -> Knobs {
     let usual = patient(splitting(seed));
     Knobs {
@@ -38,8 +38,8 @@ pub fn merging(seed: u64) -> Knobs {
     }
 }
 
-/// Keys fill shards and are deleted, three times, while nodes are harmed at each step of the merges. Aims at ranges and
-/// members, versions and TTLs.
+/// Shards fill with keys that are then deleted, three times over, while faults hit nodes at each step of the merges.
+/// Aims at ranges and members, versions and TTLs.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn shards_grow_and_shrink_while_their_merges_are_harmed() {
@@ -58,8 +58,8 @@ pub fn shards_grow_and_shrink_while_their_merges_are_harmed() {
     at_least(&report, "runs whose borders came to rest", 1);
 }
 
-/// A paused node misses a merge and a split at the same key, and then goes on with the shards of before. Aims at ranges
-/// and members, and at linearizability.
+/// A paused node misses a merge and a split at the same key, and then resumes with its stale view of the shards. Aims
+/// at ranges and members, and at linearizability.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn shards_are_merged_and_split_again_beside_a_paused_node() {
@@ -89,8 +89,8 @@ pub fn a_majority_is_lost_in_the_midst_of_a_merge() {
     assert!(met.sum::<u64>() >= 2, "the disasters meet no merge");
 }
 
-/// All requests go to one small shard, for some seconds. It is split, other nodes lead the parts, and these are merged
-/// only when the load is over.
+/// For some seconds, all requests go to one small shard. It is split, different nodes lead the parts, and the parts are
+/// merged only after the load has ended.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_busy_shard_is_split_and_merged_when_its_load_is_over() {

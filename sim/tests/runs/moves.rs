@@ -1,4 +1,5 @@
-//! Named scenarios of replicas that are added and removed. Each demands all invariants, and that its fault did happen.
+//! Named scenarios in which replicas are added and removed. Each checks all invariants, and that its fault was
+//! injected.
 
 use std::time::Duration;
 
@@ -16,14 +17,14 @@ use matrixkv_sim::{
     workload::{Placement, placement::PlacementChange},
 };
 
-/// The store of node 4 is emptied and used again at `at`, so that learners are on their way to it just after.
+/// Returns a plan that drains node 4 until second `at`, so that learners are added to its store right afterwards.
 fn learners_come_to_node_4(at: u64) -> Plan {
     Plan::empty(LENGTH).with(secs(at - 6), Drain { node: 4, lasts: secs(6) })
 }
 
-/// Learners come to a store that dies when it has a part of the first snapshot, and then another store dies: each shard
-/// still has a majority of its voters, so every key is still read and written. Aims at liveness. Seen to fail when a
-/// learner is promoted before it has caught up.
+/// A store that is receiving learners is killed partway through the first snapshot, and then another store is killed.
+/// Each shard still has a majority of its voters, so every key is still read and written. Aims at liveness. Seen to
+/// fail when a learner is promoted before it has caught up.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_learner_dies_before_it_has_caught_up() {
@@ -41,9 +42,9 @@ pub fn a_learner_dies_before_it_has_caught_up() {
     }
 }
 
-/// All replicas of a shard but the last one are removed in quick succession, its leaders among them. Aims at election
-/// safety and liveness. Seen to fail with the planted bug `honour-any-destroy`. (That a leader hands over before it
-/// goes was not seen to matter here: the news that its removal is committed leaves before it does.)
+/// All but one of a shard's replicas are removed in quick succession, including its leaders. Aims at election safety
+/// and liveness. Seen to fail with the planted bug `honour-any-destroy`. Transferring leadership before the removal was
+/// not seen to matter here, because the leader announces the commit of its removal before it is destroyed.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn leaders_are_removed() {
@@ -58,9 +59,8 @@ pub fn leaders_are_removed() {
     }
 }
 
-/// Replicas are taken from a store and given back to it while it is cut off from the others: none that was removed
-/// comes back, votes, or stays. Aims at election safety, durability, liveness. Seen to fail with the planted bug
-/// `honour-any-destroy`.
+/// Replicas are removed from a store and added back while it is isolated. No removed replica may come back, vote, or
+/// linger. Aims at election safety, durability and liveness. Seen to fail with the planted bug `honour-any-destroy`.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn removed_replicas_are_gone_whatever_they_heard() {
@@ -73,7 +73,7 @@ pub fn removed_replicas_are_gone_whatever_they_heard() {
     }
     for seed in [43, 143] {
         let knobs = moving(seed);
-        // News of a removal reaches the store when it has another replica of the shard.
+        // Delay messages, so that a removal notice reaches the store when it already has a new replica of the shard.
         let links = Links { late: 0.2, late_by: secs(2), ..knobs.links };
         let plan = plan.clone().with(secs(6), BadLinks { kind: Worse::Reorder, links, lasts: secs(20) });
         let report = must_hold(knobs, plan);
@@ -102,9 +102,9 @@ pub fn two_of_three_replicas_are_replaced() {
     }
 }
 
-/// A store is cut off while learners come to it, until it is Down and they are removed. They never vote, and there is
-/// no election; when the store is back they are destroyed all the same. Aims at liveness. Seen to fail with the planted
-/// bug `lingering-learner`.
+/// A store is isolated while learners are being added to it, until it is marked Down and they are removed. Learners
+/// never vote and there is no election, but they must still be destroyed when the store returns. Aims at liveness. Seen
+/// to fail with the planted bug `lingering-learner`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_learner_is_removed_while_it_is_away() {
@@ -119,9 +119,9 @@ pub fn a_learner_is_removed_while_it_is_away() {
     }
 }
 
-/// Stores stand in three zones, and both stores of one die: each shard has two voters in the other zones, so every key
-/// is still read and written. Aims at liveness and linearizability. Seen to fail when stores are held to be equally far
-/// apart.
+/// Stores are spread over three zones, and both stores of one zone are killed. Each shard has two voters in the other
+/// zones, so every key is still read and written. Aims at liveness and linearizability. Seen to fail when placement
+/// ignores zones.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_zone_dies() {
@@ -135,9 +135,9 @@ pub fn a_zone_dies() {
     }
 }
 
-/// A store is down past its time, is rebuilt elsewhere, and returns: its replaced replicas are destroyed, without any
-/// election, and the store is used again. The same with its power cut. Aims at liveness, consistent ranges and members.
-/// Seen to fail when neither peers nor Prophet notify a removed replica.
+/// A store is killed or loses power, stays down until its replicas are rebuilt elsewhere, and returns. Its replaced
+/// replicas are destroyed without any election, and the store is used again. Aims at liveness, consistent ranges and
+/// members. Seen to fail when neither peers nor Prophet notify a removed replica.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_store_returns_after_it_was_replaced() {
@@ -161,12 +161,12 @@ pub fn a_store_returns_after_it_was_replaced() {
 pub fn peers_notify_a_replica_that_was_replaced() {
     for (seed, node) in [(245, 4), (246, 3)] {
         let knobs = Knobs { membership_check: LONG_DOWN_TIME, ..moving(seed) };
-        // A node asks Prophet when it starts, so this one is cut off instead of killed.
+        // A node checks its memberships with Prophet at startup, so isolate this one instead of killing it.
         let away = Isolate { node: Target::Node(node), lasts: secs(12) };
         let report = must_hold(knobs, Plan::empty(LENGTH).with(secs(8), away));
         at_least(&report, "stores declared down", 1);
         at_least(&report, "replicas destroyed", 2);
-        // Long before the first membership check.
+        // The cluster must converge long before the first membership check.
         assert!(report.counters.get("convergence in ms") < 60_000, "{report}");
     }
 }
@@ -217,8 +217,8 @@ pub fn exports_go_on_while_replicas_move() {
     at_least(&report, "later pages of exports", 100);
 }
 
-/// Two stores are down and back; their replicas could not be replaced, so they resume. Aims at durability and liveness.
-/// Seen to fail when Prophet tells the replicas of a store that is Down that they are removed.
+/// Two stores go down and return. Their replicas could not be replaced in the meantime, so they resume. Aims at
+/// durability and liveness. Seen to fail when Prophet tells the replicas of a store that is Down that they are removed.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn replicas_that_were_not_replaced_resume() {

@@ -1,4 +1,4 @@
-//! The probes of all crates, as the linker has gathered them.
+//! Tests the probe registry that the linker assembles from all crates.
 
 use matrixkv::probe::all_probes;
 
@@ -28,7 +28,7 @@ fn each_situation_is_declared_once() {
     assert_eq!(situations.windows(2).find(|pair| pair[0] == pair[1]), None);
 }
 
-/// A linker may drop the registrations of a library, and a sweep cannot miss a probe that it does not know.
+/// A linker may drop a library's registrations, and a sweep cannot report an unregistered probe as unreached.
 #[test]
 fn each_probe_of_the_sources_is_declared() {
     let declared = all_probes();

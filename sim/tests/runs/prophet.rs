@@ -1,5 +1,4 @@
-//! Named scenarios of Prophet: loss of its quorum, changes of its leader, members that return. Each demands all
-//! invariants.
+//! Named scenarios for Prophet: loss of quorum, leader changes, and members that return. Each checks all invariants.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +11,12 @@ use matrixkv_sim::{
     workload::Rights,
 };
 
-/// Prophet's leader is cut off again and again while it moves replicas, and a tenth of all envelopes come late: the
-/// orders of the old leader reach shards that obey the new one already. Aims at consistent ranges and members,
-/// liveness. Seen to fail with the planted bug `give-id-twice`. (The story `a_stale_order_is_void` checks that an order
-/// for an older membership is ignored. Obeying one would do no lasting harm here, since ids are never reused.)
+/// Prophet's leader is repeatedly isolated while it moves replicas, and a tenth of all envelopes are delayed. The old
+/// leader's orders therefore reach shards that already follow the new leader's. Aims at consistent ranges and members,
+/// and liveness. Seen to fail with the planted bug `give-id-twice`.
+///
+/// The story `a_stale_order_is_void` checks that an order for an older membership is ignored. Executing one would do no
+/// lasting harm here, since ids are never reused.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn the_orders_of_an_old_prophet_come_late() {
@@ -41,16 +42,16 @@ pub fn the_orders_of_an_old_prophet_come_late() {
     assert!(void >= 2, "{void} void orders in all of them");
 }
 
-/// The stores of two of three Prophet members are emptied, and both members die, or are cut off and silent: without a
-/// quorum of Prophet's, every key is still read and written. Aims at linearizability and liveness. Seen to fail when a
-/// router asks Prophet before it believes its routes.
+/// The stores of two of Prophet's three members are drained, and both members are then killed or partitioned away.
+/// Although Prophet has no quorum, every key is still read and written. Aims at linearizability and liveness. Seen to
+/// fail when a router consults Prophet before it trusts its cached routes.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn the_data_path_goes_on_without_prophet() {
     let lasts = secs(14);
     let dead = (0..2).map(|node| Fault::from(Kill { node: Target::Node(node), down: lasts })).collect();
     for (seed, away) in [(47, dead), (147, vec![Split { side: vec![0, 1], lasts }.into()])] {
-        // A client that asks a node that is cut off waits for it: others must be free to ask.
+        // Use many clients: those that contact a partitioned node block, and others must remain free to send requests.
         let knobs = crowd(fair(patient(moving(seed))));
         let knobs = Knobs { nodes: 6, starts: vec![secs(0); 6], ..knobs };
         let mut plan = Plan::empty(LENGTH).must_serve(secs(16), secs(27));
@@ -62,9 +63,9 @@ pub fn the_data_path_goes_on_without_prophet() {
     }
 }
 
-/// Prophet's leader dies or is cut off again and again: no id is given twice, and no store looks down for it. Aims at
-/// consistent ranges and members, liveness. Seen to fail with the planted bugs `give-id-twice` and
-/// `down-from-saved-heartbeats`.
+/// Prophet's leader is repeatedly killed or isolated. No id may be allocated twice, and no store may be marked Down as
+/// a result. Aims at consistent ranges and members, and liveness. Seen to fail with the planted bugs `give-id-twice`
+/// and `down-from-saved-heartbeats`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn prophet_changes_hands() {
@@ -90,7 +91,7 @@ pub fn strangers_stay_out() {
     at_least(&report, "users added", 1);
 }
 
-/// Nodes join before, while and after a cluster gets its first user, with each kind of security settings. Aims at access
+/// Nodes join before, while and after a cluster gets its first user, under each security configuration. Aims at access
 /// control. Seen to fail with the planted bug `admit-any-node`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
@@ -105,9 +106,9 @@ pub fn nodes_join_around_the_first_user() {
     assert_eq!(setups.len(), 3, "{setups:?}");
 }
 
-/// Every Prophet member but the founder has a file that says `max-replicas = 1`, and one of them comes to lead: no
-/// shard loses a replica, since the settings belong to the cluster. Aims at consistent ranges and members, liveness.
-/// Seen to fail when the leader of Prophet follows its own file, as it did before Prophet's group held the settings.
+/// Every Prophet member except the founder has `max-replicas = 1` in its configuration file, and one of them becomes
+/// leader. No shard may lose a replica, since settings are cluster-wide and replicated in Prophet's group. Aims at
+/// consistent ranges and members, and liveness. Seen to fail when Prophet's leader follows its own file.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_member_whose_file_says_one_replica_leads_prophet() {
@@ -119,9 +120,9 @@ pub fn a_member_whose_file_says_one_replica_leads_prophet() {
     }
 }
 
-/// The down-times become shorter than the interval at which stores report themselves, and shards get more replicas and
-/// fewer again, while Prophet's leader is cut off or dies again and again: no store is marked Down. Aims at liveness.
-/// Seen to fail when a down-time counts before the stores have heard of it.
+/// The down-time settings drop below the store heartbeat interval, and the replica count rises and falls again, while
+/// Prophet's leader is repeatedly isolated or killed. No store may be marked Down. Aims at liveness. Seen to fail when
+/// a new down-time takes effect before the stores have learned of it.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn settings_change_while_prophet_changes_hands() {
@@ -131,7 +132,7 @@ pub fn settings_change_while_prophet_changes_hands() {
             0 => Fault::from(Isolate { node: Target::ProphetLeader, lasts: millis(1200) }),
             _ => Kill { node: Target::ProphetLeader, down: millis(400) }.into(),
         };
-        // At the end of the run a node is gone for good, and must not be marked Down.
+        // Restore the long down-time last: at the end of the run a node stays down, and must not be marked Down.
         let plan = repeated(secs(7), secs(6), 4, task)
             .set(secs(8), "max-container-down-time", "3s")
             .set(secs(10), "max-replicas", "5")
@@ -146,7 +147,7 @@ pub fn settings_change_while_prophet_changes_hands() {
 }
 
 /// The whole cluster is without power for longer than every down-time, and no store is marked Down because of it. Aims
-/// at liveness. Seen to fail when Prophet's new leader counts silence from before its election (the planted bug
+/// at liveness. Seen to fail when Prophet's new leader counts heartbeats missed before its election (the planted bug
 /// `down-from-saved-heartbeats`).
 #[test]
 #[ignore = "long: run by `just soak`"]
@@ -159,9 +160,9 @@ pub fn a_long_power_cut_makes_no_store_down() {
     }
 }
 
-/// Members of Prophet lose their data folders one after the other, the first one too, and return under their names,
-/// while Prophet's leader dies again and again. Each takes its old place with a new replica id. Aims at consistent
-/// ranges and members, liveness. Seen to fail when Prophet refuses a member that lost its data folder, and with the
+/// Prophet's members, including the founder, lose their data directories one after another and return under their old
+/// names, while Prophet's leader is repeatedly killed. Each rejoins with a new replica id. Aims at consistent ranges
+/// and members, and liveness. Seen to fail when Prophet rejects a member that lost its data directory, and with the
 /// planted bug `revive-lost-member`.
 #[test]
 #[ignore = "long: run by `just soak`"]
@@ -180,16 +181,16 @@ pub fn members_return_empty_again_and_again() {
     at_least(&report, "members that came back as another one", 3);
 }
 
-/// Nodes die and come back at other ports, one after the other, and then all at once. Members of Prophet send their
-/// addresses with each message, and call those of `join` while they know no leader. Without that, members that have all
-/// moved would never elect a leader again, and no store would hear where the others are. Aims at linearizability and
+/// Nodes restart on different ports, first one at a time and then all at once. Prophet's members send their addresses
+/// with each message, and contact the addresses in `join` while they know no leader. Otherwise members that have all
+/// moved would never elect a leader again, and no store would learn the others' addresses. Aims at linearizability and
 /// liveness.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn nodes_come_back_at_other_ports() {
     let down = secs(1);
     for seed in [63, 163] {
-        // Prophet has a leader again before the next node moves.
+        // Use short elections, so that Prophet has a leader again before the next node moves.
         let knobs = Knobs { tick: millis(50), election_ticks: 10, ..patient(moving(seed)) };
         let plan = repeated(secs(8), secs(3), 5, |n| NewPorts { node: Some(Target::Node(n as usize)), down });
         let report = must_hold(knobs, plan.with(secs(23), NewPorts { node: None, down }));
@@ -197,8 +198,9 @@ pub fn nodes_come_back_at_other_ports() {
     }
 }
 
-/// The last peer starts long after the others, while clients try to write. No cluster is founded without it, and no key
-/// is written before all is replicated. Then the founder loses its folder, and returns to its cluster.
+/// The last peer starts long after the others, while clients try to write. The cluster must not bootstrap without it,
+/// and no write may succeed before full replication. Then the founder loses its data directory, and rejoins its
+/// cluster.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn peers_wait_for_each_other_and_for_replicas() {

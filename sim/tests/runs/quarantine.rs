@@ -1,5 +1,5 @@
-//! Named scenarios of replicas that go out of service one by one: damaged at rest, or caught in a contradiction. The
-//! other shards of the store go on, and the shard has three healthy voters in the end.
+//! Named scenarios in which individual replicas are quarantined, because they are corrupt on disk or in an inconsistent
+//! state. The store's other shards keep serving, and the affected shard ends up with three healthy voters.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::support::passes;
 
 const LENGTH: Duration = Duration::from_secs(40);
 
-/// No shard splits, no silent store or replica counts as down, and clients leave hardly any pause.
+/// Returns knobs under which no shard splits, no silent store or replica is declared down, and clients hardly pause.
 fn calm(seed: u64, nodes: usize) -> Knobs {
     Knobs {
         nodes,
@@ -31,7 +31,7 @@ fn calm(seed: u64, nodes: usize) -> Knobs {
         peer_down_time: LONG_DOWN_TIME,
         store_down_time: LONG_DOWN_TIME,
         transport: Transport::Datagrams,
-        // An old cluster refuses requests that it does not know.
+        // A cluster at an old version rejects requests that it does not know.
         old_builds: false,
         workloads: Default::default(),
         prophet_nodes: 3,
@@ -43,8 +43,8 @@ fn damage_at(seconds: u64, node: usize, group: u64, what: Broken) -> Plan {
     Plan::empty(LENGTH).with(Duration::from_secs(seconds), Damage { node: Target::Node(node), group, what })
 }
 
-/// All invariants hold, the replica was damaged and destroyed, and hardly a request failed for it: all other shards are
-/// served meanwhile, and so is this one by its other replicas.
+/// Asserts that all invariants hold, that the replica was corrupted, quarantined and destroyed, and that few requests
+/// failed. All other shards keep serving meanwhile, and so does the affected one through its other replicas.
 fn must_heal(knobs: Knobs, plan: Plan) -> Report {
     let report = passes(Options::of_plan(knobs, plan));
     assert!(report.counters.faults("damage") == 1, "{report}");
@@ -55,8 +55,8 @@ fn must_heal(knobs: Knobs, plan: Plan) -> Report {
     report
 }
 
-/// Another store takes the place of a replica that is damaged, whatever is damaged of it. Seen to fail when Prophet's
-/// checker does not count a quarantined replica as one in trouble.
+/// A corrupt replica is replaced on another store, for each kind of corruption. Seen to fail when Prophet's checker
+/// does not treat a quarantined replica as unhealthy.
 #[test]
 #[ignore = "long: run by `just soak`"]
 fn a_damaged_replica_is_replaced_on_another_store() {
@@ -67,8 +67,8 @@ fn a_damaged_replica_is_replaced_on_another_store() {
     }
 }
 
-/// Where every store has a replica already, the damaged one goes first and its store gets a new one. Seen to fail when
-/// a store does not destroy a replica whose group does not run.
+/// If every store already has a replica, the corrupt one is removed first, and its store then gets a new one. Seen to
+/// fail when a store does not destroy a replica whose Raft group is not running.
 #[test]
 #[ignore = "long: run by `just soak`"]
 fn a_damaged_replica_is_made_anew_on_its_own_store() {
@@ -77,9 +77,9 @@ fn a_damaged_replica_is_made_anew_on_its_own_store() {
     }
 }
 
-/// The other replicas of a quiet shard do not know at once that one is out of service: the shard only seems fully
-/// replicated. Nothing else is damaged before it is replaced, so that no shard loses two replicas. Seen to fail
-/// (panicked) when the simulator relies on the nodes' reports alone.
+/// The other replicas of a quiesced shard do not learn at once that one is quarantined, so the shard still appears
+/// fully replicated. The simulator must corrupt nothing else until that replica is replaced, so that no shard loses
+/// two. Seen to fail, with a panic, when the simulator relies on the nodes' reports alone.
 #[test]
 #[ignore = "long: run by `just soak`"]
 fn nothing_is_damaged_while_a_damaged_replica_is_not_replaced() {

@@ -1,5 +1,5 @@
-//! tests/snapshots/fault-reference.md and knobs.md are made from the kinds of faults and from the comments of the
-//! sources. `BLESS=1 cargo test --test runs reference` writes them.
+//! Generates tests/snapshots/fault-reference.md and knobs.md from the fault kinds and from doc comments in the sources.
+//! `BLESS=1 cargo test --test runs reference` updates them.
 
 use std::{fs, path::Path, process::Command};
 
@@ -17,11 +17,12 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 const MADE: &str = "<!-- `BLESS=1 cargo test --test runs reference` writes this page from the sources. -->";
 
-/// The sources that declare the faults of plans, and those of the knobs. Both have a type `Damage`.
+/// The sources that declare faults, and those that declare knobs. They are kept apart because both have a type
+/// `Damage`.
 const OF_FAULTS: &[&str] = &["src/fault", "src/knobs.rs", "src/world", "story/src/check/moment.rs"];
 const OF_KNOBS: &[&str] = &["src/knobs", "src/knobs.rs", "src/tools/workload"];
 
-/// The text of these files and folders of the simulator.
+/// Returns the concatenated text of the given files and directories under `sim`.
 fn sources(paths: &[&str]) -> String {
     let mut paths: Vec<_> = paths.iter().map(|path| Path::new(ROOT).join("sim").join(path)).collect();
     let mut text = String::new();
@@ -34,7 +35,7 @@ fn sources(paths: &[&str]) -> String {
     text
 }
 
-/// The fields or variants of an item such as `struct Kill`, each as its line and its comment.
+/// Returns the fields or variants of an item such as `struct Kill`, each as its source line and its doc comment.
 fn members(sources: &str, item: &str) -> Option<Vec<(String, String)>> {
     let body = sources.split_once(&format!("\npub {item} {{\n"))?.1.split_once("\n}")?.0;
     let (mut members, mut comment) = (Vec::new(), Vec::new());
@@ -52,7 +53,7 @@ fn kebab(name: &str) -> String {
     parts.collect::<String>().to_lowercase().replace('_', "-").trim_start_matches('-').to_owned()
 }
 
-/// A comment without the links of rustdoc, which name a field as the plan does.
+/// Converts a doc comment for a Markdown table. Rustdoc links become the kebab-case names that plans use.
 fn plain(comment: &str) -> String {
     let mut text = comment.replace('|', "\\|");
     while let Some((before, rest)) = text.split_once("[`") {
@@ -62,7 +63,7 @@ fn plain(comment: &str) -> String {
     text
 }
 
-/// A table of the fields of the struct `name`.
+/// Returns a Markdown table of the fields of the struct `name`.
 fn fields(sources: &str, name: &str, defaults: &Table) -> String {
     let mut table = "| field | default | meaning |\n|---|---|---|\n".to_owned();
     for (line, comment) in members(sources, &format!("struct {name}")).unwrap_or_else(|| panic!("no {name}")) {

@@ -1,5 +1,5 @@
-//! The plans of `sim/tests/regressions` and of `cfg/plans`. A regression proves itself: the table of planted bugs names
-//! the reversal of its fix, and the plan must fail with that bug and pass without it.
+//! Runs the plans in `sim/tests/regressions` and `cfg/plans`. Each regression is shown to be effective: the table of
+//! planted bugs names a bug that reverts its fix, and the plan must fail with that bug and pass without it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,11 +19,11 @@ use crate::support::share;
 
 const REGRESSIONS: &str = "tests/regressions";
 
-/// The seeds with which a plan may look for its bug. One more message shifts every later latency, so a plan that relied
-/// on one seed would soon prove nothing.
+/// How many seeds a plan may try to trigger its bug. One extra message shifts every later latency, so a plan that
+/// relied on a single seed would soon stop triggering it.
 const SEEDS_MAX: u64 = 40;
 
-/// The plans in a folder, by file name. Those of its subfolders are left out.
+/// Returns the plans in `folder` by file name, ignoring subdirectories.
 fn plans(folder: &str) -> BTreeMap<String, PlanFile> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
     let entries = std::fs::read_dir(&folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
@@ -35,7 +35,7 @@ fn plans(folder: &str) -> BTreeMap<String, PlanFile> {
     files.collect()
 }
 
-/// The file name of each regression, with the reversal of its fix.
+/// Returns the file name of each regression, with the planted bug that reverts its fix.
 fn reversals() -> Vec<(&'static str, Bug)> {
     let plan = |(bug, finder)| if let Finder::Plan(name) = finder { Some((name, bug)) } else { None };
     finders().filter_map(plan).collect()

@@ -1,5 +1,5 @@
-//! Today's simulator takes the commands, plans, profiles, targets and programs that the manual of the last release
-//! shows. The files are in `tests/releases/` of the workspace.
+//! Checks that the simulator still accepts the commands, plans, profiles, targets and programs shown in the last
+//! release's manual. The files are in the workspace's `tests/releases/`.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test runs programs in the real world")]
 
@@ -27,7 +27,7 @@ use crate::support::share;
 
 const RELEASE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/releases/39e3a0cc");
 
-/// The files in one folder of the release.
+/// Returns the files in one directory of the release.
 fn files(folder: &str) -> Vec<PathBuf> {
     let files = Vec::from_iter(fs::read_dir(Path::new(RELEASE).join(folder)).unwrap().map(|file| file.unwrap().path()));
     assert!(!files.is_empty(), "the release has no {folder}");

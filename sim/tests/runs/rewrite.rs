@@ -1,4 +1,4 @@
-//! When redb's file is rewritten, while a view keeps the file that the last rewrite has replaced.
+//! Tests when redb's file is rewritten while a view still holds the file that the previous rewrite replaced.
 
 use matrixkv::{
     engine::{Engine, EngineOptions, LiveDataSize, Reclaimer, Table},
@@ -34,7 +34,7 @@ impl Files {
         }
     }
 
-    /// Whether the free pages are gone after a node's looks of some seconds.
+    /// Runs the space checks that a node makes over some seconds, and returns whether the free pages were reclaimed.
     fn is_rewritten(&mut self) -> bool {
         let Files { disk, engine, reclaimer } = self;
         for _ in 0..10 {
@@ -52,8 +52,8 @@ impl Files {
     }
 }
 
-/// Each old file has a cache of its own, with a quarter of the node's memory. The wait must end without further slack,
-/// and before the disk is so full that the store ends its views.
+/// A rewrite waits because each old file has its own cache, sized at a quarter of the node's memory. The wait must end
+/// without more free pages accumulating, and before the disk is so full that the store closes its views.
 #[test]
 fn a_rewrite_waits_until_the_old_file_is_closed_or_the_disk_needs_it() {
     for does_disk_fill in [false, true] {

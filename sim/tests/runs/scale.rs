@@ -1,4 +1,4 @@
-//! More nodes serve more, by the simulator's costs.
+//! Checks that throughput grows with the number of nodes, under the simulator's cost model.
 
 use matrixkv_sim::scale::measure;
 

@@ -1,4 +1,4 @@
-//! The cost of scans that show one moment, in simulated time, and snapshots on slow disks.
+//! Measures the cost of consistent scans in simulated time, and tests consistent snapshots on slow disks.
 
 use std::{cell::Cell, time::Duration};
 
@@ -30,7 +30,8 @@ async fn ask(client: &Client<TestEnv>, method: &str, path: &str, body: &Value) -
     if answer.status == 200 { Ok(serde_json::from_str(&text).unwrap()) } else { Err(text.into()) }
 }
 
-/// Gives the keys `busy/N` three shards, and `idle/a` and `idle/z` two, of which the first has busy keys too.
+/// Splits the keys `busy/N` over three shards, and `idle/a` and `idle/z` over two, of which the first also has busy
+/// keys.
 async fn split(sim: &Sim) {
     sim.healed().await;
     let client = client(sim, 0);
@@ -45,7 +46,7 @@ async fn split(sim: &Sim) {
     sim.heal().await;
 }
 
-/// Repeats `request` in ten clients until a time, with a pause after each. Gives the mean time that one has taken.
+/// Repeats `request` from ten clients until `until`, sleeping for `pause` after each. Returns the mean latency.
 async fn repeat(
     sim: &Sim,
     until: Duration,
@@ -88,7 +89,7 @@ async fn scan(sim: &Sim, until: Duration, pause: Duration, prefix: &str) -> Dura
     repeat(sim, until, pause, async |client, _| drop(ask(client, "GET", &path, &Value::Null).await.unwrap())).await
 }
 
-/// Takes a snapshot every five seconds, as a continuous backup does, and gives the times at which it has got one.
+/// Takes a snapshot every five seconds, as a continuous backup does. Returns the times at which one succeeded.
 async fn take_points(sim: &Sim, until: Duration) -> Vec<Duration> {
     let (client, mut times) = (client(sim, 1), Vec::new());
     while sim.now() < until {
@@ -103,7 +104,7 @@ async fn take_points(sim: &Sim, until: Duration) -> Vec<Duration> {
     times
 }
 
-/// The range has two shards, and other keys of the first are written all the time.
+/// The scanned range spans two shards, and keys outside of it in the first shard are written continuously.
 #[test]
 fn scans_of_keys_that_nobody_writes_pause_no_store() {
     calm(3, "1ms").run(|sim| async move {
@@ -117,7 +118,8 @@ fn scans_of_keys_that_nobody_writes_pause_no_store() {
     });
 }
 
-/// A store answers in time, but without the shards whose writes are under way. The pause must grow all the same.
+/// A store responds in time, but omits the shards that have writes in flight. The snapshot's write pause must still
+/// grow.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn snapshots_succeed_on_slow_disks() {

@@ -14,7 +14,7 @@ use matrixkv_sim::{
 
 use crate::support::{secs, share};
 
-/// A fault or an audit that needs more runs of its scenario is too rare for a hunt to rely on.
+/// A fault or audit that takes more runs of its scenario than this to occur is too rare for a hunt to rely on.
 const TURNS_MAX: u64 = 16;
 
 #[test]
@@ -44,7 +44,7 @@ fn consecutive_seeds_take_each_directed_scenario() {
     }
 }
 
-/// A failure is kept as a file, and its report names its seed and its length.
+/// A run must be reproducible both from its saved plan file, and from the seed and length in its report.
 #[test]
 fn a_drawn_run_is_valid_and_can_be_repeated() {
     for profile in [Profile::crossed(), Profile::focused(), Profile::all()] {
@@ -60,7 +60,7 @@ fn a_drawn_run_is_valid_and_can_be_repeated() {
     }
 }
 
-/// Runs only the seeds that could close a gap, so no seed is picked for what it happens to reach.
+/// Runs only the seeds that could close a coverage gap, so that the test needs no hand-picked seeds.
 #[test]
 #[ignore = "takes minutes: run by `.ci/run`"]
 fn each_feature_scenario_and_fault_really_runs() {

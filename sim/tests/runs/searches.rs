@@ -1,4 +1,4 @@
-//! The commands that do many runs: their output, and what is left of them after a signal.
+//! Tests the subcommands that execute many runs: their output, and what they save after a signal.
 
 use std::{
     fs,
@@ -12,12 +12,12 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 const PASSES: &str = "knobs = { nodes = 3, clients = 1, keys = 2, shards = 1 }\nend-at = '4s'\n";
 
-/// With these lines the plan demands service before there is a cluster.
+/// Makes the plan fail, by requiring service before the cluster has formed.
 const FAILS: &str = "serving = [{ from = '1ms', until = '2ms' }]";
 
 const ENDLESS_SWEEP: &str = "sweep --plan plan.toml --seeds 0..1000000 --jobs 1 --json results";
 
-/// The simulator in a folder and a process group of its own.
+/// A simulator process with its own directory and process group.
 struct Search {
     folder: PathBuf,
     child: Child,
@@ -25,7 +25,7 @@ struct Search {
 }
 
 impl Search {
-    /// `shell` is what a shell does before it, and `more` is added to the plan.
+    /// Starts the simulator after running the shell commands `shell`. `more` is appended to the plan.
     fn start(name: &str, shell: &str, arguments: &str, more: &str) -> Search {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("search-{name}-{}", std::process::id()));
         fs::create_dir_all(&folder).unwrap();
@@ -42,7 +42,8 @@ impl Search {
         kill_process_group(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// Demands this exit status and this start of the last line, and gives the lines that were not read yet.
+    /// Asserts that the process exits with `status` and that its last line starts with `verdict`. Returns the unread
+    /// lines.
     fn ends_with(&mut self, status: i32, verdict: &str) -> Vec<String> {
         let lines: Vec<_> = self.lines.by_ref().map(Result::unwrap).collect();
         assert_eq!(self.child.wait().unwrap().code(), Some(status), "{lines:#?}");

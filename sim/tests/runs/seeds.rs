@@ -1,5 +1,6 @@
-//! Fixed seeds of each profile, of which one runs with every `cargo test`, and a seed that runs twice. A change of the
-//! core makes other runs of them, so none is picked for what it happens to reach. `matrixkv-sim hunt` tries new ones.
+//! Runs fixed seeds of each profile, one of each in every `cargo test`, and checks that a seed is deterministic. Any
+//! change to the core changes what a seed does, so no seed is chosen for what it happens to cover. `matrixkv-sim hunt`
+//! tries new seeds.
 
 use std::{ops::Range, path::Path, sync::Mutex, time::Duration};
 
@@ -29,7 +30,7 @@ fn more_fixed_seeds_pass() {
     must_pass(SEEDS.iter().flat_map(|(profile, seeds)| seeds.clone().skip(1).map(|seed| (*profile, seed))));
 }
 
-/// CI spends this time on the runs of `scenarios.rs`, which reach more in it.
+/// Not run in CI, where the runs of `scenarios.rs` cover more in the same time.
 #[test]
 #[ignore = "long: run by `just soak`"]
 fn further_mixed_seeds_pass() {
@@ -46,7 +47,7 @@ fn ordinary_seeds_draw_every_route_and_command() {
     assert_eq!(unreached, [""; 0], "no seed has drawn these");
 }
 
-/// The counters of all runs together.
+/// Asserts that all `seeds` pass, and returns the sum of their counters.
 fn must_pass(seeds: impl Iterator<Item = (&'static str, u64)>) -> Counters {
     let counters = Mutex::new(Counters::default());
     share(seeds.collect(), |(name, seed)| {
@@ -58,7 +59,7 @@ fn must_pass(seeds: impl Iterator<Item = (&'static str, u64)>) -> Counters {
     counters.into_inner().expect("no holder panics")
 }
 
-/// A hunt checks the history while it grows, and `run` must repeat its failures without doing so.
+/// A hunt checks the history incrementally, and `run` must reproduce its failures without doing so.
 #[test]
 fn checks_during_a_run_leave_its_trace_alone() {
     let plan = "heal-at = '9s'\nend-at = '10s'\n\
@@ -97,7 +98,7 @@ fn every_seed_takes_the_seconds_that_are_given() {
 #[ignore = "long: run by `.ci/run`"]
 fn the_simulator_waits_for_its_children_if_its_parent_ignores_sigchld() {
     let script = "trap '' CHLD; exec \"$0\" twice --seed 100 --seconds 2";
-    // Unlike dash, bash passes an ignored SIGCHLD on.
+    // Use bash, because unlike dash it lets its child inherit an ignored SIGCHLD.
     let mut bash = std::process::Command::new("bash");
     let output = bash.args(["-c", script, env!("CARGO_BIN_EXE_matrixkv-sim")]).output().unwrap();
     assert!(output.status.success(), "{output:?}");

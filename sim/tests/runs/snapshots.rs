@@ -12,7 +12,8 @@ use matrixkv_sim::{
 
 use crate::support::{LENGTH, at_least, eager, millis, moving, must_hold, patient, secs};
 
-/// A shard of many chunks on three nodes, and logs that are soon compacted: a replica that was away needs a snapshot.
+/// Returns knobs for one shard of many chunks on three nodes. Logs are compacted early, so a replica that was down
+/// needs a snapshot.
 fn chunky(seed: u64) -> Knobs {
     let starts = vec![Duration::ZERO; 3];
     let knobs =
@@ -20,10 +21,10 @@ fn chunky(seed: u64) -> Knobs {
     patient(knobs)
 }
 
-/// The receiver of a snapshot loses power inside any of its disk operations: while it stages chunks, while the old rows
-/// go and the new ones come, and when raft's state follows. Aims at identical replicas and durability. Seen to fail
-/// when an installation that was interrupted is forgotten at the next start, and when it clears the range again after
-/// rows had been moved into it.
+/// The receiver of a snapshot loses power during any of its disk operations: while it stages chunks, while it replaces
+/// the old rows with the new ones, and while it updates the Raft state. Aims at identical replicas and durability. Seen
+/// to fail when an interrupted installation is forgotten at the next start, and when a resumed one clears the range
+/// again after rows were moved into it.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn the_receiver_of_a_snapshot_crashes_at_every_step() {
@@ -40,7 +41,8 @@ pub fn the_receiver_of_a_snapshot_crashes_at_every_step() {
                 .with(away + millis(1500), in_operation(u64::from(4 + 3 * n)))
                 .with(away + millis(1510), while_it_is_installed)
         });
-        // A leader keeps its log for some election time-outs after a follower has gained on it.
+        // Use short elections, because a leader retains its log for several election timeouts after a follower makes
+        // progress.
         let knobs = Knobs { chunks_max, tick: millis(30), heartbeat_ticks: 1, election_ticks: 8, ..chunky(seed) };
         let report = must_hold(knobs, plan);
         assert!(report.counters.faults("armed-crash") >= 10, "{report}");
@@ -50,11 +52,13 @@ pub fn the_receiver_of_a_snapshot_crashes_at_every_step() {
     }
 }
 
-/// A snapshot is overtaken while it travels: by the log of a new leader, by compaction, by another snapshot, by chunks
-/// of an earlier one; and it comes once more when it is long installed, in one chunk. How far one seed's snapshots get
-/// is luck, so what happened is counted over several; many chunks are under way at once, so that those of two snapshots
-/// meet. Aims at log matching and identical replicas. Seen to fail when a chunk of another snapshot is accepted (no
-/// convergence), and when a stale snapshot is installed (replicas differ).
+/// A snapshot in transit is overtaken by a new leader's log, by compaction, by another snapshot, or by chunks of an
+/// earlier one. A single-chunk snapshot is also delivered again long after it was installed. How far a seed's snapshots
+/// get is down to chance, so the counts are summed over several seeds. Many chunks are in flight at once, so that those
+/// of two snapshots interleave. Aims at log matching and identical replicas.
+///
+/// Seen to fail when a chunk of another snapshot is accepted (no convergence), and when a stale snapshot is installed
+/// (replicas differ).
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_snapshot_is_overtaken() {
@@ -72,9 +76,9 @@ pub fn a_snapshot_is_overtaken() {
     }
 }
 
-/// Three replicas, of which each is away in turn, and entries are few and long: bytes bound the log that is kept for an
-/// absent replica, not the number of entries. Aims at liveness and identical replicas. Seen to fail when bytes are not
-/// counted: then only four snapshots are installed.
+/// Each of three replicas is down in turn, and entries are few but long. The log retained for an absent replica must be
+/// limited by its bytes, and not just by its number of entries. Aims at liveness and identical replicas. Seen to fail
+/// when bytes are not counted, in which case only four snapshots are installed.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_follower_that_a_log_of_long_entries_has_left_behind() {
@@ -87,7 +91,8 @@ pub fn a_follower_that_a_log_of_long_entries_has_left_behind() {
     at_least(&report, "snapshots installed", 7);
 }
 
-/// Messages come late and twice, each node is away in turn, and then the leader is cut off.
+/// Returns a plan that delays and duplicates messages, kills each node in turn, and isolates the leader after each
+/// kill.
 fn overtaking() -> Plan {
     let links = Links { latency: (millis(1), millis(20)), loss: 0.05, duplicate: 0.3, late: 0.3, late_by: millis(700) };
     let storm = BadLinks { kind: Worse::Reorder, links, lasts: secs(29) };

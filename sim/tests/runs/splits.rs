@@ -1,4 +1,4 @@
-//! Named scenarios of splits and of log compaction. Each demands all invariants, and that its fault did happen.
+//! Named scenarios of splits and of log compaction. Each checks all invariants, and that its fault was injected.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ fn at_moment(moment: Moment, delay: Duration, harm: Harm, lasts: Duration) -> At
     AtMoment { moment, delay, victim: None, harm, lasts }
 }
 
-/// The log is compacted below a follower that was away, on links that lose every fifth envelope, and every replica has
-/// everything in the end. Aims at liveness. Seen to fail when a snapshot that was lost is not sent again.
+/// The log is compacted past a follower that was down, on links that lose every fifth envelope. Every replica must
+/// catch up in the end. Aims at liveness. Seen to fail when a lost snapshot is not sent again.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_follower_that_the_log_has_left_behind() {
@@ -28,9 +28,8 @@ pub fn a_follower_that_the_log_has_left_behind() {
     at_least(&report, "snapshots installed", 20);
 }
 
-/// A leader is killed when it has proposed a split, while that is committed, and when it has applied it; again and
-/// again, under load. Aims at consistent ranges and members, linearizability, durability. Seen to fail with the planted
-/// bug `drop-epoch-check`.
+/// Under load, leaders are repeatedly killed after proposing a split, while it commits, and after applying it. Aims at
+/// consistent ranges and members, linearizability and durability. Seen to fail with the planted bug `drop-epoch-check`.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn leaders_die_while_their_shards_split() {
@@ -38,7 +37,7 @@ pub fn leaders_die_while_their_shards_split() {
     let kill =
         |n: u32| at_moment(moments[n as usize % 2], Duration::from_micros(400 << (n % 8)), Harm::Kill, millis(500));
     for seed in [35, 135] {
-        // So many keys that there is something to split to the end.
+        // Use enough keys that shards keep splitting until the end of the run.
         let knobs = Knobs { keys: 80, ..splitting(seed) };
         let report = must_hold(knobs, repeated(millis(3500), millis(900), 14, kill));
         at_least(&report, "splits applied", 30);
@@ -46,9 +45,10 @@ pub fn leaders_die_while_their_shards_split() {
     }
 }
 
-/// Followers are away again and again while their shards split, and a third of all envelopes come late: shrunken parent
-/// shards and unknown child shards reach them as entries and as snapshots, in any order. Aims at consistent ranges and
-/// members, identical replicas. Seen to fail when a replica is created where another one still holds its keys.
+/// Followers are repeatedly killed or isolated while their shards split, and a third of all envelopes are delayed. They
+/// learn of shrunken parent shards and unknown child shards through entries and snapshots, in any order. Aims at
+/// consistent ranges and members, and identical replicas. Seen to fail when a replica is created while another one
+/// still holds its keys.
 #[test]
 #[ignore = "long: run by `just soak`"]
 fn shards_split_while_a_follower_is_away() {
@@ -67,9 +67,9 @@ fn shards_split_while_a_follower_is_away() {
     }
 }
 
-/// Every node learnt its routes before all splits; then leaders change, and pairs of nodes do not hear each other. So
-/// old routes name the leader of the old shard, which sees none of the writes to the new one. Aims at linearizability.
-/// Seen to fail with the planted bug `drop-range-check-of-reads`.
+/// Every node cached its routes before any split; then leaders change, and links between pairs of nodes are cut. Stale
+/// routes therefore point to the old shard's leader, which sees none of the writes to the new shard. Aims at
+/// linearizability. Seen to fail with the planted bug `drop-range-check-of-reads`.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn stale_routes_everywhere() {
@@ -87,8 +87,8 @@ pub fn stale_routes_everywhere() {
     }
 }
 
-/// Splits in quick succession while replicas of the same shards come and go, and messages about them come late and
-/// twice. Aims at consistent ranges and members. Seen to fail when a destroyed replica leaves no tombstone.
+/// Shards split in quick succession while their replicas are added and removed, and messages are delayed and
+/// duplicated. Aims at consistent ranges and members. Seen to fail when a destroyed replica leaves no tombstone.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn splits_in_quick_succession_while_replicas_move() {
@@ -109,9 +109,9 @@ pub fn splits_in_quick_succession_while_replicas_move() {
     at_least(&report, "replicas destroyed", 10);
 }
 
-/// A leader takes in reads and has a split under way, and its disk stands still while it applies that. Another replica
-/// leads the new shard meanwhile and writes to it, while the old one has no new leader yet; then the reads are due.
-/// Aims at linearizability. Seen to fail with the planted bug `drop-range-check-of-reads`.
+/// A leader accepts reads while a split is in flight, and its disk stalls while it applies the split. Meanwhile another
+/// replica leads the new shard and writes to it, while the old shard has no new leader yet. Only then do the reads
+/// execute. Aims at linearizability. Seen to fail with the planted bug `drop-range-check-of-reads`.
 #[test]
 #[ignore = "long: run by `just soak`"]
 pub fn a_read_waits_while_its_shard_is_split() {
@@ -128,7 +128,7 @@ pub fn a_read_waits_while_its_shard_is_split() {
     }
 }
 
-/// Only the fault whose probe is reached strikes.
+/// Of two faults that wait for a probe, only the one whose probe is reached is injected.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_node_is_killed_at_a_probe_of_its_split() {

@@ -1,4 +1,4 @@
-//! The parts that the named scenarios share: knobs, and demands on a run.
+//! Helpers that the named scenarios share: preset knobs, and assertions on a run.
 
 use std::{cell::Cell, collections::BTreeSet, sync::Mutex, time::Duration};
 
@@ -13,21 +13,21 @@ use matrixkv_sim::{
     run::{Options, Report, Until, Verdict, run},
 };
 
-/// How long a scenario is, unless it says otherwise.
+/// The default length of a scenario.
 pub const LENGTH: Duration = Duration::from_secs(40);
 
-/// So many seconds.
+/// Returns a duration of `seconds` seconds.
 pub fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// So many milliseconds.
+/// Returns a duration of `millis` milliseconds.
 pub fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// The knobs of a seed without other workloads than registers, with clients that leave hardly any pause, so that
-/// something is always under way. They leave none where a bug is planted: such a run ends soon.
+/// Returns the knobs of `seed` with only the register workload, and clients that hardly pause, so that requests are
+/// always in flight. With a planted bug they pause even less, which is affordable because such a run ends early.
 pub fn busy(seed: u64) -> Knobs {
     let think_max = millis(if planted().is_some() { 10 } else { 80 });
     let (knobs, requests_max) = (Knobs::draw_plain(seed + LATER_SEED.get()), 4096);
@@ -36,62 +36,62 @@ pub fn busy(seed: u64) -> Knobs {
     Knobs { transport: Transport::Datagrams, workloads: BTreeSet::new(), old_builds: false, has_users: false, ..knobs }
 }
 
-/// Clients that leave hardly any pause: a run takes several times as long.
+/// Makes clients pause for at most 10 ms. The run then takes several times as long.
 pub fn eager(knobs: Knobs) -> Knobs {
     Knobs { think_max: millis(10), ..knobs }
 }
 
-/// One shard of all keys that splits until each key has one of its own, five nodes, busy clients.
+/// Returns knobs for five nodes, busy clients, and a single shard that splits until each key has its own.
 pub fn splitting(seed: u64) -> Knobs {
     let starts = vec![Duration::ZERO; 5];
     Knobs { nodes: 5, starts, keys: 20, shards: 1, shard_capacity: 64, value_bytes_max: 200, ..busy(seed) }
 }
 
-/// No shard splits, and stores and replicas count as down after two seconds.
+/// Returns knobs under which no shard splits, and stores and replicas are declared down after two seconds.
 pub fn moving(seed: u64) -> Knobs {
     let short = millis(2000);
     Knobs { shards: 6, shard_capacity: 64 << 20, peer_down_time: short, store_down_time: short, ..splitting(seed) }
 }
 
-/// No store counts as down before the run ends: a node that is away returns to its old replicas.
+/// Prevents stores from being declared down during the run, so that a node returns to its old replicas after an outage.
 pub fn patient(knobs: Knobs) -> Knobs {
     Knobs { peer_down_time: LONG_DOWN_TIME, store_down_time: LONG_DOWN_TIME, ..knobs }
 }
 
-/// Clients prefer no key and ask often: for demands that each is served soon.
+/// Makes clients send frequent requests, spread evenly over the keys, for plans that require each key to be served
+/// soon.
 pub fn fair(knobs: Knobs) -> Knobs {
     Knobs { skew: 1, request_deadline: secs(1), think_max: millis(40), ..knobs }
 }
 
-/// Five replicas of each shard on five nodes, so that any three nodes are a majority of each; few keys, no splits, and
-/// no store counts as down.
+/// Returns knobs for five replicas of each shard on five nodes, so that any three nodes are a majority of every shard.
+/// There are few keys and no splits, and no store is declared down.
 pub fn everywhere(seed: u64) -> Knobs {
     let knobs = fair(patient(splitting(seed)));
     let shape = KeyShape::Short;
     Knobs { replicas: 5, shards: 5, shard_capacity: 64 << 20, keys: 6, key_shape: shape, clients: 12, ..knobs }
 }
 
-/// Many clients that ask now and then instead of a few that ask all the time: some are free to ask while the others
-/// wait for a node that does not answer. Messages take a while, so that requests are under way whenever something
-/// happens.
+/// Replaces a few busy clients with many occasional ones, so that some can still send requests while others wait for an
+/// unresponsive node. Also raises the latency, so that every fault hits requests in flight.
 pub fn crowd(knobs: Knobs) -> Knobs {
     let links = Links { latency: (millis(4), millis(15)), ..knobs.links };
     Knobs { clients: 60, think_max: millis(300), skew: 1, links, ..knobs }
 }
 
-/// Seeds that a scenario is tried with until a planted bug breaks it.
+/// Maximum number of seeds with which a scenario tries to trigger a planted bug.
 const TRIES: u64 = 8;
 
 thread_local! {
     static PLANTED: Cell<Option<Bug>> = const { Cell::new(None) };
-    /// Is added to the seed of a scenario's knobs.
+    /// An offset added to the seed of a scenario's knobs.
     static LATER_SEED: Cell<u64> = const { Cell::new(0) };
 }
 
-/// The panic of a scenario in which the planted bug broke the right invariant.
+/// The panic payload that signals that the planted bug violated an expected invariant.
 struct Broken;
 
-/// Whether `scenario` breaks with `bug` planted, by an invariant that this bug can break, with one of some seeds.
+/// Returns whether `scenario`, with `bug` planted, violates one of that bug's expected invariants within `TRIES` seeds.
 pub fn breaks(bug: Bug, scenario: fn()) -> bool {
     PLANTED.set(Some(bug));
     let broken = (0..TRIES).any(|attempt| {
@@ -103,8 +103,8 @@ pub fn breaks(bug: Bug, scenario: fn()) -> bool {
     broken
 }
 
-/// The bug that is planted: by [`breaks`], or by the environment, to see a scenario fail: `MATRIXKV_PLANT=give-id-twice
-/// cargo test --test runs prophet`.
+/// Returns the bug planted by [`breaks`], or else by the environment. Use the latter to see how a scenario fails:
+/// `MATRIXKV_PLANT=give-id-twice cargo test --test runs prophet`.
 fn planted() -> Option<Bug> {
     if let Some(bug) = PLANTED.get() {
         return Some(bug);
@@ -114,12 +114,12 @@ fn planted() -> Option<Bug> {
     Some(bug.unwrap_or_else(|| panic!("no such bug: {name}")))
 }
 
-/// All invariants hold.
+/// Runs `plan`, and asserts that all invariants hold.
 pub fn must_hold(knobs: Knobs, plan: Plan) -> Report {
     all_hold(Options::of_plan(knobs, plan))
 }
 
-/// The same, and the report has a recording and the history.
+/// Like `must_hold`, but the report also contains a recording and the history.
 pub fn must_hold_recorded(knobs: Knobs, plan: Plan) -> Report {
     all_hold(Options { recording: true, ..Options::of_plan(knobs, plan) })
 }
@@ -135,14 +135,14 @@ fn all_hold(options: Options) -> Report {
     report
 }
 
-/// Runs it, and demands that it passes. No bug is planted but that of `options`.
+/// Runs `options`, and asserts that the run passes. Plants no bug other than the one in `options`.
 pub fn passes(options: Options) -> Report {
     let report = run(options);
     assert_eq!(report.verdict(), Verdict::Passed, "{report}");
     report
 }
 
-/// How many requests of one kind began between `from` and `until`, and how many of them were done.
+/// Returns how many requests of `kind` started between `from` and `until`, and how many of those completed.
 pub fn requests(report: &Report, kind: Function, from: Duration, until: Duration) -> (usize, usize) {
     let recorded = report.recorded.as_ref().expect("the run was recorded");
     let asked = operations(&recorded.history).expect("clients write a sound history");
@@ -151,7 +151,7 @@ pub fn requests(report: &Report, kind: Function, from: Duration, until: Duration
     (asked.len(), asked.iter().filter(|operation| operation.outcome == Outcome::Done).count())
 }
 
-/// Does `work` for each item, as many at a time as there are processors.
+/// Calls `work` for each item, with one thread per processor.
 pub fn share<T: Send>(items: Vec<T>, work: impl Fn(T) + Sync) {
     let left = Mutex::new(items.into_iter());
     let next = || left.lock().expect("no holder panics").next();
@@ -167,23 +167,23 @@ pub fn share<T: Send>(items: Vec<T>, work: impl Fn(T) + Sync) {
     });
 }
 
-/// The event that the scenario is about did happen.
+/// Asserts that `counter` is at least `times`, to show that the event which the scenario tests did happen.
 pub fn at_least(report: &Report, counter: &str, times: u64) {
     let counted = report.counters.get(counter);
     assert!(counted >= times, "{counter}: {counted} instead of {times}\n{report}");
 }
 
-/// A node returns with an empty folder after a second.
+/// Returns a fault that restarts `node` with an empty data directory after one second.
 pub fn empty_folder(node: usize) -> EmptyFolder {
     EmptyFolder { node, down: secs(1), ahead: secs(0), also: Vec::new(), is_drained: false }
 }
 
-/// Harms the node that is the next to reach `probe`.
+/// Returns a fault that applies `harm` to the next node that reaches `probe`.
 pub fn at_probe(probe: &str, harm: Harm, lasts: Duration) -> AtProbe {
     AtProbe { probe: probe.into(), hit: 1, patience: secs(0), delay: secs(0), further: 0, harm, lasts }
 }
 
-/// The same fault every `period` from `from` on, `times` times.
+/// Returns a plan with `times` faults, one every `period` starting at `from`. `fault` builds each from its index.
 pub fn repeated<F: Into<Fault>>(from: Duration, period: Duration, times: u32, fault: impl Fn(u32) -> F) -> Plan {
     (0..times).fold(Plan::empty(LENGTH), |plan, n| plan.with(from + period * n, fault(n)))
 }

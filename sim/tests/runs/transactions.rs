@@ -1,4 +1,4 @@
-//! Transactions over shards that leave hardly any pause, so that each fault meets some of them.
+//! Scenarios with back-to-back cross-shard transactions, so that every fault hits some of them.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use matrixkv_sim::{
 
 use crate::support::*;
 
-/// Three nodes with quick disks, whose messages take so many milliseconds. There are hardly any other requests.
+/// Returns knobs for three nodes with fast disks, a message `latency` in milliseconds, and almost no other requests.
 fn dense(seed: u64, latency: (u64, u64), request_deadline: Duration) -> Knobs {
     let usual = patient(busy(seed));
     let links =
@@ -50,8 +50,8 @@ fn must_transact(knobs: Knobs, plan: Plan, until: Duration) {
     at_least(&report, "transactions done", 60);
 }
 
-/// Without faults no transaction is refused, however hot its keys are, and although its locks last long enough for
-/// resolvers to look at them.
+/// Without faults, no transaction is rejected, however hot its keys are, and even though its locks are held long enough
+/// for resolvers to inspect them.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn hot_keys_over_slow_links() {
@@ -61,8 +61,8 @@ pub fn hot_keys_over_slow_links() {
     assert!(report.counters.reaches("a resolver spares a coordinator that works").runs > 0, "{report}");
 }
 
-/// The requests of a read, and the pauses of a cut, reach one shard long after the other. Meanwhile the clients of
-/// other nodes commit.
+/// The requests of a read, and the write pauses of a consistent snapshot, reach one shard long after the other.
+/// Meanwhile the clients of other nodes commit.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn readers_reach_one_shard_late() {
@@ -86,7 +86,8 @@ pub fn plain_scans_meet_transactions() {
     }
 }
 
-/// The same before the stores can check a part, or share a cut.
+/// Like the previous test, but at a cluster version at which stores cannot yet validate a part of a scan, or share a
+/// consistent snapshot.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn plain_scans_meet_transactions_at_version_17() {
@@ -140,7 +141,7 @@ pub fn scripts_get_the_time_of_their_shard() {
     at_least(&report, "times of scripts compared", 6);
 }
 
-/// Answers to decisions are lost with their connections, so coordinators send them again.
+/// Connection resets lose the responses to transaction decisions, so coordinators resend the decisions.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn connections_break_under_decisions() {
@@ -148,7 +149,7 @@ pub fn connections_break_under_decisions() {
     must_transact(dense(3, (3, 8), secs(2)), plan, secs(18));
 }
 
-/// A leader stands still just after it has applied a decision, and the coordinator gives up before the answer comes.
+/// A leader stalls right after it has applied a decision, and the coordinator times out before the response arrives.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn leaders_stall_at_their_commits() {

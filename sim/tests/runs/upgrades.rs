@@ -1,4 +1,4 @@
-//! The nodes of a cluster get a newer build one after the other, while clients use what it has added.
+//! Rolling upgrades: nodes get a newer build one at a time, while clients use the features that it adds.
 
 use matrixkv::types::ClusterVersion;
 use matrixkv_sim::{
@@ -14,9 +14,9 @@ use matrixkv_sim::{
 
 use crate::support::{at_least, busy, fair, millis, moving, must_hold, patient, secs};
 
-/// Every node restarts with the newer build, twice while a leader is cut off. The last one goes back to the older build
-/// as soon as Prophet has heard of the newer one. No node gets a request of the newer build until all have that
-/// build. Seen to fail with the planted bug `use-version-early`.
+/// Every node restarts with the newer build, two of them while a leader is isolated. The last node is rolled back as
+/// soon as Prophet has learned of its newer build. No node may receive a request of the newer build until all nodes run
+/// it. Seen to fail with the planted bug `use-version-early`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn nodes_get_a_newer_build_one_after_the_other() {
@@ -37,8 +37,8 @@ pub fn nodes_get_a_newer_build_one_after_the_other() {
     assert!(report.counters.reaches("the version of the cluster rises").runs > 0, "{report}");
 }
 
-/// All nodes run the newer build for a while, and one goes back and forth. Nothing of the newer build is used
-/// until the administrator finishes the upgrade.
+/// All nodes run the newer build for a while, and one is rolled back and upgraded again. No feature of the newer build
+/// is used until the administrator finishes the upgrade.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_held_upgrade_waits_for_the_administrator() {

@@ -19,7 +19,7 @@ fn watched(seed: u64) -> Knobs {
     knobs.with(Watches { watches: 8 }).with(Keys { deletes_ranges: true, ..Keys::default() })
 }
 
-/// Shards split and change their leaders, and no replica loses its history. So no watcher may be told to read again.
+/// Shards split and change leaders, but no replica loses its change history, so no watcher may receive `read-again`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn watches_go_on_over_splits_and_elections() {
@@ -35,7 +35,8 @@ pub fn watches_go_on_over_splits_and_elections() {
     at_least(&report, "events of watches: delete-range", 10);
 }
 
-/// Replicas lose their histories by restarts, snapshots, merges and trimming, while watchers are away.
+/// Replicas lose their change histories through restarts, snapshots, merges and trimming, while watchers are
+/// disconnected.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn watchers_learn_of_lost_history() {
@@ -51,8 +52,8 @@ pub fn watchers_learn_of_lost_history() {
     at_least(&report, "watches that caught up", 8);
 }
 
-/// One link of each node is often late, and the others commit quickly. So a watcher that lists or resumes is ahead of
-/// the changes that its node has.
+/// One link of each node is often delayed, while the other nodes commit quickly. A watcher that lists or resumes is
+/// therefore ahead of the changes that its node has received.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn watchers_are_ahead_of_their_nodes() {
@@ -66,7 +67,7 @@ pub fn watchers_are_ahead_of_their_nodes() {
     at_least(&report, "watches that caught up", 32);
 }
 
-/// A user watches a prefix, and loses the right to read it. Aims at the rights.
+/// A user watches a prefix, and loses the permission to read it. Aims at access control.
 #[test]
 pub fn a_watch_ends_with_the_rights_of_its_user() {
     let knobs = Knobs { nodes: 3, starts: vec![millis(0); 3], shard_capacity: 64 << 20, ..merging(604) };
@@ -76,7 +77,8 @@ pub fn a_watch_ends_with_the_rights_of_its_user() {
     at_least(&must_hold(knobs, Plan::empty(secs(6))), "watches that lost their rights", 1);
 }
 
-/// Values are so long that the socket of a watcher which stops reading fills up. It is cut off, and resumes.
+/// Values are so long that the socket of a watcher which stops reading fills up. The watcher is disconnected, and
+/// resumes.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn slow_watchers_are_cut_off_and_miss_nothing() {

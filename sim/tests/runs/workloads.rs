@@ -1,4 +1,4 @@
-//! Workloads that run beside the registers, under faults and with all invariants checked.
+//! Workloads that run alongside the register workload, under faults and with all invariants checked.
 
 use std::collections::BTreeSet;
 
@@ -14,16 +14,16 @@ use matrixkv_sim::{
 
 use crate::support::*;
 
-/// `workloads` beside the busy clients of registers. Shards split where there is a set; else one has all keys, so that
-/// the faults hit its leader.
+/// Returns knobs that run `workloads` alongside busy register clients. Shards split only with the set workload.
+/// Otherwise one shard holds all keys, so that the faults hit its leader.
 fn beside(seed: u64, workloads: &[Clients]) -> Knobs {
     let shard_capacity = if workloads.contains(&Clients::Set) { 1024 } else { 64 << 20 };
     let knobs = Knobs { shard_capacity, think_max: millis(40), ..splitting(seed) };
     Knobs { workloads: workloads.iter().copied().collect::<BTreeSet<_>>(), ..knobs }
 }
 
-/// Leaders die, stand still and are cut off, nodes do not hear each other, and power is lost, one after the other, all
-/// the time.
+/// Returns a plan that continuously cycles through leader kills, cut links, partitions, leader isolation, leader pauses
+/// and power loss.
 fn faults(knobs: &Knobs) -> Plan {
     let (lasts, down) = (knobs.election_timeout() * 2, millis(800));
     repeated(secs(4), millis(1000), 24, |n| {
@@ -39,15 +39,15 @@ fn faults(knobs: &Knobs) -> Plan {
     })
 }
 
-/// Under [`faults`] all invariants hold, and so many operations of each workload are done.
+/// Asserts that all invariants hold under [`faults`], and that each workload completes the given number of operations.
 fn must_hold_beside(seed: u64, workloads: &[(Clients, u64)]) -> Report {
     let knobs = beside(seed, &workloads.iter().map(|(workload, _)| *workload).collect::<Vec<_>>());
     let plan = faults(&knobs);
-    // The faults leave little time with a leader, so the clients go on until each workload has done enough.
+    // The faults leave little time with a leader, so extend the run for each workload to complete enough operations.
     let report = must_hold(knobs, Plan { end_at: plan.end_at + secs(6), ..plan });
     for (workload, done) in workloads {
         at_least(&report, &format!("{workload} done"), *done);
-        // Through each of five nodes.
+        // Expect a scan through each of the five nodes.
         at_least(&report, &format!("{workload} scans"), 5);
     }
     report
@@ -60,8 +60,8 @@ fn a_set_that_is_added_to_through_all_faults() {
     must_hold_beside(202, &[(Clients::Set, 15)]);
 }
 
-/// Aims at monotonic reads. Seen to fail with the planted bug `acknowledge-before-commit`. (Stale reads are rarer here
-/// than a checker needs: none of 80 seeds showed it `read-without-quorum`, which the registers do see.)
+/// Aims at monotonic reads. Seen to fail with the planted bug `acknowledge-before-commit`. Stale reads are too rare
+/// here to be detected: none of 80 seeds found `read-without-quorum`, which the register workload does find.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn numbers_ascend_through_all_faults() {
@@ -75,7 +75,7 @@ fn keys_deleted_and_made_again_through_all_faults() {
     must_hold_beside(213, &[(Clients::Churn, 150)]);
 }
 
-/// No add is lost, and none is done twice. Aims at linearizability.
+/// No increment is lost, and none is applied twice. Aims at linearizability.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_number_is_added_to_through_all_faults() {
@@ -119,8 +119,8 @@ fn a_run_without_other_workloads_has_none_of_their_counters() {
     assert!(Clients::ALL.iter().all(|workload| report.counters.get(&format!("{workload} done")) == 0), "{report}");
 }
 
-/// Clients read a value and replace it if it is still the same, all at once and on two keys. Seen to fail with the
-/// planted bug `judge-before-proposal`.
+/// Clients concurrently read and compare-and-swap the same two keys. Seen to fail with the planted bug
+/// `judge-before-proposal`.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn clients_race_to_replace_the_same_value() {
@@ -136,8 +136,8 @@ pub fn clients_race_to_replace_the_same_value() {
     must_hold(knobs.clone(), Plan { scripts: Some(scripts), ..plan });
 }
 
-/// Writes come in several copies. Meanwhile others write to the same keys and delete them, shards split, and leaders
-/// die. Aims at linearizability.
+/// Writes are sent several times. Meanwhile other clients write and delete the same keys, shards split, and leaders are
+/// killed. Aims at linearizability.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn copies_of_a_write_change_nothing() {
@@ -152,8 +152,9 @@ pub fn copies_of_a_write_change_nothing() {
     must_hold(knobs.clone(), Plan { scripts: Some(scripts), ..faults(&knobs) });
 }
 
-/// Many values have a TTL, while shards split and their leaders die, are cut off and hand over. None is removed
-/// too early, and each is gone soon when the cluster is calm. Aims at linearizability and liveness.
+/// Many values have a TTL, while shards split and their leaders are killed, are isolated and transfer leadership. No
+/// value may expire early, and each must be gone soon once the cluster is healthy. Aims at linearizability and
+/// liveness.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn ttls_end_through_all_faults() {
@@ -175,7 +176,8 @@ fn ttls_end_through_all_faults() {
     }
 }
 
-/// Locks end on time for reads, scans and conditions, over a hand-over and a split too. Aims at liveness.
+/// Locks expire on time for reads, scans and conditions, even across a leadership transfer and a split. Aims at
+/// liveness.
 #[test]
 fn locks_end_on_time() {
     let knobs = Knobs { clients: 1, think_max: secs(1), shard_capacity: 64 << 20, ..splitting(211) };
@@ -183,7 +185,7 @@ fn locks_end_on_time() {
     at_least(&report, "runs whose locks ended on time", 1);
 }
 
-/// A short run with steps of two wall clocks, and then `outage`.
+/// Runs a short plan in which two wall clocks jump, followed by `outage`.
 fn outage_after_clock_steps(seed: u64, outage: Outage) {
     let starts = vec![std::time::Duration::ZERO; 3];
     let mut knobs = patient(Knobs { nodes: 3, prophet_nodes: 3, starts, clients: 2, shards: 2, ..busy(seed) });
@@ -193,7 +195,8 @@ fn outage_after_clock_steps(seed: u64, outage: Outage) {
     at_least(&report, "outages with checked TTLs and retries", 1);
 }
 
-/// TTLs run while nodes are down, by a majority of the wall clocks, and write ids do not age meanwhile.
+/// TTLs keep running while nodes are down, as measured by a majority of the wall clocks. Write ids do not age during
+/// that time.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn ttls_and_retries_outlast_a_stop() {
@@ -210,7 +213,7 @@ pub fn ttls_run_while_nodes_are_frozen() {
     outage_after_clock_steps(244, Outage::FreezeAll);
 }
 
-/// A merge that has to wait for an election lengthens no TTL.
+/// A merge that has to wait for an election must not extend any TTL.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 pub fn a_merge_waits_for_an_election() {

@@ -1,4 +1,4 @@
-//! A violation of a random kind is planted in a long history, and the picture alone must name it.
+//! Plants a violation of a random kind in a long history, and checks that the picture alone names it.
 
 use std::{fs, process::Command};
 
@@ -6,7 +6,8 @@ use serde_json::json;
 
 use crate::folder;
 
-/// Each kind with its operations: `w` writes, `r` reads, `x` is a refused write, `c` replaces `a`; `-` is no value.
+/// Each kind of violation with its operations: `w` is a write, `r` a read, `x` a rejected write, and `c` a
+/// compare-and-swap from `a`. `-` means no value.
 const KINDS: [(&str, &str); 7] = [
     ("stale read", "wa wb ra rb rb"),
     ("lost write", "wa wb ra ra ra"),
@@ -17,7 +18,7 @@ const KINDS: [(&str, &str); 7] = [
     ("lost update", "wa cb cc"),
 ];
 
-/// A history of 200 sound operations on three nodes, with `planted` somewhere among them.
+/// Returns a history of 200 valid operations on three nodes, with `planted` inserted at a random position.
 fn history(planted: &str, rng: &mut fastrand::Rng) -> String {
     let mut steps: Vec<_> = (0..100).map(|number| format!("w{number} r{number}")).collect();
     steps.insert(rng.usize(..100), planted.into());
@@ -41,7 +42,7 @@ fn history(planted: &str, rng: &mut fastrand::Rng) -> String {
     lines
 }
 
-/// The picture that `check` draws of a history with a violation.
+/// Returns the picture that `check` draws for a history with a violation.
 fn card(name: &str, history: &str) -> String {
     let folder = folder(name);
     fs::write(folder.join("history"), history).unwrap();

@@ -1,5 +1,5 @@
-//! `matrixkv-sim chaos --target`: a small store in Python passes, and does not with a bug. A run that says nothing of
-//! its store gets no verdict. No process survives the run.
+//! Tests `matrixkv-sim chaos --target`. A small store written in Python passes, and fails when it has a bug. A run that
+//! shows nothing about its store gets no verdict, and no process outlives a run.
 
 #![allow(clippy::disallowed_methods, reason = "a test runs on the real world")]
 
@@ -22,12 +22,12 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// How long a process may take to start, or to go.
+/// Timeout for a process to start or to exit.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 const POLL: Duration = Duration::from_millis(20);
 
-/// A node that does nothing: clients speak with a program instead.
+/// A target whose node does nothing. Clients talk to a script instead.
 const IDLE: &str = "nodes = 1\nstart = 'echo $$ >{folder}/pid; exec sleep 600'\nclient.protocol = 'program'\n";
 
 /// A client script that answers each read with "not found" and refuses all other requests.
@@ -46,7 +46,7 @@ const FILES_WITHOUT_CAS: &str = r#"while read -r line; do
     esac
 done"#;
 
-/// A folder for one test.
+/// Creates a temporary directory for one test.
 fn folder(name: &str) -> PathBuf {
     let folder = std::env::temp_dir().join(format!("matrixkv-targets-{}-{name}", std::process::id()));
     fs::create_dir_all(&folder).unwrap();
@@ -62,8 +62,8 @@ fn chaos(target: &Path, folder: &Path) -> Command {
 
 const TUTORIAL: &str = include_str!("../../../docs/testing/your-store.md");
 
-/// Runs the tutorial's command that begins so, in a folder like the unpacked archive, and demands this exit status.
-/// Returns the folder; `None` if this machine has no Python.
+/// Runs the tutorial's command that starts with `start`, in a directory laid out like the unpacked archive, and asserts
+/// that it exits with `status`. Returns the directory, or `None` if Python is not installed.
 fn follow_tutorial(start: &str, status: i32) -> Option<PathBuf> {
     if !Command::new("python3").arg("--version").output().is_ok_and(|output| output.status.success()) {
         skipped::skipped("there is no python3");
@@ -81,7 +81,7 @@ fn follow_tutorial(start: &str, status: i32) -> Option<PathBuf> {
     Some(folder)
 }
 
-/// The error of a run on the store with this target file, which gets no verdict.
+/// Runs `chaos` with the target file `target`, asserts that it gives no verdict, and returns its error output.
 fn error(name: &str, target: &str) -> String {
     let folder = folder(name);
     let path = folder.join("target.toml");
@@ -137,7 +137,7 @@ fn a_lost_update_is_found_and_reported_to_programs() {
     fs::remove_dir_all(folder).unwrap();
 }
 
-/// The program keeps its files beside the target file, where they outlast a run.
+/// The client script keeps its files next to the target file, where they survive from one run to the next.
 #[test]
 fn the_keys_of_an_earlier_run_are_not_read() {
     let folder = folder("earlier-keys");
@@ -180,7 +180,7 @@ fn a_program_that_refuses_each_cas_is_told_how_to_leave_it_out() {
     assert!(why.contains("calls of cas worked") && why.contains(r#"`without = ["cas"]`"#), "{why}");
 }
 
-/// The number that a node writes into this file when it starts.
+/// Waits until a starting node has written its process id to `path`, and returns it.
 fn pid(path: &Path) -> i32 {
     let until = Instant::now() + PATIENCE;
     loop {
@@ -192,7 +192,7 @@ fn pid(path: &Path) -> i32 {
     }
 }
 
-/// The node stands still when its run is killed, so that it cannot end by itself.
+/// The node is stopped with SIGSTOP before the run is killed, so it cannot exit on its own.
 #[test]
 fn no_process_survives_a_run_that_is_killed() {
     if !Path::new("/proc/self").exists() {
@@ -218,8 +218,8 @@ fn no_process_survives_a_run_that_is_killed() {
     fs::remove_dir_all(folder).unwrap();
 }
 
-/// A client's program sends the signal once two of its reads are in the history. The output
-/// is closed by then, as that of `chaos | tee` is after Ctrl-C.
+/// The client script sends the signal once two of its reads are in the history. By then stdout is closed, as it is for
+/// `chaos | tee` after Ctrl-C.
 #[test]
 fn an_interrupted_run_keeps_and_judges_its_history() {
     for (signal, found, status, verdict) in [("INT", r#""c0-99999""#, 1, "failed"), ("TERM", "null", 2, "undecided")] {

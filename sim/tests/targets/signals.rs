@@ -1,4 +1,4 @@
-//! The simulator obeys SIGINT and SIGTERM also with PID 1, as in its image.
+//! Checks that the simulator handles SIGINT and SIGTERM even as PID 1, which it is in its container image.
 
 use std::io::{BufRead, BufReader};
 

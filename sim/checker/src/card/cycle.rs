@@ -1,19 +1,19 @@
-//! Transactions that have no serial order, as a picture: an arrow leads from each to the one that must come after it.
+//! Draws transactions that have no serial order. An arrow leads from each transaction to the one that must follow it.
 
 use super::sheet::{BAR_HEIGHT, IN_BAR, MARGIN, Sheet};
 use crate::transactions::{Consistency, Violation};
 
-/// The left end of all bars. The arrow that closes the cycle runs before it.
+/// The left edge of all bars. The arrow that closes the cycle runs to the left of it.
 const LEFT: f64 = MARGIN + 36.0;
-/// The place of the other arrows.
+/// The x coordinate of the arrows between consecutive bars.
 const ARROWS: f64 = LEFT + 20.0;
 
-/// The picture of a violation of strict serializability.
+/// Draws a violation of strict serializability as SVG.
 pub fn card_of_transactions(violation: &Violation) -> String {
     card_of_anomaly(violation, Consistency::StrictSerializable)
 }
 
-/// The picture of a violation of `consistency`.
+/// Draws a violation of `consistency` as SVG.
 pub fn card_of_anomaly(violation: &Violation, consistency: Consistency) -> String {
     let labels: Vec<_> =
         violation.transactions.iter().zip(1..).map(|(one, number)| format!("T{number} {one}")).collect();

@@ -1,5 +1,5 @@
-//! Operations that have no order, as a picture: a sentence that says why, and a bar for each operation. The bars show
-//! what came before what, not how long it took.
+//! Draws operations that are not linearizable: an explanatory sentence, and a bar for each operation. The bars show the
+//! order of events, and are not to scale.
 
 use super::sheet::{BAR_HEIGHT, IN_BAR, MARGIN, Sheet};
 use crate::{
@@ -8,34 +8,34 @@ use crate::{
     timeline::{Bar, ROWS_MAX, moments},
 };
 
-/// The left end of all bars; names stand before it.
+/// The left edge of all bars. Client and node names are drawn to the left of it.
 const LEFT: f64 = 200.0;
 const ROW_HEIGHT: f64 = 46.0;
-/// The space between two moments at least.
+/// The minimum horizontal space between two events.
 const GAP: f64 = 24.0;
 
 struct Card<'a> {
     shown: &'a [Bar],
-    /// The place of each moment from left to right, and of the end.
+    /// The x coordinate of each event from left to right, followed by that of the right edge.
     columns: Vec<f64>,
     sheet: Sheet,
 }
 
-/// The picture of a violation; `None` if there is none.
+/// Draws the violation in `verdict` as SVG. Returns `None` for any other verdict.
 pub fn card(verdict: &Verdict) -> Option<String> {
     let Verdict::Violation { kind, operations, shortest, .. } = verdict else { return None };
     let note = format!("{} of {operations} operations on this key are enough to show it.", shortest.len());
     Some(card_of_piece(kind, shortest, vec![note]))
 }
 
-/// Draws `piece`, which is of one key and has no order. `notes` go below it.
+/// Draws `piece`, a non-linearizable fragment of one key's history, with `notes` below it.
 pub fn card_of_piece(kind: &str, piece: &[Operation], notes: Vec<String>) -> String {
     let why = explain_as(kind, piece);
     let bars: Vec<Bar> = piece.iter().map(Bar::from).collect();
     card_of_bars(kind, &format!("key {:?}", piece[0].key), &why.sentence, &bars, why.wrong, notes)
 }
 
-/// Draws the operations of any model. The one at `wrong` is to blame.
+/// Draws the operations of any model, and highlights the offending one at index `wrong`.
 pub(crate) fn card_of_bars(
     kind: &str,
     about: &str,
@@ -61,18 +61,18 @@ pub(crate) fn card_of_bars(
     card.sheet.finish()
 }
 
-/// The moments from and until which an operation lasts. Without an answer it has no end.
+/// Returns the first and last column of an operation's bar. An operation without a response extends to `end`.
 fn span(one: &Bar, end: usize, place: impl Fn(usize) -> usize) -> (usize, usize) {
     (place(one.invoke_index), one.return_index.map_or(end, place))
 }
 
-/// The text in the bar of an operation.
+/// Returns the text shown inside an operation's bar.
 fn label(one: &Bar) -> String {
     let text = one.label.replacen("read -> ", "read \u{2192} ", 1);
     if one.return_index.is_some() { text } else { text + " (no answer)" }
 }
 
-/// Each bar is as wide as its text at least.
+/// Computes the x coordinate of each column, so that every bar is at least as wide as its label.
 fn columns(shown: &[Bar], spans: &[(usize, usize)], end: usize) -> Vec<f64> {
     let mut columns = vec![LEFT];
     for moment in 1..=end {
@@ -95,7 +95,7 @@ impl Card<'_> {
         ));
         self.sheet.text("", MARGIN, middle + 5.0, &format!("client {}", one.process));
         if let Some(node) = one.node {
-            // The node stands below a number that leaves it no space.
+            // A long client number leaves no room beside it, so draw the node's name below it.
             let (right, down) = if one.process < 100_000 { (104.0, 5.0) } else { (0.0, 22.0) };
             self.sheet.text("small", MARGIN + right, middle + down, &format!("node{node}"));
         }
@@ -112,7 +112,7 @@ impl Card<'_> {
     }
 }
 
-/// How long after the end of `before` this one began.
+/// Formats the delay between the end of `before` and the start of `one`, if there is any.
 fn later(before: &Bar, one: &Bar) -> Option<String> {
     let gap = one.invoke_time.checked_sub(before.return_time?).filter(|gap| *gap > 0)?;
     Some(format!("{} later", duration(gap)))

@@ -18,13 +18,13 @@ const STYLE: &str = "text{font:15px system-ui,sans-serif;fill:#1c2430}.paper{fil
 
 pub(super) struct Sheet {
     pub width: f64,
-    /// The lower end of what is drawn so far.
+    /// The bottom edge of everything drawn so far.
     pub bottom: f64,
     out: String,
 }
 
 impl Sheet {
-    /// A sheet with its heading. `right` is the right end of the longest bar.
+    /// Creates a sheet and draws its heading. `right` is the right edge of the longest bar.
     pub fn new(right: f64, kind: &str, about: &str, sentence: &str) -> Sheet {
         let mut sheet = Sheet { width: (right + MARGIN).max(WIDTH_MIN), bottom: 49.0, out: String::new() };
         let kind_width = kind.len() as f64 * IN_SMALL + 22.0;
@@ -41,7 +41,7 @@ impl Sheet {
         sheet
     }
 
-    /// Small text below all else, from `left` on.
+    /// Appends a paragraph of small text at the bottom, starting at the x coordinate `left`.
     pub fn note(&mut self, left: f64, text: &str) {
         self.paragraph("small", left, IN_SMALL, text);
     }
@@ -82,7 +82,7 @@ fn capital(sentence: &str) -> String {
     first.unwrap_or_default() + characters.as_str()
 }
 
-/// Lines of at most so many characters. Only a word that is longer than a line is broken.
+/// Wraps `text` into lines of at most `length` characters. A word is split only if it is longer than a line.
 pub fn wrap(text: &str, length: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     let words: Vec<Vec<char>> = text.split(' ').map(|word| word.chars().collect()).collect();

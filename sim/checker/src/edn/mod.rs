@@ -16,16 +16,16 @@ use std::{
 
 pub use parse::{DEPTH_MAX, Fault, read, read_all, skip_blanks};
 
-/// Characters of a value that a message shows.
+/// The maximum number of characters of a value that a message shows.
 const EXCERPT_CHARS: usize = 60;
 
-/// A value, which borrows its texts from the file.
+/// An EDN value. Its strings borrow from the input where possible.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Edn<'t> {
     Nil,
     Bool(bool),
     Int(i64),
-    /// Any other number, in one spelling: `0.5`, `0.5M`, `1/3`, `##Inf`, or a large integer with `N`.
+    /// Any other number, in a normalized form: `0.5`, `0.5M`, `1/3`, `##Inf`, or a large integer with `N`.
     Number(String),
     Char(char),
     Str(Cow<'t, str>),
@@ -40,20 +40,21 @@ pub enum Edn<'t> {
 }
 
 impl<'t> Edn<'t> {
-    /// The field `name` of a map, whose keys are keywords in EDN and strings in JSON. `None` where it is `nil`.
+    /// Returns the field `name` of a map, or `None` if it is missing or `nil`. Matches both EDN's keyword keys and
+    /// JSON's string keys.
     pub fn get(&self, name: &'static str) -> Option<&Self> {
         let Self::Map(fields) = self else { return None };
         let value = fields.get(&Self::Key(name.into())).or_else(|| fields.get(&Self::Str(name.into())));
         value.filter(|value| **value != Self::Nil)
     }
 
-    /// Takes the field `name` out of an event.
+    /// Removes the field `name` from an event and returns it, or `nil` if it is missing.
     pub fn take(&mut self, name: &'static str) -> Self {
         let Self::Map(fields) = self else { return Self::Nil };
         fields.remove(&Self::Key(name.into())).unwrap_or(Self::Nil)
     }
 
-    /// The text of a keyword, a string or a symbol.
+    /// Returns the text of a keyword, a string or a symbol.
     pub fn word(&self) -> Option<&str> {
         match self {
             Self::Key(word) | Self::Str(word) | Self::Symbol(word) => Some(word),
@@ -61,24 +62,26 @@ impl<'t> Edn<'t> {
         }
     }
 
-    /// The elements of a vector or a list.
+    /// Returns the elements of a vector or a list.
     pub fn list(&self) -> Option<&[Self]> {
         if let Self::Vector(all) = self { Some(all) } else { None }
     }
 
-    /// An integer.
+    /// Returns the value as an integer, if it is one.
     pub fn int(&self) -> Option<i64> {
         if let Self::Int(number) = self { Some(*number) } else { None }
     }
 
-    /// An integer, also as a database may return it: `10M`, `10.0`. Sums of them fit into the type.
+    /// Returns the value as an integer, also accepting forms that a database may return, such as `10M` and `10.0`. The
+    /// magnitude is limited to 64 bits, so that sums cannot overflow.
     pub fn whole(&self) -> Option<i128> {
         let Self::Number(text) = self else { return self.int().map(i128::from) };
         let digits = text.strip_suffix(['M', 'N']).or(text.strip_suffix(".0"))?;
         digits.parse().ok().filter(|number: &i128| number.unsigned_abs() <= u64::MAX.into())
     }
 
-    /// The text of a key or an account, which JSON has as a string whatever it was.
+    /// Returns the value as the name of a key or an account. Names are compared as text, because JSON turns every map
+    /// key into a string.
     pub fn name(&self) -> String {
         self.word().map_or_else(|| self.to_string(), str::to_owned)
     }
@@ -95,13 +98,13 @@ impl<'t> Edn<'t> {
         }
     }
 
-    /// The beginning of the value, for a message.
+    /// Returns the value as text, truncated for use in a message.
     pub fn excerpt(&self) -> String {
         excerpt(&self.to_string())
     }
 }
 
-/// The beginning of `text`, without control characters.
+/// Truncates `text` for use in a message, and makes its control characters printable.
 pub fn excerpt(text: &str) -> String {
     match text.char_indices().nth(EXCERPT_CHARS) {
         Some((end, _)) => crate::text::printable(&text[..end]) + "...",
@@ -109,7 +112,7 @@ pub fn excerpt(text: &str) -> String {
     }
 }
 
-/// A number with its noun, which takes an s in the plural.
+/// Formats `count` followed by `noun`, adding an "s" for the plural.
 pub fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

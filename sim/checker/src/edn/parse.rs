@@ -5,32 +5,33 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Edn, excerpt, token};
 use crate::text::BYTE_ORDER_MARK;
 
-/// Values inside each other, at most. Reading, comparing and dropping a value recurse, so this bounds the stack.
+/// The maximum nesting depth. Parsing, comparing and dropping a value are recursive, so this limit prevents a stack
+/// overflow.
 pub const DEPTH_MAX: usize = 100;
 
-/// Why a text is no value.
+/// An error from parsing EDN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The text ends before the value does.
     CutOff,
     /// The value is nested deeper than [`DEPTH_MAX`].
     TooDeep,
-    /// The reason, and the bytes of the text that come after the place.
+    /// A syntax error, with its message and the number of input bytes that remain after it.
     Wrong(String, usize),
 }
 
-/// The first value of `text`, and the text after it.
+/// Parses the first value of `text`, and returns it with the remaining text.
 pub fn read(text: &str) -> Result<(Edn<'_>, &str), Fault> {
     let mut reader = Reader { rest: text };
     Ok((reader.value(0)?, reader.rest))
 }
 
-/// The value that is all of `text`.
+/// Parses `text` as exactly one value. Returns `None` on an error or on trailing text.
 pub fn read_all(text: &str) -> Option<Edn<'_>> {
     read(text).ok().filter(|(_, rest)| rest.trim().is_empty()).map(|(value, _)| value)
 }
 
-/// `text` after spaces, commas, comments and discarded values.
+/// Skips leading whitespace, commas, comments and discarded values, and returns the rest of `text`.
 pub fn skip_blanks(text: &str) -> Result<&str, Fault> {
     let mut reader = Reader { rest: text };
     reader.skip_blanks(0)?;
@@ -73,7 +74,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// The next value, which stands inside `depth` others.
+    /// Parses the next value, which is nested `depth` levels deep.
     fn value(&mut self, depth: usize) -> Result<Edn<'t>, Fault> {
         if depth > DEPTH_MAX {
             return Err(Fault::TooDeep);
@@ -95,7 +96,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// The text up to the next delimiter, which is not looked for in the first `start` bytes.
+    /// Consumes the text up to the next delimiter, ignoring delimiters in the first `start` bytes.
     fn word(&mut self, start: usize) -> &'t str {
         let is_end = |letter| is_blank(letter) || matches!(letter, '[' | ']' | '(' | ')' | '{' | '}' | '"' | ';');
         self.take(self.rest[start..].find(is_end).map_or(self.rest.len(), |end| start + end))
@@ -137,7 +138,7 @@ impl<'t> Reader<'t> {
         if set.len() < count { Err(self.wrong("a set has an element twice".into())) } else { Ok(Edn::Set(set)) }
     }
 
-    /// The text between two quotes, with its escapes.
+    /// Consumes a quoted string and returns its contents, still escaped.
     fn quoted(&mut self) -> Result<&'t str, Fault> {
         self.take(1);
         let mut end = 0;
@@ -163,7 +164,7 @@ impl<'t> Reader<'t> {
         token::character(&word[1..]).map(Edn::Char).ok_or_else(|| self.bad_word(word, "character"))
     }
 
-    /// A value that begins with `#`.
+    /// Parses a value that begins with `#`.
     fn dispatch(&mut self, depth: usize) -> Result<Edn<'t>, Fault> {
         self.take(1);
         let text = |tag: &'t str, text: &'t str| Edn::Tagged(tag.into(), Box::new(Edn::Str(text.into())));
@@ -183,7 +184,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// The text of `#<Foo a>`, as old versions of Clojure print an object.
+    /// Consumes `#<Foo a>`, which is how old versions of Clojure print an object.
     fn unreadable(&mut self) -> Result<&'t str, Fault> {
         let mut open = 0;
         let end = self.rest.bytes().position(|byte| {

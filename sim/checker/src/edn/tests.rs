@@ -1,4 +1,4 @@
-//! Each form of EDN keeps its value.
+//! Tests that each form of EDN is parsed to the right value.
 
 use std::assert_matches;
 

@@ -1,10 +1,10 @@
-//! The values that are one word: numbers, keywords, characters, and the escapes of strings.
+//! Parses single tokens: numbers, keywords, characters, and escape sequences in strings.
 
 use std::borrow::Cow;
 
 use super::Edn;
 
-/// The value of a word; `None` if it only begins like a number or a keyword.
+/// Parses one token. Returns `None` for a malformed number or keyword.
 pub fn atom(word: &str) -> Option<Edn<'_>> {
     let unsigned = word.strip_prefix(['-', '+']).unwrap_or(word);
     match word {
@@ -39,12 +39,12 @@ fn number<'t>(sign: &str, unsigned: &str) -> Option<Edn<'t>> {
         let decimal = if has_zeros { decimal.trim_end_matches('0').trim_end_matches('.') } else { decimal };
         return Some(Edn::Number(format!("{sign}{decimal}M")));
     }
-    // The sum makes -0.0 the same as 0.0.
+    // Adding 0.0 normalizes -0.0 to 0.0.
     let float = format!("{sign}{unsigned}").parse::<f64>().ok()? + 0.0;
     Some(Edn::Number(if float.is_finite() { format!("{float:?}") } else { format!("##{sign}Inf") }))
 }
 
-/// The character whose name follows a backslash.
+/// Parses a character literal, given the `name` that follows its backslash.
 pub fn character(name: &str) -> Option<char> {
     let code = |digits, radix| char::from_u32(u32::from_str_radix(digits, radix).ok()?);
     match name {
@@ -60,12 +60,12 @@ pub fn character(name: &str) -> Option<char> {
     }
 }
 
-/// The text of a string; `None` with an escape that Clojure does not know.
+/// Decodes the escape sequences in a string. Returns `None` if one of them is not valid in Clojure.
 pub fn unescape(text: &str) -> Option<Cow<'_, str>> {
     if !text.contains('\\') {
         return Some(text.into());
     }
-    // Two escapes may make one character, as in Java.
+    // Decode to UTF-16 first, because two escapes may form a surrogate pair, as in Java.
     let mut units = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((plain, escaped)) = rest.split_once('\\') {
@@ -77,7 +77,7 @@ pub fn unescape(text: &str) -> Option<Cow<'_, str>> {
     Some(String::from_utf16_lossy(&units).into())
 }
 
-/// The unit of UTF-16 that the text after a backslash begins with, and the bytes that it takes.
+/// Decodes the escape sequence that follows a backslash. Returns its UTF-16 code unit and its length in bytes.
 fn escape(text: &str) -> Option<(u16, usize)> {
     let plain = |byte: u8| Some((byte.into(), 1));
     match text.bytes().next()? {

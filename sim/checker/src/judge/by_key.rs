@@ -1,5 +1,5 @@
-//! The verdict on a history of mutexes, counters, sets, banks, queues, unique IDs or multi-registers. Each key is
-//! judged by itself.
+//! Checks histories of mutexes, counters, sets, banks, queues, unique IDs and multi-registers. Each key is checked
+//! independently.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ use crate::{
     timeline,
 };
 
-/// The calls of a history, and the settings with which they are judged.
+/// The calls of a history, and the settings for checking them.
 struct Case<'c> {
     keys: &'c BTreeMap<Edn<'c>, Vec<Call<'c>>>,
     model: Model,
@@ -45,7 +45,8 @@ pub fn check(
     model: Model,
     options: &Options,
 ) -> Result<Draft, HistoryError> {
-    // The elements of a set may be pairs, so a read without a key shows that the adds have none either.
+    // Set elements may themselves be pairs. If a read has no key, treat the added pairs as elements, not as
+    // `[key value]`.
     let is_set = matches!(model, Model::Set | Model::SetFull);
     let without_key = survey.read_without_key.filter(|_| is_set && survey.keys.are_independent());
     let keys = calls_by_key(source, survey.keys.are_independent() && without_key.is_none())?;
@@ -53,7 +54,8 @@ pub fn check(
     let case = Case { keys: &keys, model, options, budget: options.budget(), final_only };
     let initial = options.initial().unwrap_or(Edn::Nil);
     let mut worst = case.judge(&initial)?;
-    // Jepsen passes a counter that no client tried to read. A note says that it shows nothing.
+    // Jepsen passes a counter that no client tried to read, so do the same, with a note that the result proves nothing.
+    // If reads were attempted and none succeeded, the verdict is undecided.
     let has_reads = survey.functions.keys().any(|f| is_read(f));
     if model == Model::Counter && has_reads && survey.tally.reads_done == 0 {
         (worst.key, worst.found) = (&Edn::Nil, Found::Undecided("no read of the counter succeeded".into()));
@@ -76,7 +78,7 @@ pub fn check(
     Ok(draft)
 }
 
-/// Reports the two things that a queue may do and still pass: repeat an element, and keep elements to the end.
+/// Reports duplicate deliveries and elements that were never drained. A queue may have both and still pass.
 fn add_queue_counts(draft: &mut Draft, keys: &BTreeMap<Edn, Vec<Call>>, options: &Options) -> Result<(), HistoryError> {
     let mut counts = queue::Counts::default();
     for calls in keys.values() {
@@ -140,7 +142,7 @@ impl<'c> Case<'c> {
         }
     }
 
-    /// The operations that did not fail, and that the model does not look at.
+    /// Counts the operations that did not fail but that the model ignores.
     fn left_out(&self) -> Vec<LeftOut> {
         let early = |calls: &Vec<Call>| {
             calls.iter().filter(|call| call.is_read() && call.is_done()).count() - set::final_reads(calls).len()
@@ -171,7 +173,7 @@ impl<'c> Case<'c> {
         left_out
     }
 
-    /// What a pass means, where it is less than linearizability.
+    /// Returns a note on what a pass covers, if the check is weaker than linearizability.
     fn scope(&self) -> Option<&'static str> {
         match self.model {
             _ if self.options.linearizable || self.final_only => None,
@@ -230,7 +232,7 @@ impl<'c> Case<'c> {
         notes
     }
 
-    /// A first value with which the history is valid.
+    /// Looks for an initial value that would make the history valid.
     fn explaining<'a>(&'a self, key: &Edn<'a>) -> Option<Edn<'a>> {
         let calls = self.keys.iter().find_map(|(other, calls)| (other == key).then_some(calls))?;
         let candidates = match self.model {

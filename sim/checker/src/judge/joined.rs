@@ -1,5 +1,5 @@
-//! Recognises logs of several clients that were joined one after the other. The order of the lines says what came
-//! first, so such a file can accuse a sound store, and can hide a stale read.
+//! Detects a history made by concatenating the logs of several clients. Line order determines which event came first,
+//! so such a file can show a false violation or hide a stale read.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -9,36 +9,38 @@ use crate::{
     source::{event_type, exact_time},
 };
 
-/// Without times, clients that never take turns are suspect if they have this many events on average.
+/// In a history without timestamps, clients that never interleave are suspicious once they average this many events.
 const EVENTS_OF_A_LOG: usize = 20;
 
-/// The evidence of the events so far.
+/// Evidence of concatenated logs, collected from the events seen so far.
 #[derive(Default)]
 pub struct Joined {
     events: usize,
-    /// The number of each client's first event, and of its latest one.
+    /// The sequence numbers of each client's first and latest event.
     turns: BTreeMap<u64, RangeInclusive<usize>>,
-    /// The time of each client's first event, and of its latest one.
+    /// The timestamps of each client's first and latest event.
     spans: BTreeMap<u64, RangeInclusive<i128>>,
-    /// The last time that a client's time has fallen back over most of its log.
+    /// The latest case of a client's timestamp jumping back over more than half of its log.
     restart: Option<Restart>,
-    /// The number of the last event at which time has gone back.
+    /// The sequence number of the latest event whose timestamp went backwards.
     last_step: usize,
     last_client: Option<u64>,
     last_time: Option<i128>,
-    /// Whether a client has come back after the event of another.
+    /// Whether any client has reappeared after another client's event.
     is_interleaved: bool,
-    /// The first line on which time goes back.
+    /// The first line whose timestamp goes backwards.
     goes_back: Option<usize>,
-    /// The number and the line of each event at which time goes back, and after which no earlier client goes on.
+    /// The likely boundaries between logs: the sequence number and line of each event whose timestamp goes backwards,
+    /// and after which no earlier client reappears.
     seams: Vec<(usize, usize)>,
 }
 
-/// A client that begins again at an earlier time: another recorder has used its number, or the clock was set back.
+/// A client whose timestamps restart at an earlier time. Either another recorder used the same process number, or the
+/// clock was set back.
 #[derive(Clone, Copy)]
 struct Restart {
     client: u64,
-    /// The number of the event at which the time of the file has gone back.
+    /// The sequence number of the event at which the file's timestamps went backwards.
     step: usize,
 }
 
@@ -53,7 +55,7 @@ impl Joined {
             }
             let span = self.spans.entry(client).or_insert(time..=time);
             let falls_far = span.start() < span.end() && time < span.start().midpoint(*span.end());
-            // No log begins with an answer.
+            // Only an invocation can be the start of another log.
             if falls_far && event_type(event) == EventType::Invoke {
                 self.restart = Some(Restart { client, step: self.last_step });
             }
@@ -65,19 +67,20 @@ impl Joined {
         self.is_interleaved |= self.last_client.replace(client) != Some(client) && first < self.events;
     }
 
-    /// Whether one log ends and another begins. In a single log time may go back too, since its threads race.
+    /// Returns whether the file seems to contain a boundary between two logs. A backward timestamp alone does not show
+    /// that, because the threads that write a single log race with each other.
     pub fn has_seam(&self) -> bool {
         !self.seams.is_empty()
     }
 
-    /// Whether two recorders seem to have used one process number. If another client takes turns with that process both
-    /// before and after time goes back, the file is one log, whose clock was set back.
+    /// Returns whether two recorders seem to have used the same process number. If another client is active both before
+    /// and after the timestamps go backwards, the file is instead a single log whose clock was set back.
     pub fn has_shared_number(&self) -> bool {
         let Some(Restart { client, step }) = self.restart else { return false };
         !self.turns.iter().any(|(other, turns)| *other != client && *turns.start() < step && step <= *turns.end())
     }
 
-    /// The sign that logs were joined, with the remedy.
+    /// Returns a warning, with the remedy, if the file looks like concatenated logs.
     pub fn warning(&self) -> Option<String> {
         if let Some(line) = self.seams.first().map(|(_, line)| *line).or(self.goes_back) {
             return Some(format!(

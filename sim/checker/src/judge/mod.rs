@@ -1,4 +1,4 @@
-//! Judges a history of any workload in any format, as `matrixkv-sim check` does.
+//! Checks a history of any workload in any format, as `matrixkv-sim check` does.
 //!
 //! ```
 //! use matrixkv_checker::judge::{self, Options, Status};
@@ -13,8 +13,8 @@
 //!
 //! Invariants:
 //! - A history whose workload is unclear gets no verdict.
-//! - A history in which nothing succeeded does not pass, and neither does one with a function that never worked.
-//! - Each verdict says how many operations it judged, and what it left out.
+//! - A history in which nothing succeeded does not pass, nor does one with a function that never succeeded.
+//! - Each verdict says how many operations were checked, and which were ignored.
 
 mod by_key;
 mod joined;
@@ -43,8 +43,8 @@ use crate::{
     source::{Source, sort_by_time},
 };
 
-/// Judges the history at `path`: a file, the folder of one run, or `-` for standard input. [`find`] lists the runs of a
-/// whole store.
+/// Checks the history at `path`: a file, the directory of one run, or `-` for standard input. [`find`] lists the runs
+/// in a Jepsen store directory.
 pub fn check_file(path: &Path, options: &Options) -> Report {
     match read_text(path) {
         Ok(text) => check_text(&name(path), &text, options),
@@ -52,23 +52,23 @@ pub fn check_file(path: &Path, options: &Options) -> Report {
     }
 }
 
-/// Judges the history in `text`, which the report calls `name`.
+/// Checks the history in `text`. The report refers to it as `name`.
 pub fn check_text(name: &str, text: &str, options: &Options) -> Report {
     judge(name, text, options).unwrap_or_else(|why| Report::unreadable(name, &why))
 }
 
-/// The model of the history in `text`, or why it has none.
+/// Detects the model of the history in `text`, or returns the reason why none fits.
 pub fn model_of(text: &str) -> Result<Model, String> {
     recognise::model(&Survey::of(text.into()).map_err(|error| error.to_string())?, None)
 }
 
-/// A warning if the history in `text` looks like the joined logs of several clients.
+/// Returns a warning if the history in `text` looks like the concatenated logs of several clients.
 #[doc(hidden)]
 pub fn warning_of_joined_logs(text: &str) -> Option<String> {
     Survey::of(text.into()).ok()?.joined.warning()
 }
 
-/// The name of a history in a report.
+/// Returns the name that a report uses for the history at `path`.
 pub fn name(path: &Path) -> String {
     if path == Path::new("-") { "standard input".into() } else { path.display().to_string() }
 }
@@ -88,7 +88,8 @@ fn judge(name: &str, text: &str, options: &Options) -> Result<Report, String> {
         draft.notes.insert(0, warning.clone());
     }
     let report = draft.finish(name, model, &survey);
-    // Such logs cannot be sorted, and in their present order they may hide a stale read.
+    // Logs that share a process number cannot be sorted, and in file order they may hide a stale read. So do not let
+    // them pass.
     if survey.joined.has_shared_number() && report.status == Status::Valid {
         sort_by_time(text)
             .map_err(|error| format!("{error}. If this is one log, and its clock was set back, remove the times"))?;

@@ -1,4 +1,4 @@
-//! The workloads that can be judged, by Jepsen's names.
+//! The workloads that the checker supports, under Jepsen's names.
 
 use std::{fmt, str::FromStr};
 
@@ -8,17 +8,17 @@ use std::{fmt, str::FromStr};
 pub enum Model {
     /// Reads and writes of single keys are linearizable.
     Register,
-    /// The same with compare-and-set.
+    /// A linearizable register that also supports compare-and-set.
     CasRegister,
     /// Transactions on several registers are linearizable.
     MultiRegister,
     /// A lock has at most one holder.
     Mutex,
-    /// A read has the acknowledged adds and those that earlier reads had, and only adds that were attempted.
+    /// A read includes all acknowledged adds and all adds that earlier reads saw, and includes only attempted adds.
     Counter,
-    /// The last read has every acknowledged element, and no other than those that were added.
+    /// The final read contains every acknowledged element, and no element that was never added.
     Set,
-    /// The same, with every read as a witness.
+    /// A set in which every read is checked, not only the final one.
     SetFull,
     /// Every read of all accounts has the same total.
     Bank,
@@ -28,12 +28,13 @@ pub enum Model {
     ListAppend,
     /// No ID is generated twice.
     UniqueIds,
-    /// Only elements that were enqueued come out, and a drain leaves none behind that was acknowledged.
+    /// Only enqueued elements are dequeued, and a drain leaves no acknowledged element behind.
     Queue,
 }
 
 impl Model {
-    /// The first ten models. The length is part of the type, so later ones are only in [`Self::VARIANTS`].
+    /// The first ten models. The array's length is part of its public type, so newer models appear only in
+    /// [`Self::VARIANTS`].
     pub const ALL: [Self; 10] = [
         Self::Register,
         Self::CasRegister,
@@ -63,12 +64,12 @@ impl Model {
         Self::ListAppend,
     ];
 
-    /// Every name that `--model` and [`str::parse`] take.
+    /// Returns every name that `--model` and [`str::parse`] accept.
     pub fn names() -> Vec<&'static str> {
         Self::VARIANTS.iter().map(|model| model.name()).collect()
     }
 
-    /// The name that `--model` takes.
+    /// Returns the name that `--model` accepts for this model.
     pub fn name(self) -> &'static str {
         match self {
             Self::Register => "register",
@@ -86,7 +87,7 @@ impl Model {
         }
     }
 
-    /// Whether a client of this workload may invoke `function`. Transactions need no name.
+    /// Returns whether a client of this workload may invoke `function`. Transactional workloads accept any name.
     pub(super) fn has(self, function: &str) -> bool {
         let functions: &[&str] = match self {
             Self::Register | Self::CasRegister => {

@@ -13,21 +13,22 @@ use crate::{
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Options {
-    /// The workload, where it is not to be recognised.
+    /// The workload's model, or `None` to detect it from the history.
     pub model: Option<Model>,
-    /// The first value of each register or counter, as EDN or as plain text. For a multi-register it may be a map.
+    /// The initial value of each register or counter, as EDN or as plain text. For a multi-register it may be a map.
     pub initial: Option<String>,
-    /// The guarantee of transactions, if it is not strict serializability.
+    /// The consistency level of transactions. The default is strict serializability.
     pub consistency: Option<Consistency>,
-    /// Whether a history passes only if one order of its operations, which agrees with real time, explains it.
+    /// Whether to require linearizability: a single order of all operations that respects real time and explains every
+    /// result.
     pub linearizable: bool,
-    /// The money in a bank, if it is not to be taken from the reads.
+    /// The total amount of money in a bank, or `None` to infer it from the reads.
     pub total_amount: Option<i64>,
     /// Whether an account of a bank may be overdrawn.
     pub allow_negative_balances: bool,
     /// The time after which a search gives up.
     pub time_limit: Option<Duration>,
-    /// Whether the times of the events say what came first, instead of the order of the lines.
+    /// Whether to order events by timestamp instead of by line.
     pub sort_by_time: bool,
 }
 
@@ -40,8 +41,8 @@ impl Options {
         self.initial.as_deref().map(value)
     }
 
-    /// A note for each option that means nothing to `model`. An option for a weaker guarantee than the model
-    /// checks is an error, since the verdict could accuse a store that keeps its promise.
+    /// Returns a note for each option that has no effect on `model`. Requesting a weaker guarantee than the model
+    /// checks is an error, because the verdict could then blame a store that meets the requested guarantee.
     pub(super) fn unused_by(&self, model: Model) -> Result<Vec<String>, String> {
         let has_levels = matches!(model, Model::RwRegister | Model::ListAppend);
         if let Some(level) = self.consistency.filter(|level| !has_levels && *level != Consistency::default()) {
@@ -67,12 +68,12 @@ impl Options {
     }
 }
 
-/// The value of `--initial`. Text that is no EDN, or only a symbol, is a string.
+/// Parses the argument of `--initial`. Invalid EDN and bare symbols are treated as strings.
 pub(super) fn value(text: &str) -> Edn<'_> {
     edn::read_all(text).filter(|value| !matches!(value, Edn::Symbol(_))).unwrap_or(Edn::Str(text.into()))
 }
 
-/// The note that a violation is none with `--initial TEXT`.
+/// Returns the note that the violation disappears with `--initial TEXT`.
 pub(super) fn suggestion(text: &str) -> String {
     let is_plain = text.chars().all(|letter| letter.is_alphanumeric() || ":._-".contains(letter));
     let word = if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) };

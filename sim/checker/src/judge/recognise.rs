@@ -1,18 +1,19 @@
-//! Finds the model of a history from its functions and the shapes of its values. A guess could accuse a correct store,
-//! so a history that fits two models, or none, is refused.
+//! Detects the model of a history from its functions and the shapes of its values. A wrong guess could report a false
+//! violation, so a history that fits two models, or none, is rejected.
 
 use super::{model::Model, survey::Survey};
 use crate::{edn::excerpt, source::Syntax};
 
-/// Functions that a message names.
+/// The maximum number of functions that an error message lists.
 const FUNCTIONS_SHOWN: usize = 8;
 
 const UNCLEAR: &str = "the workload is unclear, so nothing was judged";
 
-/// The model of the history, which the user may have `named`.
+/// Returns the model of the history: the one that the user `named`, if it fits, or else the detected one.
 pub fn model(survey: &Survey, named: Option<Model>) -> Result<Model, String> {
     let model = of_clients(survey, named)?;
-    // In other workloads, a process that drains or generates something may well inject faults.
+    // A named process that invokes one of the workload's functions is an error only for these two models. In other
+    // workloads, a process that drains or generates something may well be a nemesis.
     if matches!(model, Model::UniqueIds | Model::Queue)
         && let Some((line, error)) =
             survey.named_processes.iter().filter(|(f, _)| model.has(f)).map(|(_, first)| first).min()
@@ -67,8 +68,8 @@ fn recognise(survey: &Survey) -> Result<Model, String> {
     }
 }
 
-/// Why a violation of the recognised `model` may be none. A history that is valid needs no such doubt.
-/// `begins_at_zero` says that a first value of 0 explains the violation.
+/// Returns a reason to suspect that a violation only comes from detecting the wrong `model`. Valid histories are not
+/// questioned. `begins_at_zero` is true if an initial value of 0 would remove the violation.
 pub fn doubt(survey: &Survey, model: Model, begins_at_zero: bool) -> Option<String> {
     let is_register = matches!(model, Model::Register | Model::CasRegister);
     let may_be_counter = survey.has_sums && survey.functions.keys().all(|f| Model::Counter.has(f));
@@ -91,7 +92,7 @@ pub fn doubt(survey: &Survey, model: Model, begins_at_zero: bool) -> Option<Stri
     pairs_as_keys(survey, model).or_else(|| other_keys().map(advice))
 }
 
-/// A sign that the values of a register name keys in a way of their own.
+/// Looks for evidence that a register's values encode keys in some custom format.
 fn sign_of_keys(survey: &Survey) -> Option<String> {
     let shapes = survey.shapes();
     match survey.read_with_argument {
@@ -105,11 +106,11 @@ fn sign_of_keys(survey: &Survey) -> Option<String> {
     }
 }
 
-/// Pairs were taken for plain values, and may have keys.
+/// Returns a warning if pairs were treated as plain values but may really be `[key value]`.
 fn pairs_as_keys(survey: &Survey, model: Model) -> Option<String> {
     let keys_min = match model {
         Model::Set | Model::SetFull => 1,
-        // With one key, both meanings give the same verdict.
+        // With a single key, both interpretations give the same verdict.
         Model::Register | Model::CasRegister => 2,
         _ => return None,
     };
@@ -141,7 +142,7 @@ fn of_transactions(survey: &Survey) -> Model {
     }
 }
 
-/// Adds and reads are those of a counter, of a set, or of our own registers, where an add returns the sum.
+/// Detects the model of a history of adds and reads: a counter, a set, or our own register, whose add returns the sum.
 fn of_adds(survey: &Survey) -> Result<Model, String> {
     let shapes = survey.shapes();
     let has = |f: &str| survey.functions.contains_key(f);

@@ -1,4 +1,4 @@
-//! The verdict on a history of registers, with their first value.
+//! Checks a history of registers, and handles their initial value.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use crate::{
     source::Source,
 };
 
-/// Values that are tried as the first one, where there is a violation.
+/// The maximum number of initial values to try as an explanation for a violation.
 const CANDIDATES_MAX: usize = 3;
 
 pub fn check(name: &str, source: Source, survey: &Survey, options: &Options) -> Result<Draft, HistoryError> {
@@ -58,7 +58,7 @@ pub fn check(name: &str, source: Source, survey: &Survey, options: &Options) -> 
     Ok(Draft { card, registers, notes, never_worked, ..Draft::new(status, text, json) })
 }
 
-/// `events` after a write of `initial` to each of their keys, by a client that they do not have.
+/// Returns `events` preceded by a write of `initial` to each key. The writes use an otherwise unused client number.
 fn with_initial(events: &[Event], initial: &str) -> Vec<Event> {
     let clients: BTreeSet<u64> = events.iter().map(|event| event.process).collect();
     let process = (0..).find(|process| !clients.contains(process)).expect("a history has fewer clients than numbers");
@@ -72,8 +72,8 @@ fn with_initial(events: &[Event], initial: &str) -> Vec<Event> {
     keys.into_iter().flat_map(write).chain(events.iter().cloned()).collect()
 }
 
-/// A first value with which the history is linearizable. It is one of the first that operations on `key` found.
-/// Most values fail on `piece` already, which saves a search of the whole history.
+/// Looks for an initial value that makes the history linearizable, among the first values observed on `key`. Each
+/// candidate is tried on `piece` first, where most fail, which saves a search of the whole history.
 fn explaining(history: &History, key: &str, piece: &[Operation], budget: Budget) -> Option<String> {
     let mut candidates = Vec::new();
     for one in history.operations.iter().filter(|one| one.key == key && one.outcome != Outcome::Failed) {

@@ -1,4 +1,4 @@
-//! The verdict on one history: for a terminal, for a program, and as a picture.
+//! The verdict on one history, as terminal text, as JSON and as a picture.
 
 use serde_json::{Map, Value as Json, json};
 
@@ -10,11 +10,11 @@ use crate::{edn::counted, history::Event, linear::Verdict, text::printable};
 pub enum Status {
     /// The model allows the history.
     Valid = 0,
-    /// It does not.
+    /// The model forbids the history.
     Violation = 1,
-    /// The file is no history, or its workload is unclear. Nothing was judged.
+    /// The file is not a history, or its workload is unclear. Nothing was checked.
     Unreadable = 2,
-    /// The budget ran out, or the history shows too little. This is not a pass.
+    /// The budget ran out, or the history contains too little evidence. This is not a pass.
     Undecided = 3,
 }
 
@@ -22,9 +22,9 @@ pub enum Status {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Report {
-    /// Its kind.
+    /// The kind of verdict.
     pub status: Status,
-    /// For a terminal.
+    /// The report as text for a terminal.
     pub text: String,
     /// The object that `--json` prints.
     pub json: Json,
@@ -42,24 +42,24 @@ pub(super) struct Draft {
     pub card: Option<String>,
     pub registers: Option<(Vec<Event>, Verdict)>,
     pub notes: Vec<String>,
-    /// The operations that the model left out for reasons of its own.
+    /// The operations that this particular model ignored.
     pub left_out: Vec<LeftOut>,
-    /// A function that never worked, where only the model can tell.
+    /// Describes a function that never succeeded, in cases that only the model can detect.
     pub never_worked: Option<String>,
 }
 
-/// A count, its field in JSON, and its words in the singular and the plural.
+/// A count of ignored operations, its JSON field name, and its description in the singular and the plural.
 pub(super) type LeftOut = (usize, &'static str, [&'static str; 2]);
 
 impl Report {
-    /// The report on a history that was not judged.
+    /// Creates the report for a history that could not be checked.
     pub fn unreadable(name: &str, why: &str) -> Self {
         let json = json!({ "file": name, "verdict": "unreadable", "why": why });
         let text = printable(&format!("{name}: {why}"));
         Self { status: Status::Unreadable, text, json, card: None, registers: None }
     }
 
-    /// A page with the card and the text.
+    /// Renders an HTML page with the card and the text.
     pub fn page(&self) -> String {
         let text = self.text.replace('&', "&amp;").replace('<', "&lt;");
         let card = self.card.as_deref().unwrap_or_default();
@@ -81,7 +81,7 @@ impl Draft {
         }
     }
 
-    /// Why the history cannot pass, whatever its model says.
+    /// Returns a reason if too few operations succeeded for the history to pass, even if its model allows it.
     fn shows_too_little(&self, survey: &Survey) -> Option<String> {
         if survey.tally.done == 0 {
             return Some("no operation succeeded, so the history shows nothing of the store".into());

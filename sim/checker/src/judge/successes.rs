@@ -1,4 +1,5 @@
-//! Finds a function that never worked. A store that refuses every write breaks no model, so its history would pass.
+//! Detects a function that never succeeded. A store that rejects every write violates no model, so its history would
+//! otherwise pass.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +8,16 @@ use crate::{
     history::{Function, Operation, Outcome, Value},
 };
 
-/// Fewer calls may all have met a fault by chance.
+/// The minimum number of calls before a function is reported. Fewer calls could all have hit a fault by chance.
 const CALLS_MIN: u64 = 20;
 
-/// Parts of the errors with which stores answer a compare-and-set that found another value, or no key.
+/// Substrings of the errors that stores return when a compare-and-set finds a different value or a missing key.
 const FALSE_CONDITION: &str = "condition match expected compar conflict differ equal value version found exist such missing \
                                applied false stale changed unmet wrong current casfail cas-fail cas-error 404 409 412";
-/// Parts of errors that have another cause, although they may contain one of those, as in "no leader found".
+/// Substrings that mark an error as an outage, even if it also matches `FALSE_CONDITION`, as "no leader found" does.
 const OUTAGE: &str = "connect leader timeout timed-out unavailable page valueerror";
 
-/// The calls of each function, or of a group of functions such as all writes.
+/// Counts calls and successes for each function, and for groups of functions such as all writes.
 #[derive(Debug, Default)]
 pub struct Successes(BTreeMap<String, Count>);
 
@@ -37,14 +38,15 @@ impl Successes {
         }
     }
 
-    /// Names the first function that was called often and never worked.
+    /// Describes the first function that was called often and never succeeded, if there is one.
     pub fn never_worked(&self) -> Option<String> {
         let (name, count) = self.0.iter().find(|(_, count)| count.calls >= CALLS_MIN && count.worked == 0)?;
         Some(format!("none of the {} {} worked", count.calls, excerpt(name)))
     }
 }
 
-/// Whether the `:fail` of a cas may mean that its condition was false. Jepsen's clients give no error in that case.
+/// Returns whether the `:fail` of a cas may mean that its condition was false. Jepsen's clients record no error in that
+/// case.
 fn may_be_false_condition(event: &Edn) -> bool {
     // Older logs have the error in place of the value.
     let in_value = event.get("value").filter(|value| value.word().is_some());
@@ -55,7 +57,8 @@ fn may_be_false_condition(event: &Edn) -> bool {
     matches!(error.trim_matches('"'), "" | "20" | "22") || has_one_of(FALSE_CONDITION) && !has_one_of(OUTAGE)
 }
 
-/// Whether a `:fail` is the store's regular answer to the function `f`, so that the call has worked.
+/// Returns whether a `:fail` is a normal response to the function `f`, such as a dequeue from an empty queue. Such a
+/// call counts as a success.
 pub fn is_regular_failure(f: &str, event: &Edn) -> bool {
     match f {
         "cas" => may_be_false_condition(event),
@@ -66,15 +69,15 @@ pub fn is_regular_failure(f: &str, event: &Edn) -> bool {
     }
 }
 
-/// As [`Successes::never_worked`], if no cas succeeded, and all or many that failed had expected the only value that
-/// their register could have.
+/// Like [`Successes::never_worked`], but for a store that rejects every cas. Returns a message if no cas succeeded, and
+/// all or many of the failed ones expected the only value that their register could have held.
 pub fn cas_refused_in_vain(operations: &[Operation]) -> Option<String> {
     let swaps = || operations.iter().filter(|one| one.f == Function::Cas);
     let calls = swaps().count() as u64;
     if calls < CALLS_MIN || swaps().any(|one| one.outcome == Outcome::Done) {
         return None;
     }
-    // Each write of a key, with the end of all writes that began before it.
+    // For each key, its writes in invocation order, each with the latest end of the writes invoked before it.
     let mut writes: BTreeMap<&str, Vec<(&Operation, usize)>> = BTreeMap::new();
     let end = |one: &Operation| one.return_index.unwrap_or(usize::MAX);
     for write in operations.iter().filter(|one| one.f != Function::Get && one.outcome != Outcome::Failed) {

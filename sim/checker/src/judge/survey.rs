@@ -1,4 +1,4 @@
-//! The first pass over a history: it counts the operations, and collects the signs of their workload.
+//! The first pass over a history. It counts the operations, and collects the evidence used to detect the workload.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,14 +13,14 @@ use crate::{
     source::{self, Events, Keys, Source, Syntax},
 };
 
-/// The counts of a history.
+/// Counts of the operations and lines in a history.
 #[derive(Default)]
 pub struct Tally {
     pub operations: usize,
     pub done: usize,
     pub failed: usize,
     pub reads_done: usize,
-    /// Reads that were neither done nor failed.
+    /// Reads with an unknown outcome.
     pub unanswered_reads: usize,
     pub nemesis_events: usize,
     pub other_lines: usize,
@@ -37,44 +37,45 @@ pub struct Shapes {
     pub reads_map: bool,
     pub writes_collection: bool,
     pub writes_scalar: bool,
-    /// The keys of the maps that are written, up to two sets.
+    /// The key sets of the maps that clients write. At most two are kept.
     pub written_fields: BTreeSet<Vec<String>>,
     pub adds_no_integer: bool,
-    /// The values with which a lock is acquired or released, up to two.
+    /// The values passed to acquires and releases of a lock. At most two are kept.
     pub lock_values: BTreeSet<String>,
 }
 
-/// The counts and the signs of a history.
+/// The counts and the workload evidence collected from a history.
 pub struct Survey<'t> {
     pub syntax: Syntax,
     pub tally: Tally,
     pub successes: Successes,
-    /// What the last call of each client does.
+    /// Whether each client's latest call reads, writes or both.
     accesses: BTreeMap<u64, Access>,
     pub unfinished_line: Option<usize>,
     pub joined: Joined,
     pub keys: Keys,
-    /// The functions of clients, each with its first line.
+    /// The functions that clients invoke, each with the line of its first use.
     pub functions: BTreeMap<String, usize>,
-    /// The functions of processes that have a name and may be no nemesis, each with its first line and its error.
+    /// The functions invoked by named processes that may not be a nemesis, each with the line of its first use and the
+    /// error to report.
     pub named_processes: BTreeMap<String, (usize, String)>,
-    /// The shapes of whole values, and of their second parts in case the first are keys.
+    /// The shapes of the values under two interpretations: as whole values, and as the second half of `[key value]`.
     shapes: [Shapes; 2],
-    /// The line of the first read that returned something else than a key and a value.
+    /// The line of the first read that returned something other than `[key value]`.
     pub read_without_key: Option<usize>,
-    /// The line of the first read that returned what may be a key and a value.
+    /// The line of the first read whose result could be `[key value]`.
     pub read_with_key: Option<usize>,
-    /// The line of the first read, dequeue, drain or generate that was invoked with another value than it returned.
+    /// The line of the first read, dequeue, drain or generate whose argument differs from its result.
     pub read_with_argument: Option<usize>,
     pub has_key_field: bool,
     pub has_index_field: bool,
     pub has_final_reads: bool,
-    /// Whether the answer to an add is something else than its amount.
+    /// Whether any add returned something other than its amount.
     pub has_sums: bool,
-    /// Whether an amount is added twice.
+    /// Whether the same amount is added twice to one key.
     pub repeats_an_add: bool,
     added: BTreeSet<(Option<Edn<'t>>, Edn<'t>)>,
-    /// The clients that wait for an answer, and the value of those that add, read or take a value.
+    /// The clients with a pending request, each with the request's value if it adds, reads or takes a value.
     open: BTreeMap<u64, Option<Edn<'t>>>,
 }
 
@@ -122,7 +123,7 @@ impl<'t> Survey<'t> {
         if survey.tally.operations == 0 { Err(HistoryError::Empty) } else { Ok(survey) }
     }
 
-    /// The shapes of the values, without their keys.
+    /// Returns the shapes of the values, after removing independent keys if the history has them.
     pub fn shapes(&self) -> &Shapes {
         &self.shapes[usize::from(self.keys.are_independent())]
     }
@@ -159,7 +160,7 @@ impl<'t> Survey<'t> {
         self.has_final_reads |= event.get("final?") == Some(&Edn::Bool(true));
         self.shapes[0].observe(f, event_type, value);
         self.shapes[1].observe(f, event_type, source::key_and_value(event).map_or(value, |(_, value)| value));
-        // The histories in Elle's documentation have answers alone.
+        // The histories in Elle's documentation have only completions, so treat an unmatched one as its own invocation.
         if event_type == EventType::Invoke || !self.open.contains_key(&client) {
             self.invoke(client, line, event);
         }
@@ -184,13 +185,13 @@ impl<'t> Survey<'t> {
         }
     }
 
-    /// Counts an event for its function, and for the reads and the writes. A transaction may be both.
+    /// Counts an event under its function, and under the groups "reads" and "writes". A transaction may be in both.
     fn count(&mut self, client: u64, event: &Edn, calls: u64, worked: u64) {
         let f = source::function(event);
         let value = source::key_and_value(event).map(|(_, value)| value).or(event.get("value"));
         let steps = value.and_then(Edn::list).unwrap_or_default().iter().filter_map(source::operation_name);
         let mut reads = source::is_read(f);
-        // A bank's `init` is not judged, and an empty transaction does nothing.
+        // A bank's `init` is not checked and an empty transaction does nothing, so neither counts as a write.
         let mut writes = !reads && !matches!(f, "init" | "txn" | "") && steps.clone().next().is_none();
         for step in steps {
             if matches!(step, "r" | "read") {
@@ -199,7 +200,7 @@ impl<'t> Survey<'t> {
                 writes = true;
             }
         }
-        // An answer may lack the steps of its transaction, so the invocation decides.
+        // A response may omit the steps of its transaction, so classify it by its invocation.
         let mut access = Access { reads, writes };
         if calls > 0 {
             self.accesses.insert(client, access);

@@ -1,4 +1,4 @@
-//! The verdict on a history of Elle's transactions.
+//! Checks a history of Elle's transactions.
 
 use super::{
     by_key,
@@ -33,7 +33,7 @@ pub fn check(
             report.finding = Finding::Undecided("the history has no invocations, so real time is unknown".into());
             report.notes.clear();
         } else if !report.is_complete {
-            // The order of some writes is open. The search of a multi-register tries all orders.
+            // The order of some writes is unknown. Fall back to the multi-register search, which tries all orders.
             let mut draft = by_key::check(name, source, survey, Model::MultiRegister, options)?;
             if draft.status != Status::Valid {
                 draft.notes.push("No cycle was found, so the transactions were searched as a multi-register".into());

@@ -1,17 +1,18 @@
-//! The limits of a check.
+//! Resource limits for a check.
 
 use std::time::Instant;
 
-/// How much work may go into one key.
+/// The maximum work to spend on one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
-    /// Placements of an operation. Cutting down a violation may take as many again.
+    /// How many times the search may place an operation. Minimising a violation may take as many steps again.
     pub steps: u64,
-    /// Configurations remembered, at about forty bytes each.
+    /// How many visited configurations the search may remember, at about forty bytes each.
     pub configurations: usize,
-    /// Bytes of content held, which matters only with appends.
+    /// How many bytes of register values the search may hold. This matters only with appends.
     pub text_bytes: usize,
-    /// When to give up whatever is left. Then the verdict depends on the machine.
+    /// A deadline, which applies even if other budget remains. Setting it makes the verdict depend on the machine's
+    /// speed.
     pub until: Option<Instant>,
 }
 

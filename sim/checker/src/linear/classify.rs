@@ -1,5 +1,5 @@
-//! Names the kind of a violation. A stale read and a lost write have the same three operations; only the rest of the
-//! key's history shows whether the newer value was still there.
+//! Classifies a violation. A stale read and a lost write minimise to the same three operations, and only the rest of
+//! the key's history shows whether the newer value survived.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +9,10 @@ use super::{
 };
 use crate::history::{Function, Operation, Outcome};
 
-/// Reads that must miss a write before it is called lost.
+/// The number of reads that must miss a write before it is reported as lost.
 const READS_MIN: usize = 3;
 
-/// The kind of the violation that `piece` shows. `all` are the operations of its key.
+/// Returns the kind of violation that `piece` shows. `all` holds every operation on its key.
 pub(super) fn classify(piece: &[Operation], all: &[&Operation]) -> &'static str {
     let why = explain(piece);
     let reader = &piece[why.wrong];
@@ -33,12 +33,12 @@ pub(super) fn classify(piece: &[Operation], all: &[&Operation]) -> &'static str 
     }
 }
 
-/// Whether `operation` writes `value`, and does not need to find it there already.
+/// Returns whether `operation` writes `value`, other than by a cas that also expects `value`.
 fn writes_anew(operation: &Operation, value: Text<'_>) -> bool {
     made(operation) == Some(Made::Value(value)) && (operation.f != Function::Cas || seen(operation) != Some(value))
 }
 
-/// Whether several cas replaced `found`, and more of them than there are writes of it.
+/// Returns whether several cas operations replaced `found`, and they outnumber the writes of `found`.
 fn is_lost_update(piece: &[Operation], found: Text<'_>) -> bool {
     let swaps = piece.iter().filter(|one| one.f == Function::Cas && one.outcome == Outcome::Done);
     let rivals = swaps.filter(|one| seen(one) == Some(found) && shown(one) != Some(found)).count();
@@ -46,7 +46,7 @@ fn is_lost_update(piece: &[Operation], found: Text<'_>) -> bool {
     rivals > sources.max(1)
 }
 
-/// Whether an operation that `piece` lacks may have removed one of its appends or adds in a regular way.
+/// Returns whether an operation outside `piece` may have legitimately overwritten one of its appends or adds.
 fn may_be_overwritten(piece: &[Operation], all: &[&Operation]) -> bool {
     let end = piece.iter().filter_map(|one| one.return_index).max();
     let only_grows = |one: &Operation| match one.f {
@@ -62,8 +62,9 @@ fn may_be_overwritten(piece: &[Operation], all: &[&Operation]) -> bool {
     all.iter().any(|one| one.outcome != Outcome::Failed && is_during(one) && !only_grows(one))
 }
 
-/// Whether `missed` is gone from `reader` on. All reads until the next write agree with `reader`, although every
-/// node is asked, and no later operation finds `missed` before it is written again.
+/// Returns whether the value `missed` is permanently gone from `reader` onwards. That requires that the reads until the
+/// next write cover every node and all agree with `reader`, and that no later operation sees `missed` before it is
+/// written again.
 fn is_gone(missed: Text<'_>, reader: &Operation, all: &[&Operation]) -> bool {
     let later = all.iter().filter(|one| one.invoke_index >= reader.invoke_index && one.outcome != Outcome::Failed);
     let reads = later.clone().take_while(|one| one.f == Function::Get).filter(|one| one.outcome == Outcome::Done);

@@ -1,4 +1,4 @@
-//! A verdict as text: of a violation the sentence that explains it, and its piece as bars.
+//! Formats a verdict as text. A violation is shown as an explanatory sentence and a timeline of the failing operations.
 
 use std::fmt;
 

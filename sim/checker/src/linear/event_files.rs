@@ -1,4 +1,4 @@
-//! Files as plain lists of events, for programs that record or check histories of their own.
+//! Reads and writes history files as plain lists of events, for programs that record or check their own histories.
 
 use std::{
     io::{self, BufRead, Write},
@@ -15,12 +15,12 @@ pub struct HistoryWriter<W: Write> {
 }
 
 impl<W: Write> HistoryWriter<W> {
-    /// A writer into `out`, which should have a buffer.
+    /// Creates a writer. `out` should be buffered.
     pub fn new(out: W) -> Self {
         Self { out }
     }
 
-    /// Adds a line.
+    /// Appends `event` as one line.
     pub fn write(&mut self, event: &Event) -> io::Result<()> {
         serde_json::to_writer(&mut self.out, event)?;
         self.out.write_all(b"\n")
@@ -33,17 +33,18 @@ impl<W: Write> HistoryWriter<W> {
     }
 }
 
-/// The events of a history in any format.
+/// Reads the events of a history in any supported format.
 pub fn read(input: impl BufRead) -> Result<Vec<Event>, HistoryError> {
     Ok(events_of(History::parse(&io::read_to_string(input)?))?.1)
 }
 
-/// The events of the history at `path`.
+/// Reads the events of the history at `path`.
 pub fn read_events(path: &Path) -> Result<Vec<Event>, HistoryError> {
     Ok(read_file(path)?.1)
 }
 
-/// The format and the events of the history at `path`. A file without operations is an empty `history.jsonl`.
+/// Reads the history at `path`, and returns its format and events. A file without operations is treated as an empty
+/// `history.jsonl`.
 pub fn read_file(path: &Path) -> Result<(Format, Vec<Event>), HistoryError> {
     events_of(History::open(path))
 }

@@ -1,4 +1,4 @@
-//! Explains in one sentence why a piece of a history has no order. Most often a read came too late for its value.
+//! Explains in one sentence why a fragment of a history is not linearizable. The most common cause is a stale read.
 
 use std::ptr;
 
@@ -17,21 +17,22 @@ pub(super) const LOST_ADD: &str = "lost add";
 
 const BEFORE_ANY_WRITE: &str = " before any write of it";
 
-/// Reads at the end of a piece that are tried as the one to blame. A piece that the budget left long has thousands.
+/// How many of a fragment's last reads are tried as the offending one. A fragment can have thousands of reads if the
+/// budget ran out while minimising it.
 const READS_TRIED: usize = 64;
 
-/// A violation in words.
+/// A human-readable explanation of a violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
-    /// In two or three, as far as the piece alone shows it: `stale read`.
+    /// A short name such as `stale read`, based on the fragment alone.
     pub name: &'static str,
-    /// In one sentence.
+    /// The explanation in one sentence.
     pub sentence: String,
-    /// The operation that found what it cannot have found: its place in the piece.
+    /// The index in the fragment of the operation that returned an impossible result.
     pub wrong: usize,
 }
 
-/// Explains why `piece`, which is of one key, has no order.
+/// Explains why `piece`, a fragment of one key's history, is not linearizable.
 pub fn explain(piece: &[Operation]) -> Explanation {
     let readers = (0..piece.len()).rev().filter(|place| piece[*place].outcome == Outcome::Done);
     let mut done = readers.clone();
@@ -56,7 +57,8 @@ pub fn explain(piece: &[Operation]) -> Explanation {
     Explanation { name, sentence: finding(&piece[wrong], found) + &why, wrong }
 }
 
-/// As [`explain`], with the `kind` that the whole history shows. A piece has no operations that failed.
+/// Like [`explain`], but refined by the `kind` derived from the whole history. The fragment alone cannot show a read of
+/// a rejected write, because it contains no failed operations.
 pub(crate) fn explain_as(kind: &str, piece: &[Operation]) -> Explanation {
     let mut why = explain(piece);
     if kind == REFUSED_WRITE
@@ -67,7 +69,7 @@ pub(crate) fn explain_as(kind: &str, piece: &[Operation]) -> Explanation {
     why
 }
 
-/// Why `reader` alone cannot have `found` that.
+/// Returns the name and explanation of a simple reason why `reader` cannot have observed `found`, if there is one.
 fn reason(piece: &[Operation], reader: &Operation, found: Text<'_>) -> Option<(&'static str, String)> {
     if grows(&piece.iter().collect::<Vec<_>>()) {
         return lost_append(piece, reader, found).or_else(|| lost_add(piece, reader, found));
@@ -79,17 +81,17 @@ fn reason(piece: &[Operation], reader: &Operation, found: Text<'_>) -> Option<(&
     Some((STALE_READ, format!(",{} after {}", gap(newer, reader), replacement(newer, found))))
 }
 
-/// The writes from which `reader` may have what it `found`.
+/// Returns the writes that could have produced the value that `reader` `found`.
 fn sources<'a>(piece: &'a [Operation], reader: &Operation, found: Text<'_>) -> Vec<&'a Operation> {
     let is_source = |one: &&Operation| made(one) == Some(Made::Value(found)) && !ptr::eq(*one, reader);
     piece.iter().filter(is_source).filter(|one| Some(one.invoke_index) < reader.return_index).collect()
 }
 
-/// The last operation before `reader` which shows that what it `found` had been replaced.
+/// Returns the last operation before `reader` that proves that the value `found` had already been replaced.
 pub(super) fn newer<'a>(piece: &'a [Operation], reader: &Operation, found: Text<'_>) -> Option<&'a Operation> {
     let sources = sources(piece, reader, found);
     let last_end = sources.iter().map(|source| source.return_index.unwrap_or(usize::MAX)).max();
-    // A cas that found the same came after the only write of it, even where the two overlap.
+    // A cas that observed the same value must follow that value's only write, even if the two overlap.
     let came_after = |one: &Operation| match &sources[..] {
         [_] if found.is_some() && seen(one) == Some(found) => true,
         _ => last_end.is_none_or(|end| end < one.invoke_index),
@@ -99,7 +101,7 @@ pub(super) fn newer<'a>(piece: &'a [Operation], reader: &Operation, found: Text<
     newer.max_by_key(|one| one.return_index)
 }
 
-/// Where nothing but appends changed the key, each that had ended is part of what is read.
+/// Detects a lost append. If only appends changed the key, a read must contain every append that completed before it.
 fn lost_append(piece: &[Operation], reader: &Operation, found: Text<'_>) -> Option<(&'static str, String)> {
     if !piece.iter().all(|one| matches!(one.f, Function::Get | Function::Append)) {
         return None;
@@ -115,7 +117,8 @@ fn lost_append(piece: &[Operation], reader: &Operation, found: Text<'_>) -> Opti
     })
 }
 
-/// Where nothing but adds of positive numbers changed the key, each sum comes once, and none after a greater one.
+/// Detects a lost add. If only positive adds changed the key, no two adds return the same sum, and the value never
+/// decreases.
 fn lost_add(piece: &[Operation], reader: &Operation, found: Text<'_>) -> Option<(&'static str, String)> {
     let number = |text: Text<'_>| text.map_or(Some(0), |text| text.parse::<i64>().ok());
     let is_more = |(added, _): (&str, Option<&str>)| number(Some(added)) > Some(0);
@@ -135,13 +138,14 @@ fn lost_add(piece: &[Operation], reader: &Operation, found: Text<'_>) -> Option<
     Some((LOST_ADD, format!(",{} after client {} had found {sum}", gap(newer, reader), newer.process)))
 }
 
-/// ` 69.8 ms` from the end of one operation to the beginning of another, where the recorder had a clock.
+/// Formats the time from the end of `before` to the start of `after`, as in ` 69.8 ms`. Returns an empty string if it
+/// is zero, as in a history without timestamps.
 fn gap(before: &Operation, after: &Operation) -> String {
     let gap = after.invoke_time - before.return_time.unwrap_or(after.invoke_time);
     if gap == 0 { String::new() } else { format!(" {}", duration(gap)) }
 }
 
-/// The content of the key right after `operation`, where that is known.
+/// Returns the key's value immediately after `operation`, if it is known.
 pub(super) fn shown(operation: &Operation) -> Option<Text<'_>> {
     match made(operation) {
         Some(Made::Value(text)) => Some(text),
@@ -150,7 +154,7 @@ pub(super) fn shown(operation: &Operation) -> Option<Text<'_>> {
     }
 }
 
-/// `client 110 read "5-235" from node2`.
+/// Describes what `reader` observed, as in `client 110 read "5-235" on node2`.
 fn finding(reader: &Operation, found: Text<'_>) -> String {
     let node = reader.node.map_or(String::new(), |node| format!(" on node{node}"));
     let client = reader.process;
@@ -162,7 +166,7 @@ fn finding(reader: &Operation, found: Text<'_>) -> String {
     }
 }
 
-/// `"6-253" had replaced it`.
+/// Describes how `newer` superseded `found`, as in `"6-253" had replaced it`.
 fn replacement(newer: &Operation, found: Text<'_>) -> String {
     let client = newer.process;
     match (newer.f, shown(newer).flatten()) {
@@ -179,8 +183,8 @@ mod tests {
     use super::*;
     use crate::linear::{Budget, History, Verdict, check_operations};
 
-    /// Why a history has no order. Each of `steps` is an operation that ends before the next begins, or one event of
-    /// it.
+    /// Returns the name and explanation of the violation in a history. Each of `steps` is either a whole operation,
+    /// which ends before the next begins, or a single event.
     fn why(steps: &[&str]) -> (&'static str, String) {
         let mut log = String::new();
         for step in steps {

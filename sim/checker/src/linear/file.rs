@@ -16,7 +16,7 @@ use crate::{
     source::{Source, Syntax, files},
 };
 
-/// The formats. The beginning of a file tells them apart.
+/// The supported file formats. The format is detected from the beginning of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// Our own `history.jsonl`, or other JSON.
@@ -40,21 +40,21 @@ impl fmt::Display for Format {
     }
 }
 
-/// A history of registers that was read, with at least one operation of a client.
+/// A parsed history of registers, with at least one client operation.
 #[derive(Clone, Debug)]
 pub struct History {
     /// The format.
     pub format: Format,
-    /// All of it.
+    /// Every record in the file, including those of a nemesis.
     pub records: Vec<Record>,
     /// The clients' requests and results.
     pub events: Vec<Event>,
-    /// The same, each question with its answer.
+    /// The same requests, each paired with its response.
     pub operations: Vec<Operation>,
 }
 
 impl History {
-    /// Reads the file at `path`, or standard input where that is `-`.
+    /// Reads the file at `path`, or standard input if `path` is `-`.
     pub fn open(path: &Path) -> Result<Self, HistoryError> {
         Self::parse(&read_text(path)?)
     }
@@ -64,7 +64,7 @@ impl History {
         Self::of_lines(edn::read(text)?)
     }
 
-    /// As [`Self::parse`]. The records have only the fields that a verdict needs.
+    /// Like [`Self::parse`], but the records keep only the fields that a verdict needs.
     pub(crate) fn parse_lean(source: Source) -> Result<Self, HistoryError> {
         Self::of_lines(edn::read_lean(source)?)
     }
@@ -95,8 +95,8 @@ impl History {
     }
 }
 
-/// The text of the file at `path`, or of standard input where that is `-`. It may be packed with gzip, or lie in the
-/// folder of a run of Jepsen.
+/// Reads the text of the file at `path`, or of standard input if `path` is `-`. The file may be gzipped, and `path` may
+/// also be the directory of a Jepsen run.
 pub fn read_text(path: &Path) -> Result<String, HistoryError> {
     Ok(files::read(path)?)
 }
@@ -116,7 +116,7 @@ pub fn write_file(path: &Path, records: &[Record]) -> io::Result<Vec<PathBuf>> {
     Ok(vec![path.to_owned()])
 }
 
-/// As [`write_file`], of events.
+/// Like [`write_file`], but takes events instead of records.
 pub fn write_events(path: &Path, history: &[Event]) -> io::Result<()> {
     let records: Vec<Record> = history.iter().map(Record::from).collect();
     write_file(path, &records).map(drop)

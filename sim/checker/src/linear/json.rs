@@ -1,12 +1,13 @@
-//! A verdict for programs.
+//! Formats a verdict as JSON.
 
 use serde_json::{Value, json};
 
 use super::{History, Verdict, explain_as};
 use crate::history::{HistoryError, Operation};
 
-/// One object: `verdict` is `linearizable`, `violation`, `undecided`, or `unreadable` for a file that is no history.
-/// With a violation come its explanation, the key, and the piece of its history that has no order.
+/// Returns the verdict as a JSON object. Its field `verdict` is `linearizable`, `violation`, `undecided`, or
+/// `unreadable` for a file that is not a history. A violation also has its explanation, the key, and the
+/// non-linearizable fragment of that key's history.
 pub fn verdict_json(file: &str, checked: &Result<(History, Verdict), HistoryError>) -> Value {
     let (history, verdict) = match checked {
         Ok(both) => both,
@@ -28,7 +29,7 @@ pub fn verdict_json(file: &str, checked: &Result<(History, Verdict), HistoryErro
     }
 }
 
-/// An operation as an object.
+/// Returns an operation as a JSON object.
 pub fn operation_json(one: &Operation) -> Value {
     json!({
         "process": one.process, "node": one.node, "f": one.f, "value": one.value, "outcome": one.outcome.name(),

@@ -1,19 +1,19 @@
-//! The invocations and returns that a search has not placed yet, in the order in which they happened.
+//! The invocations and returns that a search has not yet placed in its linearization, in history order.
 //!
-//! An operation is lifted out when it is placed and let back in, in the opposite order, when the search steps back.
-//! Operations that were invoked before the first remaining return may be placed next, and no others: that return
-//! belongs to an operation that came wholly before them.
+//! The search lifts an operation out of the list when it places it, and restores operations in reverse order when it
+//! backtracks. Only operations invoked before the first remaining return may be placed next, because that return
+//! belongs to an operation that precedes all later invocations in real time.
 //!
-//! An operation without an answer stays available for ever, so a long history would have thousands to look at in each
-//! step. Equal ones therefore form a queue, of which only the first is in the list.
+//! An operation without a response stays available forever, so in a long history each step would have to examine
+//! thousands of them. Identical ones therefore form a queue, and only its head is in the list.
 //!
 //! Invariants:
-//! - Node 0 is both ends. From the first return on, the others keep the order of the history.
-//! - Operations are let back in the opposite order of their lifting; so each node still knows its neighbours.
+//! - Node 0 is the sentinel at both ends. From the first return onwards, the other nodes are in history order.
+//! - Operations are restored in the reverse order of their lifting, so a lifted node's links are still valid.
 
 use std::collections::BTreeMap;
 
-/// Where an operation begins and, if its outcome is known, where it ends.
+/// The index of an operation's invocation and, if its outcome is known, of its response.
 pub(crate) type Span = (usize, Option<usize>);
 
 #[derive(Clone, Copy)]
@@ -34,7 +34,7 @@ pub(crate) struct List {
 }
 
 impl List {
-    /// All of `spans`, the place in the slice being the name of the operation.
+    /// Creates a list of all `spans`. An operation is identified by its index in the slice.
     pub(crate) fn new(spans: &[Span]) -> Self {
         let mut events = Vec::with_capacity(2 * spans.len());
         for (operation, (invoke, answer)) in spans.iter().enumerate() {
@@ -60,14 +60,15 @@ impl List {
         Self { nodes, places, successors: BTreeMap::new() }
     }
 
-    /// Keeps `later` out until `earlier` is lifted. Neither has an answer, and nothing was lifted so far.
+    /// Keeps `later` out of the list until `earlier` is lifted. Neither may have a response, and nothing may have been
+    /// lifted yet.
     pub(crate) fn queue(&mut self, earlier: usize, later: usize) {
         let (place, _) = self.places[later];
         self.unlink(place);
         self.successors.insert(earlier, place);
     }
 
-    /// Takes an operation out.
+    /// Removes an operation from the list.
     pub(crate) fn lift(&mut self, operation: usize) {
         let (invoke, answer) = self.places[operation];
         self.unlink(invoke);
@@ -78,7 +79,7 @@ impl List {
         }
     }
 
-    /// Lets the operation that was lifted last back in.
+    /// Puts the most recently lifted operation back.
     pub(crate) fn restore(&mut self, operation: usize) {
         let (invoke, answer) = self.places[operation];
         if let Some(answer) = answer {
@@ -89,12 +90,12 @@ impl List {
         self.link(invoke);
     }
 
-    /// Operations that may be placed next; those with an answer in the order of invocation.
+    /// Returns the operations that may be placed next. Those with a response are in invocation order.
     pub(crate) fn available(&self) -> impl Iterator<Item = usize> + '_ {
         self.events().take_while(|(_, is_return)| !is_return).map(|(operation, _)| operation)
     }
 
-    /// Everything that is left: operation, and whether this is its return.
+    /// Returns all remaining events, each as its operation and whether the event is the return.
     pub(crate) fn events(&self) -> impl Iterator<Item = (usize, bool)> + '_ {
         let mut place = 0;
         std::iter::from_fn(move || {
@@ -103,7 +104,8 @@ impl List {
         })
     }
 
-    /// Links an invocation that has waited in a queue: where it happened, or as the last of the available ones.
+    /// Links an invocation that has waited in a queue. It goes to its position in the history, or after the available
+    /// operations if that position has been passed.
     fn insert(&mut self, place: usize) {
         let first_return = self.events().find(|(_, is_return)| *is_return);
         let first_return = first_return.and_then(|(operation, _)| self.places[operation].1).unwrap_or(usize::MAX);

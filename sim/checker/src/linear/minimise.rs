@@ -1,16 +1,16 @@
-//! Cuts a history that fails down to a piece that still fails and says why.
+//! Minimises a non-linearizable history to a small fragment that still fails and shows why.
 //!
-//! Operations cannot be left out as one likes: without the write, any read of its value "fails". So a write goes
-//! together with all operations that could have seen it, and those go with the operations that saw what they left. Then
-//! the cut is honest: had the larger history an order, the smaller one would have it too, with the cut operations
-//! struck out. A read does not see a write past another write that came wholly between the two.
+//! Operations cannot be removed arbitrarily: without a write, any read of its value would "fail". So a write is removed
+//! together with all operations that could have observed it, and so on transitively. This makes the reduction sound: if
+//! the larger history had a linearization, deleting the removed operations from it would give one for the smaller
+//! history. A read cannot observe a write if another write came entirely between the two.
 //!
-//! A piece is explained without the rest of the history, so it must not mislead: a read keeps the last writes of its
-//! value, and every operation keeps the answer that it has in the history.
+//! The fragment is explained without the rest of the history, so it must not mislead: a read keeps the last writes of
+//! its value, and every operation keeps the response that it has in the history.
 //!
-//! The result has no operation to spare: leave out any, with those that saw it, and the rest can be explained. Halves
-//! are tried, then quarters and so on, in four orders, and the smallest result is kept. Limit: this is not a search of
-//! all subsets, so a piece of another shape could in rare cases be smaller still.
+//! The result is locally minimal: removing any operation, together with its observers, makes the rest linearizable. The
+//! minimiser tries to remove halves, then quarters and so on, in four different orders, and keeps the smallest result.
+//! It does not search all subsets, so in rare cases a smaller fragment may exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,23 +19,24 @@ use super::observe::{Made, Text, grows, made, relevant, seen, shows};
 use super::search::search;
 use crate::history::{Function, Operation, Outcome};
 
-/// How many operations before the violation are tried first; then twice as many, and so on.
+/// How many operations before the violation are tried first. The number then doubles until they fail by themselves.
 const END_OPERATIONS_MIN: usize = 32;
 
-/// If more operations than this do not fail by themselves, the whole history is cut down.
+/// The limit for that doubling. If this many operations do not fail by themselves, the whole history is minimised.
 const END_OPERATIONS_MAX: usize = 1024;
 
-/// How many answers after the last that the search came to are let in, to make it fail by itself.
+/// How many responses beyond the furthest one that the search reached are included, in successive attempts to get a
+/// failing prefix.
 const MARGINS: [usize; 4] = [0, 16, 64, 256];
 
-/// The part of the budget that a single search may use; one that needs more counts as not failing.
+/// A single search may use the budget divided by this number. A search that needs more counts as not failing.
 const SEARCH_PART: u64 = 20;
 
-/// A piece that has no order, and whether it is certain that no operation of it can go.
+/// A non-linearizable fragment, and whether it is certain that no operation can be removed from it.
 pub(super) type Piece = (Vec<Operation>, bool);
 
-/// The smallest piece of `operations` without an order that was found. A search has found none for them, and got as far
-/// as the answer at `reached`.
+/// Returns the smallest non-linearizable fragment that it can find in `operations`. A search must already have shown
+/// that they are not linearizable, getting as far as the response at `reached`.
 pub(super) fn minimise(operations: &[&Operation], reached: usize, budget: Budget) -> Piece {
     let operations = relevant(operations);
     let mut work = Work::new(budget);
@@ -46,7 +47,8 @@ pub(super) fn minimise(operations: &[&Operation], reached: usize, budget: Budget
     work.minimise_with_answers(start, &operations)
 }
 
-/// The same of `operations` of which nothing is known, if a few of them around `reached` fail by themselves.
+/// Like `minimise`, but for `operations` whose search was inconclusive. Returns `None` unless a few operations around
+/// `reached` fail by themselves.
 pub(super) fn minimise_near(operations: &[&Operation], reached: usize, budget: Budget) -> Option<Piece> {
     let operations = relevant(operations);
     let mut work = Work::new(budget);
@@ -54,7 +56,7 @@ pub(super) fn minimise_near(operations: &[&Operation], reached: usize, budget: B
     Some(work.minimise_with_answers(start, &operations))
 }
 
-/// The order in which operations are left out. Different orders end in different pieces, and the smallest is shown.
+/// The order in which operations are removed. Different orders give different fragments, and the smallest is reported.
 #[derive(Clone, Copy)]
 struct Order {
     reads_first: bool,
@@ -72,9 +74,9 @@ impl Order {
 
 struct Work {
     budget: Budget,
-    /// The steps that all searches together still have.
+    /// The remaining step budget, shared by all searches.
     steps: u64,
-    /// Whether a search ran out of its part since this was last put back.
+    /// Whether a search has exhausted its share of the budget since this flag was last reset.
     gave_up: bool,
 }
 
@@ -83,8 +85,9 @@ impl Work {
         Self { budget, steps: budget.steps, gave_up: false }
     }
 
-    /// Cuts down `start`, a failing part of `all`. A cut in time takes the answer from a pending cas or add. If the
-    /// piece needs such an operation, the history is cut again after that answer, as long as the budget lasts.
+    /// Minimises `start`, a failing part of `all`. Truncating the history drops the response of a pending cas or add.
+    /// If the fragment needs such an operation, the history is truncated again after that response, for as long as the
+    /// budget lasts.
     fn minimise_with_answers(&mut self, mut start: Vec<Operation>, all: &[&Operation]) -> Piece {
         let original = |one: &Operation| all[all.partition_point(|other| other.invoke_index < one.invoke_index)];
         let mut earliest_end = 0;
@@ -96,7 +99,7 @@ impl Work {
             }
             let opened = piece.iter().filter(|one| one.return_index.is_none());
             let Some(answer) = opened.filter_map(|one| original(one).return_index).max() else {
-                // Every key is missing at first, so a delete before all other operations says nothing.
+                // Every key is initially missing, so a delete that precedes all other operations is redundant.
                 while let [first, second, ..] = &piece[..]
                     && first.f == Function::Delete
                     && first.return_index.is_some_and(|end| end < second.invoke_index)
@@ -107,7 +110,7 @@ impl Work {
             };
             earliest_end = answer;
             earlier = Some(piece);
-            // The old piece is a part of this cut, so the cut has no order either.
+            // The longer prefix contains the previous fragment, so it is not linearizable either.
             start = self.failing_near(all, answer).unwrap_or_else(|| cut(all, answer));
         }
     }
@@ -120,19 +123,19 @@ impl Work {
         (shortest.into_iter().cloned().collect(), is_minimal)
     }
 
-    /// Whether `operations` certainly have no order.
+    /// Returns whether `operations` are certainly not linearizable.
     fn fail(&mut self, operations: &[&Operation]) -> bool {
         let steps = self.steps.min(self.budget.steps.div_ceil(SEARCH_PART));
         let answer = search(operations, Budget { steps, ..self.budget });
         self.gave_up |= answer.found.is_err();
-        // One for the call itself, so that this ends even where nothing had to be placed.
+        // Charge one step for the call itself, so that minimisation terminates even if no search places anything.
         let spent = if answer.found == Err(Spent::Time) { u64::MAX } else { answer.steps + 1 };
         self.steps = self.steps.saturating_sub(spent);
         answer.found == Ok(false)
     }
 
-    /// A few operations around the moment `reached` that fail by themselves. Most often there are such, and what
-    /// follows is quick.
+    /// Looks for a few operations around the index `reached` that fail by themselves. They usually exist, and make the
+    /// rest of the minimisation fast.
     fn failing_near(&mut self, operations: &[&Operation], reached: usize) -> Option<Vec<Operation>> {
         let ends = ends(operations);
         let place = ends.partition_point(|end| *end < reached);
@@ -146,7 +149,7 @@ impl Work {
         None
     }
 
-    /// The operations up to the first moment, from `earliest_end` on, at which it is clear that there is no order.
+    /// Returns the shortest prefix that is provably not linearizable and ends at or after `earliest_end`.
     fn failing_prefix(&mut self, operations: &[&Operation], earliest_end: usize) -> Vec<Operation> {
         let mut ends = ends(operations);
         ends.retain(|end| *end >= earliest_end);
@@ -167,11 +170,11 @@ impl Work {
         }
     }
 
-    /// The last few operations, with those that may have left what they saw, if they fail by themselves.
+    /// Returns the last few operations, plus the writes that they may have observed, if those fail by themselves.
     fn failing_end<'a>(&mut self, operations: &[&'a Operation]) -> Option<Vec<&'a Operation>> {
         let grows = grows(operations);
-        // Each value that was seen brings all of its writes along, which are most of a history with few values. So the
-        // values of fewer operations are tried first.
+        // Each observed value pulls in all of its writes, which is most of the history if there are few distinct
+        // values. So start with the values that the fewest operations observed, counting from the end.
         let mut count = 1;
         while count <= END_OPERATIONS_MAX {
             let start = operations.len().checked_sub(count.max(END_OPERATIONS_MIN))?;
@@ -187,7 +190,8 @@ impl Work {
         None
     }
 
-    /// Leaves out pieces, ever smaller ones, until no operation can go; and whether that is certain.
+    /// Removes ever smaller chunks until no operation can be removed. Returns the remaining operations, and whether
+    /// they are certain to be minimal.
     fn shrink<'a>(&mut self, mut kept: Vec<&'a Operation>, order: Order) -> (Vec<&'a Operation>, bool) {
         let mut reads_only = order.reads_first;
         let mut piece = kept.len().div_ceil(2);
@@ -205,7 +209,7 @@ impl Work {
         (kept, false)
     }
 
-    /// Tries once to leave out each run of `piece` operations.
+    /// Makes one pass that tries to remove each chunk of `piece` consecutive operations.
     fn leave_out<'a>(
         &mut self,
         mut kept: Vec<&'a Operation>,
@@ -233,20 +237,21 @@ impl Work {
     }
 }
 
-/// The places of all answers.
+/// Returns the indexes of all responses, sorted.
 fn ends(operations: &[&Operation]) -> Vec<usize> {
     let mut ends: Vec<usize> = operations.iter().filter_map(|operation| operation.return_index).collect();
     ends.sort_unstable();
     ends
 }
 
-/// The history up to the event at `end`. A blind write that was answered later may keep its answer, since it fits
-/// wherever it stands. A cas or an add may not, since what it finds may have been written later.
+/// Truncates the history at the event `end`. A blind write may keep a later response, because it is valid at any
+/// position. A cas or an add may not, because the value that it observed may have been written after `end`.
 fn cut(operations: &[&Operation], end: usize) -> Vec<Operation> {
     prefix(operations, end, |operation| matches!(operation.f, Function::Get | Function::Cas | Function::Add))
 }
 
-/// The history up to the event at `end`. Operations that were answered later are unknown if `is_open`.
+/// Truncates the history at the event `end`. An operation that completes later gets an unknown outcome if `is_open`
+/// returns true for it.
 fn prefix(operations: &[&Operation], end: usize, is_open: impl Fn(&Operation) -> bool) -> Vec<Operation> {
     let mut cut: Vec<Operation> = operations.iter().copied().filter(|one| one.invoke_index < end).cloned().collect();
     for operation in &mut cut {
@@ -258,7 +263,7 @@ fn prefix(operations: &[&Operation], end: usize, is_open: impl Fn(&Operation) ->
     cut
 }
 
-/// `kept` without those that are to be `gone` and the operations that could have seen one that goes.
+/// Returns `kept` without the operations marked in `gone` and, transitively, those that could have observed them.
 fn without<'a>(kept: &[&'a Operation], mut gone: Vec<bool>) -> Vec<&'a Operation> {
     let grows = grows(kept);
     let shadows = Shadows::new(kept, &gone);
@@ -279,12 +284,13 @@ fn without<'a>(kept: &[&'a Operation], mut gone: Vec<bool>) -> Vec<&'a Operation
     kept.iter().zip(&gone).filter(|(_, gone)| !**gone).map(|(operation, _)| *operation).collect()
 }
 
-/// Whether `operation` depends on one of the writes that go, of which `visible` has the values.
+/// Returns whether `operation` depends on one of the removed writes, which `visible` lists by value.
 fn sees(operation: &Operation, visible: &BTreeMap<Made<'_>, Vec<Reach>>, grows: bool) -> bool {
     let Some(found) = seen(operation) else { return false };
     let until = operation.return_index.unwrap_or(usize::MAX);
     let depends_on = |made: Made<'_>, reaches: &[Reach]| {
-        // With appends every read may have seen a delete, but only one that found nothing is explained by it.
+        // With appends, every read may have observed a delete, but only a read that found nothing needs one to explain
+        // it.
         let needs_last_write = made != Made::Value(None) || found.is_none();
         let is_needed =
             |reach: &Reach| operation.invoke_index < reach.covered || needs_last_write && until < reach.renewed;
@@ -296,22 +302,25 @@ fn sees(operation: &Operation, visible: &BTreeMap<Made<'_>, Vec<Reach>>, grows: 
     }
 }
 
-/// The moments that decide which readers of its value depend on a write.
+/// The history indexes that determine which readers of a value depend on a given write of it.
 struct Reach {
-    /// Its invocation.
+    /// The write's invocation.
     from: usize,
-    /// The first moment by which another write has come wholly after it, so that no read sees it any more.
+    /// The earliest completion of another write that came entirely after this one. Reads invoked later cannot observe
+    /// this write.
     covered: usize,
-    /// The first invocation of a write of the same value that comes wholly after it. A read that ends earlier keeps
-    /// this write, or it would be shown as if its value had been written only long ago, or never.
+    /// The first invocation of a write of the same value that comes entirely after this one. A read that ends earlier
+    /// needs this write, or its value would appear to have been written only long ago, or never.
     renewed: usize,
 }
 
 /// The writes that hide earlier operations from later ones.
 struct Shadows<'a> {
-    /// For each blind write that stays, its invocation, and the first answer of one invoked then or later.
+    /// For each remaining blind write, its invocation and the earliest response among the blind writes invoked then or
+    /// later.
     ends: Vec<(usize, usize)>,
-    /// The invocations of the writes of each value, also of those that go: their readers depend on them in turn.
+    /// The invocations of the writes of each value. Removed writes are included, because their readers depend on them
+    /// in turn.
     writes: BTreeMap<Text<'a>, Vec<usize>>,
 }
 

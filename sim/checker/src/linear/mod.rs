@@ -1,18 +1,18 @@
-//! Checks whether a history is linearizable: whether each operation could have acted at one moment between its request
-//! and its answer, so that all results are those of one register for each key.
+//! Checks whether a history is linearizable: whether each operation could have taken effect at one instant between its
+//! request and its response, such that each key behaves as a single register.
 //!
-//! Keys do not interact, so each is checked alone ("locality", Herlihy and Wing). `observe` leaves out operations that
-//! decide nothing, `model` turns contents into numbers, and `search` looks for an order. If there is none, `minimise`
-//! cuts the history down to a piece that shows why. `edn` translates the histories of Jepsen.
+//! Keys do not interact, so each is checked independently ("locality", Herlihy and Wing). `observe` drops operations
+//! that cannot affect the verdict, `model` interns values as numbers, and `search` looks for a linearization. If there
+//! is none, `minimise` reduces the history to a fragment that shows why. `edn` translates Jepsen's histories.
 //!
 //! Invariants:
-//! - [`Verdict::Linearizable`] needs an order for every key that was found and replayed.
-//! - A search that runs out of its budget is [`Verdict::Undecided`], unless a piece of the history has no order by
-//!   itself.
-//! - The budget counts work and not time, unless a time limit is given, and nothing depends on the order of a hash
-//!   table. So the same history and budget give the same verdict and the same shortest piece.
+//! - [`Verdict::Linearizable`] requires that a linearization of every key was found and verified by replaying it.
+//! - A search that exhausts its budget gives [`Verdict::Undecided`], unless a fragment of the history is
+//!   non-linearizable by itself.
+//! - The budget counts work and not time, unless a time limit is given, and nothing depends on the iteration order of a
+//!   hash table. So the same history and budget always give the same verdict and the same minimal fragment.
 //!
-//! An operation that failed did not happen and is left out. So is a cas that failed because it saw another value.
+//! A failed operation did not take effect and is ignored. That includes a cas that failed because it saw another value.
 
 use std::collections::BTreeMap;
 
@@ -49,43 +49,43 @@ pub(crate) use text::duration;
 /// The verdict on a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Every key has an order that explains all answers.
+    /// Every key has a linearization that explains all responses.
     Linearizable {
-        /// Keys checked.
+        /// The number of keys checked.
         keys: usize,
-        /// Operations on them.
+        /// The number of operations on those keys.
         operations: usize,
     },
-    /// A key has no such order.
+    /// Some key has no linearization.
     Violation {
         /// The first such key.
         key: String,
-        /// In a few words: `stale read`, `lost write`.
+        /// A short name for the violation, such as `stale read` or `lost write`.
         kind: &'static str,
-        /// Operations on that key.
+        /// The number of operations on that key.
         operations: usize,
-        /// A piece of its history that has no order either, and no operation to spare.
+        /// A minimised fragment of the key's history that is not linearizable either.
         shortest: Vec<Operation>,
-        /// Whether the budget let the piece be cut down to the end.
+        /// Whether minimisation finished within the budget.
         is_minimal: bool,
     },
     /// No violation was found, but a key could not be decided.
     Undecided {
         /// The first such key.
         key: String,
-        /// The limit.
+        /// The limit that was reached.
         why: Spent,
     },
 }
 
-/// Checks a history. A contradiction in it (an answer without a request) is a fault of the recorder and panics.
-/// [`History`] reads files, and reports that as an error.
+/// Checks whether a history is linearizable. Panics if the history is malformed, for example by a response without a
+/// request, because that is a bug in the recorder. [`History`] reads files, and reports such problems as errors.
 pub fn check(history: &[Event], budget: Budget) -> Verdict {
     let operations = operations(history).unwrap_or_else(|error| panic!("the recorded history is broken: {error}"));
     check_operations(&operations, budget)
 }
 
-/// Checks operations, given in the order of their invocation. The budget is for each key.
+/// Checks `operations`, which must be in invocation order. The budget applies to each key separately.
 pub fn check_operations(operations: &[Operation], budget: Budget) -> Verdict {
     assert!(operations.is_sorted_by_key(|operation| operation.invoke_index), "operations come as they were invoked");
     let keys = by_key(operations);
@@ -95,7 +95,7 @@ pub fn check_operations(operations: &[Operation], budget: Budget) -> Verdict {
         let piece = match answer.found {
             Ok(true) => continue,
             Ok(false) => Some(minimise::minimise(of_key, answer.reached, budget)),
-            // The whole history was too much, but a piece around the place where the search got stuck may show a
+            // The search exhausted its budget, but a fragment near the point where it got stuck may still show a
             // violation.
             Err(_) => minimise::minimise_near(of_key, answer.reached, budget),
         };
@@ -109,7 +109,7 @@ pub fn check_operations(operations: &[Operation], budget: Budget) -> Verdict {
     undecided.unwrap_or(Verdict::Linearizable { keys: keys.len(), operations: operations.len() })
 }
 
-/// Whether each key has an order that the budget lets the search find.
+/// Returns whether a linearization of every key can be found within the budget.
 pub(crate) fn is_linearizable(operations: &[Operation], budget: Budget) -> bool {
     by_key(operations).values().all(|of_key| search::search(of_key, budget).found == Ok(true))
 }

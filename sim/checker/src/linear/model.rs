@@ -1,9 +1,10 @@
-//! One key as a register, with its contents as small numbers.
+//! Models one key as a register whose values, called contents, are interned as small numbers.
 //!
 //! Invariants:
 //! - Two contents have the same number only if they are equal, or are [`UNSEEN`].
-//! - [`UNSEEN`] stands for all values that no operation can have seen. They may share a number because only the next
-//!   write can follow. With appends these are the values with which no seen one begins; with adds there are none.
+//! - [`UNSEEN`] stands for all values that no operation can have observed. They can share a number because only another
+//!   write can follow them. With appends, these are the values that are not a prefix of any observed value. With adds
+//!   there are none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -13,10 +14,10 @@ use super::list::Span;
 use super::observe::{Made, Sightings, Text, grows, made, seen};
 use crate::history::{Operation, Outcome};
 
-/// The number of a content.
+/// An interned value of the register.
 pub(super) type Content = u32;
 
-/// A missing key, which every key is at first.
+/// The content of a missing key. Every key is initially missing.
 pub(super) const MISSING: Content = 0;
 
 /// Any value that no operation can have seen.
@@ -25,15 +26,15 @@ pub(super) const UNSEEN: Content = 1;
 /// The effect of an operation on the content; a delete writes [`MISSING`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Call {
-    /// Find this.
+    /// Observes the given content.
     Read(Content),
-    /// Leave this.
+    /// Stores the given content.
     Write(Content),
-    /// Find the first, leave the second.
+    /// Expects the first content, and stores the second.
     Cas(Content, Content),
-    /// Put this at the end.
+    /// Appends the given content.
     Append(Content),
-    /// Add the first, which is a number, and leave the second, if the sum is known.
+    /// Adds the first content, which is a number. The second is the resulting sum, if known.
     Add(Content, Option<Content>),
 }
 
@@ -44,7 +45,7 @@ pub(super) struct Step {
 }
 
 impl Step {
-    /// Whether it is known to have happened.
+    /// Returns whether the operation is known to have taken effect.
     pub(super) fn is_known(&self) -> bool {
         self.span.1.is_some()
     }
@@ -54,12 +55,13 @@ impl Step {
 pub(super) struct Model {
     pub(super) steps: Vec<Step>,
     pub(super) contents: Contents,
-    /// Whether content may depend on more than the last write.
+    /// Whether there are appends or adds, so that the content may depend on more than the last write.
     pub(super) grows: bool,
 }
 
 impl Model {
-    /// A model of `operations`, which are of one key and hold neither failures nor unanswered reads.
+    /// Builds the model of `operations`. They must all be on one key, and must include no failed operations and no
+    /// reads without a response.
     pub(super) fn new(operations: &[&Operation]) -> Self {
         let sightings = Sightings::new(operations);
         let grows = grows(operations);
@@ -77,7 +79,7 @@ impl Model {
         Self { steps, contents, grows }
     }
 
-    /// The content after `call` on `content`; `None` where the call would have found something else.
+    /// Returns the result of applying `call` to `content`, or `None` if that contradicts what the call observed.
     pub(super) fn next(&mut self, content: Content, call: Call) -> Option<Content> {
         match call {
             Call::Read(found) => (found == content).then_some(content),
@@ -91,20 +93,20 @@ impl Model {
     }
 }
 
-/// The sum after `number` was added to `content`; `None` where that cannot be.
+/// Returns `content` plus `number`, or `None` if either is not an integer or the sum overflows.
 pub(super) fn plus(content: Text<'_>, number: &str) -> Option<String> {
     let content = content.map_or(Some(0), |content| content.parse::<i64>().ok())?;
     Some(content.checked_add(number.parse().ok()?)?.to_string())
 }
 
-/// The numbers of contents.
+/// The table of interned contents.
 pub(super) struct Contents {
     numbers: BTreeMap<Rc<str>, Content>,
     texts: Vec<Rc<str>>,
     appended: BTreeMap<(Content, Content), Content>,
-    /// `None` where the content is no number.
+    /// Cached results of adds. `None` if the add is impossible, as when the content is not a number.
     added: BTreeMap<(Content, Content), Option<Content>>,
-    /// With appends and without adds: all values that were seen.
+    /// All observed values. Set only if the history has appends and no adds.
     seen: Option<BTreeSet<Box<str>>>,
     /// Bytes of text held.
     pub(super) bytes: usize,
@@ -124,7 +126,7 @@ impl Contents {
         }
     }
 
-    /// How many there are.
+    /// Returns the number of interned contents.
     pub(super) fn count(&self) -> usize {
         self.texts.len()
     }
@@ -153,7 +155,8 @@ impl Contents {
         match (found, left) {
             (Some(found), None) => Call::Read(found),
             (None, Some(left)) => Call::Write(left),
-            // A cas that leaves what it found is a read. As a cas it would pass for a source of that content.
+            // Treat a cas that stores the value it expected as a read. Otherwise it would count as a source of that
+            // content.
             (Some(found), Some(left)) if found == left => Call::Read(found),
             (Some(found), Some(left)) => Call::Cas(found, left),
             (None, None) => unreachable!("every operation reads or writes"),
@@ -182,7 +185,7 @@ impl Contents {
         number
     }
 
-    /// `content` plus `number`; `None` where `content` is no number.
+    /// Returns `content` plus `number`, or `None` if `content` is not a number or the sum overflows.
     fn add(&mut self, content: Content, number: Content) -> Option<Content> {
         assert!(content != UNSEEN, "with adds every value may be seen");
         if let Some(known) = self.added.get(&(content, number)) {

@@ -1,15 +1,15 @@
-//! Which operation could have seen which. That decides what a search and a report may leave out.
+//! Determines which operations could have observed which writes, and so what a search or a report may omit.
 //!
-//! A write matters through the operations that see it: reads, and cas by the value that they expect. An operation
-//! without an answer that no other can have seen is taken as never having happened. That is safe: in any order in which
-//! it does happen it can be removed, since no operation saw a difference before the next write, and there is none after
-//! it. (A cas that leaves the value as it was never makes a difference.) Three cases need care, and each errs towards
-//! keeping:
-//! - A cas with an unknown outcome may have seen the value that it expects, at any later time.
-//! - Every operation that finds the key missing sees a delete.
-//! - With appends, every read of a longer value sees the value that it begins with and the texts that it contains, and
-//!   all reads see a delete. With adds, every number shows those before it, and the answer to an add is as good as a
-//!   read.
+//! A write matters only through the operations that observe it: reads, and cas operations through their expected value.
+//! An operation without a response that nothing can have observed is treated as never having happened. That is safe,
+//! because it can be removed from any linearization: nothing observed its effect before the next write, and it has no
+//! effect after that write. (A cas that leaves the value unchanged never has an effect.) Three cases need care, and
+//! each errs towards keeping the operation:
+//! - A cas with an unknown outcome may have observed its expected value at any later time.
+//! - Every operation that finds the key missing observes a delete.
+//! - With appends, a read observes every value that is a prefix of its result and every appended text that its result
+//!   contains, and all reads observe a delete. With adds, every number reflects the earlier ones, and the response to
+//!   an add counts as a read.
 
 use std::collections::BTreeMap;
 
@@ -18,18 +18,18 @@ use crate::history::{Function, Operation, Outcome, Value};
 /// The content of a key; `None` is a missing key.
 pub(super) type Text<'a> = Option<&'a str>;
 
-/// The content after an operation.
+/// What is known about the content after a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Made<'a> {
     /// The whole content.
     Value(Text<'a>),
-    /// The end of the content.
+    /// A suffix of the content, from an append.
     Tail(&'a str),
-    /// A number that is not known.
+    /// An unknown number, from an add whose sum was not returned.
     Sum,
 }
 
-/// The content after `operation`, if it happens; `None` for a read.
+/// Returns what `operation` leaves in the register if it takes effect, or `None` for a read.
 pub(super) fn made(operation: &Operation) -> Option<Made<'_>> {
     match (operation.f, &operation.value) {
         (Function::Get, _) => None,
@@ -43,7 +43,8 @@ pub(super) fn made(operation: &Operation) -> Option<Made<'_>> {
     }
 }
 
-/// The content that `operation` finds, or of an add the sum that it returns, if it happens; `None` if it does not look.
+/// Returns the content that `operation` observes if it takes effect, which for an add is the returned sum. Returns
+/// `None` if the operation observes nothing.
 pub(super) fn seen(operation: &Operation) -> Option<Text<'_>> {
     match (operation.f, &operation.value) {
         (Function::Get, Value::Text(value)) => Some(value.as_deref()),
@@ -53,7 +54,7 @@ pub(super) fn seen(operation: &Operation) -> Option<Text<'_>> {
     }
 }
 
-/// Whether content that was `seen` can come from what was `made`.
+/// Returns whether the observed content `seen` could derive from the write `made`.
 pub(super) fn shows(made: Made<'_>, seen: Text<'_>, grows: bool) -> bool {
     // An add turns a number into any other, and appends may come before and after it.
     let is_numeral = |letter: char| letter.is_ascii_digit() || matches!(letter, '-' | '+');
@@ -68,19 +69,20 @@ pub(super) fn shows(made: Made<'_>, seen: Text<'_>, grows: bool) -> bool {
     }
 }
 
-/// Whether any of `operations` appends or adds, which makes content depend on more than the last write.
+/// Returns whether any of `operations` is an append or an add, which makes the content depend on more than the last
+/// write.
 pub(super) fn grows(operations: &[&Operation]) -> bool {
     operations.iter().any(|operation| matches!(operation.f, Function::Append | Function::Add))
 }
 
-/// Every content that was seen, with the last moment at which it can have been.
+/// Every observed content, with the last history index at which it could have been observed.
 pub(super) struct Sightings<'a> {
     last: BTreeMap<Text<'a>, usize>,
     grows: bool,
 }
 
 impl<'a> Sightings<'a> {
-    /// The contents that `operations` saw.
+    /// Collects the contents that `operations` observed.
     pub(super) fn new(operations: &[&'a Operation]) -> Self {
         let mut last = BTreeMap::new();
         for operation in operations {
@@ -91,7 +93,7 @@ impl<'a> Sightings<'a> {
         Self { last, grows: grows(operations) }
     }
 
-    /// Whether an operation can have seen what was `made` by an operation invoked at `invoke`.
+    /// Returns whether any operation could have observed the write `made`, which was invoked at `invoke`.
     pub(super) fn include(&self, made: Made<'_>, invoke: usize) -> bool {
         match made {
             Made::Value(value) if !self.grows => self.last.get(&value).is_some_and(|last| *last > invoke),
@@ -100,18 +102,19 @@ impl<'a> Sightings<'a> {
     }
 }
 
-/// The operations that can decide the verdict: not those that failed, and of the unknown ones neither those that
-/// change nothing nor those that no operation can have seen.
+/// Returns the operations that can affect the verdict. Drops failed operations, and operations with an unknown outcome
+/// that either change nothing or cannot have been observed.
 pub(super) fn relevant<'a>(operations: &[&'a Operation]) -> Vec<&'a Operation> {
     let mut kept: Vec<&Operation> = operations.to_vec();
     kept.retain(|operation| match operation.outcome {
         Outcome::Done => true,
         Outcome::Failed => false,
-        // An add sees the sum that it leaves.
+        // Keep an add, which would otherwise look like a no-op because it observes the same sum that it stores.
         Outcome::Unknown if operation.f == Function::Add => true,
         Outcome::Unknown => made(operation).is_some_and(|made| seen(operation).map(Made::Value) != Some(made)),
     });
-    // A cas that is dropped no longer sees what it expected, which may free another: so again, until none goes.
+    // Dropping a cas also drops its observation, which may leave another write unobserved. So repeat until nothing
+    // changes.
     loop {
         let before = kept.len();
         let sightings = Sightings::new(&kept);

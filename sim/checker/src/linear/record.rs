@@ -1,8 +1,7 @@
-//! One line of `history.jsonl`, with all that its recorder wrote there: what the check reads, and what it only carries
-//! along.
+//! One line of `history.jsonl` with every recorded field, including those that the checker does not use.
 //!
-//! Every format is read into these, and written from them, so that a conversion keeps numbers, errors and the events of
-//! a nemesis. [`Event`] has what a check needs: values are text there, and only clients ask.
+//! All formats are read into records and written from them, so that a conversion preserves numbers, errors and nemesis
+//! events. [`Event`] has only what a check needs: client events, with values as text.
 
 use std::collections::BTreeSet;
 
@@ -18,26 +17,26 @@ use crate::{
     source::EDN,
 };
 
-/// The key of the only register of a history without keys.
+/// The key used for the single register of a history without keys.
 const ONLY_KEY: &str = "register";
 
-/// A line.
+/// One line of a history file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Record {
     /// The number of a client, or the name of something else, such as `"nemesis"`.
     pub process: Json,
-    /// Question or kind of answer.
+    /// Whether this is an invocation, or which kind of completion.
     #[serde(rename = "type")]
     pub event_type: EventType,
-    /// The function; of a nemesis, its action.
+    /// The function, or the action of a nemesis.
     pub f: String,
-    /// The key that it is about. A history without keys has one register.
+    /// The key that the operation accesses. A history without keys has a single register.
     #[serde(default, skip_serializing_if = "Json::is_null")]
     pub key: Json,
     /// The argument, or what was read.
     #[serde(default)]
     pub value: Json,
-    /// Nanoseconds since the run began, where the recorder had a clock.
+    /// Nanoseconds since the run began, if the recorder had a clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<u64>,
     /// Everything else: `node`, `error`, `index` and so on.
@@ -53,13 +52,13 @@ impl From<&Event> for Record {
 }
 
 impl Record {
-    /// The client, where it is one's.
+    /// Returns the client's number, or `None` if the process is not a client.
     pub(super) fn client(&self) -> Option<u64> {
         self.process.as_u64()
     }
 
-    /// The event as a check reads it, `None` where it is not a client's. One without a time gets that of the event
-    /// `before`.
+    /// Converts the record to an event for the checker, or returns `None` if it is not from a client. A record without
+    /// a timestamp gets `before`, the time of the previous event.
     pub(super) fn event(&self, before: u64, spelling: &Spelling) -> Result<Option<Event>, String> {
         let Some(process) = self.client() else { return Ok(None) };
         let f = Function::deserialize(self.f.as_str().into_deserializer()).map_err(|_: Error| {
@@ -76,7 +75,7 @@ impl Record {
         Ok(Some(Event { process, event_type: self.event_type, f, key, value, time: self.time.unwrap_or(before), node }))
     }
 
-    /// The two values of a cas, or the one of another function.
+    /// Returns the two values of a cas, or the single value of any other function.
     fn values(&self) -> &[Json] {
         match &self.value {
             Json::Array(pair) if self.f == "cas" && pair.len() == 2 => pair,
@@ -85,8 +84,8 @@ impl Record {
     }
 }
 
-/// The keys and values of one history as text. The number 4 and the string "4" differ, so a history that has both
-/// spells the string with its quotes.
+/// Converts the keys and values of one history to text. The number 4 and the string "4" differ, so if a history
+/// contains both, the string keeps its quotes.
 pub(crate) struct Spelling {
     keys: Twins,
     values: Twins,
@@ -110,12 +109,12 @@ impl Spelling {
         if is_text { plain(value) } else { self.values.text(value) }
     }
 
-    /// The text of a value that the history need not have.
+    /// Returns the text for `value`, which need not occur in the history.
     pub(crate) fn text(&self, value: &Json) -> Option<String> {
         self.values.text(value)
     }
 
-    /// A text that stands in the history both as a string and as another value.
+    /// Returns a text that occurs in the history both as a string and as a value of another type.
     pub(crate) fn twin(&self) -> Option<&String> {
         self.values.0.first().filter(|_| self.texts.is_empty())
     }
@@ -132,13 +131,13 @@ impl Twins {
     }
 
     fn text(&self, value: &Json) -> Option<String> {
-        // A string that begins with a quote could be taken for one that got its quotes here.
+        // Also quote a string that begins with a quote, or it could collide with a string that was quoted here.
         let needs_quotes = |text: &str| self.0.contains(text) || !self.0.is_empty() && text.starts_with('"');
         if value.as_str().is_some_and(needs_quotes) { Some(value.to_string()) } else { plain(value) }
     }
 }
 
-/// A value as text, a string without its quotes.
+/// Returns a value as text, without quotes around a string.
 fn plain(value: &Json) -> Option<String> {
     match value {
         Json::Null => None,

@@ -1,31 +1,32 @@
-//! The search for an order of one key's operations that explains all of their results.
+//! Searches for a linearization of one key's operations.
 //!
-//! Wing and Gong's search in Lowe's form ("Testing for linearizability", 2017): place an operation that may come next,
-//! go on, step back where nothing fits, and never enter the same configuration twice. A configuration is the set of
-//! placed operations and the content of the key. Both levels and placements are vectors, so that the depth is bounded
-//! by memory and not by the stack.
+//! This is Wing and Gong's search as refined by Lowe ("Testing for linearizability", 2017): place an operation that may
+//! come next, continue, backtrack when nothing fits, and never visit a configuration twice. A configuration is the set
+//! of placed operations plus the content of the key. The search is iterative, so its depth is bounded by memory and not
+//! by the stack.
 //!
-//! Most of the speed comes from not choosing where a choice cannot matter:
-//! - A read that finds the present content is placed at once: it changes nothing, so earlier is as good.
-//! - A write all of whose readers could come right after it is a *whole block*. If no other operation needs the present
-//!   content, it is placed at once. Otherwise it still goes before any other blind write: an order that has it
-//!   elsewhere stays valid without it there. A value that no read saw is such a block. A read that began after another
-//!   blind write, which came wholly after this one, is no reader of it.
-//! - Of equal calls that could come next only the one that ends first is tried: swap them, and the order still holds.
-//! - An operation without an answer is placed only where it changes the content and an operation that could come next
-//!   finds the new content. Otherwise the order does as well without it.
-//! - Content is not overwritten while an operation must still find it and no write is left to bring it back.
-//! - With appends, the value of each of the next reads must begin with the content, or with the value of a write that
-//!   may come before it.
+//! Most of the speed comes from not branching where the choice cannot matter:
+//! - A read of the current content is placed immediately. It changes nothing, so placing it early never hurts.
+//! - A write whose readers could all come right after it is a *whole block*. If no other operation needs the current
+//!   content, the write is placed immediately. Otherwise it still goes before any other blind write, because a
+//!   linearization that has the block elsewhere stays valid when it is moved. A write that no read observed is such a
+//!   block. A read does not count as a reader of this write if another blind write came entirely between the two.
+//! - Among identical calls that could come next, only the one that ends first is tried. Swapping two of them keeps a
+//!   linearization valid.
+//! - An operation without a response is placed only if it changes the content, and an operation that could come next
+//!   observes the new content. Otherwise the linearization is just as valid without it.
+//! - Content is not overwritten while an operation still has to observe it and no remaining write can restore it.
+//! - With appends, the result of each upcoming read must begin with the current content, or with the value of a write
+//!   that may precede that read.
 //!
-//! Where there is no order, each subset of the operations without an answer is a configuration of its own. So a search
-//! that does not end soon is followed by one in which each of them may act any number of times. That allows more and
-//! has few configurations, so if it finds no order, there is none.
+//! If no linearization exists, every subset of the operations without a response is a separate configuration to visit.
+//! So a search that does not finish quickly is followed by a relaxed one, in which each such operation may take effect
+//! any number of times. The relaxed search has few configurations and allows more histories, so if it finds no
+//! linearization, there is none.
 //!
-//! Limit: the set of placed operations is remembered as 128 bits, a fixed random number for each operation, combined by
-//! exclusive or. Two sets could share one, and then a history could be called a violation that is none; with ten
-//! million configurations the odds are below one in 10^24. A positive verdict does not depend on this: its order is
-//! replayed.
+//! Limit: the set of placed operations is stored as a 128-bit hash, the XOR of a fixed random number for each
+//! operation. A collision could cause a false violation, but with ten million configurations the odds are below one in
+//! 10^24. A positive verdict does not depend on the hash, because its linearization is verified by replay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -37,22 +38,22 @@ use super::observe::{Made, grows, made, relevant, seen};
 use crate::hash::HashSet;
 use crate::history::Operation;
 
-/// Events among which the search looks for a read that can no longer be explained.
+/// How many events the search looks ahead for a read that can no longer be explained.
 const EVENTS_AHEAD: usize = 256;
 
-/// Placements for each operation after which a search has not ended soon.
+/// Placements per operation that the first search may use before the relaxed search is tried.
 const STEPS_SOON: u64 = 4;
 
 /// The result of a search, and the number of placements that it took.
 pub(super) struct Answer {
-    /// Whether there is an order; or what ran out first.
+    /// Whether a linearization exists, or the limit that was reached first.
     pub(super) found: Result<bool, Spent>,
     pub(super) steps: u64,
-    /// The last answer that the search came to without placing its operation.
+    /// The index of the furthest response that the search reached without having placed its operation.
     pub(super) reached: usize,
 }
 
-/// Searches for an order of `operations`, all of one key and in the order of their invocation.
+/// Searches for a linearization of `operations`, which must be on one key and in invocation order.
 pub(super) fn search(operations: &[&Operation], budget: Budget) -> Answer {
     let operations = relevant(operations);
     if grows(&operations) || operations.iter().all(|one| one.return_index.is_some()) {
@@ -78,7 +79,8 @@ fn exact(operations: &[&Operation], budget: Budget) -> Answer {
     Answer { found, steps: search.placements, reached: search.reached }
 }
 
-/// The search in which an operation without an answer is never used up. The first of equal ones stands for all.
+/// Runs the relaxed search, in which an operation without a response may take effect repeatedly. Among identical such
+/// operations, only the first is kept.
 fn with_repeats(operations: &[&Operation], budget: Budget) -> Answer {
     let mut calls = BTreeSet::new();
     let mut operations = operations.to_vec();
@@ -87,21 +89,21 @@ fn with_repeats(operations: &[&Operation], budget: Budget) -> Answer {
     Answer { found: search.run(), steps: search.placements, reached: search.reached }
 }
 
-/// One configuration on the way, and what may be placed from there.
+/// One frame of the backtracking stack: a configuration and the operations that may be placed next.
 struct Level {
     choices: Vec<usize>,
     tried: usize,
     trail: usize,
 }
 
-/// How many unplaced operations bear on one content.
+/// Counts the unplaced operations that observe or produce one content.
 #[derive(Clone, Copy, Default)]
 struct Demand {
-    /// Known to have found it.
+    /// Completed operations that observed the content.
     needed: u32,
-    /// Would find it if they happen.
+    /// Operations with an unknown outcome that would observe the content if they took effect.
     hoped: u32,
-    /// Can bring it about.
+    /// Operations that can write the content.
     makers: u32,
 }
 
@@ -110,7 +112,7 @@ struct Search {
     list: List,
     content: Content,
     demands: Vec<Demand>,
-    /// For each step, when another blind write has come wholly after it.
+    /// For each step, the earliest completion of a blind write that came entirely after it.
     covers: Vec<usize>,
     marks: Vec<u128>,
     placed: Vec<bool>,
@@ -179,7 +181,7 @@ impl Search {
         }
     }
 
-    /// Places the next choice, stepping back as far as it takes to find one.
+    /// Places the next untried choice, backtracking as far as necessary. Returns false if no choice is left.
     fn try_next(&mut self) -> bool {
         while let Some(level) = self.levels.last_mut() {
             let (choice, trail) = (level.choices.get(level.tried).copied(), level.trail);
@@ -213,13 +215,14 @@ impl Search {
         }
     }
 
-    /// The name of where the search stands. The content is spread over all bits, so that it meets no mark.
+    /// Returns the hash of the current configuration. The content is spread over all bits, so that it does not collide
+    /// with an operation's mark.
     fn configuration(&self) -> u128 {
         const SPREAD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
         self.placed_marks ^ (u128::from(self.content) + 1).wrapping_mul(SPREAD)
     }
 
-    /// Places whatever can as well be placed now.
+    /// Places every operation that can be placed now without branching.
     fn settle(&mut self) {
         while let Some(step) = self.fitting_read().or_else(|| self.settled_block()) {
             self.place(step);
@@ -235,15 +238,15 @@ impl Search {
         if self.model.grows {
             return None;
         }
-        // Operations that began after a blind write had ended, which is still to be placed, cannot find the present
-        // content.
+        // An operation cannot observe the current content if it began after the end of a blind write that is still
+        // unplaced.
         let is_blind = |step: usize| matches!(self.model.steps[step].call, Call::Write(_));
         let end = self.list.events().find(|(step, is_return)| *is_return && is_blind(*step));
         let end = end.and_then(|(step, _)| self.model.steps[step].span.1).unwrap_or(usize::MAX);
         if self.is_awaited(self.content, end) { None } else { self.whole_block() }
     }
 
-    /// A write that is known to have happened, all of whose readers could follow at once.
+    /// Returns a completed write whose readers could all be placed right after it, if there is one.
     fn whole_block(&self) -> Option<usize> {
         self.list.available().find(|step| match self.model.steps[*step] {
             Step { call: Call::Write(content), span: (_, Some(_)), .. } => {
@@ -253,7 +256,7 @@ impl Search {
         })
     }
 
-    /// Whether an operation that began before `end` may find `content`, apart from reads that could come next.
+    /// Returns whether an operation that began before `end` may observe `content`, ignoring reads that could come next.
     fn is_awaited(&self, content: Content, end: usize) -> bool {
         let Demand { needed, hoped, .. } = self.demands[content as usize];
         if needed + hoped == 0 {
@@ -276,13 +279,13 @@ impl Search {
         false
     }
 
-    /// Whether an operation that is left finds `content`.
+    /// Returns whether any unplaced operation observes `content`.
     fn is_wanted(&self, content: Content) -> bool {
         let Demand { needed, hoped, .. } = self.demands[content as usize];
         needed + hoped > 0
     }
 
-    /// Operations worth placing next, the most urgent first, those without an answer last.
+    /// Returns the operations worth placing next, ordered by response time. Those without a response come last.
     fn choices(&mut self) -> Vec<usize> {
         let block = if self.model.grows { None } else { self.whole_block() };
         let block = block.map(|step| self.model.steps[step].call);
@@ -299,8 +302,8 @@ impl Search {
         choices
     }
 
-    /// Operations that could come next. Of equal calls only the one that ends first: the others can take its place
-    /// later.
+    /// Returns the operations that could come next. Among identical calls it keeps only the one that ends first,
+    /// because the others can still be placed later.
     fn most_urgent(&self) -> Vec<usize> {
         let urgency = |step: usize| (self.model.steps[step].span.1.unwrap_or(usize::MAX), step);
         let mut first: BTreeMap<Call, usize> = BTreeMap::new();
@@ -313,7 +316,7 @@ impl Search {
         steps
     }
 
-    /// Whether an unknown operation that leaves `next` is worth considering.
+    /// Returns whether it is worth placing an operation with an unknown outcome that would store `next`.
     fn is_of_use(&self, next: Content) -> bool {
         let finds = |step: &Step| match step.call {
             Call::Read(found) => found == next,
@@ -323,18 +326,21 @@ impl Search {
         next != self.content && (self.model.grows || self.list.available().any(|step| finds(&self.model.steps[step])))
     }
 
-    /// Whether the present content, once overwritten by `call`, would be missed for ever.
+    /// Returns whether `call` would overwrite content that another operation still needs, and that cannot be restored
+    /// in time.
     fn is_last_chance(&self, call: Call) -> bool {
         if self.model.grows {
             return false;
         }
         let Demand { needed, makers, .. } = self.demands[self.content as usize];
-        // A known cas that is placed now has found what it needed. An unknown one was never counted as needing it.
+        // Discount `call` itself: a completed cas placed now has observed what it needed. A cas with an unknown outcome
+        // was never counted in `needed`.
         let served = matches!(call, Call::Cas(..)) as u32;
         needed > served && (makers == 0 || self.comes_too_late(self.content, call))
     }
 
-    /// Whether the first that needs `content`, other than by `call`, ends before an operation begins that can leave it.
+    /// Returns whether the first operation that needs `content`, other than `except`, ends before any write of
+    /// `content` begins.
     fn comes_too_late(&self, content: Content, except: Call) -> bool {
         for (step, is_return) in self.list.events() {
             match self.model.steps[step].call {
@@ -347,13 +353,13 @@ impl Search {
         false
     }
 
-    /// Whether an operation found a value that no write can have left.
+    /// Returns whether an operation observed a value that no write can have stored.
     fn is_hopeless(&self) -> bool {
         let missed = |content: usize, demand: &Demand| demand.needed > 0 && demand.makers == 0 && content != 0;
         !self.model.grows && self.demands.iter().enumerate().any(|(content, demand)| missed(content, demand))
     }
 
-    /// Whether appending can no longer lead to what one of the next reads found.
+    /// Returns whether appends can no longer produce the result of one of the upcoming reads.
     fn is_misled(&self) -> bool {
         if !self.model.grows {
             return false;
@@ -409,7 +415,7 @@ impl Search {
         }
     }
 
-    /// Adds `step` to the demands, or takes it out.
+    /// Adds `step` to the demand counts if `by` is 1, or removes it if `by` is -1.
     fn count(&mut self, step: usize, by: i32) {
         let Step { call, .. } = self.model.steps[step];
         let (found, left) = match call {
@@ -431,7 +437,7 @@ impl Search {
     }
 }
 
-/// For each step, the first answer to a blind write that was invoked after the step had ended.
+/// Returns, for each step, the earliest response to a blind write that was invoked after the step had ended.
 fn covers(model: &Model) -> Vec<usize> {
     let mut ends: Vec<Span> = Vec::new();
     for step in model.steps.iter().rev() {
@@ -445,7 +451,7 @@ fn covers(model: &Model) -> Vec<usize> {
     model.steps.iter().map(|step| step.span.1.and_then(cover).unwrap_or(usize::MAX)).collect()
 }
 
-/// Replays an order on a plain string, with none of the search's shortcuts.
+/// Verifies a linearization by replaying it on a plain string, without any of the search's shortcuts.
 fn assert_explains(operations: &[&Operation], order: &[&Operation]) {
     let known = |operations: &[&Operation]| operations.iter().filter(|one| one.return_index.is_some()).count();
     assert_eq!(known(operations), known(order), "every operation that was done is in the order");
@@ -474,7 +480,7 @@ mod tests {
     use super::*;
     use crate::history::{Function, Outcome, Value};
 
-    /// An operation that begins as the one at `place`, and overlaps some of the next.
+    /// Returns a random operation that is the `place`-th to begin, and may overlap the next few.
     fn random(place: usize, rng: &mut fastrand::Rng) -> Operation {
         let [a, b] = [0, 1].map(|_| Some(rng.u8(..3).to_string()));
         let (f, value) = match rng.u8(..3) {

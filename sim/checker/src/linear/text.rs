@@ -1,12 +1,13 @@
-//! Values and durations as text.
+//! Formats values and durations for reports.
 
-/// Characters of a value that are shown.
+/// The maximum number of characters of a value to show.
 const VALUE_CHARS_MAX: usize = 40;
 
-/// A value in quotes, a number without; of a long one the start and the end, where appends show.
+/// Formats a value in quotes, or a number without them. A long value keeps only its start and its end, which is where
+/// appends are visible.
 pub(super) fn short(text: Option<&str>) -> String {
     let Some(text) = text else { return "no value".into() };
-    // The simulator's clients fill a value up with dots behind its name.
+    // The simulator's clients pad a value with trailing dots.
     let name = text.trim_end_matches('.');
     if name.len() + 3 < text.len() && name.len() < VALUE_CHARS_MAX {
         return format!("{name:?}...");
@@ -20,12 +21,12 @@ pub(super) fn short(text: Option<&str>) -> String {
     }
 }
 
-/// Whether `text` is a string that got its quotes to differ from another value, as "4" from 4.
+/// Returns whether `text` is a string that was quoted to distinguish it from another value, such as "4" from 4.
 fn is_quoted(text: &str) -> bool {
     text.len() > 2 && text.starts_with('"') && text.ends_with('"') && !text.contains(char::is_control)
 }
 
-/// `69.8 ms`: three digits.
+/// Formats a duration with three significant digits, as in `69.8 ms`.
 pub(crate) fn duration(nanos: u64) -> String {
     let units = [(1_000_000_000, "s"), (1_000_000, "ms"), (1_000, "µs"), (1, "ns")];
     let (unit, name) = units.into_iter().find(|(unit, _)| nanos >= *unit).unwrap_or((1, "ns"));

@@ -1,4 +1,4 @@
-//! A request with its answer, whatever the workload.
+//! Pairs requests with their responses, for any workload.
 
 use std::collections::BTreeMap;
 
@@ -9,23 +9,23 @@ use crate::{
     timeline::Bar,
 };
 
-/// A request with its answer.
+/// A request paired with its response.
 pub struct Call<'t> {
     pub f: String,
     /// The value of the invocation.
     pub asked: Edn<'t>,
-    /// The value of the answer, if it was done.
+    /// The value of the response, if the call succeeded.
     pub answer: Edn<'t>,
     pub outcome: Outcome,
-    /// Whether the test marked it as made after all faults and writes.
+    /// Whether the test marked the call as final, meaning that it was made after all faults and writes.
     pub is_final: bool,
-    /// Its client, places and times, without a label.
+    /// The call's client, event indexes and timestamps, as a bar without a label.
     pub span: Bar,
-    /// The lines of the invocation and of the answer, from 0.
+    /// The zero-based lines of the invocation and of the response.
     pub lines: [usize; 2],
 }
 
-/// The calls on each key, in the order of their invocation. A history without keys has the key `nil`.
+/// Returns the calls on each key, in invocation order. A history without keys uses the key `nil`.
 pub fn calls_by_key(source: Source<'_>, has_keys: bool) -> Result<BTreeMap<Edn<'_>, Vec<Call<'_>>>, HistoryError> {
     let mut keys: BTreeMap<Edn, Vec<Call>> = BTreeMap::new();
     let mut open = BTreeMap::new();
@@ -105,22 +105,22 @@ impl<'t> Call<'t> {
         self.outcome == Outcome::Failed
     }
 
-    /// The place of its invocation among the events.
+    /// Returns the event index of the invocation.
     pub fn began(&self) -> usize {
         self.span.invoke_index
     }
 
-    /// The place of its answer; after all events if the outcome is unknown.
+    /// Returns the event index of the response, or `usize::MAX` if the outcome is unknown.
     pub fn ended(&self) -> usize {
         self.span.return_index.unwrap_or(usize::MAX)
     }
 
-    /// The client, for a sentence.
+    /// Returns the client's name for use in a message.
     pub fn client(&self) -> String {
         format!("client {}", self.span.process)
     }
 
-    /// Its line and its bar.
+    /// Returns the line of the invocation, and the call's bar for a timeline.
     pub fn bar(&self) -> (usize, Bar) {
         let f = excerpt(&self.f);
         self.labelled(match &self.asked {
@@ -130,18 +130,18 @@ impl<'t> Call<'t> {
         })
     }
 
-    /// The same with another text.
+    /// Like `bar`, but with the given `label`.
     pub fn labelled(&self, label: String) -> (usize, Bar) {
         let label = if self.is_failed() { label + " (failed)" } else { label };
         (self.lines[0], Bar { label, ..self.span.clone() })
     }
 
-    /// An error: the value of the invocation is not `expected`.
+    /// Returns an error that says that the invocation's value is not what was `expected`.
     pub fn bad_request(&self, expected: &str) -> HistoryError {
         HistoryError::at(self.lines[0], format!("{expected}, and not {}", self.asked.excerpt()))
     }
 
-    /// An error: the value of the answer is not `expected`.
+    /// Returns an error that says that the response's value is not what was `expected`.
     pub fn bad_answer(&self, expected: &str) -> HistoryError {
         HistoryError::at(self.lines[1], format!("{expected}, and not {}", self.answer.excerpt()))
     }

@@ -1,9 +1,9 @@
-//! The checkers of Jepsen's workloads that are neither single registers nor Elle's transactions. Each judges the calls
-//! of one key.
+//! Checkers for the Jepsen workloads other than single registers and Elle's transactions. Each checks the calls on one
+//! key.
 //!
 //! Invariants:
-//! - A violation is certain under the model: no outcome of the calls without an answer avoids it.
-//! - A value that the model has no meaning for is an error with its line, and never a verdict.
+//! - A reported violation is certain under the model, whatever the outcome of the calls without a response.
+//! - A value that the model cannot interpret causes an error that names its line, and never a verdict.
 
 pub mod bank;
 mod call;
@@ -25,24 +25,24 @@ use crate::timeline::{Bar, ROWS_MAX};
 pub enum Found {
     Valid,
     Violation(Violation),
-    /// The reason.
+    /// The check was inconclusive, for the given reason.
     Undecided(String),
 }
 
 /// Calls that the model does not allow.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// In a few words: `lost element`.
+    /// A short name for the violation, such as `lost element`.
     pub kind: &'static str,
     pub sentence: String,
-    /// The calls that show it, in the order of their invocation, each with its line from 0.
+    /// The calls that show the violation, in invocation order, each with its zero-based line.
     pub bars: Vec<(usize, Bar)>,
-    /// The place among them of the call that is to blame.
+    /// The index in `bars` of the offending call.
     pub wrong: usize,
 }
 
 impl Found {
-    /// A violation by the call `wrong`. Of many `others` the last ones are shown.
+    /// Creates a violation caused by the call `wrong`. If there are too many `others` to show, the last ones are kept.
     fn violation(kind: &'static str, sentence: String, wrong: (usize, Bar), mut others: Vec<(usize, Bar)>) -> Self {
         let place = wrong.1.invoke_index;
         others.retain(|(_, bar)| bar.invoke_index != place);

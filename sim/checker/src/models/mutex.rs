@@ -1,15 +1,15 @@
 //! The mutex of Knossos: acquires and releases must alternate, and any client may release.
 //!
-//! No search is needed. A call is placed as late as it can be, at its answer. If the lock is in the wrong state then,
-//! a pending call of the other kind goes first: the one that ends soonest, since each of the others can do later
-//! whatever that one could.
+//! No search is needed. Each call is placed as late as possible, at its response. If the lock is in the wrong state at
+//! that point, a pending call of the opposite kind is placed first. The one that ends soonest is chosen, because the
+//! others remain usable for longer.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use super::{Call, Found};
 use crate::edn::counted;
 
-/// Judges the calls on a lock that is free at first.
+/// Checks the calls on a lock that is initially free.
 pub fn check(calls: &[Call]) -> Found {
     let calls: Vec<&Call> = calls.iter().filter(|call| !call.is_failed()).collect();
     let mut answers: Vec<&Call> = calls.iter().copied().filter(|call| call.is_done()).collect();
@@ -37,11 +37,12 @@ fn acquires(call: &Call) -> bool {
     call.f == "acquire"
 }
 
-/// The shortest stretch before the end of `wrong` that has too many calls of its kind for those of the other kind that
-/// can lie between them. Without one, the stretch begins with the history.
+/// Builds the violation from the shortest interval, ending with `wrong`, in which calls of its kind are too many to
+/// alternate with calls of the opposite kind. If there is no such interval, it uses the history from its start.
 fn violation(calls: &[&Call], wrong: &Call) -> Found {
     let is_same = |call: &Call| acquires(call) == acquires(wrong);
-    // A call of the same kind counts if it lies wholly in the stretch, one of the other kind if it reaches into it.
+    // A call of the same kind counts if it lies entirely in the interval, and a call of the opposite kind if it
+    // overlaps it.
     let entry = |call: &Call| if is_same(call) { call.began() } else { call.ended() };
     let mut stretch: Vec<&Call> = calls.to_vec();
     stretch.retain(|call| if is_same(call) { call.ended() <= wrong.ended() } else { call.began() < wrong.ended() });

@@ -1,14 +1,14 @@
-//! The search for a linearizable order of the calls on a counter, a bank or a queue.
+//! Searches for a linearization of the calls on a counter, a bank or a queue.
 //!
-//! The search is depth-first, and never enters a configuration twice (Lowe, "Testing for linearizability", 2017). A
-//! configuration is the set of placed calls and the state of the [`Object`]. Calls are tried in the order of their
-//! answers, so the history of a correct store needs little backtracking.
+//! The search is depth-first, and never visits a configuration twice (Lowe, "Testing for linearizability", 2017). A
+//! configuration is the set of placed calls plus the state of the [`Object`]. Calls are tried in the order of their
+//! responses, so the history of a correct store needs little backtracking.
 //!
-//! Calls without an answer stay available for ever, and each subset of them is a configuration. So the search first
-//! places such a call only where the object finds it useful, and takes back only its last few choices. Where it gets
-//! stuck it tries again with looser [`Limits`]. Only an attempt that no limit has cut short proves a violation.
+//! Calls without a response stay available forever, and each subset of them is a separate configuration. So at first
+//! the search places such a call only if the object considers it useful, and backtracks only over its last few choices.
+//! If it gets stuck, it retries with looser [`Limits`]. Only an attempt that no limit has cut short proves a violation.
 //!
-//! Limit: as in the search of a register, a configuration is remembered only by its fingerprint.
+//! Limit: as in the register search, a visited configuration is remembered only by its hash.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,36 +20,37 @@ use super::Call;
 use crate::hash::HashSet;
 use crate::linear::{Budget, List, Spent};
 
-/// The calls that the first attempt may take back.
+/// How many calls the first attempt may backtrack over.
 const WINDOW_MIN: usize = 16;
 
 /// The most detours that are tried before the window grows.
 const DETOURS_MAX: usize = 2;
 
-/// Steps that each call adds to the budget, so that the length of a history alone leaves it decided.
+/// Extra steps granted per call, so that length alone never makes a history undecided.
 const STEPS_PER_CALL: u64 = 100;
 
 /// Configurations that each call adds to the budget, for the same reason.
 const CONFIGURATIONS_PER_CALL: usize = 4;
 
-/// A sequential object. A call is named by its index in the slice that [`search`] gets.
+/// A sequential object. A call is identified by its index in the slice passed to [`search`].
 pub trait Object {
-    /// Applies `call`. Returns false, and changes nothing, if its answer is impossible in the present state.
+    /// Applies `call`. Returns false, and changes nothing, if its response is impossible in the current state.
     fn apply(&mut self, call: usize) -> bool;
 
     /// Reverts `call`, which is the last one that was applied.
     fn undo(&mut self, call: usize);
 
-    /// Tells apart the states that different orders of the same calls leave.
+    /// Returns a hash that distinguishes the states produced by different orders of the same calls.
     fn fingerprint(&self) -> u64;
 
-    /// Whether `call` would leave the present state as it is.
+    /// Returns whether `call` would leave the current state unchanged.
     fn is_observation(&self, call: usize) -> bool;
 
-    /// Calls of one class have the same effect and the same answer.
+    /// Returns the equivalence class of `call`. Calls in one class have the same effect and the same response.
     fn class(&self, call: usize) -> usize;
 
-    /// The rank of a call without an answer, lowest first, or `None` if it seems to help none of the `pending` calls.
+    /// Ranks a call without a response, where lower ranks are tried first. Returns `None` if it seems to help none of
+    /// the `pending` calls.
     fn usefulness(&self, call: usize, pending: &[usize]) -> Option<u128>;
 
     /// Whether the observation `call` can succeed neither now nor after any other calls.
@@ -61,12 +62,12 @@ pub trait Object {
 /// The result of a search.
 pub enum Order {
     Found,
-    /// The history up to the answer of this call has no order.
+    /// The history up to this call's response is not linearizable.
     Impossible(usize),
     Spent(Spent),
 }
 
-/// Looks for an order of `calls`, which are sorted by invocation. None of them has failed.
+/// Searches for a linearization of `calls`, which must be sorted by invocation and must not include failed calls.
 pub fn search(calls: &[&Call], object: &mut dyn Object, budget: Budget) -> Order {
     let budget = Budget {
         steps: budget.steps.saturating_add(STEPS_PER_CALL * calls.len() as u64),
@@ -102,12 +103,12 @@ pub fn search(calls: &[&Call], object: &mut dyn Object, budget: Budget) -> Order
     }
 }
 
-/// What an attempt may do.
+/// The limits of one search attempt.
 #[derive(Clone, Copy)]
 struct Limits {
-    /// How far it may go back from the deepest configuration.
+    /// How far the attempt may backtrack from its deepest configuration.
     window: usize,
-    /// How many useless calls without an answer it may place between two observations.
+    /// How many seemingly useless calls without a response the attempt may place between two observations.
     detours: usize,
 }
 
@@ -123,7 +124,8 @@ impl Limits {
     }
 }
 
-/// The list of all calls. Of the equal calls without an answer, it offers one at a time.
+/// Builds the list of all calls. Identical calls without a response are queued, so that only one is available at a
+/// time.
 fn available_calls(calls: &[&Call], object: &dyn Object) -> List {
     let mut list = List::new(&Vec::from_iter(calls.iter().map(|call| (call.began(), call.span.return_index))));
     let mut last_of_class = BTreeMap::new();
@@ -141,7 +143,7 @@ pub fn number<T: Ord>(numbers: &mut BTreeMap<T, usize>, value: T) -> usize {
     *numbers.entry(value).or_insert(next)
 }
 
-/// A hash that is the same in every run, for [`Object::fingerprint`].
+/// Returns a hash that is the same in every run, for [`Object::fingerprint`].
 pub fn hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
 }
@@ -159,21 +161,21 @@ struct Search<'s> {
     list: List,
     /// A random number for each call.
     fingerprints: Vec<u128>,
-    /// The placed calls in their order, and the exclusive or of their numbers.
+    /// The placed calls in order. `placed` is the XOR of their fingerprints.
     trail: Vec<usize>,
     placed: u128,
-    /// The calls with an answer that are not placed.
+    /// The number of calls with a response that are not placed yet.
     unplaced: usize,
     steps: u64,
-    /// The call with the latest answer at which a configuration got stuck.
+    /// Among the calls at which the search got stuck, the one with the latest response.
     stuck: Option<usize>,
-    /// Whether the present attempt began with the history, and has left out no choice.
+    /// Whether the current attempt started from the beginning of the history and has skipped no choice.
     is_exhaustive: bool,
 }
 
 impl Search<'_> {
-    /// Tries to complete the trail. After a failure the trail ends a window before its deepest point. The `limits` are
-    /// tightened again as soon as the attempt gets further than all before it.
+    /// Tries to extend the trail to a full linearization. After a failure, the trail ends one window before its deepest
+    /// point. Resets `limits` to the tightest ones as soon as this attempt gets further than all earlier ones.
     fn attempt(&mut self, limits: &mut Limits, budget: Budget) -> Result<bool, Spent> {
         let start = self.trail.len();
         let mut deepest = start;
@@ -231,7 +233,8 @@ impl Search<'_> {
         self.unplaced += usize::from(self.calls[call].is_done());
     }
 
-    /// The calls to try in the present configuration, the best first. An observation restores `all_detours`.
+    /// Returns the calls to try in the current configuration, best first. Placing an observation resets the allowed
+    /// detours to `all_detours`.
     fn choices(&mut self, detours: usize, all_detours: usize) -> Vec<Choice> {
         let (mut pending, unanswered): (Vec<_>, Vec<_>) =
             self.list.available().partition(|call| self.calls[*call].is_done());
@@ -243,14 +246,14 @@ impl Search<'_> {
         if hopeless.is_some() {
             return Vec::new();
         }
-        // An observation that fits changes nothing, so no order is better off with it later.
+        // An observation that fits changes nothing, so placing it now never hurts.
         for &call in &pending {
             if self.object.is_observation(call) && self.object.apply(call) {
                 self.object.undo(call);
                 return vec![Choice { call, detours: all_detours }];
             }
         }
-        // The search tries only the equal call that ends first: swap two of them, and an order still holds.
+        // Among identical calls, try only the one that ends first. Swapping two of them keeps a linearization valid.
         let mut classes = BTreeSet::new();
         let mut choices = Vec::new();
         for &call in &pending {

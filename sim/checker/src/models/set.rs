@@ -1,31 +1,32 @@
-//! Jepsen's sets: clients add elements and read all of them. `set` judges the last read, `set-full` every read.
+//! Jepsen's sets: clients add elements and read the whole set. `set` checks the last read, and `set-full` checks every
+//! read.
 //!
-//! An element is *known* from the moment at which its add was acknowledged, or a read that has it ended. It is *lost*
-//! if the last read began after that and lacks it, and *stale* if an earlier read did. Eventual consistency allows
-//! stale elements, but a read that the test marked as final must have all that were acknowledged.
+//! An element is *known* once its add is acknowledged, or a read that contains it ends. It is *lost* if the last read
+//! began after that and lacks it, and *stale* if an earlier read did. Eventual consistency allows stale elements, but a
+//! read that the test marked as final must contain every acknowledged element.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Call, Found};
 use crate::{edn::Edn, history::HistoryError, timeline::Bar};
 
-/// The reads that count.
+/// Which reads are checked, and how strictly.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Reads {
     /// Only the [`final_reads`].
     Last,
-    /// All, and only the last and those marked as final must be complete.
+    /// All reads, but only the last one and those marked as final must be complete.
     All,
-    /// All, and one order of the adds and reads must explain them.
+    /// All reads, and a linearization of the adds and reads must explain them.
     Linearizable,
 }
 
-/// The story of one element.
+/// The history of one element.
 struct Element<'c> {
     adds: Vec<&'c Call<'c>>,
     /// The earliest invocation of an add that did not fail.
     possible: usize,
-    /// The call from whose end on it is known.
+    /// The call whose completion first made the element known.
     known: Option<&'c Call<'c>>,
 }
 
@@ -36,7 +37,8 @@ impl<'c> Element<'c> {
         }
     }
 
-    /// Whether `read`, which has the element `count` times, has it too often. A broadcast may deliver a message twice.
+    /// Returns whether `count` occurrences of the element in `read` are more than its adds can explain. Broadcasts are
+    /// exempt, because they may deliver a message twice.
     fn is_duplicated(&self, count: usize, read: &Call) -> bool {
         let possible = self.adds.iter().filter(|add| !add.is_failed() && add.began() < read.ended());
         count > 1 && self.adds[0].f == "add" && possible.take(count).count() < count
@@ -49,7 +51,7 @@ impl<'c> Element<'c> {
 
 type Elements<'c> = BTreeMap<&'c Edn<'c>, Element<'c>>;
 
-/// Judges a set. Adds to `stale` the reads that lack a known element and are allowed to.
+/// Checks a set. Adds to `stale` the number of reads that lack a known element but are allowed to.
 pub fn check<'c>(calls: &'c [Call<'c>], which: Reads, stale: &mut usize) -> Result<Found, HistoryError> {
     if let Some(add) = calls.iter().find(|call| !call.is_read() && !call.is_failed() && call.asked == Edn::Nil) {
         return Err(add.bad_request("an add to a set is invoked with its element"));
@@ -95,7 +97,7 @@ pub fn check<'c>(calls: &'c [Call<'c>], which: Reads, stale: &mut usize) -> Resu
     Ok(if shows_nothing { Found::Undecided("no read came after an add that succeeded".into()) } else { Found::Valid })
 }
 
-/// The reads that are marked as final, the one that began last and the one that ended last, in the order of invocation.
+/// Returns the reads marked as final, the read that began last and the read that ended last, in invocation order.
 pub fn final_reads<'c>(calls: &'c [Call<'c>]) -> Vec<&'c Call<'c>> {
     let mut reads: Vec<&Call> = calls.iter().filter(|call| call.is_read() && call.is_done()).collect();
     let began_last = reads.last().map(|read| read.began());
@@ -104,10 +106,11 @@ pub fn final_reads<'c>(calls: &'c [Call<'c>]) -> Vec<&'c Call<'c>> {
     reads
 }
 
-/// The violation, if reads that are all up to date still have no order.
+/// Returns a violation if the reads are not linearizable even though none is stale.
 ///
-/// The set only grows, so of two reads one has all elements of the other, and a read that has an element has each that
-/// was acknowledged before its add began. Together with the other rules, that is enough for an order to exist.
+/// The set only grows, so of any two reads one must be a superset of the other. Also, a read that contains an element
+/// must contain every element acknowledged before that element's add began. Together with the other checks, these two
+/// conditions guarantee that a linearization exists.
 fn disorder<'c>(reads: &[&'c Call<'c>], acknowledged: &Elements<'c>) -> Result<Option<Found>, HistoryError> {
     let mut by_size = Vec::new();
     for read in reads {
@@ -130,7 +133,7 @@ fn disorder<'c>(reads: &[&'c Call<'c>], acknowledged: &Elements<'c>) -> Result<O
     by_end.sort_unstable_by_key(|(_, add)| add.ended());
     let mut by_end = by_end.into_iter().peekable();
     for (read, had) in &by_size {
-        // Each read has all elements of the one before it, so those need no second look.
+        // Each read is a superset of the previous one, so elements that were already found need no second check.
         while by_end.next_if(|(one, _)| had.contains(one)).is_some() {}
         let Some((lacking, add)) = by_end.peek() else { break };
         if let Some(later) = had.iter().find(|one| acknowledged[*one].possible > add.ended()) {
@@ -163,7 +166,7 @@ fn added<'c>(calls: &'c [Call<'c>]) -> Elements<'c> {
     elements
 }
 
-/// The elements that a read returned. A missing set reads as `nil`.
+/// Parses the elements that a read returned. A missing set reads as `nil`.
 fn members<'c>(read: &'c Call<'c>) -> Result<Vec<&'c Edn<'c>>, HistoryError> {
     match &read.answer {
         Edn::Nil => Ok(Vec::new()),
@@ -173,7 +176,7 @@ fn members<'c>(read: &'c Call<'c>) -> Result<Vec<&'c Edn<'c>>, HistoryError> {
     }
 }
 
-/// Makes the elements of `read` known, unless one of them cannot be there.
+/// Marks the elements of `read` as known. Returns a violation if one of them cannot be in the set.
 fn observe<'c>(read: &'c Call<'c>, elements: &mut Elements<'c>, which: Reads) -> Result<Option<Found>, HistoryError> {
     let mut counts = BTreeMap::new();
     members(read)?.into_iter().for_each(|member| *counts.entry(member).or_insert(0) += 1);
@@ -199,7 +202,7 @@ fn observe<'c>(read: &'c Call<'c>, elements: &mut Elements<'c>, which: Reads) ->
     Ok(None)
 }
 
-/// The violation, if `read` lacks an element that was known before it began.
+/// Returns a violation if `read` lacks an element that was known before it began.
 fn missing<'c>(read: &'c Call<'c>, elements: &Elements<'c>, kind: &'static str) -> Result<Option<Found>, HistoryError> {
     let had = BTreeSet::from_iter(members(read)?);
     let mut missing = elements.iter().filter(|(one, element)| element.is_known_before(read) && !had.contains(*one));

@@ -1,11 +1,11 @@
-//! The bounds that additions put on a number: the value of a counter, or the balance of an account.
+//! Computes the bounds that additions impose on the value of a counter or the balance of an account.
 
 use super::Call;
 
-/// A call that did not fail with its amount, or a successful read with its value.
+/// Either an addition that did not fail and its amount, or a successful read and its result.
 pub type Valued<'c> = (&'c Call<'c>, i128);
 
-/// The sums of the negative and of the positive amounts, after each place in the history.
+/// Prefix sums of the negative and of the positive amounts, by event index.
 pub struct Sums(Vec<(usize, [i128; 2])>);
 
 impl Sums {
@@ -25,16 +25,16 @@ impl Sums {
     }
 }
 
-/// A read whose value is further from that of an earlier read than the additions between the two allow.
+/// A pair of reads whose results differ by more than the additions between them allow.
 pub struct Jump<'c> {
     pub earlier: Valued<'c>,
     pub later: Valued<'c>,
-    /// The least value that the later read could have had if it is too low, otherwise the greatest.
+    /// The bound that the later read violates: the lowest possible value if it is too low, otherwise the highest.
     pub bound: i128,
 }
 
 impl<'c> Jump<'c> {
-    /// The first jump among `reads`, which are sorted by invocation.
+    /// Finds the first jump among `reads`, which must be sorted by invocation.
     pub fn find(adds: &[Valued<'c>], reads: &[Valued<'c>]) -> Option<Self> {
         // A rise is a fall of the negated values.
         let negated = |all: &[Valued<'c>]| Vec::from_iter(all.iter().map(|(call, value)| (*call, -value)));
@@ -55,7 +55,8 @@ impl<'c> Jump<'c> {
         self.later.1 < self.bound
     }
 
-    /// The second half of a sentence. `adds` is the workload's word for the additions.
+    /// Returns the clause that explains the bound in a violation's message. `adds` is the workload's word for the
+    /// additions.
     pub fn why(&self, adds: &str) -> String {
         let (client, value) = (self.earlier.0.client(), self.earlier.1);
         let side = if self.is_too_low() { "least" } else { "most" };
@@ -67,11 +68,11 @@ fn may_lie_between(add: &Call, earlier: &Call, later: &Call) -> bool {
     earlier.began() < add.ended() && add.began() < later.ended()
 }
 
-/// Two reads between which the value fell too far.
+/// Finds two reads between which the value fell by more than is possible.
 ///
-/// The least value of the later read is that of the earlier one, plus the negative amounts that may lie between them,
-/// plus the positive ones that must. Each sum is estimated as a difference of two prefix sums, one for each read, so
-/// only the earlier read with the greatest term needs to be kept. A positive add that spans both reads makes the
+/// The lower bound for the later read is the earlier read's value, plus the negative amounts that may lie between the
+/// two, plus the positive amounts that must. Each sum is estimated as the difference of two prefix sums, one per read,
+/// so only the earlier read with the greatest term has to be kept. A positive add that spans both reads makes the
 /// estimate of the last sum negative, so the bound is also tried without that sum.
 fn first_fall<'c>(adds: &[Valued<'c>], reads: &[Valued<'c>]) -> Option<[Valued<'c>; 2]> {
     let begun = Sums::new(adds.iter().map(|(add, amount)| (add.began(), *amount)));

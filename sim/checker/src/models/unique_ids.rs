@@ -8,7 +8,7 @@ use crate::{
     history::HistoryError,
 };
 
-/// Judges the IDs of one generator. A call without an answer shows no ID.
+/// Checks the IDs of one generator. Calls without a response are ignored, because they returned no ID.
 pub fn check(calls: &[Call]) -> Result<Found, HistoryError> {
     let mut done: Vec<&Call> = calls.iter().filter(|call| call.is_done()).collect();
     done.sort_unstable_by_key(|call| call.ended());

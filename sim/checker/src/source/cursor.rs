@@ -1,4 +1,4 @@
-//! A place in a text, with its line. Lines end in LF, CRLF or CR.
+//! A position in a text that tracks its line number. Lines end in LF, CRLF or CR.
 
 use crate::{
     edn::{DEPTH_MAX, Fault},
@@ -6,13 +6,13 @@ use crate::{
     text::BYTE_ORDER_MARK,
 };
 
-/// The reason given for an event whose end is missing.
+/// The error message for a truncated event.
 pub const CUT_OFF: &str = "the file ends in the middle of this event, so it was cut off; remove it to check the rest";
 
 #[derive(Clone, Copy)]
 pub struct Cursor<'t> {
     pub rest: &'t str,
-    /// The line at which `rest` begins, from 0.
+    /// The zero-based line at which `rest` begins.
     pub line: usize,
 }
 
@@ -21,20 +21,20 @@ impl<'t> Cursor<'t> {
         Self { rest: text, line: 0 }
     }
 
-    /// Goes on to `rest`, which is the end of the present rest.
+    /// Advances to `rest`, which must be a suffix of the remaining text.
     pub fn go_on(&mut self, rest: &'t str) {
         self.line += self.lines_in(self.rest.len() - rest.len());
         self.rest = rest;
     }
 
-    /// The lines that end in the next `length` bytes.
+    /// Counts the line endings in the next `length` bytes.
     fn lines_in(&self, length: usize) -> usize {
         let bytes = self.rest.as_bytes();
         let is_end = |at: &usize| bytes[*at] == b'\n' || bytes[*at] == b'\r' && bytes.get(at + 1) != Some(&b'\n');
         (0..length).filter(is_end).count()
     }
 
-    /// Takes the next line, and says whether it has an end.
+    /// Consumes the next line. Returns it, and whether it had a line ending.
     pub fn next_line(&mut self) -> Option<(&'t str, bool)> {
         let text = Some(self.rest).filter(|rest| !rest.is_empty())?;
         let (line, end) = text.split_at(text.find(['\n', '\r']).unwrap_or(text.len()));
@@ -43,7 +43,7 @@ impl<'t> Cursor<'t> {
         Some((line.trim_start_matches(BYTE_ORDER_MARK), !end.is_empty()))
     }
 
-    /// Goes on to the first line that is no comment.
+    /// Advances to the first line that is not a comment.
     pub fn skip_comments(&mut self) {
         let mut ahead = *self;
         while ahead.next_line().is_some_and(|(line, _)| is_comment(line)) {
@@ -51,7 +51,7 @@ impl<'t> Cursor<'t> {
         }
     }
 
-    /// The error of the event that begins here.
+    /// Converts a parse error in the event at the cursor to a `HistoryError`.
     pub fn error(&self, notation: &str, fault: Fault) -> HistoryError {
         match fault {
             Fault::CutOff => {
@@ -72,8 +72,8 @@ impl<'t> Cursor<'t> {
     }
 }
 
-/// Whether a line before the first event can be skipped. A `#` may begin an event as well: `#jepsen.history.Op{:index
-/// 0`.
+/// Returns whether a line before the first event can be skipped. A leading `#` is not enough, because it may also begin
+/// an event, as in `#jepsen.history.Op{:index 0`.
 fn is_comment(line: &str) -> bool {
     let line = line.trim_start();
     let is_tag = |tag: &str| !tag.is_empty() && tag.chars().all(|c| c.is_alphanumeric() || "._-/".contains(c));

@@ -1,4 +1,4 @@
-//! The fields that every event has, in one spelling for all syntaxes.
+//! Normalizes the fields that every event has, so that they are the same for all syntaxes.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -28,7 +28,7 @@ const CLIENT_FUNCTIONS: [&str; 14] = [
 /// The names of the operations inside a transaction.
 const IN_TRANSACTION: [&str; 5] = ["r", "w", "append", "read", "write"];
 
-/// The event that `value` is, or why it is none.
+/// Validates `value` as an event and normalizes its fields.
 pub fn normal(value: Edn<'_>) -> Result<Edn<'_>, String> {
     let event = match value {
         Edn::Tagged(_, inner) => return normal(*inner),
@@ -70,7 +70,8 @@ fn field<'t>(name: Edn<'t>, value: Edn<'t>) -> (Edn<'t>, Edn<'t>) {
     (name, value)
 }
 
-/// JSON has strings in place of keywords, and some writers leave the colon in them.
+/// Converts a string or symbol to a keyword. JSON has strings in place of keywords, and some recorders include the
+/// colon.
 fn keyword(value: Edn<'_>) -> Edn<'_> {
     match value {
         Edn::Str(word) | Edn::Symbol(word) => {
@@ -80,7 +81,7 @@ fn keyword(value: Edn<'_>) -> Edn<'_> {
     }
 }
 
-/// The number of `3`, `"3"` or `3.0`.
+/// Parses an integer written as `3`, `"3"` or `3.0`.
 fn whole(value: &Edn) -> Option<i64> {
     match value {
         Edn::Int(number) => Some(*number),
@@ -89,7 +90,7 @@ fn whole(value: &Edn) -> Option<i64> {
     }
 }
 
-/// A transaction with keywords for the names of its operations. Any other value stays as it is.
+/// Converts the operation names in a transaction to keywords. Any other value is returned unchanged.
 fn with_keywords(mut value: Edn<'_>) -> Edn<'_> {
     let Edn::Vector(all) = &mut value else { return value };
     for one in all {
@@ -103,13 +104,14 @@ fn with_keywords(mut value: Edn<'_>) -> Edn<'_> {
     value
 }
 
-/// The name of an operation inside a transaction, if `value` is one: `r` of `[:r 3 nil]`.
+/// Returns the name of a transaction's operation, such as `r` for `[:r 3 nil]`, or `None` if `value` is not one.
 pub fn operation_name<'a>(value: &'a Edn) -> Option<&'a str> {
     let [name, _, ..] = value.list()? else { return None };
     name.word().filter(|name| IN_TRANSACTION.contains(name))
 }
 
-/// Whether a process without a number acts as a client. To skip it like a nemesis would hide its reads and writes.
+/// Returns whether a process without a number behaves like a client. Skipping it as a nemesis would hide its reads and
+/// writes.
 fn is_named_client(event: &Edn, name: &Edn) -> bool {
     (CLIENT_FUNCTIONS.contains(&function(event)) || event.get("f").is_none()) && may_be_client(event, name)
 }
@@ -125,7 +127,7 @@ fn needs_number(event: &Edn, name: &Edn) -> String {
     format!("process {name} asks for {f}, so it is a client, and the process of a client is a number from 0")
 }
 
-/// The error for an event without a client, if its function turns out to be one of the workload.
+/// Returns the error to report for a named process if its function later turns out to belong to the workload.
 pub fn error_of_named_process(event: &Edn) -> Option<String> {
     event.get("process").filter(|name| may_be_client(event, name)).map(|name| needs_number(event, name))
 }
@@ -140,32 +142,32 @@ fn type_of(word: &Edn) -> Option<EventType> {
     }
 }
 
-/// The type of an event.
+/// Returns the type of an event.
 pub fn event_type(event: &Edn) -> EventType {
     event.get("type").and_then(type_of).expect("an event without a type was refused")
 }
 
-/// The client whose event it is; `None` for a nemesis. A history without processes is that of one client.
+/// Returns the event's client, or `None` for a nemesis. In a history without processes, all events belong to client 0.
 pub fn client(event: &Edn) -> Option<u64> {
     event.get("process").map_or(Some(0), |process| process.int()?.try_into().ok())
 }
 
-/// The name of an event's function, empty if it has none.
+/// Returns the name of the event's function, or an empty string if it has none.
 pub fn function<'a>(event: &'a Edn) -> &'a str {
     event.get("f").and_then(Edn::word).unwrap_or_default()
 }
 
-/// Whether a function changes nothing.
+/// Returns whether `function` is a read.
 pub fn is_read(function: &str) -> bool {
     matches!(function, "read" | "get")
 }
 
-/// Whether a function changes the store and returns a value that its client cannot know before.
+/// Returns whether `function` changes the store and returns a value that its client cannot know in advance.
 pub fn takes_value(function: &str) -> bool {
     matches!(function, "generate" | "dequeue" | "drain")
 }
 
-/// The nanoseconds of a `:time`, which may have a point; `None` if it is no number.
+/// Parses a `:time` as nanoseconds, accepting a decimal point. Returns `None` if it is not a number.
 pub fn time(time: &Edn) -> Option<u64> {
     let text = match time {
         Edn::Int(time) => return Some(u64::try_from(*time).unwrap_or_default()),

@@ -1,4 +1,4 @@
-//! Files and folders: the histories in a store of Jepsen or Maelstrom, gzip, and the limits of size.
+//! Finds and reads history files. Handles the store directories of Jepsen and Maelstrom, gzip, and size limits.
 
 use std::{
     fs,
@@ -10,16 +10,16 @@ use flate2::read::MultiGzDecoder;
 
 use crate::text;
 
-/// The files of a run that have its history, the most complete first. Each may have `.gz` behind its name.
+/// The file names that may hold a run's history, the most complete first. Each may have a `.gz` suffix.
 const NAMES: [&str; 5] = ["history.edn", "history.jsonl", "history.json", "history.txt", "jepsen.log"];
 
-/// Jepsen's binary record of a run. A run that broke off may have left nothing else.
+/// Jepsen's binary record of a run. An aborted run may have left nothing else.
 const RECORD: &str = "test.jepsen";
 
-/// Folders between a store and a run: `store/lin-kv/20240101T120000.000Z`, and a spare.
+/// How many directory levels to search below a store: two for `store/lin-kv/20240101T120000.000Z`, and one spare.
 const FOLDER_DEPTH_MAX: usize = 3;
 
-/// How other packed files begin.
+/// The magic bytes of unsupported archive and binary formats, each with its error message.
 const PACKED: [(&[u8], &str); 5] = [
     (b"PK\x03\x04", "a zip archive; unpack it first"),
     (b"\x28\xb5\x2f\xfd", "packed with zstd; unpack it first"),
@@ -28,13 +28,13 @@ const PACKED: [(&[u8], &str); 5] = [
     (b"JEPSEN", "Jepsen's binary record of a test; check the history.edn beside it"),
 ];
 
-/// The place of the word `ustar` in a tar archive.
+/// The offset of the magic word `ustar` in a tar archive.
 const TAR_MARK: usize = 257;
 
-/// The limits of a history after unpacking. An array of JSON is often one line.
+/// Size limits for a history after decompression. The line limit is high because a JSON array is often a single line.
 const LIMITS: Limits = Limits { line_bytes: 256 << 20, bytes: 2048 << 20, lines: 50_000_000 };
 
-/// The histories at `path`: the file itself, that of a run's folder, or those of all runs in a store.
+/// Lists the histories at `path`: the file itself, the history in a run's directory, or those of all runs in a store.
 pub fn find(path: &Path) -> io::Result<Vec<PathBuf>> {
     let folder = text::expand_home(path);
     if path == Path::new("-") || !folder.is_dir() {
@@ -47,8 +47,9 @@ pub fn find(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// The histories of the runs at most `depth` folders below. Links such as `latest` would name a run twice. A run
-/// without a history is listed with its [`RECORD`], so that it gets a refusal and is not passed over.
+/// Lists the histories of the runs at most `depth` directories below `folder`. Symlinks such as `latest` are skipped,
+/// because they would list a run twice. A run without a history is listed by its [`RECORD`], so that it is reported as
+/// an error instead of being silently skipped.
 fn runs(folder: &Path, depth: usize) -> io::Result<Vec<PathBuf>> {
     let mut files = NAMES.iter().flat_map(|name| [folder.join(name), folder.join(format!("{name}.gz"))]);
     if let Some(file) = files.find(|file| file.is_file()) {
@@ -68,7 +69,7 @@ fn runs(folder: &Path, depth: usize) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// The text of the only history at `path`, or of standard input where that is `-`.
+/// Reads the text of the single history at `path`, or of standard input if `path` is `-`.
 pub fn read(path: &Path) -> io::Result<String> {
     match &find(path)?[..] {
         [file] if file.ends_with(RECORD) => Err(invalid(format!(
@@ -80,7 +81,7 @@ pub fn read(path: &Path) -> io::Result<String> {
     }
 }
 
-/// The text of `input`, which may be packed with gzip.
+/// Reads `input` as text, decompressing it if it is gzipped.
 pub fn decode(input: impl Read) -> io::Result<String> {
     let (start, input) = peek(input)?;
     if start.starts_with(b"\x1f\x8b") { unpacked(Gzip(MultiGzDecoder::new(input))) } else { unpacked(input) }
@@ -97,7 +98,7 @@ fn unpacked(input: impl Read) -> io::Result<String> {
     text::read_normalized_text(Limited { input, limits: LIMITS, seen: Limits::default(), last: 0 })
 }
 
-/// The first bytes of `input`, and all of it.
+/// Returns the first bytes of `input`, and a reader that still yields all of it.
 fn peek(mut input: impl Read) -> io::Result<(Vec<u8>, impl Read)> {
     let mut start = Vec::new();
     input.by_ref().take(TAR_MARK as u64 + 5).read_to_end(&mut start)?;
@@ -108,7 +109,7 @@ fn invalid(why: String) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, why)
 }
 
-/// Unpacks, with errors in our words.
+/// A gzip decoder with clearer error messages.
 struct Gzip<R>(MultiGzDecoder<R>);
 
 impl<R: Read> Read for Gzip<R> {
@@ -128,12 +129,12 @@ struct Limits {
     lines: usize,
 }
 
-/// Fails at the first read that passes a limit.
+/// A reader that fails as soon as its input exceeds a limit.
 struct Limited<R> {
     input: R,
     limits: Limits,
     seen: Limits,
-    /// The last byte that was not zero, as half the bytes of UTF-16 are.
+    /// The last nonzero byte. Zero bytes are ignored so that CRLF is also recognized in UTF-16.
     last: u8,
 }
 

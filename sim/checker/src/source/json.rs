@@ -1,13 +1,13 @@
-//! An event in JSON, read into the values of EDN.
+//! Parses JSON events into EDN values.
 
 use serde_json::{Deserializer, Value as Json};
 
 use crate::edn::{self, DEPTH_MAX, Edn, Fault, excerpt};
 
-/// The field of an object that holds, as EDN, what JSON has no word for: `{"edn": ":timeout"}`.
+/// The field name of the wrapper object for an EDN value that JSON cannot express, as in `{"edn": ":timeout"}`.
 pub const EDN: &str = "edn";
 
-/// The first value of `text`, and the text after it.
+/// Parses the first value of `text`, and returns it with the remaining text.
 pub fn read(text: &str) -> Result<(Edn<'_>, &str), Fault> {
     let mut values = Deserializer::from_str(text).into_iter::<Json>();
     let value = values.next().ok_or(Fault::CutOff)?.map_err(|error| fault(text, &error))?;
@@ -19,7 +19,8 @@ pub fn read(text: &str) -> Result<(Edn<'_>, &str), Fault> {
     Ok((from_json(value, 0)?, rest))
 }
 
-/// The valid JSON `source` with its integers beyond 64 bits as [`EDN`], if it has any. The library would round them.
+/// Rewrites the valid JSON `source` so that integers beyond 64 bits are wrapped as [`EDN`], because `serde_json` would
+/// round them. Returns `None` if there are none.
 fn with_exact_integers(source: &str) -> Option<String> {
     let (mut exact, mut copied, mut at, mut is_in_string) = (String::new(), 0, 0, false);
     while let Some(byte) = source.as_bytes().get(at) {
@@ -43,7 +44,7 @@ fn with_exact_integers(source: &str) -> Option<String> {
     (copied > 0).then(|| exact + &source[copied..])
 }
 
-/// The error of the library in our words.
+/// Converts a `serde_json` error to our own error type and wording.
 fn fault(text: &str, error: &serde_json::Error) -> Fault {
     let start: usize = text.split_inclusive('\n').take(error.line().saturating_sub(1)).map(str::len).sum();
     let (before, after) = text.split_at(text.floor_char_boundary(start + error.column().saturating_sub(1)));
@@ -82,7 +83,7 @@ fn from_json<'t>(json: Json, depth: usize) -> Result<Edn<'t>, Fault> {
     })
 }
 
-/// The same value, without the text that it was read from.
+/// Converts `value` to one that does not borrow from the input text.
 fn owned<'t>(value: Edn<'_>) -> Edn<'t> {
     match value {
         Edn::Nil => Edn::Nil,

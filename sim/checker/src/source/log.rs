@@ -1,7 +1,7 @@
-//! Events as Jepsen prints them: process, type, function, value, and perhaps an error, as in `3 :ok :cas [1 2]`.
+//! Parses events as Jepsen prints them: process, type, function, value and an optional error, as in `3 :ok :cas [1 2]`.
 //!
-//! `history.txt` has nothing else, but an error may take several lines. In `jepsen.log` they follow the name of a
-//! logger, among other messages.
+//! `history.txt` contains only events, but an error may span several lines. In `jepsen.log`, events follow a logger's
+//! name and are mixed with other messages.
 
 use std::collections::BTreeMap;
 
@@ -14,24 +14,25 @@ use crate::{
     history::HistoryError,
 };
 
-/// The loggers of events, in older and newer versions of Jepsen.
+/// The loggers that print events, in older and newer versions of Jepsen.
 const LOGGERS: [&str; 2] = ["jepsen.util", "jepsen.print"];
 
-/// The reader of such lines.
+/// The state of the parser for `history.txt` and `jepsen.log`.
 #[derive(Default)]
 pub struct Log {
     pub other_lines: usize,
     pub unfinished_line: Option<usize>,
     has_events: bool,
-    /// Whether the last event had text that may go on in the next line.
+    /// Whether the last event had error text, which may continue on the next line.
     is_in_text: bool,
     is_maelstrom: bool,
-    /// Whether Maelstrom has come to its final reads, which only `history.edn` marks.
+    /// Whether Maelstrom has reached its final reads. Only `history.edn` marks them, so here they are inferred from a
+    /// log message.
     is_final: bool,
 }
 
 impl Log {
-    /// The next event and its line.
+    /// Returns the next event and its line.
     pub fn next_event<'t>(
         &mut self,
         cursor: &mut Cursor<'t>,
@@ -59,7 +60,7 @@ impl Log {
         }
     }
 
-    /// Counts a line that is no event.
+    /// Counts a line that is not an event, or returns an error if it cannot safely be skipped.
     fn other(&mut self, line: &str, syntax: Syntax) -> Result<(), String> {
         if has_event(line) || syntax == Syntax::Text && !self.is_in_text {
             return Err(format!(
@@ -87,7 +88,7 @@ impl Log {
             Ok((Edn::Symbol(_), "")) if !has_end => return Err(Fault::CutOff),
             Ok(both) => both,
             Err(_) if may_be_bare => (Edn::Nil, ""),
-            // A nemesis prints whatever it likes.
+            // A nemesis may print arbitrary text.
             Err(_) if process.word() == Some("nemesis") => (Edn::Nil, rest),
             Err(fault) => return Err(fault),
         };
@@ -97,7 +98,7 @@ impl Log {
         }
         let error = Some(error.trim()).filter(|error| !error.is_empty());
         (self.has_events, self.is_in_text) = (true, error.is_some());
-        // An answer may come late to a read that began before the recovery.
+        // Mark only invocations as final: a late response may belong to a read that began before the recovery.
         let is_final = self.is_final && event_type.word() == Some("invoke");
         for (name, value) in [("process", process), ("type", event_type), ("f", f), ("value", value)] {
             add(name, value);
@@ -112,14 +113,14 @@ impl Log {
     }
 }
 
-/// The message of a line of one of the [`LOGGERS`].
+/// Returns the message part of a line written by one of the [`LOGGERS`].
 fn message(line: &str) -> Option<&str> {
     let (_, rest) = LOGGERS.iter().find_map(|logger| line.split_once(logger))?;
     let rest = rest.strip_prefix(':').or(rest.strip_prefix(" - ")).or(rest.strip_prefix([' ', '\t']))?;
     Some(rest.trim_start())
 }
 
-/// Whether `text` begins like an event: with a number and a keyword, or with a name and a type.
+/// Returns whether `text` begins like an event: with a number and a keyword, or with a name and an event type.
 pub fn is_event(text: &str) -> bool {
     let mut words = text.split_whitespace();
     let (Some(process), Some(second)) = (words.next(), words.next()) else { return false };
@@ -130,14 +131,15 @@ fn is_type(word: &str) -> bool {
     matches!(word, ":invoke" | ":ok" | ":fail" | ":info")
 }
 
-/// Whether a line has a client's event at a place where none is read, as when two lines were joined.
+/// Returns whether a client's event appears anywhere in `line`. This catches events that the parser would miss, as when
+/// two lines were joined.
 fn has_event(line: &str) -> bool {
     let words = line.split_whitespace();
     let mut triples = words.clone().zip(words.clone().skip(1)).zip(words.skip(2));
     triples.any(|((process, second), f)| process.parse::<u64>().is_ok() && is_type(second) && f.starts_with(':'))
 }
 
-/// Whether a line is an event in a log.
+/// Returns whether a line of `jepsen.log` holds an event.
 pub fn is_logged(line: &str) -> bool {
     message(line).is_some_and(is_event)
 }

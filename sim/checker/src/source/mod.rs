@@ -1,12 +1,12 @@
-//! The events of a history, in whichever syntax its file has.
+//! Reads the events of a history in any supported syntax.
 //!
-//! Each event comes as the map that `history.edn` would have, with its line. Events are parsed one at a time: all at
-//! once would take many times the memory of the file.
+//! Each event is returned with its line, as the map that `history.edn` would contain. Events are parsed one at a time,
+//! because holding them all would take many times the size of the file in memory.
 //!
 //! Invariants:
-//! - The fields of an event are keywords, and so is its `:type`, which is one of the four.
-//! - The `:process` of a client is a number from 0, or missing. That of a nemesis is no number.
-//! - A line is an event, an error, a comment, or counted by [`Events::other_lines`].
+//! - An event's field names are keywords, and its `:type` is one of the four valid keywords.
+//! - The `:process` of a client is a non-negative number, or missing. That of a nemesis is not a number.
+//! - Every line is an event, an error or a comment, or is counted by [`Events::other_lines`].
 
 mod cursor;
 mod event;
@@ -31,14 +31,15 @@ use crate::{
     history::HistoryError,
 };
 
-/// An event and its line from 0.
+/// An event and its zero-based line.
 type Found<'t> = Result<Option<(usize, Edn<'t>)>, HistoryError>;
 
 /// The text of a history, and the order in which its events are read.
 #[derive(Clone, Copy)]
 pub struct Source<'t> {
     pub text: &'t str,
-    /// `None` for the order of the lines. The text is not rewritten, so that messages name the lines of the file.
+    /// The positions of the events in reading order, or `None` for file order. The text itself is never reordered, so
+    /// that messages refer to the file's real line numbers.
     pub order: Option<&'t [Place<'t>]>,
 }
 
@@ -48,14 +49,14 @@ impl<'t> From<&'t str> for Source<'t> {
     }
 }
 
-/// The state of the reader before an event.
+/// The reader's state just before an event, which allows seeking back to it.
 #[derive(Clone, Copy)]
 pub struct Place<'t> {
     cursor: Cursor<'t>,
     is_open: bool,
 }
 
-/// The events of a text. Nothing comes after an error.
+/// An iterator over the events of a text. It ends after the first error.
 pub struct Events<'t> {
     cursor: Cursor<'t>,
     syntax: Option<Syntax>,
@@ -63,12 +64,12 @@ pub struct Events<'t> {
     is_open: bool,
     log: log::Log,
     shape: Shape,
-    /// The events that are still to come, if they are sorted.
+    /// The positions of the remaining events, if they are read in sorted order.
     order: Option<&'t [Place<'t>]>,
 }
 
 impl<'t> Events<'t> {
-    /// Begins at the first event of `source`. Comments may come before it.
+    /// Creates an iterator at the first event of `source`, skipping any comments before it.
     pub fn new(source: impl Into<Source<'t>>) -> Self {
         let Source { text, order } = source.into();
         let mut cursor = Cursor::new(text);
@@ -78,17 +79,17 @@ impl<'t> Events<'t> {
         events(Shape::of(events(Shape::Plain).map_while(Result::ok).map(|(_, event)| event)))
     }
 
-    /// The syntax; `None` if the text has none that is known.
+    /// Returns the detected syntax, or `None` if it is unknown.
     pub fn syntax(&self) -> Option<Syntax> {
         self.syntax
     }
 
-    /// Lines of a log so far that are no events.
+    /// Returns the number of log lines read so far that were not events.
     pub fn other_lines(&self) -> usize {
         self.log.other_lines
     }
 
-    /// The number of the last line, if it has no line end and may have lost its end without a trace.
+    /// Returns the number of the last line if it has no line ending, which means that it may have been truncated.
     pub fn unfinished_line(&self) -> Option<usize> {
         self.log.unfinished_line
     }
@@ -116,7 +117,7 @@ impl<'t> Events<'t> {
         Ok(Some((line, event)))
     }
 
-    /// The next value of EDN or JSON. Values follow each other, in brackets or without.
+    /// Parses the next EDN or JSON value. The values may be enclosed in brackets, or simply follow each other.
     fn next_value(&mut self, is_json: bool) -> Found<'t> {
         let notation = if is_json { "JSON" } else { "EDN" };
         loop {

@@ -1,4 +1,4 @@
-//! The order of events by their times, for logs of several clients that were joined one after the other.
+//! Sorts events by timestamp, for files made by concatenating the logs of several clients.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use crate::{
     history::{EventType, HistoryError},
 };
 
-/// Times are compared in billionths, since a recorder may write seconds with a point.
+/// Timestamps are compared in billionths of their unit, because a recorder may write fractional seconds.
 const SCALE: i128 = 1_000_000_000;
 
-/// The time of an event, for comparisons.
+/// Returns the event's timestamp multiplied by `SCALE`, for comparisons.
 pub fn exact_time(event: &Edn) -> Option<i128> {
     let text = match event.get("time")? {
         Edn::Int(time) => return Some(i128::from(*time) * SCALE),
@@ -30,22 +30,23 @@ pub fn exact_time(event: &Edn) -> Option<i128> {
     }
 }
 
-/// The events of a text in the order of their times.
+/// The events of a text, sorted by timestamp.
 pub struct Sorted<'t> {
     pub places: Vec<Place<'t>>,
-    /// Whether an answer had to be put before another client's invocation of the same time.
+    /// Whether a response had to be ordered before another client's invocation with the same timestamp.
     pub has_guessed: bool,
 }
 
 struct Entry<'t> {
     time: i128,
-    /// The order among events of one time: even for an invocation, odd for an answer.
+    /// The tiebreaker among events with the same timestamp: even for an invocation, odd for a response.
     rank: usize,
     client: Option<u64>,
     place: Place<'t>,
 }
 
-/// Sorts the events. Operations that touch at one time overlap, as far as the order of each client allows.
+/// Sorts the events by timestamp. Operations that meet at the same timestamp are treated as overlapping, as far as each
+/// client's own order allows.
 pub fn sort_by_time(text: &str) -> Result<Sorted<'_>, HistoryError> {
     let mut events = Events::new(text);
     let mut entries: Vec<Entry> = Vec::new();
@@ -74,7 +75,7 @@ pub fn sort_by_time(text: &str) -> Result<Sorted<'_>, HistoryError> {
             }
         }
         latest.insert(process, (entries.len(), time, rank));
-        // An answer comes last, unless its client goes on at the same time.
+        // A response sorts last within its timestamp, unless its client has another event at the same timestamp.
         entries.push(Entry { time, rank: if is_answer { usize::MAX } else { rank }, client: Some(process), place });
     }
     entries.sort_by_key(|entry| (entry.time, entry.rank));

@@ -1,8 +1,8 @@
-//! Recorders write the key and the value of a register's operation in several ways. Each becomes Jepsen's:
-//! `[key value]` for independent keys, and `[expected new]` for a cas.
+//! Normalizes the different ways in which recorders write the key and value of a register operation. The result is
+//! Jepsen's form: `[key value]` for independent keys, and `[expected new]` for a cas.
 //!
-//! A register may also hold lists and maps, so one event cannot show that its value has a key. The invocation of a read
-//! can, since a read of a single register needs no argument.
+//! A register may itself hold lists and maps, so in general one event does not reveal whether its value includes a key.
+//! The invocation of a read does, because a read of a single register needs no argument.
 
 use super::event::{client, event_type, function, is_read, operation_name};
 use crate::{edn::Edn, history::EventType};
@@ -15,7 +15,7 @@ const VALUE: &[&str] = &["value", "v"];
 const EXPECTED: &[&str] = &["from", "expected", "expect", "old"];
 const NEW: &[&str] = &["to", "new", "value", "v"];
 
-/// The place of the key in the values of a history.
+/// How the values of a history encode their key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Shape {
     /// The values have no key, or the history is of another workload.
@@ -29,7 +29,7 @@ pub enum Shape {
 }
 
 impl Shape {
-    /// The shape on which the first read and the first write agree. It reads no further than it must.
+    /// Detects the shape on which the first read and the first write agree. Consumes no more events than necessary.
     pub fn of<'t>(events: impl Iterator<Item = Edn<'t>>) -> Self {
         let (mut of_read, mut of_write) = (None, None);
         for event in events.filter(|event| client(event).is_some() && event_type(event) == EventType::Invoke) {
@@ -49,7 +49,8 @@ impl Shape {
                 _ => {}
             }
         }
-        // A read may be invoked with the value that it will find, so only a write shows that its argument is a key.
+        // A read may be invoked with its eventual result, so without a write there is no proof that its argument is a
+        // key.
         of_read.filter(|shape| *shape != Self::KeyAlone).unwrap_or(Self::Plain)
     }
 
@@ -70,7 +71,7 @@ impl Shape {
         }
     }
 
-    /// Rewrites the value of a client's event. An error says which form it should have.
+    /// Rewrites the value of a client's event to Jepsen's form. On failure, the error describes the expected form.
     pub fn normalize(self, event: &mut Edn) -> Result<(), String> {
         let f = function(event);
         let Some(value) = event.get("value").filter(|_| client(event).is_some() && FUNCTIONS.contains(&f)) else {
@@ -84,7 +85,7 @@ impl Shape {
         let normal = match self {
             _ if f == "cas" => self.cas(value, has_key_field),
             Self::KeyAlone if f == "delete" || is_read(f) && event_type == EventType::Invoke => {
-                // Any other answer than `ok` may have an error in the place of its value.
+                // A response other than `ok` may hold an error in place of its value.
                 let key = key_alone(value).filter(|_| matches!(event_type, EventType::Invoke | EventType::Ok));
                 key.map(|key| pair(key, &Edn::Nil))
             }
@@ -107,7 +108,7 @@ impl Shape {
         Ok(())
     }
 
-    /// The value of a cas in Jepsen's form, if it has another one.
+    /// Converts the value of a cas to Jepsen's form. Returns `None` if it is not in one of the alternative forms.
     fn cas<'t>(self, value: &Edn<'t>, has_key_field: bool) -> Option<Edn<'t>> {
         let (key, swap) = match value.list() {
             Some([key, expected, new]) => (Some(key), pair(expected, new)),
@@ -132,7 +133,7 @@ fn pair<'t>(first: &Edn<'t>, second: &Edn<'t>) -> Edn<'t> {
     Edn::Vector(vec![first.clone(), second.clone()])
 }
 
-/// The key of `key` or `[key]`.
+/// Extracts the key from `key` or `[key]`.
 fn key_alone<'a, 't>(value: &'a Edn<'t>) -> Option<&'a Edn<'t>> {
     match value {
         Edn::Vector(all) if all.len() == 1 => all.first(),
@@ -141,7 +142,8 @@ fn key_alone<'a, 't>(value: &'a Edn<'t>) -> Option<&'a Edn<'t>> {
     }
 }
 
-/// For each list of names, the field that has one of them. `None` unless `value` is a map of only such fields.
+/// Returns, for each list of alternative names, the value of the field that has one of them. Returns `None` unless
+/// `value` is a map with only such fields.
 fn fields<'a, 't, const N: usize>(value: &'a Edn<'t>, names: [&[&str]; N]) -> Option<[Option<&'a Edn<'t>>; N]> {
     let Edn::Map(all) = value else { return None };
     let mut found = [None; N];

@@ -1,29 +1,29 @@
-//! The syntax of a file, which its beginning shows. Its name does not count, since a pipe has none.
+//! Detects the syntax of a file from its beginning. The file name is not used, because a pipe has none.
 
 use std::fmt;
 
 use super::{cursor::Cursor, log};
 use crate::{edn, text::BYTE_ORDER_MARK};
 
-/// The ways to write events down.
+/// The supported syntaxes of history files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Syntax {
-    /// Objects of JSON, one after the other.
+    /// A sequence of JSON objects.
     JsonLines,
-    /// The same in an array, as elle-cli takes them.
+    /// A JSON array of objects, as elle-cli accepts.
     JsonArray,
     /// Jepsen's `history.edn`.
     Edn,
-    /// The same as Porcupine's tests have it, where `""` is a missing key.
+    /// The EDN of Porcupine's tests, in which `""` means a missing key.
     KvMap,
     /// Jepsen's `history.txt`: process, type, function and value on each line.
     Text,
-    /// `jepsen.log`, which has such lines among others.
+    /// `jepsen.log`, which mixes such lines with other log messages.
     Log,
 }
 
 impl Syntax {
-    /// The syntax of a text that begins with no comment.
+    /// Detects the syntax of `text`, whose leading comments must already have been skipped.
     pub(super) fn of(text: &str) -> Option<Self> {
         let mut lines = Cursor::new(text);
         let start = text.trim_start_matches(BYTE_ORDER_MARK).trim_start();
@@ -42,7 +42,7 @@ impl Syntax {
         }
     }
 
-    /// Whether it is JSON.
+    /// Returns whether this is one of the JSON syntaxes.
     pub fn is_json(self) -> bool {
         matches!(self, Self::JsonLines | Self::JsonArray)
     }

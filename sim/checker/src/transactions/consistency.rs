@@ -15,15 +15,15 @@ pub enum Consistency {
     StrongSessionSerializable,
     /// One serial order explains all reads.
     Serializable,
-    /// Snapshot isolation in which a snapshot has every transaction that had ended.
+    /// Snapshot isolation in which a snapshot includes every transaction that ended before the reader began.
     StrongSnapshotIsolation,
-    /// Snapshot isolation in which a snapshot has the earlier transactions of its client.
+    /// Snapshot isolation in which a snapshot includes the earlier transactions of the same client.
     StrongSessionSnapshotIsolation,
     /// Each transaction reads from one snapshot, and none commits over a write that its snapshot lacks.
     SnapshotIsolation,
     /// Only the final writes of committed transactions are read, and no transaction depends on itself.
     ReadCommitted,
-    /// Adya's PL-2.99. It differs from serializability only in reads of predicates, which these workloads do not have.
+    /// Adya's PL-2.99. It differs from serializability only in predicate reads, which these workloads do not have.
     RepeatableRead,
     /// The writes of committed transactions have one order. A read may show any write, even one that is rolled back.
     ReadUncommitted,
@@ -32,20 +32,20 @@ pub enum Consistency {
 /// Elle's other names for consistency models.
 const ALIASES: [(&str, Consistency); 1] = [("strong-serializable", Consistency::StrictSerializable)];
 
-/// The order in time that a consistency model respects.
+/// The temporal order that a consistency model respects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timing {
-    /// Any transaction may come first.
+    /// No constraint: transactions may be ordered arbitrarily.
     Free,
     /// The transactions of one client keep their order.
     Process,
-    /// A transaction that had ended comes before one that began then.
+    /// A transaction that ended before another began is ordered before it.
     RealTime,
 }
 
 impl Consistency {
-    /// The first seven consistency models. The length is part of the type, so later ones are only in
-    /// [`Self::VARIANTS`].
+    /// The first seven consistency models. The array's length is part of its public type, so newer models appear only
+    /// in [`Self::VARIANTS`].
     pub const ALL: [Self; 7] = [
         Self::StrictSerializable,
         Self::StrongSessionSerializable,
@@ -69,7 +69,7 @@ impl Consistency {
         Self::ReadUncommitted,
     ];
 
-    /// Every name that `--consistency` and [`str::parse`] take, with the aliases at the end.
+    /// Returns every name that `--consistency` and [`str::parse`] accept, with the aliases last.
     pub fn names() -> Vec<&'static str> {
         Self::by_name().map(|(name, _)| name).collect()
     }
@@ -78,7 +78,7 @@ impl Consistency {
         Self::VARIANTS.iter().map(|model| (model.name(), *model)).chain(ALIASES)
     }
 
-    /// Elle's name for it, which `--consistency` takes.
+    /// Returns Elle's name for this model, which `--consistency` accepts.
     pub fn name(self) -> &'static str {
         match self {
             Self::StrictSerializable => "strict-serializable",
@@ -93,7 +93,7 @@ impl Consistency {
         }
     }
 
-    /// The verdict on a history that has it.
+    /// Returns the verdict text for a history that satisfies this model.
     pub fn verdict(self) -> String {
         match self {
             Self::StrictSerializable => "strictly serializable".into(),
@@ -101,7 +101,7 @@ impl Consistency {
         }
     }
 
-    /// Its isolation level, and the order in time that it adds.
+    /// Splits the model into its isolation level and the temporal order that it adds.
     pub(super) fn parts(self) -> (Level, Timing) {
         match self {
             Self::StrictSerializable => (Level::Serializability, Timing::RealTime),

@@ -1,4 +1,4 @@
-//! A verdict as text: of a violation a sentence, and below it the transactions.
+//! Formats a verdict as text. A violation is shown as an explanatory sentence followed by its transactions.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{edn::counted, history::Outcome};
 
-/// Transactions of a violation, operations of a transaction and elements of a list that are shown.
+/// Limits on how many transactions of a violation, operations of a transaction and elements of a list are shown.
 const TRANSACTIONS_MAX: usize = 20;
 const OPERATIONS_MAX: usize = 12;
 const ELEMENTS_MAX: usize = 8;
@@ -88,7 +88,7 @@ impl fmt::Display for Transaction {
     }
 }
 
-/// `append 17 to 3`, `read 3 [15 17]`, `write 17 to 3`, `read 3 = 17`.
+/// Formats an operation, as in `append 17 to 3`, `read 3 [15 17]`, `write 17 to 3` or `read 3 = 17`.
 fn text(operation: &Operation, outcome: Outcome) -> String {
     let key = &operation.key;
     match &operation.action {

@@ -8,14 +8,14 @@ use crate::{edn::excerpt, history::Outcome};
 /// The state of a key as a transaction knows it from its own operations.
 #[derive(Default)]
 struct Known<'h> {
-    /// The result of its last read.
+    /// The result of the transaction's last read of the key.
     read: Option<&'h [Value]>,
-    /// The values that it appended or wrote since.
+    /// The values that the transaction has appended or written since that read.
     written: Vec<&'h Value>,
 }
 
 impl Known<'_> {
-    /// Why the list cannot have `elements` now.
+    /// Returns the reason why a read of the list cannot return `elements`, if there is one.
     fn list_objection(&self, elements: &[Value]) -> Option<String> {
         let start = elements.len().saturating_sub(self.written.len());
         if !elements[start..].iter().eq(self.written.iter().copied()) {
@@ -26,7 +26,7 @@ impl Known<'_> {
         is_other.then(|| "again and found other elements there".into())
     }
 
-    /// Why the register cannot have `value` now.
+    /// Returns the reason why a read of the register cannot return `value`, if there is one.
     fn register_objection(&self, value: Option<&Value>) -> Option<String> {
         let (known, verb) = match self.written.last() {
             Some(written) => (Some(*written), "written"),
@@ -36,7 +36,8 @@ impl Known<'_> {
     }
 }
 
-/// The first transaction that does not find what it read or wrote before, and a sentence about it.
+/// Finds the first transaction with a read that contradicts its own earlier reads or writes. Returns its index and an
+/// explanation.
 pub fn internal(history: &History) -> Option<(usize, String)> {
     let mut done = history.transactions.iter().enumerate().filter(|(_, one)| one.outcome == Outcome::Done);
     done.find_map(|(place, transaction)| Some((place, contradiction(&transaction.operations)?)))

@@ -1,4 +1,4 @@
-//! A verdict for programs.
+//! Formats a verdict as JSON.
 
 use serde_json::{Value as Json, json};
 
@@ -10,8 +10,8 @@ use super::{
 };
 use crate::history::HistoryError;
 
-/// One object: `verdict` is `strictly serializable`, `violation`, or `unreadable` for a file that is no history. With a
-/// violation come its name, its explanation and its transactions.
+/// Returns the verdict as a JSON object. Its field `verdict` is `strictly serializable`, `violation`, or `unreadable`
+/// for a file that is not a history. A violation also has its name, its explanation and its transactions.
 pub fn verdict_json(file: &str, checked: &Result<Verdict, HistoryError>) -> Json {
     let format = "list-append transactions";
     match checked {
@@ -24,8 +24,8 @@ pub fn verdict_json(file: &str, checked: &Result<Verdict, HistoryError>) -> Json
 }
 
 impl Report {
-    /// The object of [`verdict_json`], with the `consistency` that was asked for and the `notes`. The `verdict` of a
-    /// valid history names the consistency model, and `undecided` comes with `why`.
+    /// Returns the same object as [`verdict_json`], plus the requested `consistency` and the `notes`. For a valid
+    /// history, `verdict` names the consistency model. The verdict `undecided` comes with a `why`.
     pub fn json(&self, file: &str) -> Json {
         let format = format!("{} transactions", self.workload);
         let head =

@@ -21,7 +21,7 @@
 //! Invariants:
 //! - A violation is certain: no order of the writes and no outcome of the indefinite transactions avoids it.
 //! - A transaction that failed did not happen. One without a known outcome happened if a read shows one of its
-//!   writes; otherwise it decides nothing. Under read uncommitted such a read may be dirty, and proves nothing.
+//!   writes; otherwise it is ignored. Under read uncommitted such a read may be dirty, and proves nothing.
 //! - The work grows with the length of the history, never with the number of pairs of transactions.
 
 mod consistency;
@@ -55,9 +55,9 @@ use versions::Versions;
 pub enum Verdict {
     /// One serial order explains all reads, and agrees with real time.
     StrictlySerializable {
-        /// Transactions in the history.
+        /// The number of transactions in the history.
         transactions: usize,
-        /// Keys that they read or wrote.
+        /// The number of keys that they read or wrote.
         keys: usize,
     },
     /// There is no such order.
@@ -102,7 +102,7 @@ pub fn judge(history: &History, options: &Options) -> Report {
     report
 }
 
-/// The worst violation. Without one, returns whether that proves the history valid.
+/// Returns the worst violation as an error. If there is none, returns whether that proves the history valid.
 fn worst(versions: &Versions<'_>, consistency: Consistency) -> Result<bool, Violation> {
     match reads::worst(versions, consistency.parts().0) {
         Some(found) => Err(cycles::worse_than(versions, consistency, &found).unwrap_or(found)),
@@ -110,7 +110,7 @@ fn worst(versions: &Versions<'_>, consistency: Consistency) -> Result<bool, Viol
     }
 }
 
-/// The reason why a history cannot be judged.
+/// Returns the reason why the history cannot be checked, if there is one.
 fn obstacle(versions: &Versions<'_>) -> Option<String> {
     let transactions = &versions.history.transactions;
     if !transactions.iter().any(|one| one.outcome == Outcome::Done && !one.operations.is_empty()) {
@@ -149,7 +149,7 @@ fn notes(versions: &Versions<'_>, report: &Report) -> Vec<String> {
     notes
 }
 
-/// The initial value of the registers with which a violation would be none.
+/// Looks for an initial value of the registers that would remove the violation.
 fn explaining_initial_value<'h>(versions: &Versions<'h>, report: &Report) -> Option<&'h Value> {
     let is_violation = matches!(report.finding, Finding::Violation(_));
     if !is_violation || versions.workload != Workload::RwRegister || versions.initial.is_some() {

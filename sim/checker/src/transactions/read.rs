@@ -1,7 +1,7 @@
-//! Reads transactions from the events of Jepsen's tests:
+//! Reads transactions from the events of Jepsen's tests, such as
 //! `{:type :ok, :f :txn, :value [[:append 3 17] [:r 3 [15 17]]], :process 2}`.
 //!
-//! A history without processes is that of one client.
+//! A history without processes is treated as that of a single client.
 
 use super::{
     recorder::Recorder,
@@ -13,12 +13,12 @@ use crate::{
     source::{Events, Source, client, event_type},
 };
 
-/// Whether `text` is a history of transactions. The first event of a client that shows it decides.
+/// Returns whether `text` is a history of transactions, based on the first client event that is conclusive.
 pub fn is_history(text: &str) -> bool {
     Events::new(text).map_while(Result::ok).find_map(|(_, event)| is_transaction(&event)).unwrap_or(false)
 }
 
-/// `None` where the event does not show it.
+/// Returns whether `event` belongs to a transaction, or `None` if it is inconclusive.
 fn is_transaction(event: &Edn) -> Option<bool> {
     client(event)?;
     match (event.get("value").and_then(Edn::list), event.get("f")) {
@@ -38,12 +38,12 @@ impl History {
         Self::read(text.into(), Recorder::default())
     }
 
-    /// The same, and refuses the operations of another workload.
+    /// Like `parse`, but rejects operations that do not belong to `workload`.
     pub fn parse_as(text: &str, workload: Workload) -> Result<Self, HistoryError> {
         Self::read_as(text.into(), workload)
     }
 
-    /// As [`Self::parse_as`], in the order of `source`.
+    /// Like [`Self::parse_as`], but reads the events in the order that `source` specifies.
     pub(crate) fn read_as(source: Source, workload: Workload) -> Result<Self, HistoryError> {
         Self::read(source, Recorder::of(workload))
     }

@@ -1,4 +1,4 @@
-//! Reads that are impossible whatever the order of the transactions.
+//! Detects reads that are impossible under any order of the transactions.
 
 use super::{
     internal::internal,
@@ -12,7 +12,7 @@ use super::{
 use crate::hash::{HashMap, HashSet};
 use crate::history::Outcome;
 
-/// The places of the transactions that show an anomaly, and the sentence that explains it.
+/// The indexes of the transactions that show an anomaly, and the sentence that explains it.
 type Found = Option<(Vec<usize>, String)>;
 type Check = fn(&Versions<'_>) -> Found;
 
@@ -31,7 +31,7 @@ const CHECKS: [(&str, Option<Level>, Check); 11] = [
     ("lost-update", Some(ReadCommitted), lost_update),
 ];
 
-/// The worst of the anomalies that `level` forbids.
+/// Returns the worst anomaly in the history among those that `level` forbids.
 pub fn worst(versions: &Versions<'_>, level: Level) -> Option<Violation> {
     CHECKS.iter().filter(|(_, weaker, _)| *weaker < Some(level)).find_map(|(anomaly, weaker, check)| {
         let (places, why) = check(versions)?;
@@ -39,7 +39,7 @@ pub fn worst(versions: &Versions<'_>, level: Level) -> Option<Violation> {
     })
 }
 
-/// The past tense and the participle of the verb for a write.
+/// Returns the past tense and the past participle of the workload's verb for a write.
 fn verbs(versions: &Versions<'_>) -> (&'static str, &'static str) {
     match versions.workload {
         Workload::ListAppend => ("appended", "appended"),
@@ -83,7 +83,7 @@ fn aborted_read(versions: &Versions<'_>) -> Found {
     })
 }
 
-/// Two appends of one transaction that a read shows in the other order.
+/// Finds a read that shows two appends of one transaction in reverse order.
 fn reversed_appends(versions: &Versions<'_>) -> Found {
     versions.keys.iter().find_map(|key| {
         let read = key.longest?;
@@ -98,7 +98,7 @@ fn reversed_appends(versions: &Versions<'_>) -> Found {
     })
 }
 
-/// An append that a read shows without the one that its transaction made before.
+/// Finds a read that shows an append without the preceding append of the same transaction.
 fn skipped_append(versions: &Versions<'_>) -> Found {
     versions.keys.iter().find_map(|key| {
         let read = key.longest?;
@@ -110,7 +110,7 @@ fn skipped_append(versions: &Versions<'_>) -> Found {
     })
 }
 
-/// A read between two writes of another transaction.
+/// Finds a read that saw the state between two writes of another transaction.
 fn intermediate_read(versions: &Versions<'_>) -> Found {
     let (_, written) = verbs(versions);
     versions.reads().find_map(|(key, read)| {
@@ -122,7 +122,7 @@ fn intermediate_read(versions: &Versions<'_>) -> Found {
     })
 }
 
-/// Two reads of a list of which neither continues the other.
+/// Finds two reads of a list of which neither is a prefix of the other.
 fn contradictory_reads(versions: &Versions<'_>) -> Found {
     versions.keys.iter().find_map(|key| {
         let longest = key.longest?;
@@ -136,7 +136,7 @@ fn contradictory_reads(versions: &Versions<'_>) -> Found {
     })
 }
 
-/// A transaction that reads a value and writes it later.
+/// Finds a transaction that reads a value before it writes that value itself.
 fn future_read(versions: &Versions<'_>) -> Found {
     let (wrote, _) = verbs(versions);
     versions.reads().find_map(|(key, read)| {
@@ -152,7 +152,7 @@ fn future_read(versions: &Versions<'_>) -> Found {
     })
 }
 
-/// Two transactions that read the same version of a key and then wrote to it.
+/// Finds two transactions that read the same version of a key and then both wrote to it.
 fn lost_update(versions: &Versions<'_>) -> Found {
     versions.keys.iter().find_map(|key| {
         let mut updates = HashMap::default();

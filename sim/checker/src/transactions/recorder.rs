@@ -1,26 +1,27 @@
-//! Pairs the events of a test, in whatever format they came, into transactions.
+//! Pairs the events of a test into transactions, independently of the file format.
 //!
-//! A history without invocations, as in Elle's documentation, says nothing of real time: all its transactions may have
-//! overlapped.
+//! A history without invocations, as in Elle's documentation, has no real-time information, so all of its transactions
+//! are treated as concurrent.
 
 use super::transaction::{Action, History, Operation, Transaction, Workload};
 use crate::hash::{HashMap, HashSet};
 use crate::history::{EventType, HistoryError, Outcome};
 
-/// Takes the events of clients in the order in which they happened, and makes a [`History`].
+/// Builds a [`History`] from client events, which must be given in the order in which they happened.
 #[derive(Debug, Default)]
 pub struct Recorder {
-    /// Unless it was named, the first operation that shows it decides.
+    /// The workload. Unless it was specified, the first operation that is specific to one workload sets it.
     workload: Option<Workload>,
     transactions: Vec<Transaction>,
-    /// The transaction of each client that waits for an answer.
+    /// The index of each client's pending transaction.
     open: HashMap<u64, usize>,
     has_invocations: bool,
     events: usize,
 }
 
 impl Recorder {
-    /// A recorder that refuses the operations of the other workload. The default one takes either workload.
+    /// Creates a recorder that rejects operations that do not belong to `workload`. The default recorder accepts either
+    /// workload.
     pub fn of(workload: Workload) -> Self {
         Self { workload: Some(workload), ..Self::default() }
     }
@@ -60,7 +61,7 @@ impl Recorder {
         Ok(())
     }
 
-    /// The history. A transaction without an answer has an unknown outcome.
+    /// Returns the history. A transaction without a response gets an unknown outcome.
     pub fn finish(mut self) -> Result<History, HistoryError> {
         let workload = self.workload.unwrap_or(Workload::ListAppend);
         let operations = self.transactions.iter_mut().flat_map(|transaction| &mut transaction.operations);
@@ -111,7 +112,8 @@ impl Recorder {
     }
 }
 
-/// Whether `done` is what `asked` asked for, with the results of its reads.
+/// Returns whether the response's operations `done` match the request's operations `asked`, apart from the results of
+/// reads.
 fn are_answers(asked: &[Operation], done: &[Operation]) -> bool {
     let is_answer = |(asked, done): (&Operation, &Operation)| {
         asked.key == done.key && asked.action.written() == done.action.written()

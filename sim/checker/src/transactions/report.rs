@@ -1,4 +1,4 @@
-//! The question that a check is asked, and its answer.
+//! The options and the result of a transaction check.
 
 use super::{
     consistency::Consistency,
@@ -22,7 +22,7 @@ pub enum Finding {
     Valid,
     /// The history does not satisfy the model.
     Violation(Violation),
-    /// The history cannot be judged, for this reason.
+    /// The history cannot be checked, for the given reason.
     Undecided(String),
 }
 
@@ -38,13 +38,14 @@ pub struct Report {
     pub finding: Finding,
     /// False if the history is valid as far as the order of its writes can be inferred, but not every order was tried.
     pub is_complete: bool,
-    /// Transactions in the history.
+    /// The number of transactions in the history.
     pub transactions: usize,
-    /// Those that failed. They count only if a read shows one of their writes, which is a violation.
+    /// The number of failed transactions. They matter only if a read shows one of their writes, which is a violation.
     pub failed: usize,
-    /// Those whose outcome is unknown and whose writes no read shows. They decide nothing.
+    /// The number of transactions with an unknown outcome whose writes no read observed. They do not affect the
+    /// verdict.
     pub unobserved: usize,
-    /// Keys that the transactions read or wrote.
+    /// The number of keys that the transactions read or wrote.
     pub keys: usize,
     /// Sentences for the user: the limits of the verdict, or an option that would change it.
     pub notes: Vec<String>,

@@ -1,4 +1,4 @@
-//! Transactions as a history has them.
+//! The types that represent a history of transactions.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use crate::history::Outcome;
 /// A key, an element of a list or the value of a register.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Value {
-    /// Most are numbers.
+    /// An integer, which is the common case.
     Number(i64),
     /// Anything else, as EDN.
     Text(String),
@@ -17,7 +17,7 @@ impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Number(number) => write!(f, "{number}"),
-            // A control character would act on the terminal.
+            // Escape control characters, which a terminal would interpret.
             Self::Text(text) => text.chars().try_for_each(|letter| match letter.is_control() {
                 true => write!(f, "{}", letter.escape_default()),
                 false => write!(f, "{letter}"),
@@ -26,7 +26,7 @@ impl fmt::Display for Value {
     }
 }
 
-/// The value of a register as text.
+/// Formats a register's value, or `nil` if it has none.
 pub fn or_nil(value: Option<&Value>) -> String {
     value.map_or_else(|| "nil".into(), Value::to_string)
 }
@@ -49,7 +49,7 @@ impl fmt::Display for Workload {
     }
 }
 
-/// A write or a read. The result of a read is known only if the transaction was done.
+/// A write or a read. The result of a read is known only if the transaction succeeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Adds an element at the end of the list.
@@ -63,7 +63,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// The element that it appends or the value that it writes.
+    /// Returns the appended element or the written value, or `None` for a read.
     pub(super) fn written(&self) -> Option<&Value> {
         match self {
             Self::Append(value) | Self::Write(value) => Some(value),
@@ -71,7 +71,7 @@ impl Action {
         }
     }
 
-    /// The values that it read; of a register at most one.
+    /// Returns the values that a read returned, which is at most one for a register. Returns `None` for a write.
     pub(super) fn found(&self) -> Option<&[Value]> {
         match self {
             Self::Read(elements) => Some(elements),
@@ -80,7 +80,7 @@ impl Action {
         }
     }
 
-    /// The workload that has this action. A read that found nothing fits both.
+    /// Returns the workload that this action belongs to, or `None` for an empty read, which fits both.
     pub(super) fn workload(&self) -> Option<Workload> {
         match self {
             Self::Read(elements) if elements.is_empty() => None,
@@ -103,29 +103,29 @@ pub struct Operation {
 /// A transaction.
 #[derive(Clone, Debug)]
 pub struct Transaction {
-    /// The client that asked.
+    /// The client that ran the transaction.
     pub process: u64,
     /// The line of its first event, counted from 0.
     pub line: usize,
-    /// How it ended.
+    /// How the transaction ended.
     pub outcome: Outcome,
-    /// Place of its invocation among the events, 0 where the history has none.
+    /// The event index of the invocation, or 0 if the history has no invocations.
     pub began: usize,
-    /// Place of its answer among the events; `None` where the outcome is unknown.
+    /// The event index of the response, or `None` if the outcome is unknown.
     pub ended: Option<usize>,
     /// Its operations, in their order.
     pub operations: Vec<Operation>,
 }
 
-/// A history of transactions, with at least one.
+/// A non-empty history of transactions.
 #[derive(Clone, Debug)]
 pub struct History {
-    /// In the order in which they began.
+    /// The transactions in invocation order.
     pub transactions: Vec<Transaction>,
 }
 
 impl History {
-    /// Whether its keys are lists or registers.
+    /// Returns whether the history's keys are lists or registers.
     pub fn workload(&self) -> Workload {
         match self.operations().next().map(|(_, operation)| &operation.action) {
             Some(Action::Write(_) | Action::ReadRegister(_)) => Workload::RwRegister,
@@ -133,17 +133,17 @@ impl History {
         }
     }
 
-    /// All appends and writes: the key, the value, and the places of the transaction and the operation.
+    /// Returns all appends and writes, each as its key, its value and its `[transaction, operation]` indexes.
     pub(super) fn writes(&self) -> impl Iterator<Item = (&Value, &Value, [usize; 2])> {
         self.operations().filter_map(|(place, operation)| Some((&operation.key, operation.action.written()?, place)))
     }
 
-    /// The operation at the places of a transaction and an operation.
+    /// Returns the operation at the given indexes.
     pub(super) fn operation(&self, [transaction, operation]: [usize; 2]) -> &Operation {
         &self.transactions[transaction].operations[operation]
     }
 
-    /// All operations, with the places of the transaction and the operation.
+    /// Returns all operations, each with its `[transaction, operation]` indexes.
     pub(super) fn operations(&self) -> impl Iterator<Item = ([usize; 2], &Operation)> {
         self.transactions.iter().enumerate().flat_map(|(transaction, of)| {
             of.operations.iter().enumerate().map(move |(place, operation)| ([transaction, place], operation))

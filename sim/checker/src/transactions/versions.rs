@@ -1,4 +1,4 @@
-//! The writes and reads of each key. The longest read of a list shows the order of its appends.
+//! Indexes the writes and reads of each key. The longest read of a list reveals the order of its appends.
 
 use super::transaction::{History, Value, Workload};
 use crate::hash::HashMap;
@@ -7,47 +7,47 @@ use crate::history::Outcome;
 /// An append to a list or a write of a register.
 #[derive(Clone, Copy, Debug)]
 pub struct Write {
-    /// The place of the transaction.
+    /// The index of the transaction.
     pub transaction: usize,
-    /// The place of the operation in it.
+    /// The index of the operation within the transaction.
     pub operation: usize,
     /// The next operation of the transaction that writes this key. Other transactions may see only the last one.
     pub next: Option<usize>,
-    /// Whether a read shows it; of a list the longest read.
+    /// Whether a read observed this write. For a list, only the longest read counts.
     pub is_read: bool,
 }
 
-/// A read of a transaction that was done.
+/// A read in a successful transaction.
 #[derive(Clone, Copy, Debug)]
 pub struct Read<'h> {
-    /// The place of the transaction.
+    /// The index of the transaction.
     pub transaction: usize,
-    /// The place of the operation in it.
+    /// The index of the operation within the transaction.
     pub operation: usize,
-    /// The list that it found. A register shows its last write alone, and nothing while it has its initial value.
+    /// The list that was read. For a register, this is its current value alone, or empty if it has its initial value.
     pub elements: &'h [Value],
-    /// Whether it is the first operation of the transaction on this key.
+    /// Whether this read is the transaction's first operation on the key.
     pub is_first: bool,
-    /// Whether it is that, and the transaction wrote the key afterwards.
+    /// Whether `is_first` holds and the transaction later wrote the key.
     pub is_update: bool,
 }
 
-/// A key.
+/// The writes and reads of one key.
 #[derive(Debug)]
 pub struct Key<'h> {
-    /// Its name.
+    /// The key itself.
     pub name: &'h Value,
     /// Its writes, in the order of the history.
     pub writes: Vec<Write>,
-    /// The place of each value in `writes`.
+    /// The index in `writes` of each written value.
     by_value: HashMap<&'h Value, usize>,
-    /// Its reads, in the order of the history. Of a list only those that the longest read continues, itself included.
+    /// The key's reads, in history order. For a list, only the longest read and its prefixes.
     pub reads: Vec<Read<'h>>,
-    /// The other reads of a list: they contradict the longest.
+    /// The reads of a list that are not a prefix of the longest read.
     pub contradictory: Vec<Read<'h>>,
-    /// The longest read of a list, of several the first.
+    /// The longest read of a list. Ties go to the earliest.
     pub longest: Option<Read<'h>>,
-    /// The append of each of its elements, `None` where no transaction has one.
+    /// The append of each element of the longest read, or `None` for an element that no transaction appended.
     pub order: Vec<Option<Write>>,
 }
 
@@ -62,12 +62,13 @@ pub struct Versions<'h> {
     pub initial: Option<&'h Value>,
     /// The keys, ascending.
     pub keys: Vec<Key<'h>>,
-    /// Whether each transaction happened: it was done, or its outcome is unknown and a read shows one of its writes.
+    /// Whether each transaction took effect: it succeeded, or its outcome is unknown and a read observed one of its
+    /// writes.
     pub happened: Vec<bool>,
 }
 
 impl<'h> Versions<'h> {
-    /// Finds them.
+    /// Indexes the writes and reads of `history` by key.
     pub fn new(history: &'h History, initial: Option<&'h Value>) -> Self {
         let workload = history.workload();
         let initial = initial.filter(|_| workload == Workload::RwRegister);
@@ -80,23 +81,23 @@ impl<'h> Versions<'h> {
         Self { history, workload, initial, keys, happened }
     }
 
-    /// The write of `value` to the key with this name.
+    /// Returns the write of `value` to the key `name`.
     pub fn write(&self, name: &Value, value: &Value) -> Option<Write> {
         self.keys[self.keys.binary_search_by_key(&name, |key| key.name).ok()?].write(value)
     }
 
-    /// All reads but those that contradict the longest read of a list.
+    /// Returns all reads, except those that contradict the longest read of a list.
     pub fn reads(&self) -> impl Iterator<Item = (&Key<'h>, &Read<'h>)> {
         self.keys.iter().flat_map(|key| key.reads.iter().map(move |read| (key, read)))
     }
 
-    /// The reads that show all values that any read shows.
+    /// Returns a subset of the reads that together contain every value that was read.
     pub fn telling_reads(&self) -> impl Iterator<Item = (&Key<'h>, &Read<'h>)> {
         self.keys.iter().flat_map(|key| key.telling_reads().map(move |read| (key, read)))
     }
 }
 
-/// The keys with their reads and writes, ascending.
+/// Groups the reads and writes by key, and returns the keys in ascending order.
 fn keys<'h>(history: &'h History, initial: Option<&Value>) -> Vec<Key<'h>> {
     let mut keys: Vec<Key<'h>> = Vec::new();
     let mut places = HashMap::default();
@@ -131,17 +132,17 @@ impl<'h> Key<'h> {
         }
     }
 
-    /// The write of `value`.
+    /// Returns the write of `value`.
     pub fn write(&self, value: &Value) -> Option<Write> {
         self.by_value.get(value).map(|place| self.writes[*place])
     }
 
-    /// The write that made the version which `read` found.
+    /// Returns the write that created the version that `read` observed.
     pub fn source(&self, read: &Read<'_>) -> Option<Write> {
         self.write(read.elements.last()?)
     }
 
-    /// Of a list the longest read and those that contradict it, of a register all reads.
+    /// Returns, for a list, the longest read and the reads that contradict it. For a register, returns all reads.
     pub fn telling_reads(&self) -> impl Iterator<Item = &Read<'h>> {
         self.longest.iter().chain(if self.longest.is_some() { &self.contradictory } else { &self.reads })
     }
@@ -166,7 +167,7 @@ impl<'h> Key<'h> {
 
     fn find_read_writes(&mut self, workload: Workload) {
         if workload == Workload::ListAppend {
-            // The last of several maxima is returned, and reversed that is the first.
+            // `max_by_key` returns the last of several maxima, so iterate in reverse to get the first.
             self.longest = self.reads.iter().rev().max_by_key(|read| read.elements.len()).copied();
         }
         let telling = if self.longest.is_some() { self.longest.as_slice() } else { &self.reads };
@@ -181,14 +182,14 @@ impl<'h> Key<'h> {
 }
 
 impl Write {
-    /// The places of its transaction and operation.
+    /// Returns the `[transaction, operation]` indexes of this write.
     pub fn place(&self) -> [usize; 2] {
         [self.transaction, self.operation]
     }
 }
 
 impl Read<'_> {
-    /// The places of its transaction and operation.
+    /// Returns the `[transaction, operation]` indexes of this read.
     pub fn place(&self) -> [usize; 2] {
         [self.transaction, self.operation]
     }

@@ -1,4 +1,4 @@
-//! A violation, in the words of the field and in a sentence.
+//! Describes a violation by its standard anomaly name and an explanatory sentence.
 
 use std::fmt;
 
@@ -7,13 +7,13 @@ use super::transaction::{History, Transaction};
 /// Isolation levels below strict serializability, the weakest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// Nothing but writes are isolated.
+    /// Only writes are isolated from each other.
     ReadUncommitted,
     /// Only final values of committed transactions are read.
     ReadCommitted,
     /// Each transaction reads from one state, and no update is lost.
     SnapshotIsolation,
-    /// As if one after the other, in any order.
+    /// Transactions appear to run one at a time, in some order.
     Serializability,
 }
 
@@ -31,20 +31,21 @@ impl fmt::Display for Level {
 /// Transactions that the consistency model does not allow.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// Elle's name for it.
+    /// Elle's name for the anomaly.
     pub anomaly: &'static str,
-    /// The strongest weaker level of which it is no violation.
+    /// The strongest weaker isolation level that allows this anomaly.
     pub weaker: Option<Level>,
-    /// One sentence, in which the transactions are T1, T2 and so on.
+    /// An explanation in one sentence, which calls the transactions T1, T2 and so on.
     pub why: String,
-    /// The transactions.
+    /// The transactions involved.
     pub transactions: Vec<Transaction>,
-    /// Of a cycle: why each transaction came before the next, and the last before the first.
+    /// For a cycle, the reason why each transaction precedes the next, and the last precedes the first. Otherwise
+    /// empty.
     pub order: Vec<String>,
 }
 
 impl Violation {
-    /// A violation that the transactions at these places show without an order.
+    /// Creates a violation from the transactions at the indexes `places`, with an empty `order`.
     pub(super) fn new(
         history: &History,
         anomaly: &'static str,

@@ -1,11 +1,12 @@
-//! The explanation of a register's violation is made from a few operations, and must be true of the whole history.
+//! Verifies that the explanation of a register violation, which is derived from a few operations, is true of the whole
+//! history.
 
 use matrixkv_checker::{
     history::{Function, Operation, Outcome, Value},
     linear::{Verdict, explain},
 };
 
-/// The value that `operation` found, if it looked.
+/// Returns the value that `operation` observed, if it observes one.
 fn found(operation: &Operation) -> Option<&Option<String>> {
     match (operation.f, &operation.value) {
         (Function::Get, Value::Text(value)) | (Function::Cas, Value::Pair([value, _])) => Some(value),
@@ -13,7 +14,7 @@ fn found(operation: &Operation) -> Option<&Option<String>> {
     }
 }
 
-/// The value that `operation` wrote, if that is known and may have changed the register.
+/// Returns the value that `operation` wrote, if it is known and may have changed the register.
 fn written(operation: &Operation) -> Option<&Option<String>> {
     match (operation.f, &operation.value) {
         (Function::Set | Function::Delete, Value::Text(value)) | (Function::Add, Value::Pair([_, value])) => {
@@ -28,7 +29,7 @@ fn precedes(one: &Operation, other: &Operation) -> bool {
     one.return_index.is_some_and(|end| end < other.invoke_index)
 }
 
-/// Asserts that the piece, the kind and the sentence of `verdict` are true of `history`.
+/// Asserts that the minimised fragment, the kind and the explanation of `verdict` are true of `history`.
 pub fn assert_true_of(verdict: &Verdict, history: &[Operation]) {
     let Verdict::Violation { key, kind, shortest, .. } = verdict else { panic!("{verdict}") };
     let all: Vec<&Operation> = history.iter().filter(|one| one.key == *key).collect();

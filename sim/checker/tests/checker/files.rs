@@ -1,4 +1,4 @@
-//! Files and folders as people have them.
+//! Tests reading the kinds of files and directories that users have in practice.
 
 use std::{
     fs,

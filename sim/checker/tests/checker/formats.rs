@@ -1,6 +1,6 @@
-//! Events, written as each tool writes them.
+//! Writes events in the format of each supported tool.
 
-/// A value.
+/// A value in an event, independent of the format.
 #[derive(Clone, Debug, PartialEq)]
 pub enum V {
     Nil,
@@ -63,7 +63,7 @@ impl V {
     }
 }
 
-/// The same history on each of two independent keys, with clients of their own.
+/// Interleaves two histories as two independent keys, each with its own clients.
 pub fn on_two_keys(first: &[Event], second: &[Event]) -> Vec<Event> {
     let keyed = |key: usize, event: &Event| Event {
         process: event.process.map(|process| 2 * process + key),
@@ -74,7 +74,7 @@ pub fn on_two_keys(first: &[Event], second: &[Event]) -> Vec<Event> {
     both.filter_map(|(key, event)| Some(keyed(key, event?))).collect()
 }
 
-/// The file of `events`.
+/// Renders `events` as the contents of a file in `format`.
 pub fn write(events: &[Event], format: Format) -> String {
     let lines: Vec<String> = events.iter().enumerate().map(|(index, event)| line(index, event, format)).collect();
     match format {

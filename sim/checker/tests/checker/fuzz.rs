@@ -1,4 +1,5 @@
-//! Damaged files: whatever the bytes, the checker gives a verdict or a refusal in its own words, and never panics.
+//! Fuzzes the checker with corrupted files. For any input it must give a verdict or one of its own error messages, and
+//! never panic.
 
 use std::time::{Duration, Instant};
 
@@ -14,13 +15,13 @@ const EDN: &[Format] = &[Format::Edn, Format::EdnVector];
 const JSON: &[Format] = &[Format::JsonLines, Format::JsonArray];
 const LINES: &[Format] = &[Format::Text, Format::Log, Format::OldLog];
 
-/// Pieces of each syntax, with a bar between two.
+/// Fragments of each syntax, separated by `|`.
 const TOKENS: &str = "[|]|(|)|{|}|#{|#_|#|##Inf|##|#a |#:a|#<|#\"|#'|^|\"|\\|\\u|\\ud83e|\\u00e9|\\7|\\é|;|:|,|\t|\n|\r| |é|🦀|\
     \u{feff}|\u{1b}|\0|nil|null|true|-1|0|1e999|0.5M|12N|1/0|0x|9223372036854775807|-9223372036854775808|\
     18446744073709551615|\"3\"|:ok|:info|:fail|:invoke|:nemesis|:read|:add|:cas|:txn|:append|:key 1 |:final? true |\
     :sum 1 |:node 2 |\"key\":1,|{\"edn\":\"#{1}\"}|[1 2]|[:r 1]|jepsen.util - |jepsen.core: Running test";
 
-/// The ways in which the parsers of libraries report errors.
+/// Phrases from the error messages of parser libraries, which must not reach the user.
 const RAW: [&str; 5] = [" at line ", "expected value", "unknown variant", "missing field", "invalid type"];
 
 fn mutate(text: &mut String, rng: &mut Rng) {
@@ -38,7 +39,7 @@ fn mutate(text: &mut String, rng: &mut Rng) {
             let piece = text[at..end].to_owned();
             text.insert_str(text.floor_char_boundary(rng.usize(..=text.len())), &piece);
         }
-        // These two leave most files readable, so the checkers meet odd values too.
+        // These two mutations leave most files parseable, so that the checkers also see unusual values.
         5..=7 => {
             let start = text[..at].trim_end_matches(is_in_word).len();
             text.replace_range(start..text.len() - text[at..].trim_start_matches(is_in_word).len(), token);
@@ -47,7 +48,7 @@ fn mutate(text: &mut String, rng: &mut Rng) {
     }
 }
 
-/// Damages the history of `seed` in several ways. Counts the files by their status.
+/// Corrupts the history of `seed` in several ways, checks each result, and counts the results by status.
 fn fuzz(formats: &[Format], seed: u64, counts: &mut [usize; 4]) {
     let mut rng = Rng::with_seed(seed);
     let model = *rng.choice(Model::VARIANTS).unwrap();
@@ -63,7 +64,8 @@ fn fuzz(formats: &[Format], seed: u64, counts: &mut [usize; 4]) {
         options.linearizable = rng.bool();
         let report = std::panic::catch_unwind(|| check_text("file", &text, &options));
         let report = report.unwrap_or_else(|_| panic!("seed {seed}, {options:?}: {text:?}"));
-        // The one pass that judges nothing is Jepsen's for a counter that no client tried to read, and it says so.
+        // A history may pass with nothing checked in one case only: as in Jepsen, a counter that no client tried to
+        // read. The report must then say so.
         let shows_nothing = report.text.contains("nothing shows the value of the counter");
         let is_clean = !report.text.contains(|letter: char| letter.is_control() && letter != '\n')
             && !RAW.iter().any(|raw| report.text.contains(raw))

@@ -1,4 +1,4 @@
-//! Histories of other projects, with the verdicts of their own checkers.
+//! Tests histories from other projects against the verdicts of their own checkers.
 
 use std::path::PathBuf;
 
@@ -57,7 +57,7 @@ fn public_histories_that_need_more_say_so() {
     assert!(only_a_nemesis.text.contains("nothing to check"), "{}", only_a_nemesis.text);
     let other_workload = check("elle-cli/histories/custom/comments.edn", &options);
     assert!(other_workload.text.contains("the workload is unclear"), "{}", other_workload.text);
-    // The test of Knossos gives these registers the first value 0.
+    // The Knossos test gives these registers the initial value 0.
     let registers = "knossos/data/multi-register/good/multi-register.edn";
     assert!(check(registers, &options).text.ends_with("try --initial 0"));
     options.initial = Some("0".into());

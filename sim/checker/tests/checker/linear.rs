@@ -1,5 +1,5 @@
-//! The linearizability checker against everything that is known to be true: verdicts of others on real histories,
-//! brute force on small ones, histories made linearizable, and those made wrong on purpose.
+//! Tests the linearizability checker against known answers: other checkers' verdicts on real histories, brute force on
+//! small ones, histories that are linearizable by construction, and deliberately corrupted ones.
 
 use std::path::Path;
 use std::time::Instant;
@@ -14,14 +14,14 @@ use matrixkv_checker::linear::{Budget, Format, History, Verdict, check, check_op
 
 use crate::{explanations::assert_true_of, skipped::skipped};
 
-/// The course of a simulated run. All clients talk to registers that are atomic, so the history is linearizable.
+/// The parameters of a simulated run. All clients use atomic registers, so the history is linearizable.
 #[derive(Clone, Copy)]
 struct Plan {
     clients: usize,
     operations: usize,
     keys: u64,
     functions: &'static [Function],
-    /// Of a hundred operations, how many stay without an answer.
+    /// The percentage of operations that get no response.
     unknown_percent: u8,
     /// Small alphabets make values collide, `None` makes each value unique.
     alphabet: Option<&'static [&'static str]>,
@@ -41,7 +41,7 @@ struct Pending {
     is_lost: bool,
 }
 
-/// Runs `plan`. In each step a random client invokes an operation, has it take effect, or gets its answer.
+/// Runs `plan`. In each step a random client invokes an operation, has it take effect, or receives its response.
 fn simulate(plan: Plan, rng: &mut Rng) -> Vec<Event> {
     let (mut history, mut registers) = (Vec::new(), BTreeMap::new());
     let mut clients: Vec<Option<Pending>> = (0..plan.clients).map(|_| None).collect();
@@ -69,7 +69,7 @@ fn simulate(plan: Plan, rng: &mut Rng) -> Vec<Event> {
             Some(Pending { event, answer, is_lost }) => {
                 let (mut event_type, value) = answer.clone().unwrap_or((EventType::Info, Value::Text(None)));
                 if is_lost {
-                    // Not acted on yet: it may be, at any later time, or never.
+                    // An operation that has not taken effect yet may do so at any later time, or never.
                     late.extend((answer.is_none() && rng.bool()).then(|| event.clone()));
                     (event_type, processes[client]) = (EventType::Info, processes[client] + plan.clients as u64);
                 }
@@ -170,7 +170,7 @@ fn any_order(left: Vec<&Operation>, content: Option<String>, tried: &mut Tried) 
     })
 }
 
-/// Changes what one read, or one add, answered. False where there is none.
+/// Changes the result of one read or add. Returns whether the history changed.
 fn mutate(history: &mut [Event], rng: &mut Rng, value: impl Fn(&mut Rng) -> Option<String>) -> bool {
     let is_read = |event: &Event| matches!(event.f, Function::Get | Function::Add) && event.event_type == EventType::Ok;
     let reads: Vec<usize> = (0..history.len()).filter(|place| is_read(&history[*place])).collect();
@@ -224,7 +224,7 @@ fn assert_shortest(verdict: &Verdict, of: &[Operation]) {
     }
 }
 
-/// Converting the history preserves the events and operations of each key.
+/// Asserts that converting the history preserves the events and operations of each key.
 fn assert_survives(history: &History, name: &str) {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name.replace('/', "-"));
     std::fs::create_dir_all(&folder).unwrap();
@@ -375,7 +375,8 @@ fn flags_a_read_of_a_value_never_written() {
     }
 }
 
-/// A stale read: the value of a set that another set had wholly overwritten before the read began.
+/// Plants a stale read: makes a read return a value that was overwritten before the read began. Returns false if no
+/// read is suitable.
 fn make_stale(history: &mut [Event]) -> bool {
     let operations = operations(history).unwrap();
     let done = |f| operations.iter().filter(move |one| one.f == f && one.outcome == Outcome::Done);

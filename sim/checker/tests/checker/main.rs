@@ -1,4 +1,4 @@
-//! The checker as another crate meets it.
+//! Tests the checker through its public API.
 
 mod explanations;
 mod files;

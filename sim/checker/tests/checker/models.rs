@@ -19,7 +19,7 @@ fn assert_verdict(text: &str, plan: Plan, seed: u64) {
     let expected = if plan.has_anomaly { Status::Violation } else { Status::Valid };
     assert_eq!(report.status, expected, "{}, seed {seed}: {}\n{text}", plan.model, report.text);
     assert_eq!(report.card.is_some(), plan.has_anomaly, "{}", report.text);
-    // Two sets have two reads.
+    // A set history with more than one successful read is detected as set-full.
     let model = report.json["model"].as_str().unwrap();
     assert!(model == plan.model.name() || plan.model == Model::Set && model == "set-full", "{}", report.text);
 }
@@ -69,7 +69,7 @@ fn independent_keys_are_judged_one_by_one() {
     }
 }
 
-/// An operation that did not fail: its places, whether it was done, and its reads and writes.
+/// An operation that did not fail: its invocation index, its response index if it succeeded, and its reads and writes.
 type Call = (usize, Option<usize>, Vec<(bool, i64, V)>);
 
 fn calls(events: &[Event]) -> Vec<Call> {
@@ -95,7 +95,7 @@ fn calls(events: &[Event]) -> Vec<Call> {
     invocations.filter_map(call).collect()
 }
 
-/// Tries every order.
+/// Returns whether `calls` are linearizable, by trying every order.
 fn has_order(calls: &[Call], registers: &BTreeMap<i64, V>) -> bool {
     let Some(first_end) = calls.iter().filter_map(|call| call.1).min() else { return true };
     (0..calls.len()).filter(|at| calls[*at].0 < first_end).any(|at| {
@@ -143,7 +143,7 @@ fn mutexes_and_multi_registers_agree_with_brute_force() {
                 counts[usize::from(is_valid)] += 1;
                 if let Some((_, rest)) = report.text.split_once("The marked operation begins on line ") {
                     let line: usize = rest.split([';', '\n']).next().unwrap().parse().unwrap();
-                    // An event without an answer takes two lines.
+                    // Lines and events need not match one to one, so find the marked operation by counting invocations.
                     let invocations = text.lines().take(line).filter(|line| line.contains(":invoke")).count();
                     let began = (0..events.len()).filter(|at| events[*at].kind == "invoke").nth(invocations - 1);
                     let mut until_then = calls(&events);

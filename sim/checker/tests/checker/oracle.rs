@@ -1,5 +1,6 @@
-//! Counters, sets, banks, queues, locks and ID generators against a search of all orders. Each verdict must be right,
-//! with and without `--linearizable`, and each explanation must be true of the whole history.
+//! Compares the checkers for counters, sets, banks, queues, locks and ID generators with a brute-force search of all
+//! orders. Each verdict must be right, with and without `--linearizable`, and each explanation must be true of the
+//! whole history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +10,7 @@ use matrixkv_checker::judge::{Model, Options, Report, Status, check_text};
 /// The balances of a bank before its first transfer.
 const BALANCES: [i64; 3] = [2, 1, 0];
 
-/// An operation. Each has a client of its own, so the number of a client in a sentence names the operation.
+/// An operation. Each has its own client, so a client number in an explanation identifies the operation.
 #[derive(Clone, Debug)]
 struct Call {
     f: &'static str,
@@ -29,13 +30,14 @@ impl Call {
         self.is_done() && self.ended < other.began
     }
 
-    /// Whether this call may have acted before `other` did.
+    /// Returns whether this call may have taken effect before `other`.
     fn may_precede(&self, other: &Call) -> bool {
         self.outcome != "fail" && !other.precedes(self)
     }
 }
 
-/// The possible answers of a correct store in `state`, each with the next state. The first is that of a FIFO queue.
+/// Returns the possible responses of a correct store in `state`, each with the next state. For a queue, the FIFO
+/// response comes first.
 fn results(model: Model, state: &[i64], call: &Call) -> Vec<(Vec<i64>, Vec<i64>)> {
     let mut next = state.to_vec();
     match (model, call.f, &call.argument[..]) {
@@ -68,7 +70,8 @@ fn first_state(model: Model) -> Vec<i64> {
     }
 }
 
-/// The calls of a correct store, about `overlap` at a time. One without an answer may act long after its timeout.
+/// Generates the calls of a correct store, about `overlap` at a time. A call without a response may take effect long
+/// after its timeout.
 fn correct(model: Model, count: u64, overlap: u64, unknown_percent: u8, rng: &mut Rng) -> Vec<Call> {
     let amounts = rng.choice([1..2, 1..4, -2..4]).unwrap();
     let is_short = count < 20;
@@ -86,7 +89,7 @@ fn correct(model: Model, count: u64, overlap: u64, unknown_percent: u8, rng: &mu
             (Model::Bank, _) => ("transfer", vec![rng.i64(0..3), rng.i64(0..3), rng.i64(1..3)]),
             _ => ("add", vec![element]),
         };
-        // The remainders keep all moments apart.
+        // Adding `number` below keeps the timestamps of different calls distinct.
         let began = rng.u64(..count * 10);
         let acts = began + rng.u64(1..=overlap * 10);
         let ended = acts + rng.u64(1..=overlap * 10);
@@ -108,7 +111,7 @@ fn correct(model: Model, count: u64, overlap: u64, unknown_percent: u8, rng: &mu
     timed.into_iter().map(|(_, call)| call).collect()
 }
 
-/// Changes the outcome or the answer of one call.
+/// Changes the outcome or the response of one call.
 fn corrupt(model: Model, calls: &mut [Call], rng: &mut Rng) {
     let other = calls[rng.usize(..calls.len())].clone();
     if matches!(model, Model::Set | Model::SetFull) && rng.bool() {
@@ -155,7 +158,7 @@ fn text(model: Model, calls: &[Call]) -> String {
     events.into_values().collect()
 }
 
-/// Tries every order. A queue may deliver its elements in any order.
+/// Returns whether `calls` are linearizable, by trying every order. A queue may deliver its elements in any order.
 fn has_order(model: Model, calls: &[Call]) -> bool {
     fn from(model: Model, state: &[i64], left: &[&Call]) -> bool {
         let sorted = |values: &[i64]| {
@@ -180,7 +183,7 @@ fn has_order(model: Model, calls: &[Call]) -> bool {
             let ids: Vec<_> = calls.iter().filter(|call| call.is_done()).map(|call| &call.answer).collect();
             BTreeSet::from_iter(&ids).len() == ids.len()
         }
-        // The history does not say how the money was spread at first.
+        // The history does not record the opening balances, so try them all.
         Model::Bank => (0..=3).any(|a| (0..=3 - a).any(|b| from(model, &[a, b, 3 - a - b], &left))),
         _ => from(model, &first_state(model), &left),
     }
@@ -194,7 +197,8 @@ fn judge(model: Model, calls: &[Call], linearizable: bool) -> Report {
     check_text("history", &text(model, calls), &options)
 }
 
-/// The sums that the counter, or the bank's `account`, can gain up to `read`: from the start, or from the read `since`.
+/// Returns the possible net changes of the counter, or of the bank's `account`, up to `read`. They are measured from
+/// the read `since` if given, and otherwise from the start.
 fn sums(calls: &[Call], account: Option<i64>, since: Option<&Call>, read: &Call) -> BTreeSet<i64> {
     let mut sums = BTreeSet::from([0]);
     for call in calls.iter().filter(|call| call.may_precede(read) && since.is_none_or(|since| !call.precedes(since))) {
@@ -210,7 +214,7 @@ fn sums(calls: &[Call], account: Option<i64>, since: Option<&Call>, read: &Call)
     sums
 }
 
-/// Whether the sentence `why` about a violation of this `kind` is true of all `calls`.
+/// Returns whether the explanation `why` of a violation of this `kind` is true of all `calls`.
 fn is_true(model: Model, calls: &[Call], kind: &str, why: &str) -> bool {
     let words = why.split(|letter: char| !letter.is_ascii_digit() && letter != '-');
     let numbers: Vec<i64> = words.filter_map(|word| word.parse().ok()).collect();

@@ -1,10 +1,10 @@
-//! The crate stays small enough for the tests of another store.
+//! Tests that the crate's dependencies stay small enough for use in another store's tests.
 
 use std::collections::BTreeSet;
 
 const LOCK: &str = include_str!("../../../../Cargo.lock");
 
-/// The names of the packages on which any version of `package` depends directly.
+/// Returns the names of the direct dependencies of any version of `package`.
 fn dependencies(package: &str) -> Vec<&'static str> {
     let entries = LOCK.split("[[package]]\n").filter(|entry| entry.starts_with(&format!("name = \"{package}\"\n")));
     entries.flat_map(str::lines).filter_map(|line| line.strip_prefix(" \"")?.split([' ', '"']).next()).collect()

@@ -1,4 +1,5 @@
-//! The cost of a check grows as the history does. The test counts allocations; the benchmark prints times.
+//! Verifies that the cost of a check grows linearly with the history. The test counts allocations, and the benchmark
+//! prints times.
 
 #![allow(unsafe_code, reason = "an allocator that counts")]
 
@@ -14,7 +15,7 @@ use crate::{
     store::{Plan, history},
 };
 
-/// The use of the heap by one thread.
+/// The heap usage of one thread.
 #[derive(Clone, Copy, Default)]
 struct Heap {
     allocations: usize,
@@ -55,14 +56,14 @@ unsafe impl GlobalAlloc for Counting {
     }
 }
 
-/// The time that this thread has run, so that other work on the machine does not count.
+/// Returns this thread's CPU time, which excludes other work on the machine.
 fn cpu_seconds() -> f64 {
     std::thread::yield_now();
     let statistics = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     statistics.split(' ').next().and_then(|nanos| nanos.parse().ok()).unwrap_or(f64::NAN) / 1e9
 }
 
-/// Allocations, peak bytes with the text, and seconds of a check.
+/// Measures a check. Returns its number of allocations, its peak bytes including the input text, and its CPU seconds.
 fn cost(plan: Plan, seed: u64) -> [f64; 3] {
     cost_with(plan, seed, &Options::default())
 }
@@ -78,8 +79,9 @@ fn cost_with(plan: Plan, seed: u64, options: &Options) -> [f64; 3] {
     [heap.allocations as f64, heap.peak as f64 + text.len() as f64, seconds]
 }
 
-/// Peak bytes and seconds of a history and of one ten times as long: of five such pairs, the one with the median growth
-/// of time. The short one runs before and after the long one, since the speed of a machine drifts.
+/// Measures the peak bytes and CPU seconds for a history and for one ten times as long. Out of five such pairs, returns
+/// the one with the median growth in time. The short history runs both before and after the long one, because a
+/// machine's speed drifts.
 fn median_pair(plan: Plan) -> [[f64; 2]; 2] {
     let mut pairs = [1, 2, 3, 4, 5].map(|seed| {
         let seconds = || (0..3).map(|_| cost(plan, seed)[2]).sum::<f64>();
@@ -91,8 +93,8 @@ fn median_pair(plan: Plan) -> [[f64; 2]; 2] {
     *pairs.select_nth_unstable_by(2, |a, b| growth(a).total_cmp(&growth(b))).1
 }
 
-/// Vectors double, so only a power of two compares their capacities fairly. Histories as short as these have too few
-/// timeouts to compare, which the benchmark has.
+/// The factor is a power of two because vectors grow by doubling, so any other factor would compare their capacities
+/// unfairly. These histories are too short to compare the cost of timeouts, which is left to the benchmark.
 #[test]
 fn eight_times_the_operations_take_at_most_a_fifth_more_for_each() {
     // The queue of these histories is a stack, which does not pass with `--linearizable`.
@@ -107,7 +109,7 @@ fn eight_times_the_operations_take_at_most_a_fifth_more_for_each() {
     }
 }
 
-/// The values repeat, and a hundred writes have no answer, so the whole history is too hard to cut down.
+/// The values repeat and a hundred writes have no response, so minimising the whole history would be too expensive.
 #[test]
 fn a_stale_read_in_a_long_history_is_shown_by_three_operations() {
     for seed in 1..=5 {

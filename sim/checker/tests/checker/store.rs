@@ -1,4 +1,5 @@
-//! Histories of a correct store for each model, with timeouts, failures and a nemesis, and the same with one anomaly.
+//! Generates histories of a correct store for each model, with timeouts, failures and a nemesis, and optionally with
+//! one anomaly.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,8 @@ use crate::formats::{Event, V};
 const MONEY: i64 = 20;
 const ACCOUNTS: i64 = 4;
 
-/// Reads of a set in a history of any length. Each has all elements, so more would make the file quadratic.
+/// The number of set reads in a history of any length. Each read returns all elements, so more reads would make the
+/// file size quadratic.
 const SET_READS: usize = 5;
 
 /// Transactions after which the lists move on to new keys, as in Elle.
@@ -23,7 +25,7 @@ pub struct Plan {
     pub model: Model,
     pub operations: usize,
     pub clients: usize,
-    /// Of a hundred operations, how many get no answer. As many fail.
+    /// The percentage of operations that get no response. The same percentage fails.
     pub unknown_percent: u8,
     pub has_anomaly: bool,
 }
@@ -31,7 +33,7 @@ pub struct Plan {
 /// An operation that a client waits for.
 struct Pending {
     asked: Event,
-    /// Its answer, once it has acted.
+    /// The response, once the operation has taken effect.
     answer: Option<(&'static str, V)>,
 }
 
@@ -45,12 +47,12 @@ struct Store {
     /// The counter, or 1 while the lock is held.
     number: i64,
     balances: Vec<i64>,
-    /// The last value that was new.
+    /// The most recently generated unique value.
     fresh: i64,
     unknown: i64,
 }
 
-/// The history of `plan`.
+/// Generates the history for `plan`.
 pub fn history(plan: Plan, seed: u64) -> Vec<Event> {
     let balances = (0..ACCOUNTS).map(|account| if account == 0 { MONEY } else { 0 }).collect();
     let (rng, events, registers, lists) = (Rng::with_seed(seed), Vec::new(), BTreeMap::new(), BTreeMap::new());
@@ -103,7 +105,7 @@ impl Store {
         }
     }
 
-    /// Acts, or fails. An operation without an answer does either.
+    /// Executes or rejects a request. An operation that gets no response may do either.
     fn serve(&mut self, asked: &Event) -> (&'static str, V) {
         let [is_unknown, is_refused] = [0, 1].map(|_| self.rng.u8(..100) < self.plan.unknown_percent);
         // The queue keeps an element whose consumer timed out, as a broker with acknowledgements does.
@@ -142,7 +144,7 @@ impl Store {
         }
     }
 
-    /// An operation of a transaction.
+    /// Generates a random operation for a transaction.
     fn step(&mut self) -> V {
         let [read, write] = self.names();
         let first = if self.plan.model == Model::MultiRegister { 0 } else { self.fresh / APPENDS_PER_KEY };
@@ -162,7 +164,7 @@ impl Store {
         }
     }
 
-    /// The value of the answer; `None` if the operation cannot be done.
+    /// Applies an operation and returns the value of its response, or `None` if the operation fails.
     fn apply(&mut self, f: &str, value: &V) -> Option<V> {
         match (self.plan.model, f, value) {
             (Model::Counter, "read", _) => return Some(V::Int(self.number)),
@@ -206,7 +208,7 @@ impl Store {
         step.clone()
     }
 
-    /// An operation that overlaps no other one, and gets an answer.
+    /// Runs an operation that overlaps no other, and that always gets a response.
     fn alone(&mut self, f: &'static str, value: V) {
         let answer = self.apply(f, &value);
         self.record(f, value, answer);
@@ -218,7 +220,7 @@ impl Store {
         self.events.extend([asked.clone(), Event { kind, value, ..asked }]);
     }
 
-    /// Operations that succeed whatever the seed, and show the model.
+    /// Runs operations that succeed for every seed, so that the model can be detected.
     fn witness(&mut self) {
         let value = self.fresh();
         match self.plan.model {
@@ -239,7 +241,7 @@ impl Store {
         }
     }
 
-    /// One anomaly that no operation without an answer can explain.
+    /// Plants one anomaly that no operation without a response can explain.
     fn plant(&mut self) {
         let (old, new) = (self.fresh(), self.fresh());
         match self.plan.model {

@@ -1,4 +1,4 @@
-//! Small histories, each with its verdict and the words that must come with it.
+//! Tests small histories, each against its expected verdict and the text that the report must contain.
 
 use matrixkv_checker::{
     judge::{Model, Options, Status, Status::*, check_text},
@@ -7,8 +7,9 @@ use matrixkv_checker::{
     transactions::{self, Workload},
 };
 
-/// A `history.txt` of `steps`, with a bar between two. `0 :read nil > 3` is an operation that ends before the next
-/// begins, `0 :write 3` one whose answer repeats its value; a step with a type is one event.
+/// Builds a `history.txt` from `steps`, which are separated by `|`. `0 :read nil > 3` is an operation that ends before
+/// the next begins, and `0 :write 3` is one whose response repeats its value. A step with an event type is a single
+/// event.
 fn history(steps: &str) -> String {
     let lines = |step: &str| {
         let (process, rest) = step.split_once(' ').unwrap();
@@ -276,7 +277,7 @@ fn an_order_that_is_not_proven_is_no_linearizable_pass() {
 
 #[test]
 fn the_usual_shapes_of_a_registers_values_are_read() {
-    // The forms of a write, of a cas, of a read and of its answer.
+    // The forms of a write, a cas, a read, and the read's response.
     for [write, cas, read, answer] in [
         ["[K V]", "[K [V W]]", "[K nil]", "[K V]"],
         ["[K V]", "[K V W]", "[K nil]", "[K V]"],
@@ -611,7 +612,7 @@ fn queues_and_generators_with_keys_or_clients_of_their_own_are_not_accused() {
     assert_steps("0 :write 1 | :admin :drain nil | 0 :read nil > 1", Valid, "2 events of a nemesis");
 }
 
-/// So many calls, each by a client of its own. `N` stands for the number of the call.
+/// Builds `count` calls, each from its own client. `N` stands for the number of the call.
 fn repeated(count: usize, call: &str, end: &str, error: &str) -> String {
     let lines = format!("N :invoke {call}\nN {end} {call}\t{error}\n");
     (100..100 + count).map(|number| lines.replace('N', &number.to_string())).collect()
@@ -662,7 +663,8 @@ fn a_cas_whose_condition_was_false_has_worked() {
     }
 }
 
-/// The `history.edn` of `steps`, with the log of client 0 before that of client 1. `time` gets an event's number.
+/// Builds the `history.edn` of `steps`, with the log of client 0 before that of client 1. `time` maps an event's number
+/// to its timestamp.
 fn joined(steps: &str, time: fn(usize) -> String) -> String {
     let event = |(number, line): (usize, &str)| {
         let [process, kind, f, value] = line.splitn(4, ' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
@@ -758,6 +760,6 @@ fn clients_that_take_turns_are_one_log_although_its_clock_is_set_back() {
         assert_text(&set_back_at(steps, step), Valid, "time goes back");
     }
     assert_text(&set_back_at(&steps.replace("> 3", "> 2"), 4), Violation, "time goes back");
-    // The client 1 has ended before the number 0 begins again.
+    // Client 1 has finished before the timestamps of client 0 restart.
     assert_text(&set_back_at("0 :write 1 | 1 :write 2 | 0 :read nil > 2", 4), Unreadable, "remove the times");
 }

@@ -1,5 +1,5 @@
-//! The page cache of a machine with little memory. A read of other pages waits for the disk, and its task pays for that
-//! time afterwards: blocking code runs at one moment of the simulated clock.
+//! The page cache of a machine with little memory. A cache miss waits for the disk. Blocking code takes no simulated
+//! time while it runs, so its task is charged for the wait afterwards.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -10,26 +10,27 @@ use std::{
 
 const PAGE_BYTES: u64 = 4096;
 
-/// A hash of a file's name, and the number of a page in it.
+/// Identifies a page by the hash of its file's path and its page number.
 type Page = (u64, u64);
 
-/// A moment, also within blocking code.
+/// A timestamp that also orders events within blocking code, during which the simulated clock does not advance.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Moment {
     now: u64,
-    /// The number of reads that have waited.
+    /// The number of reads that have waited for the disk so far.
     waits: u64,
 }
 
 pub(super) struct PageCache {
-    /// Each page with the moment after which it has arrived. All reads that are under way end together.
+    /// Each page, with the time at which its read began. It is cached at any later time, so all reads in flight
+    /// complete together.
     pages: BTreeMap<Page, Moment>,
-    /// The oldest first, which is the next one to go.
+    /// The eviction order, oldest first.
     order: VecDeque<Page>,
     pages_max: usize,
     latency: Duration,
     waits: u64,
-    /// The time of the waits that no task has paid for yet.
+    /// Wait time that has not been charged to a task yet.
     owed: Duration,
 }
 
@@ -46,18 +47,18 @@ impl PageCache {
         PageCache { pages, order, pages_max, latency, waits: 1, owed: Duration::ZERO }
     }
 
-    /// Whether a read of these bytes would not wait.
+    /// Returns whether all of these bytes are cached.
     pub fn has(&self, now: u64, path: &Path, offset: u64, bytes: u64) -> bool {
         let now = Moment { now, waits: self.waits };
         pages(path, offset, bytes).all(|page| self.pages.get(&page).is_some_and(|began| *began < now))
     }
 
-    /// Begins to read the pages that are missing, and gives their number.
+    /// Starts reading the pages that are not cached, and returns their number.
     pub fn read_ahead(&mut self, now: u64, path: &Path, offset: u64, bytes: u64) -> u64 {
         self.add(pages(path, offset, bytes), Moment { now, waits: self.waits })
     }
 
-    /// A read waits for the disk.
+    /// Records that a read waits for the disk, which completes all reads in flight.
     pub fn wait(&mut self) {
         self.waits += 1;
         self.owed += self.latency;

@@ -1,37 +1,37 @@
-//! The content of a file: as its writers see it, and beside it as it was at the last sync, which is the part that
-//! survives a power cut.
+//! The contents of a file, in two versions: the current bytes, and the bytes as of the last sync, which survive a power
+//! failure.
 
 use std::{collections::BTreeSet, ops::Range};
 
 use matrixkv::types::Rng;
 
-/// Bytes that a real disk writes at once or not at all.
+/// The unit that a real disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// Bytes of a block of the last synced content: redb writes pages of this size.
+/// The granularity at which changes are tracked and synced. It matches redb's page size.
 const BLOCK_BYTES: usize = 4096;
 
-/// Bytes of a file. The content between two writes of the same sector is not remembered, so a power cut shows the old
-/// or the newest version of a sector, and none between.
+/// The bytes of a file. Intermediate versions are not kept, so after a power failure each sector holds either its
+/// synced or its latest contents.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Content {
     bytes: Vec<u8>,
     /// The file as it was at the last sync.
     durable: Vec<u8>,
-    /// Blocks that the next sync writes.
+    /// Dirty blocks, which the next sync writes.
     changed: BTreeSet<usize>,
-    /// Blocks that a sync failed to write, and that no later one writes unless they are changed again.
+    /// Blocks that a sync failed to write. Later syncs skip them unless they are modified again.
     forgotten: BTreeSet<usize>,
-    /// Which blocks were ever written: the others are holes, which lengthening a file leaves and which take no space.
+    /// Allocated blocks. All others are holes, such as those left by extending the file, and take no space.
     held: BTreeSet<usize>,
 }
 
-/// The blocks that the bytes from `from` to before `to` lie in.
+/// Returns the blocks that overlap the bytes `from..to`.
 fn blocks(from: usize, to: usize) -> std::ops::Range<usize> {
     if from < to { from / BLOCK_BYTES..to.div_ceil(BLOCK_BYTES) } else { 0..0 }
 }
 
-/// How a power cut treats a file.
+/// Which of a file's unsynced writes survive a power failure.
 #[derive(Clone, Copy)]
 enum Cut {
     LosesAll,
@@ -45,18 +45,18 @@ impl Content {
         self.bytes.len()
     }
 
-    /// Bytes that it takes on the disk.
+    /// Returns the disk space that the file takes.
     pub(super) fn occupied(&self) -> u64 {
         (self.held.len() * BLOCK_BYTES) as u64
     }
 
-    /// Bytes more that it would take on the disk, were these written.
+    /// Returns the additional disk space that writing `bytes` bytes at `offset` would take.
     pub(super) fn space_for(&self, offset: usize, bytes: usize) -> u64 {
         let holes = blocks(offset, offset + bytes).filter(|block| !self.held.contains(block)).count();
         (holes * BLOCK_BYTES) as u64
     }
 
-    /// The bytes from `offset`, as many as `out` takes; `None` if the file ends before.
+    /// Fills `out` with the bytes at `offset`. Returns `None` if the file is too short.
     pub(super) fn read(&self, offset: usize, out: &mut [u8]) -> Option<()> {
         let end = offset.checked_add(out.len())?;
         out.copy_from_slice(self.bytes.get(offset..end)?);
@@ -73,7 +73,7 @@ impl Content {
         self.held.extend(blocks(offset, end));
     }
 
-    /// The whole blocks among these bytes become a hole.
+    /// Punches a hole over the blocks that lie entirely within these bytes.
     pub(super) fn discard(&mut self, offset: usize, bytes: usize) {
         for block in offset.div_ceil(BLOCK_BYTES)..(offset + bytes).min(self.len()) / BLOCK_BYTES {
             self.bytes[block * BLOCK_BYTES..][..BLOCK_BYTES].fill(0);
@@ -103,24 +103,25 @@ impl Content {
         }
     }
 
-    /// A sync failed. As on Linux, the blocks that it was to write count as written from now on.
+    /// Handles a failed sync as Linux does: marks the dirty blocks clean without writing them.
     pub(super) fn fail_to_sync(&mut self) {
         self.forgotten.append(&mut self.changed);
     }
 
-    /// All that its readers see is durable from now on.
+    /// Makes all current contents durable, including blocks that a failed sync left unwritten.
     pub(super) fn settle(&mut self) {
         self.changed.append(&mut self.forgotten);
         self.sync();
     }
 
-    /// The file as it was at the last sync.
+    /// Returns a copy of the file as of its last sync.
     pub(super) fn as_synced(&self) -> Content {
         Content { bytes: self.durable.clone(), durable: self.durable.clone(), ..Content::default() }
     }
 
-    /// Loses any part of what was not synced. How many bytes were put back, whether they differed or not: redb fills
-    /// new pages with a pattern in debug builds only, so what the bytes were must not be seen in a trace.
+    /// Discards a random part of the unsynced changes, and returns the number of bytes reverted. Bytes count even if
+    /// their value was the same: redb fills new pages with a pattern only in debug builds, so the trace must not depend
+    /// on their values.
     pub(super) fn power_loss(&mut self, rng: &mut Rng) -> u64 {
         let cut = [Cut::LosesAll, Cut::KeepsAll, Cut::ByBlock, Cut::BySector][rng.below(4) as usize];
         let len = if cut.keeps(rng) { self.len() } else { self.durable.len() };
@@ -142,7 +143,8 @@ impl Content {
         lost
     }
 
-    /// Puts a part of the block back; what is beyond the durable file was never written. How many bytes it has.
+    /// Reverts `part` of `block` to its synced contents, with zeros beyond the synced length. Returns the number of
+    /// bytes reverted.
     fn restore(&mut self, block: usize, part: Range<usize>) -> u64 {
         let now = part.start.min(self.len())..part.end.min(self.len());
         let old = part.start.min(self.durable.len())..now.end.min(self.durable.len());
@@ -155,7 +157,8 @@ impl Content {
         now.len() as u64
     }
 
-    /// Changes one bit of these bytes, or of any; `None` where the file has none of them.
+    /// Flips a random bit within `among`, or anywhere if that is `None`. Returns the byte's offset, or `None` if the
+    /// file has no bytes in that range.
     pub(super) fn flip_bit(&mut self, among: Option<Range<u64>>, rng: &mut Rng) -> Option<usize> {
         let len = self.bytes.len() as u64;
         let among = among.map_or(0..len, |among| among.start..among.end.min(len));
@@ -165,7 +168,7 @@ impl Content {
         let place = (among.start + rng.below(among.end - among.start)) as usize;
         let bit = 1 << rng.below(8);
         self.bytes[place] ^= bit;
-        // Of a block that differs from the durable one it is the new one, with the old one sound beneath.
+        // In an unsynced block, only the new version is corrupted, and the durable one stays intact.
         let block = place / BLOCK_BYTES;
         if !self.changed.contains(&block) && !self.forgotten.contains(&block) {
             self.durable.get_mut(place).into_iter().for_each(|byte| *byte ^= bit);
@@ -223,7 +226,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(300))]
 
-        /// After a power cut each sector is as it was when it was synced, or as it was last written.
+        /// After a power failure, each sector holds either its synced or its latest contents.
         #[test]
         fn what_was_synced_and_not_changed_survives(steps in proptest::collection::vec(step(), 0..12), seed: u64) {
             let (mut content, mut model, mut synced) = (Content::default(), Vec::new(), Vec::new());
@@ -266,7 +269,7 @@ mod tests {
         }
         assert!(lost > 40 && kept > 40 && torn > 20, "lost {lost}, kept {kept}, torn {torn}");
     }
-    /// Seen to fail when every flip is made in both.
+    /// Fails if a bit flip is always applied to both the current and the durable contents.
     #[test]
     fn a_bit_that_flips_in_what_was_not_synced_leaves_the_durable_file_sound() {
         let rng = &mut Rng::new(1);

@@ -1,7 +1,8 @@
-//! Blocking work that pauses at its syncs, so that other tasks see it half done, as they do beside a real thread.
+//! Runs blocking work as a coroutine that pauses at each sync. Other tasks can then observe it half done, as they would
+//! if it ran on a real thread.
 //!
-//! The work runs on a stack of its own and on the run's thread, which keeps a seed deterministic. It keeps its locks
-//! while it pauses, so a task that blocks on one of them stops the run, and the run's watchdog reports that.
+//! The work has its own stack but runs on the run's thread, which keeps a seed deterministic. It keeps its locks while
+//! paused, so a task that blocks on one of them deadlocks the run, which the watchdog reports.
 
 use std::{
     cell::{Cell, RefCell},
@@ -12,22 +13,23 @@ use std::{
 
 use corosensei::{Coroutine, CoroutineResult, Yielder, stack::DefaultStack};
 
-/// Bytes of a stack. Only the pages that are used take memory.
+/// The stack size of a coroutine. Only the pages that are used take memory.
 const STACK_BYTES: usize = 8 << 20;
 
-/// The work of a task that madsim never drops is leaked too, since its destructors need the runtime.
+/// A paused coroutine. If madsim never drops its task, it is leaked too, because its destructors need the runtime.
 type Paused = ManuallyDrop<Coroutine<(), (), ()>>;
 
 thread_local! {
-    /// A future must be `Send` and a coroutine is not, so [`Pausing`] holds only a place in this list.
+    /// The paused coroutines. A future must be `Send` and a coroutine is not, so [`Pausing`] holds only an index into
+    /// this list.
     static PAUSED: RefCell<Vec<Option<Paused>>> = const { RefCell::new(Vec::new()) };
-    /// Stacks for later work, since a new one costs several system calls.
+    /// Stacks kept for reuse, since allocating one costs several system calls.
     static STACKS: RefCell<Vec<DefaultStack>> = const { RefCell::new(Vec::new()) };
-    /// Set only while the code of a coroutine runs.
+    /// The yielder of the running coroutine, or `None` outside of one.
     static RUNNING: Cell<Option<NonNull<Yielder<(), ()>>>> = const { Cell::new(None) };
 }
 
-/// Makes [`Pausing::resume`] return, if the caller runs inside it.
+/// Suspends the current coroutine, so that [`Pausing::resume`] returns. Does nothing outside a coroutine.
 #[allow(unsafe_code, reason = "corosensei has no safe way to pause from a function that does not get its yielder")]
 pub(super) fn pause() {
     if let Some(yielder) = RUNNING.take() {
@@ -47,15 +49,15 @@ impl Drop for Running {
     }
 }
 
-/// Work that may pause. It must stay on the thread that made it.
+/// Work that may pause. It must stay on the thread that created it.
 pub(super) struct Pausing<T> {
-    /// Its place in [`PAUSED`], until it has ended.
+    /// The index in [`PAUSED`], or `None` once the work has finished.
     place: Option<usize>,
     result: mpsc::Receiver<T>,
 }
 
 impl<T: 'static> Pausing<T> {
-    /// Nothing of `work` runs before [`Self::resume`].
+    /// Wraps `work`, which does not start until [`Self::resume`] is called.
     pub fn new(work: impl FnOnce() -> T + 'static) -> Self {
         let (sender, result) = mpsc::sync_channel(1);
         Pausing { place: Some(keep(coroutine(Box::new(move || drop(sender.send(work())))))), result }
@@ -63,14 +65,15 @@ impl<T: 'static> Pausing<T> {
 }
 
 impl<T> Pausing<T> {
-    /// Runs the work up to its next pause. Gives its result if it has ended.
+    /// Runs the work up to its next pause. Returns its result if it has finished.
     pub fn resume(&mut self) -> Option<T> {
         self.place = resume(self.place.take().expect("it has not ended"));
         self.place.is_none().then(|| self.result.try_recv().expect("work that ends has a result"))
     }
 }
 
-/// A thread is not stopped either when its caller stops waiting. If the process is dead, its disk refuses the rest.
+/// Runs the work to completion, just as a real thread continues when its caller stops waiting. If the process is dead,
+/// its disk rejects the remaining operations.
 impl<T> Drop for Pausing<T> {
     fn drop(&mut self) {
         while self.place.is_some() {
@@ -89,7 +92,7 @@ fn coroutine(work: Box<dyn FnOnce()>) -> Coroutine<(), (), ()> {
     })
 }
 
-/// Gives the coroutine a place in [`PAUSED`].
+/// Stores the coroutine in [`PAUSED`], and returns its index.
 fn keep(coroutine: Coroutine<(), (), ()>) -> usize {
     PAUSED.with_borrow_mut(|paused| {
         let place = paused.iter().position(Option::is_none).unwrap_or(paused.len());
@@ -99,7 +102,7 @@ fn keep(coroutine: Coroutine<(), (), ()>) -> usize {
     })
 }
 
-/// Gives the new place of the coroutine, unless it has ended.
+/// Resumes the coroutine at index `place`. Returns its new index, or `None` if it has finished.
 fn resume(place: usize) -> Option<usize> {
     assert!(RUNNING.get().is_none(), "blocking work does not wait for other work");
     let paused = PAUSED.with_borrow_mut(|paused| paused[place].take());

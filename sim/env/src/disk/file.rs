@@ -10,7 +10,7 @@ use super::{
     names::Inode,
 };
 
-/// An open file. It is of the process that opened it, and fails when that is dead.
+/// An open file. It belongs to the process that opened it, and all operations fail once that process is dead.
 pub struct SimFile {
     pub(super) disk: SimDisk,
     pub(super) path: PathBuf,

@@ -1,4 +1,4 @@
-//! The state behind all handles to one disk: files, power, and the faults that wait for their moment.
+//! The state shared by all handles to one disk: its files, its power state and its pending faults.
 
 use std::{
     collections::BTreeMap,
@@ -13,18 +13,18 @@ use matrixkv::{env::ReadFault, types::Rng};
 use super::{Among, DiskCounters, cache::PageCache, names::Names};
 use crate::{Trace, bandwidth::Bandwidth, time};
 
-/// Bytes of a disk, by default.
+/// The default disk capacity in bytes.
 pub(super) const CAPACITY: u64 = 1 << 40;
 
-/// How long an operation takes, by default.
+/// The default latency range of an operation.
 const LATENCY: (Duration, Duration) = (Duration::from_micros(100), Duration::from_millis(2));
 
-/// The sizes of a small page cache. The smallest loses pages between a prefetch and their use.
+/// The possible sizes of a small page cache. The smallest one evicts prefetched pages before they are used.
 const CACHED_PAGES: [usize; 3] = [2, 8, 32];
-/// How long a read takes that misses such a cache.
+/// The latency range of a page cache miss.
 const READ_LATENCY: (Duration, Duration) = (Duration::from_micros(100), Duration::from_millis(1));
 
-/// An operation of a disk. Power may be lost inside each of them except a read.
+/// A disk operation. Power can fail during any of them except a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Operation {
     Create,
@@ -38,7 +38,7 @@ pub(super) enum Operation {
     Read,
 }
 
-/// Operations until something happens.
+/// Counts the operations until a fault triggers.
 pub(super) struct Countdown {
     pub(super) among: Among,
     pub(super) left: u64,
@@ -62,45 +62,45 @@ pub(super) struct Machine {
     pub(super) trace: Trace,
     pub(super) names: Names,
     pub(super) locks: BTreeMap<PathBuf, u64>,
-    /// Handles of another generation are of a dead process.
+    /// Identifies the current process. Handles with any other generation belong to a dead process.
     pub(super) generation: u64,
-    /// Power was lost inside an operation, and the disk was not revived since.
+    /// Whether power failed during an operation since the disk was last revived.
     pub(super) crashed: bool,
-    /// Operations until power is lost, or until one fails.
+    /// Countdowns to a power failure, a failed change and a failed read.
     pub(super) crash_in: Option<Countdown>,
     pub(super) error_in: Option<Countdown>,
     pub(super) read_error_in: Option<Countdown>,
-    /// Reads until some fail with `EIO`, and how many do.
+    /// Pending transient read errors: how many reads succeed first, and how many then fail with `EIO`.
     pub(super) unreadable: Option<(u64, u64)>,
-    /// A read has failed with `EIO`: the generation of the last process that has met one.
+    /// The generation of the last process that got a transient `EIO`.
     pub(super) was_unreadable_for: Option<u64>,
-    /// An operation failed, and the disk was not revived since.
+    /// Whether an operation has failed since the disk was last revived.
     pub(super) failed: bool,
     pub(super) latency: (Duration, Duration),
-    /// The last stall, also when it is over.
+    /// The start and end of the current or most recent stall.
     pub(super) stalled_from: u64,
     pub(super) stalled_until: u64,
-    /// The longest offloaded work that is under way or has just ended.
+    /// The time span of the slowest offloaded work that is in progress or has just finished.
     pub(super) slowest: Range<u64>,
     pub(super) capacity: u64,
-    /// The bytes beyond that, which other programs use.
+    /// Space used by other programs, in addition to `capacity`.
     pub(super) foreign_bytes: u64,
-    /// Whether the file system takes back the space of discarded bytes.
+    /// Whether the file system supports hole punching.
     pub(super) has_holes: bool,
     /// Whether offloaded work pauses at its syncs.
     pub(super) interleaves: bool,
-    /// The writes that a sync waits for.
+    /// The write queue, which a sync has to wait for.
     pub(super) writes: Bandwidth,
     pub(super) counters: DiskCounters,
-    /// The file, offset and bytes of each read, while a test records them.
+    /// The file, offset and length of each read, while a test records them.
     pub(super) reads: Option<Vec<(PathBuf, u64, u64)>>,
-    /// Is notified when power is lost inside an operation.
+    /// Called when power fails during an operation.
     pub(super) alarm: Option<Alarm>,
-    /// Each fault has random numbers of its own.
+    /// Each kind of fault has its own generator, so that they do not affect each other.
     latency_rng: Rng,
     power_rng: Rng,
     pub(super) flip_rng: Rng,
-    /// `None` on a machine whose files all fit its memory.
+    /// `None` if all of the machine's files fit in memory.
     pub(super) cache: Option<PageCache>,
 }
 
@@ -156,7 +156,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Does `operation`, unless it is the one that meets its fate.
+    /// Performs `operation`, unless a pending error or power failure triggers on it.
     pub(super) fn operate<T>(
         &mut self,
         operation: Operation,
@@ -168,7 +168,8 @@ impl Machine {
             return Err(self.fail(operation, path));
         }
         if is_due(&mut self.crash_in, operation, path) {
-            // The bytes of a write may be on the disk in part or not at all, and so may those of a sync.
+            // An interrupted write or sync may reach the disk partly or not at all. So apply a write but skip a sync,
+            // and let the power failure decide what survives.
             if !matches!(operation, Operation::Sync | Operation::SyncDir) {
                 work(&mut self.names)?;
             }
@@ -185,7 +186,7 @@ impl Machine {
         work(&mut self.names)
     }
 
-    /// Whether a read of these bytes would wait for the disk.
+    /// Returns whether reading these bytes would miss the page cache.
     pub(super) fn is_cold(&self, path: &Path, offset: u64, bytes: u64) -> bool {
         self.cache.as_ref().is_some_and(|cache| !cache.has(self.now(), path, offset, bytes))
     }
@@ -197,12 +198,12 @@ impl Machine {
         self.counters.reads += u64::from(pages > 0);
     }
 
-    /// The time for which reads have waited since the last call.
+    /// Returns the time that reads have waited for the disk since the last call.
     pub(super) fn take_read_time(&mut self) -> Duration {
         self.cache.as_mut().map_or(Duration::ZERO, PageCache::take_owed)
     }
 
-    /// Fails if this read is the one that does.
+    /// Accounts for a read in the trace and the page cache. Fails if a pending read error triggers on it.
     pub(super) fn read(&mut self, path: &Path, offset: u64, bytes: u64) -> io::Result<()> {
         if let Some(now) = time::now() {
             self.trace.note(now, self.node, "disk read at {}, {} bytes", [offset, bytes]);
@@ -222,7 +223,7 @@ impl Machine {
                 *errors -= 1;
                 self.was_unreadable_for = Some(self.generation);
                 self.report(Operation::Read, path, "fails for now");
-                // The words of Linux, which a mark of the folder keeps.
+                // Use Linux's wording, because the message is stored in a marker file in the data directory.
                 let why = format!("cannot read {}: Input/output error (os error 5)", path.display());
                 return Err(ReadFault::Unreadable.into_io_error(why));
             }
@@ -239,7 +240,7 @@ impl Machine {
     }
 
     fn note(&mut self, operation: Operation) {
-        // Tests without a simulated clock read the counters too.
+        // Count before the early return below, because tests without a simulated clock read the counters too.
         match operation {
             Operation::Write { bytes, .. } => self.counters.bytes_written += bytes,
             Operation::Sync | Operation::SyncDir => self.counters.syncs += 1,
@@ -267,7 +268,7 @@ impl Machine {
         self.trace.record(self.now(), self.node, "disk", text);
     }
 
-    /// Loses any part of what was not synced.
+    /// Discards a random part of the unsynced data and directory changes.
     pub(super) fn power_loss(&mut self) {
         let names = self.names.power_loss(&mut self.power_rng);
         let mut bytes = 0;
@@ -285,7 +286,7 @@ impl Machine {
         self.names.files().map(|(_, file)| file.lock().expect("no holder panics").occupied()).sum()
     }
 
-    /// Fails if a file cannot take this much more.
+    /// Fails if the disk has no room for `bytes` more bytes.
     pub(super) fn demand_space(&mut self, bytes: u64) -> io::Result<()> {
         if bytes > 0 && self.capacity < CAPACITY && self.used() + bytes > self.capacity {
             self.counters.full += 1;
@@ -303,7 +304,7 @@ impl Machine {
     }
 }
 
-/// Counts down if this operation counts; true when it hits zero, which ends it.
+/// Decrements the countdown if this operation counts. At zero, clears it and returns true.
 fn is_due(countdown: &mut Option<Countdown>, operation: Operation, path: &Path) -> bool {
     let Some(Countdown { among, left }) = countdown else { return false };
     if !among.counts(operation, path) {

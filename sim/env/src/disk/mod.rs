@@ -1,22 +1,22 @@
-//! A disk in memory that forgets what was not synced when power goes. A disk belongs to a machine: it survives the
-//! processes that use it, one after the other.
+//! An in-memory disk that loses unsynced data on power failure. A disk belongs to a machine, and outlives the
+//! successive processes that use it.
 //!
 //! Invariants:
-//! - what a file held when it was synced, and was not changed since, survives every power cut; of the rest each sector
-//!   is the old or the new one, whatever the order of the writes;
-//! - a dead process changes nothing more: [`SimDisk::fence`] ends every handle of it, before its destructors run;
-//! - a process that is killed loses nothing that it gave to the operating system: only power takes that;
-//! - after a sync that failed, as on Linux, what it was to write counts as written: a later sync succeeds without
-//!   writing it, every process reads it, and only a power cut shows whether it reached the disk. (A folder's names are
-//!   written by the next sync of the folder);
-//! - when power is lost inside an operation, nothing that the machine does afterwards reaches another node: the
-//!   operation fails and so does everything after it, [`SimDisk::offload`] never resolves, and the network is notified at
-//!   once. Its tasks may run on until the world kills them; their messages are dropped.
+//! - Data that was synced and not modified since survives every power failure. Every other sector holds either its old
+//!   or its new contents, regardless of the order of the writes.
+//! - A dead process cannot change anything: [`SimDisk::fence`] invalidates its handles before its destructors run.
+//! - Killing a process loses nothing that it has handed to the operating system. Only a power failure does.
+//! - As on Linux, a failed sync marks its data clean. Later syncs succeed without writing that data, every process
+//!   still reads it, and only a power failure reveals whether it reached the disk. Directory entries are different: the
+//!   next sync of the directory writes them.
+//! - If power fails during an operation, nothing that the machine does afterwards reaches another node. That operation
+//!   and all later ones fail, [`SimDisk::offload`] never resolves, and the network is notified immediately. The
+//!   machine's tasks may run until the world kills them, but their messages are dropped.
 //!
-//! Limits of the model: single writes take no time, and reads only on the quarter of all machines that has a small
-//! [page cache](cache). What is done inside [`SimDisk::offload`] takes time by those reads and by its syncs, which wait
-//! for all earlier writes where the disk has a bandwidth. Such work happens at one moment, unless
-//! [`SimDisk::interleave`] was called. Even then it interleaves only with tasks, and not with other such work.
+//! Limits of the model: individual writes take no time. Reads take time only on the quarter of machines that have a
+//! small [page cache](cache). Work inside [`SimDisk::offload`] is charged for those reads and for its syncs, which wait
+//! for all earlier writes if the disk's bandwidth is limited. Such work runs at a single instant unless
+//! [`SimDisk::interleave`] was called. Even then it interleaves only with tasks, and not with other offloaded work.
 
 mod cache;
 mod content;
@@ -46,22 +46,24 @@ use self::{
 };
 use super::{Trace, rng_for, time};
 
-/// A stall counts as the reason for what happens within this time after it.
+/// For this long after a stall has ended, it is still accepted as the cause of a node's behaviour.
 const MOMENT: Duration = Duration::from_secs(1);
 
-/// Syncs of the longest commit, which flushes all rows. With more, the server is to blame, and not the disk.
+/// The number of syncs in the longest commit, which flushes all rows. If slow work has more, the server is at fault and
+/// not the disk.
 const COMMIT_SYNCS_MAX: u64 = 16;
 
-/// How often what waits for a stall looks whether it is over.
+/// How often stalled work checks whether the stall has ended.
 const GLANCE: Duration = Duration::from_millis(20);
 
-/// The time until another thread begins a read.
+/// The delay before another thread starts an offloaded read.
 const WAKE_UP: Duration = Duration::from_micros(20);
 
-/// Interleaved work pauses for this part of a sync's time. Other work waits meanwhile, so it must not be much.
+/// Interleaved work pauses for a sync's latency divided by this. The pause must be short, because other offloaded work
+/// waits meanwhile.
 const PAUSE_PART: u32 = 4;
 
-/// The operations and faults of a disk.
+/// Counts of a disk's operations and faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are self-explanatory")]
 pub struct DiskCounters {
@@ -75,45 +77,46 @@ pub struct DiskCounters {
     pub full: u64,
     pub bits_flipped: u64,
     pub interleavings: u64,
-    /// Pages that a small page cache has lacked.
+    /// Pages loaded into a small page cache.
     pub pages_read: u64,
-    /// The reads of the disk that have brought them.
+    /// Disk reads that loaded those pages.
     pub reads: u64,
-    /// Reads that have waited for such pages.
+    /// Reads that had to wait for such pages.
     pub read_waits: u64,
 }
 
-/// A handle to a disk: the world's, which never dies, or a process's, see [`SimDisk::mount`]. Cheap to clone.
+/// A handle to a disk. The world's handle controls faults and outlives all processes. A process gets its own from
+/// [`SimDisk::mount`]. Cheap to clone.
 #[derive(Clone)]
 pub struct SimDisk {
     machine: Arc<Mutex<Machine>>,
     generation: u64,
-    /// Held by the offloaded work of this process that has begun, if it may pause: other work could block on its locks.
+    /// Serializes this process's interleaved work, because other work could block on the locks that paused work holds.
     worker: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Which changes are counted until a fault comes.
+/// Which changes count towards a pending fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Among {
-    /// Each.
+    /// All changes.
     All,
-    /// Those of files whose names end so.
+    /// Changes to files whose names end with this suffix.
     Files(&'static str),
-    /// Syncs, of files and of folders.
+    /// Syncs of files and directories.
     Syncs,
 }
 
 /// A copy of all files of a disk.
 pub struct Image(Names);
 
-/// A lock that a process holds; a dead process holds none.
+/// A file lock, which is released when it is dropped or its process dies.
 struct SimLock {
     disk: SimDisk,
     path: PathBuf,
 }
 
 impl SimDisk {
-    /// An empty disk of `node`'s machine.
+    /// Creates an empty disk for `node`'s machine.
     pub fn new(seed: u64, node: usize, trace: Trace) -> Self {
         let machine = Machine::new(node, trace, rng_for(seed, "disk", &[node as u64]));
         Self { machine: Arc::new(Mutex::new(machine)), generation: 1, worker: Arc::default() }
@@ -123,29 +126,29 @@ impl SimDisk {
         self.machine.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// The machine, if this handle's process is still running.
+    /// Locks and returns the disk's state. Fails if this handle's process is dead.
     fn admitted(&self) -> io::Result<MutexGuard<'_, Machine>> {
         let machine = self.machine();
         machine.admit(self.generation)?;
         Ok(machine)
     }
 
-    /// A handle for the process that starts now.
+    /// Returns a handle for a newly started process.
     pub fn mount(&self) -> SimDisk {
         SimDisk { machine: self.machine.clone(), generation: self.machine().generation, worker: Arc::default() }
     }
 
-    /// Calls `alarm` when power is lost inside an operation of the process that runs now.
+    /// Registers `alarm` to be called if power fails during an operation of the current process.
     pub(super) fn when_power_is_lost(&self, alarm: impl FnOnce() + Send + 'static) {
         self.machine().alarm = Some(Box::new(alarm));
     }
 
-    /// Whether the process that mounted this may still use it.
+    /// Returns whether the process that mounted this handle may still use it.
     pub(super) fn is_alive(&self) -> bool {
         self.admitted().is_ok()
     }
 
-    /// From now on the process that used the disk is dead: whatever it still tries fails.
+    /// Marks the current process as dead: releases its locks, and fails all its further operations.
     pub fn fence(&self) {
         let mut machine = self.machine();
         machine.generation += 1;
@@ -153,7 +156,7 @@ impl SimDisk {
         machine.alarm = None;
     }
 
-    /// Power is back, and all earlier processes are dead.
+    /// Restores power, cancels pending faults, and fences all earlier processes.
     pub fn revive(&self) {
         self.fence();
         self.disarm();
@@ -161,67 +164,69 @@ impl SimDisk {
         (machine.crashed, machine.failed) = (false, false);
     }
 
-    /// Loses any part of what was not synced. The process must be dead already, or die now.
+    /// Simulates a power failure, which discards a random part of the unsynced data. The process must be dead already,
+    /// or be killed now.
     pub fn power_loss(&self) {
         self.fence();
         self.machine().power_loss();
     }
 
-    /// At the `operation`-th change from now (a write, a sync, a change of a name; the next one is 1), power is lost
-    /// inside it. In place of an earlier call.
+    /// Schedules a power failure during the `operation`-th change from now, where the next change is 1. A change is a
+    /// write, a sync or a directory operation. Replaces any crash armed earlier.
     pub fn arm_crash(&self, operation: u64) {
         self.arm_crash_among(Among::All, operation);
     }
 
-    /// As [`Self::arm_crash`], where only these changes count.
+    /// Schedules a power failure like [`Self::arm_crash`], but counts only the changes that match `among`.
     pub fn arm_crash_among(&self, among: Among, operation: u64) {
         self.machine().crash_in = Some(Countdown { among, left: operation });
     }
 
-    /// A crash that is armed comes inside the next change, of whichever file.
+    /// Moves an armed crash, if any, forward to the next change of any file.
     pub fn hasten_crash(&self) {
         if let Some(countdown) = &mut self.machine().crash_in {
             *countdown = Countdown { among: Among::All, left: 1 };
         }
     }
 
-    /// The `operation`-th change from now fails, once.
+    /// Makes the `operation`-th change from now fail, once.
     pub fn arm_error(&self, operation: u64) {
         self.arm_error_among(Among::All, operation);
     }
 
-    /// As [`Self::arm_error`], where only these changes count.
+    /// Schedules an error like [`Self::arm_error`], but counts only the changes that match `among`.
     pub fn arm_error_among(&self, among: Among, operation: u64) {
         self.machine().error_in = Some(Countdown { among, left: operation });
     }
 
-    /// The `read`-th read from now fails, once.
+    /// Makes the `read`-th read from now fail, once.
     pub fn arm_read_error(&self, read: u64) {
         self.machine().read_error_in = Some(Countdown { among: Among::All, left: read });
     }
 
-    /// After so many `sound` reads the next ones fail with `EIO`, and later ones work again. No byte is harmed.
+    /// Schedules transient read errors: after `sound` successful reads, the next `errors` reads fail with `EIO`. No
+    /// data is corrupted.
     pub fn arm_passing_read_errors(&self, sound: u64, errors: u64) {
         self.machine().unreadable = Some((sound, errors));
     }
 
-    /// Whether any process has met such an error.
+    /// Returns whether any process has hit a transient read error.
     pub fn was_unreadable(&self) -> bool {
         self.machine().was_unreadable_for.is_some()
     }
 
-    /// Whether the process that runs now has.
+    /// Returns whether the current process has hit a transient read error.
     pub fn is_unreadable(&self) -> bool {
         let machine = self.machine();
         machine.was_unreadable_for == Some(machine.generation)
     }
 
-    /// Whether an operation failed, since the last [`Self::revive`].
+    /// Returns whether an operation has failed since the last [`Self::revive`].
     pub fn failed(&self) -> bool {
         self.machine().failed
     }
 
-    /// Takes back what was armed and has not happened, a stall too.
+    /// Cancels all armed faults, and ends any stall.
     pub fn disarm(&self) {
         let mut machine = self.machine();
         (machine.crash_in, machine.error_in, machine.read_error_in) = (None, None, None);
@@ -229,12 +234,12 @@ impl SimDisk {
         machine.stalled_until = machine.stalled_until.min(machine.now());
     }
 
-    /// Whether power was lost inside an operation, since the last [`Self::revive`].
+    /// Returns whether power has failed during an operation since the last [`Self::revive`].
     pub fn crashed(&self) -> bool {
         self.machine().crashed
     }
 
-    /// Nothing offloaded ends before `duration` is over.
+    /// Stalls the disk, so that no offloaded work completes for `duration`.
     pub fn stall_for(&self, duration: Duration) {
         let mut machine = self.machine();
         let now = machine.now();
@@ -246,7 +251,7 @@ impl SimDisk {
         machine.trace.note(now, machine.node, "disk stalls until {}", [until]);
     }
 
-    /// For how long it still stands still; none where it did not stand still until a moment ago.
+    /// Returns the remaining time of a stall: zero if it has just ended, and `None` if there was no recent stall.
     pub fn stall(&self) -> Option<Duration> {
         let machine = self.machine();
         let (until, now) = (machine.stalled_until, machine.now());
@@ -254,7 +259,7 @@ impl SimDisk {
         is_recent.then(|| Duration::from_nanos(until.saturating_sub(now)))
     }
 
-    /// The time that the disk takes for the slowest commit that is under way, or has ended a moment ago.
+    /// Returns the duration of the slowest commit that is in progress or has just finished.
     pub fn slowest_commit(&self) -> Duration {
         let machine = self.machine();
         let Range { start, end } = machine.slowest;
@@ -262,83 +267,83 @@ impl SimDisk {
         Duration::from_nanos(if is_recent { end - start } else { 0 })
     }
 
-    /// Its process stood still since `paused_at` and goes on now: only now does it see the end of a stall that ended
-    /// meanwhile.
+    /// Notes that the process, paused at `paused_at`, is resuming. A stall that was active then is extended until now,
+    /// because the process could not observe its end any earlier.
     pub fn resume(&self, paused_at: Duration) {
         let mut machine = self.machine();
-        // Of one that began later it saw nothing.
+        // The process saw nothing of a stall that began during the pause.
         if (machine.stalled_from..=machine.stalled_until).contains(&(paused_at.as_nanos() as u64)) {
             machine.stalled_until = machine.stalled_until.max(machine.now());
         }
     }
 
-    /// How long a sync takes.
+    /// Sets the latency range of a sync.
     pub fn set_latency(&self, low: Duration, high: Duration) {
         assert!(low <= high);
         self.machine().latency = (low, high);
     }
 
-    /// The machine gets an empty page cache of so many pages. A read of another page takes `latency`.
+    /// Gives the machine an empty page cache of `pages` pages. A cache miss takes `latency`.
     pub fn set_page_cache(&self, pages: usize, latency: Duration) {
         self.machine().cache = Some(PageCache::new(pages, latency));
     }
 
-    /// The machine gets a page cache that holds all its files.
+    /// Gives the machine a page cache that holds all its files.
     pub fn cache_all_pages(&self) {
         self.machine().cache = None;
     }
 
-    /// The time for which reads have waited outside of offloaded work since the last call.
+    /// Returns the time that reads outside of offloaded work have waited since the last call.
     pub(super) fn take_read_time(&self) -> Duration {
         self.machine().take_read_time()
     }
 
-    /// From now on offloaded work pauses before each sync of a file, and other tasks run meanwhile.
+    /// Makes offloaded work pause before each file sync, so that other tasks run in between.
     pub fn interleave(&self) {
         self.machine().interleaves = true;
     }
 
-    /// Bytes that all files together may take. Holes take none, as on the disks of today.
+    /// Sets the total space available to files. Holes take no space, as on modern file systems.
     pub fn set_capacity(&self, bytes: u64) {
         self.machine().capacity = bytes;
     }
 
-    /// Other programs use so many percent of the disk. The disk is larger by that, so no less is free.
+    /// Simulates other programs using `percent` of the disk. The disk grows accordingly, so free space stays the same.
     pub fn set_foreign_share(&self, percent: u8) {
         let percent = u64::from(percent.min(99));
         self.machine().foreign_bytes = CAPACITY / (100 - percent) * percent;
     }
 
-    /// Other programs use all of the disk except `percent` of it and `bytes`. The disk keeps its usual size, so the
-    /// share of the replicas that Prophet assigns to it stays the same.
+    /// Simulates other programs filling the disk until only `percent` of it plus `bytes` is free. The disk keeps its
+    /// usual size, so the share of the replicas that Prophet assigns to it stays the same.
     pub fn leave_free(&self, percent: u64, bytes: u64) {
         let mut machine = self.machine();
         machine.capacity = CAPACITY.min(machine.used() + CAPACITY * percent / 100 + bytes);
         machine.foreign_bytes = CAPACITY - machine.capacity;
     }
 
-    /// The bytes a second that it writes; `None` is any number.
+    /// Limits writes to `rate` bytes per second. `None` removes the limit.
     pub fn set_bandwidth(&self, rate: Option<NonZeroU64>) {
         self.machine().writes.rate = rate;
     }
 
-    /// Whether a file can give a part of its space back without becoming shorter.
+    /// Sets whether the file system supports hole punching, which frees part of a file without shortening it.
     pub fn set_holes(&self, has_holes: bool) {
         self.machine().has_holes = has_holes;
     }
 
-    /// Bytes that all files together take.
+    /// Returns the space used by all files.
     pub fn used(&self) -> u64 {
         self.machine().used()
     }
 
-    /// The first place of `needle` in the file whose name ends with `name`.
+    /// Returns the first occurrence of `needle` in the file whose name ends with `name`.
     pub fn find(&self, name: &str, needle: &[u8]) -> Option<Range<u64>> {
         let start = self.content(name)?.windows(needle.len()).position(|window| window == needle)?;
         Some(start as u64..(start + needle.len()) as u64)
     }
 
-    /// All bytes of the file whose name ends with `name`.
+    /// Returns the contents of the file whose name ends with `name`.
     pub fn content(&self, name: &str) -> Option<Vec<u8>> {
         let machine = self.machine();
         let (_, file) = machine.names.files().find(|(path, _)| path.to_string_lossy().ends_with(name))?;
@@ -347,21 +352,21 @@ impl SimDisk {
         file.read(0, &mut bytes).map(|_| bytes)
     }
 
-    /// So many bytes are left for all files together.
+    /// Reduces the free space to `left` bytes.
     pub fn fill_up(&self, left: u64) {
         let mut machine = self.machine();
         machine.capacity = machine.used() + left;
         machine.trace.note(machine.now(), machine.node, "disk has {} bytes left", [left]);
     }
 
-    /// There is free space again.
+    /// Restores the default capacity.
     pub fn restore_capacity(&self) {
         self.set_capacity(CAPACITY);
     }
 
-    /// The bytes of the file whose name ends with `name` that contain `needle`, among those that `work` reads; the last
-    /// ones, if it reads several. The result of `work` is dropped once the place is known. Bytes with a block's
-    /// checksum in their midst are not found.
+    /// Runs `work`, and locates `needle` among the bytes that it read from the file whose name ends with `name`.
+    /// Prefers the latest matching read. The result of `work` is dropped only after the search. A needle that is
+    /// interrupted by a block's checksum is not found.
     pub fn find_read<T>(&self, name: &str, needle: &[u8], work: impl FnOnce() -> T) -> Option<Range<u64>> {
         self.machine().reads = Some(Vec::new());
         let _open = work();
@@ -381,8 +386,8 @@ impl SimDisk {
         None
     }
 
-    /// Changes a bit at rest, in a file whose name ends with `name`, among those of `bytes` if any are named. Whether
-    /// there was one.
+    /// Flips a random bit in the file whose name ends with `name`, within `bytes` if given. Returns whether a bit was
+    /// flipped.
     pub fn flip_bit(&self, name: &str, bytes: Option<Range<u64>>) -> bool {
         let machine = &mut *self.machine();
         let found = machine.names.files().find(|(path, _)| path.to_string_lossy().ends_with(name));
@@ -394,25 +399,25 @@ impl SimDisk {
         true
     }
 
-    /// Whether there is a file of this name.
+    /// Returns whether a file exists at `path`.
     pub fn has_file(&self, path: &str) -> bool {
         self.machine().names.files().any(|(known, _)| known == Path::new(path))
     }
 
-    /// A copy of all files as they are now.
+    /// Returns a copy of the current contents of all files.
     pub fn image(&self) -> Image {
         Image(self.machine().names.copied())
     }
 
-    /// A new disk with the files whose names begin with `prefix`, as a power cut would leave them that loses every byte
-    /// which is not synced.
+    /// Returns a new disk with only the synced contents of the files whose names begin with `prefix`. This is what a
+    /// power failure leaves if it loses all unsynced bytes.
     pub fn synced_part(&self, prefix: &str) -> SimDisk {
         let copy = SimDisk::new(0, 0, Trace::new());
         copy.machine().names = self.machine().names.synced_part(prefix);
         copy
     }
 
-    /// Puts a copy in the place of all files. The process must be dead.
+    /// Replaces all files with those in `image`. The process must be dead.
     pub fn put_back(&self, image: &Image) {
         let mut machine = self.machine();
         machine.names = image.0.copied();
@@ -424,17 +429,17 @@ impl SimDisk {
         );
     }
 
-    /// The operations and faults so far.
+    /// Returns the counts of operations and faults so far.
     pub fn counters(&self) -> DiskCounters {
         self.machine().counters
     }
 
-    /// Does `work` with a pause before each of its syncs.
+    /// Runs `work`, pausing before each of its syncs.
     async fn interleaved<T: Send + 'static>(&self, work: Box<dyn FnOnce() -> T + Send>) -> T {
         let (disk, (sender, result)) = (self.clone(), tokio::sync::oneshot::channel());
-        // A task of its own, since a thread goes on also while its caller waits for something else.
+        // Use a separate task, because a real thread keeps running while its caller waits for something else.
         madsim::task::spawn(async move {
-            // Declared first, so that work which is dropped ends before the next one begins.
+            // Declare the guard first so that it is dropped last: dropped work must finish before the next work begins.
             let _worker = disk.worker.lock().await;
             let mut work = Pausing::new(work);
             loop {
@@ -456,7 +461,7 @@ impl SimDisk {
         }
     }
 
-    /// Resolves when it is `at` and no stall is on; never, if the process is dead by then.
+    /// Waits until time `at` and the end of any stall. Never returns if the process is dead by then.
     async fn wait_until(&self, mut at: u64) {
         loop {
             let now = time::now().expect("offloaded work runs inside the runtime");
@@ -469,7 +474,7 @@ impl SimDisk {
             if stalled_until <= time::now().expect("still inside the runtime") {
                 return;
             }
-            // The stall may be ended early.
+            // Poll, because the stall may be cancelled early.
             at = stalled_until.min(time::now().expect("still inside the runtime") + GLANCE.as_nanos() as u64);
         }
     }
@@ -489,7 +494,7 @@ impl Disk for SimDisk {
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
         let existing = self.admitted()?.names.get(path).cloned();
         if let Some(file) = existing {
-            // It keeps its place in the folder, and loses its bytes, which a power cut may bring back.
+            // Truncate the file and keep its directory entry. A power failure may bring the old bytes back.
             let file = SimFile { disk: self.clone(), path: path.to_owned(), file };
             file.set_len(0)?;
             return Ok(Box::new(file));
@@ -542,8 +547,8 @@ impl Disk for SimDisk {
 }
 
 impl SimDisk {
-    /// Runs blocking work. Takes as long as its syncs do, one draw each, and one at the least. The work itself happens at one moment within
-    /// that time: power that is lost before finds it undone.
+    /// Runs blocking work, and charges one random latency per sync, with a minimum of one. The work itself runs at a
+    /// single instant within that time, so an earlier power failure means that it never happened.
     pub fn offload<T: Send + 'static, W: FnOnce() -> T + Send + 'static>(
         &self,
         work: W,
@@ -573,7 +578,8 @@ impl SimDisk {
         }
     }
 
-    /// Takes as long as its reads do. It takes no lock of the engine's flush, so it also runs while other work pauses.
+    /// Runs a blocking read, and charges the time of its cache misses. Reads take none of the locks of the engine's
+    /// flush, so they can run while other work is paused.
     pub fn offload_read<T: Send + 'static, W: FnOnce() -> T + Send + 'static>(
         &self,
         work: W,

@@ -1,8 +1,8 @@
-//! Folders: which name stands for which file, now and after a power cut.
+//! Directories: which name refers to which file, now and after a power failure.
 //!
-//! A rename is atomic, and so is every other change of a name. Before `sync_dir` a power cut may lose any of them while
-//! later changes of other names survive; a change that depends on a lost one is lost as well. Simplification: a new
-//! folder itself is durable at once.
+//! Creating, renaming and removing a file are atomic. Until `sync_dir`, a power failure may lose any such change even
+//! though later changes to other names survive. A change that depends on a lost one is lost too. As a simplification, a
+//! new directory is durable immediately.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +14,7 @@ use matrixkv::types::Rng;
 
 use super::content::Content;
 
-/// A file, whatever its name.
+/// A file, independent of its name.
 pub(super) type Inode = Arc<Mutex<Content>>;
 
 #[derive(Default)]
@@ -50,14 +50,14 @@ impl Names {
         file
     }
 
-    /// Whether there was something to rename.
+    /// Renames a file, and returns whether it existed.
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> bool {
         let Some(file) = self.now.get(from).cloned() else { return false };
         self.change(Change::Rename(from.to_owned(), to.to_owned(), file));
         true
     }
 
-    /// Whether there was something to remove.
+    /// Removes a file, and returns whether it existed.
     pub(super) fn remove(&mut self, path: &Path) -> bool {
         let found = self.now.contains_key(path);
         if found {
@@ -71,7 +71,7 @@ impl Names {
         self.unsynced.push(change);
     }
 
-    /// The names in `folder`, ascending.
+    /// Returns the sorted file names in `folder`.
     pub(super) fn list(&self, folder: &Path) -> Vec<String> {
         let inside = self.now.keys().filter(|path| path.parent() == Some(folder));
         inside.filter_map(|path| Some(path.file_name()?.to_string_lossy().into_owned())).collect()
@@ -84,12 +84,12 @@ impl Names {
         here.into_iter().for_each(|change| change.apply(&mut self.durable));
     }
 
-    /// All files, in the order of their names.
+    /// Returns all files, sorted by path.
     pub(super) fn files(&self) -> impl Iterator<Item = (&PathBuf, &Inode)> {
         self.now.iter()
     }
 
-    /// The same files, as `cp` would find them; all of it durable.
+    /// Returns a fully durable copy of all files, with the contents that `cp` would read.
     pub(super) fn copied(&self) -> Names {
         let copy = |(path, file): (&PathBuf, &Inode)| {
             let mut content = file.lock().expect("no holder panics").clone();
@@ -100,7 +100,7 @@ impl Names {
         Names { durable: now.clone(), now, unsynced: Vec::new(), folders: self.folders.clone() }
     }
 
-    /// The files whose names begin with `prefix`, each as it was at its last sync.
+    /// Returns a copy of the files whose names begin with `prefix`, each as of its last sync.
     pub(super) fn synced_part(&self, prefix: &str) -> Names {
         let is_meant = |path: &Path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix));
         let copy = |(path, file): (&PathBuf, &Inode)| {
@@ -110,7 +110,7 @@ impl Names {
         Names { durable: now.clone(), now, unsynced: Vec::new(), folders: self.folders.clone() }
     }
 
-    /// Loses any of the changes that were not synced, and what needs them. How many.
+    /// Discards a random subset of the unsynced changes, and those that depend on them. Returns how many were lost.
     pub(super) fn power_loss(&mut self, rng: &mut Rng) -> u64 {
         let mode = rng.below(3);
         let (mut torn, mut lost) = (BTreeSet::new(), 0);

@@ -109,7 +109,7 @@ fn an_error_comes_once_and_a_full_disk_refuses() {
     assert_eq!(bytes(&disk, "a").iter().filter(|byte| **byte != 0).count(), 1);
 }
 
-/// Seen to fail when a later sync writes what an earlier one failed to write.
+/// Fails if a later sync writes the data that an earlier one failed to write.
 #[test]
 fn what_a_sync_failed_to_write_counts_as_written_until_power_is_lost() {
     let (mut lost, mut kept) = (0, 0);
@@ -174,8 +174,8 @@ fn offloaded_work_takes_the_time_of_its_syncs_and_stalls() {
     });
 }
 
-/// A pause of ten seconds, and a stall that begins so long after it (just before it, if at once) and lasts so long.
-/// Whether the process may give up its disk when it goes on.
+/// Simulates a process pause of ten seconds, and a stall that begins `stall_after` into it (just before it, if zero).
+/// Returns whether the resumed process is allowed to exit because of the stall.
 async fn may_give_up_after_a_pause(stall_after: Duration, lasts: Duration) -> bool {
     let disk = disk(1);
     let stall = || disk.stall_for(lasts);
@@ -191,7 +191,7 @@ async fn may_give_up_after_a_pause(stall_after: Duration, lasts: Duration) -> bo
     disk.stall().is_some()
 }
 
-/// Seen to fail when whatever stall a pause saw the end of counts.
+/// Fails if a stall that both began and ended during the pause still counts afterwards.
 #[test]
 fn only_a_stall_from_before_a_pause_is_seen_at_its_end() {
     run_seed(1, || async {

@@ -1,12 +1,13 @@
-//! Names and addresses: server `k` is `nodek` and 10.0.0.k+1, client `k` is node 100 + k, `clientk` and 10.0.1.k+1.
-//! Server `k` is 127.46.2.k+1 and 127.N.9.k+1 too, as in the data folders that seeds migrate.
+//! Host names and IP addresses. Server `k` is `nodek` and 10.0.0.k+1. Client `k` is node 100 + k, `clientk` and
+//! 10.0.1.k+1. Server `k` also has 127.46.2.k+1 and 127.N.9.k+1, the addresses in the archived data directories that
+//! some seeds migrate.
 
 use std::io;
 
 /// Client `n` is node `FIRST_CLIENT + n`.
 pub(crate) const FIRST_CLIENT: usize = 100;
 
-/// The node and port that `address` means on node `here`.
+/// Resolves `address` to a node and port, as seen from node `here`.
 pub(super) fn resolve(here: usize, address: &str) -> io::Result<(usize, u16)> {
     let unknown = || io::Error::new(io::ErrorKind::NotFound, format!("{address}: no such name"));
     let (host, port) = address.rsplit_once(':').ok_or_else(unknown)?;
@@ -25,7 +26,7 @@ fn host_node(here: usize, host: &str) -> Option<usize> {
     server.or_else(|| Some(FIRST_CLIENT + client()?))
 }
 
-/// The name of `node`, for people.
+/// Returns the display name of `node`.
 pub(super) fn name(node: usize) -> String {
     if node < FIRST_CLIENT { format!("node{node}") } else { format!("client{}", node - FIRST_CLIENT) }
 }

@@ -4,21 +4,21 @@ use std::{collections::VecDeque, io, task::Waker};
 
 use bytes::Bytes;
 
-/// A piece of a stream under way.
+/// A segment of a stream in flight.
 pub(super) enum Parcel {
     Bytes(Bytes),
     Fin,
     Reset,
 }
 
-/// The state of an end on its machine.
+/// The state of one end of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Use {
     #[default]
     Open,
-    /// Its process closed it, or died.
+    /// The process closed this end, or died.
     Closed,
-    /// Its machine lost power.
+    /// The machine lost power.
     Dead,
 }
 
@@ -31,17 +31,17 @@ pub(super) struct End {
     pub node: usize,
     pub state: Use,
     pub inbox: VecDeque<Bytes>,
-    /// The other side will send nothing more.
+    /// Whether the peer's FIN has arrived.
     pub ended: bool,
     pub broken: Option<io::ErrorKind>,
     pub reader: Option<Waker>,
     pub writer: Option<Waker>,
-    /// Bytes of this end that the other has not taken.
+    /// Bytes sent from this end that the peer has not read yet.
     pub under_way: usize,
-    /// This end will send nothing more.
+    /// Whether this end has sent its FIN.
     pub fin_sent: bool,
     pub last_arrival: u64,
-    /// Parcels that wait until a cut is mended.
+    /// Parcels that are waiting for a partition to heal.
     pub parked: Vec<Parcel>,
 }
 

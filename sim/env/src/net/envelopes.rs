@@ -1,10 +1,12 @@
-//! Faults of single envelopes, between a node's own network code and the node. A byte stream neither loses nor repeats
-//! an envelope, but full queues, retries and broken connections do so now and then. Here it happens at a chosen rate.
+//! Drops, delays and duplicates individual messages (envelopes) between a node's transport and the rest of the node. A
+//! byte stream never loses or repeats a message, but full queues, retries and broken connections occasionally do. This
+//! module makes that happen at a chosen rate.
 //!
 //! Invariants:
-//! - an envelope that is late passes the link's checks of incarnation and cluster once more;
-//! - no late envelope follows the report that its connection is lost. Only [old](super::old) ones do;
-//! - all other events pass in their order.
+//! - A delayed envelope must pass the link's incarnation and cluster checks again on delivery.
+//! - A delayed envelope is never delivered after its connection was reported lost. Only [old](super::old) envelopes
+//!   are.
+//! - All other events are delivered in order.
 
 use std::time::Duration;
 
@@ -24,8 +26,8 @@ use super::{
 use crate::rng_for;
 
 impl Net {
-    /// Puts the faults of envelopes behind the `incoming` events of a network on `node`. Gives the events that the node
-    /// sees, and the task that moves them, which is to run on that node.
+    /// Injects envelope faults into the `incoming` events of a transport on `node`. Returns the events that the node
+    /// sees, and the task that forwards them, which must run on that node.
     pub(crate) fn intercept(
         &self,
         node: usize,
@@ -40,7 +42,7 @@ impl Net {
                 let event = tokio::select! {
                     biased;
                     event = incoming.recv() => event,
-                    // The network ends when `incoming` is dropped.
+                    // Exit so that `incoming` is dropped, which shuts the transport down.
                     () = events.closed() => None,
                 };
                 let Some(event) = event else { break };
@@ -66,7 +68,7 @@ impl Fabric {
         number
     }
 
-    /// The event, if the node is to have it now.
+    /// Applies envelope faults to `event`, and returns it if it should be delivered now.
     fn filter(&mut self, now: u64, number: u64, event: NetworkEvent) -> Option<NetworkEvent> {
         let inbox = self.inboxes.get_mut(&number)?;
         let arrival = match event {
@@ -83,7 +85,7 @@ impl Fabric {
         };
         let (peer, to) = (arrival.sender.identity, inbox.node);
         inbox.incarnations.insert(peer.node, peer.incarnation);
-        // The faults that play a stranger write their own frames.
+        // The sender is unknown if a fault impersonates a foreign node and writes its own frames. Let those pass.
         let Some(&from) = self.senders.get(&(peer.node, peer.incarnation)) else { return Some(arrival.into()) };
         if self.links.harms_envelopes((from, to)) && !self.is_on_time(now, number, (from, to), &arrival) {
             return None;
@@ -102,7 +104,7 @@ impl Fabric {
         Some(arrival.into())
     }
 
-    /// Draws the fate of an envelope, and queues it where it is late or comes twice.
+    /// Draws an envelope's fate, and returns whether to deliver it now. Queues delayed deliveries and duplicates.
     fn is_on_time(&mut self, now: u64, inbox: u64, direction: (usize, usize), arrival: &Arrival) -> bool {
         let fate = self.links.fate(direction);
         let Fate::Arrives { after, late, again } = fate else {
@@ -132,7 +134,7 @@ impl Fabric {
         self.trace.recording(|recording| _ = recording.fates.insert(envelope, fate));
     }
 
-    /// An envelope that has waited `since` then is due.
+    /// Delivers an envelope that was delayed at time `since`, unless its connection has been reported lost since then.
     pub(super) fn envelope_arrives(&mut self, now: u64, number: u64, since: u64, arrival: Arrival) {
         let Some(inbox) = self.inboxes.get(&number) else { return };
         if inbox.lost_at.get(&arrival.via).is_none_or(|lost| *lost < since) {
@@ -140,7 +142,7 @@ impl Fabric {
         }
     }
 
-    /// Delivers each old envelope of `node` with this chance, whatever is cut.
+    /// Delivers each old envelope of `node` with probability `chance`, regardless of partitions.
     pub(super) fn deliver_old(&mut self, now: u64, node: usize, chance: f64) {
         let Some((&number, inbox)) = self.inboxes.iter_mut().rfind(|(_, inbox)| inbox.node == node) else { return };
         for arrival in inbox.old.pick(chance) {
@@ -148,7 +150,8 @@ impl Fabric {
         }
     }
 
-    /// Whether the node gets an envelope that is out of its order. It is lost if the queue is full.
+    /// Delivers an envelope out of order, and returns whether the node accepted it. The envelope is dropped if it is
+    /// from another cluster or an earlier incarnation, or if the node's queue is full.
     fn hand_up(&mut self, now: u64, number: u64, arrival: Arrival) -> bool {
         let (inbox, peer, seq) = (&self.inboxes[&number], arrival.sender.identity, arrival.sender.seq);
         let cluster = inbox.identity.get().cluster;

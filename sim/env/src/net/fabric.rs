@@ -1,9 +1,10 @@
-//! Everything that the network knows, and the queue of what is still to happen on it. One queue for all: a task for
-//! each message would cost more than all the rest.
+//! The state of the network, and its queue of future events. All events share one queue, because a task per message
+//! would cost more than the rest of the simulation.
 //!
 //! Invariants:
-//! - what happens at one moment happens in the order in which it was sent off;
-//! - nothing in here calls out: it wakes tasks, and drops nothing that would come back for the lock.
+//! - Events that are due at the same time happen in the order in which they were queued.
+//! - This code never calls out while it holds the network's lock. It only wakes tasks, and drops nothing whose
+//!   destructor would take that lock.
 
 use std::{collections::BTreeMap, task::Waker, time::Duration};
 
@@ -21,14 +22,14 @@ use super::{
 };
 use crate::{Clock, Trace, WallClock, rng_for};
 
-/// How long the operating system bears silence: unacknowledged bytes, or unanswered probes (as the real world's
-/// sockets are set up, see `matrixkv::env::real`).
+/// The TCP timeout for unacknowledged bytes and keepalive probes. It matches the socket options in
+/// `matrixkv::env::real`.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(6);
 
-/// How much later it may notice.
+/// The maximum extra delay before the operating system notices that timeout.
 const NOTICE_MAX: Duration = Duration::from_secs(1);
 
-/// The numbers of a network.
+/// The network's statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are self-explanatory")]
 pub struct NetCounters {
@@ -39,7 +40,7 @@ pub struct NetCounters {
     pub late: u64,
     /// Envelopes that were held back.
     pub held: u64,
-    /// Envelopes that were delivered long after their time: held ones, and copies.
+    /// Envelopes delivered long after they were sent: those held back, and replayed copies.
     pub old: u64,
     /// Raft messages between replicas of shards.
     pub shard_messages: u64,
@@ -47,26 +48,26 @@ pub struct NetCounters {
     pub streams_broken: u64,
 }
 
-/// An event that the queue holds until its time.
+/// A scheduled network event.
 pub(super) enum Event {
-    /// A task waits for this moment.
+    /// Wakes a sleeping task.
     Wake(oneshot::Sender<()>),
-    /// An envelope that is late, or its second copy, reaches an inbox. It has waited `since` then.
+    /// A delayed or duplicated envelope reaches an inbox. It was queued at time `since`.
     Envelope { inbox: u64, since: u64, arrival: Box<Arrival> },
-    /// A piece of a byte stream arrives at one of its ends.
+    /// A segment of a byte stream arrives at one of its ends.
     Parcel { connection: u64, end: usize, parcel: Parcel },
-    /// Streams that still wait for the other side of a link give up, if it has been cut since then.
+    /// The streams across a link time out, if the link has been cut continuously from time `since`.
     SilentLink { direction: Direction, since: u64 },
-    /// As above, for a machine that lost power.
+    /// The streams to a machine that lost power time out.
     SilentHost(usize),
 }
 
-/// A machine.
+/// The network's state for one machine.
 #[derive(Default)]
 pub(super) struct Host {
-    /// It has no power.
+    /// Whether the machine is powered off.
     pub(super) off: bool,
-    /// How many random numbers it was given, over all its incarnations.
+    /// How many random generators the machine has been given, over all its incarnations.
     random: u64,
     pub(super) clock: Option<Clock>,
     pub(super) wall_clock: Option<WallClock>,
@@ -89,12 +90,12 @@ pub(super) struct Fabric {
     pub(super) sockets: BTreeMap<(usize, u16), Socket>,
     pub(super) connections: BTreeMap<u64, Connection>,
     pub(super) inboxes: BTreeMap<u64, Inbox>,
-    /// The machine of each incarnation that has had a network.
+    /// The machine of each incarnation that has started a transport.
     pub(super) senders: BTreeMap<(NodeToken, Incarnation), usize>,
-    /// Whether inboxes keep copies, which takes time.
+    /// Whether inboxes keep copies of envelopes for replay. Off by default, because it is slow.
     pub(super) keeps_old_envelopes: bool,
     pub(super) queue: BTreeMap<(u64, u64), Event>,
-    /// When the task that empties the queue will look again, and how to wake it before.
+    /// When the delivery task will next wake up. `waker` wakes it earlier.
     pub(super) next_look: u64,
     pub(super) waker: Option<Waker>,
     pub(super) rng: Rng,
@@ -124,7 +125,7 @@ impl Fabric {
         }
     }
 
-    /// A number that nothing else here has.
+    /// Returns a new id that is unique within this network.
     pub(super) fn id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
@@ -140,7 +141,7 @@ impl Fabric {
         }
     }
 
-    /// Does what is due. When the next is.
+    /// Runs all events that are due, and returns the time of the next one.
     pub(super) fn run_due(&mut self, now: u64) -> Option<u64> {
         while let Some(entry) = self.queue.first_entry() {
             let (at, _) = *entry.key();
@@ -171,7 +172,7 @@ impl Fabric {
         self.hosts.get(&node).is_some_and(|host| host.off)
     }
 
-    /// A process starts on `node`: there is power, and its clock starts anywhere.
+    /// Powers `node` on for a new process, and returns its monotonic clock, which starts at a random value.
     pub(super) fn start_host(&mut self, now: u64, node: usize) -> Clock {
         let clock = Clock::new(&mut self.rng_for(node), now);
         let host = self.host(node);
@@ -180,8 +181,8 @@ impl Fabric {
         clock
     }
 
-    /// Random numbers for a process on `node`. No two incarnations have the same, or a folder that was lost would get
-    /// its old token.
+    /// Returns a new random generator for a process on `node`. Each incarnation gets different numbers, because a node
+    /// that lost its data directory would otherwise generate its old token again.
     pub(super) fn rng_for(&mut self, node: usize) -> Rng {
         let host = self.host(node);
         host.random += 1;
@@ -189,7 +190,7 @@ impl Fabric {
         rng_for(self.seed, "node", &[node as u64, number])
     }
 
-    /// When a peer notices that nothing comes any more.
+    /// Draws the time at which a connection that goes silent at `now` times out.
     pub(super) fn notices_silence(&mut self, now: u64) -> u64 {
         now + (SILENCE_MAX + self.rng.duration(Duration::ZERO, NOTICE_MAX)).as_nanos() as u64
     }

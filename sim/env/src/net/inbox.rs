@@ -1,4 +1,4 @@
-//! The place where [envelopes](super::envelopes) wait for their node.
+//! The receiving node's state for injecting faults into [envelopes](super::envelopes).
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,14 @@ use tokio::sync::mpsc;
 
 use super::old::OldEnvelopes;
 
-/// The events of one network of one node.
+/// The incoming events of one transport of one node.
 pub(super) struct Inbox {
     pub node: usize,
     pub identity: SharedNodeIdentity,
     pub events: mpsc::Sender<NetworkEvent>,
-    /// The latest incarnation of each peer that has been heard.
+    /// The latest known incarnation of each peer.
     pub incarnations: BTreeMap<NodeToken, Incarnation>,
-    /// When each dialled connection was last reported as lost.
+    /// When each outbound connection was last reported as lost.
     pub lost_at: BTreeMap<ReplyPath, u64>,
     pub old: OldEnvelopes,
 }

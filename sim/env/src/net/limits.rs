@@ -8,26 +8,26 @@ use std::{collections::BTreeMap, num::NonZeroU64, time::Duration};
 use super::{address::FIRST_CLIENT, policy::Direction};
 use crate::bandwidth::Bandwidth;
 
-/// The time of a queue that one byte stream may fill, beyond the bytes that are travelling.
+/// How much queueing delay one byte stream may cause, in addition to its bytes in flight.
 const STREAM_QUEUE: Duration = Duration::from_millis(50);
 
 /// The smallest window of a stream: one Ethernet frame.
 const WINDOW_BYTES_MIN: u64 = 1500;
 
-/// The link of one machine.
+/// The network interface of one machine.
 #[derive(Default)]
 struct Interface {
     outgoing: Bandwidth,
     incoming: Bandwidth,
-    /// Bytes that other nodes have sent to it.
+    /// The total bytes that other nodes have sent to this machine.
     received: u64,
 }
 
-/// The limits of all machines.
+/// The bandwidths and distances of all machines.
 #[derive(Default)]
 pub(super) struct Limits {
     interfaces: BTreeMap<usize, Interface>,
-    /// The time that each message takes beyond the latency of its link.
+    /// The one-way delay that is added to the latency of each link.
     distances: BTreeMap<Direction, Duration>,
 }
 
@@ -49,7 +49,7 @@ impl Limits {
         self.interfaces.get(&node).map_or(0, |interface| interface.received)
     }
 
-    /// Queues `bytes` at `now`. Gives the time at which they would arrive over a link without latency.
+    /// Queues `bytes` at `now`, and returns their arrival time, excluding the link's latency.
     pub fn transmit(&mut self, now: u64, direction @ (from, to): Direction, bytes: u64) -> u64 {
         if !is_between_nodes(direction) {
             return now;
@@ -60,7 +60,7 @@ impl Limits {
         sent.max(receiver.incoming.enqueue(now, bytes)) + self.distance(direction).as_nanos() as u64
     }
 
-    /// The bytes that a stream may have under way, where a bandwidth limits them.
+    /// Returns how many bytes a stream may have in flight, or `None` if its bandwidth is unlimited.
     pub fn window(&self, direction: Direction) -> Option<usize> {
         let time = STREAM_QUEUE + self.distance(direction);
         let bytes = self.queues(direction).filter_map(|queue| queue.bytes_in(time)).min()?;

@@ -1,13 +1,13 @@
-//! The network between simulated machines: byte streams, over links whose faults are set one direction at a time. Nodes
-//! run the server's own network code on them, and [`envelopes`] harms single messages behind that code.
+//! The network between simulated machines: byte streams over links, with separate faults for each direction. Nodes run
+//! the server's own transport on these streams, and [`envelopes`] injects faults into individual messages above it.
 //!
 //! Invariants:
-//! - a node that is killed sends nothing more, and nothing is delivered to it; peers of a dead process are notified by
-//!   its machine, and peers of a machine without power notice only its silence;
-//! - the machine of a node that was never started is up, and refuses.
+//! - A killed node neither sends nor receives anything more. If only its process died, its machine closes the
+//!   connections. If the machine lost power, peers notice only through timeouts.
+//! - The machine of a node that was never started is up, and refuses connections.
 //!
-//! Limits of the model: a paused process takes nothing, but its machine still does, until its buffers are full. A cut
-//! stops what is sent after it, not what is under way.
+//! Limits of the model: a paused process reads nothing, but its machine keeps receiving until its buffers are full.
+//! Cutting a link stops what is sent afterwards, but not what is already in flight.
 
 mod address;
 mod connection;
@@ -55,7 +55,7 @@ pub enum KillKind {
     Power,
 }
 
-/// The network of a world. Cheap to clone; all clones are one.
+/// The network of a world. Clones are cheap and share the same state.
 #[derive(Clone)]
 pub struct Net(Arc<Shared>);
 
@@ -65,8 +65,8 @@ struct Shared {
 }
 
 impl Net {
-    /// A network of good links. To be called inside the runtime, on a node that is never killed: the task that delivers
-    /// runs there.
+    /// Creates a network with healthy links. Must be called inside the runtime, on a node that is never killed, because
+    /// the delivery task runs there.
     pub fn new(seed: u64, trace: Trace) -> Self {
         let fabric = Mutex::new(Fabric::new(seed, trace));
         let net = Net(Arc::new(Shared { fabric, time: TimeHandle::current() }));
@@ -80,48 +80,48 @@ impl Net {
         drop(old);
     }
 
-    /// Does `work` on the network at this moment.
+    /// Locks the network, and runs `work` with the current time.
     fn with<T>(&self, work: impl FnOnce(&mut Fabric, u64) -> T) -> T {
         let now = self.0.now();
         work(&mut self.0.fabric(), now)
     }
 
-    /// Bytes from `from` to `to` wait from now on. After [`Self::harm_envelopes`] those between nodes are lost instead.
+    /// Cuts the link from `from` to `to`. Bytes sent on it wait until it is mended. After [`Self::harm_envelopes`],
+    /// messages between nodes are lost instead.
     pub fn cut(&self, from: usize, to: usize) {
         assert_ne!(from, to, "a node cannot be cut off from itself");
         self.with(|fabric, now| fabric.cut(now, (from, to)));
     }
 
-    /// Ends a cut.
+    /// Restores a link that was cut.
     pub fn mend(&self, from: usize, to: usize) {
         self.with(|fabric, now| fabric.mend(now, (from, to)));
     }
 
-    /// The faults of links between nodes lose, delay and repeat single envelopes, instead of holding up their streams.
+    /// Makes faults on links between nodes drop, delay and duplicate individual envelopes, instead of stalling streams.
     pub fn harm_envelopes(&self) {
         self.with(|fabric, _| fabric.links.harm_envelopes());
     }
 
-    /// Keeps copies of envelopes from now on. [`Self::hold`] and [`Self::deliver_old`] need that.
+    /// Starts keeping copies of envelopes, which [`Self::hold`] and [`Self::deliver_old`] require.
     pub fn keep_old_envelopes(&self) {
         self.with(|fabric, _| fabric.keeps_old_envelopes = true);
     }
 
-    /// From now on each envelope that reaches `node` is held back with this chance, until [`Self::deliver_old`].
+    /// Holds back each envelope that reaches `node` with probability `chance`, until [`Self::deliver_old`] delivers it.
     pub fn hold(&self, node: usize, chance: f64) {
         self.with(|fabric, _| {
             fabric.inboxes.values_mut().filter(|inbox| inbox.node == node).for_each(|inbox| inbox.old.hold(chance));
         });
     }
 
-    /// Delivers to `node`, each with this chance and whatever is cut, the envelopes that were held back, and copies of
-    /// some that it got before.
+    /// Delivers held envelopes and copies of earlier ones to `node`, each with probability `chance` and regardless of
+    /// partitions.
     pub fn deliver_old(&self, node: usize, chance: f64) {
         self.with(|fabric, now| fabric.deliver_old(now, node, chance));
     }
 
-    /// Ends all cuts and troubles of names, loses the envelopes that are held back, and gives every link the default
-    /// policy.
+    /// Heals all partitions and DNS faults, drops all held envelopes, and resets every link to the default policy.
     pub fn mend_all(&self) {
         self.with(|fabric, now| {
             fabric.links.all_cuts().into_iter().for_each(|direction| fabric.mend(now, direction));
@@ -131,59 +131,60 @@ impl Net {
         });
     }
 
-    /// How good one direction is from now on, whatever the default.
+    /// Sets the policy for one direction of a link, overriding the default.
     pub fn set_policy(&self, from: usize, to: usize, policy: Policy) {
         self.with(|fabric, _| fabric.links.set_policy((from, to), policy));
     }
 
-    /// Forgets how good single directions are: the default holds for all.
+    /// Resets every link to the default policy.
     pub fn reset_policies(&self) {
         self.with(|fabric, _| fabric.links.reset_policies());
     }
 
-    /// How good all others are.
+    /// Sets the policy for all links that have none of their own.
     pub fn set_default_policy(&self, policy: Policy) {
         self.with(|fabric, _| fabric.links.set_default_policy(policy));
     }
 
-    /// The bytes a second that `node` can send to all other nodes together, and receive; `None` is any number.
+    /// Limits the total traffic between `node` and other nodes to `rate` bytes per second in each direction. `None`
+    /// removes the limit.
     pub fn set_bandwidth(&self, node: usize, rate: Option<NonZeroU64>) {
         self.with(|fabric, _| fabric.limits.set_bandwidth(node, rate));
     }
 
-    /// Each message between two nodes takes so much longer.
+    /// Adds a delay of `one_way` to every message between `a` and `b`.
     pub fn set_distance(&self, a: usize, b: usize, one_way: Duration) {
         self.with(|fabric, _| fabric.limits.set_distance(a, b, one_way));
     }
 
-    /// The bytes that other nodes have sent to `node` so far.
+    /// Returns how many bytes other nodes have sent to `node` so far.
     pub fn bytes_sent_to(&self, node: usize) -> u64 {
         self.with(|fabric, _| fabric.limits.received(node))
     }
 
-    /// Breaks every connection between two nodes, in the midst of what is under way.
+    /// Resets every connection between two nodes, possibly in the middle of a message.
     pub fn reset(&self, a: usize, b: usize) {
         self.with(|fabric, now| fabric.reset_between(now, a, b));
     }
 
-    /// `node` is dead from now on, until a [`matrixkv::env::Platform`] is made for it. To be called before its tasks
+    /// Marks `node` as dead until a new [`matrixkv::env::Platform`] is created for it. Must be called before its tasks
     /// are dropped.
     pub fn kill_node(&self, node: usize, kill_kind: KillKind) {
         self.with(|fabric, now| fabric.kill_node(now, node, kill_kind));
     }
 
-    /// The wall clock of `node`'s machine.
+    /// Returns the wall clock of `node`'s machine.
     pub fn wall_clock(&self, node: usize) -> WallClock {
         let mut rng = matrixkv::types::Rng::new(self.seed() ^ (node as u64) << 32);
         self.with(|fabric, _| fabric.host(node).wall_clock.get_or_insert_with(|| WallClock::new(&mut rng)).clone())
     }
 
-    /// The clock of `node`'s current incarnation; `None` if it was never started.
+    /// Returns the clock of `node`'s current incarnation, or `None` if it was never started.
     pub fn clock(&self, node: usize) -> Option<Clock> {
         self.with(|fabric, _| fabric.host(node).clock.clone())
     }
 
-    /// The numbers so far.
+    /// Returns the network's statistics so far.
     pub fn counters(&self) -> NetCounters {
         self.with(|fabric, _| fabric.counters)
     }
@@ -200,11 +201,11 @@ impl Net {
         self.with(|fabric, _| fabric.rng_for(node))
     }
 
-    /// Resolves after `duration`, to the nanosecond, without a timer of its own.
+    /// Sleeps for `duration` with nanosecond precision, using the network's event queue instead of a separate timer.
     async fn delay(&self, duration: Duration) {
         let (waiting, over) = oneshot::channel();
         self.with(|fabric, now| fabric.at(now + duration.as_nanos() as u64, Event::Wake(waiting)));
-        // Only the end of the world takes the other half away.
+        // The sender is dropped only when the network is torn down.
         let _ = over.await;
     }
 }
@@ -235,7 +236,7 @@ impl Fabric {
         match kill_kind {
             KillKind::Process => self.close_all(now, node),
             KillKind::Power => {
-                // A second time, if its disk has reported it already.
+                // This may run twice, if the disk has already reported the power failure.
                 self.host(node).off = true;
                 self.let_die(node);
                 let noticed = self.notices_silence(now);
@@ -254,7 +255,7 @@ impl Shared {
         self.time.elapsed().as_nanos() as u64
     }
 
-    /// Does what is due, and asks to be polled again when the next is.
+    /// Runs all events that are due, and sets a timer for the next one.
     fn poll_deliver(&self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             let next = {
@@ -274,7 +275,7 @@ impl Shared {
     }
 }
 
-/// Empties the queue for ever. It does not keep the network alive.
+/// Runs queued events until the network is dropped. Holds only a weak reference, so as not to keep it alive.
 async fn deliver(shared: Weak<Shared>) {
     poll_fn(|cx| shared.upgrade().map_or(Poll::Ready(()), |shared| shared.poll_deliver(cx))).await;
 }

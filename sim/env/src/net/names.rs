@@ -1,4 +1,4 @@
-//! Name servers that are wrong, dead or slow. Only servers suffer from them: clients reach each node directly.
+//! DNS faults: name servers that are wrong, dead or slow. They affect only servers, since clients reach nodes directly.
 
 use std::{collections::BTreeMap, io, time::Duration};
 
@@ -7,22 +7,22 @@ use super::{
     address::{FIRST_CLIENT, resolve},
 };
 
-/// The time after which the resolver of Linux gives up a dead name server, and asks the next one.
+/// How long Linux's resolver waits for a dead name server before it tries the next one.
 const SLOW: Duration = Duration::from_secs(5);
 
-/// A node and a port; `None` where no machine answers.
+/// A node and port, or `None` for an address at which no machine responds.
 type Door = Option<(usize, u16)>;
 
-/// The way in which names are wrong.
+/// A kind of DNS fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NameTrouble {
-    /// The names of some nodes lead to addresses where no machine answers.
+    /// The names of the affected nodes resolve to addresses at which no machine responds.
     Lag,
-    /// The name of each of some nodes leads to the next of them.
+    /// The name of each affected node resolves to the next affected node.
     Swap,
-    /// Some nodes can resolve no name.
+    /// The affected nodes cannot resolve any name.
     Fail,
-    /// Each look-up of some nodes takes five seconds.
+    /// Each lookup by an affected node takes five seconds.
     Slow,
 }
 
@@ -31,12 +31,12 @@ struct Trouble {
     nodes: Vec<usize>,
 }
 
-/// The troubles of the name servers, by the numbers of their faults.
+/// The active DNS faults, by fault number.
 #[derive(Default)]
 pub(super) struct NameServers(BTreeMap<usize, Trouble>);
 
 impl NameServers {
-    /// The place to which `address` leads the node `here`.
+    /// Resolves `address` for node `here`, applying the active faults.
     fn resolve(&self, here: usize, address: &str) -> io::Result<Door> {
         let (node, port) = resolve(here, address)?;
         if here >= FIRST_CLIENT || !address.starts_with("node") {
@@ -56,18 +56,18 @@ impl NameServers {
 }
 
 impl Net {
-    /// Names are wrong from now on, until [`Self::mend_names`] gets the same `number`. Open connections stay as they
-    /// are.
+    /// Starts a DNS fault, which lasts until [`Self::mend_names`] is called with the same `number`. Open connections
+    /// are not affected.
     pub fn harm_names(&self, number: usize, kind: NameTrouble, nodes: Vec<usize>) {
         self.with(|fabric, _| fabric.names.0.insert(number, Trouble { kind, nodes }));
     }
 
-    /// Ends a trouble of the names.
+    /// Ends the DNS fault with this `number`.
     pub fn mend_names(&self, number: usize) {
         self.with(|fabric, _| fabric.names.0.remove(&number));
     }
 
-    /// Asks the name servers for `host`, as the node `here`. `None` if no machine answers at its address.
+    /// Resolves `host` on behalf of node `here`. Returns `None` if no machine responds at the resulting address.
     pub(crate) async fn look_up(self, here: usize, host: String) -> io::Result<Option<usize>> {
         if self.with(|fabric, _| fabric.names.of(NameTrouble::Slow, here).is_some()) {
             self.delay(SLOW).await;

@@ -1,11 +1,11 @@
-//! Old envelopes: those that were held back on their way, and copies of those that were delivered. A fault delivers
-//! them much later.
+//! Old envelopes: messages that were held back in transit, and copies of delivered ones. A fault delivers them much
+//! later.
 //!
 //! Invariants:
-//! - an old envelope needs no connection: a node may still read from one that its peer has long given up;
-//! - commands of an administrator and joins never come late. Prophet does not tell their copies apart, since no
-//!   connection makes any;
-//! - memory is bounded, and frequent envelopes do not push out rare ones: each [`Topic`] keeps a few of its own.
+//! - An old envelope needs no open connection, because a node may still read from one that its peer abandoned long ago.
+//! - Administrative commands and joins are never delivered late. Prophet does not deduplicate them, since no real
+//!   connection duplicates them.
+//! - Memory is bounded, and frequent envelopes do not evict rare ones, because each [`Topic`] keeps its own few copies.
 
 use std::collections::BTreeMap;
 
@@ -15,19 +15,19 @@ use matrixkv::{
     wire::{Body, LeadershipCheckKind, RaftMessage, Request},
 };
 
-/// Copies of one topic. The newer half are its last envelopes, and the others are of any age.
+/// The maximum number of copies per topic. Half are the topic's latest envelopes, and the rest may be of any age.
 const COPIES_MAX: usize = 4;
 
-/// Topics of one receiver.
+/// The maximum number of topics per receiver.
 const TOPICS_MAX: usize = 1024;
 
-/// Envelopes that are held back from one receiver.
+/// The maximum number of envelopes held back per receiver.
 const HELD_MAX: usize = 512;
 
-/// Bytes of the longest envelope that may come late.
+/// Larger envelopes are neither held back nor copied.
 const ENVELOPE_BYTES_MAX: u64 = 32 << 10;
 
-/// An envelope that has passed the link of its receiver.
+/// An envelope that the receiver's transport has accepted.
 #[derive(Clone)]
 pub(super) struct Arrival {
     pub channel: Channel,
@@ -47,26 +47,27 @@ type Topic = (usize, ShardId, Kind);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Kind {
-    /// The type of a raft message, and the magnitude of its length: a heartbeat that confirms reads is longer than one
-    /// that does not.
+    /// A Raft message, by type and log2 of its length. The length distinguishes, for example, a heartbeat that confirms
+    /// reads from one that does not.
     Raft(Option<u8>, Option<u32>),
     Chunk,
     ChunkAck,
     Removal,
     Alive,
-    /// Whether it is a question.
+    /// A leadership check: true for a request, false for a response.
     Confirm(bool),
     Read,
     Write,
-    /// Another request or an answer, by the magnitude of its length: an answer with orders is longer than one without.
+    /// Any other request or response, by channel, whether it is a response, and log2 of its length. The length
+    /// distinguishes responses that carry orders from those that do not.
     Call(Channel, bool, u32),
 }
 
-/// The old envelopes of one receiver, each with the number of its arrival.
+/// The old envelopes of one receiver, each with its arrival sequence number.
 pub(super) struct OldEnvelopes {
     copies: BTreeMap<Topic, Vec<(u64, Arrival)>>,
     held: Vec<(u64, Arrival)>,
-    /// The chance that an envelope is held back now.
+    /// The current probability of holding an envelope back.
     hold: f64,
     arrivals: u64,
     rng: Rng,
@@ -81,13 +82,13 @@ impl OldEnvelopes {
         self.hold = chance;
     }
 
-    /// Holds nothing back from now on. The envelopes that were held are lost.
+    /// Stops holding envelopes back, and drops those already held.
     pub(super) fn stop_holding(&mut self) {
         self.hold = 0.0;
         self.held.clear();
     }
 
-    /// Keeps a copy of an envelope of the node `from`. Whether the envelope is held back.
+    /// Holds back an envelope from node `from`, or keeps a copy of it. Returns whether it was held back.
     pub(super) fn keep(&mut self, from: usize, arrival: &Arrival) -> bool {
         let Some(topic) = topic(from, arrival) else { return false };
         let arrival = arrival.clone();
@@ -103,14 +104,14 @@ impl OldEnvelopes {
         let copies = self.copies.entry(topic).or_default();
         copies.push((self.arrivals, arrival));
         if copies.len() > COPIES_MAX {
-            // Mostly the envelope goes that has just left the newer half, so that the older half grows old.
+            // Usually evict the envelope that has just left the newer half, so that the older half can grow very old.
             let older = COPIES_MAX / 2;
             copies.remove(if self.rng.chance(0.9) { older } else { self.rng.below(older as u64) as usize });
         }
         false
     }
 
-    /// Each old envelope with this chance, in the order of their arrival. A held one is given once.
+    /// Picks each old envelope with probability `chance`, in arrival order. A held envelope is returned only once.
     pub(super) fn pick(&mut self, chance: f64) -> Vec<Arrival> {
         let rng = &mut self.rng;
         let mut picked: Vec<_> = self.held.extract_if(.., |_| rng.chance(chance)).collect();
@@ -120,7 +121,7 @@ impl OldEnvelopes {
     }
 }
 
-/// The topic of an envelope that may come late.
+/// Returns the envelope's topic, or `None` if it must not be delivered late.
 fn topic(from: usize, Arrival { channel, body, .. }: &Arrival) -> Option<Topic> {
     let bytes = link::body_bytes(body);
     let call = |is_answer| (ShardId::METADATA, Kind::Call(*channel, is_answer, bytes.ilog2()));
@@ -157,7 +158,7 @@ fn changes_cluster(request: &Request) -> bool {
     }
 }
 
-/// The type is the first field of raft-rs's encoding, behind a byte for the field's number.
+/// Classifies a Raft message without decoding it. raft-rs encodes the type first, after a one-byte field tag.
 fn raft_kind(RaftMessage { message, .. }: &RaftMessage) -> Kind {
     Kind::Raft(message.get(1).copied(), message.len().checked_ilog2())
 }

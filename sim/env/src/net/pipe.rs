@@ -1,10 +1,10 @@
-//! Byte streams as the operating systems of both ends see them: in order, nothing twice, nothing lost while both live,
-//! with a bound on what is under way.
+//! A model of TCP. A byte stream delivers in order and without duplicates, loses nothing while both ends are alive, and
+//! limits the bytes in flight.
 //!
 //! Invariants:
-//! - what arrives at an end was sent by the other one, in the order in which it was sent;
-//! - an end that is gone (its process died) answers bytes with a reset; one without power answers nothing;
-//! - a stream across a link that was cut for longer than the operating system bears is broken at both ends.
+//! - Whatever arrives at one end was sent by the other, in the same order.
+//! - An end whose process died responds to bytes with a reset. An end whose machine has no power does not respond.
+//! - A stream breaks at both ends if its link is cut for longer than the TCP timeout.
 
 use std::{
     io,
@@ -26,14 +26,14 @@ use crate::{
     recording::{Moved, Piece},
 };
 
-/// Bytes that an end may have sent and the other has not taken.
+/// The maximum number of bytes that one end has sent and the other has not read.
 const WINDOW_BYTES: usize = 1 << 20;
 
-/// How often a write is taken in part only.
+/// The probability of a short write.
 const PIECE_CUT: f64 = 1.0 / 16.0;
 
-/// Records a piece of a stream between nodes. Clients have no lane in a recording; their requests are recorded
-/// elsewhere.
+/// Adds a piece of a stream between nodes to the recording. Client streams are skipped: clients have no lane in a
+/// recording, and their requests are recorded elsewhere.
 fn recording(trace: &Trace, piece: Piece) {
     let (from, to) = piece.direction;
     if from.max(to) < FIRST_CLIENT {
@@ -54,7 +54,7 @@ impl Fabric {
         &mut self.connections.get_mut(&connection).expect("a connection stays while an end is open").ends[end]
     }
 
-    /// Takes what arrived; nothing and `Ok` at the end of the stream.
+    /// Reads the bytes that have arrived. At the end of the stream, returns `Ok` without any bytes.
     pub(super) fn poll_read(
         &mut self,
         (connection, end): (u64, usize),
@@ -82,7 +82,7 @@ impl Fabric {
         }
     }
 
-    /// Takes as many of `bytes` as fit.
+    /// Writes as much of `bytes` as fits in the window.
     pub(super) fn poll_write(
         &mut self,
         now: u64,
@@ -100,7 +100,7 @@ impl Fabric {
             return Poll::Ready(Err(kind.into()));
         }
         if own.state != Use::Open {
-            // Its process is dead.
+            // The process that owns this end is dead.
             return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
         }
         if own.fin_sent {
@@ -111,7 +111,7 @@ impl Fabric {
             own.writer = Some(waker.clone());
             return Poll::Pending;
         }
-        // Now and then a piece ends in the middle of what was written.
+        // Occasionally accept only part of the bytes, to simulate a short write.
         let taken = if self.rng.chance(PIECE_CUT) { self.rng.between(1, taken.max(1) as u64) as usize } else { taken };
         let taken = taken.min(bytes.len());
         self.end(connection, end).under_way += taken;
@@ -119,7 +119,7 @@ impl Fabric {
         Poll::Ready(Ok(taken))
     }
 
-    /// This end sends nothing more.
+    /// Shuts down the sending side of this end.
     pub(super) fn shut_down(&mut self, now: u64, (connection, end): (u64, usize)) {
         if !self.connections.contains_key(&connection) {
             return;
@@ -131,7 +131,7 @@ impl Fabric {
         }
     }
 
-    /// The process does not use this end any more. Unread bytes are answered with a reset, as operating systems do.
+    /// Closes this end. Like a real operating system, sends a reset if there are unread bytes.
     pub(super) fn close_end(&mut self, now: u64, (connection, end): (u64, usize)) {
         let Some(found) = self.connections.get_mut(&connection) else { return };
         let own = &mut found.ends[end];
@@ -149,13 +149,14 @@ impl Fabric {
 
     fn forget_if_unused(&mut self, connection: u64) {
         let unused = self.connections.get(&connection).is_some_and(|c| c.ends.iter().all(|end| end.state != Use::Open));
-        // Parked parcels have still to arrive; the receiver does not miss others that are under way.
+        // Keep the connection while either end is open, because parked parcels may still have to reach it. Once both
+        // are closed, no one misses the parcels in flight.
         if unused {
             self.connections.remove(&connection);
         }
     }
 
-    /// Sends a piece from `end` to the other one, behind all earlier ones.
+    /// Sends a parcel from `end` to the other end, after all earlier parcels.
     fn post(&mut self, now: u64, connection: u64, end: usize, parcel: Parcel) {
         let ends = &self.connections[&connection].ends;
         let direction = (ends[end].node, ends[1 - end].node);
@@ -167,7 +168,7 @@ impl Fabric {
                 Piece { at: now, stream: (connection, end), direction, moved: Moved::Written(bytes.clone()) },
             );
         }
-        // The receiver's inbox loses the envelopes in these bytes.
+        // With envelope faults, bytes cross a cut link, and the receiver's inbox drops the envelopes instead.
         let passes_cut = self.links.harms_envelopes(direction) && matches!(parcel, Parcel::Bytes(_));
         if self.links.is_cut(direction) && !passes_cut || !ends[end].parked.is_empty() {
             self.end(connection, end).parked.push(parcel);
@@ -225,9 +226,9 @@ impl Fabric {
         self.trace.note(now, node, "stream {} breaks", [connection]);
     }
 
-    /// Parcels that waited for this direction go on, when the operating system tries again.
+    /// Resends the parcels that were waiting for this direction, at the operating system's next retransmission.
     pub(super) fn unpark(&mut self, now: u64, direction: Direction, cut: Duration) {
-        // Of closed ends too: the goodbye of one that was closed during the cut has still to arrive.
+        // Include closed ends, because an end that was closed during the partition has yet to deliver its FIN or reset.
         let concerned = |ends: &[End; 2], end: usize| (ends[end].node, ends[1 - end].node) == direction;
         let all = self.connections.iter().flat_map(|(connection, found)| {
             (0..2).filter(|end| concerned(&found.ends, *end)).map(|end| (*connection, end))
@@ -244,7 +245,7 @@ impl Fabric {
         }
     }
 
-    /// The open ends at `from` of streams to `to`.
+    /// Returns the open ends for which `concerned` holds, given the end's own node and its peer's node.
     fn ends(&self, concerned: impl Fn(usize, usize) -> bool) -> impl Iterator<Item = (u64, usize)> {
         self.connections.iter().flat_map(move |(connection, found)| {
             let concerned = [0, 1].map(|end: usize| {
@@ -255,13 +256,13 @@ impl Fabric {
         })
     }
 
-    /// The streams across a link break: nothing came for too long.
+    /// Breaks all streams across a link with a timeout error.
     pub(super) fn give_up_link(&mut self, now: u64, (a, b): Direction) {
         let ends: Vec<_> = self.ends(|from, to| (from, to) == (a, b) || (from, to) == (b, a)).collect();
         ends.into_iter().for_each(|(connection, end)| self.break_end(now, connection, end, io::ErrorKind::TimedOut));
     }
 
-    /// The streams to a machine that lost power break, but for those of its next incarnation.
+    /// Times out the streams to a machine that lost power, except those to its next incarnation.
     pub(super) fn give_up_dead(&mut self, now: u64, node: usize) {
         let ends: Vec<_> = self.ends(|_, to| to == node).collect();
         for (connection, end) in ends {
@@ -271,18 +272,18 @@ impl Fabric {
         }
     }
 
-    /// The node at the other end.
+    /// Returns the node at the other end.
     pub(super) fn other_node(&self, (connection, end): (u64, usize)) -> Option<usize> {
         Some(self.connections.get(&connection)?.ends[1 - end].node)
     }
 
-    /// The process behind these ends died; its machine did not.
+    /// Closes all ends on `node`, whose process died while its machine stayed up.
     pub(super) fn close_all(&mut self, now: u64, node: usize) {
         let ends: Vec<_> = self.ends(|from, _| from == node).collect();
         ends.into_iter().for_each(|end| self.close_end(now, end));
     }
 
-    /// The machine lost power: it sends nothing any more.
+    /// Marks all ends on `node` as dead after a power failure. They send nothing, not even a reset.
     pub(super) fn let_die(&mut self, node: usize) {
         let ends: Vec<_> = self.ends(|from, _| from == node).collect();
         for (connection, end) in ends {
@@ -292,7 +293,7 @@ impl Fabric {
         }
     }
 
-    /// Breaks every stream between two nodes; of what is under way, any first part arrives before.
+    /// Resets every stream between two nodes. A random prefix of the bytes in flight arrives first.
     pub(super) fn reset_between(&mut self, now: u64, a: usize, b: usize) {
         let ends: Vec<_> = self.ends(|from, to| (from, to) == (a, b) || (from, to) == (b, a)).collect();
         for (connection, end) in ends {

@@ -1,4 +1,4 @@
-//! The policy of a link: how it delays, loses and doubles messages, one direction at a time.
+//! Link policies: how each direction of a link delays, loses and duplicates messages.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,23 +7,24 @@ use matrixkv::types::Rng;
 use super::address::FIRST_CLIENT;
 use crate::rng_for;
 
-/// How good a link is, in one direction.
+/// The latency and fault rates of one direction of a link.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Policy {
-    /// The shortest and the longest time that a message usually takes.
+    /// The minimum and maximum latency of a message that is not late.
     pub latency: (Duration, Duration),
-    /// The chance that it is lost. On a byte stream it is repeated by the operating system, which takes time.
+    /// The probability that a message is lost. On a byte stream, this causes a retransmission delay instead.
     pub loss: f64,
-    /// The chance that it arrives twice. Byte streams hide this.
+    /// The probability that a message arrives twice. Byte streams hide duplicates.
     pub duplicate: f64,
-    /// The chance that it is late, and overtaken by those behind it. A late piece of a byte stream holds up the rest.
+    /// The probability that a message is late, so that later ones overtake it. On a byte stream, a late segment delays
+    /// all that follow.
     pub late: f64,
-    /// How much later the late ones are at most.
+    /// The maximum extra delay of a late message.
     pub late_by: Duration,
 }
 
 impl Policy {
-    /// A good link in one building.
+    /// A healthy link within one data center.
     pub const GOOD: Policy = Policy {
         latency: (Duration::from_micros(100), Duration::from_micros(500)),
         loss: 0.0,
@@ -32,7 +33,7 @@ impl Policy {
         late_by: Duration::ZERO,
     };
 
-    /// From a machine to itself. No fault touches it.
+    /// The link from a machine to itself, which faults never affect.
     const LOOPBACK: Policy = Policy { latency: (Duration::from_micros(10), Duration::from_micros(50)), ..Policy::GOOD };
 }
 
@@ -47,7 +48,7 @@ impl Default for Policy {
 pub(super) enum Fate {
     Cut,
     Lost,
-    /// It arrives after this time, and a second time after that.
+    /// Arrives after the delay `after`. If `again` is set, a duplicate arrives after that delay.
     Arrives {
         after: Duration,
         late: bool,
@@ -55,19 +56,20 @@ pub(super) enum Fate {
     },
 }
 
-/// Of second copies, how many lag far behind the first, and how far at most: others act in between.
+/// The fraction of duplicates that may lag far behind the original, and their maximum lag. A long lag lets other events
+/// happen between the two copies.
 const LAGS: f64 = 0.2;
 const LAG_MAX: Duration = Duration::from_secs(1);
 
-/// How long the operating system waits at first until it repeats what was lost, and how often it tries.
+/// The initial TCP retransmission timeout, and the maximum number of retransmissions.
 const REPEAT_AFTER: Duration = Duration::from_millis(200);
 const REPEATS_MAX: u32 = 6;
 
-/// From one node to another.
+/// One direction of a link, as (sender, receiver).
 pub(super) type Direction = (usize, usize);
 
-/// Each fault of a direction has a generator of its own, and draws from it for each message, so that none disturbs
-/// another.
+/// The random generators of one direction. Each kind of fault has its own and draws from it for every message, so that
+/// changing one fault does not affect the others.
 struct Rngs {
     latency: Rng,
     loss: Rng,
@@ -75,12 +77,12 @@ struct Rngs {
     late: Rng,
 }
 
-/// All links.
+/// The policies and partitions of all links.
 pub(super) struct Links {
     seed: u64,
     policy: Policy,
     policies: BTreeMap<Direction, Policy>,
-    /// Since when a direction is cut.
+    /// The directions that are cut, each with the time at which the cut began.
     cuts: BTreeMap<Direction, u64>,
     rngs: BTreeMap<Direction, Rngs>,
     harms_envelopes: bool,
@@ -96,7 +98,7 @@ impl Links {
         self.harms_envelopes = true;
     }
 
-    /// Whether the faults of this direction act on envelopes, and leave the bytes of its streams alone.
+    /// Returns whether faults in this direction apply to envelopes instead of the bytes of streams.
     pub(super) fn harms_envelopes(&self, (from, to): Direction) -> bool {
         self.harms_envelopes && from.max(to) < FIRST_CLIENT
     }
@@ -113,7 +115,7 @@ impl Links {
         self.policies.clear();
     }
 
-    /// Whether it was open until now.
+    /// Cuts `direction`, and returns whether it was open before.
     pub(super) fn cut(&mut self, direction: Direction, now: u64) -> bool {
         let open = !self.cuts.contains_key(&direction);
         if open {
@@ -122,7 +124,7 @@ impl Links {
         open
     }
 
-    /// Since when it was cut, if it was.
+    /// Restores `direction`, and returns when it was cut, if it was.
     pub(super) fn mend(&mut self, direction: Direction) -> Option<u64> {
         self.cuts.remove(&direction)
     }
@@ -155,7 +157,7 @@ impl Links {
         })
     }
 
-    /// The fate of a packet or an envelope that is sent now.
+    /// Draws the fate of a packet or envelope that is sent now.
     pub(super) fn fate(&mut self, direction: Direction) -> Fate {
         let (policy, cut) = (self.policy(direction), self.is_cut(direction));
         let rngs = self.rngs(direction);
@@ -177,7 +179,7 @@ impl Links {
         }
     }
 
-    /// How long a piece of a byte stream takes.
+    /// Draws the transit time of a stream segment, including retransmissions.
     pub(super) fn travel(&mut self, direction: Direction) -> Duration {
         if self.harms_envelopes(direction) {
             let (shortest, longest) = self.policy(direction).latency;
@@ -193,8 +195,8 @@ impl Links {
         repeated
     }
 
-    /// How long after a cut was mended the operating system repeats what it could not send for `cut`: it waits ever
-    /// longer between its attempts.
+    /// Draws the delay until the next retransmission after a partition that lasted for `cut`. Longer partitions allow
+    /// longer delays, because TCP backs off exponentially.
     pub(super) fn repeat_after_cut(&mut self, direction: Direction, cut: Duration) -> Duration {
         let longest = (REPEAT_AFTER * (1 << REPEATS_MAX)).min(REPEAT_AFTER.max(cut));
         self.rngs(direction).loss.duration(Duration::ZERO, longest)

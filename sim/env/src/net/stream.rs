@@ -1,4 +1,4 @@
-//! Byte streams as a node's code sees them.
+//! The socket interface through which a node's code uses simulated byte streams.
 
 use std::{
     io,
@@ -19,7 +19,7 @@ use super::{
     fabric::{Fabric, Socket},
 };
 
-/// How long the operating system waits for an answer to its knocking, at first and in all.
+/// The initial timeout of a connection attempt, which doubles each time, and the maximum number of attempts.
 const KNOCK_AGAIN: Duration = Duration::from_secs(1);
 const KNOCKS_MAX: u32 = 7;
 
@@ -56,7 +56,7 @@ impl Drop for SimStream {
     }
 }
 
-/// Accepts byte streams. Dropping it frees the address.
+/// A listening socket. Dropping it frees the address.
 pub struct SimListener {
     net: Net,
     socket: (usize, u16),
@@ -88,7 +88,7 @@ impl Drop for SimListener {
 }
 
 impl Net {
-    /// Accepts byte streams at `address` of `node`.
+    /// Listens on `address` of `node`.
     pub(crate) fn listen(&self, node: usize, address: &str) -> io::Result<SimListener> {
         let (accepted_in, accepted) = mpsc::unbounded_channel();
         let (socket, number) = self.with(|fabric, _| {
@@ -99,8 +99,8 @@ impl Net {
         Ok(SimListener { net: self.clone(), socket, number, accepted })
     }
 
-    /// Opens a byte stream from `node` to `address`. `found` is the answer of a name server for its host, if one was
-    /// asked.
+    /// Opens a byte stream from `node` to `address`. `found` is the result of the DNS lookup for its host, if there was
+    /// one.
     pub(crate) async fn connect(
         &self,
         node: usize,
@@ -133,14 +133,15 @@ impl Net {
             _ => Err(io::Error::from(io::ErrorKind::ConnectionRefused)),
         })?;
         let end = |end| SimStream { net: self.clone(), end: (connection, end) };
-        // Not under the lock: a stream that no listener takes is closed at once.
+        // Send outside the lock: if the listener is gone, the stream is dropped here, and its destructor takes the
+        // lock.
         drop(accepted.send(end(1)));
         Ok(end(0))
     }
 }
 
 impl Fabric {
-    /// The times that a handshake takes there and back. `None` if it gets lost, or a machine is down.
+    /// Draws the latency of a handshake in each direction. Returns `None` if it is lost or either machine is off.
     fn knock(&mut self, from: usize, to: usize) -> Option<(Duration, Duration)> {
         use super::policy::Fate::Arrives;
         if self.is_off(to) || self.is_off(from) {

@@ -30,7 +30,7 @@ struct World {
     machines: Arc<[NodeId]>,
 }
 
-/// A node whose events the test takes.
+/// A node whose network events the test consumes.
 struct TestNode {
     network: Transport,
     events: mpsc::Receiver<NetworkEvent>,
@@ -109,7 +109,7 @@ impl TestNode {
         self.network.send(Channel::Client, &format!("node{node}:81"), ask(call));
     }
 
-    /// The next event, as a word.
+    /// Waits for the next event, and returns a short description of it.
     async fn next(&mut self) -> String {
         match timeout(Duration::from_secs(30), self.events.recv()).await {
             Err(_) => "nothing".into(),
@@ -148,7 +148,7 @@ impl TestNode {
     }
 }
 
-/// Runs a story with faults of streams, and with faults of envelopes.
+/// Runs a story twice: with faults applied to streams, and with faults applied to envelopes.
 fn story<F: Future<Output = ()>>(nodes: usize, report: impl Fn(World) -> F + Send + Copy + 'static) {
     for harms_envelopes in [false, true] {
         run_seed(SEED, move || async move {
@@ -438,7 +438,7 @@ fn a_writer_blocks_while_the_peer_does_not_read() {
         let much = vec![1; 3 << 20];
         assert!(timeout(Duration::from_secs(5), stream.write_all(&much)).await.is_err());
         let (other, _) = listener.accept().await.unwrap();
-        // Unread bytes are answered with a reset.
+        // Closing a stream with unread bytes sends a reset.
         drop(other);
         madsim::time::sleep(Duration::from_millis(5)).await;
         assert_eq!(stream.write_all(&much).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);

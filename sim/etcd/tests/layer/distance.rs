@@ -12,7 +12,8 @@ async fn round_trips<T>(cluster: &Cluster, call: impl Future<Output = Result<T, 
     took.div_duration_f64(Setup::default().round_trip) as u32
 }
 
-/// The best of some tries, since one may wait for the tick of the sequencer or come first in a shard.
+/// Returns the fewest round trips of three attempts. A single attempt may wait for the sequencer's tick, or be the
+/// first access to a shard.
 async fn fewest<T>(cluster: &Cluster, call: impl AsyncFn(u64) -> Result<T, Status>) -> u32 {
     let mut fewest = u32::MAX;
     for number in 0..3 {
@@ -62,10 +63,10 @@ fn watches_that_come_together_share_a_round_trip() {
     });
 }
 
-/// The revisions that four callers commit in five seconds, each of which puts 16 keys.
+/// Returns the revision that four clients reach in five seconds with `shards` shards. Each transaction puts 16 keys.
 fn revisions_in(shards: u64) -> i64 {
     const KEYS: u64 = 2000;
-    // The log of a second is more than the applier may lag.
+    // With these thresholds, one second of writes exceeds the applier's maximum lag.
     let setup = Setup { thresholds: vec![("etcd-tail-bytes", 1 << 20), ("etcd-apply-keys", 100)], ..Setup::default() };
     let write = async |cluster: &Cluster, caller: u64| {
         let mut rng = matrixkv_base::types::Rng::new(caller);
@@ -94,7 +95,7 @@ fn a_keyspace_in_many_shards_takes_as_many_writes_as_in_one() {
 #[test]
 fn a_compaction_costs_what_it_removes() {
     const SHARDS: i64 = 200;
-    // Writes wait as soon as the applier pauses for a second.
+    // With this threshold, writes block as soon as the applier pauses for a second.
     run_with(with_threshold(("etcd-tail-bytes", 4000)), async |cluster| {
         let client = cluster.client(0);
         (1..=SHARDS).for_each(|revision| cluster.rows(|stored| stored.split(layout().log_row_key(revision))));
@@ -110,10 +111,10 @@ fn a_compaction_costs_what_it_removes() {
         };
         let first = compact().await;
         assert!(first < secs(3) + 15 * SHARDS as u32 * Setup::default().round_trip, "{first:?}");
-        // All of these shards are empty now.
+        // The first compaction has emptied these shards, so the second one must skip them.
         let second = compact().await;
         assert!(second < secs(3) + 50 * Setup::default().round_trip, "{second:?}");
-        // A successor has to pass them once.
+        // A new sequencer has to scan the empty shards once.
         cluster.elect(1, &[]);
         until(cluster, "the sequencer moves", || cluster.sequencer() == Some(1)).await;
         while client.put("a", "", 0).await.is_err() {}

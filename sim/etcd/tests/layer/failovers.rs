@@ -1,11 +1,12 @@
-//! Writes go on beside a sick sequencer, and a sound one stays while it makes progress.
+//! A faulty sequencer is replaced so that writes continue, while a healthy one stays as long as it makes progress.
 
 use crate::support::*;
 
-/// From the election of another leader until a write through a sound node has worked.
+/// The maximum time from the election of a new leader until a write through a healthy node succeeds.
 const RECOVERY_MAX: Duration = Duration::from_millis(2500);
 
-/// Writes through node 2 as a client that waits for each answer. `elect` comes a while after the fault.
+/// Retries a write through node 2, and elects a new leader after a delay. Returns the time from that election until the
+/// write succeeds.
 async fn recovery(cluster: &Cluster) -> Duration {
     let write = async {
         while cluster.client(2).put("after", "", 0).await.is_err() {}
@@ -33,7 +34,7 @@ fn a_sequencer_whose_disk_hangs_is_replaced_and_does_not_come_back() {
         used_through_all_nodes(cluster).await;
         cluster.decide(|access| if access.node == 0 && access.kind == Kind::Write { Fate::Lose } else { Fate::Pass });
         assert!(recovery(cluster).await < RECOVERY_MAX);
-        // The sick node still takes itself for the leader.
+        // The faulty node still believes that it is the leader.
         let name = cluster.head().sequencer;
         for _ in 0..9 {
             cluster.client(0).put("through the sick node", "", 0).await.unwrap();
@@ -69,7 +70,7 @@ fn a_sequencer_stays_for_a_long_deletion_that_makes_progress() {
         let elect = async {
             sleep(millis(200)).await;
             cluster.elect(1, &[]);
-            // It may reach its deadline behind the deletion.
+            // This write may time out while it waits for the deletion.
             let _ = cluster.client(1).put("other", "", 0).await;
         };
         let delete = async {

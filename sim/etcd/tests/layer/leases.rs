@@ -1,4 +1,4 @@
-//! Leases through moves and failovers of their sequencer.
+//! Leases across handovers and failovers of their sequencer.
 
 use crate::support::*;
 
@@ -6,7 +6,7 @@ use crate::support::*;
 fn no_keep_alive_is_confirmed_after_a_takeover() {
     run(async |cluster| {
         cluster.client(0).grant(7, 20).await.unwrap();
-        // The request to resign would wait at the node too.
+        // Refuse node 1's calls, or its request to resign would be queued at the suspended node too.
         refuse(cluster, |access| access.node == 1 && access.kind == Kind::Call);
         let renew = async {
             depose_unnoticed(cluster).await;
@@ -36,11 +36,11 @@ fn a_move_keeps_the_time_that_a_lease_has_left_and_each_renewal() {
         cluster.client(0).grant(7, 20).await.unwrap();
         cluster.client(0).grant(8, 20).await.unwrap();
         sleep(secs(10)).await;
-        // The old sequencer has resigned, and the head still has its name for a while.
+        // Delay the successor's commit, so that the head still names the old sequencer after it has resigned.
         cluster.once(Fate::Hold(secs(2)), |access| access.node == 1 && is_commit(access));
         cluster.elect(1, &[]);
         while cluster.sequencer() == Some(0) {
-            // It may fail, but if it is confirmed then the successor must know of it.
+            // The keep-alive may fail, but if it is confirmed, the successor must know about it.
             let _ = timeout(millis(300), cluster.client(0).keep_alive(8)).await;
         }
         assert!((6..=10).contains(&cluster.client(1).time_to_live(7).await.unwrap()));
@@ -102,7 +102,7 @@ fn a_lease_ends_through_repeated_failovers_and_stalls() {
     }
 }
 
-/// Each term of office is shorter than each TTL, and than the time that a holder gets to reconnect.
+/// Each sequencer's term is shorter than the TTL, and shorter than the holder's grace period for reconnecting.
 #[test]
 fn failovers_in_quick_succession_end_each_abandoned_lease_and_no_other() {
     for (ttl, term) in [(2, millis(700)), (5, secs(3)), (10, secs(4)), (10, millis(700)), (20, secs(4))] {
@@ -111,7 +111,8 @@ fn failovers_in_quick_succession_end_each_abandoned_lease_and_no_other() {
             cluster.client(0).grant(8, ttl).await.unwrap();
             let mut served = Duration::ZERO;
             while has_row(cluster, &layout().lease_key(7)) {
-                // Up to half of a term is not stored. The first failover renews the lease, and the last ones add five seconds.
+                // Up to half of each term is not checkpointed. The first failover renews the lease, and the last ones
+                // add five seconds.
                 assert!(served < 2 * (secs(ttl as u64 + 5) + term), "a lease of {ttl} s has lasted for {served:?}");
                 sleep(term).await;
                 served += term;
@@ -161,7 +162,7 @@ fn a_holder_has_time_to_reconnect() {
     });
 }
 
-/// The snapshot has a checkpoint that a later keep-alive has cleared.
+/// The snapshot contains a lease checkpoint that a later keep-alive has cleared.
 #[test]
 fn a_restore_and_a_recovery_ignore_checkpoints() {
     for is_recovery in [false, true] {

@@ -30,7 +30,7 @@ fn lists_wait_for_memory_and_leave_some_to_a_get_of_another_keyspace() {
 
 #[test]
 fn a_client_that_does_not_read_its_lists_holds_up_no_other() {
-    // The lists of the second round are long.
+    // The second iteration uses long lists.
     for keys in [9, 50] {
         run_with(small_memory(), async |cluster| {
             let (frozen, other) = (cluster.user(0, "frozen").on_one_connection(), cluster.user(0, "other"));

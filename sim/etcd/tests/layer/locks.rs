@@ -23,7 +23,7 @@ async fn candidates(cluster: &Cluster) -> Vec<i64> {
     cluster.client(0).range(prefix("lock/")).await.unwrap().kvs.into_iter().map(|kv| kv.lease).collect()
 }
 
-/// Waits for the lock for `time`, and gives up.
+/// Waits for the lock, and asserts that the call times out after `time`.
 async fn wait_in_vain(cluster: &Cluster, node: usize, lease: i64, time: Duration) {
     timeout(time, lock(&cluster.client(node), lease)).await.unwrap_err();
 }

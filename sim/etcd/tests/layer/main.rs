@@ -1,4 +1,5 @@
-//! The rules of `src/protocols/etcd/README.md`, each in a situation that needs it. The oracle of the double judges each test too.
+//! Tests each rule of `src/protocols/etcd/README.md` in a situation that depends on it. The simulated cluster's oracle
+//! also checks every test.
 
 mod distance;
 mod failovers;

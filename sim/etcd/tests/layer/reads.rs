@@ -1,4 +1,4 @@
-//! The order of a read, and the cache of keys.
+//! The order of the steps of a read, and the key cache.
 
 use matrixkv_etcd::{Message, rows::Head};
 
@@ -15,7 +15,7 @@ fn the_log_corrects_a_row_that_is_too_old() {
     });
 }
 
-/// The answer with the rows is held while the key changes and the mark passes that change, or the read itself is.
+/// Delays the read of the rows, or its response, while the key is deleted and the applied mark passes that deletion.
 #[test]
 fn a_read_takes_the_mark_before_the_rows_and_the_head_after_them() {
     for fate in [Fate::HoldAnswer(secs(4)), Fate::Hold(secs(4))] {
@@ -36,13 +36,13 @@ fn a_read_takes_the_mark_before_the_rows_and_the_head_after_them() {
 #[test]
 fn a_replica_that_lags_is_corrected_from_its_own_mark() {
     run(async |cluster| {
-        // Reads of the head do not bring the replica with the rows up to date.
+        // Split the shard, so that reading the head does not refresh the replica that holds the rows.
         cluster.rows(|stored| stored.split(layout().log_row_key(0)));
         let client = cluster.client(0);
         for number in 0..9 {
             client.put(&format!("key/{number}"), "", 0).await.unwrap();
             applied(cluster).await;
-            // The node hears of the mark a moment after its commit.
+            // The node learns of the applied mark shortly after it is committed.
             sleep(millis(50)).await;
             assert_eq!(client.range(prefix("key/")).await.unwrap().count, number + 1);
         }
@@ -51,7 +51,7 @@ fn a_replica_that_lags_is_corrected_from_its_own_mark() {
 
 #[test]
 fn a_cached_key_does_not_hide_a_write_on_another_node() {
-    // With small pages a sync ends before the tail has reached the head.
+    // With small pages, a sync ends before the node's log tail has caught up with the head.
     for setup in [Setup::default(), with_threshold(("etcd-page-rows", 1))] {
         run_with(setup, async |cluster| {
             cluster.client(0).put("a", "old", 0).await.unwrap();
@@ -75,7 +75,7 @@ fn a_new_generation_drops_the_cache_and_cancels_the_watchers() {
         applied(cluster).await;
         client.get("a").await.unwrap();
         let mut stream = watch(&client, "a", 0).await;
-        // A tool has emptied the keyspace, and left its revision.
+        // Simulate a tool that empties the keyspace but keeps its revision.
         let head = cluster.head();
         let head = Head { generation: 9, sequencer: 0, node: 0, commits: head.commits + 9, ..head };
         let changes =

@@ -1,10 +1,10 @@
-//! The repair after a restore from snapshots, whose shards are of different moments.
+//! The repair after a restore from snapshots, which leaves shards at different points in time.
 
 use crate::support::*;
 
 const RAISE: i64 = rows::RESTORE_REVISION_BUMP;
 
-/// Gives the attachments, the current rows and the log with the head a shard each.
+/// Splits the keyspace into three shards: lease attachments, current values, and the log with the head.
 fn split(cluster: &Cluster) {
     for boundary in [layout().current_value_key(&[]), layout().log_row_key(0)] {
         cluster.rows(|stored| stored.split(boundary));
@@ -66,7 +66,7 @@ fn the_revision_jumps_above_every_row_and_only_once() {
         let last = cluster.client(0).put("a", "", 0).await.unwrap();
         applied(cluster).await;
         cluster.restore(|stored| stored.take_back(&layout().head_row_key(), early));
-        // The first repair fails after it has raised the head.
+        // Make the first repair fail after it has raised the head's revision.
         let mut claims = 0;
         cluster.decide(move |access| {
             claims += usize::from(access.is(Kind::Write, &rows::repair_status_key()));

@@ -1,4 +1,4 @@
-//! Seeds of the layer over its double. `matrixkv-sim hunt` runs further ones.
+//! Runs the first seeds of the randomized search. `matrixkv-sim hunt` runs further ones.
 
 use matrixkv_base::planted::{Bug, plant};
 use matrixkv_etcd_sim::search;

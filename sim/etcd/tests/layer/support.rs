@@ -1,4 +1,4 @@
-//! What the tests share.
+//! Helpers shared by the tests.
 
 pub use std::time::Duration;
 
@@ -7,7 +7,7 @@ pub use madsim::time::{sleep, timeout};
 pub use matrixkv_etcd::{Status, proto::*, rows};
 pub use matrixkv_etcd_sim::*;
 
-/// With it, a revision of a few events is staged in parts.
+/// A threshold so low that a revision with only a few events is staged in parts.
 pub const SMALL_PARTS: (&str, u64) = ("etcd-part-bytes", 100);
 
 pub fn secs(seconds: u64) -> Duration {
@@ -30,7 +30,7 @@ pub fn with_threshold(threshold: (&'static str, u64)) -> Setup {
     Setup { thresholds: vec![threshold], ..Setup::default() }
 }
 
-/// The rows of the keyspace without users.
+/// Returns the row key builder of the default keyspace.
 pub fn layout() -> rows::RowKeyBuilder {
     rows::RowKeyBuilder::for_keyspace("")
 }
@@ -43,7 +43,7 @@ pub fn is_applying(access: &Access) -> bool {
     access.is(Kind::Write, &layout().current_value_key(&[]))
 }
 
-/// Refuses all accesses that `is_meant`, and lets the others pass.
+/// Refuses all accesses that match `is_meant`, and lets the others pass.
 pub fn refuse(cluster: &Cluster, is_meant: impl Fn(&Access) -> bool + Send + 'static) {
     cluster.decide(move |access| if is_meant(access) { Fate::Refuse } else { Fate::Pass });
 }
@@ -52,7 +52,7 @@ pub fn heal(cluster: &Cluster) {
     cluster.decide(|_| Fate::Pass);
 }
 
-/// Waits for a fact, and gives the time that this has taken.
+/// Waits until `holds` returns true, and returns the elapsed time.
 pub async fn until(cluster: &Cluster, what: &str, mut holds: impl FnMut() -> bool) -> Duration {
     let began = cluster.now();
     while !holds() {
@@ -62,7 +62,7 @@ pub async fn until(cluster: &Cluster, what: &str, mut holds: impl FnMut() -> boo
     cluster.now() - began
 }
 
-/// Waits until the mark has reached the last revision.
+/// Waits until the log is applied up to the latest revision.
 pub async fn applied(cluster: &Cluster) {
     until(cluster, "the log is applied", || cluster.head().applied == cluster.head().revision).await;
 }
@@ -76,14 +76,14 @@ pub async fn timed<T>(cluster: &Cluster, work: impl Future<Output = T>) -> (T, D
     (work.await, cluster.now() - began)
 }
 
-/// Replaces the sequencer on node 0 by one on node 1, of which node 0 hears nothing.
+/// Replaces the sequencer on node 0 with one on node 1, without node 0 noticing.
 pub async fn depose_unnoticed(cluster: &Cluster) {
     cluster.elect(1, &[0]);
     while cluster.client(1).put("successor", "", 0).await.is_err() {}
     assert_eq!(cluster.sequencer(), Some(1));
 }
 
-/// A transaction that puts `value` into all `keys`.
+/// Returns a transaction that sets all `keys` to `value`.
 pub fn puts(keys: impl IntoIterator<Item = String>, value: &str) -> TxnRequest {
     let put = |key: String| PutRequest { key: key.into(), value: value.to_owned().into(), ..PutRequest::default() };
     let success = keys.into_iter().map(|key| RequestOp { request_put: Some(put(key)), ..RequestOp::default() });
@@ -99,7 +99,7 @@ pub fn create_watch(key: &str, start_revision: i64) -> WatchRequest {
     WatchRequest { create_request: Some(create), ..WatchRequest::default() }
 }
 
-/// A stream with one watcher, which is created.
+/// Opens a stream with one watcher, and waits until the watcher is created.
 pub async fn watch(client: &Client, key: &str, start_revision: i64) -> Stream {
     let mut stream = client.stream("Watch/Watch").await.unwrap();
     stream.send(&create_watch(key, start_revision));

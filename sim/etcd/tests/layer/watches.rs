@@ -1,10 +1,10 @@
-//! Watchers get each event, also when their node has not read it with the head.
+//! Watchers receive every event, even one that their node did not read together with the head.
 
 use crate::support::*;
 
 #[test]
 fn a_gap_in_the_log_that_a_node_has_read_wakes_its_idle_watchers() {
-    // With small pages the node learns of the head before it has the rows up to there.
+    // With small pages, the node learns of the head before it has read the log up to it.
     run_with(with_threshold(("etcd-page-rows", 1)), async |cluster| {
         cluster.client(0).put("other", "", 0).await.unwrap();
         let mut stream = watch(&cluster.client(1), "a", 0).await;

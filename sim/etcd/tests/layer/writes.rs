@@ -31,7 +31,7 @@ fn a_replaced_sequencer_answers_nothing_from_its_old_head() {
             depose_unnoticed(cluster).await;
             cluster.client(1).grant(7, 60).await.unwrap();
             assert!(cluster.now() < secs(10), "the old sequencer is still suspended");
-            // The request waits at the node, so that it comes before any tick.
+            // The request is queued at the suspended node, so it is handled before any tick.
             cluster.client(0).time_to_live(7).await
         };
         let ((), left) = join(cluster.suspend(0, secs(10)), succeed).await;
@@ -48,7 +48,7 @@ fn a_late_part_of_a_failed_attempt_spares_the_committed_one() {
         applied(cluster).await;
         let parts = layout().commit_part_row_key(0, 0, 0).slice(..layout().head_row_key().len());
         cluster.once(Fate::Postpone(secs(2)), move |access| access.is(Kind::Write, &parts));
-        // The routing tries a refused write again, so the first attempt must lose its caller.
+        // Cancel the first attempt, because the routing would otherwise retry the refused write.
         timeout(millis(25), transact(&client, &puts(keys(), "failed"))).await.unwrap_err();
         transact(&client, &puts(keys(), "committed")).await.unwrap();
         sleep(secs(3)).await;
@@ -79,7 +79,7 @@ fn a_late_write_of_an_applier_changes_no_row() {
 #[test]
 fn a_replaced_applier_gets_no_new_token() {
     run(async |cluster| {
-        // The old sequencer hears nothing, and its applier tries again and again.
+        // The old sequencer never learns that it was replaced, so its applier keeps retrying.
         let fate = |applies: bool| {
             move |access: &Access| match access.kind {
                 Kind::Call if access.node == 1 => Fate::Refuse,
@@ -99,7 +99,8 @@ fn a_replaced_applier_gets_no_new_token() {
     });
 }
 
-/// A tool of an older release knows no lanes. It removes the applier row, and copies all other rows of its backup.
+/// A tool from an older release does not know about lanes. It removes the applier row, and copies all other rows from
+/// its backup.
 #[test]
 fn a_late_write_of_an_applier_does_not_enter_a_restored_keyspace() {
     run(async |cluster| {
@@ -128,7 +129,7 @@ fn a_compaction_spares_the_log_that_is_not_applied() {
         let client = cluster.client(0);
         client.put("a", "", 0).await.unwrap();
         applied(cluster).await;
-        // The applier still trims after a pass that a full disk has refused.
+        // The applier still trims the log after a pass has failed on a full disk.
         client.put("b", "", 0).await.unwrap();
         cluster.decide(|access| if is_applying(access) { Fate::NoSpace } else { Fate::Pass });
         client.put("c", "", 0).await.unwrap();

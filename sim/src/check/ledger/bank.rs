@@ -1,19 +1,19 @@
-//! The accounts and the twins, in each transaction that has read them.
+//! Checks every transaction that read accounts or twins (two keys that are always written together).
 //!
 //! - All balances add up to zero.
-//! - A balance has each transfer that was done before, and none that was refused or sent later.
-//! - The twins are equal, unless the TTL of one may be over.
-//! - A twin has the value of a write that no other one had replaced before.
+//! - A balance includes every transfer that committed before the read, and none that failed or was sent after it.
+//! - The twins are equal, unless the TTL of one may have expired.
+//! - A twin holds the value of a write that had not been overwritten before the read began.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{Content, Key, Step, Transaction, Wrong};
 use crate::{check::model::FastClocks, history::Outcome};
 
-/// Shards count whole milliseconds.
+/// Tolerance for TTLs, because shards measure time in whole milliseconds.
 const ROUNDING: Duration = Duration::from_millis(2);
 
-/// The first wrong read of `all`.
+/// Returns the first transaction in `all` that read an impossible value.
 pub(super) fn judge<'a>(all: &'a [Transaction], clocks: &FastClocks) -> Option<Wrong<'a>> {
     let mut done = all.iter().filter(|transaction| transaction.outcome == Outcome::Done);
     done.find_map(|reader| {
@@ -23,7 +23,7 @@ pub(super) fn judge<'a>(all: &'a [Transaction], clocks: &FastClocks) -> Option<W
     })
 }
 
-/// The sum of what these steps add to an account.
+/// Returns the total that `steps` add to `account`.
 fn added(steps: &[Step], account: Key) -> i64 {
     steps
         .iter()
@@ -43,7 +43,7 @@ fn judge_accounts<'a>(
     reader: &Transaction,
     others: impl Iterator<Item = &'a Transaction> + Clone,
 ) -> Result<(), String> {
-    // As they were before the reader's own steps.
+    // The balances before the reader's own updates.
     let mut balances = BTreeMap::new();
     for (place, step) in reader.steps.iter().enumerate() {
         let Step::Read(key @ Key::Account(_), found) = step else { continue };
@@ -71,7 +71,7 @@ fn judge_accounts<'a>(
     Ok(())
 }
 
-/// The last write of the twins in a transaction: its value, and whether its TTL may be over by `until`.
+/// Returns the value of the transaction's last write to the twins, and whether its TTL may have expired by `until`.
 fn twin_write(transaction: &Transaction, clocks: &FastClocks, until: Duration) -> Option<(Content, bool)> {
     let counted = until.saturating_sub(transaction.asked) + clocks.gain(transaction.asked, until) + ROUNDING;
     transaction.steps.iter().rev().find_map(|step| match step {

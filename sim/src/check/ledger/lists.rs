@@ -1,4 +1,4 @@
-//! The steps on lists, as a history for the checker of [`crate::transactions`].
+//! Converts the list operations of a ledger into a history for the checker in [`crate::transactions`].
 
 use super::{Key, Step, Transaction, Wrong};
 use crate::{
@@ -6,9 +6,9 @@ use crate::{
     transactions::{self, Action, History, Operation, Value, Verdict},
 };
 
-/// The worst anomaly of `all`, which are in the order in which they were sent.
+/// Returns the most severe anomaly in `all`, which must be sorted by send time.
 pub(super) fn judge(all: &[Transaction]) -> Option<Wrong<'_>> {
-    // Within one nanosecond the requests come before the answers, so that such transactions overlap.
+    // At equal timestamps, requests sort before responses, so that such transactions count as concurrent.
     let asked = (0..).zip(all).map(|(place, one)| (one.asked, false, place));
     let answered = (0..).zip(all).filter_map(|(place, one)| Some((one.answered?, true, place)));
     let mut events: Vec<(_, _, usize)> = asked.chain(answered).collect();
@@ -36,7 +36,7 @@ fn operation(step: &Step, outcome: Outcome) -> Option<Operation> {
     let action = match step {
         Step::Append(_, element) => Action::Append(Value::Number(*element as i64)),
         Step::Read(Key::List(_), found) if outcome == Outcome::Done => {
-            // No transaction has appended a text, so the checker reports it.
+            // Transactions append only numbers, so the checker will report any element that is passed on as text.
             let element = |text: &str| text.parse().map_or_else(|_| Value::Text(format!("{text:?}")), Value::Number);
             let elements = |text: &String| text.strip_suffix(',').unwrap_or(text).split(',').map(element).collect();
             Action::Read(found.as_ref().map(elements).unwrap_or_default())

@@ -1,8 +1,8 @@
-//! The transactions of the clients are strictly serializable, and one that was refused has not happened. The
-//! *ledger* has every request on the keys of the workload `transactions`, plain ones and backups included.
+//! Checks that client transactions are strictly serializable, and that rejected ones had no effect. The *ledger*
+//! records every request on the keys of the `transactions` workload, including non-transactional requests and backups.
 //!
-//! One transaction may use all three kinds of keys. `lists` searches for a serial order. The two other kinds are
-//! deleted too, which lists are not: `bank` judges them.
+//! One transaction may use all three kinds of keys. `lists` checks the append-only lists by searching for a serial
+//! order. Unlike lists, accounts and twins can be deleted, so `bank` checks them separately.
 
 mod bank;
 mod lists;
@@ -22,77 +22,78 @@ use crate::{
     show,
 };
 
-/// How the keys begin.
+/// The prefix of all ledger keys.
 pub const PREFIX: &str = Clients::Transactions.prefix();
 
-/// Bytes of the longest key that the API takes.
+/// The maximum key length that the API accepts.
 const KEY_BYTES_MAX: usize = 4096;
 
-/// A key, with its place. Keys of one place are neighbours, and shards are split between the places.
+/// A ledger key and its position in the key space. Keys with the same position are adjacent, and shards are split
+/// between positions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key {
-    /// Numbers that were appended, each once and with a comma behind it.
+    /// A list of unique appended numbers, each followed by a comma.
     List(usize),
-    /// A balance. A missing account has none, and all balances add up to zero.
+    /// A balance. A missing account counts as zero, and all balances add up to zero.
     Account(usize),
     /// One of two keys that are always written together, with the same number.
     Twin(usize),
 }
 
-/// The value of a key; `None` where it is missing.
+/// The value of a key, or `None` if the key is missing.
 pub type Content = Option<String>;
 
 /// A step of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Reads a key, and has found this.
+    /// A read of a key, with the value that it returned.
     Read(Key, Content),
     /// Appends a number to a list.
     Append(Key, u64),
     /// Adds to a balance.
     Add(Key, i64),
-    /// Writes a twin, which may get a TTL.
+    /// Sets a twin, optionally with a TTL.
     Set(Key, u64, Option<Duration>),
     /// Removes a twin.
     Delete(Key),
 }
 
-/// A request that takes effect at one moment.
+/// A request that takes effect atomically.
 #[derive(Clone, Debug)]
 pub struct Transaction {
-    /// The client.
+    /// The client that sent the request.
     pub client: usize,
-    /// The kind of request and its node, in words.
+    /// A description of the kind of request and the node that it was sent to.
     pub how: String,
-    /// When it was sent.
+    /// When the request was sent.
     pub asked: Duration,
-    /// When its outcome was known.
+    /// When the client learned the outcome, or `None` if it never did.
     pub answered: Option<Duration>,
-    /// Its outcome.
+    /// Whether the transaction committed, failed or has an unknown outcome.
     pub outcome: Outcome,
-    /// Its steps. The reads count only if it is done.
+    /// The steps in order. Read results are meaningful only if the transaction committed.
     pub steps: Vec<Step>,
 }
 
-/// All transactions of a run. Cheap to clone; all clones are one.
+/// All transactions of a run. Clones are cheap and share the same state.
 #[derive(Clone, Default)]
 pub struct Ledger(Arc<Mutex<Vec<Transaction>>>);
 
 impl Key {
-    /// The lists.
+    /// All list keys.
     pub const LISTS: [Key; 4] = [Key::List(0), Key::List(1), Key::List(2), Key::List(3)];
-    /// The accounts.
+    /// All account keys.
     pub const ACCOUNTS: [Key; 3] = [Key::Account(0), Key::Account(1), Key::Account(2)];
-    /// The twins.
+    /// The two twin keys.
     pub const TWINS: [Key; 2] = [Key::Twin(0), Key::Twin(3)];
 
-    /// All keys.
+    /// Returns all ledger keys.
     pub fn all() -> [Key; 9] {
         [&Key::LISTS[..], &Key::ACCOUNTS, &Key::TWINS].concat().try_into().expect("there are so many")
     }
 
-    /// The key's name in the cluster. In runs with keys of the maximum length, one list has such a name too, so that
-    /// the key of a primary lock must truncate it.
+    /// Returns the key's name in the cluster. In runs with maximum-length keys, one list gets such a name too, so that
+    /// the key of a primary lock has to truncate it.
     pub fn name(self, knobs: &Knobs) -> String {
         match (self, knobs.key_shape) {
             (Key::List(1), KeyShape::Longest) => format!("{:.<KEY_BYTES_MAX$}", self.to_string()),
@@ -102,26 +103,26 @@ impl Key {
 }
 
 impl Step {
-    /// Its key.
+    /// Returns the key that this step accesses.
     pub fn key(&self) -> Key {
         let (Step::Read(key, _) | Step::Append(key, _) | Step::Add(key, _) | Step::Set(key, ..) | Step::Delete(key)) =
             self;
         *key
     }
 
-    /// Whether it is a read.
+    /// Returns whether this step is a read.
     pub fn is_read(&self) -> bool {
         matches!(self, Step::Read(..))
     }
 }
 
 impl Transaction {
-    /// Whether it was done before `later` was sent.
+    /// Returns whether this transaction was acknowledged as committed before `later` was sent.
     fn precedes(&self, later: &Transaction) -> bool {
         self.outcome == Outcome::Done && self.answered.is_some_and(|answered| answered < later.asked)
     }
 
-    /// Whether it can have happened before `other`.
+    /// Returns whether this transaction may have taken effect before `other`.
     fn may_precede(&self, other: &Transaction) -> bool {
         self.outcome != Outcome::Failed && other.answered.is_none_or(|answered| self.asked <= answered)
     }
@@ -132,14 +133,16 @@ impl Ledger {
         self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// A client sends these steps now. Gives the number of the transaction, whose outcome is unknown until its end.
+    /// Records that `client` sent a transaction at `asked`, and returns its number. The outcome stays unknown until
+    /// `done` or `failed` is called.
     pub fn begin(&self, client: usize, how: String, asked: Duration, steps: Vec<Step>) -> usize {
         let mut all = self.lock();
         all.push(Transaction { client, how, asked, answered: None, outcome: Outcome::Unknown, steps });
         all.len() - 1
     }
 
-    /// The transaction is done. Its reads have `found` this, in their order; those beyond have no answer.
+    /// Records that the transaction committed. `found` holds the results of its reads in order; reads without a result
+    /// are dropped.
     pub fn done(&self, number: usize, answered: Duration, found: Vec<Content>) {
         let (mut all, mut found) = (self.lock(), found.into_iter());
         (all[number].outcome, all[number].answered) = (Outcome::Done, Some(answered));
@@ -149,20 +152,21 @@ impl Ledger {
         });
     }
 
-    /// The transaction did not happen.
+    /// Records that the transaction definitely had no effect.
     pub fn failed(&self, number: usize, answered: Duration) {
         let transaction = &mut self.lock()[number];
         (transaction.outcome, transaction.answered) = (Outcome::Failed, Some(answered));
     }
 
-    /// A client has read these keys at one moment between two times.
+    /// Records that `client` read these keys atomically at some point within `during`.
     pub fn read(&self, client: usize, how: String, during: [Duration; 2], found: Vec<(Key, Content)>) {
         let steps = found.into_iter().map(|(key, content)| Step::Read(key, content)).collect();
         let (asked, answered) = (during[0], Some(during[1]));
         self.lock().push(Transaction { client, how, asked, answered, outcome: Outcome::Done, steps });
     }
 
-    /// The first violation, and when a client has seen it. `excuses` counts the reads in which a twin may have expired.
+    /// Returns the first violation and the time at which a client observed it. `clocks` bounds how early a twin's TTL
+    /// may have expired.
     pub fn judge(&self, clocks: &FastClocks) -> Option<(Duration, Finding)> {
         let mut all = self.lock().clone();
         all.sort_by_key(|transaction| transaction.asked);
@@ -176,7 +180,7 @@ impl Ledger {
     }
 }
 
-/// A violation in words, and the transactions that these call T1, T2 and so on.
+/// The description of a violation, and the transactions that it refers to as T1, T2 and so on.
 type Wrong<'a> = (String, Vec<&'a Transaction>);
 
 fn seen_at(shown: &[&Transaction]) -> Duration {
@@ -195,7 +199,7 @@ impl fmt::Display for Key {
 
 impl fmt::Display for Transaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        /// Bytes at the end of a value that are shown.
+        /// How many trailing bytes of a long value are shown.
         const TAIL: usize = 24;
         let until = self.answered.map_or("on".into(), |answered| format!("to {}", show::time(answered)));
         write!(

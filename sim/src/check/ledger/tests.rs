@@ -1,11 +1,12 @@
-//! Small ledgers by hand, each with one anomaly.
+//! Small hand-written ledgers, each with one anomaly.
 
 use super::*;
 
 const A: Key = Key::List(0);
 const B: Key = Key::List(1);
 
-/// The words of the violation, if a write with this outcome from second 1 to 4 is followed by a read at `read_at`.
+/// Checks a ledger with one write, which runs from second 1 to 4, and one read at second `read_at`. Returns the
+/// violation's message, if any.
 fn judge(write: &[Step], outcome: Outcome, read_at: u64, found: &[(Key, &str)]) -> Option<String> {
     let (ledger, secs) = (Ledger::default(), Duration::from_secs);
     let number = ledger.begin(0, "a write".into(), secs(1), write.to_vec());
@@ -19,7 +20,7 @@ fn judge(write: &[Step], outcome: Outcome, read_at: u64, found: &[(Key, &str)]) 
     ledger.judge(&FastClocks::default()).map(|(_, finding)| finding.message)
 }
 
-/// A write shows wholly or not at all, once it is done, and never if it has failed.
+/// Asserts that the checker accepts only all or none of `write`: all after it has committed, and none if it failed.
 fn demand_atomic(write: &[Step], before: &[(Key, &str)], torn: &[(Key, &str)], after: &[(Key, &str)]) {
     let passes = |outcome, read_at| [before, torn, after].map(|found| judge(write, outcome, read_at, found).is_none());
     assert_eq!(passes(Outcome::Done, 0), [true, false, false]);

@@ -1,5 +1,6 @@
-//! The members of Prophet that will be left are away before the disaster. They miss a split, moves, a new store, a
-//! setting and the removal of a user. A node that is no member has all of it, so nothing may be lost.
+//! A disaster in which Prophet's surviving members are stale. They are down beforehand, and miss a split, replica
+//! moves, a new store, a changed setting and the removal of a user. A node outside Prophet has seen all of these
+//! changes, so none of them may be lost.
 
 use std::time::Duration;
 
@@ -16,29 +17,30 @@ use crate::{
     world::State,
 };
 
-/// The time for the changes, and again for the moment of the disaster after them.
+/// The time allowed for the changes, and then again for finding a moment for the disaster.
 pub(super) const AWAY: Duration = Duration::from_secs(5);
 
-/// The name and the token of the user that is removed.
+/// The name, and also the token, of the user that is removed.
 const LEAVER: &str = "leaver";
 
-/// The time in which every node asks Prophet for the users.
+/// The time within which every node refreshes its users from Prophet.
 const USERS_WITHIN: Duration = Duration::from_secs(6);
 
-/// The parts of the nodes.
+/// The role of each node in this disaster.
 pub(super) struct Absence {
-    /// A minority of the members.
+    /// The minority of Prophet's members that is down during the changes, and survives.
     pub away: Vec<usize>,
-    /// The other members.
+    /// The other members, which lose their disks.
     lost: Vec<usize>,
-    /// A node that is no member.
+    /// A node that is not a member of Prophet, and sees all changes.
     pub other: usize,
-    /// Whether that node gets an empty folder, and so a store that the absent members never hear of.
+    /// Whether `other` restarts with an empty data directory, and so becomes a store unknown to the absent members.
     is_renewed: bool,
 }
 
 impl Disaster {
-    /// The parts, if the absence can begin at this very moment.
+    /// Assigns the roles, and waits for a moment at which the absence can begin. Returns `None` if the cluster is too
+    /// small or no such moment comes.
     pub(super) async fn plan_absence(&self, pick: usize) -> Option<Absence> {
         let world = &self.world;
         let mut away: Vec<_> = world.model().intents.members.iter().copied().collect();
@@ -64,7 +66,7 @@ impl Disaster {
         Some(Absence { away, lost, other, is_renewed: !(pick / count).is_multiple_of(3) })
     }
 
-    /// The absent members die, and the other node may lose its folder.
+    /// Kills the members that are to be absent, and wipes the disk of the other node if it is to be renewed.
     pub(super) fn begin_absence(&mut self, absence: &Absence) {
         for node in &absence.away {
             assert!(self.world.end(*node, KillKind::Process), "node{node} was up");
@@ -75,7 +77,7 @@ impl Disaster {
         }
     }
 
-    /// The changes, the disaster if a moment is found for it, and the recovery.
+    /// Makes the changes, causes the disaster if a safe moment comes, and recovers the cluster.
     pub(super) async fn play_absence(
         &mut self,
         procedure: &mut Procedure,
@@ -94,7 +96,7 @@ impl Disaster {
             lost.clone_from(&absence.lost);
             self.kept_until = world.now();
             self.destroy(&lost);
-            // The log of an absent member may end with entries that the others have replaced.
+            // An absent member's log may end with entries that the other members have overwritten.
             world.record().observer.lost_shard(ShardId::METADATA);
             world.record().count("majorities lost: forgotten", 1);
             let words = format!("lose-majority: {} lose all that was on their disks", show::nodes(&lost));
@@ -117,7 +119,7 @@ impl Disaster {
         }
     }
 
-    /// Whether `node` has a store that is not lost.
+    /// Looks up the new store of `node` if its old one is lost. Returns whether the node has a store that is not lost.
     async fn find_store(&mut self, node: usize) -> bool {
         if self.lost_stores.contains(&self.stores[node]) {
             self.stores[node] = store_of(&self.world, node).await.unwrap_or(self.stores[node]);
@@ -130,7 +132,8 @@ impl Disaster {
         Call::get("/metrics").at(&self.world, address, PATIENCE).await.status()
     }
 
-    /// Makes the changes that the cluster can make in time. True if the other node refuses the removed user.
+    /// Makes as many of the changes as the cluster accepts in time. Returns whether the other node rejects the removed
+    /// user.
     async fn change_cluster(&mut self, absence: &Absence) -> bool {
         let (world, other) = (self.world.clone(), absence.other);
         let until = world.now() + AWAY;
@@ -149,8 +152,8 @@ impl Disaster {
         has_refused
     }
 
-    /// Asks for a replica on the other node of each shard that would lose writes. True if the disaster may happen at
-    /// this very moment.
+    /// Requests a replica on the other node for each shard that would otherwise lose writes. Returns true as soon as
+    /// the disaster is safe, and false on timeout.
     async fn wait_for_other_replicas(&mut self, absence: &Absence) -> bool {
         let (world, other) = (self.world.clone(), absence.other);
         let until = world.now() + AWAY;

@@ -1,7 +1,7 @@
-//! The administrator who recovers a cluster, with the steps of docs/disasters.md and `matrixkv ctl recover`.
+//! The administrator who recovers a cluster, following docs/disasters.md and the steps of `matrixkv ctl recover`.
 //!
-//! The administrator knows which machines have lost their disks. All else comes from the answers of the nodes: which
-//! stores are lost, whether every other node was heard, and whether Prophet has its majority.
+//! The administrator knows only which machines have lost their disks. Everything else comes from the nodes' responses:
+//! which stores are lost, whether every other node responded, and whether Prophet still has its majority.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,35 +16,35 @@ use crate::{
     knobs::Knobs,
 };
 
-/// The time for which `matrixkv ctl` waits for an answer.
+/// The request timeout of `matrixkv ctl`.
 const CTL_PATIENCE: Duration = Duration::from_secs(8);
 
-/// The time for which `matrixkv ctl` waits for a preview that is final.
+/// How long `matrixkv ctl` waits for the preview to become final.
 const FINAL_PATIENCE: Duration = Duration::from_secs(5);
 
-/// The knowledge of the administrator.
+/// What the administrator knows about the cluster.
 pub(super) struct Administrator {
-    /// The machines that have lost their disks and do not run.
+    /// The machines that have lost their disks and are down.
     lost: Vec<usize>,
-    /// The machine that has lost its disk, and runs with an empty one.
+    /// The machine that has lost its disk and is already running with an empty one.
     renewed: Option<usize>,
-    /// The machines that are to run.
+    /// The machines that should be running.
     left: Vec<usize>,
-    /// The machine that gets the requests.
+    /// The machine to which the administrator sends requests.
     asked: usize,
-    /// The stores of the lost disks, by the answers so far.
+    /// The stores on the lost disks, as far as the responses have revealed them.
     stores: BTreeSet<u64>,
 }
 
 impl Administrator {
-    /// `pick` chooses the machine that is asked, among those that are left.
+    /// Creates the administrator. `pick` chooses which surviving machine receives the requests.
     pub fn new(machines: usize, lost: &[usize], renewed: Option<usize>, pick: usize) -> Administrator {
         let left: Vec<_> = (0..machines).filter(|node| !lost.contains(node)).collect();
         Administrator { lost: lost.to_vec(), renewed, asked: left[pick % left.len()], left, stores: BTreeSet::new() }
     }
 
-    /// The command without `--yes`, until no node is missing in its output. `before` is called before each try, and
-    /// its last result is returned with the preview. `None` if the node does not know the route.
+    /// Repeats the command without `--yes` until its output covers every node. Calls `before` ahead of each attempt,
+    /// and returns its last result with the preview. Returns `None` if the node does not have this endpoint.
     pub async fn preview<T>(&mut self, procedure: &Procedure, before: impl Fn() -> T) -> Option<(T, Value)> {
         let mut first_at = None;
         loop {
@@ -65,14 +65,14 @@ impl Administrator {
         }
     }
 
-    /// Whether the `preview` lists each machine that is to run.
+    /// Returns whether `preview` lists every machine that should be running.
     fn misses_no_machine(&self, preview: &Value) -> bool {
         let is_listed = |node: &usize| elements(&preview["left"]).iter().any(|view| view["name"] == Knobs::host(*node));
         self.left.iter().all(is_listed)
     }
 
-    /// Notes the stores that have the name of a machine with a lost disk, and did not answer for the `preview`. False
-    /// if the node knows no store of a lost machine.
+    /// Records as lost each store that is named after a machine with a lost disk and did not respond to the `preview`.
+    /// Returns false if the queried node knows no store for one of the lost machines.
     async fn find_stores(&mut self, procedure: &Procedure, preview: &Value) -> bool {
         let known = self.ask(procedure, &Call::get("/stores")).await.json();
         let of = |node: usize| elements(&known["stores"]).iter().filter(move |view| view["name"] == Knobs::host(node));
@@ -82,8 +82,8 @@ impl Administrator {
         known["stores"].is_array() && self.lost.iter().all(|node| of(*node).next().is_some())
     }
 
-    /// The command with `--yes`, until Prophet has decided that the first store is lost. Its leader may lose the
-    /// majority at any time, so only a decision shows that Prophet works.
+    /// Repeats the command with `--yes` until Prophet has committed that one store is lost. Prophet's leader can lose
+    /// its majority at any time, so only a committed decision proves that Prophet works.
     pub async fn reach_prophet(&self, procedure: &mut Procedure) {
         let Some(store) = self.stores.last() else { return };
         let recover = Call::post("/prophet", json!({ "lost": self.names(), "stores": self.stores }));
@@ -97,7 +97,7 @@ impl Administrator {
         }
     }
 
-    /// Starts the lost machines with empty folders.
+    /// Starts the lost machines with empty data directories.
     pub fn start_lost(&self, procedure: &Procedure) {
         self.lost.iter().for_each(|node| procedure.world.bring_back(*node));
     }

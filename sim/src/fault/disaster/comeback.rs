@@ -1,22 +1,24 @@
-//! After the recovery all nodes lose power. Those that were given up start first, with their old folders, and then the
-//! survivors one by one. No survivor may take users or data from them, which the ordinary checks judge.
+//! Restarts nodes from the data directories that a recovery gave up. All nodes lose power. The given-up nodes start
+//! first, with their old directories, and then the survivors start one by one. No survivor may accept users or data
+//! from the old nodes; the ordinary checks verify that.
 
 use std::time::Duration;
 
 use super::Disaster;
 use crate::{cluster::Cluster, env::KillKind, show, world::State};
 
-/// The time for the survivors to save which stores are gone: a heartbeat, and a save of the address book.
+/// The time for the survivors to persist which stores are gone: one heartbeat and one save of the address book.
 const SAVED_WITHIN: Duration = Duration::from_secs(10);
 
-/// The time for which the old folders run alone, at least. They elect leaders meanwhile.
+/// The minimum time for which the old data directories run alone. They elect leaders in this time.
 const AHEAD: Duration = Duration::from_secs(4);
 
 /// The pause after the start of each survivor.
 const PAUSE: Duration = Duration::from_millis(1500);
 
 impl Disaster {
-    /// `pick` chooses the order and the pauses. Nothing happens unless each survivor has saved that the stores are gone.
+    /// Runs the outage and the restarts, unless a survivor fails to persist in time that the stores are gone. `pick`
+    /// chooses the order and the delays.
     pub(super) async fn bring_old_folders_back(&self, pick: usize) {
         let world = &self.world;
         let nodes = 0..world.knobs().nodes;
@@ -40,7 +42,8 @@ impl Disaster {
         world.record().observer.reporter().fault(world.now(), ahead + PAUSE * (survivors.len() as u32 + 1), words);
         world.sleep(PAUSE).await;
         for &node in &lost {
-            // Several of them have a majority of their own, which no rule can keep from serving.
+            // Hide the old nodes from clients. Several of them form a majority of their own, and nothing can stop that
+            // majority from serving.
             copies.hide(node);
             copies.start(node);
         }

@@ -1,5 +1,5 @@
-//! A disaster in the midst of a merge: the frozen shard, or the one that takes its keys, loses its majority. A merge
-//! takes milliseconds, so a disaster at any other moment seldom meets one.
+//! A disaster in the middle of a merge: the frozen shard, or the shard that absorbs its keys, loses its majority. A
+//! merge takes only milliseconds, so a disaster at a random moment would rarely hit one.
 
 use std::time::Duration;
 
@@ -9,18 +9,19 @@ use matrixkv::types::Shard;
 use super::{Disaster, Loss, PATIENCE, is_boundary_of_witness};
 use crate::{cluster::Cluster, fault::merge::merge};
 
-/// The interval at which a merge is looked for.
+/// How often to poll for a merge in progress.
 const GLANCE: Duration = Duration::from_micros(500);
 
-/// The pause between two merges that an administrator asks for.
+/// The interval between the administrator's merge requests.
 const BETWEEN_MERGES: Duration = Duration::from_millis(700);
 
 impl Disaster {
-    /// The nodes that may be lost at this very moment without the loss of any write, if there is such a merge soon.
+    /// Requests merges until one is in progress at a moment when a majority can be destroyed without losing any write.
+    /// Returns the nodes to destroy immediately, or `None` on timeout.
     pub(super) async fn wait_for_merge(&mut self, pick: usize) -> Option<Vec<usize>> {
         let world = self.world.clone();
         let (until, mut next_merge) = (world.now() + PATIENCE * 2, world.now());
-        // The first moment of a merge would always be the freeze.
+        // Vary the delay into the merge. Otherwise the disaster would always hit its first step, the freeze.
         let step = (world.knobs().latency_max() + world.knobs().disk_latency.1) * (pick % 4) as u32 / 2;
         let mut merging_since = None;
         while world.now() < until {
@@ -53,7 +54,8 @@ impl Disaster {
         }
     }
 
-    /// Most voters of the witness, if they are also most of `right` or of its left neighbour.
+    /// Returns a majority of the witness's voters that is also a majority of `right` or of its left neighbour, and
+    /// whose loss would lose no write.
     fn choose_for_merge(&self, right: &Shard, pick: usize) -> Option<Vec<usize>> {
         let (shards, boundary) = (self.world.model().shards.descriptors(), &right.range.start);
         let left =

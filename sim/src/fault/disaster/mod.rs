@@ -1,9 +1,9 @@
-//! Most replicas of some shards, and often most members of Prophet, lose their disks for good. Then an administrator
-//! recovers the cluster as docs/disasters.md describes it, while other faults go on.
+//! Permanently destroys the disks of a majority of some shards' replicas, and often of a majority of Prophet's members.
+//! An administrator then recovers the cluster as docs/disasters.md describes, while other faults continue.
 //!
-//! The disks are lost at a moment in which a replica that is left has all data of each shard. So no write that a client
-//! has seen may be lost, and all checks of the history hold throughout. Writes that may be lost go to the *witness*, a
-//! shard of the fault's own keys.
+//! The disks are destroyed at a moment when each shard has a surviving replica with all of its data. No write that a
+//! client has seen may therefore be lost, and all history checks stay in force. To test writes that may be lost, the
+//! fault uses the *witness*: a shard that holds only the fault's own keys.
 
 mod absence;
 mod administrator;
@@ -49,28 +49,28 @@ use crate::{
     world::{State, World},
 };
 
-/// The first key of the witness, the key at which it is split just before the disaster, and its end.
+/// The witness's start key, the key at which it may be split just before the disaster, and its end key.
 const BOUNDS: [&str; 3] = ["witness/", "witness/m", "witness0"];
 
 /// The keys of the witness, one in each half.
 const KEYS: [&str; 2] = ["witness/a", "witness/z"];
 
-/// The interval at which the moment for the disaster is looked for.
+/// How often to poll for a moment at which the disaster can happen.
 const GLANCE: Duration = Duration::from_millis(20);
 
-/// The pause before a request is sent again.
+/// The delay before a request is retried.
 const AGAIN: Duration = Duration::from_millis(300);
 
-/// The time for which a special kind of loss is tried, before it is a plain one.
+/// How long the fault tries to set up a special kind of loss before it falls back to a plain loss of the majority.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// The time for which a node that is left may be down while the others are given up.
+/// How long a surviving node may be kept down while the administrator gives up the lost stores.
 const SURVIVOR_AWAY: Duration = Duration::from_secs(20);
 
-/// A seed draws a pick below this, which each number of nodes divides.
+/// The exclusive upper bound of a drawn `pick`. Every node count up to six divides it, so each node is equally likely.
 const PICKS: usize = 60;
 
-/// The replicas of the witness that are lost.
+/// Which replicas of the witness are lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Loss {
@@ -88,7 +88,7 @@ pub enum Loss {
     Merging,
 }
 
-/// The nodes with most replicas of a shard lose their disks.
+/// Destroys the disks of the nodes that hold a majority of a shard's replicas.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LoseMajority {
@@ -101,20 +101,20 @@ pub struct LoseMajority {
     pub down: Duration,
 }
 
-/// A disaster that is being prepared.
+/// The state of a disaster, from its preparation to the checks after the recovery.
 struct Disaster {
     world: World,
     /// The store of each node.
     stores: Vec<u64>,
-    /// The stores whose folders are lost.
+    /// The stores whose data directories were destroyed.
     lost_stores: Vec<u64>,
-    /// The nodes of those folders, and the world in which they have not lost them.
+    /// The nodes of those stores, and a forked world that keeps copies of their old data directories.
     old_folders: Option<(Vec<usize>, World)>,
     /// The values of [`KEYS`].
     values: [Register<Option<String>>; 2],
-    /// The witness has every write that was acknowledged by this time.
+    /// Every write to the witness that was acknowledged by this time must survive.
     kept_until: Duration,
-    /// The highest version that a read of the first key has shown.
+    /// The highest version that a read of the first key has returned.
     version: Option<u64>,
 }
 
@@ -126,7 +126,7 @@ impl FaultType for LoseMajority {
     fn draw(_: &str, Drawn { down, .. }: Drawn, knobs: &Knobs, rng: &mut Rng) -> Self {
         use Loss::{All, Behind, Forgotten, Majority, Wider};
         let loss = pick(rng, &[Majority, Wider, Behind, Behind, All, Forgotten, Forgotten, Forgotten]);
-        // Only then two voters are left, whose logs differ.
+        // Only with five replicas do two voters survive, so that their logs can differ.
         let loss = if knobs.replicas == 5 && rng.chance(0.7) { Behind } else { loss };
         let pick = rng.below(PICKS as u64) as usize;
         LoseMajority { pick, loss: if knobs.merges() && rng.chance(0.5) { Loss::Merging } else { loss }, down }
@@ -150,7 +150,7 @@ impl FaultType for LoseMajority {
 
     async fn simulate(&self, site: &Site<World>) -> Injected {
         let world = &site.cluster;
-        // A run has one witness, and so one disaster.
+        // A run has only one witness shard, so it can have only one disaster.
         if std::mem::replace(&mut world.agenda().has_disaster, true) {
             return Err("a run has only one disaster");
         }
@@ -191,7 +191,7 @@ impl FaultType for LoseMajority {
 }
 
 impl Disaster {
-    /// Waits until the cluster stands, and makes the witness.
+    /// Waits until the cluster has formed, then creates the witness shard and writes its keys.
     async fn prepare(world: &World) -> Disaster {
         let values = [Register::new(None), Register::new(None)];
         let mut disaster = Disaster {
@@ -219,7 +219,7 @@ impl Disaster {
         disaster
     }
 
-    /// Whether a shard begins at `key` afterwards.
+    /// Requests a split at `key` if needed. Returns whether a shard begins there afterwards.
     async fn split(&self, key: &str) -> bool {
         let begins = || self.world.model().shards.iter().any(|shard| shard.range.start == key.as_bytes());
         if !begins() {
@@ -229,7 +229,7 @@ impl Disaster {
         begins()
     }
 
-    /// Whether both keys got the value.
+    /// Writes `value` to both keys of the witness. Returns whether both writes were acknowledged.
     async fn write(&mut self, value: &str) -> bool {
         for (key, register) in KEYS.iter().zip(&mut self.values) {
             let (world, call) = (&self.world, Call::post("/set", json!({ "key": key, "value": value })));
@@ -249,7 +249,7 @@ impl Disaster {
         shard.voters().filter_map(|peer| self.stores.iter().position(|store| *store == peer.store.0)).collect()
     }
 
-    /// The nodes that are to be lost, and the last of the witness's other voters.
+    /// Returns the nodes to destroy, and the witness's last voter, which survives unless `loss` takes all replicas.
     fn choose(&self, pick: usize, loss: Loss) -> Option<(Vec<usize>, usize)> {
         let shards = self.world.model().shards.descriptors();
         let mut voters = self.voters(shards.iter().find(|shard| is_witness(shard))?);
@@ -263,7 +263,8 @@ impl Disaster {
         Some((lost, voters[count - 1]))
     }
 
-    /// Whether the `lost` nodes run, and the others have all data of Prophet and of the shards that are `needed`.
+    /// Returns whether the `lost` nodes can be destroyed now: they are running, no procedure is in progress, and the
+    /// other nodes hold all data of Prophet and of the `needed` shards.
     fn is_survivable(&self, lost: &[usize], needed: impl Fn(&Shard) -> bool) -> bool {
         if lost.iter().any(|node| self.world.state(*node) != State::Up) || self.world.procedure().is_some() {
             return false;
@@ -274,14 +275,14 @@ impl Disaster {
             && shards.iter().filter(|shard| needed(shard)).all(|shard| self.is_kept(shard, lost))
     }
 
-    /// Whether a voter on another node has all data of the shard.
+    /// Returns whether a voter outside the `lost` nodes has all of the shard's data.
     fn is_kept(&self, shard: &Shard, lost: &[usize]) -> bool {
         self.voters(shard)
             .iter()
             .any(|node| !lost.contains(node) && self.world.model().progress.has_all(*node, shard.id))
     }
 
-    /// Waits until `found` gives something, but not beyond `until`.
+    /// Polls `found` until it returns a value. Returns `None` at the deadline `until`.
     async fn look_for<T>(&self, until: Duration, found: impl Fn() -> Option<T>) -> Option<T> {
         while self.world.now() < until {
             if let Some(found) = found() {
@@ -292,7 +293,8 @@ impl Disaster {
         None
     }
 
-    /// The nodes that may be lost at this very moment, without the loss of any write.
+    /// Waits until a majority of the witness can be destroyed without losing any write, and returns those nodes. The
+    /// caller must destroy them before time advances.
     async fn wait_for_moment(&mut self, fault: &LoseMajority) -> Vec<usize> {
         let chosen = || self.choose(fault.pick, Loss::Majority).filter(|(lost, _)| self.is_survivable(lost, |_| true));
         let (lost, _) = self.look_for(Duration::MAX, chosen).await.expect("it waits for ever");
@@ -300,7 +302,8 @@ impl Disaster {
         lost
     }
 
-    /// The nodes that may be lost at this very moment in the fault's special way, and the one that is behind and dead.
+    /// Tries to set up the special kind of loss that `fault` asks for. Returns the nodes to destroy immediately and,
+    /// for `Loss::Behind`, the lagging node, which has been killed.
     async fn try_special(&mut self, fault: &LoseMajority) -> Option<(Vec<usize>, Option<usize>)> {
         let (world, is_all) = (self.world.clone(), fault.loss == Loss::All);
         if fault.loss == Loss::Forgotten {
@@ -313,7 +316,7 @@ impl Disaster {
             self.prepare_parting(fault.pick).await;
         }
         let until = world.now() + PATIENCE;
-        // The clients' shards get no writes that the replica which is behind would miss.
+        // Pause the clients, so that the lagging replica misses no writes to their shards.
         if fault.loss == Loss::Behind {
             world.agenda().clients_wait_until = until + PATIENCE;
             world.sleep(AGAIN).await;
@@ -336,7 +339,7 @@ impl Disaster {
         special
     }
 
-    /// Asks for one more replica of each other shard that would be lost whole with the witness.
+    /// Requests an extra replica for each other shard that would lose all its replicas along with the witness.
     async fn spare_others(&self, pick: usize) {
         let Some((lost, _)) = self.choose(pick, Loss::All) else { return };
         let Some(left) = (0..self.stores.len()).find(|node| !lost.contains(node)) else { return };
@@ -348,8 +351,8 @@ impl Disaster {
         }
     }
 
-    /// The node `behind` dies, and misses writes and a split of the witness. False, and it runs again, unless the
-    /// `lost` nodes may be lost at this very moment.
+    /// Kills the node `behind`, so that it misses writes and a split of the witness. Returns true if the `lost` nodes
+    /// can be destroyed right now. Otherwise leaves `behind` running and returns false.
     async fn leave_behind(&mut self, lost: &mut Vec<usize>, behind: usize, pick: usize) -> bool {
         let world = self.world.clone();
         let until = world.now() + PATIENCE;
@@ -361,7 +364,8 @@ impl Disaster {
             is_ready = self.write("new").await && self.split(BOUNDS[1]).await;
             world.sleep(GLANCE).await;
         }
-        // A split that only lost nodes know would be undone, and the check of ranges takes no split back.
+        // Wait until Prophet knows of the split. The recovery would undo a split that only the lost nodes know, and the
+        // range checker does not allow a split to be undone.
         let mut is_known = false;
         while is_ready && !is_known && world.now() < until {
             let number = world.now().as_millis() as u64;
@@ -381,7 +385,7 @@ impl Disaster {
             world.restart(behind);
             return false;
         }
-        // The longest log that is left counts, and another replica may have it.
+        // The recovery uses the longest surviving log, which may be on a replica other than the lagging one.
         if self.is_survivable(lost, is_witness) {
             self.kept_until = world.now();
         }
@@ -391,9 +395,11 @@ impl Disaster {
         true
     }
 
-    /// The shards of the witness's second half, which may have split again, of which no node that is left has a
-    /// replica, if the first half may take the replica of the node that is `behind` before anyone knows of the loss. It
-    /// does so with a snapshot if it keeps its majority, or by telling that node of its removal.
+    /// Returns the shards of the witness's second half (which may have split again) whose data may be lost entirely.
+    ///
+    /// No surviving node has a replica of these shards, so their rows exist only in the pre-split replica on `behind`.
+    /// The first half can destroy that replica before anyone knows of the loss: by sending it a snapshot, if the first
+    /// half keeps its majority, or by telling it that it was removed. If neither can happen, the result is empty.
     fn half_at_risk(&self, lost: &[usize], behind: usize) -> Vec<Shard> {
         let mut shards = self.world.model().shards.descriptors();
         let Some(first) = shards.iter().find(|shard| shard.range.contains(KEYS[0].as_bytes())).cloned() else {
@@ -409,13 +415,13 @@ impl Disaster {
         if has_majority || tells_removal { shards } else { Vec::new() }
     }
 
-    /// The `lost` nodes lose power and their disks, and stay silent until the administrator starts them.
+    /// Cuts the power of the `lost` nodes and wipes their disks. They stay down until the administrator starts them.
     fn destroy(&mut self, lost: &[usize]) {
         self.lost_stores.extend(lost.iter().map(|node| self.stores[*node]));
         let world = &self.world;
         let (nodes, copies) = self.old_folders.get_or_insert_with(|| (Vec::new(), world.fork(0)));
         if !nodes.is_empty() {
-            // The folders that were lost before have forgotten what they promised since.
+            // The directories that were copied earlier lack the promises that their nodes have made since.
             copies.intend(|intents| intents.past = Past::Forked);
         }
         nodes.extend(lost);
@@ -430,11 +436,11 @@ impl Disaster {
         shards.iter().for_each(|shard| world.record().observer.lost_shard(shard.id));
     }
 
-    /// An administrator recovers the cluster, and the preview is judged. The `lost` nodes return with empty folders;
-    /// the `renewed` one has done so.
+    /// Recovers the cluster as an administrator would, and checks the recovery's preview. The `lost` nodes restart with
+    /// empty data directories; the `renewed` node already has.
     async fn recover(&self, procedure: &mut Procedure, lost: &[usize], renewed: Option<usize>, pick: usize) {
         let world = &self.world;
-        // The pick has chosen the lost nodes by its remainders.
+        // Divide `pick`, because its remainders already chose the lost nodes.
         let mut administrator = Administrator::new(self.stores.len(), lost, renewed, pick / 7);
         let preview = administrator.preview(procedure, || Before::now(world)).await;
         let preview = preview.map(|(before, answer)| Preview::new(world, before, answer, &self.lost_stores));
@@ -450,7 +456,8 @@ impl Disaster {
         if !may_start_at_once {
             administrator.start_lost(procedure);
         }
-        // The remainder of `pick` chooses the node that is asked, and each choice must get its preview judged.
+        // Decide by the size of `pick`: its remainder chooses the node to query, and every such choice must have its
+        // preview checked in some runs.
         let late = (pick >= PICKS / 2).then(|| self.keep_survivor_away(lost, renewed)).flatten();
         let returning = async {
             if let Some(node) = late {
@@ -459,11 +466,12 @@ impl Disaster {
             }
         };
         join(administrator.give_up_stores(procedure), returning).await;
-        // Prophet may have replaced the replicas of the node that was away.
+        // Skip the check if a survivor was kept down, because Prophet may have replaced its replicas.
         preview.filter(|_| late.is_none()).inspect(|preview| preview.judge(world));
     }
 
-    /// Ends a node that has a voter of the witness, and that Prophet does not need. The recovery must wait for it.
+    /// Kills a surviving node that has a voter of the witness and is not a member of Prophet, and returns it. The
+    /// recovery must wait for this node.
     fn keep_survivor_away(&self, lost: &[usize], renewed: Option<usize>) -> Option<usize> {
         let (world, members) = (&self.world, self.world.model().intents.members.clone());
         let shards = world.model().shards.descriptors();
@@ -477,7 +485,8 @@ impl Disaster {
         Some(node)
     }
 
-    /// The preview must be there, and be right about Prophet. Returns the members that are left, if they are too few.
+    /// Checks that there is a preview, and that it correctly says whether Prophet keeps its majority. Returns the
+    /// surviving members if they are not a majority.
     fn judge_announcement(&self, preview: Option<&Preview>, lost: &[usize]) -> Option<Vec<usize>> {
         let world = &self.world;
         let members = world.model().intents.members.clone();
@@ -493,17 +502,18 @@ impl Disaster {
         (!has_majority).then_some(left)
     }
 
-    /// Judges the witness after the recovery. Half of the picks then bring the lost folders back.
+    /// Checks the witness after the recovery. For half of the picks, then restarts nodes from their old data
+    /// directories.
     async fn finish(&self, procedure: &mut Procedure, pick: usize) {
         self.read_witness(procedure).await;
         self.write_witness(procedure).await;
-        // The pick has chosen the lost nodes by its remainders.
+        // Divide `pick`, because its remainders already chose the lost nodes.
         if (pick / 5).is_multiple_of(2) {
             self.bring_old_folders_back(pick).await;
         }
     }
 
-    /// The witness has lost at most the writes that no replica which is left had, and all nodes agree on the rest.
+    /// Checks that the witness lost only writes that no surviving replica had, and that all nodes read the same values.
     async fn read_witness(&self, procedure: &Procedure) {
         let world = &self.world;
         for (key, register) in KEYS.iter().zip(&self.values) {
@@ -521,14 +531,14 @@ impl Disaster {
                         format!("after the recovery node{node} reads {found:?} for {key}, not one of {possible:?}");
                     return world.record().violation(Invariant::Durable, world.now(), message);
                 }
-                // A write without an answer may have waited in a node that is left.
+                // A write that got no response may have been waiting in a surviving node, and may still take effect.
                 let open: Vec<_> = register.since(Duration::MAX).cloned().collect();
                 possible.retain(|value| *value == found || open.len() > 1 && open.contains(value));
             }
         }
     }
 
-    /// A version only grows, also past the versions of writes that were lost.
+    /// Checks that a new write gets a higher version than any read before the disaster, even if writes were lost.
     async fn write_witness(&self, procedure: &mut Procedure) {
         let Some(before) = self.version else { return };
         let is_done = |called: &Called| called.status() == Some(200);
@@ -541,7 +551,7 @@ impl Disaster {
     }
 }
 
-/// The empty folder of `node` gets its old `files`, as those that it has set aside.
+/// Puts the old `files` of `node` into its empty data directory, named as if the node had quarantined them.
 fn set_aside(world: &World, node: usize, files: &Image) {
     let (disk, folder) = (world.disk(node), Path::new(STORE).parent().expect("it lies in a folder"));
     disk.put_back(files);
@@ -559,17 +569,17 @@ fn read_first_key() -> Call {
     Call::get(format!("/get?key={}", encoded(KEYS[0])))
 }
 
-/// The version in the answer to a read.
+/// Returns the version in the response to a read.
 fn version(called: &Called) -> Option<u64> {
     called.0.as_ref().ok()?.version()
 }
 
-/// The keys whose writes may be lost.
+/// Returns the key range of the witness, in which writes may be lost.
 pub(crate) fn witness_keys() -> KeyRange {
     KeyRange { start: BOUNDS[0].into(), end: BOUNDS[2].into() }
 }
 
-/// Whether an administrator must leave the boundary at `key` alone.
+/// Returns whether `key` is within the witness or at its ends, where other faults must not merge shards.
 pub(super) fn is_boundary_of_witness(key: &str) -> bool {
     (BOUNDS[0]..=BOUNDS[2]).contains(&key)
 }

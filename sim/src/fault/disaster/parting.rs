@@ -1,6 +1,6 @@
-//! While a node is behind, an administrator moves the halves of the witness apart. The first half then keeps its
-//! majority, and the second one loses every replica. Its last rows are in the replica that has missed the split, which
-//! is removed, or skips the split by a snapshot.
+//! Moves the two halves of the witness to different nodes while one node lags. The first half then keeps its majority,
+//! and the second half loses every replica. The only remaining copy of the second half's rows is in the replica that
+//! missed the split, and that replica is either removed or skips the split by installing a snapshot.
 
 use std::num::NonZeroU64;
 
@@ -12,18 +12,19 @@ use crate::{
     fault::Configure,
 };
 
-/// The rows of a snapshot that outlasts a round of the recovery, and the bytes a second at which it arrives.
+/// The number and size of the rows, and the link's bytes per second, that make a snapshot outlast a recovery round.
 const BALLAST_ROWS: usize = 60;
 const BALLAST_ROW_BYTES: usize = 8000;
 const NARROW_LINK: Option<NonZeroU64> = NonZeroU64::new(30_000);
 
 impl Disaster {
-    /// The pick has chosen the lost nodes by its remainders, so its size decides this.
+    /// Returns whether the halves are moved apart. Uses the size of `pick`, because its remainders chose the lost
+    /// nodes.
     fn parts_halves(&self, pick: usize) -> bool {
         pick >= PICKS / 6 && self.stores.len() >= self.world.knobs().replicas + 2
     }
 
-    /// Keeps Prophet from moving the halves by itself.
+    /// Stops Prophet's scheduler from moving the halves on its own.
     pub(super) async fn prepare_parting(&self, pick: usize) {
         if self.parts_halves(pick) {
             let (key, value) = ("resource-schedule-limit".into(), "0".into());
@@ -31,7 +32,7 @@ impl Disaster {
         }
     }
 
-    /// Moves one half away from the node that is `behind`. If that is the second half, its nodes are the `lost` ones.
+    /// Moves one half away from the node `behind`. If that is the second half, replaces `lost` with its new nodes.
     pub(super) async fn part_halves(&self, lost: &mut Vec<usize>, behind: usize, pick: usize) {
         if !self.parts_halves(pick) {
             return;
@@ -45,7 +46,8 @@ impl Disaster {
         let Some(voters) = self.move_half(KEYS[1], lost, behind).await else { return };
         *lost = voters;
         if pick < PICKS / 2 {
-            // That node then knows its leader, and still waits for its snapshot, when the second half is recovered.
+            // Slow the snapshot down, so that the lagging node knows its leader but is still waiting for the snapshot
+            // when the second half is recovered.
             for number in 0..BALLAST_ROWS {
                 let row = json!({ "key": format!("{}/{number}", KEYS[0]), "value": "v".repeat(BALLAST_ROW_BYTES) });
                 Call::post("/set", row).to(world, asked).await;
@@ -54,7 +56,7 @@ impl Disaster {
         }
     }
 
-    /// Moves the shard of `key` away from `behind` and from the first of the `others`. Gives its nodes if that is done.
+    /// Moves the shard of `key` off `behind` and off the first of `others`. Returns its voters' nodes if that succeeds.
     async fn move_half(&self, key: &str, others: &[usize], behind: usize) -> Option<Vec<usize>> {
         let (world, until) = (&self.world, self.world.now() + PATIENCE * 2);
         while world.now() < until {

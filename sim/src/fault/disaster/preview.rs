@@ -1,8 +1,8 @@
-//! The preview of a recovery equals its result. They may differ only where the replicas have reported one of these
-//! events after the preview, and that event explains the difference:
-//! - a replica got the rows of a shard whose fate the preview had not called final;
-//! - a change of a shard's members that was under way was applied;
-//! - a merge that was under way was applied, so that the shard needs no recovery.
+//! Checks that the preview of a recovery matches its result. The two may differ only if the replicas reported one of
+//! these events after the preview, and that event explains the difference:
+//! - a replica received the rows of a shard whose outcome the preview had not marked as final;
+//! - a membership change that was in progress was applied;
+//! - a merge that was in progress was applied, so the shard needs no recovery.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::{cluster::call::elements, show, world::World};
 
-/// The fate of a shard, the worst first.
+/// The outcome of a recovery for one shard, ordered from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]
 #[strum(serialize_all = "kebab-case")]
 enum Fate {
@@ -20,7 +20,7 @@ enum Fate {
     Kept,
 }
 
-/// The cluster just before a preview is asked for.
+/// The cluster's shards just before a preview is requested.
 pub(super) struct Before {
     at: Duration,
     shards: Vec<Shard>,
@@ -32,31 +32,31 @@ impl Before {
     }
 }
 
-/// The answer to `GET /recovery`.
+/// The response to `GET /recovery`.
 pub(super) struct Preview {
     answer: Value,
     /// The time of the request.
     asked_at: Duration,
-    /// The stores whose folders are lost.
+    /// The stores whose data directories are lost.
     lost: Vec<u64>,
-    /// The shards that did not change while the node asked the others.
+    /// The shards that did not change while the request was in flight. Only these are checked.
     shards: Vec<Shard>,
 }
 
 impl Preview {
-    /// The `answer` has just come.
+    /// Creates the preview. Call it as soon as `answer` arrives, because it compares the shards before and after.
     pub fn new(world: &World, Before { at, mut shards }: Before, answer: Value, lost: &[u64]) -> Preview {
         let after = world.model().shards.descriptors();
         shards.retain(|shard| after.contains(shard));
         Preview { answer, asked_at: at, lost: lost.to_vec(), shards }
     }
 
-    /// Whether it says that most members of Prophet are left.
+    /// Returns whether the preview says that a majority of Prophet's members survives.
     pub fn keeps_prophet(&self) -> bool {
         self.answer["prophet-keeps-majority"] == true
     }
 
-    /// The recovery is over.
+    /// Checks the preview against the result. Call it after the recovery has finished.
     pub fn judge(&self, world: &World) {
         let observer = &world.record().observer;
         for shard in &self.shards {
@@ -86,15 +86,16 @@ impl Preview {
         }
     }
 
-    /// The entry of the shard, or that of its first key if no node knew the shard.
+    /// Returns the preview's entry for the shard, or the entry that covers its first key if no node knew the shard.
     fn view(&self, shard: &Shard) -> &Value {
         let (all, start) = (elements(&self.answer["shards"]), String::from_utf8_lossy(&shard.range.start));
         let named = all.iter().find(|view| view["shard-id"] == shard.id.0);
         named.or_else(|| all.iter().rfind(|view| view["start"].as_str() <= Some(&*start))).unwrap_or(&Value::Null)
     }
 
-    /// Whether a replica that the `result` needs got its rows after the preview, by a split, a snapshot or a remnant. That is
-    /// the replica that the shard went on with, or one of its voters.
+    /// Returns whether a replica that `result` depends on received its rows after the preview, through a split, a
+    /// snapshot or an orphaned range. That replica is the one from which the shard was recovered, or one of the shard's
+    /// voters.
     fn has_caught_up(&self, world: &World, shard: &Shard, result: Fate) -> bool {
         let source = source_of(world, shard).filter(|_| result == Fate::OneReplica);
         let model = world.model();
@@ -111,7 +112,7 @@ impl Preview {
         })
     }
 
-    /// Whether the preview was right for the members of its time, and the result is right for later ones.
+    /// Returns whether the preview was right for the membership at its time, and the result is right for a later one.
     fn was_overtaken(&self, world: &World, shard: &Shard, announced: Fate, result: Fate) -> bool {
         let next = |Shard { id, epoch, .. }: &Shard| {
             let epochs =
@@ -134,7 +135,7 @@ impl Preview {
     }
 }
 
-/// The time and the node of the last recovery from a replica with rows of the shard.
+/// Returns the time and node of the last forced recovery from a replica that had rows of the shard.
 fn source_of(world: &World, shard: &Shard) -> Option<(Duration, usize)> {
     let has_rows =
         |fact: &TraceEvent| matches!(fact, TraceEvent::RecoveryForced { range, .. } if range.overlaps(&shard.range));

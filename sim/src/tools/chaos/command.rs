@@ -1,4 +1,5 @@
-//! A user's command beside a failing cluster. The command is the only client, and its exit status is the verdict.
+//! Runs a user's command against a cluster under faults. The command is the only client, and its exit status is the
+//! verdict.
 
 #![allow(clippy::disallowed_methods, reason = "real processes at the edge")]
 
@@ -29,19 +30,19 @@ use crate::{
     world::ClientLinks,
 };
 
-/// The time that the opening of the default profile takes.
+/// Duration of the fixed faults at the start of the default plan.
 const OPENING: Duration = Duration::from_secs(10);
 
-/// The share of the answers that are lost after the opening. A retry bug shows only if the answer to a certain write
-/// is lost, and a slow program sends few of those within a short fault.
+/// Fraction of responses that are dropped after the opening faults. A retry bug shows only if the response to a
+/// particular write is lost, and a slow program sends few such writes during a short fault.
 const STEADY_LOSS: f64 = 0.3;
 
-/// The time in which an interrupted command may clean up.
+/// How long an interrupted command may take to clean up.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// The faults for a command, during `lasts`. Without a `profile` they open with lost answers and an outage, one after
-/// the other, so that even a short run meets each outcome of a write. The command begins under the first. After
-/// them some answers are lost until the end.
+/// Returns a fault plan of duration `lasts` for a user's command. Without a `profile`, the plan opens with lost
+/// responses followed by an outage, so that even a short run sees every outcome of a write. The command starts during
+/// the first of these faults. After the opening, some responses are lost until the end.
 pub fn plan_for_command(knobs: &Knobs, lasts: Duration, profile: Option<&Profile>) -> Plan {
     if let Some(profile) = profile {
         return Plan::draw_for_program(knobs, lasts, profile);
@@ -57,14 +58,14 @@ pub fn plan_for_command(knobs: &Knobs, lasts: Duration, profile: Option<&Profile
     plan
 }
 
-/// Runs `command` to its end. The progress goes to the standard error, since the output belongs to the command.
+/// Runs `command` until it exits. Progress goes to standard error, because standard output belongs to the command.
 pub fn run_command(options: &Options, command: &[OsString]) -> Result<Finished, String> {
     let traffic = Arc::new(Mutex::new(Traffic::new(options.folder.join("dropped-answers.log"))));
     let (cluster, status) = with_cluster(options, warn, async |cluster| {
         let front = Front::new(cluster, traffic.clone(), &options.folder)?;
         course(cluster, options, command, &front).await
     })?;
-    // A signal to the whole process group may end the command before the run notices it.
+    // A signal to the whole process group may kill the command before the run notices the interrupt.
     if let Some(status) = status.filter(|status| !status.success() && !interrupt::is_interrupted()) {
         let message = format!("{} ended with {status}", command[0].display());
         cluster.record().violation(Invariant::Program, cluster.now(), message);
@@ -73,7 +74,7 @@ pub fn run_command(options: &Options, command: &[OsString]) -> Result<Finished, 
     Ok(Finished::new(report(&cluster, options), never_worked, ""))
 }
 
-/// The exit status of the command, unless the run is interrupted.
+/// Starts the cluster and runs the command. Returns its exit status, or `None` if the run is interrupted.
 async fn course(
     cluster: &ProcessCluster,
     options: &Options,
@@ -116,7 +117,8 @@ async fn course(
         status = child.wait() => return status.map(Some).map_err(named),
         () = obey => unreachable!("the orders never end"),
     };
-    // A terminal has sent its Ctrl-C to the command too, and a second one would cut its cleaning short.
+    // Do not forward SIGINT. The terminal has already sent Ctrl-C to the command, and a second one would abort its
+    // cleanup.
     if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id as i32)).filter(|_| signal != Signal::INT) {
         let _ = kill_process(pid, signal);
     }
@@ -124,7 +126,8 @@ async fn course(
     Ok(None)
 }
 
-/// Waits until answers are lost, if the plan opens with that. A quick command would end before the fault's task runs.
+/// Waits until responses are being dropped, if the plan opens with that fault. Otherwise a quick command could exit
+/// before the fault's task runs.
 async fn wait_for_opening(cluster: &ProcessCluster, plan: &Plan) {
     let is_opening = |timed: &&Timed| timed.at.is_zero() && matches!(timed.fault, Fault::LostAnswers(_));
     let Some(name) = plan.faults.iter().find(is_opening).map(|timed| timed.fault.name()) else { return };

@@ -1,4 +1,4 @@
-//! The HTTP address at which a user's command orders faults and healing. docs/testing/your-program.md describes it.
+//! The HTTP endpoint through which a user's command injects and heals faults. See docs/testing/your-program.md.
 
 #![allow(clippy::disallowed_methods, reason = "real sockets at the edge")]
 
@@ -13,16 +13,16 @@ use serde_json::{Value, json};
 use super::{cluster::ProcessCluster, front};
 use crate::{cluster::Cluster, orders::Orders};
 
-/// Bytes of the longest order.
+/// Maximum size of a request body.
 const BODY_BYTES_MAX: usize = 16 << 10;
 
-/// The pause after a connection could not be accepted.
+/// Delay before accepting again after an accept error.
 const AGAIN: Duration = Duration::from_millis(10);
 
-/// A status, and the reason.
+/// An HTTP error status and its message.
 type Refusal = (u16, String);
 
-/// Begins to serve, and gives the `host:port`.
+/// Starts the server, and returns its `host:port`.
 pub async fn open(cluster: &ProcessCluster, orders: Orders<ProcessCluster>) -> Result<String, String> {
     let (listener, address) = front::listen().await?;
     let serving = cluster.clone();
@@ -54,7 +54,7 @@ async fn answer(
 
 async fn obey(orders: &Orders<ProcessCluster>, request: Request<Incoming>) -> Result<Value, Refusal> {
     let (head, body) = request.into_parts();
-    // Any page in a browser on this machine can reach loopback.
+    // Reject requests from browsers, because any web page open on this machine can reach loopback.
     if head.headers.contains_key("origin") {
         return Err((403, "a web page cannot order faults".into()));
     }
@@ -76,7 +76,7 @@ async fn obey(orders: &Orders<ProcessCluster>, request: Request<Incoming>) -> Re
     }
 }
 
-/// The fields of a fault, from JSON or from its name.
+/// Parses the fields of a fault from a request body, which holds either JSON or the fault's name.
 fn read_fault(body: &[u8]) -> Result<toml::Table, String> {
     let text = matrixkv::text::read_normalized_text(body).map_err(|error| error.to_string())?;
     if text.trim_start().starts_with('{') {

@@ -5,10 +5,11 @@
 
 use std::{fs, path::Path, process::Command};
 
-/// How often a socket is looked for. Linux may leave one out of its list while other sockets open and close.
+/// How many times to search for a socket. Linux may omit one from its list while other sockets open and close.
 const ATTEMPTS: usize = 3;
 
-/// The node that has a connection from `port` to `to`, given the process group of each node. This function blocks.
+/// Returns the node that owns the connection from `port` to `to`, given the process group of each node. This function
+/// blocks.
 pub fn find(groups: &[Option<i32>], port: u16, to: u16) -> Option<usize> {
     let node_of = |group| groups.iter().position(|one| *one == Some(group));
     if !Path::new("/proc/net/tcp").exists() {
@@ -24,8 +25,8 @@ pub fn find(groups: &[Option<i32>], port: u16, to: u16) -> Option<usize> {
     })
 }
 
-/// The process group that has a connection from `port` to `to`, on a system such as macOS. `lsof` prints `gGROUP` for
-/// each process, and then `nHOST:PORT->HOST:PORT` for each of its sockets.
+/// Returns the process group that owns the connection from `port` to `to`, on a system such as macOS. `lsof` prints
+/// `gGROUP` for each process, and then `nHOST:PORT->HOST:PORT` for each of its sockets.
 fn group_by_lsof(port: u16, to: u16) -> Option<i32> {
     let output = Command::new("lsof").args(["-nP", "-Fgn", &format!("-iTCP:{port}")]).output().ok()?;
     let mut group = None;
@@ -39,7 +40,7 @@ fn group_by_lsof(port: u16, to: u16) -> Option<i32> {
     None
 }
 
-/// The number of the socket that has a connection from `port` to `to`, as Linux lists it:
+/// Returns the inode of the socket connected from `port` to `to`. Linux lists sockets with the columns
 /// `sl local_address rem_address st tx_queue:rx_queue tr:tm->when retrnsmt uid timeout inode`.
 fn inode(port: u16, to: u16) -> Option<u64> {
     let has_port = |address: &str, port: u16| address.ends_with(&format!(":{port:04X}"));
@@ -53,7 +54,8 @@ fn inode(port: u16, to: u16) -> Option<u64> {
     })
 }
 
-/// The group of a process. Its name, which is in brackets before, may have any characters.
+/// Returns the process group of `pid`. Parses from the last closing parenthesis, because the process name before it may
+/// contain any character.
 fn group_of(pid: i32) -> Option<i32> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(") ")?.1.split(' ').nth(2)?.parse().ok()

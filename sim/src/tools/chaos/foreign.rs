@@ -1,5 +1,5 @@
-//! A run of another store than MatrixKV. It is judged by what its clients saw, and by whether its nodes stop by
-//! themselves: of what else it promises nothing is known.
+//! Chaos runs against a store other than MatrixKV. The store's other guarantees are unknown, so a run checks only the
+//! client history and that no node exits unexpectedly.
 
 #![allow(clippy::disallowed_methods, reason = "real processes at the edge")]
 
@@ -17,19 +17,20 @@ use crate::{
     show, workload,
 };
 
-/// Writes, and reads that found a value, that must be done before a store is called linearizable.
+/// Minimum number of successful writes, and of reads that found a value, before a store is reported as linearizable.
 const DONE_MIN: usize = 50;
 
 /// How long the reads after the last fault may take.
 const LAST_READS_MAX: Duration = Duration::from_secs(15);
 
-/// A run ends before its store takes these last bytes of the disk.
+/// The run is aborted when free disk space falls below this, or below half of the initial free space if that is less.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
-/// Between two looks at a store.
+/// How often to poll the store and its disk.
 const GLANCE: Duration = Duration::from_millis(50);
 
-/// Runs the plan on `store`. Whether the store takes writes afterwards.
+/// Runs the plan against `store`, and returns whether the store accepts writes afterwards. Aborts on an invalid
+/// response or a nearly full disk.
 pub async fn course(cluster: &ProcessCluster, options: &Options, store: &ForeignStore) -> Result<bool, String> {
     tokio::select! {
         biased;
@@ -39,9 +40,10 @@ pub async fn course(cluster: &ProcessCluster, options: &Options, store: &Foreign
     }
 }
 
-/// Refuses the verdict of a whole run if the store has served too little.
+/// Returns an error if the store served too few requests for the run's verdict to be meaningful, or if it accepts no
+/// writes after a run that did not otherwise fail.
 pub fn demand_service(report: &Report, store: &ForeignStore, takes_writes: bool) -> Result<(), String> {
-    // Reads that never find a value show a wrong target file rather than a wrong store.
+    // If no read ever found a value, the target file is more likely at fault than the store.
     let least = if report.verdict() == Verdict::Failed { 1 } else { DONE_MIN };
     demand(least, &report.recorded.as_ref().expect("such a run is recorded").history, store).map_err(
         |why| match report.violations.first() {
@@ -59,7 +61,7 @@ pub fn demand_service(report: &Report, store: &ForeignStore, takes_writes: bool)
     Ok(())
 }
 
-/// Waits for an answer that cannot be understood.
+/// Waits until a client receives an invalid response, and returns its description.
 async fn nonsense(cluster: &ProcessCluster, store: &ForeignStore) -> String {
     loop {
         if let Some(answer) = store.nonsense() {
@@ -79,7 +81,7 @@ async fn full_disk(cluster: &ProcessCluster, folder: &Path) -> String {
     format!("the disk of {} has filled up while the store ran: {} bytes are free", folder.display(), available())
 }
 
-/// Runs the plan. Whether the store takes writes afterwards.
+/// Starts the nodes and runs the plan. Returns whether the store accepts writes afterwards.
 async fn harm(cluster: &ProcessCluster, options: &Options, store: &ForeignStore) -> Result<bool, String> {
     let plan = &options.plan;
     cluster.begin().await?;
@@ -87,7 +89,7 @@ async fn harm(cluster: &ProcessCluster, options: &Options, store: &ForeignStore)
     say(&format!("each node of {} answers", store.file.name));
     cluster.begin_plan();
     under_faults::<nemesis::Tasks, _>(cluster, plan, async {}).await?;
-    // The reads may show a write that was lost. A node that does not answer them breaks no promise.
+    // The final reads may reveal a lost write. A node that does not respond to them violates no guarantee.
     let until = cluster.now() + LAST_READS_MAX;
     if let Err(why) = workload::read_all(cluster.clone(), options.knobs.clients, until).await {
         say(&format!("{} after the last request {why}", show::time(LAST_READS_MAX)));
@@ -120,7 +122,8 @@ async fn wait_until_ready(cluster: &ProcessCluster, store: &ForeignStore) -> Res
     Ok(())
 }
 
-/// A history in which hardly anything was done is linearizable, and proves nothing.
+/// Returns an error unless at least `least` writes succeeded and as many reads found a value. A history with hardly any
+/// successful operations is trivially linearizable, and proves nothing.
 fn demand(least: usize, history: &[Event], store: &ForeignStore) -> Result<(), String> {
     let done = |event: &&Event| event.event_type == EventType::Ok;
     let (reads, writes): (Vec<_>, Vec<_>) = history.iter().filter(done).partition(|event| event.f == Function::Get);

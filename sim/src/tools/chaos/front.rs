@@ -1,4 +1,4 @@
-//! A proxy in front of a node's port for clients, which loses answers and holds bytes back.
+//! Proxies in front of the nodes' client ports, which drop responses and hold back traffic during cuts.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "real sockets at the edge")]
 
@@ -29,27 +29,27 @@ use crate::{
     record::lock,
 };
 
-/// How often a connection looks whether it is still cut.
+/// How often a connection checks whether it is still cut.
 const GLANCE: Duration = Duration::from_millis(10);
 
-/// Bytes that travel together at most.
+/// Maximum number of bytes forwarded per read.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// The host at which a node listens for clients of Redis and etcd behind its proxy.
+/// The address that a node binds for Redis and etcd clients, because its proxy takes the usual one.
 const BEHIND: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
-/// A listener at a free port of loopback, and its `host:port`.
+/// Binds a free loopback port, and returns the listener and its `host:port`.
 pub async fn listen() -> Result<(TcpListener, String), String> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
     let with_address = listener.and_then(|listener| listener.local_addr().map(|own| (listener, own.to_string())));
     with_address.map_err(|error| format!("cannot listen on {}: {error}", Ipv4Addr::LOCALHOST))
 }
 
-/// The proxies of a cluster.
+/// The client-facing proxies of a cluster.
 pub struct Front {
     cluster: ProcessCluster,
     traffic: Arc<Mutex<Traffic>>,
-    /// Further ports for the nodes, on a system that lacks [`BEHIND`], such as macOS.
+    /// Extra ports for the nodes to bind, on a system that lacks the address [`BEHIND`], such as macOS.
     spare: Option<Places>,
 }
 
@@ -71,27 +71,28 @@ impl Front {
         Ok(Front { cluster: cluster.clone(), traffic, spare })
     }
 
-    /// Opens a proxy for the HTTP port of `node`, and gives its address. No answer names an HTTP address: a route hint
-    /// has only the number of a store.
+    /// Opens a proxy for the HTTP port of `node`, and returns its address. Clients cannot learn an address that
+    /// bypasses it, because no response contains an HTTP address: a route hint has only a store id.
     pub async fn open_http(&self, node: usize) -> Result<String, String> {
         let (listener, own) = listen().await?;
         self.serve(listener, node, Protocol::Http, self.cluster.http_address(node));
         Ok(own)
     }
 
-    /// Opens a proxy for the Redis port of `node`, which has not started yet, and gives its address.
+    /// Opens a proxy for the Redis port of `node`, and returns its address. The node must not have started yet.
     pub async fn open_redis(&self, node: usize) -> Result<String, String> {
         self.open_advertised(node, "redis", Protocol::Redis, redis_address).await
     }
 
-    /// The same for the port of etcd's API.
+    /// Opens a proxy for the etcd API port of `node`, and returns its address. The node must not have started yet.
     pub async fn open_etcd(&self, node: usize) -> Result<String, String> {
         self.open_advertised(node, "etcd", Protocol::Http, etcd_address).await
     }
 
-    /// A node names its Redis address in `SENTINEL`, and its etcd address in the list of members, and clients connect to
-    /// those. So the proxy takes the node's address, and this `section` of the configuration moves the node. It keeps its
-    /// port where there is another host, since `INFO` names the port that is bound.
+    /// Opens a proxy at an address that the node advertises, and returns that address. A node advertises its Redis
+    /// address in `SENTINEL` and its etcd address in the member list, and clients connect to those. The proxy therefore
+    /// takes the node's address, and this `section` of the configuration is rewritten to bind another. If a second
+    /// loopback address exists, the node keeps its port number, because `INFO` reports the bound port.
     async fn open_advertised(
         &self,
         node: usize,
@@ -119,7 +120,7 @@ impl Front {
         Ok(own)
     }
 
-    /// Leads the connections that arrive at `listener` to `address`.
+    /// Forwards the connections that arrive at `listener` to `address`.
     fn serve(&self, listener: TcpListener, node: usize, protocol: Protocol, address: String) {
         let mut rng = seeded_rng(self.cluster.seed(), &address);
         let proxy = Proxy { cluster: self.cluster.clone(), traffic: self.traffic.clone(), node, protocol, address };
@@ -129,7 +130,7 @@ impl Front {
                     proxy.cluster.sleep(GLANCE).await;
                     continue;
                 };
-                // The client learns of an error by the end of its connection.
+                // Ignore errors: the client sees them as a closed connection.
                 drop(tokio::spawn(carry(proxy.clone(), client, rng.fork())));
             }
         });
@@ -147,7 +148,7 @@ async fn carry(proxy: Proxy, mut client: TcpStream, mut rng: Rng) -> io::Result<
         let mut bytes = vec![0; CHUNK_BYTES];
         loop {
             let read = from_client.read(&mut bytes).await?;
-            // Before the wait, since a request that a cut holds back for ever is a call too.
+            // Count the request before waiting, so that it counts even if a cut holds it back forever.
             match &mut *lock(&unanswered) {
                 _ if read == 0 => {}
                 Some(request) => request.extend(&bytes[..read]),
@@ -160,7 +161,7 @@ async fn carry(proxy: Proxy, mut client: TcpStream, mut rng: Rng) -> io::Result<
             wait_while_cut(&cluster).await;
             if read == 0 {
                 to_node.shutdown().await?;
-                // Answers may still come.
+                // Keep the connection open, because responses may still arrive.
                 return pending().await;
             }
             to_node.write_all(&bytes[..read]).await?;
@@ -176,10 +177,11 @@ async fn carry(proxy: Proxy, mut client: TcpStream, mut rng: Rng) -> io::Result<
                 return Ok(());
             }
             let answer = &bytes[..read];
-            // This answer only asks for the body of the request.
+            // An interim response only asks for the request body, so the request stays outstanding.
             let request = lock(&unanswered).take_if(|_| answer != b"HTTP/1.1 100 Continue\r\n\r\n");
             if let Some(request) = request {
-                // A write has worked even if its answer is dropped, and a test may drop all on purpose.
+                // Count the success first: a write succeeded even if its response is dropped, and a test may drop all
+                // responses on purpose.
                 lock(&traffic).answered(&request, answer);
                 if rng.chance(loss) {
                     lock(&traffic).dropped(cluster.now(), number, &request, answer);

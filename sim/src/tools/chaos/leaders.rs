@@ -1,4 +1,4 @@
-//! The present leaders, as the nodes' own API shows them.
+//! Finds the current leaders through the nodes' HTTP API.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::{
 };
 
 impl ProcessCluster {
-    /// The node that is meant, if it runs.
+    /// Returns the node that `target` refers to, or `None` if it refers to a leader and none is found.
     pub async fn resolve(&self, target: Target) -> Option<usize> {
         match target {
             Target::Node(node) => Some(node),
@@ -23,14 +23,15 @@ impl ProcessCluster {
         }
     }
 
-    /// The node that leads the shard of `key`.
+    /// Returns the node that leads the shard of `key`.
     pub async fn leader_of(&self, key: &str) -> Option<usize> {
         self.leaders(|Range { start, end, .. }| start.as_str() <= key && (end.is_empty() || key < end.as_str()))
             .await
             .pop()
     }
 
-    /// The nodes that lead a shard with such a range, by shard, as the nodes themselves report.
+    /// Returns the leader of each shard whose range matches `is_meant`, in shard id order, as the nodes themselves
+    /// report.
     async fn leaders(&self, is_meant: impl Fn(&Range) -> bool) -> Vec<usize> {
         // A stale leader may still report that it leads: the higher term wins.
         let mut leaders: BTreeMap<u64, (u64, usize)> = BTreeMap::new();

@@ -1,5 +1,6 @@
-//! A program that mirrors a prefix through [`Client::watch`], while another one writes its keys, and splits and merges
-//! their shards. The mirror must hear each acknowledged write once and in order, and end with the cluster's keys.
+//! Checks watches with two programs. One mirrors a prefix through [`Client::watch`], while the other writes its keys
+//! and splits and merges their shards. The mirror must receive each acknowledged write exactly once and in order, and
+//! must end up equal to the cluster.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +27,7 @@ use crate::{
 
 const PREFIX: &str = "mirror/";
 const KEYS: u64 = 60;
-/// A write that meets a fault stops its writer for seconds.
+/// Number of concurrent writers. Several are needed, because a write that hits a fault blocks its writer for seconds.
 const WRITERS: usize = 4;
 /// The pauses after a write, after a split or a merge, and before a step is tried again.
 const WRITE_PAUSE: Duration = Duration::from_millis(40);
@@ -34,10 +35,10 @@ const RESHAPE_PAUSE: Duration = Duration::from_millis(700);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The longest TTL of a key.
 const TTL_MAX: Duration = Duration::from_secs(1);
-/// The time for each of the last steps, which meet no more faults.
+/// Timeout for each of the final steps, which run without faults.
 const PATIENCE: Duration = Duration::from_secs(40);
 
-/// The two programs. Cheap to clone.
+/// The state shared by the mirroring and writing programs. Cheap to clone.
 #[derive(Clone)]
 struct Programs {
     cluster: ProcessCluster,
@@ -47,24 +48,24 @@ struct Programs {
 
 #[derive(Default)]
 struct State {
-    /// The mirror, with the values of its keys.
+    /// The mirrored keys and values.
     rows: BTreeMap<Bytes, Bytes>,
-    /// The last version of each key, also of one that is gone.
+    /// The last version seen of each key, including deleted keys.
     versions: BTreeMap<Bytes, u64>,
-    /// The ranges whose list is not complete.
+    /// The ranges that the watch has not finished listing.
     listing: Vec<Keys>,
-    /// The writes so far. Each has its number as its value.
+    /// Number of writes so far. Each write uses its sequence number as its value.
     writes: u64,
-    /// The writes that were sent after their key was listed, and of which the mirror has not heard.
+    /// Writes, from value to key, that were sent after their key was listed and that the mirror has not received yet.
     unheard: BTreeMap<Bytes, Bytes>,
     acknowledged: BTreeSet<Bytes>,
-    /// The reason why the watch has not begun.
+    /// The last error from trying to open the watch. Cleared once it opens.
     refusal: Option<Failure>,
     has_begun: bool,
 }
 
 impl State {
-    /// The value for a write of `key`.
+    /// Returns a unique value for a write of `key`, and records whether the mirror must receive the write.
     fn next_value(&mut self, key: &str) -> Bytes {
         self.writes += 1;
         let value = Bytes::from(self.writes.to_string());
@@ -74,7 +75,7 @@ impl State {
         value
     }
 
-    /// Applies an event. An error says why it cannot have come.
+    /// Applies a watch event to the mirror. Returns an error if a correct watch could not have sent it.
     fn apply(&mut self, event: Event) -> Result<(), String> {
         match event {
             Event::Put { key, value, version, .. } => {
@@ -100,7 +101,8 @@ impl State {
         Ok(())
     }
 
-    /// The first difference from a cluster that has these rows.
+    /// Describes the first mismatch between the mirror and the cluster's `rows`: a wrong value, a missed write or an
+    /// unfinished listing.
     fn differs_from(&self, rows: &BTreeMap<Bytes, Bytes>) -> Option<String> {
         let wrong = self.rows.keys().chain(rows.keys()).find(|key| self.rows.get(*key) != rows.get(*key));
         let wrong =
@@ -112,14 +114,14 @@ impl State {
     }
 }
 
-/// The programs under way.
+/// A handle to the running programs.
 pub(super) struct Mirror {
     programs: Programs,
     watcher: JoinHandle<()>,
 }
 
 impl Mirror {
-    /// Starts the programs. Keys and shards change until `until`, and the mirror follows them to the end.
+    /// Starts the programs. Keys and shards change until `until`, and the mirror keeps watching until the final check.
     pub fn start(cluster: &ProcessCluster, until: Duration) -> Mirror {
         let client = Client::new((0..cluster.knobs().nodes).map(|node| cluster.http_address(node)));
         let programs = Programs { cluster: cluster.clone(), client: Arc::new(client), state: Arc::default() };
@@ -130,7 +132,7 @@ impl Mirror {
         Mirror { watcher: cluster.run(programs.clone().follow()), programs }
     }
 
-    /// Splits and merges once more, so that no run passes without both. The cluster is healed.
+    /// Splits and merges once more, so that every passing run includes both. The cluster must be healed.
     pub async fn reshape(&self) {
         let Programs { cluster, state, .. } = &self.programs;
         let mut rng = seeded_rng(cluster.seed(), "last border of the mirror");
@@ -146,7 +148,7 @@ impl Mirror {
         }
     }
 
-    /// Writes once more, and demands that the mirror comes to equal the cluster.
+    /// Writes some more keys, and reports a violation unless the mirror converges to the cluster's contents.
     pub async fn judge(self) {
         let cluster = &self.programs.cluster;
         self.programs.write_some(&mut seeded_rng(cluster.seed(), "last writes of the mirror")).await;
@@ -201,7 +203,7 @@ impl Programs {
         }
     }
 
-    /// One write of any kind. The mirror need not hear of one that fails.
+    /// Sends one write of a random kind. The mirror is not required to receive a write that fails.
     async fn write(&self, rng: &mut Rng) {
         let first = rng.below(KEYS);
         let (one, other) = (key(first), key((first + rng.between(1, KEYS - 1)) % KEYS));
@@ -226,7 +228,7 @@ impl Programs {
         }
     }
 
-    /// Makes boundaries, and removes them in the order in which they were made.
+    /// Splits shards, and merges them again in the same order, until `until`.
     async fn keep_reshaping(self, until: Duration) {
         let mut rng = seeded_rng(self.cluster.seed(), "borders of the mirror");
         let mut boundaries = Vec::new();
@@ -242,7 +244,8 @@ impl Programs {
         }
     }
 
-    /// Succeeds too if the boundary is as wanted: an earlier try may have been done without an answer.
+    /// Requests a split or merge at `boundary`. Also succeeds if the boundary is already in the desired state, because
+    /// an earlier attempt may have taken effect without a response.
     async fn reshape(&self, path: &str, boundary: &str) -> Result<(), String> {
         let body = json!({ "key": boundary }).to_string();
         match self.client.request("POST", path, None, body.as_bytes()).await {
@@ -275,7 +278,7 @@ impl Programs {
         Ok(())
     }
 
-    /// Repeats `step` until it succeeds. It is a violation if it does not in time.
+    /// Retries `step` until it succeeds, and reports a violation on timeout.
     async fn demand<F: Future<Output = Result<(), String>>>(&self, step: impl Fn() -> F) {
         if let Err(why) = retry(&self.cluster, self.cluster.now() + PATIENCE, RETRY_PAUSE, step).await {
             self.fail(&why);

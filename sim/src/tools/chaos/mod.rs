@@ -1,14 +1,13 @@
-//! Chaos: a plan against real processes on loopback, each the server itself on the real disk and the real clock. The
-//! clients, the checkers and the page are those of the simulator; what is recorded is what clients saw, so of the
-//! invariants only those are checked that a history or the admin API can show: linearizability, serializability,
-//! recovery, and that no node stops or panics. [`mirror`] judges watches. [`foreign`] runs other stores in the
-//! same way.
+//! Chaos runs: executes a fault plan against real server processes on loopback, with the real disk and clock. The
+//! clients, the checkers and the HTML page are the simulator's. Only what clients saw is recorded, so a run checks only
+//! the invariants that a history or the admin API can show: linearizability, serializability, recovery, and that no
+//! node exits or panics. [`mirror`] checks watches. [`foreign`] runs other stores in the same way.
 //!
 //! Invariants:
-//! - every process is stopped by its own pid, also where the run fails or is interrupted;
-//! - nothing but loopback is listened to or connected to;
-//! - a run that is interrupted is judged as far as it got, and does not pass;
-//! - a run ends: after its plan come waits that each have a bound.
+//! - every process is stopped by its own pid, even if the run fails or is interrupted;
+//! - a run listens on and connects to loopback only;
+//! - an interrupted run is checked as far as it got, and does not pass;
+//! - every run ends, because each wait after the plan has a timeout.
 
 mod cluster;
 mod command;
@@ -54,7 +53,8 @@ use crate::{
     target::Target,
 };
 
-/// A client's program can only refuse a function that its store lacks, which looks like a store that is broken.
+/// Hint for a function that never succeeded. A client program can only reject a function that its store lacks, which
+/// makes the store look broken.
 const WITHOUT_HINT: &str =
     r#"; if the store lacks cas or delete, say so beside `command` in the target file, as in `without = ["cas"]`"#;
 
@@ -62,27 +62,28 @@ const WITHOUT_HINT: &str =
 pub struct Options {
     /// The knobs.
     pub knobs: Knobs,
-    /// The faults. Some cannot be done to processes, and are skipped.
+    /// The fault plan. Faults that cannot be injected into real processes are skipped.
     pub plan: Plan,
     /// The software of the nodes.
     pub software: Software,
-    /// The folder for configurations, logs and data. Files of an earlier run are removed.
+    /// The directory for configuration files, logs and data. Files from an earlier run are removed.
     pub folder: PathBuf,
 }
 
-/// How often a run looks whether it is interrupted.
+/// How often a run checks for an interrupt.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
-/// The end of a run.
+/// The result of a run.
 pub struct Finished {
-    /// Its report.
+    /// The run's report.
     pub report: Report,
-    /// Why a run without a violation shows too little. Its report is undecided then.
+    /// Why the run is inconclusive although it found no violation. If set, the report is undecided.
     pub no_verdict: Option<String>,
 }
 
 impl Finished {
-    /// `hint` follows the name of a function that never worked.
+    /// Marks `report` as undecided if the run was interrupted or a function never succeeded. In the second case `hint`
+    /// is appended to the message.
     fn new(mut report: Report, never_worked: Option<String>, hint: &str) -> Self {
         let why = if interrupt::is_interrupted() {
             Some("the run was interrupted, and no violation was found until then".to_owned())
@@ -100,12 +101,12 @@ pub fn say(line: &str) {
     let _ = writeln!(io::stdout(), "{line}");
 }
 
-/// As [`say`], on the standard error, beside the output of a user's command.
+/// Like [`say`], but prints to standard error, because standard output belongs to a user's command.
 pub fn warn(line: &str) {
     let _ = io::stderr().write_all(format!("chaos: {}\n", line.trim_start()).as_bytes());
 }
 
-/// Runs it; what cannot be started at all is an error. It prints its progress.
+/// Executes a chaos run and prints its progress. Returns an error if the run cannot be carried out at all.
 pub fn run(options: &Options) -> Result<Finished, String> {
     let (cluster, takes_writes) = with_cluster(options, say, async |cluster| {
         say(&format!("nodes: {}, in {}", options.knobs.nodes, options.folder.display()));
@@ -130,7 +131,8 @@ pub fn run(options: &Options) -> Result<Finished, String> {
     } else if let Some(store) = cluster.foreign().filter(|_| report.verdict() == Verdict::Failed)
         && let Err(why) = foreign::demand_service(&report, &store, true)
     {
-        // An interrupted run keeps its files, but its violation may come from a wrong target file.
+        // Only print the problem. An interrupted run keeps its files, but its violation may be caused by a wrong target
+        // file.
         say(&why);
     }
     let refused_cas = || cas_refused_in_vain(&operations(&report.recorded.as_ref()?.history).ok()?);
@@ -139,7 +141,8 @@ pub fn run(options: &Options) -> Result<Finished, String> {
     Ok(Finished::new(report, never_worked, if has_program { WITHOUT_HINT } else { "" }))
 }
 
-/// Takes `course` with the processes of `options`. No process and no task is left then, so the record is complete.
+/// Creates the cluster that `options` describes, and runs `course` on it. No process or task is left on return, so the
+/// record is complete.
 fn with_cluster<T>(
     options: &Options,
     print: fn(&str),
@@ -162,10 +165,10 @@ fn with_cluster<T>(
     })
 }
 
-/// Resolves once a signal has interrupted the run.
+/// Waits until a signal interrupts the run, and returns that signal.
 async fn interruption() -> Signal {
     loop {
-        // As in a shell, the status is 128 and the number of the signal.
+        // As in a shell, the exit status is 128 plus the signal number.
         if let Some(signal) =
             interrupt::exit_status().and_then(|status| Signal::from_named_raw(i32::from(status) - 128))
         {
@@ -195,8 +198,8 @@ async fn course(cluster: &ProcessCluster, options: &Options) -> Result<(), Strin
     Ok(())
 }
 
-/// As in the simulator: with a leader gone, every key still answers from every other node. Shards with
-/// fewer than three replicas cannot spare one.
+/// Kills a leader and checks, as the simulator does, that every other node still serves every key. Skipped with fewer
+/// than three replicas, because such shards cannot tolerate losing one.
 async fn lose_a_leader(cluster: &ProcessCluster) {
     if cluster.knobs().replicas < 3 {
         return;
@@ -228,9 +231,9 @@ fn report(cluster: &ProcessCluster, options: &Options) -> Report {
     Report { undecided, recorded: Some(Recorded { recording, faults, history, ..Recorded::default() }), ..report }
 }
 
-/// A node that ends by itself.
+/// Reports a violation for a node that exited without being told to.
 fn ended(cluster: &ProcessCluster, node: usize, how: &str) {
-    // A service manager sends its signal to the nodes too.
+    // The exit is expected after an interrupt, because a service manager sends its signal to the nodes too.
     if interrupt::is_interrupted() {
         return;
     }

@@ -1,4 +1,4 @@
-//! Injects the faults of a plan into processes. Some cannot be done to processes, and are counted as skipped.
+//! Injects the faults of a plan into real processes. Faults that only the simulator can inject are counted as skipped.
 
 use tokio::task::JoinHandle;
 
@@ -11,7 +11,7 @@ use crate::{
     show,
 };
 
-/// The faults of a plan, under way.
+/// The running tasks that inject a plan's faults.
 #[derive(Default)]
 pub struct Tasks {
     tasks: Vec<JoinHandle<()>>,
@@ -19,7 +19,7 @@ pub struct Tasks {
     drained: Drained,
 }
 
-/// A fault that went on after its run could start a node again.
+/// Aborts the tasks, because a fault that outlived its run could restart a node.
 impl Drop for Tasks {
     fn drop(&mut self) {
         self.tasks.iter().for_each(JoinHandle::abort);
@@ -37,7 +37,7 @@ impl Nemesis for Tasks {
     async fn heal(mut self, cluster: &ProcessCluster) {
         for task in std::mem::take(&mut self.tasks) {
             task.abort();
-            // Whether it was over already is all the same.
+            // It does not matter whether the task finished or was cancelled.
             let _ = task.await;
         }
         cluster.mend_all();

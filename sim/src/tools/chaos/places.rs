@@ -1,4 +1,4 @@
-//! Where the processes of a run are: ports, folders, and the server's program.
+//! The ports, directories and server binary of a run's processes.
 
 #![allow(clippy::disallowed_methods, reason = "real processes at the edge")]
 
@@ -10,31 +10,32 @@ use std::{
 
 use crate::{foreign::Ports, knobs::Place, run::is_quick_build};
 
-/// Ports of a node: HTTP, the proxies of the five inner ones, a reserved one, those for clients of Redis and etcd, and
-/// the five inner ones themselves.
+/// Number of ports per node. In order: HTTP, the proxies of the five internal ports, a reserved port, the Redis and
+/// etcd client ports, and the five internal ports themselves.
 pub const PORTS: u16 = 14;
 
-/// How far the ports at which other nodes reach a MatrixKV node are from its HTTP port. Proxies listen there. Nodes
-/// never dial each other's HTTP port: they discover Prophet's members at its client URL, which is one of these.
+/// Offsets from the HTTP port at which other nodes reach a MatrixKV node. Proxies listen there. Nodes never dial each
+/// other's HTTP port: they discover Prophet's members at its client URL, which is one of these.
 pub const INNER: RangeInclusive<u16> = 1..=5;
 
-/// The advertised port for raft messages is so far from the HTTP port.
+/// Offset of the advertised Raft port from the HTTP port.
 pub const RAFT: u16 = 1;
 
-/// A MatrixKV node binds each inner port so far above that of its proxy. Both are on 127.0.0.1, since macOS has no
-/// other loopback address.
+/// Offset from a proxy's port to the internal port that the MatrixKV node binds. Both are on 127.0.0.1, because macOS
+/// has no other loopback address.
 pub const BIND_OFFSET: u16 = 8;
 
-/// Ports from here on are tried, below those that systems hand out by themselves.
+/// The lowest port to try. It is below the ephemeral port range.
 const FIRST_PORT: u16 = 20_000;
 
-/// How many blocks are tried.
+/// Number of port blocks to try.
 const BLOCKS: u16 = 100;
 
-/// The port so far from the HTTP port holds a node's place until all others are open, also against another run.
+/// Offset from the HTTP port of a port that stays bound, so that no other run takes the node's ports before they are
+/// open.
 const RESERVED: u16 = 6;
 
-/// Where the nodes of a run are.
+/// The ports and file paths of a run's nodes.
 pub struct Places {
     first: u16,
     folder: PathBuf,
@@ -42,10 +43,10 @@ pub struct Places {
 }
 
 impl Places {
-    /// A block of ports that are free now, for `nodes` nodes whose files are under `folder`.
+    /// Finds and reserves a block of free ports for `nodes` nodes whose files are under `folder`.
     pub fn find(nodes: usize, folder: &Path) -> Result<Self, String> {
         let size = PORTS * nodes as u16;
-        // Two runs at once should not look at the same block first.
+        // Start at a block that depends on the pid, so that concurrent runs rarely try the same block first.
         let start = std::process::id() as u16 % BLOCKS;
         let mut blocks = (0..BLOCKS).map(|block| FIRST_PORT + (start + block) % BLOCKS * size);
         let found = blocks.find_map(|first| Some((first, reserve(first..first + size)?)));
@@ -54,42 +55,42 @@ impl Places {
         Ok(Places { first, folder: folder.to_owned(), _reserved: reserved })
     }
 
-    /// Where `node` is.
+    /// Returns the address and data directory of `node`.
     pub fn of(&self, node: usize) -> Place {
         let data = self.folder.join(format!("node{node}")).display().to_string();
         let host = Ipv4Addr::LOCALHOST.to_string();
         Place { bind: host.clone(), host, port: self.first + PORTS * node as u16, bind_offset: BIND_OFFSET, data }
     }
 
-    /// `host:port` of one of `node`'s ports.
+    /// Returns the `host:port` at offset `port` from the HTTP port of `node`.
     pub fn address(&self, node: usize, port: u16) -> String {
         let place = self.of(node);
         format!("{}:{}", place.host, place.port + port)
     }
 
-    /// The ports of `node`, if it is of another store.
+    /// Returns the ports of `node` for a store other than MatrixKV.
     pub fn ports(&self, node: usize) -> Ports {
         let clients = self.of(node).port;
         Ports { clients, peers: clients + 1, proxy: clients + 2 }
     }
 
-    /// The configuration file of `node`.
+    /// Returns the path of the configuration file of `node`.
     pub fn config(&self, node: usize) -> PathBuf {
         self.file(&format!("node{node}.toml"))
     }
 
-    /// The log of `node`.
+    /// Returns the path of the log of `node`.
     pub fn log(&self, node: usize) -> PathBuf {
         self.file(&format!("node{node}.log"))
     }
 
-    /// A file of the run.
+    /// Returns the path of a file in the run's directory.
     pub fn file(&self, name: &str) -> PathBuf {
         self.folder.join(name)
     }
 }
 
-/// Takes the reserved ports of a block, unless one of its ports is taken.
+/// Binds the reserved ports of a block. Returns `None` if any port in the block is in use.
 fn reserve(block: Range<u16>) -> Option<Vec<TcpListener>> {
     let bind = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok();
     let reserved = block.clone().skip(RESERVED.into()).step_by(PORTS.into()).map(bind).collect::<Option<_>>()?;
@@ -97,8 +98,8 @@ fn reserve(block: Range<u16>) -> Option<Vec<TcpListener>> {
     others.all(|port| bind(port).is_some()).then_some(reserved)
 }
 
-/// The server's program: the one beside this one, or else the one on `PATH`. Under `cargo run` it is built first, as
-/// this one was.
+/// Returns the path of the server binary: the one next to this executable, or else the one on `PATH`. Under
+/// `cargo run`, first builds the server with the same profile as this executable.
 pub fn server() -> Result<PathBuf, String> {
     let own = std::env::current_exe().map_err(|error| format!("this program's own path: {error}"))?;
     let folder = own.parent().ok_or("this program has no folder")?;
@@ -120,14 +121,16 @@ pub fn server() -> Result<PathBuf, String> {
     })
 }
 
-/// The server of `cargo demo` shares its libraries with `cargo sim`. Any other command would build them again.
+/// Builds the server through `cargo demo`, which shares its compiled libraries with `cargo sim`. Any other command
+/// would rebuild them.
 fn build_as_demo() -> Result<(), String> {
     let cargo = PathBuf::from(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     run_cargo(nested_cargo(&cargo).args(["demo", "--help"]).stdout(std::process::Stdio::null()))
 }
 
-/// Cargo, for a program that cargo runs. It does not get the variables that describe that program's package. The build
-/// script of ring watches them, so ring and all that depends on it would be built again, now and at the next run.
+/// Returns a cargo command for use inside a program that cargo itself runs, without the environment variables that
+/// describe that program's package. The build script of ring watches them, so ring and all its dependents would
+/// otherwise be rebuilt, both now and on the next run.
 pub fn nested_cargo(cargo: &Path) -> std::process::Command {
     let is_of_package = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
     let mut command = std::process::Command::new(cargo);

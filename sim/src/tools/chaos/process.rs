@@ -1,4 +1,4 @@
-//! One node as a process.
+//! The operating system process of one node.
 
 #![allow(clippy::disallowed_methods, reason = "real processes at the edge")]
 
@@ -14,24 +14,24 @@ use tokio::process::{Child, Command};
 
 use crate::env::NodeState;
 
-/// A node.
+/// A node's process and its state.
 pub struct Process {
     child: Option<Child>,
-    /// How it is.
+    /// Whether the node is up, paused or down.
     pub state: NodeState,
-    /// Whether it is asked to stop.
+    /// Whether the run has signalled the process to exit.
     pub is_stopping: bool,
-    /// Whether it was ever started.
+    /// Whether the node has ever been started.
     pub was_started: bool,
 }
 
 impl Process {
-    /// It was never started.
+    /// Creates the state of a node that has never been started.
     pub fn new() -> Self {
         Process { child: None, state: NodeState::Down, is_stopping: false, was_started: false }
     }
 
-    /// Starts it with `command`. Its output is added to the file `log`.
+    /// Starts the process with `command`, and appends its output to the file `log`.
     pub fn start(&mut self, mut command: Command, log: &Path) -> Result<(), String> {
         let with_path = |error: io::Error| format!("{}: {error}", log.display());
         let errors = File::options().create(true).append(true).open(log).map_err(with_path)?;
@@ -40,7 +40,7 @@ impl Process {
             .stdin(Stdio::null())
             .stdout(output)
             .stderr(errors)
-            // Ctrl-C is for the run alone, which ends its nodes.
+            // Use a new process group, so that Ctrl-C reaches only the run, which then stops its nodes.
             .process_group(0)
             .kill_on_drop(true);
         let program = command.as_std().get_program().display().to_string();
@@ -49,17 +49,18 @@ impl Process {
         Ok(())
     }
 
-    /// The number of its process group, if it runs.
+    /// Returns the process group id, if the process is running.
     pub fn group(&self) -> Option<i32> {
         self.child.as_ref().and_then(Child::id).and_then(|pid| i32::try_from(pid).ok())
     }
 
-    /// Sends a signal to it and its children.
+    /// Sends a signal to the process and its children.
     pub fn signal(&self, signal: Signal) {
         signal_group(self.group(), signal);
     }
 
-    /// Whether it has just ended, and how. Children that it left are killed, since they may have its ports.
+    /// Returns the exit status if the process has exited since the last call. Kills any children that it left behind,
+    /// because they may hold its ports.
     pub fn has_ended(&mut self) -> Option<ExitStatus> {
         let group = self.group();
         let status = self.child.as_mut()?.try_wait().ok().flatten()?;
@@ -68,7 +69,7 @@ impl Process {
         Some(status)
     }
 
-    /// Whether there is a process.
+    /// Returns whether the process has been started and not yet seen to exit.
     pub fn is_there(&self) -> bool {
         self.child.is_some()
     }
@@ -76,13 +77,13 @@ impl Process {
 
 fn signal_group(group: Option<i32>, signal: Signal) {
     if let Some(group) = group.and_then(Pid::from_raw) {
-        // All of it may have ended meanwhile.
+        // Ignore errors: the whole group may have exited already.
         let _ = kill_process_group(group, signal);
     }
 }
 
-/// Makes an empty folder of `folder`. Only what an earlier run of this program left there is removed: a folder that
-/// holds anything else is refused.
+/// Creates `folder`, or empties it if an earlier chaos run created it. Returns an error for any other directory that is
+/// not empty, so that a user's files are never deleted.
 pub fn make_folder(folder: &Path) -> Result<(), String> {
     let with_path = |error: std::io::Error| format!("{}: {error}", folder.display());
     let mark = folder.join(MARK);

@@ -1,5 +1,5 @@
-//! Cuts, resets and delays between nodes that know nothing of them: each node reaches the others through proxies on
-//! loopback. The proxies imitate TCP:
+//! Proxies on loopback through which the nodes reach each other. They cut, reset and delay connections without the
+//! nodes' cooperation, and imitate TCP:
 //!
 //! - A cut holds back the bytes of one direction, and they arrive after it, as TCP would retransmit them.
 //! - A connection breaks once either direction has been cut for [`ACK_TIMEOUT`], since acknowledgements travel in the
@@ -41,16 +41,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause after a connection could not be accepted.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// The counter of connections that cuts and delays can reach.
+/// Name of the counter of connections that were traced to another node, and so are subject to cuts and delays.
 const CONNECTIONS: &str = "connections between nodes";
 
-/// Bytes that travel together at most.
+/// Maximum number of bytes forwarded per read.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Chunks that are in flight in one direction of a connection at most. Beyond that the sender has to wait.
+/// Maximum number of chunks in flight in one direction of a connection. Beyond that the sender has to wait.
 const CHUNKS_MAX: usize = 64;
 
-/// From one node to another.
+/// A sending node and a receiving node.
 type Direction = (usize, usize);
 
 /// The connections between nodes, and the faults that act on them.
@@ -58,12 +58,12 @@ type Direction = (usize, usize);
 pub struct Proxies {
     connections: Mutex<Vec<(Direction, AbortHandle)>>,
     cuts: watch::Sender<BTreeSet<Direction>>,
-    /// The shortest and the longest time, where there is a delay.
+    /// The minimum and maximum latency of each delayed direction.
     latencies: Mutex<BTreeMap<Direction, (Duration, Duration)>>,
 }
 
 impl Proxies {
-    /// Cuts or mends one direction. Returns whether that is a change.
+    /// Cuts or mends one direction. Returns whether its state changed.
     pub fn set_cut(&self, direction: Direction, is_cut: bool) -> bool {
         self.cuts.send_if_modified(|cuts| if is_cut { cuts.insert(direction) } else { cuts.remove(&direction) })
     }
@@ -74,7 +74,7 @@ impl Proxies {
         self.cuts.send_replace(BTreeSet::new())
     }
 
-    /// From now on bytes take so long.
+    /// Replaces the minimum and maximum latency of all directions.
     pub fn set_latencies(&self, latencies: BTreeMap<Direction, (Duration, Duration)>) {
         *lock(&self.latencies) = latencies;
     }
@@ -93,7 +93,7 @@ impl Proxies {
         connections.push((direction, task));
     }
 
-    /// Whether any direction from or to `node` is cut.
+    /// Returns whether any direction from or to `node` is cut.
     fn has_cut_at(&self, node: usize) -> bool {
         self.cuts.borrow().iter().any(|(from, to)| *from == node || *to == node)
     }
@@ -109,7 +109,7 @@ impl Proxies {
         let _ = self.cuts.subscribe().wait_for(|cuts| !directions.iter().any(|one| cuts.contains(one))).await;
     }
 
-    /// Waits until `link` has had a cut direction for [`ACK_TIMEOUT`] without a break.
+    /// Waits until at least one direction of `link` has been cut continuously for [`ACK_TIMEOUT`].
     async fn wait_until_timed_out(&self, link: &[Direction]) {
         loop {
             self.wait_until_cut(link).await;
@@ -120,12 +120,12 @@ impl Proxies {
     }
 }
 
-/// Whether a proxy has recognised a connection as coming from another node. Otherwise no cut has had any effect.
+/// Returns whether any proxy has traced a connection to another node. If not, no cut has had any effect.
 pub fn saw_a_node(cluster: &ProcessCluster) -> bool {
     cluster.record().counters().get(CONNECTIONS) > 0
 }
 
-/// Opens a proxy at `proxy_port` that leads to `node_port`, where `node` listens.
+/// Opens a proxy at `proxy_port` that forwards to `node_port`, where `node` listens.
 pub async fn open(cluster: &ProcessCluster, node: usize, proxy_port: u16, node_port: u16) -> Result<(), String> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, proxy_port)).await;
     let listener = listener.map_err(|error| format!("cannot listen on port {proxy_port}: {error}"))?;
@@ -157,12 +157,12 @@ async fn serve(proxy: Proxy, listener: TcpListener) {
 async fn admit(proxy: Proxy, stream: TcpStream, source_port: u16) -> Option<()> {
     let Proxy { cluster, node, proxy_port, node_port } = proxy;
     let address = (Ipv4Addr::LOCALHOST, node_port);
-    // Connect before the slow search for the dialler, so that a dead node looks dead at once. Behind a cut it must
-    // not, so with a cut the dialler has to be known first.
+    // Connect before the slow search for the dialling node, so that a dead node is detected at once. A cut must hide
+    // that the node is dead, so if there is one, identify the dialling node first.
     let early = if cluster.proxies().has_cut_at(node) { None } else { Some(TcpStream::connect(address).await.ok()?) };
     let groups = cluster.groups();
     let found = spawn_blocking(move || dialler::find(&groups, source_port, proxy_port)).await.ok()?;
-    // A process that is no node is never cut off.
+    // A connection from a process that is not a node is never cut.
     let from = found.unwrap_or(node);
     cluster.record().count(CONNECTIONS, u64::from(from != node));
     let link = [(from, node), (node, from)];
@@ -191,7 +191,8 @@ async fn carry(cluster: ProcessCluster, link: [Direction; 2], dialled: TcpStream
     }
 }
 
-/// Copies one direction. Reading goes on while chunks wait for their time, so that their delays do not add up.
+/// Copies one direction of a connection. Keeps reading while earlier chunks are delayed, so that their delays do not
+/// add up.
 async fn copy(cluster: &ProcessCluster, direction: Direction, mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
     let (sender, mut in_flight) = mpsc::channel::<(Option<Instant>, Vec<u8>)>(CHUNKS_MAX);
     let reading = async move {

@@ -1,4 +1,4 @@
-//! Ends what a run has started, also if this program is killed.
+//! Kills the processes that a run has started, even if this program is itself killed.
 
 #![allow(clippy::disallowed_methods, reason = "real processes at the edge")]
 
@@ -11,9 +11,9 @@ use std::{
 use matrixkv::env::{real::RealEnv, within};
 use tokio::process::{Child, Command};
 
-/// Waits for the end of its input, which comes when the run ends in whatever way. Then it kills the process groups of
-/// the last line, and every process that has `$0=$1` in its environment, again and again, since they may have made new
-/// ones. macOS has no /proc, and shows environments with `ps -E`.
+/// The reaper's shell script. It waits for EOF on its input, which arrives however the run ends, and kills the process
+/// groups listed on the last line. It then kills every process that has `$0=$1` in its environment, in a loop because
+/// they may have forked. macOS has no /proc, so there it reads environments with `ps -E`.
 const SCRIPT: &str = r#"
 trap '' HUP INT TERM
 groups=
@@ -35,17 +35,17 @@ while pids=$(marked); [ -n "$pids" ]; do
 done
 "#;
 
-/// How long killed processes may take to go.
+/// How long to wait for killed processes to exit.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// A process that outlives this one for a moment.
+/// A shell process that briefly outlives this program to kill its leftover processes.
 pub struct Reaper {
     child: Child,
     input: PipeWriter,
 }
 
 impl Reaper {
-    /// Keeps watch over the processes that have this variable and value in their environment.
+    /// Starts a reaper for the processes that have this variable and value in their environment.
     pub fn start((variable, value): (&str, String)) -> io::Result<Self> {
         let (output, input) = io::pipe()?;
         let mut command = Command::new("sh");
@@ -54,14 +54,15 @@ impl Reaper {
         Ok(Reaper { child, input })
     }
 
-    /// Names all process groups that run now. The number of one that has ended may soon be a stranger's.
+    /// Replaces the list of process groups to kill. The list must stay current, because the id of a group that has
+    /// exited may be reused by an unrelated process.
     pub fn set_groups(&mut self, groups: impl Iterator<Item = i32>) {
         let line = groups.map(|group| group.to_string()).collect::<Vec<_>>().join(" ") + "\n";
-        // Without its reaper a run still kills its nodes when it ends.
+        // Ignore errors: even without the reaper, a run kills its nodes when it ends.
         let _ = self.input.write_all(line.as_bytes());
     }
 
-    /// Kills all that is left, and waits until it is gone.
+    /// Kills all remaining processes, and waits until they exit.
     pub async fn finish(mut self) {
         drop(self.input);
         let _ = within(&RealEnv::new().into_platform(), PATIENCE, self.child.wait()).await;

@@ -1,4 +1,4 @@
-//! A request of a user's command, as its proxy sees it: the bytes since the last answer on its connection.
+//! A request from a user's command, as the proxy sees it: the bytes sent since the last response on the connection.
 
 use std::iter::from_fn;
 
@@ -6,16 +6,16 @@ use matrixkv::{client::KEY_PATH, text::printable};
 
 use crate::record::{http_in_words, quoted};
 
-/// Bytes of a request that are kept.
+/// A request stops accumulating bytes at this size.
 const BYTES_MAX: usize = 16 << 10;
 
-/// Characters that show a request or an answer.
+/// Maximum number of characters printed for a request or a response.
 const SHOWN_CHARS: usize = 300;
 
 /// The first bytes of a connection of gRPC.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Libraries of Redis try these on each connection, and go on after an error.
+/// Commands that Redis client libraries try on each new connection, and whose errors they ignore.
 const HANDSHAKE: [&str; 8] = ["AUTH", "CLIENT", "CLUSTER", "COMMAND", "CONFIG", "HELLO", "READONLY", "SELECT"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -28,18 +28,19 @@ pub enum Protocol {
 pub struct Request {
     pub protocol: Protocol,
     bytes: Vec<u8>,
-    /// The functions that it calls: several in a pipeline of Redis, and none where the proxy cannot tell.
+    /// The routes or commands that the request calls: several for a Redis pipeline, and none if the proxy cannot tell.
     pub functions: Vec<String>,
 }
 
 impl Request {
-    /// The request that begins with `bytes`, on a connection that has spoken `protocol` so far.
+    /// Creates a request from its first `bytes`, on a connection that has used `protocol` so far.
     pub fn new(protocol: Protocol, bytes: &[u8]) -> Self {
         let (protocol, bytes) = bytes.strip_prefix(PREFACE).map_or((protocol, bytes), |rest| (Protocol::Grpc, rest));
         let functions = match protocol {
             Protocol::Http => Vec::from_iter(route(bytes)),
             Protocol::Redis => commands(bytes).filter_map(|words| function(&words)).collect(),
-            // Its methods are compressed with the state of the whole connection.
+            // The proxy cannot read gRPC method names, because header compression depends on the state of the whole
+            // connection.
             Protocol::Grpc => Vec::new(),
         };
         Request { protocol, bytes: bytes.to_vec(), functions }
@@ -49,7 +50,8 @@ impl Request {
         self.bytes.extend(bytes.iter().take(BYTES_MAX.saturating_sub(self.bytes.len())));
     }
 
-    /// Whether `answer` may be a success. A missing key and a false condition are successes.
+    /// Returns whether the response `answer` may indicate success. A missing key and a false condition count as
+    /// successes.
     pub fn has_worked(&self, answer: &[u8]) -> bool {
         match self.protocol {
             Protocol::Http => match answer.strip_prefix(b"HTTP/1.").and_then(|rest| rest.get(2..5)) {
@@ -65,7 +67,7 @@ impl Request {
         }
     }
 
-    /// The request and its `answer` in one line, without control characters.
+    /// Formats the request and its response `answer` as one line without control characters.
     pub fn in_words(&self, answer: &[u8]) -> String {
         let (request, answer) = match self.protocol {
             Protocol::Http => {
@@ -92,16 +94,16 @@ fn shorten(mut text: String) -> String {
     text
 }
 
-/// The method and the path of a request over HTTP, without its key.
+/// Returns the method and path of an HTTP request, without the key.
 fn route(bytes: &[u8]) -> Option<String> {
-    // The first line is parsed even though the headers find no room.
+    // Parsing fails because there is no room for headers, but the request line is parsed before that.
     let mut head = httparse::Request::new(&mut []);
     let _ = head.parse(bytes);
     let path = head.version.and(head.path)?.split('?').next()?;
     Some(format!("{} {}", head.method?, if path.starts_with(KEY_PATH) { KEY_PATH } else { path }))
 }
 
-/// The words of each command of Redis. The last one may be cut off.
+/// Splits `bytes` into Redis commands, each a list of words. The last command may be truncated.
 fn commands(mut bytes: &[u8]) -> impl Iterator<Item = Vec<&[u8]>> {
     let number = |line: &[u8], mark| str::from_utf8(line).ok()?.strip_prefix::<char>(mark)?.parse::<usize>().ok();
     from_fn(move || {
@@ -130,13 +132,13 @@ fn function(words: &[&[u8]]) -> Option<String> {
     Some(name(words)).filter(|name| !name.is_empty() && !HANDSHAKE.contains(&name.as_str()))
 }
 
-/// The arguments of a handshake are left out, since they may have a password.
+/// Formats a Redis command. Omits the arguments of handshake commands, because they may contain a password.
 fn command_in_words(words: &[&[u8]]) -> String {
     let Some(function) = function(words) else { return name(words) };
     words[1..].iter().fold(function, |text, word| text + " " + &quoted(word))
 }
 
-/// The messages in frames of HTTP/2. Their keys and values are readable without the schema.
+/// Returns the gRPC messages in a sequence of HTTP/2 frames. Their keys and values are readable without the schema.
 fn grpc_messages(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     const DATA: u8 = 0;
     const FRAME_HEAD: usize = 9;

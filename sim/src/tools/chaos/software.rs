@@ -19,19 +19,19 @@ pub enum Software {
     Foreign(Arc<ForeignStore>),
 }
 
-/// MatrixKV's server.
+/// The MatrixKV server binary and how to run it.
 #[derive(Clone)]
 pub struct Server {
-    /// Its program.
+    /// Path of the binary.
     pub program: PathBuf,
     /// An older build, which each node runs until its first restart.
     pub old_program: Option<PathBuf>,
-    /// A bug on purpose, in every node; needs a server that was built with the feature `planted`.
+    /// A bug to plant in every node. Requires a server built with the feature `planted`.
     pub bug: Option<Bug>,
 }
 
 impl Software {
-    /// The variable and its value, by which the processes of another store or of a user's command are found.
+    /// Returns the environment variable and value that identify the processes of another store or of a user's command.
     pub fn mark(&self, seed: u64) -> (&'static str, String) {
         match self {
             Software::Own(_) => ("MATRIXKV_CHAOS_RUN", format!("{}-{seed}", std::process::id())),
@@ -39,7 +39,7 @@ impl Software {
         }
     }
 
-    /// Writes what the nodes need before they start.
+    /// Creates the configuration files or data directories that the nodes need before they start.
     pub fn prepare(&self, knobs: &Knobs, places: &Places) -> Result<(), String> {
         for node in 0..knobs.nodes {
             let (path, written) = match self {
@@ -61,7 +61,8 @@ impl Software {
         Ok(())
     }
 
-    /// The ports at which other nodes reach `node`: for each the port of the proxy, and the port that the node binds.
+    /// Returns the ports at which other nodes reach `node`, as pairs of the proxy's port and the port that the node
+    /// binds.
     pub fn proxied_ports(&self, node: usize, places: &Places) -> Vec<(u16, u16)> {
         match self {
             Software::Own(_) => {
@@ -70,13 +71,13 @@ impl Software {
             }
             Software::Foreign(store) => {
                 let ports = places.ports(node);
-                // Nodes without a port of their own for each other use that of the clients.
+                // Nodes without a separate peer port reach each other at the client port.
                 vec![(ports.proxy, if store.file.has_peer_port() { ports.peers } else { ports.clients })]
             }
         }
     }
 
-    /// The command that starts `node`.
+    /// Returns the command that starts `node`.
     pub fn command(&self, node: usize, knobs: &Knobs, places: &Places, is_first: bool) -> Result<Command, String> {
         match self {
             Software::Own(server) => Ok(server.command(node, knobs, places, is_first)),

@@ -1,4 +1,4 @@
-//! The fate of the requests of a user's command: which functions have worked, and which answers were dropped.
+//! Tracks the requests of a user's command: which functions have succeeded, and which responses were dropped.
 
 use std::{collections::BTreeSet, fs::File, io::Write, path::PathBuf, time::Duration};
 
@@ -6,13 +6,13 @@ use matrixkv_checker::judge::Successes;
 
 use super::{request::Request, warn};
 
-/// Dropped answers that are printed. The file has all.
+/// Maximum number of dropped responses to print. The log file lists all of them.
 const PRINTED_MAX: u64 = 50;
 
-/// Functions that are counted. A command may make up any number of paths.
+/// Maximum number of distinct functions to count, because a command may request any number of different paths.
 const FUNCTIONS_MAX: usize = 1000;
 
-/// The group of all requests.
+/// Name of the counter that covers all requests.
 const REQUESTS: &str = "requests";
 
 pub struct Traffic {
@@ -23,12 +23,12 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Dropped answers are added to the file `log`.
+    /// Creates a tracker that appends dropped responses to the file `log`.
     pub fn new(log: PathBuf) -> Self {
         Traffic { successes: Successes::default(), functions: BTreeSet::new(), dropped: 0, log }
     }
 
-    /// A connection has found its node down, so its request is never read.
+    /// Counts a failed request for a connection whose node is down. The request itself is never read.
     pub fn refused(&mut self) {
         self.successes.add(REQUESTS, 1, 0);
     }
@@ -74,7 +74,7 @@ impl Traffic {
         }
     }
 
-    /// Names a function that the command has called often, and never with success.
+    /// Describes a function that the command has called many times without a single success, if there is one.
     pub fn never_worked(&self) -> Option<String> {
         self.successes.never_worked()
     }

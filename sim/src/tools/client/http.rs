@@ -11,11 +11,11 @@ use serde_json::Value;
 use super::{BACK_OFF, Client, Error, Outcome, abandon_after, outcome::in_time};
 use crate::{cluster::Cluster, show};
 
-/// How often a write with an id is sent while its outcome is unknown.
+/// Maximum number of times that a write with an id is sent while its outcome is unknown.
 const COPIES_MAX: usize = 4;
 
-/// Session numbers start above the clock of any Rust client. So a calm cluster refuses none of them, while Rust clients
-/// have to catch up once such a session has expired.
+/// Base of the session numbers. It is ahead of any Rust client's clock, so a healthy cluster rejects none of these
+/// numbers, while Rust clients have to catch up once such a session has expired.
 const FIRST_SESSION_NUMBER: u64 = 4_000_000_000_000_000;
 
 /// An HTTP request.
@@ -72,7 +72,7 @@ impl Request {
         }
     }
 
-    /// Turns a response by which the cluster fails to serve this request into an error.
+    /// Returns an error if `response` says that the cluster failed to serve this request, and the response otherwise.
     pub fn classify(&self, response: Response) -> Outcome<Response> {
         let is_in_session = self.headers.iter().any(|(name, _)| *name == "client-session");
         match response.status {
@@ -90,7 +90,7 @@ impl Response {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// The version in the `ETag`.
+    /// Returns the version in the `ETag` header.
     pub fn version(&self) -> Option<u64> {
         self.header("etag")?.strip_prefix('"')?.strip_suffix('"')?.parse().ok()
     }
@@ -99,7 +99,7 @@ impl Response {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The body, or `null` if it is not JSON.
+    /// Returns the body as JSON, or `null` if it does not parse.
     pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or_default()
     }
@@ -115,7 +115,8 @@ impl Response {
     }
 }
 
-/// The bytes of the field `name` of a JSON object, which has them in base64 if and only if they are not UTF-8.
+/// Returns the bytes of the field `name` of a JSON object. The field must be in base64 if and only if its bytes are not
+/// UTF-8.
 pub fn bytes_field(object: &Value, name: &str) -> Option<Bytes> {
     let Some(base64) = object[format!("{name}-base64")].as_str() else {
         return Some(object[name].as_str()?.to_owned().into());
@@ -124,7 +125,7 @@ pub fn bytes_field(object: &Value, name: &str) -> Option<Bytes> {
 }
 
 impl<G: Cluster> Client<G> {
-    /// Sends a request, and returns any response by which `node` has served it.
+    /// Sends a request to `node`, and returns the response unless it says that the cluster failed to serve the request.
     pub async fn send(&mut self, node: usize, request: &Request) -> Outcome<Response> {
         request.classify(self.exchange(node, request).await?)
     }
@@ -134,8 +135,8 @@ impl<G: Cluster> Client<G> {
         self.send(node, request).await?.success()
     }
 
-    /// Sends a write with an id to one node after the other, until `read` gives a definite outcome for a response. The
-    /// client abandons the first copy after `patience`, so that the second one races with it.
+    /// Sends a write with an id to one node after another, until `read` maps a response to a definite outcome or the
+    /// attempts run out. Abandons the first copy after the timeout `patience`, so that the second copy races with it.
     pub async fn send_copies<T>(
         &mut self,
         node: usize,
@@ -152,7 +153,7 @@ impl<G: Cluster> Client<G> {
                 _ => break,
             }
             outcome = match self.send((node + copy) % self.cluster.knobs().nodes, request).await.and_then(read) {
-                // A refusal says nothing about the earlier copies.
+                // This copy had no effect, but an earlier one may have.
                 Err(Error::Refused(why)) => Err(Error::Unknown(why)),
                 other => other,
             };
@@ -160,12 +161,12 @@ impl<G: Cluster> Client<G> {
         outcome
     }
 
-    /// A number for the next write of a session.
+    /// Returns a sequence number for the next write of a session.
     pub fn session_number(&self) -> u64 {
         FIRST_SESSION_NUMBER + self.now().as_micros() as u64
     }
 
-    /// For half of the calls, the id of the next write in the session `name`.
+    /// Returns an id for the next write in the session `name` on about half of the calls, and `None` on the others.
     pub fn maybe_in_session(&self, name: &str) -> Option<WriteId> {
         self.now().as_millis().is_multiple_of(2).then(|| WriteId::Session(name.into(), self.session_number()))
     }

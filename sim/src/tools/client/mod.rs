@@ -49,14 +49,14 @@ pub struct Client<G: Cluster> {
     pub cluster: G,
     pub env: Platform,
     pub number: usize,
-    /// Its current process in the history.
+    /// The client's current process number in the history.
     pub process: u64,
-    /// How many process numbers it has used.
+    /// How many process numbers the client has used.
     processes: u64,
     written: u64,
     /// The clocks of nodes that run ahead.
     pub clocks: FastClocks,
-    /// Whether it authenticates as the administrator, in a cluster that has users.
+    /// Whether the client authenticates as the administrator, in a cluster that has users.
     pub logs_in: bool,
     http: Pool<matrixkv::client::http::Connection>,
     /// The mutex is never locked. It lets a task hold `&self` across an await, although streams are not `Sync`.
@@ -65,8 +65,9 @@ pub struct Client<G: Cluster> {
     program: Option<Program>,
 }
 
-/// Creates the clients of `group`, if the run has it. `work` gets each with its index in the group and a generator of its
-/// own, so that a client sends the same requests whether or not a plan scripts the others.
+/// Creates a job for each client of `group`, if the run has that group. `work` receives the client, its index in the
+/// group and its own random generator, so that a client sends the same requests whether or not the plan scripts the
+/// others.
 pub fn jobs<G: Cluster>(
     cluster: &G,
     plan: &Plan,
@@ -81,7 +82,7 @@ pub fn jobs<G: Cluster>(
 }
 
 impl Client<World> {
-    /// A client that runs on the watcher's machine, and does not write into the history.
+    /// Creates a client that runs on the watcher's machine and does not write to the history.
     pub fn of_watcher(world: &World) -> Self {
         Client::new(world.clone(), world.knobs().clients + READERS)
     }
@@ -92,7 +93,8 @@ impl<G: Cluster> Client<G> {
         Self::on_machine(cluster.client_env(number), cluster, number)
     }
 
-    /// The `nth` further client on the same machine, with its own connections and values. It has no processes.
+    /// Creates the `nth` additional client on the same machine, with its own connections and unique values. It has no
+    /// process numbers of its own in the history.
     pub fn twin(&self, nth: usize) -> Self {
         let twin = Self::on_machine(self.env.clone(), self.cluster.clone(), self.number);
         Client { written: (nth as u64 + 1) * 100_000, clocks: self.clocks.clone(), ..twin }
@@ -114,7 +116,7 @@ impl<G: Cluster> Client<G> {
         }
     }
 
-    /// The product's client library, which knows all nodes and tries `first_node` first.
+    /// Returns an instance of the product's client library that knows all nodes and tries `first_node` first.
     pub fn rust_client(&self, first_node: usize) -> matrixkv::client::Client<Platform> {
         let nodes = self.cluster.knobs().nodes;
         let addresses = (0..nodes).map(|step| self.cluster.client_address((first_node + step) % nodes));
@@ -129,7 +131,7 @@ impl<G: Cluster> Client<G> {
         rng.below(self.cluster.knobs().nodes as u64) as usize
     }
 
-    /// A value that no other write of the run has, padded to at least `length` bytes.
+    /// Returns a value that no other write of the run uses, padded to at least `length` bytes.
     pub fn new_value(&mut self, length: usize) -> String {
         self.written += 1;
         let mut value = format!("c{}-{}", self.number, self.written);
@@ -137,25 +139,25 @@ impl<G: Cluster> Client<G> {
         value
     }
 
-    /// The current bounds for the TTLs of these keys.
+    /// Returns the current bounds on when the TTLs of these keys may expire.
     pub fn timing_of(&self, keys: &[&[u8]]) -> Timing {
         self.cluster.record().observer.model().timing_of(keys, self.clocks.clone())
     }
 
-    /// How long the client waits for a response.
+    /// Returns how long the client waits for a response.
     pub fn timeout(&self) -> Duration {
         self.cluster.knobs().request_deadline + TIMEOUT_MARGIN
     }
 
-    /// Whether a connection that was last used at `used` may be dead without the client knowing: the node is about to
-    /// close it, or a fault that has since been healed may have broken it.
+    /// Returns whether a connection that was last used at `used` may be dead without the client knowing: the node is
+    /// about to close it, or a fault that has since been healed may have broken it.
     pub fn may_be_broken(&self, used: Duration) -> bool {
         let now = self.now();
         now - used > IDLE_MAX || self.cluster.is_healed_since(now) && !self.cluster.is_healed_since(used)
     }
 
-    /// Pauses before the retry of a request that failed with `error`. Returns that error instead once it is `until`, or
-    /// if the response was invalid.
+    /// Sleeps before the retry of a request that failed with `error`. Returns that error instead if the deadline
+    /// `until` has passed or the response was invalid.
     pub async fn back_off(&self, error: Error, until: Duration) -> Outcome<()> {
         if self.now() >= until || matches!(error, Error::Invalid(_)) {
             return Err(error);

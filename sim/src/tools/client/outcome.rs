@@ -22,13 +22,13 @@ pub type Outcome<T> = Result<T, Error>;
 /// The reason why a request has no result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// It had no effect, for a reason that the client has given it, such as a condition.
+    /// The request had no effect, for a reason that the client specified, such as a condition that does not hold.
     Unmet,
-    /// It had no effect, because the cluster could not serve it.
+    /// The request had no effect, because the cluster could not serve it.
     Refused(String),
-    /// It may have taken effect, or may still do so.
+    /// The request may have taken effect, or may still do so.
     Unknown(String),
-    /// It may have taken effect, because the client hung up on purpose.
+    /// The client hung up on purpose, so the request may have taken effect.
     Abandoned,
     /// A correct server never gives this response to this request.
     Invalid(String),
@@ -39,7 +39,8 @@ impl Error {
         Error::Invalid(response.to_string())
     }
 
-    /// The same failure, where the request is known to have had no effect: it only reads, or was never sent.
+    /// Turns an unknown outcome into a refusal. Use it for a request that cannot have had an effect, because it only
+    /// reads or was never sent.
     pub fn without_effect(self) -> Error {
         if let Error::Unknown(why) = self { Error::Refused(why) } else { self }
     }
@@ -74,7 +75,7 @@ impl From<Failure> for Error {
     }
 }
 
-/// Whether the request has taken effect, in the terms of the checkers.
+/// Converts an outcome into the checkers' terms: done, failed or unknown.
 pub fn effect<T>(outcome: &Outcome<T>) -> history::Outcome {
     match outcome {
         Ok(_) => history::Outcome::Done,
@@ -83,12 +84,12 @@ pub fn effect<T>(outcome: &Outcome<T>) -> history::Outcome {
     }
 }
 
-/// Whether the cluster has failed to serve the request.
+/// Returns whether the cluster failed to serve the request.
 pub fn has_failed<T>(outcome: &Outcome<T>) -> bool {
     matches!(outcome, Err(Error::Refused(_) | Error::Unknown(_) | Error::Invalid(_)))
 }
 
-/// The outcome of `request`, which is unknown if it takes longer than `timeout`.
+/// Awaits `request`, and returns an unknown outcome if it takes longer than `timeout`.
 pub(super) async fn in_time<T>(
     env: &Platform,
     timeout: Duration,
@@ -97,7 +98,7 @@ pub(super) async fn in_time<T>(
     within(env, timeout, request).await.unwrap_or_else(|| Err(Error::Unknown("no response in time".into())))
 }
 
-/// The outcome of `request`, which the client abandons after `patience`, if there is one.
+/// Awaits `request`, and abandons it after the timeout `patience`, if one is given.
 pub async fn abandon_after<T>(
     env: &Platform,
     patience: Option<Duration>,
@@ -110,7 +111,7 @@ pub async fn abandon_after<T>(
 }
 
 impl<G: Cluster> Client<G> {
-    /// Counts a request among the operations of the run.
+    /// Adds a request's outcome to the run's operation counters.
     pub fn count<T>(&self, outcome: &Outcome<T>) {
         let counter = match outcome {
             Ok(_) | Err(Error::Unmet) => DONE,
@@ -120,7 +121,7 @@ impl<G: Cluster> Client<G> {
         self.cluster.record().count(counter, 1);
     }
 
-    /// Counts a request among those of `group`, as in `commands done`.
+    /// Adds a request's outcome to the counters of `group`, such as `commands done`.
     pub fn count_for<T>(&self, group: Clients, outcome: &Outcome<T>) {
         let name = match outcome {
             Ok(_) => "done",
@@ -140,7 +141,8 @@ impl<G: Cluster> Client<G> {
         }
     }
 
-    /// As [`Self::demand_valid`]. Moreover, the calm cluster of a trial must serve every request that was `sent` in it.
+    /// Like [`Self::demand_valid`], but also reports a violation if the request failed although the node is up and the
+    /// cluster has been calm since the request was `sent`. A trial's calm cluster must serve every request.
     pub fn demand_served<T>(&self, node: usize, sent: Duration, outcome: &Outcome<T>, request: impl Fn() -> String) {
         let (verb, why) = match outcome {
             Err(Error::Refused(why)) => ("refuses", why),
@@ -154,7 +156,8 @@ impl<G: Cluster> Client<G> {
         }
     }
 
-    /// Has the sequential model check that a write of a unique value is applied as often as its outcome allows.
+    /// Records a write of a unique value, so that the sequential model checks that it is applied as many times as its
+    /// outcome allows.
     pub fn note_write<T>(&self, key: &str, value: &str, outcome: &Outcome<T>) {
         let write = Write::new(key.as_bytes(), value.as_bytes(), effect(outcome), self.now());
         self.cluster.record().observer.requests().note_write(write);

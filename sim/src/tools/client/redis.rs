@@ -33,7 +33,7 @@ fn lost(error: std::io::Error) -> Error {
     Error::Unknown(error.to_string())
 }
 
-/// Turns a reply by which the cluster fails to serve a command into an error.
+/// Returns an error if `reply` says that the cluster failed to serve the command, and the reply otherwise.
 pub fn classify(reply: Reply) -> Outcome<Reply> {
     match reply.error_code() {
         Some("LOADING" | "NOTDONE" | "NOAUTH") => Err(Error::Refused(reply.to_string())),
@@ -43,18 +43,18 @@ pub fn classify(reply: Reply) -> Outcome<Reply> {
 }
 
 impl Reply {
-    /// The first word of an error.
+    /// Returns the first word of an error reply.
     pub fn error_code(&self) -> Option<&str> {
         if let Reply::Error(why) = self { why.split(' ').next() } else { None }
     }
 
-    /// The items of a list of strings, of which some may be nil.
+    /// Returns the items of a list of strings, some of which may be nil.
     pub fn texts(&self) -> Option<Vec<Option<Bytes>>> {
         let Reply::List(Some(items)) = self else { return None };
         items.iter().map(|item| if let Reply::Text(text) = item { Some(text.clone()) } else { None }).collect()
     }
 
-    /// The outcome of a command on one key, with the string that it has returned, if any.
+    /// Converts the reply to a single-key command into an outcome, with the returned string, if any.
     pub fn into_value(self) -> Outcome<Option<String>> {
         match classify(self)? {
             Reply::Text(text) => Ok(text.map(|text| String::from_utf8_lossy(&text).into_owned())),
@@ -66,7 +66,8 @@ impl Reply {
 }
 
 impl Connection {
-    /// Sends encoded commands, and returns whether they left in one piece. The next read reports a failure.
+    /// Sends encoded commands, and returns whether they were sent in a single write. A failure is reported by the next
+    /// read.
     pub async fn write(&mut self, commands: &[u8]) -> bool {
         let writing = async {
             let first = self.stream.write(commands).await.map_err(lost)?;
@@ -77,7 +78,7 @@ impl Connection {
         written.map_err(|error| self.broken = Some(error)).unwrap_or(false)
     }
 
-    /// The next reply, which may be any error.
+    /// Reads the next reply. Error replies are returned unclassified.
     pub async fn read(&mut self) -> Outcome<Reply> {
         if let Some(error) = &self.broken {
             return Err(error.clone());
@@ -96,18 +97,18 @@ impl Connection {
         reply.inspect_err(|error| self.broken = Some(error.clone()))
     }
 
-    /// Sends a command, and returns its reply, which may be any error.
+    /// Sends a command, and returns its reply. Error replies are returned unclassified.
     pub async fn exchange(&mut self, words: &[impl AsRef<[u8]>]) -> Outcome<Reply> {
         self.write(&encode(words)).await;
         self.read().await
     }
 
-    /// Sends a command, and returns any reply by which the node has served it.
+    /// Sends a command, and returns its reply unless that says that the cluster failed to serve the command.
     pub async fn send(&mut self, words: &[impl AsRef<[u8]>]) -> Outcome<Reply> {
         classify(self.exchange(words).await?)
     }
 
-    /// The Unix time of the node, in whole milliseconds.
+    /// Returns the node's Unix time, rounded down to milliseconds.
     pub async fn time(&mut self) -> Outcome<Duration> {
         let reply = self.exchange(&["TIME"]).await.map_err(Error::without_effect)?;
         let number = |text: Option<Bytes>| str::from_utf8(&text?).ok()?.parse::<u64>().ok();
@@ -134,8 +135,8 @@ impl<G: Cluster> Client<G> {
         in_time(&self.env, timeout, connecting).await.map_err(Error::without_effect)
     }
 
-    /// An idle or new connection on which `node` is known to serve this client. Otherwise the node might refuse `MULTI`,
-    /// then learn of the client's user, and run the commands one by one.
+    /// Returns an idle or new connection on which `node` has already served this client. On any other connection the
+    /// node might reject `MULTI`, then learn of the client's user, and run the commands one by one.
     pub async fn redis_for_transactions(&mut self, node: usize) -> Outcome<Connection> {
         if let Some(connection) = self.take_redis(node) {
             return Ok(Connection { timeout: TRANSACTION_TIMEOUT, ..connection });
@@ -150,7 +151,7 @@ impl<G: Cluster> Client<G> {
         (!self.may_be_broken(used)).then_some(connection)
     }
 
-    /// Keeps a connection for later commands, unless it is broken. It must have no reply outstanding.
+    /// Returns a connection to the pool, unless it is broken. The connection must have no reply outstanding.
     pub fn keep_redis(&mut self, node: usize, connection: Connection) {
         let now = self.now();
         if connection.broken.is_none() {
@@ -158,7 +159,7 @@ impl<G: Cluster> Client<G> {
         }
     }
 
-    /// Sends a command on an idle or new connection, and returns its reply, which may be any error.
+    /// Sends a command on an idle or new connection, and returns its reply. Error replies are returned unclassified.
     pub async fn command(&mut self, node: usize, words: &[&str]) -> Outcome<Reply> {
         let mut connection = match self.take_redis(node) {
             Some(connection) => connection,
@@ -170,8 +171,8 @@ impl<G: Cluster> Client<G> {
     }
 }
 
-/// Lists the keys that match `pattern`: with `SCAN` if there is a `count`, and with `KEYS` otherwise. The pages of a scan
-/// are read over `connections` in turn.
+/// Lists the keys that match `pattern`: with `SCAN` if there is a `count`, and with `KEYS` otherwise. The pages of a
+/// scan are read over `connections` in turn.
 pub async fn list_keys(connections: &mut [&mut Connection], pattern: &str, count: Option<u64>) -> Outcome<Vec<Bytes>> {
     let names = |reply: &Reply| {
         let names = reply.texts().and_then(|texts| texts.into_iter().collect::<Option<Vec<_>>>());

@@ -15,24 +15,24 @@ pub enum Reply {
     Text(Option<Bytes>),
     Error(String),
     List(Option<Vec<Reply>>),
-    /// Names and values in turn. Only version 3 of the protocol has it.
+    /// Alternating names and values. Only in version 3 of the protocol.
     Map(Vec<Reply>),
-    /// In version 3 of the protocol it stands for a missing text or list.
+    /// A missing string or list in version 3 of the protocol.
     Null,
-    /// A line of another protocol.
+    /// A line that is not valid in the Redis protocol.
     Nonsense(String),
 }
 
-/// Bytes of the longest line.
+/// Maximum length of a line.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Bytes of the longest text, and items of the longest list.
+/// Maximum number of bytes in a string, and of items in a list.
 const LENGTH_MAX: usize = 64 << 20;
 
-/// Lists within lists.
+/// Maximum nesting depth of lists.
 const DEPTH_MAX: usize = 8;
 
-/// A request as bytes.
+/// Encodes a command and its arguments.
 pub fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut request = format!("*{}\r\n", args.len()).into_bytes();
     for arg in args.iter().map(AsRef::as_ref) {
@@ -46,7 +46,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Takes out a reply; `None` until all of it has arrived.
+/// Removes one reply from `input` and returns it, or returns `None` if the reply is incomplete.
 pub(super) fn take(input: &mut BytesMut) -> Option<Reply> {
     let mut rest = &input[..];
     let reply = reply(&mut rest, 0)?;

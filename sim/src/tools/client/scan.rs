@@ -25,7 +25,7 @@ pub const CONSISTENT: &str = "&consistent=true";
 /// A part of the name of each primary lock, which no response may reveal.
 const PRIMARY_LOCK_MARK: &str = "!txn.";
 
-/// Rows of a page that only the sequential model checks.
+/// Rows per page in scans that only the sequential model checks.
 const MODEL_ROWS: usize = 700;
 
 /// The request for a page.
@@ -44,11 +44,11 @@ pub struct Scan {
 pub struct Page {
     /// The keys with their values, which are empty in a scan without values.
     pub rows: Vec<(Bytes, Bytes)>,
-    /// The keys whose presence it shows.
+    /// The range that the page covers: a key in it that is not among the rows did not exist.
     pub covered: KeyRange,
     /// The request for the next page, in the same snapshot if there is one.
     pub next: Option<Scan>,
-    /// The consistent snapshot that it names.
+    /// The id of the consistent snapshot, if the response has one.
     pub cut: Option<String>,
     /// The result of `count-only`.
     pub count: u64,
@@ -78,7 +78,7 @@ impl Scan {
         Request::get(format!("/scan?{near}&{far}&limit={}{}", self.limit, self.options))
     }
 
-    /// The page in `response`, if that is a valid one for this request.
+    /// Parses the page in `response`. Returns `None` if it is not a valid response to this request.
     pub fn parse(&self, response: &Response) -> Option<Page> {
         let body = Some(response.json()).filter(|_| response.status == 200)?;
         let row = |row: &Value| match (bytes_field(row, "value"), self.options.contains("keys-only=true")) {
@@ -97,7 +97,8 @@ impl Scan {
         Some(page)
     }
 
-    /// The page with these rows, which continues at `position`, if that is a valid one for this request.
+    /// Builds a page from `rows` and the `position` at which the scan continues. Returns `None` if it is not a valid
+    /// response to this request.
     pub fn page(&self, rows: Vec<(Bytes, Bytes)>, position: Option<Bytes>) -> Option<Page> {
         let (mut covered, mut next) = (self.range.clone(), None);
         if let Some(position) = position {
@@ -127,7 +128,7 @@ impl Page {
         self.value(key.as_bytes()).map(|value| String::from_utf8_lossy(&value).into_owned())
     }
 
-    /// This page as a read for the sequential model.
+    /// Converts this page into a read for the sequential model.
     fn as_read(&self, node: usize, during: RangeInclusive<Duration>) -> Read {
         let mut read = Read::new(format!("a scan through node{node}"), during, without_reserved(self.covered.clone()));
         self.rows.iter().for_each(|(key, value)| read.found(key, value));

@@ -1,5 +1,5 @@
-//! Steers the search. For each feature the corpus keeps a few beginnings of schedules that reached it, and new
-//! schedules begin like those of rare features.
+//! Guides the search by coverage. For each coverage feature the corpus keeps a few schedule prefixes that reached it,
+//! and new schedules start with the prefixes of rare features.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,28 +11,29 @@ use super::{
 };
 use crate::check::Feature;
 
-/// The share of schedules that owe nothing to earlier ones.
+/// Fraction of schedules that start from scratch.
 const FRESH: f64 = 0.5;
-/// Of so many random features, the rarest is chosen.
+/// Number of features sampled at random, of which the rarest is chosen.
 const CANDIDATES: usize = 4;
-/// Beginnings for each feature. A feature does not show all that matters, so a single one may lead nowhere.
+/// Maximum number of prefixes per feature. A feature does not capture all relevant state, so a single prefix may lead
+/// nowhere.
 const BEGINNINGS_MAX: usize = 6;
-/// A longer beginning is not kept: schedules that grow in each generation would make the search slow.
+/// Maximum length of a prefix. Schedules that grew with each generation would slow the search down.
 const COMMANDS_MAX: usize = 200;
 
 /// How a schedule begins.
 #[derive(Clone)]
 pub(super) enum Start {
     Fresh,
-    /// Like so many commands of an earlier one.
+    /// With this many commands of an earlier schedule.
     After(Arc<Played>, usize),
 }
 
 #[derive(Default)]
 struct Entry {
-    /// The newest last.
+    /// Prefixes that reached the feature, oldest first.
     beginnings: Vec<Start>,
-    /// Schedules that reached the feature by themselves, or were begun from it.
+    /// Number of schedules that reached the feature on their own, or started from one of its prefixes.
     uses: u64,
 }
 
@@ -47,7 +48,8 @@ impl Corpus {
         self.entries.len()
     }
 
-    /// The features that a schedule reached while it repeated an earlier one are not its own.
+    /// Adds the prefixes with which a schedule reached its features. Skips features that it reached while replaying an
+    /// earlier schedule.
     pub fn learn(&mut self, played: Played, features: Features) {
         let own = played.repeated + 1..=COMMANDS_MAX;
         let played = Arc::new(played);
@@ -63,7 +65,7 @@ impl Corpus {
         }
     }
 
-    /// Each family has the same chance, however many features it has.
+    /// Chooses how the next schedule starts. Each family of features is equally likely, however many features it has.
     pub fn choose(&mut self, rng: &mut Rng) -> Start {
         let families: Vec<_> = self.families.keys().copied().collect();
         let Some(family) = any(rng, &families).filter(|_| !rng.chance(FRESH)) else { return Start::Fresh };

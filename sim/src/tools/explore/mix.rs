@@ -1,22 +1,23 @@
-//! The settings of a schedule. Each schedule leaves out many moves and requests and overdoes others (swarm testing,
-//! Groce et al. 2012): a rare state needs much of a few things, and none of those that undo them.
+//! The random settings of a schedule. Each schedule disables many kinds of moves and requests and favours others (swarm
+//! testing, Groce et al. 2012). Reaching a rare state takes many moves of a few kinds, and none of those that undo
+//! them.
 
 use matrixkv::types::Rng;
 use strum::VariantArray;
 
 use crate::story::Kind;
 
-/// One of `items`; `None` if there are none.
+/// Returns a random element of `items`, or `None` if there are none.
 pub(super) fn any<T: Clone>(rng: &mut Rng, items: &[T]) -> Option<T> {
     (!items.is_empty()).then(|| items[rng.below(items.len() as u64) as usize].clone())
 }
 
-/// One of `items`, which are not empty.
+/// Returns a random element of `items`, which must not be empty.
 pub(super) fn pick<T: Clone>(rng: &mut Rng, items: &[T]) -> T {
     any(rng, items).expect("there is something to pick")
 }
 
-/// Each knob with the values that a schedule may give it in place of its default, and the chance that it does.
+/// Each knob, the probability that a schedule overrides its default, and the values to choose from.
 const KNOBS: &[(&str, f64, &[u64])] = &[
     ("skew", 0.7, &[700, 200_000]),
     ("election", 0.5, &[5, 6]),
@@ -44,12 +45,12 @@ const KNOBS: &[(&str, f64, &[u64])] = &[
 pub(super) struct Layout {
     pub stores: Vec<u64>,
     pub keys: Vec<&'static str>,
-    /// The number of commands that make the cluster.
+    /// Number of commands that set up the cluster.
     pub commands: usize,
 }
 
 impl Layout {
-    /// A layout with the commands that make its cluster.
+    /// Returns a random layout, and the commands that set up its cluster.
     pub fn draw(rng: &mut Rng) -> (Layout, Vec<String>) {
         let stores = pick(rng, &[3, 3, 3, 4, 4, 5]);
         let voters = pick(rng, &[1, 2, 3, 3, 3, 3, 3, 3, stores, stores]);
@@ -67,7 +68,7 @@ impl Layout {
     }
 }
 
-/// The next thing that happens in a schedule. It takes one command, or some dozen.
+/// One step of a schedule. It expands to anything from one command to a few dozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Move {
     Request,
@@ -104,7 +105,7 @@ pub(super) enum Move {
     Merge,
 }
 
-/// Each move with its usual weight, and the chance that a schedule has it.
+/// Each move with its base weight, and the probability that a schedule enables it.
 const MOVES: &[(Move, u64, f64)] = &[
     (Move::Request, 10, 1.0),
     (Move::Writes, 3, 0.8),
@@ -210,12 +211,12 @@ impl<T: Copy + PartialEq> Weights<T> {
 const ROUTINE: [Kind; 6] =
     [Kind::Append, Kind::AppendAck, Kind::Heartbeat, Kind::HeartbeatAck, Kind::Alive, Kind::Other];
 
-/// All other kinds.
+/// Returns the kinds of messages that are not routine.
 pub(super) fn rare_kinds() -> Vec<Kind> {
     Kind::VARIANTS.iter().copied().filter(|kind| !ROUTINE.contains(kind)).collect()
 }
 
-/// How often a schedule does what.
+/// The probabilities with which a schedule chooses its moves and requests.
 #[derive(Clone)]
 pub(super) struct Mix {
     pub moves: Weights<Move>,
@@ -225,9 +226,9 @@ pub(super) struct Mix {
     pub read_chance: f64,
     /// The chance that a move concerns the same store as the one before.
     pub focus_chance: f64,
-    /// The kinds of messages at which the schedule may stop to interfere.
+    /// The kinds of messages at which the schedule may pause delivery in order to interfere.
     pub stops: Vec<Kind>,
-    /// The chance that it watches for these while messages travel.
+    /// The probability that a delivery pauses at those kinds.
     pub stop_chance: f64,
 }
 

@@ -1,7 +1,7 @@
 //! The schedule explorer: a seeded search for bugs that need messages in one exact order. A schedule is a story (see
-//! [`crate::story`]) that is written while it runs: [`moves`] chooses each next command by the state of the stores.
-//! [`corpus`] keeps the beginnings that reached rare situations, and later schedules go on from them. [`shrink()`]
-//! makes a short story of a failure.
+//! [`crate::story`]) that is generated while it runs: [`moves`] chooses each command from the current state of the
+//! stores. [`corpus`] keeps the prefixes that reached rare states, and later schedules continue from them. [`shrink()`]
+//! minimises a failing schedule into a short story.
 //!
 //! Invariant: the schedules depend on the seed alone, and not on the number of jobs.
 
@@ -24,59 +24,60 @@ use self::{
 };
 use crate::{check::Violation, knobs::seeded_rng, search};
 
-/// Schedules that run before the search learns from them. It is fixed, so that the number of jobs changes no result.
+/// Number of schedules that run between two updates of the corpus. It is fixed, so that results do not depend on the
+/// number of jobs.
 pub const ROUND: u64 = 50;
 
 /// The settings of a search.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Decides all schedules.
+    /// The seed that determines all schedules.
     pub seed: u64,
     /// A bug to plant.
     pub bug: Option<Bug>,
     /// How many schedules run at a time.
     pub jobs: usize,
-    /// Whether schedules go on from earlier ones that reached rare situations.
+    /// Whether schedules continue from earlier ones that reached rare states.
     pub is_steered: bool,
 }
 
 /// A schedule that violates an invariant.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// Its number in the search, from 1 on.
+    /// The schedule's number in the search, starting at 1.
     pub number: u64,
-    /// Its commands.
+    /// The schedule's commands.
     pub lines: Vec<String>,
-    /// Its first violation.
+    /// The first violation found.
     pub violation: Violation,
 }
 
-/// A search under way.
+/// A search in progress.
 pub struct Search {
     options: Options,
     rng: Rng,
     corpus: Corpus,
-    /// Schedules that have run.
+    /// Number of schedules that have run.
     pub schedules: u64,
-    /// Schedules for which the linearizability checker ran out of its budget.
+    /// Number of schedules for which the linearizability checker ran out of budget.
     pub undecided: u64,
     /// The number of schedules that reached each probe.
     pub probes: ProbeHitCounts,
 }
 
 impl Search {
-    /// A search that has run nothing yet.
+    /// Creates a search with an empty corpus.
     pub fn new(options: Options) -> Search {
         let rng = seeded_rng(options.seed, "explore");
         Search { options, rng, corpus: Corpus::default(), schedules: 0, undecided: 0, probes: ProbeHitCounts::new() }
     }
 
-    /// The number of different situations, and sequences of them, that schedules have reached.
+    /// Returns the number of distinct coverage features that schedules have reached: situations, and sequences of them.
     pub fn situations(&self) -> usize {
         self.corpus.len()
     }
 
-    /// Runs [`ROUND`] schedules, and gives the first that fails.
+    /// Runs [`ROUND`] schedules, and returns the first that fails.
     pub fn round(&mut self) -> Option<Failure> {
         let starts: Vec<_> = (0..ROUND).map(|_| (self.next_start(), self.rng.fork())).collect();
         let outcomes = search::map(&(0..ROUND), self.options.jobs, |place| {

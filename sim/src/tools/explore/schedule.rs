@@ -1,4 +1,5 @@
-//! A schedule while it is written: each command runs at once, and the situations that it reaches are noted.
+//! A schedule that is being generated. Each command runs immediately, and the coverage features that it reaches are
+//! recorded.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +16,8 @@ use crate::{
     story::Cluster,
 };
 
-/// Stories use engines again, so these probes depend on the schedules that other jobs have run.
+/// The engine's probes, which coverage ignores. Stories reuse engines, so these probes depend on the schedules that
+/// other jobs have run.
 static OF_THE_ENGINE: LazyLock<BTreeSet<&str>> = LazyLock::new(|| {
     let probes = probe::all_probes()
         .into_iter()
@@ -28,28 +30,28 @@ pub(super) struct Played {
     pub layout: Layout,
     pub mix: Mix,
     pub lines: Vec<String>,
-    /// The number of commands at its beginning that are those of an earlier schedule.
+    /// Length of the prefix that was replayed from an earlier schedule.
     pub repeated: usize,
 }
 
-/// The sources of features. Some have far more features than others.
+/// The kinds of coverage features. Some kinds have far more features than others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Family {
     /// A probe.
     Probe,
-    /// Two probes in one command, or in two that follow each other.
+    /// Two probes in the same command or in consecutive commands.
     Probes,
-    /// Three facts in a row.
+    /// Three consecutive trace events.
     Facts,
     /// The kinds of a held message and of one that is about to arrive at the same store.
     Meeting,
 }
 
-/// The features of a schedule, each with the number of commands that it took to reach it.
+/// The coverage features of a schedule, each with the number of commands that it took to reach it.
 pub(super) type Features = BTreeMap<(Family, Feature), usize>;
 
 pub(super) struct Outcome {
-    /// With a violation, its commands include the healing.
+    /// The schedule. If there is a violation, its commands include the healing.
     pub played: Played,
     pub violation: Option<Violation>,
     pub is_undecided: bool,
@@ -66,7 +68,7 @@ pub(super) struct Schedule {
     probes: BTreeSet<&'static str>,
     /// The probes of the last command that reached any.
     last_probes: Vec<Feature>,
-    /// The number of commands up to that one.
+    /// The length of the schedule after that command.
     last_probes_at: usize,
 }
 
@@ -78,7 +80,7 @@ impl Schedule {
         Schedule { cluster: Cluster::default(), lines, ends, features, probes, last_probes, last_probes_at: 0 }
     }
 
-    /// The number of commands so far.
+    /// Returns the number of commands so far.
     pub fn len(&self) -> usize {
         self.lines.len()
     }
@@ -95,17 +97,18 @@ impl Schedule {
         self.note_meetings();
     }
 
-    /// Whether the last command has reached a probe.
+    /// Returns whether the last command reached a probe.
     pub fn has_just_reached_a_probe(&self) -> bool {
         self.last_probes_at == self.lines.len()
     }
 
-    /// The commands so far.
+    /// Returns the commands so far.
     pub fn lines(&self) -> &[String] {
         &self.lines
     }
 
-    /// A meeting at a store that owes an answer differs from one at a store that does not.
+    /// Records a feature for each pair of a held message and an in-flight message to the same store. The feature also
+    /// distinguishes whether that store still owes a response.
     fn note_meetings(&mut self) {
         let [held, moving] = [self.cluster.held(), self.cluster.moving()]
             .map(|messages| messages.into_iter().map(|message| (message.to, message.kind)).collect::<BTreeSet<_>>());
@@ -138,13 +141,13 @@ impl Schedule {
         self.last_probes_at = self.lines.len();
     }
 
-    /// Heals the cluster, and judges the schedule.
+    /// Heals the cluster, and checks the schedule.
     pub fn finish(mut self, layout: Layout, mix: Mix, repeated: usize, has_bug: bool) -> Outcome {
         let length = self.len();
         self.run("heal".into());
         let Schedule { cluster, mut lines, ends, mut features, probes, .. } = self;
         let verdict = cluster.verdict();
-        // A planted bug is to show that its own check can fail.
+        // With a planted bug, ignore failed assertions: the bug exists to show that the check aimed at it can fail.
         let violation =
             verdict.violations.into_iter().find(|found| !has_bug || found.invariant != Invariant::Assertion);
         if violation.is_none() {
@@ -156,7 +159,7 @@ impl Schedule {
                 .into_iter()
                 .map(|(facts, at)| ((Family::Facts, facts), ends.partition_point(|end| *end < at) + 1)),
         );
-        // No schedule can go on from the middle of its healing.
+        // Drop features that were reached during healing, because no schedule can continue from there.
         features.retain(|_, commands| *commands <= length);
         Outcome {
             played: Played { layout, mix, lines, repeated },

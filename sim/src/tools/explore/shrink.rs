@@ -1,4 +1,4 @@
-//! Makes a short story of a failing schedule: it leaves out commands, and makes the others simpler, as long as the same
+//! Minimises a failing schedule into a short story. It removes commands and simplifies the rest, as long as the same
 //! invariant is violated.
 
 use matrixkv::planted::{Bug, plant};
@@ -10,10 +10,10 @@ use crate::{
     story::{self, Cluster},
 };
 
-/// The commands without which there is no cluster, or no check.
+/// Commands that are never removed, because they set up the cluster or enable the checks.
 const FIXED: [&str; 5] = ["check", "hush", "stores", "shard", "halves"];
 
-/// The file of a short story that fails in the same way, with its output while `bug` is planted.
+/// Returns the file contents of a minimal story that fails in the same way, including its output with `bug` planted.
 pub fn shrink(failure: &Failure, bug: Option<Bug>) -> String {
     plant(bug);
     let fails = |lines: &[String]| {
@@ -35,7 +35,8 @@ pub fn shrink(failure: &Failure, bug: Option<Bug>) -> String {
     file
 }
 
-/// Two panics or failed assertions are the same if their messages end with the same place.
+/// Returns whether two violations are of the same invariant. Panics and failed assertions must also have the same
+/// source location.
 fn is_same(one: &Violation, other: &Violation) -> bool {
     let [place, other_place] = [one, other].map(|violation| violation.message.rsplit('(').next());
     one.invariant == other.invariant
@@ -62,7 +63,7 @@ fn simplify(mut lines: Vec<String>, fails: impl Fn(&[String]) -> bool) -> Vec<St
     lines
 }
 
-/// Simpler commands that may do in place of `line`.
+/// Returns simpler commands to try in place of `line`.
 fn simpler(line: &str) -> Vec<String> {
     let words: Vec<_> = line.split(' ').collect();
     match words[..] {

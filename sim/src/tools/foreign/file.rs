@@ -1,4 +1,4 @@
-//! A target file: how the nodes of a store are started, and how clients speak with them.
+//! Target files, which describe how to start the nodes of another store and how clients talk to them.
 
 use std::{
     path::{Path, PathBuf},
@@ -12,13 +12,13 @@ use serde::Deserialize;
 use super::template::fill;
 use crate::{history::Function, span};
 
-/// Nodes that a store may have at most.
+/// Maximum number of nodes of a store.
 const NODES_MAX: usize = 9;
 
 const ETCD: &str = include_str!("../../../targets/etcd.toml");
 const REDIS: &str = include_str!("../../../targets/redis.toml");
 
-/// The targets that come with the simulator, each with a line that its file lacks.
+/// The built-in targets: a name, the text of a target file, and a line to append to it.
 const KNOWN: [(&str, &str, &str); 4] = [
     ("etcd", ETCD, ""),
     ("etcd-serializable", ETCD, "client.serializable = true"),
@@ -30,20 +30,20 @@ const KNOWN: [(&str, &str, &str); 4] = [
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct TargetFile {
-    /// Its name, or where it was read.
+    /// The name of the built-in target, or the path of the file.
     #[serde(skip)]
     pub name: String,
-    /// The folder in which commands run: that of the file.
+    /// The working directory of commands, which is the directory that contains the file.
     #[serde(skip)]
     pub home: PathBuf,
-    /// Nodes.
+    /// Number of nodes.
     pub nodes: usize,
     /// The shell command that starts a node.
     start: String,
-    /// One node in the list `{peers}`.
+    /// The template for one node's entry in the list `{peers}`.
     #[serde(default = "usual_peer")]
     peer: String,
-    /// How long all nodes may take until each answers a read.
+    /// Startup timeout, within which every node must respond to a read.
     #[serde(default = "usual_start", with = "span")]
     pub ready_within: Duration,
     /// The node that gets all writes, if there is one.
@@ -55,17 +55,17 @@ pub struct TargetFile {
     /// A write whose error begins with one of these did not happen. After any other error it may have happened.
     #[serde(default)]
     pub did_not_happen: Vec<String>,
-    /// How clients speak with a node.
+    /// The protocol that clients use.
     pub client: Protocol,
 }
 
-/// How clients speak with a node.
+/// The protocol that clients use to talk to a node.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(tag = "protocol", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Protocol {
     /// The JSON gateway of etcd.
     Etcd {
-        /// Whether a member answers reads from its own data.
+        /// Whether a member serves reads from its local data, which may be stale.
         #[serde(default)]
         serializable: bool,
     },
@@ -73,9 +73,9 @@ pub enum Protocol {
     Redis {},
     /// HTTP.
     Http(Requests),
-    /// Lines of JSON, to and from a program.
+    /// JSON lines, exchanged with a client program.
     Program {
-        /// The shell command that starts it, once for each client.
+        /// The shell command that starts the program. Each client runs its own instance.
         command: String,
         /// The functions that the store lacks.
         #[serde(default)]
@@ -93,7 +93,7 @@ pub enum OptionalFunction {
     Cas,
 }
 
-/// Requests over HTTP: method, path and body, with spaces between.
+/// Templates for HTTP requests. Each has a method, a path and a body, separated by spaces.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Requests {
@@ -101,18 +101,18 @@ pub struct Requests {
     set: String,
     delete: Option<String>,
     cas: Option<String>,
-    /// Where the value is in an answer in JSON, as `/node/value`; else the body is the value.
+    /// A JSON pointer to the value in a response, such as `/node/value`. If unset, the whole body is the value.
     pub value: Option<String>,
 }
 
 /// The ports of a node on 127.0.0.1.
 #[derive(Clone, Copy, Debug)]
 pub struct Ports {
-    /// For clients.
+    /// The port for clients.
     pub clients: u16,
-    /// For the other nodes.
+    /// The port that the node binds for other nodes.
     pub peers: u16,
-    /// The proxy that leads the other nodes there.
+    /// The port of the proxy through which other nodes reach this one.
     pub proxy: u16,
 }
 
@@ -145,7 +145,7 @@ impl TargetFile {
         Ok(file)
     }
 
-    /// The shell command that starts `node`, whose data go into `folder`.
+    /// Returns the shell command that starts `node` with the data directory `folder`.
     pub fn command(&self, node: usize, folder: &Path, ports: &dyn Fn(usize) -> Ports) -> Result<String, String> {
         let peer = |node: usize| {
             let filled = fill(&self.peer, |name| match name {
@@ -172,12 +172,12 @@ impl TargetFile {
         filled.map_err(|why| format!("start: {why}"))
     }
 
-    /// Whether nodes have a port for each other; else they use that of the clients.
+    /// Returns whether nodes have a separate peer port. If not, they reach each other at the client port.
     pub fn has_peer_port(&self) -> bool {
         self.start.contains("{peer-port}")
     }
 
-    /// Whether clients can ask for this.
+    /// Returns whether the store supports the function `f`.
     pub fn has(&self, f: Function) -> bool {
         match &self.client {
             Protocol::Http(requests) => requests.request(f, "", "", "").is_some(),
@@ -187,7 +187,8 @@ impl TargetFile {
         }
     }
 
-    /// The node that gets a request which a client has for `node`.
+    /// Returns the node that receives a request meant for `node`. The file may direct all reads or all writes to one
+    /// node.
     pub fn node_for(&self, f: Function, node: usize) -> usize {
         let only = if f == Function::Get { self.reads_from } else { self.writes_to };
         only.unwrap_or(node)
@@ -195,7 +196,7 @@ impl TargetFile {
 }
 
 impl Requests {
-    /// Method, path and body; `None` if the store has no such operation.
+    /// Returns the method, path and body of a request, or `None` if the store lacks the operation.
     pub fn request(&self, f: Function, key: &str, value: &str, old: &str) -> Option<Result<[String; 3], String>> {
         let (name, template) = match f {
             Function::Get => ("get", &self.get),
@@ -223,7 +224,7 @@ impl Requests {
 impl FromStr for TargetFile {
     type Err = String;
 
-    /// A name, or else the path of a file.
+    /// Loads the built-in target called `name`, or else the file at that path.
     fn from_str(name: &str) -> Result<Self, String> {
         let with_name = |error: String| format!("{name}: {error}");
         if let Some((_, text, more)) = KNOWN.iter().find(|(known, ..)| *known == name) {

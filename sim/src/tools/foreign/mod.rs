@@ -1,8 +1,10 @@
-//! A store that is not MatrixKV, as `chaos --target` runs it: its target file, and what is wrong with it.
+//! A store other than MatrixKV, as `chaos --target` runs it: its target file, and the errors that its clients have
+//! seen.
 //!
 //! Invariants:
-//! - an answer that cannot be understood ends the run with an error, and is never a verdict on the store;
-//! - every process that is started has [`ForeignStore::mark`] in its environment, by which it is found at the end.
+//! - an invalid response ends the run with an error, and is never a verdict on the store;
+//! - every started process has [`ForeignStore::mark`] in its environment, so that it can be found and killed at the
+//!   end.
 
 #![allow(clippy::disallowed_methods, reason = "real processes at the edge")]
 
@@ -24,50 +26,50 @@ pub use self::{
     program::{Answer, Program},
 };
 
-/// The variable that names the run.
+/// The environment variable that identifies the run.
 const MARK: &str = "MATRIXKV_CHAOS";
 
-/// The store of a run.
+/// The store under test.
 pub struct ForeignStore {
-    /// Its file.
+    /// The store's target file.
     pub file: TargetFile,
-    /// The name of the run: no other one has it, also if it uses the same folder.
+    /// A unique name for the run, which differs even between runs that use the same directory.
     run: String,
-    /// The end of each key of the run.
+    /// A number appended to every key of the run.
     key_suffix: u128,
     notes: Mutex<Notes>,
 }
 
-/// The notes of the clients.
+/// Errors that the clients have reported.
 #[derive(Default)]
 struct Notes {
-    /// The first answer that cannot be understood.
+    /// The first invalid response.
     nonsense: Option<String>,
-    /// The last reason why an operation was not done.
+    /// The reason for the most recent failed operation.
     excuse: Option<String>,
 }
 
 impl ForeignStore {
-    /// The store of `file` in a run whose files are in `folder`.
+    /// Creates the store that `file` describes, for a run whose files are in `folder`.
     pub fn new(file: TargetFile, folder: &Path) -> Self {
         let run = format!("{} in {}", std::process::id(), folder.display());
         let key_suffix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         ForeignStore { file, run, key_suffix, notes: Mutex::default() }
     }
 
-    /// The name in the store of the history's `key`. The checker assumes that a key is missing at first, and a store that
-    /// keeps its data outside of `{folder}` still has those of earlier runs. Only digits are added, for a client's program
-    /// that reads the key as a number.
+    /// Returns the name under which the history's `key` is stored, which is unique to this run. The checker assumes
+    /// that every key is initially missing, but a store that keeps its data outside `{folder}` still has the keys of
+    /// earlier runs. Only digits are appended, in case a client program parses the key as a number.
     pub fn stored_key(&self, key: &str) -> String {
         format!("{key}{}", self.key_suffix)
     }
 
-    /// The variable that every process of the run has in its environment, and its value.
+    /// Returns the environment variable and value that mark every process of the run.
     pub fn mark(&self) -> (&'static str, String) {
         (MARK, self.run.clone())
     }
 
-    /// `text` as a command of the shell, which runs in the folder of the target file.
+    /// Returns a shell command that runs `text` in the directory of the target file.
     pub fn shell(&self, text: &str) -> Command {
         let mut command = Command::new("sh");
         command.args(["-c", text]).current_dir(&self.file.home).env(MARK, &self.run);
@@ -79,22 +81,22 @@ impl ForeignStore {
         self.notes.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    /// A node gave an answer that cannot be understood.
+    /// Records that a node sent an invalid response. Only the first one is kept.
     pub fn talks_nonsense(&self, what: String) {
         self.notes().nonsense.get_or_insert(what);
     }
 
-    /// An operation was not done.
+    /// Records why an operation failed.
     pub fn excuses_itself(&self, why: String) {
         self.notes().excuse = Some(why);
     }
 
-    /// The first answer that cannot be understood.
+    /// Returns the first invalid response, if there was one.
     pub fn nonsense(&self) -> Option<String> {
         self.notes().nonsense.clone()
     }
 
-    /// The last reason why an operation was not done.
+    /// Returns the reason for the most recent failed operation.
     pub fn excuse(&self) -> Option<String> {
         self.notes().excuse.clone()
     }

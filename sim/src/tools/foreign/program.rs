@@ -1,4 +1,5 @@
-//! A program that speaks with a store for one client: a line of JSON for each request, and one for its answer.
+//! An external program that talks to a store on behalf of one client. It reads one line of JSON per request, and writes
+//! one line per response.
 
 use std::process::Stdio;
 
@@ -10,32 +11,32 @@ use tokio::{
 
 use super::ForeignStore;
 
-/// Bytes of the longest answer.
+/// Maximum size of a response.
 const ANSWER_BYTES_MAX: u64 = 1 << 20;
 
 /// A running program.
 pub struct Program {
-    /// It is killed when this is dropped.
+    /// The process, which is killed on drop.
     _child: Child,
     input: ChildStdin,
     output: BufReader<ChildStdout>,
 }
 
-/// An answer.
+/// The program's response to one request.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Answer {
-    /// Whether the operation was done; if not, it did not happen.
+    /// True if the operation took effect. False, without an error, means that it did not.
     #[serde(default)]
     pub done: bool,
     /// The value that was read; missing if there is no such key.
     pub value: Option<String>,
-    /// An error, after which the operation may have happened.
+    /// An error that leaves the outcome of the operation unknown.
     pub error: Option<String>,
 }
 
 impl Program {
-    /// Starts one. Its errors go where those of this program go.
+    /// Starts the program, which inherits this process's standard error.
     pub fn start(store: &ForeignStore, command: &str) -> Result<Self, String> {
         let child = store.shell(command).process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = child.map_err(|error| format!("cannot start {command}: {error}"))?;
@@ -44,7 +45,7 @@ impl Program {
         Ok(Program { _child: child, input, output })
     }
 
-    /// The line that answers `request`.
+    /// Sends `request`, and returns the response line.
     pub async fn ask(&mut self, request: &serde_json::Value) -> std::io::Result<String> {
         self.input.write_all(format!("{request}\n").as_bytes()).await?;
         let mut line = String::new();

@@ -1,7 +1,7 @@
-//! Texts with placeholders, such as `--port {port}`.
+//! Templates with placeholders, such as `--port {port}`.
 
-/// Replaces each placeholder by its value. Braces stay where they hold anything but small letters, digits and dashes,
-/// as in JSON, and behind a dollar, as in a shell.
+/// Replaces each placeholder with its value. Braces are left alone if they contain anything but lowercase letters,
+/// digits and dashes, as in JSON, or if they follow a dollar sign, as in a shell.
 pub fn fill(template: &str, value: impl Fn(&str) -> Option<String>) -> Result<String, String> {
     let (mut filled, mut rest) = (String::new(), template);
     while let Some((before, after)) = rest.split_once('{') {

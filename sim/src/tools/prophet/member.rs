@@ -1,4 +1,5 @@
-//! Prophet's group with one member, turned by hand. The time that Prophet takes is measured, without that of its disk.
+//! A single-member Prophet group that the caller drives step by step. Measures the time spent in Prophet, excluding
+//! disk I/O.
 
 use std::{fmt::Display, path::Path, time::Duration};
 
@@ -13,23 +14,23 @@ use matrixkv::{
 
 const FOLDER: &str = "/prophet";
 
-/// A store that was silent for so long is Down.
+/// A store that has been silent for this long is marked Down.
 const DOWN_TIME: Duration = Duration::from_secs(60);
 
-/// The member.
+/// The only member of the Prophet group.
 pub struct Member {
     engine: Engine,
     prophet: Prophet,
     /// The simulated time.
     pub now: Instant,
-    /// Real time that Prophet has taken.
+    /// Total real time spent in Prophet.
     pub busy: Duration,
-    /// The longest turn.
+    /// Real time of the longest turn.
     pub longest: Duration,
 }
 
 impl Member {
-    /// Founds a cluster whose key space is cut into shards at `cuts`.
+    /// Bootstraps a cluster whose keyspace is split into shards at the keys `cuts`.
     pub fn found(disk: &dyn Disk, cuts: Vec<Vec<u8>>) -> Result<Member, String> {
         disk.create_dir(Path::new(FOLDER)).map_err(text)?;
         let engine = Engine::open(disk, &Path::new(FOLDER).join("prophet.redb")).map_err(text)?;
@@ -54,7 +55,7 @@ impl Member {
         Ok(member)
     }
 
-    /// Prophet takes these inputs in one turn. Gives its answers.
+    /// Passes `inputs` to Prophet in one turn, and returns its replies.
     pub fn turn(&mut self, inputs: Vec<Input>) -> Result<Vec<ProphetReply>, String> {
         let (now, mut took, mut sends) = (self.now, Duration::ZERO, Vec::new());
         timed(&mut took, || inputs.into_iter().for_each(|input| self.prophet.step(now, input)));
@@ -78,7 +79,7 @@ impl Member {
         Ok(replies.collect())
     }
 
-    /// Asks one question.
+    /// Sends one request, and returns Prophet's reply.
     pub fn ask(&mut self, node: NodeToken, request: ProphetRequest) -> Result<ProphetReply, String> {
         let replies = self.turn(vec![Input::Request { ticket: ReplyTicket(0), node, request }])?;
         replies.into_iter().next().ok_or_else(|| "Prophet does not answer".into())

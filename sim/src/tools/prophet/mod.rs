@@ -1,8 +1,8 @@
-//! Measures Prophet alone, as the value that it is, with simulated stores and many shards. Time is simulated; the real
-//! clock only measures.
+//! Benchmarks Prophet's state machine in isolation, with simulated stores and many shards. Time is simulated, and the
+//! real clock is used only for measuring.
 //!
-//! The steps: all shards report themselves for a while, a store is lost, an empty store is added. At the end each shard
-//! must have three voters on living stores, and all stores equally many.
+//! First all shards send heartbeats for a while, then a store is lost, and then an empty store is added. At the end
+//! each shard must have three voters on live stores, and the stores must be balanced.
 
 mod member;
 mod report;
@@ -26,25 +26,25 @@ use self::{
 
 /// Simulated time between two turns.
 const TICK: Duration = Duration::from_millis(100);
-/// In these first ticks all shards are reported.
+/// Number of initial ticks within which all shards are reported.
 const FIRST_REPORT_TICKS: u64 = 20;
 /// Simulated time in which heartbeats are counted.
 const STEADY: Duration = Duration::from_secs(32);
-/// After this simulated time without an order Prophet is taken to be done.
+/// Prophet is considered done after it has issued no command for this much simulated time.
 const CALM: Duration = Duration::from_secs(30);
-/// The part of the average by which stores may differ, as for Prophet's schedulers.
+/// The fraction of the average by which stores may differ, as in Prophet's schedulers.
 const TOLERANCE: f64 = 0.03;
 
 /// The size of a measurement.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Stores at the beginning.
+    /// Initial number of stores.
     pub stores: u64,
-    /// Shards, with three replicas each.
+    /// Number of shards, each with three replicas.
     pub shards: u64,
     /// Simulated seconds between heartbeats of a shard.
     pub heartbeat: u64,
-    /// Real time after which the measurement is given up.
+    /// Timeout for the measurement, in real time.
     pub limit: Duration,
 }
 
@@ -54,11 +54,11 @@ struct Run {
     member: Member,
     stores: Stores,
     tick: u64,
-    /// The time of the last order.
+    /// When Prophet last issued a command.
     ordered: Span,
 }
 
-/// Measures Prophet. Its metadata are on `disk`.
+/// Runs the benchmark, with Prophet's metadata on `disk`.
 pub fn measure(disk: &dyn Disk, options: Options) -> Result<Report, String> {
     let mut run = Run::begin(disk, options)?;
     let before = resident_bytes()?;
@@ -93,7 +93,7 @@ impl Run {
         for node in (1..=options.stores).map(NodeToken) {
             living.insert(register(&mut member, node)?, node);
         }
-        // The first store is to create all shards.
+        // Prophet tells the first store to create all shards.
         let (first, node) = living.first_key_value().expect("there are several stores");
         let ProphetReply::StoreHeartbeat(orders) = member.ask(*node, heartbeat(*first, *node))? else {
             return Err(format!("Prophet refuses {first}"));
@@ -103,12 +103,12 @@ impl Run {
         Ok(Run { options, began, member, stores, tick: 0, ordered })
     }
 
-    /// The time since the beginning.
+    /// Returns the time since the start.
     fn now(&self) -> Span {
         Span { simulated: TICK * self.tick as u32, busy: self.member.busy }
     }
 
-    /// An empty store registers and reports itself.
+    /// Registers an empty store, and sends its first heartbeat.
     fn add_store(&mut self, node: u64) -> Result<(), String> {
         let node = NodeToken(node);
         let store = register(&mut self.member, node)?;
@@ -117,12 +117,12 @@ impl Run {
         Ok(())
     }
 
-    /// A tick of all stores and of Prophet.
+    /// Advances all stores and Prophet by one tick.
     fn tick(&mut self) -> Result<(), String> {
         self.tick += 1;
         self.member.now = self.member.now + TICK;
         let heartbeat_ticks = self.options.heartbeat * 1000 / TICK.as_millis() as u64;
-        // Prophet's leader is new, and stores report all shards to it at once.
+        // Stores report all their shards promptly to a new Prophet leader.
         let heartbeat_ticks = if self.tick <= FIRST_REPORT_TICKS { FIRST_REPORT_TICKS } else { heartbeat_ticks };
         let mut inputs = self.stores.requests(self.tick, heartbeat_ticks);
         inputs.push(Input::Tick);
@@ -150,7 +150,7 @@ impl Run {
         Ok(self.now().since(from))
     }
 
-    /// Goes on until Prophet has ordered nothing for some time. The span ends with the last order.
+    /// Runs until Prophet stops issuing commands. Returns the time until its last command.
     fn calm_down(&mut self) -> Result<Span, String> {
         let from = self.now();
         self.ordered = from;
@@ -158,7 +158,7 @@ impl Run {
         Ok(self.ordered.since(from))
     }
 
-    /// Checks the result by Prophet's own account.
+    /// Checks the final placement, as Prophet itself reports it.
     fn check(&mut self) -> Result<(), String> {
         let ProphetReply::Cluster { routes, .. } = self.member.ask(NodeToken(1), ProphetRequest::Cluster)? else {
             return Err("Prophet does not return the routes of the shards".into());
@@ -177,7 +177,8 @@ impl Run {
             shard.peers.iter().for_each(|peer| *replicas.entry(peer.store).or_default() += 1);
             leader.into_iter().for_each(|leader| *leaders.entry(leader.store).or_default() += 1);
         }
-        // A leadership moves only within its shard, so differences may remain between stores that share no shard.
+        // Allow more slack for leaders. Leadership moves only within a shard, so differences may remain between stores
+        // that share no shard.
         check_even("replicas", &replicas, 1.0)?;
         check_even("leaders", &leaders, 4.0)
     }
@@ -190,7 +191,7 @@ fn register(member: &mut Member, node: NodeToken) -> Result<StoreId, String> {
     }
 }
 
-/// The stores may differ by `slack` times the difference that Prophet allows between two of them.
+/// Checks that the stores' counts differ by at most `slack` times what Prophet tolerates between two stores.
 fn check_even(kind: &str, counts: &BTreeMap<StoreId, u64>, slack: f64) -> Result<(), String> {
     let average = counts.values().sum::<u64>() as f64 / counts.len() as f64;
     let (least, most) = (counts.values().min(), counts.values().max());
@@ -201,7 +202,7 @@ fn check_even(kind: &str, counts: &BTreeMap<StoreId, u64>, slack: f64) -> Result
     Err(format!("the stores have {least:?} to {most:?} {kind}, {average:.1} on average"))
 }
 
-/// The memory of this process.
+/// Returns the resident memory of this process.
 fn resident_bytes() -> Result<u64, String> {
     let status = fs::read_to_string("/proc/self/status").map_err(|error| format!("/proc/self/status: {error}"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

@@ -9,12 +9,12 @@ use super::Options;
 pub struct Span {
     /// Simulated time.
     pub simulated: Duration,
-    /// Real time that Prophet took meanwhile, for heartbeats and all else.
+    /// Real time spent in Prophet during that period, on heartbeats and everything else.
     pub busy: Duration,
 }
 
 impl Span {
-    /// From `earlier` to here, if both began at the same time.
+    /// Returns the time from `earlier` to `self`. Both must be measured from the same start.
     pub fn since(self, earlier: Span) -> Span {
         Span { simulated: self.simulated - earlier.simulated, busy: self.busy - earlier.busy }
     }
@@ -23,25 +23,25 @@ impl Span {
 /// The result of a measurement.
 #[derive(Clone, Copy, Debug)]
 pub struct Report {
-    /// The size.
+    /// The size of the measured cluster.
     pub options: Options,
-    /// Heartbeats of shards during `steady`.
+    /// Number of shard heartbeats during `steady`.
     pub heartbeats: u64,
-    /// A time in which nothing changed.
+    /// The steady-state period, in which nothing changed.
     pub steady: Span,
     /// The longest turn after the first heartbeats.
     pub longest: Duration,
     /// From the loss of a store to the first repair of a shard.
     pub waits: Span,
-    /// From there until all its shards are repaired.
+    /// From the first repair until all shards of the lost store are repaired.
     pub repair: Span,
-    /// From the registration of an empty store until the cluster is even.
+    /// From the registration of an empty store until the cluster is balanced.
     pub balance: Span,
-    /// The real time that an answer with all routes takes.
+    /// Real time that Prophet takes to respond with all routes.
     pub routes: Duration,
     /// Resident memory at the end, simulated stores and disk included.
     pub bytes: u64,
-    /// Its growth by the first heartbeats.
+    /// Growth of resident memory during the first heartbeats.
     pub view_bytes: u64,
 }
 

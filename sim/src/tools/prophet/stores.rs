@@ -1,4 +1,4 @@
-//! Stores without data. They report shards to Prophet and carry out its orders at once, so that nothing but Prophet
+//! Mock stores without data. They report shards to Prophet and execute its commands instantly, so that only Prophet
 //! takes time.
 
 use std::{
@@ -16,31 +16,32 @@ use matrixkv::{
 
 /// Ticks between heartbeats of a store.
 const STORE_HEARTBEAT_TICKS: u64 = 100;
-/// Ticks between the requests with which a store fetches orders.
+/// Ticks between two requests with which a store fetches commands.
 const FETCH_TICKS: u64 = 5;
-/// Bytes of each shard: too few for Prophet to limit its snapshots.
+/// Size of each shard. It is too small for Prophet to throttle snapshots.
 const SHARD_BYTES: u64 = 512 << 10;
-/// Prophet gives no replica ids from here on.
+/// First replica id that the mocks assign. Prophet's own ids never get this high.
 const FIRST_REPLICA: u64 = 1 << 40;
-/// The silence that leaders report of lost replicas: too short for Prophet to replace them before their store is Down.
+/// How long leaders report lost replicas as silent. It is too short for Prophet to replace them before their store is
+/// Down.
 const SILENCE: Duration = Duration::from_secs(5);
 
 /// The stores and their shards.
 pub struct Stores {
-    /// Stores that live, with their data folders.
+    /// The live stores, each with the token of its data directory.
     pub living: BTreeMap<StoreId, NodeToken>,
     /// The shards as their leaders report them.
     shards: BTreeMap<ShardId, ShardHeartbeat>,
     led: BTreeSet<(StoreId, ShardId)>,
-    /// Shards that have a lost replica, or other than three voters.
+    /// Shards that have a lost replica, or that do not consist of exactly three voters.
     pub unhealthy: BTreeSet<ShardId>,
-    /// Shards that are reported at the next tick.
+    /// Shards to report at the next tick.
     changed: BTreeSet<ShardId>,
-    /// Heartbeats of shards so far.
+    /// Number of shard heartbeats sent so far.
     pub heartbeats: u64,
 }
 
-/// A store as it reports itself.
+/// Returns the information that a store reports about itself.
 pub fn info(id: StoreId, node: NodeToken) -> StoreInfo {
     StoreInfo {
         id,
@@ -63,7 +64,8 @@ pub fn info(id: StoreId, node: NodeToken) -> StoreInfo {
     }
 }
 
-/// The peers of the `n`-th shard. All stores get equally many, and each shares shards with many others.
+/// Returns the peers of the `n`-th shard. All stores get equally many replicas, and each shares shards with many
+/// others.
 fn peers(stores: &[StoreId], n: usize) -> Vec<Peer> {
     let (round, others) = (n / stores.len(), stores.len() - 1);
     let offsets = [0, 1 + 2 * round % others, 1 + (2 * round + 1) % others];
@@ -76,7 +78,7 @@ fn peers(stores: &[StoreId], n: usize) -> Vec<Peer> {
 }
 
 impl Stores {
-    /// Shards that have just been created, as if they had got their replicas since.
+    /// Creates the stores, and gives each of the newly `created` shards three replicas, as if replication had finished.
     pub fn new(living: BTreeMap<StoreId, NodeToken>, created: Vec<Shard>) -> Stores {
         let stores: Vec<_> = living.keys().copied().collect();
         let mut all = Stores {
@@ -100,7 +102,8 @@ impl Stores {
         all
     }
 
-    /// The requests of all stores in this tick. Each shard is reported every `heartbeat_ticks` and when it has changed.
+    /// Returns the requests of all stores for this tick. Each shard is reported every `heartbeat_ticks`, and whenever
+    /// it has changed.
     pub fn requests(&mut self, tick: u64, heartbeat_ticks: u64) -> Vec<Input> {
         let mut changed: BTreeMap<StoreId, Vec<ShardId>> = BTreeMap::new();
         for shard in std::mem::take(&mut self.changed) {
@@ -127,7 +130,7 @@ impl Stores {
         inputs
     }
 
-    /// Carries out an order, if it is not late.
+    /// Executes a command from Prophet, unless it is stale.
     pub fn obey(&mut self, OperatorCommand { shard, conf_ver, step }: OperatorCommand) {
         let route = &self.shards[&shard].route;
         if route.shard.epoch.conf_ver != conf_ver
@@ -149,7 +152,7 @@ impl Stores {
         });
     }
 
-    /// Whether the first shard of a lost store gets a new replica.
+    /// Returns whether any shard of a lost store has been given a replacement replica.
     pub fn is_repair_begun(&self) -> bool {
         let heartbeats = self.unhealthy.iter().map(|shard| &self.shards[shard]);
         heartbeats
@@ -157,7 +160,7 @@ impl Stores {
             .any(|heartbeat| heartbeat.route.shard.peers.len() > 3)
     }
 
-    /// A store is gone for good.
+    /// Removes a store permanently.
     pub fn lose(&mut self, store: StoreId) {
         self.living.remove(&store);
         let held = self.shards.iter().filter(|(_, heartbeat)| heartbeat.route.shard.peer_on(store).is_some());
@@ -165,7 +168,7 @@ impl Stores {
         held.into_iter().for_each(|shard| self.change(shard, |_| {}));
     }
 
-    /// Changes a shard. It elects another leader if it has lost its own.
+    /// Applies `change` to a shard's route, and picks a new leader if the old one is gone.
     fn change(&mut self, id: ShardId, change: impl FnOnce(&mut ShardRoute)) {
         let ShardHeartbeat { route, caught_up_replicas: caught_up, down_replicas: down, .. } =
             self.shards.get_mut(&id).expect("Prophet knows no others");
@@ -192,7 +195,7 @@ impl Stores {
     }
 }
 
-/// A heartbeat of this store.
+/// Returns a heartbeat request for `store`.
 pub fn heartbeat(store: StoreId, node: NodeToken) -> ProphetRequest {
     ProphetRequest::StoreHeartbeat(Box::new(StoreHeartbeat {
         info: info(store, node),

@@ -1,5 +1,5 @@
-//! The course of a run, for simulated nodes and for real processes: clients work while faults come and go, then all
-//! faults are healed, the cluster converges, and every key is read through every node.
+//! The phases of a run that simulated nodes and real processes share. Clients send requests while faults come and go.
+//! Then all faults are healed, the cluster converges, and every key is read through every node.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use crate::{
     show, workload,
 };
 
-/// Runs the clients and faults of `plan` to its end. `after_healing` runs while the clients still work; this gives its
-/// result, or how a client died.
+/// Runs the clients and faults of `plan` to its end. `after_healing` runs while the clients are still active. Returns
+/// its result, or an error if a client died.
 pub(crate) async fn under_faults<N: Nemesis, T>(
     cluster: &N::Cluster,
     plan: &Plan,
@@ -43,7 +43,8 @@ pub(crate) async fn under_faults<N: Nemesis, T>(
     Ok(result)
 }
 
-/// Every node comes to report that every shard has its voters and a leader.
+/// Waits until every node reports that every shard has all its voters and a leader. Reports a violation and returns
+/// false on timeout.
 pub(crate) async fn demand_full_replication(cluster: &impl Cluster) -> bool {
     let healed = cluster.now();
     let look =
@@ -53,7 +54,8 @@ pub(crate) async fn demand_full_replication(cluster: &impl Cluster) -> bool {
     is_whole
 }
 
-/// Every key answers from every node that is up. Whether all were answered.
+/// Reads every key through every running node. Reports a violation and returns false if a read does not succeed in
+/// time.
 pub(crate) async fn read_all<G: Cluster>(cluster: &G, reader: usize, when: &str) -> bool {
     let (number, until) = (cluster.knobs().clients + reader, cluster.now() + G::SETTLES_WITHIN);
     let reads = cluster.spawn(number, workload::read_all(cluster.clone(), number, until));

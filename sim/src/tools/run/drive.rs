@@ -1,4 +1,4 @@
-//! A simulated run: the workloads go through the [course](super::course) of faults, and then through the phases in
+//! Drives a simulated run: the workloads go through the [fault phases](super::course), and then through the phases in
 //! which the cluster has to settle.
 
 use super::{
@@ -18,11 +18,10 @@ use crate::{
     world::{State, World},
 };
 
-/// The share of the runs whose shards must go quiet in the end. In the others the last faults meet shards that are
-/// awake.
+/// Fraction of runs whose shards must quiesce at the end. In the other runs, the last faults hit active shards.
 const QUIET: f64 = 0.3;
 
-/// Runs it with the simulator's own clients, on a thread of its own.
+/// Runs a simulation with the simulator's own clients, on its own thread.
 pub fn run(options: Options) -> Report {
     let (plan, until) = (options.plan.clone(), options.until);
     run_course(options, async move |world| {
@@ -34,7 +33,7 @@ pub fn run(options: Options) -> Report {
     })
 }
 
-/// Runs `plan`.
+/// Starts the nodes, runs `plan`, and tears the world down.
 async fn drive(world: &World, plan: &Plan) {
     if world.knobs().last_faults.iter().any(|fault| fault.passes()) {
         world.net().keep_old_envelopes();
@@ -45,7 +44,7 @@ async fn drive(world: &World, plan: &Plan) {
     world.abandon().await;
 }
 
-/// Takes the workloads through `plan` and its audits, on a cluster whose nodes are started.
+/// Runs the workloads through `plan` and its audits, on a cluster whose nodes have been started.
 async fn follow(world: &World, plan: &Plan) {
     second::DRIVER.get_or_init(|| second::Driver {
         follow: |world, plan| Box::pin(follow(world, plan)),
@@ -63,7 +62,8 @@ async fn follow(world: &World, plan: &Plan) {
     diagnosis::note_if_unrecovered(world).await;
 }
 
-/// Whether the healed cluster comes to be whole. In a trial each request must be done from then on.
+/// Waits until the healed cluster is fully replicated, and returns whether it was in time. In a trial, every request
+/// must succeed from then on.
 async fn recover(world: &World, plan: &Plan) -> bool {
     if !settle::demand_whole(world).await {
         return false;
@@ -71,8 +71,8 @@ async fn recover(world: &World, plan: &Plan) -> bool {
     if plan.is_trial(world.knobs()) {
         world.record().observer.set_calm(Some(world.now()));
         world.record().count("trials", 1);
-        // The answers to rude clients can be judged exactly now. One of them waits for ten seconds, so only the seeds
-        // have them that also limit the connections of an address.
+        // Responses to misbehaving clients can be checked exactly in a calm cluster. One of these clients waits for ten
+        // seconds, so they run only in seeds that also limit the connections per address.
         if world.knobs().short_queues {
             let (mut rng, up) = (seeded_rng(world.knobs().seed, "rude clients"), world.nodes_in(State::Up));
             RudeClients { node: up[rng.below(up.len() as u64) as usize] }.visit_calm(world).await;
@@ -96,9 +96,10 @@ fn judge_clients(world: &World) {
     *record.observer.requests() = Default::default();
 }
 
-/// Whether the cluster reaches its settled state, and passes the audits of the workloads.
+/// Returns whether the cluster reaches its settled state and passes the workloads' audits.
 async fn settle(world: &World, plan: &Plan, workloads: &mut Running) -> bool {
-    // Replicas are compared before anything is read: a read wakes its shard, and a replica that missed its wake-up.
+    // Compare the replicas before reading anything. A read wakes its shard, which would hide a replica that missed its
+    // wake-up.
     let is_settled = workloads.enter(world, Phase::Healed).await
         && settle::demand_equal_replicas(world).await
         && workloads.enter(world, Phase::Idle).await
@@ -116,18 +117,19 @@ async fn settle(world: &World, plan: &Plan, workloads: &mut Running) -> bool {
     is_settled && workloads.enter(world, Phase::Commands).await
 }
 
-/// The faults that meet the settled cluster, and the audits of its disks.
+/// Injects the last faults into the settled cluster, and audits its disks.
 async fn end(world: &World, plan: &Plan, workloads: &mut Running) {
     world.intend(|intents| intents.settled_since = None);
     if let Some(fault) = world.knobs().lasting_fault {
-        // The fault stays, so the nodes need not stop in time, and their files may be damaged.
+        // Skip the remaining checks. The fault is never healed, so the nodes need not stop in time, and their files may
+        // be corrupt.
         return trial::endure(world, fault).await;
     }
     let prober = trial::Prober::new(world.clone());
     if !trial::displace_replicas(world, plan, &prober).await {
         return;
     }
-    // A shard that has lost a voter before, or that has fewer than three, cannot spare one.
+    // A shard that has already lost a voter, or that has fewer than three, cannot tolerate losing one.
     if !world.is_incomplete()
         && world.fewest_replicas() >= 3
         && let Some(node) = trial::lose_leaders(world, plan, &prober).await

@@ -1,8 +1,7 @@
-//! Ends a run at its first violation. The history is judged while it grows, each time that it covers half as much time
-//! again.
+//! Ends a run at its first violation. The history is checked as it grows, each time its duration has increased by half.
 //!
-//! Invariant: up to the violation the run is what it would be otherwise. So a look at the history takes place where a
-//! client writes into it, takes no simulated time and wakes no task.
+//! Invariant: up to the violation, the run is identical to one without these checks. A check therefore runs inline when
+//! a client appends to the history, takes no simulated time and wakes no task.
 
 use std::{pin::pin, time::Duration};
 
@@ -15,10 +14,10 @@ use crate::{
     world::World,
 };
 
-/// When the history is judged for the first time.
+/// When the history is first checked.
 const FIRST_LOOK: Duration = Duration::from_secs(6);
 
-/// Judges a history that grows.
+/// Periodically checks a growing history.
 struct Looks {
     ledger: Ledger,
     clocks: FastClocks,
@@ -30,7 +29,7 @@ impl Looks {
         Looks { ledger, clocks, next: FIRST_LOOK }
     }
 
-    /// The fault in `history`, if it is time for a look and there is one.
+    /// Checks `history` if the next check is due, and returns the violation that it finds, if any.
     fn look(&mut self, history: &[Event]) -> Option<(Invariant, Finding)> {
         let now = Duration::from_nanos(history.last()?.time);
         if now < self.next {
@@ -44,7 +43,7 @@ impl Looks {
     }
 }
 
-/// Takes `course` until it ends, or until something is violated.
+/// Runs `course` until it ends or an invariant is violated.
 pub async fn until_violated(world: &World, plan: &Plan, course: impl Future<Output = ()>) {
     let record = world.record();
     let mut looks = Looks::new(record.ledger.clone(), fast_clocks(plan));

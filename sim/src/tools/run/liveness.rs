@@ -1,4 +1,5 @@
-//! The second phase: a minority fails for good, and every key must be read and written through all others.
+//! The liveness phase: a minority of nodes fails permanently, and every key must still be readable and writable through
+//! all other nodes.
 
 use crate::{
     check::Invariant,
@@ -7,11 +8,11 @@ use crate::{
     show, workload,
 };
 
-/// The counter of phases that took place.
+/// Name of the counter of liveness phases that took place.
 pub(crate) const FAULTY_MINORITIES: &str = "faulty minorities";
 
-/// Waits until the cluster is fully replicated, so that each group can spare the minority. False, and counted as
-/// skipped, if that takes so long that nothing can be demanded any more.
+/// Waits until the cluster is fully replicated, so that each group can tolerate losing the minority. Returns false, and
+/// counts the phase as skipped, if that leaves too little time to check anything.
 pub async fn wait_for_faulty_minority(cluster: &impl Cluster, plan: &Plan, liveness: &Liveness) -> bool {
     let latest = plan.heal_at - Liveness::patience(cluster.knobs());
     assert!(liveness.from <= latest, "a plan is checked before it runs");
@@ -20,7 +21,7 @@ pub async fn wait_for_faulty_minority(cluster: &impl Cluster, plan: &Plan, liven
     converged
 }
 
-/// The cluster serves while its minority is faulty.
+/// Checks that the healthy nodes serve every key in time while the minority is faulty.
 pub async fn demand_service(cluster: &impl Cluster, liveness: &Liveness) {
     let (from, patience) = (cluster.now(), Liveness::patience(cluster.knobs()));
     let (number, nodes) = (cluster.knobs().prober(), liveness.healthy(cluster.knobs()));

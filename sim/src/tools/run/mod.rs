@@ -19,19 +19,19 @@ use crate::{
 };
 
 impl Options {
-    /// All as `seed` decides, for `length`.
+    /// Returns the options of the run that `seed` generates, with the duration `length`.
     pub fn of_seed(seed: u64, length: impl Into<Length>) -> Self {
         Self::of_profile(seed, length, &Profile::all())
     }
 
-    /// The same, with the faults of `profile`.
+    /// Returns the options of the run that `seed` generates with the faults of `profile`.
     pub fn of_profile(seed: u64, length: impl Into<Length>, profile: &Profile) -> Self {
         let (knobs, plan) = scenarios::draw(seed, length, profile);
         Self::of_plan(knobs, plan)
     }
 }
 
-/// The arguments with which one of our profiles draws just this run from its seed.
+/// Returns the command-line arguments that reproduce exactly this run from its seed, if a built-in profile does.
 pub(crate) fn seed_arguments(knobs: &Knobs, plan: &Plan, is_real: bool) -> Option<String> {
     let seed = knobs.seed;
     let draws = |(name, seconds): &(&str, Option<u64>)| {
@@ -44,7 +44,7 @@ pub(crate) fn seed_arguments(knobs: &Knobs, plan: &Plan, is_real: bool) -> Optio
         drawn_knobs == *knobs && drawn_plan == *plan
     };
     let usual = if is_real { "chaos" } else { "all" };
-    // The flag takes whole seconds, and without it a seed may choose a fraction.
+    // Also try without the flag: it takes whole seconds, while a seed may choose a fractional duration.
     let flags = [Some(plan.end_at.as_secs()), None];
     let (name, seconds) = Profile::names().flat_map(|name| flags.map(|seconds| (name, seconds))).find(draws)?;
     let seconds = seconds.map_or(String::new(), |seconds| format!(" --seconds {seconds}"));

@@ -1,6 +1,6 @@
-//! The judge of progress: one settled state, which a healed cluster must reach within five simulated minutes. Each
-//! shard has its replicas, these are equal, every key is served, and no work, lock or damage is left. A passing run
-//! ends as soon as that holds, and no check knows how long the product should take.
+//! The progress checks. A healed cluster must reach one settled state within five simulated minutes: each shard has all
+//! its replicas, they are equal, every key is served, and no pending work, lock or corruption is left. A passing run
+//! ends as soon as that holds, and no check depends on how long the product should take.
 
 use std::time::Duration;
 
@@ -14,13 +14,14 @@ use crate::{
     world::{State, World},
 };
 
-/// Within so many election time-outs after all is healed each shard has a leader.
+/// Number of election timeouts after healing within which each shard has a leader.
 const ELECTIONS: u32 = 4;
 
 /// How long the nodes may take to stop at the end.
 const STOPPING_MAX: Duration = Duration::from_secs(10);
 
-/// Whether the healed cluster comes to be sound and fully replicated. Its links lose nothing from then on.
+/// Waits until the healed cluster is free of corruption and fully replicated, and returns whether it was in time. Its
+/// links lose no messages from then on.
 pub(super) async fn demand_whole(world: &World) -> bool {
     let is_damaged =
         world.model().intents.damage.has_rot || (0..world.knobs().nodes).any(|node| world.is_spoiled(node));
@@ -29,37 +30,39 @@ pub(super) async fn demand_whole(world: &World) -> bool {
     }
     // A transaction whose message is lost keeps its locks until its deadline, or until the connection breaks.
     world.end_losses();
-    // A connection that a fault broke silently is noticed by the first request over it, whose outcome is then unknown.
+    // Otherwise the first request over a connection that a fault broke silently would have an unknown outcome.
     world.break_connections();
-    // A node shows the last leader that it heard of. By then a shard that had lost it has another one.
+    // Wait for elections to finish, because a node reports the last leader that it heard of, even if the shard has lost
+    // that leader.
     sleep(world.knobs().election_timeout() * ELECTIONS).await;
     world.intend(|intents| intents.settled_since = Some(world.now()));
     true
 }
 
-/// No client writes any more, so every replica gets all that any has. A replica that never catches up serves no
-/// request, and would only show when the others are gone.
+/// Checks that all replicas catch up once clients have stopped writing. A replica that never catches up serves no
+/// request, so it would otherwise go unnoticed until the others fail.
 pub(super) async fn demand_equal_replicas(world: &World) -> bool {
     eventually(world, async || world.record().observer.laggard().map_or(Ok(()), Err)).await
 }
 
-/// No node has a request, a reservation or half a snapshot left that it will never finish, and no key is locked.
+/// Checks that no node has leaked a request, a reservation or a partial snapshot, and that no key stays locked.
 pub(super) async fn demand_nothing_under_way(world: &World) -> bool {
     let observer = &world.record().observer;
     observer.ask_for_leaks(&world.nodes_in(State::Up));
     eventually(world, async || observer.leak().map_or(Ok(()), Err)).await
 }
 
-/// The clients have left, so all memory, places and waiters that the nodes count come back.
+/// Checks that the nodes' gauges for memory, permits and waiters return to idle once the clients have left.
 pub(super) async fn demand_idle_gauges(world: &World) -> bool {
     eventually(world, async || gauges::leak(&world.nodes_in(State::Up)).map_or(Ok(()), Err)).await
 }
 
-/// Shards without requests go quiet, and stay so: for two election time-outs, in which a follower that still ticks
-/// would campaign, no replica gets a message.
+/// Checks that idle shards quiesce and stay quiesced. No replica may receive a message for two election timeouts,
+/// within which a follower that still ticks would campaign.
 pub(super) async fn demand_quiet(world: &World) {
     let knobs = world.knobs();
-    // Shards that write their time so often are never quiet, nor is the one whose head a sequencer reads each second.
+    // Shards never quiesce if the lowered threshold makes them write their time often. Nor does the shard whose head a
+    // sequencer reads every second.
     let is_busy = knobs.thresholds.contains_key("shard-time-millis") || knobs.has_etcd();
     if knobs.quiet_after_ticks == 0 || is_busy || world.is_incomplete() {
         return;
@@ -74,7 +77,7 @@ pub(super) async fn demand_quiet(world: &World) {
     world.record().count("idle clusters that were quiet", is_quiet.await.into());
 }
 
-/// Every node stops when it is asked to.
+/// Asks every node to stop, and reports a violation for each that does not exit in time.
 pub(super) async fn stop_nodes(world: &World) {
     let patience = world.now() + STOPPING_MAX;
     world.nodes_in(State::Up).into_iter().for_each(|node| assert!(world.ask_to_stop(node)));
@@ -85,8 +88,8 @@ pub(super) async fn stop_nodes(world: &World) {
     }
 }
 
-/// Inspects the disks: every row can be read, what each replica has counted is what its rows add up to, every row
-/// has an owner, and logs match. So a verification that has passed over damage is found out.
+/// Inspects the disks of stopped nodes: every row must be readable and have an owner, each replica's stats must match
+/// its rows, and the logs must agree. This catches a verification that overlooked corruption.
 pub(super) fn recount(world: &World) {
     let nodes = (0..world.knobs().nodes).filter(|node| world.state(*node) == State::Down);
     for (invariant, message) in sums::recount_all(nodes.map(|node| (node, world.disk(node)))) {
@@ -105,7 +108,7 @@ mod tests {
         run::{run_in_world, start_nodes},
     };
 
-    /// The only violation of a run in which `work` meets a whole cluster without clients.
+    /// Runs `work` on a fully replicated cluster without clients, and returns the run's only violation.
     fn violation_by(work: impl AsyncFnOnce(&World) + Send + 'static) -> Violation {
         let knobs = Knobs { nodes: 3, starts: vec![Duration::ZERO; 3], ..Knobs::usual() };
         let (_, mut report) = run_in_world(knobs, async move |world| {

@@ -1,4 +1,4 @@
-//! Runs candidates, some at a time, and returns the first that still fails.
+//! Runs shrinking candidates in parallel, and returns the first that still fails.
 
 use matrixkv::planted::Bug;
 
@@ -11,7 +11,7 @@ use crate::{
     run::{self, Report, Until, run},
 };
 
-/// Tries candidates.
+/// Runs candidates within a budget of runs.
 pub struct Judge<'a> {
     bug: Option<Bug>,
     /// The invariant that a candidate must violate first.
@@ -23,7 +23,7 @@ pub struct Judge<'a> {
     runs: u64,
 }
 
-/// One run of `case`, unless a signal interrupts it.
+/// Runs `case` once. Returns `None` if a signal interrupts it.
 pub fn run_once(case: &Case, bug: Option<Bug>) -> Option<Report> {
     let options = run::Options::of_plan(case.knobs.clone(), case.plan.clone());
     unless_interrupted(move || run(run::Options { bug, until: Until::FirstViolation, ..options }))
@@ -35,8 +35,8 @@ impl<'a> Judge<'a> {
         Judge { bug, breaks, tries, options, show_progress, runs: 1 }
     }
 
-    /// Runs that the outcome needed. (Those that other jobs ran in vain do not count: the limit would depend on their
-    /// number.)
+    /// Returns the number of runs charged to the budget. Speculative runs of parallel jobs are not charged, because the
+    /// result would then depend on the number of jobs.
     pub fn runs(&self) -> u64 {
         self.runs
     }
@@ -45,7 +45,7 @@ impl<'a> Judge<'a> {
         self.cases_left() == 0 || is_interrupted()
     }
 
-    /// The candidates that can still have all their tries.
+    /// Returns how many more candidates the budget allows, each with all its tries.
     fn cases_left(&self) -> usize {
         (self.options.runs_max.saturating_sub(self.runs) / self.tries) as usize
     }
@@ -55,7 +55,7 @@ impl<'a> Judge<'a> {
         (self.show_progress)(Progress { runs: self.runs, faults: plan.faults.len(), requests: plan.requests() });
     }
 
-    /// The first of `cases` that still fails, and which one it is.
+    /// Returns the first of `cases` that still fails, with its index.
     pub fn first_failing(&mut self, cases: &[Case]) -> Option<(usize, Failing)> {
         if self.gave_up() {
             return None;

@@ -1,11 +1,11 @@
-//! Shrinks a failing run to the smallest one that still violates the same invariant first. It removes, in this order
-//! and until nothing more can go: time, faults, requests of clients, nodes, unusual knobs.
+//! Shrinks a failing run to the smallest one whose first violation is of the same invariant. It repeatedly removes, in
+//! this order: time, faults, client requests, nodes and unusual knobs.
 //!
-//! Removing something shifts all random choices after it. So a candidate is run with several seeds ([`Options::tries`])
-//! before it is given up.
+//! Removing something shifts all later random choices, so a candidate is run with several seeds ([`Options::tries`])
+//! before it is rejected.
 //!
 //! Invariants:
-//! - the result has failed as it is, and fails again: plan and knobs alone decide a run;
+//! - the result has been seen to fail and will fail again, because the plan and knobs alone determine a run;
 //! - the same input and options give the same result, whatever the number of jobs.
 
 mod judge;
@@ -16,14 +16,14 @@ use matrixkv::planted::Bug;
 pub use crate::minimise::{Case, Failing};
 use crate::{check::Invariant, plan_file::PlanFile};
 
-/// How hard to try.
+/// Limits on the effort spent shrinking.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Runs at a time.
+    /// Number of parallel runs.
     pub jobs: usize,
-    /// Random numbers that each candidate is tried with, 1 at least.
+    /// Number of seeds that each candidate is tried with, at least 1.
     pub tries: u64,
-    /// The most runs, the first one included.
+    /// Maximum number of runs, including the first.
     pub runs_max: u64,
 }
 
@@ -36,24 +36,24 @@ pub struct Shrunk {
     pub breaks: Invariant,
     /// The bug that was planted.
     pub bug: Option<Bug>,
-    /// Runs that it took.
+    /// Number of runs used.
     pub runs: u64,
-    /// Whether [`Options::runs_max`] or a signal ended it.
+    /// Whether shrinking stopped early, because of [`Options::runs_max`] or a signal.
     pub gave_up: bool,
 }
 
-/// How far it is.
+/// A progress report during shrinking.
 #[derive(Clone, Copy, Debug)]
 pub struct Progress {
     /// Runs so far.
     pub runs: u64,
     /// Faults that are left.
     pub faults: usize,
-    /// Requests that are left, once they are counted one by one.
+    /// Requests that are left, once the plan lists them individually.
     pub requests: Option<usize>,
 }
 
-/// Shrinks `case`. Fails if it passes.
+/// Shrinks `case`. Returns an error if the case does not fail, or if its first run is interrupted.
 pub fn shrink(
     case: Case,
     bug: Option<Bug>,
@@ -72,7 +72,7 @@ pub fn shrink(
 }
 
 impl Shrunk {
-    /// The file that runs it again.
+    /// Returns a plan file that reproduces the smallest run.
     pub fn file(&self, about: String) -> PlanFile {
         let Case { knobs, plan } = self.smallest.case.clone();
         PlanFile { about: Some(about), bug: self.bug, breaks: Some(self.breaks), knobs, plan }

@@ -1,4 +1,4 @@
-//! The parts of a run that are removed, in order.
+//! The shrinking passes, each of which removes one kind of thing from a run.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,10 +12,10 @@ use crate::{
     target::Target,
 };
 
-/// How much longer than until the violation a run goes on at least.
+/// Minimum time that a run continues after its violation.
 const AFTERWARDS: Duration = Duration::from_millis(500);
 
-/// Everything, as often as it helps.
+/// Repeats all passes until a round makes no progress or the budget runs out.
 pub fn all(judge: &mut Judge<'_>, best: &mut Failing) {
     loop {
         let before = size(&best.case);
@@ -34,12 +34,12 @@ pub fn all(judge: &mut Judge<'_>, best: &mut Failing) {
     }
 }
 
-/// The size of a run. A round that does not change it was the last.
+/// Returns the size of a run. Shrinking stops after a round that does not change it.
 fn size(case: &Case) -> (usize, usize, Duration) {
     (case.steps(), case.knobs.nodes, case.plan.end_at)
 }
 
-/// The first of `cases` that fails takes the place of the best.
+/// Replaces `best` with the first of `cases` that still fails, and returns its index.
 fn improve(judge: &mut Judge<'_>, best: &mut Failing, cases: &[Case]) -> Option<usize> {
     let (chosen, failing) = judge.first_failing(cases)?;
     *best = failing;
@@ -47,7 +47,7 @@ fn improve(judge: &mut Judge<'_>, best: &mut Failing, cases: &[Case]) -> Option<
     Some(chosen)
 }
 
-/// Heals earlier, and stops sooner after it.
+/// Tries to heal earlier, and to end the run sooner after healing.
 fn time(judge: &mut Judge<'_>, best: &mut Failing) {
     loop {
         let Plan { heal_at, end_at, .. } = best.case.plan;
@@ -56,7 +56,7 @@ fn time(judge: &mut Judge<'_>, best: &mut Failing) {
         let mut ends = vec![(found, found)];
         ends.extend([heal_at / 4, heal_at / 2, heal_at * 3 / 4].map(|heal| (heal, heal + afterwards)));
         ends.extend([afterwards / 8, afterwards / 2].map(|afterwards| (heal_at, heal_at + afterwards)));
-        // Less than a tenth is not worth the runs.
+        // Saving less than a tenth of the duration is not worth the runs.
         ends.retain(|(heal, end)| *heal <= heal_at && *end < end_at * 9 / 10);
         let cases: Vec<_> = ends.iter().map(|(heal, end)| ending(&best.case, *heal, *end)).collect();
         if improve(judge, best, &cases).is_none() {
@@ -76,7 +76,7 @@ fn ending(case: &Case, heal_at: Duration, end_at: Duration) -> Case {
     Case { knobs: case.knobs.clone(), plan }
 }
 
-/// One phase less, with what it begins with.
+/// Tries to remove the liveness phase and its faults.
 fn liveness(judge: &mut Judge<'_>, best: &mut Failing) {
     let Some(Liveness { from, .. }) = best.case.plan.liveness else { return };
     let mut case = best.case.clone();
@@ -95,7 +95,7 @@ fn faults(judge: &mut Judge<'_>, best: &mut Failing) {
     });
 }
 
-/// Fewer sites in each fault at inner calls.
+/// Tries to reduce the enabled sites of each fault at inner calls.
 fn sites(judge: &mut Judge<'_>, best: &mut Failing) {
     for place in (0..best.case.plan.faults.len()).rev() {
         let whole = best.case.clone();
@@ -113,7 +113,8 @@ fn sites(judge: &mut Judge<'_>, best: &mut Failing) {
     }
 }
 
-/// From here on the clients ask what they asked in the run that failed, and less and less of it.
+/// Replaces the clients' random requests with a script of those in the failing run, and then removes whole clients and
+/// single requests.
 fn requests(judge: &mut Judge<'_>, best: &mut Failing) {
     let asked = best.report.asked.clone();
     let listed = |best: &Failing, asked: &[Asked]| {
@@ -147,7 +148,7 @@ fn nodes(judge: &mut Judge<'_>, best: &mut Failing) {
     }
 }
 
-/// Without the last ones, and without the faults that are about them.
+/// Returns `case` with only its first `nodes` nodes, and without the faults that target the others.
 fn with_nodes(case: &Case, nodes: usize) -> Case {
     let mut case = case.clone();
     case.knobs.nodes = nodes;
@@ -166,7 +167,7 @@ fn with_nodes(case: &Case, nodes: usize) -> Case {
     case
 }
 
-/// Unusual knobs, which may have nothing to do with the failure.
+/// Tries to reset unusual knobs, which may have nothing to do with the failure.
 fn knobs(judge: &mut Judge<'_>, best: &mut Failing) {
     let good = Links { loss: 0.0, duplicate: 0.0, late: 0.0, ..best.case.knobs.links };
     let changes: [&dyn Fn(&mut Knobs); 18] = [
@@ -211,7 +212,7 @@ fn knobs(judge: &mut Judge<'_>, best: &mut Failing) {
     }
 }
 
-/// A number that picks one of many groups picks the first instead.
+/// Tries to aim kills and isolations of a leader at the first group instead of an arbitrary one.
 fn targets(judge: &mut Judge<'_>, best: &mut Failing) {
     let mut case = best.case.clone();
     for timed in &mut case.plan.faults {
@@ -226,13 +227,13 @@ fn targets(judge: &mut Judge<'_>, best: &mut Failing) {
     }
 }
 
-/// Values of which only the name is left.
+/// Tries to remove the padding from written values, leaving only their unique prefix.
 fn values(judge: &mut Judge<'_>, best: &mut Failing) {
     let mut case = best.case.clone();
     let asks = case.plan.scripts.iter_mut().flatten().flat_map(|script| &mut script.asks);
     for step in asks {
         if let Act::Set(bytes) | Act::SetFor(bytes, _) | Act::SetOnce(bytes) | Act::Append(bytes) = &mut step.act {
-            // The empty value has no name.
+            // An empty value stays empty: it has no unique prefix.
             *bytes = (*bytes).min(1);
         }
     }

@@ -1,8 +1,8 @@
-//! Recovery of connections and routes: the cluster heals by itself within [`BOUND`]. If the fault of a
-//! trial is one of names, of an address or of one link, it comes once more at the end.
+//! Checks that connections and routes recover by themselves within [`BOUND`]. If a trial's fault affects name
+//! resolution, an address or a single link, it is injected once more at the end of the run.
 //!
-//! A cut link and a slow name server stay, and the bound counts from their beginning. For the other faults it counts
-//! from their end.
+//! A cut link and a slow name server are not healed, so the bound counts from when they begin. For the other faults it
+//! counts from when they end.
 
 use std::time::Duration;
 
@@ -28,25 +28,26 @@ use crate::{
 /// The time within which every node serves every key again, and is in contact with Prophet.
 const BOUND: Duration = Duration::from_secs(15);
 
-/// By then the connections over a cut link have broken, and new ones are needed.
+/// Time after which the connections over a cut link have broken, so that new ones are needed.
 const BROKEN_AFTER: Duration = Duration::from_secs(8);
 
-/// By then a node runs again, and the others have heard of its addresses.
+/// Time after which a restarted node is running again, and the others have learned its addresses.
 const RESTARTED_AFTER: Duration = Duration::from_secs(4);
 
-/// The slowest reconnect after a peer was away.
+/// The longest time to reconnect to a peer that was unreachable.
 const RECONNECT: Duration = Duration::from_secs(5);
 
-/// The length of a fault that stays until it has been judged.
+/// Duration for a fault that must outlast its checks.
 const FOR_GOOD: Duration = Duration::from_secs(60);
 
-/// The pause before a node is asked again.
+/// Polling interval for requests to a node.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// The counter of faults that were judged.
+/// Name of the counter of faults that passed this check.
 const HEALED: &str = "faults of connections that healed in time";
 
-/// Judges one such fault of `plan`, if it has any. False after a violation.
+/// Injects one connection fault of `plan` again, if there is one, and checks the recovery. Returns false after a
+/// violation.
 pub(super) async fn demand_healing(world: &World, plan: &Plan, prober: &Prober<World>) -> bool {
     let Some((number, fault)) = choose(world, plan).filter(|_| is_whole(world)) else { return true };
     let name = fault.name();
@@ -59,7 +60,7 @@ pub(super) async fn demand_healing(world: &World, plan: &Plan, prober: &Prober<W
     false
 }
 
-/// The fault, with its place in the plan.
+/// Picks a random connection fault of `plan`, and returns it with its index in the plan.
 fn choose(world: &World, plan: &Plan) -> Option<(usize, Fault)> {
     let again = |fault: &Fault| match fault.clone() {
         Fault::CutLink(cut) => Some(CutLink { lasts: FOR_GOOD, ..cut }.into()),
@@ -76,7 +77,7 @@ fn choose(world: &World, plan: &Plan) -> Option<(usize, Fault)> {
     (!faults.is_empty()).then(|| faults.swap_remove(rng.below(faults.len() as u64) as usize))
 }
 
-/// Whether each node runs and would start again, and Prophet can spare a link.
+/// Returns whether every node is running and could restart, and Prophet has enough members to tolerate a cut link.
 fn is_whole(world: &World) -> bool {
     let is_sound = |node| world.state(node) == State::Up && !world.is_spoiled(node);
     (0..world.knobs().nodes).all(is_sound) && world.members().len() >= 3
@@ -98,7 +99,7 @@ async fn judge(world: &World, number: usize, fault: Fault, prober: &Prober<World
         diagnosis::demand_address_named(world, node).await?;
     }
     if stays {
-        // The fault has begun, and the nodes that it restarts are back.
+        // Give the fault time to begin, and the nodes that it restarts time to return.
         sleep(AGAIN).await;
         demand_service(world, prober, began).await?;
     } else {
@@ -117,7 +118,8 @@ async fn judge(world: &World, number: usize, fault: Fault, prober: &Prober<World
     mend(world).await
 }
 
-/// Within the bound after `from`, each key is read and written through each node, and each is in contact with Prophet.
+/// Checks that, within the bound after `from`, every key is read and written through every node, and every node is in
+/// contact with Prophet.
 async fn demand_service(world: &World, prober: &Prober<World>, from: Duration) -> Result<(), String> {
     let (cluster, prober, until) = (world.clone(), prober.clone(), from + BOUND);
     let serving = world.watcher().spawn(async move {
@@ -137,7 +139,7 @@ async fn demand_service(world: &World, prober: &Prober<World>, from: Duration) -
     Ok(())
 }
 
-/// Prophet's leader answers `node`, and has had a heartbeat of its store after `from`.
+/// Waits until Prophet's leader responds to `node`, and has received a heartbeat from its store after `from`.
 async fn reach_prophet(world: &World, node: usize, from: Duration, until: Duration) -> Result<(), String> {
     retry(world, until, AGAIN, || async {
         let since = (world.now() - from).as_millis() as u64;
@@ -152,7 +154,7 @@ async fn reach_prophet(world: &World, node: usize, from: Duration, until: Durati
     .await
 }
 
-/// Makes the cluster whole and calm again, for the last faults. Their bounds count on direct connections.
+/// Mends all links and waits for full replication, because the bounds for the last faults assume direct connections.
 async fn mend(world: &World) -> Result<(), String> {
     world.net().mend_all();
     sleep(RECONNECT).await;

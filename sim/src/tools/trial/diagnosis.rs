@@ -1,4 +1,5 @@
-//! The cluster's diagnosis where the truth is known exactly: a whole and calm cluster has one fault, or none.
+//! Checks the cluster's health reports in cases where the truth is known exactly: an otherwise healthy cluster with one
+//! fault or none.
 
 use std::time::Duration;
 
@@ -17,16 +18,18 @@ use crate::{
     world::World,
 };
 
-/// The pause between two questions.
+/// Polling interval.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// The time within which a lasting fault is named: the stores miss each other, and elections end.
+/// Returns the time within which the status must report a lasting fault. It allows for stores to notice the silence,
+/// and for elections to finish.
 pub(super) fn bound(knobs: &Knobs) -> Duration {
     knobs.election_timeout() * 6 + Duration::from_secs(5)
 }
 
-/// Only `faulty` has a fault, which lasts. The status through `asked` must come to name it, and no other node, and no
-/// outage. Until then it must not be healthy, unless the cluster can do without that node.
+/// Checks that the status, requested through the node `asked`, comes to name `faulty` and no other node, and reports no
+/// outage. `faulty` must be the only node with a fault, and the fault must last. Until then the status must not be
+/// healthy, unless the cluster can do without that node.
 pub(super) async fn demand_named(world: &World, asked: usize, faulty: usize) -> Result<(), String> {
     let (bound, name) = (bound(world.knobs()), Knobs::host(faulty));
     retry(world, world.now() + bound, AGAIN, || async {
@@ -46,13 +49,15 @@ pub(super) async fn demand_named(world: &World, asked: usize, faulty: usize) -> 
     .await
 }
 
-/// `node` advertises an address at which nothing listens. That matters as long as it has a voter.
+/// Checks that the status names `node`, which advertises an address at which nothing listens. This is required only
+/// while the node has a voter.
 pub(super) async fn demand_address_named(world: &World, node: usize) -> Result<(), String> {
     let named = demand_named(world, (node + 1) % world.knobs().nodes, node).await;
     if health::share_a_shard(world, &[node]) { named } else { Ok(()) }
 }
 
-/// The link between two nodes has been cut for long. If they share a shard, no third node may go.
+/// Checks the status after the link between two nodes has been cut for a long time. If they share a shard, the status
+/// must name both, and must not say that the shard's third voter can stop.
 pub(super) async fn demand_cut_named(world: &World, one: usize, other: usize) -> Result<(), String> {
     let asked = (0..world.knobs().nodes).find(|node| ![one, other].contains(node)).expect("there are three members");
     let has_shared = health::share_a_shard(world, &[one, other]);
@@ -61,7 +66,7 @@ pub(super) async fn demand_cut_named(world: &World, one: usize, other: usize) ->
     if has_shared && health::share_a_shard(world, &[one, other]) && !health::troubles(&called).iter().any(names_both) {
         return Err(format!("node{asked} does not name it in {called}"));
     }
-    // With three voters the two need each other without the third.
+    // With three voters, the two would need the cut link to form a quorum if the third stopped.
     let trio = [one, other, asked];
     let needs_link = || health::has_shard_on(world, &trio);
     if needs_link() && health::ask(world, asked, Some(asked)).await.json()["can-stop"]["yes"] == true && needs_link() {
@@ -70,7 +75,7 @@ pub(super) async fn demand_cut_named(world: &World, one: usize, other: usize) ->
     Ok(())
 }
 
-/// A node that is cut off from all others serves no shard, and must come to say so.
+/// Checks that a node that is cut off from all others, and so serves no shard, comes to report that it is not ready.
 pub(super) async fn demand_not_ready(world: &World, node: usize) -> Result<(), String> {
     let bound = bound(world.knobs());
     let refuses = || async { (Call::get("/ready").to(world, node).await.status() == Some(503)).ok_or(()) };
@@ -79,7 +84,8 @@ pub(super) async fn demand_not_ready(world: &World, node: usize) -> Result<(), S
         .map_err(|()| format!("it is ready for {}", show::time(bound)))
 }
 
-/// No shard serves through a node that has been cut off for long, so its list of shards must show no leader.
+/// Checks that a node that has long been cut off lists no leader for any shard, because no shard can be served through
+/// it.
 pub(super) async fn demand_no_leader_shown(world: &World, node: usize) -> Result<(), String> {
     let called = Call::get("/shards").to(world, node).await;
     let is_unserved = |shard: &Value| {
@@ -89,11 +95,12 @@ pub(super) async fn demand_no_leader_shown(world: &World, node: usize) -> Result
     if is_right { Ok(()) } else { Err(format!("it answers /shards with {called}")) }
 }
 
-/// A node that is cut off must come to refuse connections to its Redis port, or clients of Sentinel stay on it.
+/// Checks that a node that is cut off comes to refuse connections to its Redis port. Otherwise Sentinel clients would
+/// stay on it.
 pub(super) async fn demand_redis_closed(world: &World, node: usize) -> Result<(), String> {
     let knobs = world.knobs();
     let (env, address) = (world.watcher_env(), world.redis_address(node));
-    // A node that has just lost its last replica notices the outage by four unanswered heartbeats.
+    // A node that has just lost its last replica notices the outage only after four unanswered heartbeats.
     let bound = bound(knobs) + RARE_HEARTBEAT * 4;
     let is_closed = retry(world, world.now() + bound, AGAIN, || async { env.connect(&address).await.err().ok_or(()) });
     is_closed.await.map_err(|()| format!("its Redis port is open for {}", show::time(bound)))?;
@@ -101,7 +108,7 @@ pub(super) async fn demand_redis_closed(world: &World, node: usize) -> Result<()
     Ok(())
 }
 
-/// A down-time that is shorter than the interval between heartbeats makes no store of a calm cluster Down.
+/// Sets a down time shorter than the heartbeat interval, and checks that no store of the calm cluster is marked Down.
 pub(crate) async fn shorten_down_time(world: &World) {
     if world.knobs().store_heartbeat < RARE_HEARTBEAT || world.is_incomplete() {
         return;

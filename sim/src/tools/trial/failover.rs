@@ -1,5 +1,6 @@
-//! The last faults of a run: one node that leads has one fault at a time, and in a trial the others must take over
-//! within the [`bounds`]. A node that is only cut off or paused is asked too, and gets old messages meanwhile.
+//! The last faults of a run, which hit a leader's node one at a time. In a trial the other nodes must take over within
+//! the [`bounds`]. A node that is only isolated or paused also receives client requests and replayed old messages
+//! meanwhile.
 
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
@@ -25,19 +26,19 @@ use crate::{
     world::{State, World},
 };
 
-/// How often the leaders are looked at.
+/// How often to poll the leaders.
 const GLANCE: Duration = Duration::from_millis(5);
 
-/// How often the run waits for leaderships to rest, before the fault comes all the same.
+/// How many times to wait for leadership changes to stop before the fault is injected anyway.
 const SETTLING_TRIES: usize = 100;
 
-/// The chance of each old message to be in a burst.
+/// Probability that each old message is included in a replay burst.
 const OLD_SHARE: f64 = 0.8;
 
-/// The length of a fault that stays until it has been judged.
+/// Duration for a fault that must outlast its checks.
 const FOR_GOOD: Duration = Duration::from_secs(3600);
 
-/// The longest time for which clients write beside a node that stops.
+/// Maximum time for which clients write through the other nodes while one node shuts down.
 const WRITES_BESIDE_STOP: Duration = Duration::from_secs(10);
 
 /// One fault of one node.
@@ -47,15 +48,15 @@ struct Trial {
     prober: Prober<World>,
     fault: LastFault,
     node: usize,
-    /// Whether the times are judged. Otherwise the other nodes only have to serve in the end.
+    /// Whether the time bounds are checked. If not, the other nodes only have to serve eventually.
     has_bounds: bool,
 }
 
-/// Injects the last faults, and judges them if the run is a trial. Gives the node that is gone in the end. Each group
-/// must be able to spare a voter.
+/// Injects the last faults, and checks the time bounds if the run is a trial. Returns the node that stays down at the
+/// end, if any. Each group must be able to tolerate losing a voter.
 pub(crate) async fn lose_leaders(world: &World, plan: &Plan, prober: &Prober<World>) -> Option<usize> {
     let (knobs, has_bounds) = (world.knobs(), plan.is_trial(world.knobs()));
-    // The bounds count on links that lose and delay nothing.
+    // The bounds assume links that neither lose nor delay messages.
     let links = Links { loss: 0.0, late: 0.0, ..knobs.links }.policy();
     world.net().set_default_policy(links);
     let mut rng = seeded_rng(knobs.seed, "nodes of last faults");
@@ -81,8 +82,8 @@ pub(crate) async fn lose_leaders(world: &World, plan: &Plan, prober: &Prober<Wor
     None
 }
 
-/// Prophet may still be moving leaderships. A successor that dies in the midst of its election leaves voters that know
-/// no leader to miss, and they wait for their time-out.
+/// Waits until leadership stops changing, because Prophet may still be moving leaders. If a successor dies during its
+/// election, the voters know of no leader whose death they could detect, and must wait for their timeout.
 async fn wait_for_settled_leaders(world: &World) {
     let changes = || {
         let tally = world.model().tally.clone();
@@ -107,7 +108,7 @@ impl Trial {
         let nemesis = Tasks::start(world, plan.faults_of(false), world.now());
         if self.has_bounds {
             self.demand_failover(led).await?;
-            // A node with nothing to write has no trouble with its hung disk.
+            // A node with nothing to write does not notice that its disk hangs.
             if self.fault != LastFault::HungDisk {
                 self.demand_diagnosis().await?;
             }
@@ -118,21 +119,21 @@ impl Trial {
             return Ok(());
         }
         nemesis.heal(world).await;
-        // A stream that was cut waits ever longer before it sends again.
+        // Reset the connections, because a stream that was cut backs off ever longer before it retransmits.
         world.break_connections();
         world.end_losses();
         sleep(world.knobs().election_timeout() * 2).await;
         probe::wait_until_fully_replicated(world, world.now() + World::SETTLES_WITHIN).await.map(drop)
     }
 
-    /// The fault in the words of a plan, with times from now on.
+    /// Returns the fault as a plan, with times relative to now.
     fn plan(&self) -> Plan {
         let (node, timeout) = (Target::Node(self.node), self.world.knobs().election_timeout());
-        // No leader lasts longer without a majority than these bursts do.
+        // The bursts cover the whole time for which a leader can survive without a majority.
         let (holds, after, every) = (Duration::ZERO, timeout / 3, timeout * 2 / 3);
         let old = OldMessages { node, share: OLD_SHARE, holds, meanwhile: Meanwhile::Connected, after, every };
         let (plan, now, cut_off) = (Plan::empty(FOR_GOOD), Duration::ZERO, Isolate { node, lasts: FOR_GOOD });
-        // A paused node wakes up cut off, when the others have had the time to take over and to write.
+        // A paused node resumes in isolation, after the others have had time to take over and to write.
         let lasts = timeout * 5 / 2;
         match self.fault {
             LastFault::Isolate => plan.with(now, cut_off).with(now, old),
@@ -146,8 +147,8 @@ impl Trial {
         }
     }
 
-    /// Scans all shards through `node`, once the prober's writes have stopped the store with the hung disk. The scan meets
-    /// that store in one shard after the other, and must not wait at each.
+    /// Scans all shards through `node`, once the prober's writes have stalled the store with the hung disk. The scan
+    /// encounters that store in one shard after another, and must not wait for it each time.
     async fn scan(&self, node: usize, until: Duration) -> Result<Served, String> {
         let (world, words) = (&self.world, format!("a scan through node{node}"));
         sleep(world.knobs().election_timeout() / 2).await;
@@ -156,7 +157,8 @@ impl Trial {
         Ok(Served { words, at: world.now(), unanswered: Duration::ZERO })
     }
 
-    /// The others name the node, and one that is cut off is not ready, closes its Redis port and shows no leader.
+    /// Checks that the status of another node names the faulty one. An isolated node must also report that it is not
+    /// ready, close its Redis port and list no leader.
     async fn demand_diagnosis(&self) -> Result<(), String> {
         let (world, node) = (&self.world, self.node);
         let asked = (node + 1 + world.knobs().seed as usize % (world.knobs().nodes - 1)) % world.knobs().nodes;
@@ -169,7 +171,8 @@ impl Trial {
         Ok(())
     }
 
-    /// The node hands its leaderships over, and answers the requests in flight, also those that other nodes pass on.
+    /// Shuts the node down gracefully. It must hand over its leaderships and respond to the requests in flight,
+    /// including those that other nodes forward.
     async fn stop(&self) -> Result<(), String> {
         let (asked, is_asked) = tokio::sync::oneshot::channel();
         let writes = self.prober.write_while(self.node, || {
@@ -185,13 +188,13 @@ impl Trial {
         written.and(beside).and(failover)
     }
 
-    /// Reports the fault. Gives the groups that the node leads, with their terms.
+    /// Records the fault. Returns the groups that the node leads, with their terms.
     fn begin(&self) -> BTreeMap<ShardId, u64> {
         let (observer, name) = (&self.world.record().observer, self.fault.name());
         observer.reporter().fault(self.world.now(), Duration::ZERO, format!("{name}: node{}, at the end", self.node));
         self.world.record().count(&format!("failovers after {name}"), 1);
         let led = observer.model().leaders().into_iter().filter(|(_, leader)| leader.node == self.node);
-        // An administrator may have left Prophet with too few members to spare one.
+        // An administrator may have left Prophet with too few members to tolerate losing one.
         let led = led.filter(|(shard, _)| *shard != ShardId::METADATA || self.world.members().len() >= 3);
         led.map(|(shard, leader)| (shard, leader.term)).collect()
     }
@@ -209,13 +212,13 @@ impl Trial {
             let is_excused = self.fault.is_silent() && !is_hung;
             let keys =
                 keys?.into_iter().map(move |key| (if is_excused { key.unanswered } else { Duration::ZERO }, key));
-            // The bound is for one shard.
+            // The bound covers one shard, so allow a scan extra time for the others.
             let scan_time = bounds::scan_time(knobs, world.model().shards.count());
             Ok(keys.chain(scans?.into_iter().map(move |scan| (scan_time, scan))))
         });
         let mut elections = vec![began];
         let served = async { select(serving, pin!(self.note_elections(&led, &mut elections))).await.factor_first().0 };
-        // Beside a hung disk a group keeps its leader for as long as that has nothing to write.
+        // A leader with a hung disk stays leader for as long as it has nothing to write, so do not require a successor.
         let leaderless = if is_hung { BTreeMap::new() } else { led.clone() };
         let (elected, served) = join(self.demand_successors(leaderless), served).await;
         let mut last = began;
@@ -234,8 +237,8 @@ impl Trial {
         Ok(())
     }
 
-    /// Never ends. Notes each time that one of these shards gets a leader: the first successor may be deposed by a
-    /// candidate that had not heard of it.
+    /// Records the time of each new leader of the shards in `led`, and never returns. There may be several per shard,
+    /// because the first successor can be deposed by a candidate that had not heard of it.
     async fn note_elections<T>(&self, led: &BTreeMap<ShardId, u64>, elections: &mut Vec<Duration>) -> T {
         let mut terms = led.clone();
         terms.remove(&ShardId::METADATA);
@@ -250,11 +253,12 @@ impl Trial {
         }
     }
 
-    /// Waits until other nodes lead the groups.
+    /// Waits until other nodes lead the groups in `led`. Returns an error if an election exceeds its bound.
     async fn demand_successors(&self, mut led: BTreeMap<ShardId, u64>) -> Result<(), String> {
         let began = self.world.now();
         while !led.is_empty() {
-            // A leader that is seen at the next glance was not there now.
+            // Take the time before sleeping. A leader seen at the next poll may have been elected at any moment after
+            // this one.
             let waited = self.world.now() - began;
             sleep(GLANCE).await;
             led.retain(|shard, _| !self.world.model().shards.is_absorbed(*shard));

@@ -1,5 +1,5 @@
-//! Trials: one fault in a whole and calm cluster, with a tight bound. Among many faults no bound holds, so only here do
-//! checks know the product's timing.
+//! Trials: a single fault in a fully replicated, calm cluster, with tight time bounds. No bound holds when faults
+//! overlap, so these are the only checks that depend on the product's timing.
 
 mod bounds;
 mod connections;

@@ -1,11 +1,11 @@
-//! Checks where Prophet puts replicas, using the descriptors that the stores have applied. A cluster at rest meets one
-//! [`PlacementChange`], which is undone later. After each step the cluster must come to rest again, and then:
+//! Checks where Prophet places replicas, using the descriptors that the stores have applied. One [`PlacementChange`] is
+//! applied to a stable cluster, and later undone. After each step the cluster must become stable again, and then:
 //!
 //! - replicas have left drained stores, and have left full ones as far as other stores have space;
 //! - each shard accepts writes, even if that costs it a zone;
 //! - stores with equal disks and little data have about equally many replicas.
 //!
-//! Meanwhile no shard is in fewer zones than it could be, and few moves are needless.
+//! Throughout, no shard may span fewer zones than it could, and only a few moves may be unnecessary.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,21 +28,22 @@ use crate::{
     world::World,
 };
 
-/// The share of the runs with spare nodes that draw a change.
+/// Fraction of the runs with spare nodes that get a random change.
 const SHARE: f64 = 0.4;
-/// How often the shards are looked at.
+/// How often to poll the shards.
 const GLANCE: Duration = Duration::from_millis(20);
-/// A cluster is at rest after so many heartbeats without a change.
+/// A cluster is stable after this many heartbeats without a change.
 const CALM_HEARTBEATS: u32 = 4;
-/// Percent of a disk that other programs use: above `low-space-ratio`.
+/// Percentage of a full disk that other programs use. It is above `low-space-ratio`.
 const FULL: u8 = 90;
-/// The same below `high-space-ratio`. Such a disk is larger than the others.
+/// Percentage of a large disk that other programs use. It is below `high-space-ratio`, and makes the disk larger than
+/// the others.
 const LARGE: u8 = 60;
 /// A cluster has little data if its nodes together have applied fewer bytes than this.
 const LITTLE_DATA_BYTES: u64 = 1 << 20;
 /// The largest difference between the replica counts of two balanced stores.
 const COUNT_DIFFERENCE_MAX: usize = 2;
-/// The time in which a shard at rest must serve a write.
+/// The time within which a stable shard must serve a write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The state of a store, from best to worst.
@@ -67,8 +68,8 @@ struct PlacementChecker<'a> {
     conditions: BTreeMap<StoreId, Condition>,
 }
 
-/// Makes the change that the knobs name, or draws one in some of the runs with more nodes than replicas. Returns whether
-/// all checks passed.
+/// Applies the change that the knobs name, or a random one in some of the runs with more nodes than replicas. Returns
+/// whether all checks passed.
 pub(crate) async fn displace_replicas(world: &World, plan: &Plan, prober: &Prober<World>) -> bool {
     use PlacementChange::{Drain, Drawn, FullDisk, NoSpace};
     let (knobs, mut rng) = (world.knobs(), seeded_rng(world.knobs().seed, "placement"));
@@ -76,7 +77,7 @@ pub(crate) async fn displace_replicas(world: &World, plan: &Plan, prober: &Probe
         return true;
     }
     let change = match knobs.get::<Placement>().placement_change {
-        // The bounds of a trial count on the settings of its knobs.
+        // Skip trials, because their bounds assume the settings in their knobs.
         Drawn if plan.is_trial(knobs) || !rng.chance(SHARE) => return true,
         // A replica cannot leave a disk without space if it has missed many writes.
         Drawn if has_little_data(world) => pick(&mut rng, &[FullDisk, Drain, NoSpace]),
@@ -118,7 +119,7 @@ impl PlacementChecker<'_> {
                 self.follow(larger, async { disk.set_foreign_share(used) }).await
             }
             PlacementChange::Drain => {
-                // So the best store for a replica is mostly busy with another one.
+                // With this limit, the best store for a replica is usually busy with another replica.
                 let key = "max-pending-peer-count".into();
                 Configure { key, value: "1".into(), is_invalid: false }.send(world, 0).await;
                 self.follow([(chosen, Condition::Drained)], command(world, "drain", chosen)).await?;
@@ -130,7 +131,7 @@ impl PlacementChecker<'_> {
         }
     }
 
-    /// Fills the disks one after the other. Enough stores for a majority of each shard keep accepting writes.
+    /// Fills the disks one after another, but leaves enough stores accepting writes for a majority of each shard.
     async fn run_out_of_space(&mut self, rng: &mut Rng) -> Result<(), String> {
         use Condition::{Ample, Full, RefusesWrites, Tight};
         let (world, knobs) = (self.world, self.world.knobs());
@@ -201,7 +202,8 @@ impl PlacementChecker<'_> {
         Ok(())
     }
 
-    /// Runs `change`, which leaves the stores in these `conditions`, and counts the moves until the next rest.
+    /// Runs `change`, which leaves the stores in these `conditions`, and checks how many replicas move until the
+    /// cluster is stable again.
     async fn follow(
         &mut self,
         conditions: impl IntoIterator<Item = (StoreId, Condition)>,
@@ -223,14 +225,14 @@ impl PlacementChecker<'_> {
         let moves = destroyed - destroyed_before;
         // Prophet balances bytes too, so one large replica may displace a small one of each other shard.
         let most = 2 * needed + world.model().shards.count();
-        // A merge brings replicas together first, and then destroys half of them.
+        // Skip the check if ranges changed: a merge first colocates replicas, and then destroys half of them.
         if ranges == ranges_before && moves > most as u64 {
             return Err(format!("{moves} replicas move, where {needed} would do"));
         }
         Ok(())
     }
 
-    /// Waits until all replicas are in their places, and stay there.
+    /// Waits until all replicas are correctly placed and have stopped moving.
     async fn rest(&self) -> Result<(), String> {
         let (world, knobs) = (self.world, self.world.knobs());
         let calm = knobs.store_heartbeat.max(knobs.shard_heartbeat) * CALM_HEARTBEATS;
@@ -245,7 +247,8 @@ impl PlacementChecker<'_> {
             sleep(GLANCE).await;
             if !world.model().shards.iter().eq(&shards) {
                 (changed, shards) = (world.now(), world.model().shards.descriptors());
-                // A drain may have left a zone empty, and then each move brings a shard back there.
+                // Require only as many zones as at the start. A drain may have left a zone empty, and shards then
+                // return to it one move at a time.
                 let fewest = shards.iter().map(|shard| self.zones(voters(shard))).min().unwrap_or(0);
                 let wanted = *fewest_zones.get_or_insert(fewest.min(self.zones_possible()));
                 if let Some(shard) = shards.iter().find(|shard| self.zones(voters(shard)) < wanted) {
@@ -259,7 +262,7 @@ impl PlacementChecker<'_> {
         Ok(())
     }
 
-    /// The reason why a replica of `shard` has yet to move.
+    /// Returns why a replica of `shard` still has to move, or `None` if the shard is correctly placed.
     fn flaw(&self, shard: &Shard) -> Option<String> {
         let zones = self.zones(voters(shard));
         let is_on = |condition| voters(shard).any(|store| self.condition(store) == condition);
@@ -284,7 +287,7 @@ impl PlacementChecker<'_> {
         Some(format!("{} {why}", show::shard(shard)))
     }
 
-    /// Whether neither the disks nor the sizes of the shards justify unequal replica counts.
+    /// Returns whether replica counts must be even, because neither the disks nor the shard sizes justify a difference.
     fn must_be_balanced(&self) -> bool {
         // With this threshold lowered, tiny shards stand in for large ones.
         let weighs_tiny_shards = self.world.knobs().thresholds.contains_key("weighted-replica-bytes");
@@ -321,8 +324,9 @@ impl PlacementChecker<'_> {
         nodes.map(|node| zone(*node, self.world.knobs().zones)).collect::<BTreeSet<_>>().len()
     }
 
-    /// The zones that each shard can have. A shard keeps the zone of a full store if no other store is there, unless so
-    /// many stores refuse writes that it may have to give that zone up for a majority.
+    /// Returns the number of zones that each shard can span. A shard stays in the zone of a full store if that zone has
+    /// no other store, unless so many stores reject writes that it may have to leave the zone to keep a writable
+    /// majority.
     fn zones_possible(&self) -> usize {
         let replicas = self.world.knobs().replicas;
         let refusing = self.conditions.values().filter(|condition| **condition == Condition::RefusesWrites).count();
@@ -331,7 +335,7 @@ impl PlacementChecker<'_> {
     }
 }
 
-/// Sends an administrator's command for `store`. One that never passes shows as replicas that stay.
+/// Sends an administrator's command for `store`. Ignores failures, which show up later as replicas that do not move.
 async fn command(world: &World, name: &str, store: StoreId) {
     let call = Call::post("/operators", json!({ "command": name, "store": store.0 }));
     for number in 0..world.knobs().nodes as u64 {

@@ -1,5 +1,5 @@
-//! A client that asks for all keys at once, to measure how soon they are served after a fault. Its operations are in
-//! the history like all others.
+//! A client that requests all keys concurrently, to measure how soon they are served after a fault. Its operations are
+//! recorded in the history like any others.
 
 use std::{
     sync::{
@@ -18,29 +18,31 @@ use crate::{
     show,
 };
 
-/// Its values and processes are numbered from here on, behind those of the client that had its number before.
+/// First number for the prober's values and processes. It is above those used by the earlier client with the same
+/// client number.
 const FIRST_OPERATION: u64 = 10_000;
 
-/// The pause after a request that was not done.
+/// Delay before retrying a failed request.
 const AGAIN: Duration = Duration::from_millis(20);
 
-/// Requests at once through a node that takes few on purpose.
+/// Number of concurrent requests through a node whose request limit is deliberately low.
 const FEW_REQUESTS: usize = 4;
 
-/// The time within which a command of the Redis protocol is answered, whatever the deadline.
+/// The time within which a Redis command gets a reply, whatever the request deadline is.
 const REDIS_ANSWER_MAX: Duration = Duration::from_millis(2500);
 
 /// A key that was read and written.
 pub struct Served {
     /// The key and the node, for messages.
     pub words: String,
-    /// The end of the write.
+    /// When the write completed.
     pub at: Duration,
-    /// The time that the first write with an unknown outcome took. One to a silent node takes all of its deadline.
+    /// Duration of the first write with an unknown outcome. A write that reaches a silent node takes its whole
+    /// deadline.
     pub unanswered: Duration,
 }
 
-/// The client. Cheap to clone; all clones are one.
+/// The probing client. Clones are cheap and share one operation counter.
 #[derive(Clone)]
 pub struct Prober<G> {
     cluster: G,
@@ -48,13 +50,14 @@ pub struct Prober<G> {
 }
 
 impl<G: Cluster> Prober<G> {
-    /// The one prober of a run.
+    /// Creates the prober. A run must have only one, so that its process numbers are unique.
     pub fn new(cluster: G) -> Self {
         Prober { cluster, operations: Arc::new(AtomicU64::new(FIRST_OPERATION)) }
     }
 
-    /// Reads and then writes each key through one of `nodes`, trying again until `until`. Right after its write a key
-    /// is read once through `deposed`, which must not answer with the old value. Fails with a key that is not served.
+    /// Reads and then writes each key through one of `nodes`, retrying until `until`. Right after its write, each key
+    /// is read once through `deposed`, which must not return the old value. Returns an error that names a key that was
+    /// not served.
     pub async fn serve_each_key(
         &self,
         nodes: &[usize],
@@ -65,11 +68,11 @@ impl<G: Cluster> Prober<G> {
         join_all(keys.map(|(key, node)| self.serve(key, *node, deposed, until))).await.into_iter().collect()
     }
 
-    /// Writes some keys through `node`, and calls `stop` when the requests have reached it. Fails with a write that is
-    /// not done.
+    /// Writes some keys through `node`, and calls `stop` once the requests have reached it. Returns an error if a write
+    /// does not succeed.
     pub async fn write_while(&self, node: usize, stop: impl FnOnce()) -> Result<(), String> {
         let keys = self.keys(1).into_iter().take(FEW_REQUESTS);
-        // A read opens the connection, so that the time which the write needs to arrive is known.
+        // Open the connection with a read first, so that the time for the write to arrive is predictable.
         let connected = keys.map(|key| async move {
             let mut client = self.client();
             self.ask(&mut client, node, Function::Get, &key).await.map(|_| (client, key))
@@ -88,8 +91,8 @@ impl<G: Cluster> Prober<G> {
         join(join_all(writes), stopping).await.0.into_iter().collect()
     }
 
-    /// Writes some keys through `nodes` again and again, until `is_over`. Fails with a write that has an unknown
-    /// outcome although it had time left.
+    /// Repeatedly writes some keys through `nodes` until `is_over`. Returns an error if a write ends with an unknown
+    /// outcome well before its deadline.
     pub async fn write_beside(&self, nodes: &[usize], is_over: impl Fn() -> bool) -> Result<(), String> {
         let write = async |(key, node): (String, &usize)| {
             let mut client = self.client();
@@ -144,7 +147,8 @@ impl<G: Cluster> Prober<G> {
         Ok(served)
     }
 
-    /// One operation through a healthy node. Fails if the answer takes longer than the request's deadline.
+    /// Performs one operation through a healthy node. Returns an error if the response takes longer than the request's
+    /// deadline.
     async fn ask(
         &self,
         client: &mut Client<G>,
@@ -164,14 +168,15 @@ impl<G: Cluster> Prober<G> {
     }
 
     async fn operate(&self, client: &mut Client<G>, node: usize, f: Function, key: &str) -> Outcome<Option<String>> {
-        // Each operation is a process of its own, since they overlap.
+        // Give each operation its own process number, because they overlap.
         let number = self.operations.fetch_add(1, Ordering::Relaxed);
         client.process = client.number as u64 + number * self.cluster.knobs().lanes() as u64;
         let value = (f == Function::Set).then(|| format!("c{}-{number}", client.number));
         client.operate(node, &Operation::new(f, key.to_owned(), value)).await
     }
 
-    /// All keys, or as many from all over their range as so many nodes take at once.
+    /// Returns all keys or, if the nodes are deliberately overloaded, as many evenly spaced keys as `nodes` nodes
+    /// accept at once.
     fn keys(&self, nodes: usize) -> Vec<String> {
         let knobs = self.cluster.knobs();
         let count = if knobs.is_overloaded_on_purpose() { knobs.keys.min(FEW_REQUESTS * nodes) } else { knobs.keys };

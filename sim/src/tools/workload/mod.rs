@@ -1,5 +1,5 @@
-//! The workloads: one folder for each promise of the product, with its knobs, its clients and
-//! its audit. Another one is a folder with a type that implements [`Workload`], and a line in the list below.
+//! The workloads. Each guarantee of the product has a directory with its knobs, its clients and its audit. To add a
+//! workload, create a directory with a type that implements [`Workload`], and add it to the list below.
 
 mod phases;
 pub(crate) mod second;
@@ -18,20 +18,20 @@ use crate::{
     world::World,
 };
 
-/// A workload. Its fields are its knobs, which are keys of `[knobs]` in a plan. Each run has every workload, so the
-/// default must ask for nothing.
+/// A workload. Its fields are its knobs, which are keys of `[knobs]` in a plan. Every run includes every workload, so
+/// the default value must enable nothing.
 pub trait Workload: Default + Serialize + DeserializeOwned {
-    /// Whether its knobs fit a run. The error begins with the name of a knob.
+    /// Validates the workload's knobs for a run. An error starts with the name of the knob.
     fn check(&self, _knobs: &Knobs) -> Result<(), String> {
         Ok(())
     }
 
-    /// Its clients that write into the history. They run against real processes too.
+    /// Returns the workload's clients that record into the history. They also run against real processes.
     fn clients<G: Cluster>(&self, _cluster: &G, _plan: &Plan) -> Vec<Job> {
         Vec::new()
     }
 
-    /// Reads the keys of those clients through each node, trying again until `until`.
+    /// Reads the keys of those clients through each node, retrying until `until`.
     fn read_all<G: Cluster>(
         _reader: &mut Client<G>,
         _until: Duration,
@@ -39,7 +39,7 @@ pub trait Workload: Default + Serialize + DeserializeOwned {
         async { Ok(()) }
     }
 
-    /// All else that it does in a simulated run: its work under faults, and its audits in the `phases` after them.
+    /// Runs the parts that need a simulated cluster: the work under faults, and the audits in the `phases` that follow.
     fn simulate(self, _world: World, _plan: Plan, _phases: Phases) -> impl Future<Output = ()> + 'static {
         async {}
     }
@@ -50,7 +50,7 @@ macro_rules! workloads {
         $(pub mod $folder;)*
         $(pub use self::$folder::$name;)*
 
-        /// The name of each workload's type, and the defaults of its knobs.
+        /// Returns the name of each workload's type, with the defaults of its knobs.
         pub fn defaults() -> Vec<(&'static str, Table)> {
             vec![$((stringify!($name), table($name::default()))),*]
         }
@@ -60,12 +60,12 @@ macro_rules! workloads {
             Ok(())
         }
 
-        /// The numbered clients of all workloads.
+        /// Returns the numbered clients of all workloads.
         pub fn clients<G: Cluster>(cluster: &G, plan: &Plan) -> Vec<Job> {
             [$(cluster.knobs().get::<$name>().clients(cluster, plan)),*].into_iter().flatten().collect()
         }
 
-        /// Reads the keys of those clients as client `number`, trying again until `until`. Fails with a key that is not
+        /// Reads the keys of those clients as client `number`, retrying until `until`. Fails with a key that is not
         /// served.
         pub async fn read_all<G: Cluster>(cluster: G, number: usize, until: Duration) -> Result<(), String> {
             let mut reader = Client::new(cluster, number);
@@ -115,7 +115,7 @@ fn read<K: DeserializeOwned>(knobs: &Knobs) -> Result<K, String> {
     knobs.of_workloads.clone().try_into().map_err(|error| format!("knobs: {}", one_line(error)))
 }
 
-/// Whether each key of [`Knobs::of_workloads`] is a knob of a workload, with a value that fits the run.
+/// Checks that each key of [`Knobs::of_workloads`] is a workload's knob, with a value that is valid for the run.
 pub fn check(knobs: &Knobs) -> Result<(), String> {
     let defaults = defaults();
     let is_known = |key: &&String| defaults.iter().any(|(_, own)| own.contains_key(*key));

@@ -1,5 +1,5 @@
-//! The phases after the faults. A workload waits for one, does its audit, and waits for the next. The run goes on when
-//! all workloads have done so, one after the other.
+//! The phases after the faults. A workload waits for a phase, runs its audit, and waits for the next. Workloads take
+//! their turns one at a time, and the run continues when all have finished.
 
 use futures_util::future::LocalBoxFuture;
 use madsim::{
@@ -10,21 +10,22 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{check::Invariant, cluster::Cluster, show, world::World};
 
-/// A workload may need this many times the limit of one demand, since an audit has several.
+/// A workload's timeout per phase, as a multiple of the timeout of one check, since an audit has several checks.
 const DEMANDS_MAX: u32 = 6;
 
-/// A phase, in their order. A run that fails, or ends with a lasting fault, leaves the later ones out.
+/// The phases, in order. A run that fails, or that ends with a lasting fault, skips the later ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     /// All faults are healed, each shard has its replicas, and the clients have stopped.
     Healed,
     /// Each replica has applied all entries, and no read has woken a shard yet.
     Idle,
-    /// Every key has been read through every node. The cluster of a trial is still calm.
+    /// Every key has been read through every node. In a trial, the cluster is still calm, so every request must
+    /// succeed.
     Read,
     /// An administrator may give commands that move leaders and replicas.
     Commands,
-    /// The history is complete, so keys may go.
+    /// The history is complete, so keys may be deleted.
     Last,
     /// All nodes have stopped.
     Stopped,
@@ -36,7 +37,7 @@ type Wait = (Phase, oneshot::Sender<()>);
 pub struct Phases(mpsc::UnboundedSender<Wait>);
 
 impl Phases {
-    /// Resolves when it is this workload's turn in `phase`, and never if the run leaves that out.
+    /// Waits for this workload's turn in `phase`. Never returns if the run skips that phase.
     pub async fn wait_for(&self, phase: Phase) {
         let (turn, has_turn) = oneshot::channel();
         if self.0.send((phase, turn)).is_err() || has_turn.await.is_err() {
@@ -52,7 +53,7 @@ struct Task {
     waiting: Option<Wait>,
 }
 
-/// The workloads of a run. They end when this is dropped.
+/// The running workloads of a run. Dropping this aborts them.
 #[derive(Default)]
 pub struct Running(Vec<Task>);
 
@@ -62,7 +63,7 @@ impl Running {
         self.0.push(Task { name, handle: spawn_local(work(Phases(phases))), waits, waiting: None });
     }
 
-    /// Gives each workload its turn in `phase`. False if the run has failed by then.
+    /// Gives each workload its turn in `phase`. Returns false if the run has failed by then.
     pub async fn enter(&mut self, world: &World, phase: Phase) -> bool {
         let limit = World::SETTLES_WITHIN * DEMANDS_MAX;
         for task in &mut self.0 {
@@ -77,14 +78,14 @@ impl Running {
 }
 
 impl Task {
-    /// Resolves when the workload has ended, or waits for a later phase.
+    /// Lets the workload run until it has finished, or waits for a later phase.
     async fn take_turn(&mut self, phase: Phase) {
         loop {
             if self.waiting.is_none() {
                 self.waiting = self.waits.recv().await;
             }
             let Some((_, turn)) = self.waiting.take_if(|(wanted, _)| *wanted <= phase) else { return };
-            // The workload waits until this comes.
+            // Wake the workload, which is waiting for this message.
             let _ = turn.send(());
         }
     }

@@ -1,7 +1,8 @@
-//! A second cluster, which runs when the first one has stopped: it is restored, migrated, or gets old folders back. When
-//! its own story is over, the ordinary workloads run on it under ordinary faults, and pass the ordinary audits.
+//! A second cluster, which runs after the first has stopped: it is restored, migrated, or gets old data directories
+//! back. When its own story is over, the ordinary workloads run on it under ordinary faults, and must pass the ordinary
+//! audits.
 //!
-//! A step that gives `None` has reported a violation, or has found one reported.
+//! A step that returns `None` has reported a violation, or has found that one was already reported.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -19,7 +20,7 @@ use crate::{
     world::{State, World},
 };
 
-/// The faults of the ordinary workloads.
+/// The kinds of faults injected while the ordinary workloads run.
 pub const ORDINARY: &[&str] = &[
     "kill-leader",
     "cut-leader",
@@ -35,9 +36,9 @@ pub const ORDINARY: &[&str] = &[
 /// The time for which those workloads run.
 const LENGTH: Duration = Duration::from_secs(7);
 
-/// The code that drives and judges the first cluster. It starts the workloads, so they cannot import it.
+/// The functions that drive and check the first cluster. That code starts the workloads, so they cannot import it.
 pub struct Driver {
-    /// Takes the ordinary workloads through a plan and its audits.
+    /// Runs the ordinary workloads through a plan, followed by their audits.
     pub follow: for<'a> fn(&'a World, &'a Plan) -> LocalBoxFuture<'a, ()>,
     /// Injects the faults of a plan that begins now, and heals them at its end.
     pub inject: for<'a> fn(&'a World, &'a Plan) -> LocalBoxFuture<'a, ()>,
@@ -45,16 +46,17 @@ pub struct Driver {
     pub judge_clients: fn(&World),
 }
 
-/// The same for all runs.
+/// The driver, shared by all runs.
 pub static DRIVER: OnceLock<Driver> = OnceLock::new();
 
 fn driver() -> &'static Driver {
     DRIVER.get().expect("it is set before a workload starts")
 }
 
-/// A cluster of so many `nodes` with the timers, logs and disks of the `first` one, and with a few busy clients.
+/// Returns the knobs of a cluster with `nodes` nodes and a few busy clients. Its timers, logs and disks are those of
+/// `first`.
 pub fn knobs(first: &Knobs, nodes: usize) -> Knobs {
-    // With the same seed it would get the same cluster id.
+    // Invert the seed, because the same seed would produce the same cluster id.
     let (seed, usual) = (!first.seed, Knobs::usual());
     let rng = &mut seeded_rng(seed, "second cluster");
     let knobs = Knobs {
@@ -88,7 +90,7 @@ pub fn knobs(first: &Knobs, nodes: usize) -> Knobs {
     knobs.with(Keys::draw(rng)).with(Merges { reshapes: rng.chance(0.5) })
 }
 
-/// Tells the `story` of a cluster with these `knobs`, which reports call by this `name`. Whether it came to its end.
+/// Runs `story` on a new cluster with `knobs`, which reports refer to as `name`. Returns whether the story completed.
 pub async fn run(first: &World, name: &str, knobs: Knobs, story: impl AsyncFnOnce(World) -> Option<()>) -> bool {
     let reporter = first.record().observer.reporter();
     if reporter.is_violated() {
@@ -99,19 +101,20 @@ pub async fn run(first: &World, name: &str, knobs: Knobs, story: impl AsyncFnOnc
     let world = first.another(knobs);
     world.net().keep_old_envelopes();
     let is_told = story(world.clone()).await.is_some();
-    // The clients may have seen the cause of a step that has failed.
+    // Check the history even after a failed step, because it may show the cause.
     judge_clients(&world);
     world.abandon().await;
     reporter.end_cluster();
     is_told
 }
 
-/// Judges the requests so far, and takes them out of the record.
+/// Checks the requests so far, and removes them from the record.
 pub fn judge_clients(world: &World) {
     (driver().judge_clients)(world);
 }
 
-/// Runs the ordinary workloads under faults of these `kinds`, on a cluster whose nodes run. They have stopped afterwards.
+/// Runs the ordinary workloads under faults of the given `kinds`. The nodes must be running, and are stopped
+/// afterwards.
 pub async fn exercise(world: &World, kinds: &[&str], rng: &mut Rng) -> Option<()> {
     let shown = eventually(world, async || settings::shown(&probe::get(world, 0, "/config").await?)).await?;
     world.intend(|intents| intents.settings.adopt(shown, world.now()));
@@ -122,7 +125,8 @@ pub async fn exercise(world: &World, kinds: &[&str], rng: &mut Rng) -> Option<()
     for nth in 1..=4 {
         plan = plan.with(now + LENGTH * nth / 6, draw_fault(kinds, &[Subsystem::Raft, Subsystem::Commits], knobs, rng));
     }
-    // The sites belong to the whole run, so they would strike the original of a copy too.
+    // Inject inner-call faults only in ordinary runs. Their sites are global, so in a drill they would hit the original
+    // cluster too.
     if kinds == ORDINARY && rng.chance(0.5) {
         plan = plan.with(now, InnerCalls::aimed_at(&[], LENGTH * 9 / 10, knobs, rng));
     }
@@ -132,7 +136,8 @@ pub async fn exercise(world: &World, kinds: &[&str], rng: &mut Rng) -> Option<()
     is_sound(world)
 }
 
-/// Injects up to `most` faults of these `kinds`, one after the other, and heals them. `at-probe` waits in the `areas`.
+/// Injects up to `most` faults of the given `kinds`, one after another, and heals them. `at-probe` faults wait for a
+/// probe in `areas`.
 pub async fn harm(world: &World, kinds: &[&str], areas: &[Subsystem], most: u64, mut rng: Rng) {
     let mut plan = Plan::empty(Duration::ZERO);
     for _ in 0..rng.between(0, most) {
@@ -147,7 +152,7 @@ pub async fn harm(world: &World, kinds: &[&str], areas: &[Subsystem], most: u64,
     (driver().inject)(world, &plan).await;
 }
 
-/// The shortest of some draws.
+/// Draws a fault of one of `kinds`, taking the shortest of three draws.
 fn draw_fault(kinds: &[&str], areas: &[Subsystem], knobs: &Knobs, rng: &mut Rng) -> Fault {
     let kinds = Vec::from_iter(kinds.iter().map(|name| Kind::named(name)).filter(|kind| kind.is_possible(knobs)));
     let kind = pick(rng, &kinds);
@@ -169,7 +174,7 @@ pub fn fail<T>(world: &World, invariant: Invariant, why: String) -> Option<T> {
     None
 }
 
-/// As [`probe::eventually`], with the result.
+/// Like [`probe::eventually`], but returns the result of `reach`.
 pub async fn eventually<T>(world: &World, mut reach: impl AsyncFnMut() -> Result<T, String>) -> Option<T> {
     let mut reached = None;
     probe::eventually(world, async || {
@@ -182,7 +187,7 @@ pub async fn eventually<T>(world: &World, mut reach: impl AsyncFnMut() -> Result
     reached
 }
 
-/// All nodes come to be ready, and every shard and Prophet's group to have all their voters.
+/// Waits until all nodes are ready, and every shard and Prophet's group have all their voters.
 pub async fn demand_whole(world: &World) -> Option<()> {
     eventually(world, async || {
         for node in all(world) {
@@ -196,18 +201,18 @@ pub async fn demand_whole(world: &World) -> Option<()> {
     Some(())
 }
 
-/// Whether the voters of Prophet's group are the replicas that run on its members.
+/// Checks that the voters of Prophet's group are the replicas that run on its members.
 pub async fn has_running_members(world: &World) -> Result<(), String> {
     probe::has_all_members(world).await?;
     if probe::is_prophet_alive(world).await? { Ok(()) } else { Err("a voter of Prophet runs on no node".into()) }
 }
 
-/// All nodes.
+/// Returns all nodes.
 pub fn all(world: &World) -> Vec<usize> {
     (0..world.knobs().nodes).collect()
 }
 
-/// Starts those of `nodes` that do not run.
+/// Starts those of `nodes` that are not running.
 pub fn start(world: &World, nodes: &[usize]) {
     for &node in nodes {
         match world.state(node) {
@@ -221,7 +226,7 @@ pub fn start(world: &World, nodes: &[usize]) {
 /// Kills these nodes. With [`KillKind::Power`] their disks lose what was not synced.
 pub async fn kill(world: &World, nodes: &[usize], kind: KillKind) {
     let ended = Vec::from_iter(nodes.iter().filter(|node| world.end(**node, kind)));
-    // The destructors of the nodes run meanwhile.
+    // Let the nodes' destructors run.
     world.sleep(millis(2)).await;
     if kind == KillKind::Power {
         ended.into_iter().for_each(|node| world.disk(*node).power_loss());
@@ -234,7 +239,7 @@ pub async fn stop(world: &World, nodes: &[usize]) -> Option<()> {
     demand_exit(world, nodes, "it was asked to stop").await
 }
 
-/// These nodes must exit, for this `reason`.
+/// Waits until `nodes` have exited. If one keeps running, reports a violation that cites `reason`.
 pub async fn demand_exit(world: &World, nodes: &[usize], reason: &str) -> Option<()> {
     let until = world.now() + World::SETTLES_WITHIN;
     while let Some(node) = nodes.iter().find(|node| matches!(world.state(**node), State::Up | State::Stopping)) {

@@ -1,23 +1,24 @@
-//! The coverage of a story: which facts followed each other in a shard. The explorer compares schedules by it.
+//! The coverage of a story: which sequences of trace events occurred in a shard. The explorer uses it to compare
+//! schedules.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::types::{ShardId, TraceEvent};
 
-/// One of the things that a run can reach, as a number.
+/// A sequence of trace events that a run can reach, encoded as a number.
 pub type Feature = u64;
 
 /// The features of a run, each with the time at which the run first reached it.
 pub type Reached = BTreeMap<Feature, Duration>;
 
-/// Facts that count as having followed each other, the last one included.
+/// The number of consecutive trace events that make up a feature.
 const IN_A_ROW: usize = 3;
 
 /// Collects what a run reaches.
 #[derive(Default)]
 pub(crate) struct Coverage {
     reached: Reached,
-    /// The last facts of each shard, by kind, each with its node.
+    /// The kind and node of the last trace events of each shard.
     last: BTreeMap<ShardId, [(u8, usize); IN_A_ROW]>,
 }
 
@@ -27,7 +28,7 @@ impl Coverage {
         let last = self.last.entry(shard).or_insert([(0, node); IN_A_ROW]);
         last.rotate_left(1);
         last[IN_A_ROW - 1] = (kind, node);
-        // Which of the facts are of the same node, and not which node it is.
+        // Record only which events share a node, so that the feature does not depend on node ids.
         let [first, second, third] = last.map(|(kind, node)| (u64::from(kind), node));
         let same = [first.1 == second.1, second.1 == third.1, first.1 == third.1].map(u64::from);
         let row = [first.0, second.0, third.0, same[0], same[1], same[2]];
@@ -39,7 +40,7 @@ impl Coverage {
     }
 }
 
-/// The shard of a fact and its kind, from 1 on; `None` for facts that come all the time.
+/// Returns the shard of a trace event and a nonzero number for its kind, or `None` for routine events.
 fn kind(fact: &TraceEvent) -> Option<(ShardId, u8)> {
     let (shard, kind) = match fact {
         TraceEvent::ReplicaOpened { shard, index: 0, .. } => (shard, 1),

@@ -1,5 +1,5 @@
-//! No store is held for Down before its down-time is over. Prophet's leader counts from its own
-//! election at the earliest, since the whole cluster, or Prophet alone, may have been away before.
+//! Checks that no store is marked Down before its down time has passed. Prophet's leader counts from its own election
+//! at the earliest, since the whole cluster, or only Prophet, may have been down before that.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use matrixkv::types::TraceEvent;
 
 use crate::show;
 
-/// The fault of `fact`, if there is one. `down_time_before_replacement` is `max-container-down-time`.
+/// Returns a violation if `fact` marks a store as Down too early. `down_time` is `max-container-down-time`.
 pub fn judge(down_time: Duration, fact: &TraceEvent) -> Option<String> {
     let TraceEvent::StoreDownProposed { store, led_for } = fact else { return None };
     (*led_for < down_time).then(|| {

@@ -1,5 +1,5 @@
-//! Every key is a linearizable register over set, get and delete. The checker itself is [`crate::linear`]; here its
-//! verdict becomes part of a run's.
+//! Checks that every key is a linearizable register under set, get and delete. The checker itself is [`crate::linear`];
+//! this module turns its verdict into part of the run's verdict.
 
 use super::Finding;
 use crate::{
@@ -11,22 +11,22 @@ use crate::{
 /// The verdict on a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Judgement {
-    /// There is an order for each key.
+    /// Every key has a linearization.
     Linearizable,
-    /// There is none for some key; in words, with the shortest piece that shows it.
+    /// Some key has no linearization. The finding has the shortest part of the history that shows it.
     Violated(Finding),
     /// The budget ran out.
     Undecided(String),
 }
 
-/// Judges `history`.
+/// Checks whether `history` is linearizable.
 pub fn check(history: &[Event]) -> Judgement {
     let verdict = linear::check(history, Budget::default());
     let text = verdict.to_string();
     match &verdict {
         Verdict::Linearizable { .. } => Judgement::Linearizable,
         Verdict::Violation { key, kind, shortest, .. } => {
-            // The violation has the name of its invariant already.
+            // Drop the prefix, because the violation already carries the name of its invariant.
             let message = text.strip_prefix("not linearizable: ").unwrap_or(&text).trim_end();
             Judgement::Violated(Finding { kind: Some(kind), message: cut(message, key), operations: shortest.clone() })
         }
@@ -34,7 +34,7 @@ pub fn check(history: &[Event]) -> Judgement {
     }
 }
 
-/// `text` with its key as all other checks show it: keys of some kilobytes exist.
+/// Returns `text` with `key` abbreviated as in all other checks, because a key may be several kilobytes long.
 fn cut(text: &str, key: &str) -> String {
     text.replace(&format!("{key:?}"), &show::text(key))
 }

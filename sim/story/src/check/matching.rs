@@ -1,5 +1,5 @@
-//! Log matching (Raft, section 5.3). If two logs of a group have an entry of one term at one index,
-//! they are the same up to there, what is not committed included. Looked at on the disks of nodes that have stopped.
+//! Checks log matching (Raft, section 5.3): if two logs of a group have an entry with the same index and term, they are
+//! identical up to that entry, including uncommitted entries. The check reads the disks of stopped nodes.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,8 @@ impl Kept {
             let shard = shard.ok_or_else(|| damaged("no shard"))?;
             let entry = Entry::parse_from_bytes(&row).map_err(|error| damaged(&error.to_string()))?;
             let log = self.0.entry(shard).or_default().entry(node).or_default();
-            // Such an entry is left from a tail that a new leader has replaced, and would win votes after a restart.
+            // Such an entry is left over from a log tail that a new leader overwrote. It would win votes after a
+            // restart.
             if log.last_key_value().is_some_and(|(index, (term, _))| index + 1 == entry.index && *term > entry.term) {
                 return Err(damaged(&format!("entry {} of {shard} has a lower term than the one before", entry.index)));
             }
@@ -38,7 +39,7 @@ impl Kept {
         Ok(())
     }
 
-    /// Where two logs contradict each other, in words.
+    /// Returns a message for each pair of logs that contradict each other.
     pub fn judge(&self) -> Vec<String> {
         let mut found = Vec::new();
         for (shard, logs) in &self.0 {
@@ -55,7 +56,7 @@ impl Kept {
     }
 }
 
-/// Where two logs differ although they have the same term there or further up.
+/// Returns the highest index at which two logs differ although they have the same term there or at a later index.
 fn parting(left: &Log, right: &Log) -> Option<u64> {
     let mut agreed = false;
     left.iter().rev().find_map(|(index, own)| {

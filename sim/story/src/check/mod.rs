@@ -1,8 +1,9 @@
-//! The checks that seeds and stories share. The [`Observer`] passes each fact of a node to four parts:
+//! The checks that seeded runs and stories share. The [`Observer`] passes each trace event of a node (a "fact" in the
+//! code) to four components:
 //!
-//! - [`cluster`] builds a model of the cluster, which all others only query. Faults add their [`Intents`] to it;
-//! - [`online`] has the checks that judge each fact at once;
-//! - [`Triggers`] wakes the faults that wait for a moment;
+//! - [`cluster`] builds a model of the cluster, which the others only query. Faults add their [`Intents`] to it;
+//! - [`online`] has the checks that examine each trace event as it happens;
+//! - [`Triggers`] wakes the faults that wait for a particular event;
 //! - the [`Reporter`] collects violations, and the events that explain them.
 //!
 //! After the run, the clients' requests are compared with the committed changes ([`reads`]) and with each other
@@ -10,7 +11,7 @@
 //!
 //! Invariants of the checks themselves:
 //! - a violation names its invariant in words, and by the letter in sim/src/run/README.md;
-//! - the same facts give the same violations, in the same order.
+//! - the same trace events produce the same violations, in the same order.
 
 mod cluster;
 pub(crate) mod coverage;
@@ -45,7 +46,7 @@ pub use crate::invariant::Invariant;
 /// A replica and its node.
 type ReplicaKey = (usize, ShardId, ReplicaId);
 
-/// Ignores poison, since a panic of a node must not hide what was seen before it.
+/// Locks `mutex` and ignores poisoning, since a node's panic must not hide what was observed before it.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! Moments that facts show, for faults that wait for one.
+//! Moments: points in the protocol, recognized from trace events, that a fault can wait for.
 
 use std::{cmp::Ordering, fmt, sync::Mutex};
 
@@ -13,14 +13,15 @@ use super::{ClusterModel, lock};
 pub struct Triggers(Mutex<Vec<(Moment, oneshot::Sender<usize>)>>);
 
 impl Triggers {
-    /// The node at which this moment comes next; `None` where the run ends before.
+    /// Waits for the next occurrence of `moment`, and returns the node on which it happens. Returns `None` if the run
+    /// ends first.
     pub async fn next_moment(&self, moment: Moment) -> Option<usize> {
         let (sender, receiver) = oneshot::channel();
         lock(&self.0).push((moment, sender));
         receiver.await.ok()
     }
 
-    /// Wakes those that wait for the moment of `fact`, which `model` does not have yet.
+    /// Wakes the faults that wait for the moment of `fact`. `model` must not include `fact` yet.
     pub(super) fn fact(&self, node: usize, fact: &TraceEvent, model: &ClusterModel) {
         let Some(now) = Moment::of(fact, |shard| model.shards.newest(shard)) else { return };
         self.wake(now, node);
@@ -38,13 +39,13 @@ impl Triggers {
 
     fn wake(&self, now: Moment, node: usize) {
         for (_, waiting) in lock(&self.0).extract_if(.., |(moment, _)| *moment == now) {
-            // The fault no longer waits if all faults were healed meanwhile.
+            // The fault has stopped waiting if all faults were healed in the meantime.
             let _ = waiting.send(node);
         }
     }
 }
 
-/// A moment that facts show.
+/// A point in the protocol that is recognized from a trace event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Moment {
@@ -83,8 +84,8 @@ pub enum Moment {
 }
 
 impl Moment {
-    /// The moment that this fact shows, if it shows one. A change of a shard counts when its first replica applies it.
-    /// `newest` gives the descriptor of a shard before this fact.
+    /// Returns the moment that `fact` marks, if any. A change of a shard counts when the first replica applies it.
+    /// `newest` returns the descriptor of a shard before this event.
     fn of<'a>(fact: &TraceEvent, newest: impl Fn(ShardId) -> Option<&'a Shard>) -> Option<Moment> {
         match fact {
             TraceEvent::SplitProposed { .. } => Some(Moment::Proposed),

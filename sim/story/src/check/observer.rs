@@ -16,40 +16,40 @@ use super::{
     reads::Requests,
 };
 
-/// Hears every fact of one history of a cluster. Cheap to clone; all clones are one.
+/// Receives every trace event of one history of a cluster. It is cheap to clone, and all clones share their state.
 ///
-/// The next fact needs the model and the checks. So drop their guards before an `await`, and before a node starts or
+/// Each trace event locks the model and the checks. So drop their guards before an `await`, and before a node starts or
 /// stops.
 #[derive(Clone, Default)]
 pub struct Observer(Arc<Parts>);
 
 #[derive(Default)]
 struct Parts {
-    /// Locked after `checks`, where both are needed.
+    /// Lock it after `checks` when both are needed.
     model: RwLock<ClusterModel>,
     checks: Mutex<Checks>,
     requests: Mutex<Requests>,
     triggers: Triggers,
-    /// The time of the last fact.
+    /// The time of the last trace event.
     last_seen: Mutex<Duration>,
-    /// All histories of a run share it.
+    /// Shared by all histories of a run.
     reporter: Arc<Reporter>,
-    /// Whether the history is that of a copy, which runs beside its original. A report has no room for its events.
+    /// Whether this is the history of a copy that runs alongside its original. Reports omit a copy's events.
     is_copy: bool,
 }
 
 impl Observer {
-    /// The state of the cluster. Queries may nest.
+    /// Returns the model of the cluster. A thread may hold several of these guards at once.
     pub fn model(&self) -> RwLockReadGuard<'_, ClusterModel> {
         self.0.model.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// An observer for another cluster of the same run, which knows nothing yet.
+    /// Returns an empty observer for another cluster of the same run.
     pub fn another(&self) -> Observer {
         Observer(Arc::new(Parts { reporter: self.0.reporter.clone(), ..Parts::default() }))
     }
 
-    /// An observer for copies of the folders as they are now. From here on the two histories go their own ways.
+    /// Returns an observer for copies of the data directories as they are now. The two histories diverge from here.
     pub fn fork(&self) -> Observer {
         let (checks, model) = (Mutex::new(self.checks().clone()), RwLock::new(self.model().clone()));
         let fork = Parts { model, checks, reporter: self.0.reporter.clone(), is_copy: true, ..Parts::default() };
@@ -59,7 +59,7 @@ impl Observer {
         fork
     }
 
-    /// A fault or an administrator says what it does on purpose. No guard of the model may be held.
+    /// Records what a fault or an administrator does on purpose. The caller must not hold a guard of the model.
     pub fn intend<T>(&self, change: impl FnOnce(&mut Intents) -> T) -> T {
         change(&mut self.model_mut().intents)
     }
@@ -68,22 +68,22 @@ impl Observer {
         lock(&self.0.checks)
     }
 
-    /// The reads and writes of clients.
+    /// Returns the clients' reads and writes.
     pub fn requests(&self) -> MutexGuard<'_, Requests> {
         lock(&self.0.requests)
     }
 
-    /// The faults that wait for a moment.
+    /// Returns the faults that wait for a moment.
     pub fn triggers(&self) -> &Triggers {
         &self.0.triggers
     }
 
-    /// The violations and events so far.
+    /// Returns the reporter, which has the violations and events so far.
     pub fn reporter(&self) -> &Reporter {
         &self.0.reporter
     }
 
-    /// `node` reports `fact` at `at`.
+    /// Checks and records a trace event that `node` reports at `at`.
     pub fn fact(&self, node: usize, at: Duration, fact: &TraceEvent) {
         let mut checks = self.checks();
         let mut model = self.model_mut();
@@ -100,7 +100,7 @@ impl Observer {
         checks.judging(past, |check| self.report(past, at, check.after_fact(Seen { node, at, fact, model: &model })));
     }
 
-    /// `node` makes `claim` at `at`.
+    /// Checks and records a trace event that reports which rows `node` read or dropped.
     pub fn claim(&self, node: usize, at: Duration, claim: &ReadTraceEvent) {
         let mut checks = self.checks();
         let mut model = self.model_mut();
@@ -111,80 +111,83 @@ impl Observer {
         }
     }
 
-    /// The process of `node` has ended.
+    /// Records that the process of `node` has exited.
     pub fn ended(&self, node: usize, at: Duration) {
         self.model_mut().ended(node, at);
     }
 
-    /// The cluster that began with [`Past::Skewed`] is fully replicated, so it has one history from `at` on.
+    /// Records that a cluster that started with [`Past::Skewed`] is fully replicated, and so has a single history from
+    /// `at` on.
     pub fn end_skew(&self, at: Duration) {
         if matches!(self.model().intents.past, Past::Skewed | Past::Diverged) {
             self.model_mut().end_skew(at);
         }
     }
 
-    /// A replica that is behind another one of its shard, in words.
+    /// Describes a replica that lags behind another replica of its shard, if any.
     pub fn laggard(&self) -> Option<String> {
         self.checks().log.laggard(&self.model().shards)
     }
 
-    /// From now on each of `nodes` has to report once that it has no unfinished work.
+    /// Starts the leak check: from now on, each of `nodes` must report once that it has no pending work.
     pub fn ask_for_leaks(&self, nodes: &[usize]) {
         self.checks().idle.ask(nodes);
     }
 
-    /// The first of these that has not, or else a key that is still locked, in words.
+    /// Describes the first node that has not yet reported being free of pending work, or else a key that is still
+    /// locked.
     pub fn leak(&self) -> Option<String> {
         self.checks().idle.leak().or_else(|| self.model().rows.locked())
     }
 
-    /// At the end of a run: an election that no leader asked for.
+    /// Describes an election in a calm cluster that no leadership transfer caused, if any. Call it at the end of a run.
     pub fn needless_election(&self) -> Option<String> {
         self.checks().election.needless()
     }
 
-    /// Whether a replica that was damaged on purpose has gone out of service for this panic.
+    /// Returns whether a deliberately corrupted replica was quarantined because of this panic.
     pub fn explains(&self, panic: &str) -> bool {
         self.checks().quarantine.explains(panic)
     }
 
-    /// How many replicas were opened where an earlier one of their shard had been destroyed.
+    /// Returns how many replicas were opened on a node where an earlier replica of their shard had been destroyed.
     pub fn successors(&self) -> usize {
         self.checks().ranges.successors()
     }
 
-    /// `node` starts a new incarnation: what it applied and did not keep, it may apply again, and it reports which
-    /// replicas it has.
+    /// Records that `node` starts a new incarnation. It will report its replicas again, and may reapply entries that it
+    /// had applied but not persisted.
     pub fn started(&self, node: usize, at: Duration) {
         self.checks().each(|check| check.started(node));
         self.model_mut().started(node, at);
     }
 
-    /// `node` has lost its folder, or what was there since it was copied: nothing is known of it any more.
+    /// Records that `node` has lost its data directory, or was reverted to an old copy. What was known about its disk
+    /// is forgotten.
     pub fn lost_folder(&self, node: usize) {
         self.checks().each(|check| check.lost_folder(node));
         self.model_mut().lost_folder(node);
     }
 
-    /// All voters of `shard` have lost their folders, so it begins as a new raft group.
+    /// Records that all voters of `shard` have lost their data directories, so that it restarts as a new Raft group.
     pub fn lost_shard(&self, shard: ShardId) {
         self.checks().each(|check| check.lost_shard(shard));
         self.model_mut().lost_shard(shard);
     }
 
-    /// The cluster of a trial is fully replicated and calm from `since` on, and no fault will come; or, with `None`, no
-    /// more.
+    /// Records that the cluster of a trial is calm from `since` on: fully replicated, with no further fault to come.
+    /// `None` ends the calm period.
     pub fn set_calm(&self, since: Option<Duration>) {
         self.model_mut().calm_since = since;
     }
 
-    /// Each store keeps `history_bytes` of changes for watches. Each replica remembers so many `removals` of keys, or
-    /// else the usual number.
+    /// Tells the model that each store retains `history_bytes` of changes for watches, and how many key `removals` each
+    /// replica remembers. `None` keeps the default number.
     pub fn set_retention(&self, history_bytes: u64, removals: Option<usize>) {
         self.model_mut().set_retention(history_bytes, removals);
     }
 
-    /// Takes out what was found: the violations, and what led to the first.
+    /// Takes the violations, and the story of the events that led to the first one.
     pub fn finish(&self) -> (Vec<Violation>, Story) {
         let mut checks = self.checks();
         let end = self.reporter().last_seen();
@@ -193,7 +196,7 @@ impl Observer {
         self.reporter().finish(|message| checks.log.blame(message, &checks.keys))
     }
 
-    /// Forgets all facts when the run is over, since tasks that are never dropped hold the observer.
+    /// Frees all recorded state at the end of a run, since tasks that are never dropped keep the observer alive.
     pub fn release(&self) {
         *self.checks() = Checks::default();
         *self.model_mut() = ClusterModel::default();

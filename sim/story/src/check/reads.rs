@@ -1,9 +1,9 @@
-//! Linearizability and durability, by the [sequential model](super::cluster::changes). Each read, scan, export and
-//! backup equals the model at some point within its request. An acknowledged write is in the model once, a refused one
-//! never, and any other once at most.
+//! Checks linearizability and durability against the [sequential model](super::cluster::changes). Each read, scan,
+//! export and backup must match the model at some point during its request. An acknowledged write is in the model
+//! exactly once, a refused write never, and any other write at most once.
 //!
-//! The model comes from the nodes' facts, so the clients' history stays as the witness that believes none of them. That
-//! history also judges the keys of a shard that has lost its majority, which the model leaves out.
+//! The model is built from the nodes' own trace events, so the client history is still checked as independent evidence.
+//! That check also covers the keys of a shard that has lost its quorum, which this one skips.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
@@ -20,45 +20,45 @@ use crate::{history::Outcome, show};
 /// A read of some keys.
 #[derive(Clone, Debug)]
 pub struct Read {
-    /// The request in words.
+    /// A description of the request.
     pub what: String,
-    /// The invariant that it breaks if it is wrong.
+    /// The invariant that a wrong result violates.
     pub invariant: Invariant,
-    /// From the question to the answer.
+    /// The interval from the request to the response.
     pub during: RangeInclusive<Duration>,
-    /// The keys that it covers.
+    /// The keys that the read covers.
     pub range: KeyRange,
-    /// Whether all these keys are read at the same moment. They are in one shard then.
+    /// Whether all these keys are read atomically. If so, they are in one shard.
     pub is_one_moment: bool,
-    /// The hashes of the values that it has found, and whether each has a TTL, if the answer shows that.
+    /// The hash of each value that was found, and whether it has a TTL, if the response shows that.
     rows: BTreeMap<Bytes, (u64, Option<bool>)>,
 }
 
 impl Read {
-    /// A read of `range` that has found nothing yet.
+    /// Creates a read of `range` that has found no rows yet.
     pub fn new(what: String, during: RangeInclusive<Duration>, range: KeyRange) -> Read {
         Read { what, invariant: Invariant::Linearizable, during, range, is_one_moment: false, rows: BTreeMap::new() }
     }
 
-    /// A read of one key.
+    /// Creates a read of one key.
     pub fn of_key(what: String, during: RangeInclusive<Duration>, key: &[u8], value: Option<&[u8]>) -> Read {
         let mut read = Read::new(what, during, KeyRange::of_key(key));
         value.into_iter().for_each(|value| read.found(key, value));
         read
     }
 
-    /// It has found this row.
+    /// Records a row that the read returned.
     pub fn found(&mut self, key: &[u8], value: &[u8]) {
         self.found_with_ttl(key, value, None);
     }
 
-    /// The same, where the answer may show whether the row has a TTL.
+    /// Records a row that the read returned, and whether it has a TTL, if the response shows that.
     pub fn found_with_ttl(&mut self, key: &[u8], value: &[u8], has_ttl: Option<bool>) {
         self.rows.insert(Bytes::copy_from_slice(key), (xxh3_64(value), has_ttl));
     }
 }
 
-/// A write of a value that no other write of its key has.
+/// A write of a value that is unique among the writes of its key.
 #[derive(Clone, Debug)]
 pub struct Write {
     key: Bytes,
@@ -68,26 +68,27 @@ pub struct Write {
 }
 
 impl Write {
-    /// A write whose client has stopped waiting at `ended`.
+    /// Creates a write whose client stopped waiting at `ended`.
     pub fn new(key: &[u8], value: &[u8], outcome: Outcome, ended: Duration) -> Write {
         Write { key: Bytes::copy_from_slice(key), hash: xxh3_64(value), outcome, ended }
     }
 }
 
-/// The reads and writes of a run. They are judged at its end, when all changes of transactions are applied.
+/// The reads and writes of a run. They are checked at its end, once all changes of transactions have been applied.
 #[derive(Default)]
 pub struct Requests {
     reads: Vec<Read>,
     writes: Vec<Write>,
-    /// For each key of such a request, the times in which a deletion of a range may take effect. A refusal has `None`.
+    /// For each key, the interval in which each range deletion that covers it may take effect. `None` stands for a
+    /// refused deletion.
     deletions: BTreeMap<Bytes, Vec<Option<RangeInclusive<Duration>>>>,
-    /// The time at which the last of these ended.
+    /// The time at which the last range deletion request ended.
     deleted_until: Duration,
 }
 
 type Spans = Vec<RangeInclusive<Duration>>;
 
-/// The model, with the changes of each key put into their order once.
+/// The model, with a cache of each key's changes in order.
 struct Model<'a> {
     cluster: &'a ClusterModel,
     changes: &'a Changes,
@@ -97,17 +98,17 @@ struct Model<'a> {
 }
 
 impl Requests {
-    /// A client has read some keys.
+    /// Records a client's read.
     pub fn note_read(&mut self, read: Read) {
         self.reads.push(read);
     }
 
-    /// A client has tried to write a key.
+    /// Records a client's attempt to write a key.
     pub fn note_write(&mut self, write: Write) {
         self.writes.push(write);
     }
 
-    /// A client has tried to delete a range with these keys.
+    /// Records a client's attempt to delete a range that contains `keys`.
     pub fn note_deletion(&mut self, keys: &[String], asked: Duration, ended: Duration, outcome: Outcome) {
         use Outcome::{Done, Failed};
         let during = (outcome != Failed).then_some(asked..=if outcome == Done { ended } else { Duration::MAX });
@@ -115,11 +116,12 @@ impl Requests {
         self.deleted_until = ended;
     }
 
-    /// The requests that the model cannot explain, by time. The keys of `unknown` are not judged.
+    /// Returns a violation for each request that the model cannot explain, in order of time. The keys in `unknown` are
+    /// not checked.
     pub fn judge(&self, cluster: &ClusterModel, unknown: &KeyRange) -> Vec<Violation> {
         let mut model = Model { cluster, changes: &cluster.changes, unknown, ordered: BTreeMap::new() };
         let mut wrong = Vec::new();
-        // The history of the clients is older than a cluster that has come back from snapshots.
+        // If the cluster was restored from snapshots, the client history starts earlier than the model. Skip that part.
         for read in self.reads.iter().filter(|read| *read.during.start() >= cluster.skew_ended) {
             if let Err(why) = model.judge_read(read) {
                 let (what, asked) = (&read.what, show::time(*read.during.start()));
@@ -170,7 +172,7 @@ impl Model<'_> {
         Ok(())
     }
 
-    /// Each deletion of a range with `key` up to `until` needs one of the `open` requests for itself.
+    /// Checks that each range deletion applied to `key` up to `until` matches a different one of the `open` requests.
     fn judge_deletions(
         &mut self,
         key: &Bytes,
@@ -201,12 +203,12 @@ impl Model<'_> {
     }
 }
 
-/// The times at which a read may find the value with this hash, or none.
+/// Returns the intervals in which a read may find the value with the hash `found`, or no value if that is `None`.
 fn spans(changes: &[Applied], found: Option<u64>, has_ttl: Option<bool>) -> Spans {
     let states = [(Duration::ZERO, Content::default())].into_iter();
     let states = states.chain(changes.iter().map(|applied| (applied.at, applied.content)));
     let ends = changes.iter().map(|next| next.at).chain([Duration::MAX]);
-    // A read hides a value whose TTL is over before a change removes it. The history shows whether that is too early.
+    // A read hides an expired value before a change removes it. The client history shows whether it did so too early.
     let is_hidden = |content: &Content| found.is_none() && content.has_ttl;
     let fits = |content: &Content| content.hash == found && has_ttl != Some(!content.has_ttl) || is_hidden(content);
     let span = |((at, content), end): ((Duration, Content), Duration)| {

@@ -1,9 +1,9 @@
-//! The values that a register may have, by the outcomes of its writes. A user, a setting and a key outside of the
-//! clients' history are such registers, and each answer about one is judged when it arrives.
+//! Tracks the values that a register may have, given the outcomes of its writes. Users, settings and keys outside the
+//! client history are modelled as such registers, and each response about one is checked when it arrives.
 
 use std::time::Duration;
 
-/// All writes of a register, in the order in which they began. The first one is its first value.
+/// All writes of a register, in the order in which they started. The first one is the initial value.
 #[derive(Clone, Debug)]
 pub struct Register<T>(Vec<Write<T>>);
 
@@ -17,40 +17,40 @@ struct Write<T> {
 /// The outcome of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It may happen at any time, or never.
+    /// The write may take effect at any time, or never.
     Open,
-    /// It was acknowledged at this time.
+    /// The write was acknowledged at this time.
     Done(Duration),
-    /// It may have happened, but not after this time.
+    /// The write may have taken effect, but not after this time.
     Over(Duration),
-    /// It did not happen.
+    /// The write did not take effect.
     Refused,
 }
 
 impl<T> Register<T> {
-    /// A register that has `first`.
+    /// Creates a register with the initial value `first`.
     pub fn new(first: T) -> Self {
         Register(vec![Write { value: first, began: Duration::ZERO, fate: Fate::Done(Duration::ZERO) }])
     }
 
-    /// A write begins, and is open. Gives its number.
+    /// Records the start of a write, whose outcome is open. Returns the write's number.
     pub fn begin(&mut self, value: T, now: Duration) -> usize {
         self.0.push(Write { value, began: now, fate: Fate::Open });
         self.0.len() - 1
     }
 
-    /// The write `number` has its outcome.
+    /// Records the outcome of write `number`.
     pub fn end(&mut self, number: usize, fate: Fate) {
         self.0[number].fate = fate;
     }
 
-    /// The number of the last write that was acknowledged by `at`.
+    /// Returns the number of the last write that was acknowledged by `at`.
     pub fn last_done(&self, at: Duration) -> usize {
         let is_done = |write: &Write<T>| matches!(write.fate, Fate::Done(done) if done <= at);
         self.0.iter().rposition(is_done).expect("the first value is done")
     }
 
-    /// The number of the last write up to `number` that was acknowledged.
+    /// Returns the number of the last acknowledged write up to `number`.
     pub fn last_done_up_to(&self, number: usize) -> usize {
         self.0[..=number]
             .iter()
@@ -58,7 +58,7 @@ impl<T> Register<T> {
             .expect("the first value is done")
     }
 
-    /// The values, with their numbers, that a reader may see who has seen the write `least`.
+    /// Returns the values, with their write numbers, that a reader may see once it has seen write `least`.
     pub fn since_write(&self, least: usize) -> impl Iterator<Item = (usize, &T)> {
         let began = self.0[least].began;
         let is_possible = move |(number, write): &(usize, &Write<T>)| match write.fate {
@@ -69,12 +69,12 @@ impl<T> Register<T> {
         self.0.iter().enumerate().filter(is_possible).map(|(number, write)| (number, &write.value))
     }
 
-    /// The values that a read may see which began at `at`.
+    /// Returns the values that a read may see if it started at `at`.
     pub fn since(&self, at: Duration) -> impl Iterator<Item = &T> {
         self.since_write(self.last_done(at)).map(|(_, value)| value)
     }
 
-    /// The values of all writes, the refused ones too.
+    /// Returns the values of all writes, including refused ones.
     pub fn written(&self) -> impl DoubleEndedIterator<Item = &T> {
         self.0.iter().map(|write| &write.value)
     }

@@ -1,4 +1,4 @@
-//! Where a plan demands progress although faults go on, every key is read and written meanwhile.
+//! Checks that every key is both read and written in each period in which a plan requires progress despite faults.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use crate::{
     show, span,
 };
 
-/// Requests that were not done and are named, the last ones.
+/// The number of unsuccessful requests that a finding lists. The most recent ones are chosen.
 const TRIES_MAX: usize = 3;
 
-/// A time during which every key must be read and written, whatever faults there are.
+/// A period in which every key must be read and written, regardless of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Serving {
@@ -25,7 +25,7 @@ pub struct Serving {
     pub until: Duration,
 }
 
-/// The keys that were not served.
+/// Returns a finding for each key that was not read, and each that was not written, within one of the `demands`.
 pub fn check<'a>(
     history: &[Event],
     keys: impl Iterator<Item = String> + Clone,

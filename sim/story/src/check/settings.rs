@@ -1,4 +1,4 @@
-//! The settings of the cluster are those that an administrator has set: `GET /config` shows them, and Prophet's
+//! Checks that the cluster's settings are those that an administrator has set: `GET /config` shows them, and Prophet's
 //! decisions follow them.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -27,7 +27,7 @@ pub const LIMITS: [(&str, &str); 4] = [
 #[derive(Clone, Default)]
 pub struct Settings(BTreeMap<String, Register<String>>);
 
-/// The settings in the body of `GET /config`, without their quotes.
+/// Parses the settings in the body of `GET /config`, and strips their quotes.
 pub fn shown(body: &str) -> Result<BTreeMap<String, String>, String> {
     #[derive(Deserialize)]
     struct Answer {
@@ -48,23 +48,24 @@ fn unquoted(value: &str) -> String {
 }
 
 impl Settings {
-    /// The settings of a cluster that is founded with `first`.
+    /// Creates the settings of a cluster that is founded with `first`.
     pub fn new(first: &ClusterSettings) -> Self {
         let all = first.describe().into_iter();
         Settings(all.map(|setting| (setting.key.to_owned(), Register::new(unquoted(&setting.value)))).collect())
     }
 
-    /// The writes of the setting `key`, which may come with its section; `None` if there is no such setting.
+    /// Returns the register of the setting `key`, which may be prefixed with its section, or `None` if there is no such
+    /// setting.
     pub fn register(&mut self, key: &str) -> Option<&mut Register<String>> {
         self.0.get_mut(key.rsplit('.').next()?)
     }
 
-    /// The values that the setting `key` may have had since `at`.
+    /// Returns the values that the setting `key` may have had since `at`.
     pub fn values(&self, key: &str, at: Duration) -> impl Iterator<Item = &String> {
         self.0.get(key).into_iter().flat_map(move |register| register.since(at))
     }
 
-    /// A restore or a migration has given the cluster the settings that it has `shown` just `now`.
+    /// Adopts the settings that the cluster has `shown` at `now`, after a restore or a migration has replaced them.
     pub fn adopt(&mut self, shown: BTreeMap<String, String>, now: Duration) {
         for (key, value) in shown {
             if let Some(register) = self.0.get_mut(&key) {
@@ -74,17 +75,17 @@ impl Settings {
         }
     }
 
-    /// Whether an administrator has tried to change any.
+    /// Returns whether an administrator has tried to change any setting.
     pub fn were_changed(&self) -> bool {
         self.0.values().any(|register| register.written().count() > 1)
     }
 
-    /// The numbers that the setting `key` may have had since `at`.
+    /// Returns the numeric values that the setting `key` may have had since `at`.
     pub fn numbers(&self, key: &str, at: Duration) -> impl Iterator<Item = u64> {
         self.values(key, at).filter_map(|value| value.parse().ok())
     }
 
-    /// Judges the body of `GET /config`, which has every change that was acknowledged by `at`.
+    /// Checks the body of `GET /config`, which must reflect every change that was acknowledged by `at`.
     pub fn judge_shown(&self, body: &str, at: Duration) -> Result<(), String> {
         let shown = shown(body)?;
         self.0.iter().try_for_each(|(key, register)| match shown.get(key) {
@@ -93,7 +94,8 @@ impl Settings {
         })
     }
 
-    /// The fault of a decision of Prophet, which knew every change that was acknowledged by `at`.
+    /// Returns a violation if a decision of Prophet contradicts the settings. Prophet is assumed to know every change
+    /// that was acknowledged by `at`.
     pub fn judge_decision(&self, fact: &TraceEvent, at: Duration) -> Option<String> {
         if let TraceEvent::Decision(_, decision) = fact {
             let (_, limit) = LIMITS.iter().find(|(kind, _)| decision.split(": ").nth(1) == Some(kind))?;

@@ -1,10 +1,12 @@
-//! The events of each key are exactly its applied changes, once and in order.
+//! Checks that a watch receives exactly the applied changes of each key, once and in order.
 //!
-//! A watch has a *beginning* for each key: its own, and another one after each `read-again`. From there on it has no
-//! gap, however often it is resumed. A beginning lies after all changes that were applied before it was asked for, and
-//! before all that were applied after it was announced. With a list, the listed value is that of the beginning.
+//! For each key a watch has a *beginning*, the point in the key's history from which it follows changes. It gets a new
+//! one after each `read-again`. From a beginning on there is no gap, however often the watch is resumed. A beginning
+//! lies after all changes applied before it was requested, and before all changes applied after it was announced. If
+//! the watch lists its keys first, the listed value is the value at the beginning.
 //!
-//! A key is read again only if a store may have lost its history after the last change that the watch has of it.
+//! A `read-again` is allowed only if a store may have lost the key's history after the last change that the watch
+//! received for it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,64 +23,64 @@ use super::{
 };
 use crate::show;
 
-/// Events and changes that a violation shows, up to the wrong one.
+/// The number of expected changes that a violation lists.
 const SHOWN_MAX: usize = 4;
 
 /// An event of a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Heard {
-    /// The list has a key with this version.
+    /// The listing has a key with this version.
     Row(Bytes, u64),
-    /// The list is complete.
+    /// The listing is complete.
     Listed,
     /// A key has changed.
     Key(Bytes, Change),
     /// A range is deleted.
     Range(KeyRange),
-    /// The history of a range is gone.
+    /// The history of a range is lost, so the client must read it again.
     ReadAgain(KeyRange),
 }
 
-/// A watch, over all its connections.
+/// One watch, across all its connections.
 #[derive(Clone, Debug)]
 pub struct Watched {
-    /// Its keys.
+    /// The watched keys.
     pub range: KeyRange,
-    /// Whether it lists them first.
+    /// Whether the watch lists its keys first.
     pub lists: bool,
     /// The time of its first request.
     pub asked: Duration,
-    /// The time of the first answer's head.
+    /// The time at which the head of the first response arrived.
     pub began: Duration,
     /// Its events, each with the time of its arrival.
     pub heard: Vec<(Duration, Heard)>,
-    /// Keys whose changes the facts do not know, since they are lost on purpose.
+    /// Keys whose changes the trace events do not cover, since they are lost on purpose.
     pub unknown: KeyRange,
 }
 
-/// The fault of a watch, in words.
+/// A violation by a watch, with its description.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Wrong {
     /// An event is wrong.
     Event(String),
-    /// An event has not come yet.
+    /// An event has not arrived yet.
     Behind(String),
 }
 
-/// The watch of one key.
+/// The position of a watch in the changes of one key.
 struct Follower<'a> {
     changes: &'a [Applied],
     lists: bool,
-    /// The changes before this place were over when the last beginning was asked for.
+    /// The changes before this index had been applied when the latest beginning was requested.
     earliest: usize,
-    /// The places of the change that may come next; none while the list has not come to this key.
+    /// The possible indexes of the next change, or `None` until the listing has reached this key.
     next: Option<BTreeSet<usize>>,
 }
 
 impl Watched {
-    /// The fault in its events, if there is one. It must have all changes that were applied before `due`.
+    /// Checks the events of the watch. It must have received every change that was applied before `due`.
     pub fn judge(&self, ClusterModel { changes, histories, .. }: &ClusterModel, due: Duration) -> Result<(), Wrong> {
-        // The places of the events of each key, and of those that may concern any key.
+        // Collect the indexes of each key's events, and of the events that may affect any key.
         let mut of_keys: BTreeMap<_, Vec<usize>> = changes.keys(&self.range).map(|key| (key, Vec::new())).collect();
         let mut of_all = Vec::new();
         for (place, (at, heard)) in self.heard.iter().enumerate() {
@@ -101,7 +103,7 @@ impl Watched {
         faults.min_by_key(|wrong| matches!(wrong, Wrong::Behind(_))).map_or(Ok(()), Err)
     }
 
-    /// Judges the events at `places`, which are all that concern `key`.
+    /// Checks the events at the indexes `places`, which are all the events that may affect `key`.
     fn judge_key(
         &self,
         key: &Bytes,
@@ -152,7 +154,7 @@ impl Watched {
     }
 }
 
-/// The change before a place and those from there on, in words.
+/// Describes the change before `place`, and the first changes from there on.
 fn around(changes: &[Applied], place: usize) -> String {
     let describe = |Applied { change, at, .. }: &Applied| format!("the {change} at {}", show::time(*at));
     let last = place.checked_sub(1).map_or("no change".into(), |last| describe(&changes[last]));
@@ -161,12 +163,12 @@ fn around(changes: &[Applied], place: usize) -> String {
 }
 
 impl Follower<'_> {
-    /// The first place at which it may stand.
+    /// Returns the earliest position that the watch may have.
     fn place(&self) -> usize {
         self.next.as_ref().and_then(|next| next.first().copied()).unwrap_or(self.earliest)
     }
 
-    /// The places at which a beginning may lie that is known at `at`.
+    /// Returns the possible positions of a beginning that is announced at `at`.
     fn beginnings(&self, at: Duration) -> impl Iterator<Item = usize> + use<> {
         let is_done = |applied: &&Applied| applied.at <= at;
         self.earliest..=self.earliest + self.changes[self.earliest..].iter().take_while(is_done).count()
@@ -176,7 +178,8 @@ impl Follower<'_> {
         self.next = (!self.lists).then(|| self.beginnings(at).collect());
     }
 
-    /// Whether a list may show this version of the key, or none.
+    /// Narrows the position to where a listing may show `version` (`None` for a missing key). Returns false if there is
+    /// no such position.
     fn list(&mut self, version: Option<u64>, at: Duration) -> bool {
         let has_version = |place: &usize| {
             let before = &self.changes[..*place];
@@ -189,9 +192,9 @@ impl Follower<'_> {
         self.next.as_ref().is_some_and(|next| !next.is_empty())
     }
 
-    /// Whether this change may come next.
+    /// Advances past `change`. Returns false if it cannot be the next change.
     fn step(&mut self, change: Change, at: Duration) -> bool {
-        // A key that changes before the end of the list was missing in it.
+        // If a key changes before the listing has shown it, it was missing at the beginning.
         if self.next.is_none() && !self.list(None, at) {
             return false;
         }
@@ -214,13 +217,13 @@ mod tests {
 
     use super::{Change::*, *};
 
-    /// The key has a put, a put, a delete and a put, in the seconds 1 to 4. The watch is asked for after the first one,
-    /// and begins before the third one. Its events arrive in second 9.
+    /// Checks `heard` against a key with a put, a put, a delete and a put in seconds 1 to 4. The watch is requested
+    /// after the first change, and begins before the third. Its events arrive in second 9.
     fn judge(lists: bool, heard: &[Heard]) -> Result<(), Wrong> {
         judge_after_loss(8, lists, heard)
     }
 
-    /// The same, where a replica loses its history in this second.
+    /// As `judge`, and a replica loses its history in the given `second`.
     fn judge_after_loss(second: u64, lists: bool, heard: &[Heard]) -> Result<(), Wrong> {
         let (at, mut histories, places) = (Duration::from_secs, Histories::default(), Vec::from_iter(0..heard.len()));
         histories.fact(0, at(second), &TraceEvent::RecoveryForced { range: KeyRange::all(), epoch: Epoch::FIRST });

@@ -1,13 +1,13 @@
-//! Makes a history for the linearizability checker of the requests in a story, and judges the parts of the answers that
-//! a history lacks: versions, conditions, TTLs, and the answers to copies of a write.
+//! Turns the requests of a story into a history for the linearizability checker. It also checks the parts of the
+//! responses that a history cannot express: versions, conditions, TTLs, and the responses to retries of a write.
 //!
-//! Each request is a client of its own. A scan or an export reads each key of its range, an export at the time of its
-//! first page. A deletion of a range deletes each of its keys. A transaction replaces the contents that it found when
-//! it locked its keys, between its first decision and the first answer that shows the commit. The end of a TTL is
-//! a removal that is never answered, as in the simulator's `tools::client::ttl`.
+//! Each request counts as a separate client. A scan or an export reads each key in its range, and an export does so at
+//! the time of its first page. A range deletion deletes each of its keys. A transaction replaces the values that it
+//! found when it locked its keys, at some point between its first commit request and the first response that shows the
+//! commit. An expiry is a removal that never gets a response, as in the simulator's `tools::client::ttl`.
 //!
-//! An export consults no primary lock, since it must work while other shards are lost. So it may show the old value of a
-//! key that a committed transaction still locks. No other read may do that.
+//! An export consults no primary lock, since it must work while other shards are lost. So it may show the old value of
+//! a key that a committed transaction still locks. No other read may do that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,26 +30,26 @@ pub(super) struct Request {
     pub op: Op,
     /// The time at which it was sent.
     pub at: u64,
-    /// The answer with its time.
+    /// The response and its time.
     pub answer: Option<(u64, DataReply)>,
-    /// Whether the store still owes an answer.
+    /// Whether the store still owes a response.
     pub is_open: bool,
-    /// Whether it may be stale. Only the store's claim about it is judged then.
+    /// Whether this is a local read, which may be stale. Only the store's trace event for such a read is checked.
     pub is_local: bool,
 }
 
-/// The content of a key; `None` where it is missing.
+/// The value of a key, or `None` if the key is missing.
 type Content = Option<String>;
 
-/// A request that was not refused, together with its copies.
+/// A request that was not refused, together with its retries.
 struct Call<'a> {
     ticket: usize,
     request: &'a Request,
-    /// The first answer that says what happened, with its time.
+    /// The first response with a definite outcome, and its time.
     answer: Option<(u64, &'a OpResult)>,
 }
 
-/// The version of its key that an answer shows.
+/// Returns the version of the key that a response shows.
 pub(super) fn version(answer: &OpResult) -> Option<u64> {
     match answer {
         OpResult::Found(Some(found), ReadDetail::Version | ReadDetail::VersionAndTtl) => Some(found.version),
@@ -81,18 +81,18 @@ impl Call<'_> {
         Some(written)
     }
 
-    /// The write, unless it is known not to have happened.
+    /// Returns the write, unless it is known not to have taken effect.
     fn change(&self) -> Option<&Write> {
         self.write().filter(|_| self.written().is_none_or(|written| written.condition_result.is_applied))
     }
 
-    /// The value that it puts.
+    /// Returns the value that the call puts.
     fn put(&self) -> Option<&Bytes> {
         let Edit::Put(value) = &self.change()?.edit else { return None };
         Some(value)
     }
 
-    /// The value that belongs to [`Self::version`], if the call shows it.
+    /// Returns the value that belongs to [`Self::version`], if the call shows it.
     fn value(&self) -> Option<&Bytes> {
         match self.answer?.1 {
             OpResult::Found(found, _) => found.as_ref().map(|found| &found.value),
@@ -100,7 +100,7 @@ impl Call<'_> {
         }
     }
 
-    /// The contents that it writes as a transaction, unless it is known not to have happened.
+    /// Returns the keys and values that the call writes as a transaction, unless it is known not to have committed.
     fn committed(&self) -> Vec<(String, Content)> {
         let Op::Txn(op) = &self.request.op else { return Vec::new() };
         let is_done =
@@ -130,7 +130,7 @@ impl Call<'_> {
         Some(op)
     }
 
-    /// The content of `key`, if this call has locked it for the transaction of `decision`.
+    /// Returns the value of `key`, if this call has locked it for the transaction of `decision`.
     fn locked_for(&self, decision: &Call, key: &str) -> Option<Content> {
         let (TxnOp::Lock(take), TxnOp::CommitPrimary(owner, _)) = (self.txn()?, decision.txn()?) else { return None };
         let OpResult::Txn(TxnReply::ObservedKeys(seen)) = self.answer.filter(|_| take.owner == *owner)?.1 else {
@@ -140,7 +140,7 @@ impl Call<'_> {
         Some(seen.found_value.as_ref().map(|found| text(&found.value)))
     }
 
-    /// The time of its answer, if that shows that transaction `id` has released `key`.
+    /// Returns the time of the call's response, if that shows that transaction `id` has released `key`.
     fn released_at(&self, id: TxnId, key: &str) -> Option<u64> {
         let (at, OpResult::Txn(answer)) = self.answer? else { return None };
         let released = match (self.txn()?, answer) {
@@ -153,26 +153,27 @@ impl Call<'_> {
         released.iter().any(|(other, _)| other == key).then_some(at)
     }
 
-    /// Whether its answer shows that a transaction has committed.
+    /// Returns whether the call's response shows that a transaction has committed.
     fn shows_commit(&self) -> bool {
         matches!(self.answer, Some((_, OpResult::Txn(TxnReply::CommitDecided { .. } | TxnReply::Committed(_)))))
     }
 
-    /// Takes in a copy of this decision. A missing primary lock may be the work of a copy without an answer.
+    /// Merges a retry into this commit request. A response that finds no primary lock does not prove an abort if
+    /// another attempt has no response, because that attempt may have removed the lock.
     fn merge_decision(&mut self, copy: &Self) {
         if !self.shows_commit() && (copy.shows_commit() || copy.answer.is_none()) {
             self.answer = copy.answer;
         }
     }
 
-    /// The content before a write, if the answer has it.
+    /// Returns the value before a write, if the response has it.
     fn old(&self) -> Option<Content> {
         self.write().filter(|write| write.reply_detail == WriteReplyDetail::OldValue)?;
         Some(self.written()?.old_value.as_deref().map(text))
     }
 }
 
-/// Whether a transaction that has found `old` in `key` may have committed by the time `at`, and still lock the key.
+/// Returns whether a transaction that found `old` in `key` may have committed by the time `at`, and still lock the key.
 fn may_be_locked(key: &str, old: &Content, at: u64, calls: &[Call]) -> bool {
     calls.iter().filter(|decision| decision.request.at <= at).any(|decision| {
         let Some(TxnOp::CommitPrimary(owner, _)) = decision.txn() else { return false };
@@ -182,7 +183,8 @@ fn may_be_locked(key: &str, old: &Content, at: u64, calls: &[Call]) -> bool {
     })
 }
 
-/// The history of `requests`, and the first contradiction among their answers that the history does not show.
+/// Returns the history of `requests`, and the first contradiction among their responses that the history cannot
+/// express.
 pub(super) fn history<'a>(requests: impl Iterator<Item = &'a Request>) -> (Vec<Event>, Option<String>) {
     let mut history = History::default();
     let calls = history.calls(requests);
@@ -203,7 +205,7 @@ pub(super) fn history<'a>(requests: impl Iterator<Item = &'a Request>) -> (Vec<E
         history.delete_range(call);
         history.judge_version(call, &calls);
     }
-    // An answer in the same nanosecond as a request came in that request's turn, or later.
+    // Sort invocations first: a response in the same nanosecond as a request came in that request's turn, or later.
     history.events.sort_by_key(|event| (event.time, event.event_type != EventType::Invoke));
     (history.events, history.contradiction)
 }
@@ -213,9 +215,9 @@ struct History {
     events: Vec<Event>,
     /// All keys that were written to.
     keys: BTreeSet<String>,
-    /// Keys whose value may have another TTL than the put which wrote it.
+    /// Keys whose value may have a different TTL from the one that its put set.
     edited: BTreeSet<String>,
-    /// By key and version.
+    /// The values by key and version.
     values: BTreeMap<(String, u64), String>,
     contradiction: Option<String>,
 }
@@ -245,7 +247,8 @@ impl History {
         calls
     }
 
-    /// A write with an id acts once, before the first answer to any of its copies. All get the same answer.
+    /// Merges a retry into `first`. A write with an id takes effect once, before the first response to any of its
+    /// attempts, and all attempts must get the same response.
     fn merge<'a>(&mut self, first: &mut Call<'a>, copy: &Call<'a>) {
         if first.answer.zip(copy.answer).is_some_and(|((_, one), (_, other))| one != other) {
             self.contradict(copy, format!("it is a copy of request {}, and has another answer", first.ticket));
@@ -271,13 +274,13 @@ impl History {
         }
     }
 
-    /// The content of the call's key while it has this version, if any answer shows it.
+    /// Returns the value of the call's key at this version, if any response shows it.
     fn content(&self, call: &Call, version: Option<u64>) -> Option<Content> {
         let Some(version) = version else { return Some(None) };
         self.values.get(&(text(call.key()), version)).cloned().map(Some)
     }
 
-    /// Versions do not go back, and each write makes a new one.
+    /// Checks that versions never decrease, and that each write creates a new one.
     fn judge_version(&mut self, call: &Call, calls: &[Call]) {
         let Some(own) = call.version() else { return };
         let is_before = |other: &&Call| other.answer.is_some_and(|(at, _)| at < call.request.at);
@@ -290,7 +293,7 @@ impl History {
         }
     }
 
-    /// Adds an operation with the times of `call`. `result` is the value in its answer.
+    /// Adds an operation with the times of `call`. `result` is the value in its response.
     fn add(&mut self, call: &Call, key: String, f: Function, argument: Value, result: Content) {
         let (process, node) = (self.events.len() as u64, Some(call.request.store));
         let event =
@@ -341,7 +344,7 @@ impl History {
                 };
                 let first_page = calls.iter().find(holds_view).unwrap_or(call);
                 for (key, found) in self.contents(call, rows, call.key(), next.as_ref().map_or(end, |(next, _)| next)) {
-                    // The history has that content already, as the read of the request that locked the key.
+                    // Skip such a key: the history already has that value, as the read by the request that locked it.
                     if !may_be_locked(&key, &found, first_page.request.at, calls) {
                         self.add_read(first_page, key, found);
                     }
@@ -367,7 +370,8 @@ impl History {
         }
     }
 
-    /// A key that is in doubt was not read. The programs of stories read no key that they write.
+    /// Adds the reads of a transaction's request, except for keys whose value may be stale. The programs in stories
+    /// never read a key that they write.
     fn read_in_transaction(&mut self, call: &Call, op: &TxnOp, answer: &TxnReply) {
         let mut add = |key: &Bytes, found: &Option<FoundValue>| {
             self.add_read(call, text(key), found.as_ref().map(|found| text(&found.value)));
@@ -390,14 +394,14 @@ impl History {
         }
     }
 
-    /// `page` has read the keys from its own up to `end`.
+    /// Adds a read of each key from the start key of `page` up to `end`.
     fn read_rows(&mut self, page: &Call, rows: &[(Bytes, Bytes)], end: &[u8]) {
         for (key, found) in self.contents(page, rows, page.key(), end) {
             self.add_read(page, key, found);
         }
     }
 
-    /// What `page` shows of each key from `start` up to `end`.
+    /// Returns the value that `page` shows for each key from `start` up to `end`.
     fn contents(
         &mut self,
         page: &Call,
@@ -415,7 +419,7 @@ impl History {
         found
     }
 
-    /// The TTL that is left fits a write of that value.
+    /// Checks that the remaining TTL in a response is consistent with some write of that value.
     fn judge_ttl(&mut self, call: &Call, calls: &[Call]) {
         let Some((
             at,
@@ -476,7 +480,7 @@ impl History {
         self.end_ttl(call, *ttl);
     }
 
-    /// A write whose condition did not hold has read the key.
+    /// Adds a write whose condition did not hold, which counts as a read of the key.
     fn void_write(&mut self, call: &Call, when: When) {
         if when.holds(call.version()) {
             self.contradict(call, "it is not done, although its condition held".into());

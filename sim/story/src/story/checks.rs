@@ -1,5 +1,5 @@
-//! The checks of a story with `check`. They are those of a seed: the observer hears every fact and claim, and the answers go to
-//! the linearizability checker.
+//! The checks of a story that uses the command `check`. They are the same as in a seeded run: the observer receives
+//! every trace event, and the responses go to the linearizability checker.
 
 use std::{cell::RefCell, time::Duration};
 
@@ -29,12 +29,12 @@ pub(super) struct Checks {
 }
 
 thread_local! {
-    /// The claims of the store that is being called.
+    /// The read trace events of the store that is being called.
     static CLAIMS: RefCell<Vec<ReadTraceEvent>> = const { RefCell::new(Vec::new()) };
 }
 
 impl Cluster {
-    /// Calls the store `id`, and judges the claims that it makes meanwhile.
+    /// Calls store `id`, and checks the read trace events that it reports during the call.
     pub(super) fn call<T>(&mut self, id: u64, call: impl FnOnce(&mut Node) -> T) -> T {
         read_trace::set_trace_listener(|claim| CLAIMS.with_borrow_mut(|claims| claims.push(claim)));
         CLAIMS.take();
@@ -59,7 +59,7 @@ impl Cluster {
         }
     }
 
-    /// The sums of a store's replicas are those of their rows, in every story.
+    /// Checks that the stats of a store's replicas match their rows. This runs in every story, even without `check`.
     pub(super) fn recount(&self, id: u64) {
         let node = &self.nodes[&id];
         for shard in node.store.find_stats_mismatches(&node.disk.view()).unwrap() {
@@ -67,8 +67,8 @@ impl Cluster {
         }
     }
 
-    /// No commit deletes a row of an orphaned range, which may be the last copy. The exception is a row that the former
-    /// replica has changed in the same commit, which the `events` of that commit report.
+    /// Checks that a commit deletes no row of an orphaned range, which may be the last copy. The exception is a row
+    /// that the former replica changed in the same commit, as the commit's `events` report.
     pub(super) fn check_orphaned_rows(&self, id: u64, before: &View, events: &[TraceEvent]) {
         let after = self.nodes[&id].disk.view();
         for orphan in stored_orphaned_ranges(&after).unwrap() {
@@ -91,7 +91,7 @@ impl Cluster {
         self.violation(invariant, message);
     }
 
-    /// Logs match, no two replicas of a store overlap, and every row has an owner.
+    /// Checks that the logs match, that no two replicas of a store overlap, and that every row has an owner.
     fn inspect_disks(&self) {
         let mut logs = Kept::default();
         for (id, node) in &self.nodes {
@@ -109,7 +109,7 @@ impl Cluster {
         logs.judge().into_iter().for_each(|why| self.violation(Invariant::LogMatching, why));
     }
 
-    /// Ends the story, and judges its answers and its disks.
+    /// Ends the story, and checks its responses and its disks.
     pub fn verdict(self) -> Verdict {
         let mut verdict = Verdict::default();
         if let Some(Checks { observer, coverage }) = &self.checks {

@@ -1,4 +1,4 @@
-//! Reads the commands of a story.
+//! Parses and executes the commands of a story.
 
 use matrixkv::{
     store::{Input, Ticket},
@@ -7,7 +7,7 @@ use matrixkv::{
 
 use super::{Cluster, Filter, Kind, Pace, SHARD, checks::Checks, ranges, turns::WAVES_MAX};
 
-/// The words of a command. A story is a test, so a word that is missing or wrong causes a panic.
+/// The words of a command. A story is a test, so a missing or invalid word causes a panic.
 pub(super) struct Words<'a>(Vec<&'a str>);
 
 impl<'a> Words<'a> {
@@ -23,47 +23,47 @@ impl<'a> Words<'a> {
         self.word(place).parse().unwrap_or_else(|_| panic!("{}: word {place} is no number", self.0.join(" ")))
     }
 
-    /// The number at `place`, if there is one.
+    /// Returns the number at `place`, if there is one.
     pub fn optional(&self, place: usize) -> Option<u64> {
         self.get(place)?.parse().ok()
     }
 
-    /// The numbers from `place` on, up to the first other word.
+    /// Returns the numbers from `place` on, up to the first word that is not a number.
     pub fn numbers(&self, place: usize) -> Vec<u64> {
         (place..).map_while(|place| self.optional(place)).collect()
     }
 
-    /// The place of the word after `keyword`.
+    /// Returns the index of the word after `keyword`.
     pub fn after(&self, keyword: &str) -> Option<usize> {
         self.0.iter().rposition(|word| *word == keyword).map(|place| place + 1)
     }
 
-    /// The words from `place` on are among `allowed`.
+    /// Panics unless all words from `place` on are among `allowed`.
     pub fn allow(&self, place: usize, allowed: &[&str]) {
         if let Some(word) = self.0.iter().skip(place).find(|word| !allowed.contains(word)) {
             panic!("{}: no such word here: {word}", self.0.join(" "));
         }
     }
 
-    /// The number at `place`, which is the last word, if the command has that word.
+    /// Returns the optional number at `place`. Panics if more words follow it.
     pub fn last_number(&self, place: usize) -> Option<u64> {
         self.allow(place + 1, &[]);
         self.get(place).map(|_| self.number(place))
     }
 
-    /// `FROM TO KIND` after the first word, each of which may be `*`.
+    /// Parses `FROM TO KIND` after the first word. Each of them may be `*`.
     fn filter(&self) -> Filter {
         let store = |place| (self.word(place) != "*").then(|| self.number(place));
         Filter { from: store(1), to: store(2), kind: (self.word(3) != "*").then(|| kind(self.word(3))) }
     }
 
-    /// The kinds after `until`.
+    /// Parses the message kinds after `until`.
     fn until(&self) -> Vec<Kind> {
         self.after("until").map_or(Vec::new(), |place| self.0[place..].iter().copied().map(kind).collect())
     }
 }
 
-/// The words of a panic without its place, if a wrong command has caused it and not a store.
+/// Returns the message of a panic without its location, if an invalid command caused it rather than a store.
 pub(super) fn mistake(panic: &str) -> Option<&str> {
     const MISTAKES: [&str; 6] =
         ["no such ", " is missing", " is no number", "there is no store", "needs `check`", "takes a number"];
@@ -76,7 +76,7 @@ fn kind(word: &str) -> Kind {
 }
 
 impl Cluster {
-    /// Carries out one line of a story.
+    /// Executes one line of a story.
     pub fn command(&mut self, line: &str) {
         let words = Words(line.split_whitespace().collect());
         if words.get(0).is_none_or(|first| first.starts_with('#')) {
@@ -87,7 +87,7 @@ impl Cluster {
         assert!(is_known, "no such command, or not with these words: {line}");
     }
 
-    /// The commands that make the cluster, stand for Prophet, or show something. False for all others.
+    /// Executes a command that sets up the cluster, acts as Prophet, or prints state. Returns false for any other.
     fn set_up(&mut self, words: &Words) -> bool {
         match words.word(0) {
             "check" => self.checks = Some(Checks::default()),
@@ -120,7 +120,7 @@ impl Cluster {
         true
     }
 
-    /// The commands that make time pass, messages travel and stores turn. False for all others.
+    /// Executes a command that advances time, delivers messages or runs turns of stores. Returns false for any other.
     fn drive(&mut self, words: &Words) -> bool {
         match words.word(0) {
             "tick" => {
@@ -142,7 +142,7 @@ impl Cluster {
         true
     }
 
-    /// The faults. False for all other commands.
+    /// Executes a command that injects a fault. Returns false for any other.
     fn disturb(&mut self, words: &Words) -> bool {
         let other = || StoreId(words.number(2));
         match words.word(0) {

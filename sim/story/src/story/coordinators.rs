@@ -1,5 +1,6 @@
-//! The commands `transact`, `step`, `rescue` and `abandon`: transactions whose next request follows from the answers
-//! so far, as in a node. Unlike the requests of `txn`, they are sound in any order and with any of them left out.
+//! The commands `transact`, `step`, `rescue` and `abandon`. They run transactions whose next request follows from the
+//! responses so far, as in a real node. Unlike the requests of `txn`, these commands are valid in any order, and with
+//! any of them left out.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,23 +17,23 @@ use matrixkv::{
 use super::{Cluster, commands::Words, txn};
 use crate::check::online::keys::PRIMARY_LOCK_MARK;
 
-/// A transaction has a coordinator, and another node may end it at the same time.
+/// Who drives a transaction: its coordinator, or a rescuer on another node that may resolve it concurrently.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Role {
     Coordinator,
     Rescuer,
 }
 
-/// One of the two.
+/// The state of a coordinator or a rescuer.
 struct Coordinator {
     owner: LockOwner,
     /// The new value of each key; empty for a deletion.
     values: BTreeMap<Bytes, Bytes>,
     /// The effects on the keys that the transaction has locked.
     effects: KeysToUnlock,
-    /// The first request is sent until a copy of it is done.
+    /// The remaining requests. The first one is resent until an attempt succeeds.
     requests: VecDeque<TxnOp>,
-    /// The copies of the first request.
+    /// The tickets of the attempts of the first request.
     tickets: Vec<u64>,
 }
 
@@ -58,7 +59,7 @@ impl Coordinator {
         Coordinator { owner, values, effects: Vec::new(), requests, tickets: Vec::new() }
     }
 
-    /// Goes on after the answer to the first request.
+    /// Handles the response to the first request, and queues the requests that follow from it.
     fn take_answer(&mut self, answer: &TxnReply) {
         self.tickets.clear();
         match (self.requests.pop_front().expect("it has sent this request"), answer) {
@@ -96,7 +97,8 @@ impl Coordinator {
         self.values.keys().map(|key| (key.clone(), None)).collect()
     }
 
-    /// The primary lock goes last, since it is the only record of the commit.
+    /// Queues the requests that unlock `keys`. The primary lock is removed last, since it is the only record of the
+    /// commit.
     fn settle(&mut self, keys: KeysToUnlock, has_primary: bool) {
         let LockOwner { id, primary } = self.owner.clone();
         self.requests = keys.into_iter().map(|key| TxnOp::ApplyAndUnlock(id, vec![key])).collect();
@@ -104,8 +106,8 @@ impl Coordinator {
     }
 }
 
-/// The coordinators by the key of their primary lock: the transaction's name, followed by the mark by which the checks
-/// recognise primary locks.
+/// The coordinators, by the key of their primary lock. That key is the transaction's name, followed by the mark by
+/// which the checks recognise primary locks.
 #[derive(Default)]
 pub(super) struct Coordinators(BTreeMap<(Bytes, Role), Coordinator>);
 
@@ -117,7 +119,7 @@ impl Coordinators {
         }
     }
 
-    /// A store reports keys that have been locked for too long. The store's node would end their transaction.
+    /// Starts a rescuer for keys that a store reports as locked for too long, as the store's node would.
     pub fn take_overdue(&mut self, OverdueTxnKeys { owner, keys, .. }: OverdueTxnKeys) {
         if self.0.contains_key(&(owner.primary.clone(), Role::Coordinator)) {
             self.rescue(owner, keys);
@@ -133,10 +135,10 @@ impl Coordinators {
 }
 
 impl Cluster {
-    /// These commands. False for all others.
+    /// Executes a command of this module. Returns false for any other.
     pub(super) fn coordinate(&mut self, words: &Words) -> bool {
         let primary = || [words.word(1).as_bytes(), PRIMARY_LOCK_MARK].concat().into();
-        // The letter stands for the coordinator's store, so that `f1` and `g1` are two transactions.
+        // The name's first letter stands for the coordinator's store, so that `f1` and `g1` are different transactions.
         let id = || TxnId { store: StoreId(words.word(1).as_bytes()[0].into()), ..txn::owner(words.word(1)).id };
         let owner = || LockOwner { id: id(), primary: primary() };
         let all = &mut self.requests.coordinators;
@@ -179,14 +181,14 @@ impl Cluster {
         self.ask(store, op);
     }
 
-    /// The names of the transactions whose coordinators have more to send.
+    /// Returns the names of the transactions whose coordinators have more requests to send.
     pub fn unfinished_transactions(&self) -> Vec<String> {
         let all = self.requests.coordinators.0.iter();
         let open = all.filter(|((_, role), sender)| *role == Role::Coordinator && !sender.requests.is_empty());
         open.map(|((name, _), _)| name[..name.len() - PRIMARY_LOCK_MARK.len()].escape_ascii().to_string()).collect()
     }
 
-    /// Sends each request that is due, and names a transaction that is not over.
+    /// Sends each request that is due, and describes an unfinished transaction, if any.
     pub(super) fn go_on_with_transactions(&mut self) -> Option<String> {
         let open = self.requests.coordinators.0.iter().filter(|(_, sender)| !sender.requests.is_empty());
         let open: Vec<_> =

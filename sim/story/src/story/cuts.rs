@@ -1,8 +1,8 @@
-//! The command `moment`: the steps of cuts, and their pages as reads.
+//! The command `moment`, which runs the steps of a consistent snapshot (a "cut"), and records its pages as reads.
 //!
-//! A cut is consistent because each piece is current from its store's pause until the coordinator resumes it. So a page
-//! counts as a scan at that time. A key that a transaction may write is left out, since the primary lock decides its
-//! value.
+//! The snapshot is consistent because each store's part is current from the time the store pauses writes until the
+//! coordinator resumes them. So a page counts as a scan in that interval. A key that a transaction may write is left
+//! out, since the primary lock decides its value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,19 +18,19 @@ use matrixkv::{
 
 use super::{Cluster, answers::Request, commands::Words, settings::SELDOM};
 
-/// The cuts of a story.
+/// The consistent snapshots of a story.
 #[derive(Default)]
 pub(super) struct Cuts {
-    /// The store, cut and step of each ticket.
+    /// The store, snapshot and step of each ticket.
     steps: Vec<(u64, ConsistentSnapshotId, ConsistentSnapshotStep)>,
-    /// When a store has reported its pause, and when it was first asked to resume after that.
+    /// When a store reported its pause, and when it first got a request to resume after that.
     pauses: BTreeMap<(u64, ConsistentSnapshotId), (u64, Option<u64>)>,
-    /// The pages so far.
+    /// The pages so far, as scans.
     pub scans: Vec<Request>,
 }
 
 impl Cuts {
-    /// Gives the cut that the reply belongs to.
+    /// Records a store's reply, and returns the snapshot that it belongs to.
     pub fn take_reply(
         &mut self,
         Ticket(ticket): Ticket,
@@ -61,7 +61,7 @@ impl Cuts {
     }
 }
 
-/// The parts of a page between the keys that transactions may write.
+/// Splits a page into scans of the ranges between the keys that transactions may write.
 fn scans(mut start: Vec<u8>, page: &ConsistentSnapshotPage) -> Vec<(Op, OpResult)> {
     let (mut scans, mut rows) = (Vec::new(), Vec::new());
     let mut finish = |range: KeyRange, rows| {
@@ -80,7 +80,7 @@ fn scans(mut start: Vec<u8>, page: &ConsistentSnapshotPage) -> Vec<(Op, OpResult
 }
 
 impl Cluster {
-    /// `moment STORE STEP CUT [KEY|scan]`.
+    /// Executes `moment STORE STEP CUT [KEY|scan]`.
     pub(super) fn step_cut(&mut self, words: &Words) {
         let (store, snapshot) = (words.number(1), ConsistentSnapshotId(words.number(3)));
         match words.word(2) {
@@ -115,7 +115,8 @@ impl Cluster {
         self.input(store, Input::ConsistentSnapshot(ticket, cut, Box::new(step)));
     }
 
-    /// The time of every pause is over. The views stay, and the stores must give them up by themselves.
+    /// Makes every write pause time out. The snapshots' views stay open, and the stores must release them by
+    /// themselves.
     pub(super) fn lapse_pauses(&mut self) {
         let cuts: BTreeSet<_> = self.requests.cuts.steps.iter().map(|(store, cut, _)| (*store, *cut)).collect();
         cuts.into_iter().for_each(|(store, snapshot)| {

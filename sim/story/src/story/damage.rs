@@ -1,4 +1,4 @@
-//! The commands that damage the rows of a store, and those that show them.
+//! The commands that corrupt the rows of a store, and those that print them.
 
 use bytes::Bytes;
 use matrixkv::{
@@ -30,7 +30,7 @@ impl Cluster {
                 batch.put(Table::Group, group_key(SHARD), encode(&row).into());
             }
             "machine" => {
-                // The first byte of a number that has more.
+                // Append a truncated varint: 0x80 announces a further byte.
                 let row = ApplyState { machine_metadata: [&row.machine_metadata[..], &[0x80]].concat().into(), ..row };
                 batch.put(Table::Group, group_key(SHARD), encode(&row).into());
             }
@@ -41,7 +41,8 @@ impl Cluster {
             "install" => batch.put(Table::Install, group_key(SHARD), rubbish),
             "snapshot" => {
                 let row = batch.get(Table::Install, &group_key(SHARD)).unwrap().expect("it is being installed");
-                // As the store writes it: raft's message, which snapshot it is, where its rows are, how far it is.
+                // The row holds the Raft message, the snapshot's id, where its rows are staged, and the install's
+                // progress.
                 let (mut head, id, stage, is_cleared): (RaftMessage, SnapshotId, u64, bool) = decode(&row).unwrap();
                 let mut inner = raft::eraftpb::Message::parse_from_bytes(&head.message).unwrap();
                 inner.mut_snapshot().data = rubbish;
@@ -59,7 +60,7 @@ impl Cluster {
         node.disk.rot(key.as_bytes());
     }
 
-    /// Tells store `id` what its node has found out about its only damaged value.
+    /// Tells store `id` the repair state that its node has determined for its only corrupt value.
     pub(super) fn tell_fate(&mut self, id: u64, key: &str, fate: &str) {
         let repair_state = match fate {
             "superseded" => RepairState::Superseded,
@@ -87,7 +88,7 @@ impl Cluster {
         }
     }
 
-    /// Looks in the log of store `id` for the row that store `other` has at `key`, as a repair of that row would.
+    /// Searches the log of store `id` for the row that store `other` has at `key`, as a repair of that row would.
     pub(super) fn show_copy_in_log(&mut self, id: u64, key: &str, other: u64) {
         let row =
             self.node(other).disk.view().get(Table::Data, key.as_bytes()).unwrap().expect("the store has the key");
@@ -97,7 +98,7 @@ impl Cluster {
         self.write_line(|| format!("  {id} finds {found} copy of {key} in its log"));
     }
 
-    /// Shows what store `id` would tell a replica of `shard` that asks it in vain for a copy of `key`.
+    /// Prints the progress that store `id` would report to a replica of `shard` when it cannot supply a copy of `key`.
     pub(super) fn show_progress(&mut self, id: u64, shard: u64, key: &str) {
         let view = self.node(id).disk.view();
         let progress = match StoredReplica::applied_index(&view, ShardId(shard), key.as_bytes()).unwrap() {

@@ -1,4 +1,4 @@
-//! The disk of a store in a story: an engine in memory, and the rows that a power cut would leave of it.
+//! The disk of a store in a story: an in-memory engine, and the rows that would survive a power cut.
 
 use std::{path::Path, sync::Mutex};
 
@@ -8,12 +8,13 @@ use matrixkv::{
     env::{Disk as _, MemoryDisk},
 };
 
-/// Engines that no story uses. To open one takes longer than most stories do, so each is emptied and used again.
+/// A pool of unused engines. Opening an engine takes longer than most stories, so each is emptied and reused.
 static SPARE: Mutex<Vec<Engine>> = Mutex::new(Vec::new());
 
 const FILE: &str = "/store/store.redb";
 
-/// Scans step over removed rows until the engine writes its rows to redb, which it does after twice this many.
+/// Kept small, because scans must skip removed rows until the engine flushes to redb, which it does after twice this
+/// many rows.
 const SEGMENT_ROWS: usize = 128;
 
 type Rows = Vec<(Table, Vec<u8>, Bytes)>;
@@ -23,12 +24,12 @@ pub(super) struct Disk {
     /// The rows as of the last sync, if there were commits since and `keeps_synced` is set.
     synced: Option<Rows>,
     keeps_synced: bool,
-    /// No other story gets such an engine.
+    /// Whether a value was corrupted. Such an engine is not reused by other stories.
     has_rotted: bool,
 }
 
 impl Disk {
-    /// An empty disk. Without `keeps_synced` it loses nothing.
+    /// Creates an empty disk. Without `keeps_synced`, a power cut loses nothing.
     pub fn new(keeps_synced: bool) -> Disk {
         let spare = SPARE.lock().expect("no holder panics").pop();
         let engine = spare.unwrap_or_else(|| {
@@ -53,12 +54,12 @@ impl Disk {
         self.engine.commit(batch).unwrap();
     }
 
-    /// The process ends. Its last commits survive, and the next start syncs them.
+    /// Simulates a process exit: the last commits survive, and the next start syncs them.
     pub fn sync(&mut self) {
         self.synced = None;
     }
 
-    /// The commits since the last sync are lost.
+    /// Discards the commits since the last sync.
     pub fn lose_power(&mut self) {
         if let Some(synced) = self.synced.take() {
             self.replace_rows(synced);
@@ -81,7 +82,7 @@ impl Disk {
         self.has_rotted = true;
         self.engine.upgrade_format(&files, path).unwrap();
         self.replace_rows(rows);
-        // The checkpoint of this start moves the values from the journal to their file.
+        // The checkpoint on open moves the values from the WAL to their file.
         self.engine = open();
         let start = files.read(values).unwrap().windows(row.len()).position(|bytes| bytes == row);
         let last = start.expect("no such value in store.values") + row.len() - 1;
@@ -106,7 +107,8 @@ impl Drop for Disk {
     }
 }
 
-/// All rows of a store. Except for client sessions and remnants, the table `Meta` belongs to the engine and the node.
+/// Returns all rows of a store. It skips the table `Meta`, which belongs to the engine and the node, except for client
+/// sessions and orphaned ranges.
 fn rows(view: &View) -> Rows {
     let rows_of = |table| view.scan(table, &[], &[]).unwrap().map(move |row| (table, row.unwrap()));
     let all = Table::ALL.iter().copied().flat_map(rows_of).map(|(table, (key, value))| (table, key, value));

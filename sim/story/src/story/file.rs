@@ -1,8 +1,8 @@
-//! The file of a story: a command on each line, and below it the lines of its output, which begin with `|`.
+//! The file format of a story: one command per line, each followed by its output lines, which start with `|`.
 
 use super::{Cluster, Verdict, commands};
 
-/// Runs the commands of a story's file. Gives the file with the output of this build, and the verdict.
+/// Runs the commands in a story's file. Returns the file with the output of this build, and the verdict.
 pub fn run(file: &str) -> (String, Verdict) {
     let file = normalize(file);
     let script = file.trim_end();
@@ -20,7 +20,8 @@ pub fn run(file: &str) -> (String, Verdict) {
     (story, verdict)
 }
 
-/// The commands whose output in `file` is not that in `actual`, which [`run`] gave for it. Empty if there are none.
+/// Returns a diff of the commands whose output in `file` differs from that in `actual`, which [`run`] returned for it.
+/// The result is empty if there are none.
 pub fn difference(file: &str, actual: &str) -> String {
     let recorded = normalize(file);
     let [recorded, actual] = [&*recorded, actual].map(|story| Vec::from_iter(story.trim_end().lines()));
@@ -41,7 +42,7 @@ pub fn difference(file: &str, actual: &str) -> String {
     difference
 }
 
-/// Whether a line of a story is output. Indentation alone does not tell, since a command may be indented too.
+/// Returns whether a line of a story is output. Indentation is not enough to tell, since a command may be indented too.
 pub fn is_output(line: &str) -> bool {
     line.trim_start().starts_with('|')
 }

@@ -6,12 +6,12 @@ use matrixkv::{
     wire::{Body, decode, encode},
 };
 
-/// Copies of one message.
+/// The number of garbled copies that are attempted for each message.
 const COPIES: u64 = 4;
 /// The most bytes that are changed in one copy.
 const BYTES_MAX: u64 = 3;
 
-/// Copies of a message with changed bytes; only those that decode and are sound.
+/// Returns copies of a message with random bytes changed. Only copies that decode and pass validation are kept.
 pub(super) fn copies(input: &Input, rng: &mut Rng) -> Vec<Input> {
     let body = match input {
         Input::Raft(message) => Body::Raft(message.clone()),

@@ -16,23 +16,25 @@ use super::{
 };
 use crate::check::{Invariant, Observer, leftovers};
 
-/// Ticks within which each demand must be met. A store holds the view of an abandoned export for 100.
+/// The number of ticks within which each recovery condition must be met. It must exceed the 100 ticks for which a store
+/// holds the view of an abandoned export.
 const TICKS_MAX: u64 = 400;
 
-/// Milliseconds for which a key may stay after its TTL.
+/// How long a key may outlive its TTL.
 const GRACE_MILLIS: u64 = 5000;
 
-/// Milliseconds after which a shard has forgotten the id of every write.
+/// The time after which a shard has forgotten the id of every write.
 const FORGETTING_MILLIS: u64 = 11 * 60_000;
 
 impl Cluster {
-    /// Every request gets an answer, every replica catches up without being asked for anything, and no work is left.
-    /// Then every key is read, TTLs and write ids end, every shard takes a write, and no disk has leftovers.
+    /// Ends all faults, and checks that the cluster recovers. Every request must get a response, every replica must
+    /// catch up without further requests, and no work may remain. Then every key is read, TTLs and write ids expire,
+    /// every shard must accept a write, and no disk may have leftover rows.
     pub(super) fn heal(&mut self) {
         let observer = self.checks.as_ref().expect("`heal` needs `check`").observer.clone();
         self.end_faults();
         observer.ask_for_leaks(&self.stores().iter().map(|id| *id as usize).collect::<Vec<_>>());
-        // Stores that are turned by hand make no calls.
+        // The stores of a story make no RPCs, so report that none are pending.
         self.stores().iter().for_each(|id| {
             self.observe(*id, &TraceEvent::PendingWorkCounts { component: NodeComponent::Rpcs, counts: vec![] })
         });
@@ -47,7 +49,8 @@ impl Cluster {
         self.demand(|cluster| cluster.unfinished(&observer).or_else(|| cluster.leftovers()));
     }
 
-    /// A row is written again when it forgets its write ids. No retry is on its way by now, so the time may pass.
+    /// Lets all write ids expire, because a row is rewritten when it forgets them. That is safe, since no retry is in
+    /// flight any more.
     fn outlast_write_ids(&mut self, keys: &BTreeSet<Bytes>) {
         if !self.requests.all.iter().any(|request| matches!(&request.op, Op::Write(write) if write.id.is_some())) {
             return;
@@ -72,7 +75,7 @@ impl Cluster {
             self.set_pace(id, Pace::Quick);
             self.set_free_bytes(id, DISK_BYTES);
         }
-        // The connections to a store that restarted are broken, and the others notice that sooner or later.
+        // A restart breaks the connections to a store, and the other stores eventually notice that.
         for restarted in self.stores().into_iter().filter(|id| self.nodes[id].incarnation > 1).collect::<Vec<_>>() {
             let others = self.stores().into_iter().filter(|id| *id != restarted);
             others.for_each(|id| self.input(id, Input::StoreUnreachable(StoreId(restarted))));
@@ -80,7 +83,7 @@ impl Cluster {
         self.deliver(WAVES_MAX, &[]);
     }
 
-    /// Time passes until `unmet` has no complaint.
+    /// Runs ticks until `unmet` returns `None`. Reports a violation if that takes too long.
     fn demand(&mut self, mut unmet: impl FnMut(&mut Cluster) -> Option<String>) {
         for tick in 0..=TICKS_MAX {
             let Some(why) = unmet(self).filter(|_| !self.is_violated()) else { return };
@@ -91,7 +94,7 @@ impl Cluster {
         }
     }
 
-    /// Goes on with the exports, transactions, merges and watches, and names work that is not done.
+    /// Continues the exports, transactions, merges and watches, and describes any work that is unfinished.
     fn unfinished(&mut self, observer: &Observer) -> Option<String> {
         self.exporters().into_iter().for_each(|id| self.ask_next_page(id));
         let own = self.go_on_with_transactions().or(self.go_on_with_merges()).or(self.go_on_with_watches());
@@ -103,7 +106,7 @@ impl Cluster {
             .or_else(|| observer.model().shards.lingering())
     }
 
-    /// Reads `key` through each store. If it has a TTL, it is gone soon after that.
+    /// Reads `key` through each store. If it has a TTL, checks that it is gone soon after its expiry.
     fn read_everywhere(&mut self, key: &Bytes) {
         let read = |detail| Op::Read(Read { key: key.clone(), requested_fields: detail });
         let fetch = read(ReadDetail::VersionAndTtl);
@@ -124,18 +127,18 @@ impl Cluster {
         }
     }
 
-    /// A key of each shard.
+    /// Returns one key of each shard.
     fn first_keys(&self) -> BTreeSet<Bytes> {
         let routes = self.nodes.values().flat_map(|node| node.store.status().routes);
         let starts = routes.map(|route| route.shard.range.start);
         starts.map(|start| if start.is_empty() { "0".into() } else { start.into() }).collect()
     }
 
-    /// Sends `op` to the leader until it is done, and gives the answer.
+    /// Sends `op` to the leader until it succeeds, and returns the result.
     fn serve(&mut self, op: &Op) -> Option<OpResult> {
         let mut done = None;
         self.demand(|cluster| {
-            // A merge that was only being prepared may freeze the shard now.
+            // A merge that was still being prepared may freeze the shard now.
             cluster.go_on_with_merges();
             let key = op.key().escape_ascii();
             let Some(leader) = cluster.leaders(op.key()).pop() else {

@@ -1,11 +1,11 @@
-//! Stories: stores that are turned by hand, without network or runtime. A story has a command on each line, and
-//! `sim/story/README.md` lists the commands. The files in `tests/stories` and the schedules of the explorer are
-//! both run by [`Cluster::command`].
+//! Stories: scripts that drive stores step by step, without a real network or a runtime. A story has one command per
+//! line, and `sim/story/README.md` lists the commands. [`Cluster::command`] runs both the files in `tests/stories` and
+//! the schedules of the explorer.
 //!
 //! Invariants:
-//! - the same commands give the same output;
-//! - after `check`, a story stays valid without any of its later lines, and does nothing that a real node, network or
-//!   Prophet could not do. So each violation in it is a bug.
+//! - the same commands produce the same output;
+//! - after `check`, a story stays valid if any of its later lines are removed, and does nothing that a real node,
+//!   network or Prophet could not do. So each violation in it is a bug.
 
 mod answers;
 mod checks;
@@ -42,9 +42,9 @@ use crate::{
     panic,
 };
 
-/// The shard of all keys, or the left half.
+/// The shard that has all keys, or the left shard if there are two.
 const SHARD: ShardId = ShardId(7);
-/// The right half, where there are two.
+/// The right shard, if there are two.
 const RIGHT: ShardId = ShardId(8);
 
 /// Stores, and the messages between them.
@@ -55,17 +55,17 @@ pub struct Cluster {
     prophet: Prophet,
     requests: Requests,
     settings: Settings,
-    /// Nanoseconds. Each input takes one.
+    /// The current time in nanoseconds. Each input advances it by one.
     now: u64,
     /// The checks, after the command `check`.
     checks: Option<Checks>,
     /// The message of a panic that no store contained. The stores must not be used after it.
     panic: Option<String>,
-    /// The product's assertions that have failed in the first command in which any did.
+    /// The product's failed assertions, from the first command in which any failed.
     assertions: Vec<Violation>,
-    /// The output so far, if it is written down.
+    /// The output so far, if it is recorded.
     output: Option<String>,
-    /// Whether the output leaves out raft's messages.
+    /// Whether the output omits Raft messages.
     is_hushed: bool,
 }
 
@@ -76,24 +76,24 @@ pub struct Verdict {
     pub violations: Vec<Violation>,
     /// Whether the linearizability checker ran out of its budget.
     pub is_undecided: bool,
-    /// The sequences of facts that occurred.
+    /// The sequences of trace events that occurred.
     pub reached: Reached,
-    /// The line of the story that is no command, and why. Then nothing was judged.
+    /// The first invalid line of the story, and what is wrong with it. If this is set, the story was not checked.
     pub mistake: Option<String>,
 }
 
 impl Cluster {
-    /// A cluster without stores that writes its output down.
+    /// Creates a cluster without stores that records its output.
     pub fn with_output() -> Cluster {
         Cluster { output: Some(String::new()), ..Cluster::default() }
     }
 
-    /// Takes out the output so far.
+    /// Takes the output so far.
     pub fn take_output(&mut self) -> String {
         self.output.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// As [`Self::command`], but a panic becomes a violation, and nothing more is done after a violation.
+    /// As [`Self::command`], but turns a panic into a violation, and does nothing once there is a violation.
     pub fn try_command(&mut self, line: &str) {
         if self.is_violated() {
             return;
@@ -111,17 +111,17 @@ impl Cluster {
         }
     }
 
-    /// Whether a check has failed so far. Answers and assertions are judged only by [`Self::verdict`].
+    /// Returns whether a check has failed so far. Responses and assertions are checked only by [`Self::verdict`].
     pub fn is_violated(&self) -> bool {
         self.panic.is_some() || self.checks.as_ref().is_some_and(|checks| checks.observer.reporter().is_violated())
     }
 
-    /// The store with this id.
+    /// Returns the store with this id.
     pub fn store(&self, id: u64) -> &Store {
         &self.nodes[&id].store
     }
 
-    /// The time of all stores.
+    /// Returns the current simulated time.
     pub fn now(&self) -> std::time::Duration {
         std::time::Duration::from_nanos(self.now)
     }
@@ -133,7 +133,7 @@ impl Cluster {
         }
     }
 
-    /// The line is made only if the output is written down.
+    /// Appends a line to the output. `line` is called only if the output is recorded.
     fn write_line(&mut self, line: impl FnOnce() -> String) {
         if let Some(output) = &mut self.output {
             output.push_str(&line());

@@ -1,4 +1,5 @@
-//! The messages on their way between the stores of a story.
+//! The messages in flight between the stores of a story. They are delivered in waves: one wave is all messages that are
+//! in flight and not held.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -12,7 +13,7 @@ use raft::eraftpb::{self, MessageType};
 
 use super::Cluster;
 
-/// Messages that are recorded at most, the first ones.
+/// The maximum number of recorded messages. Later ones are not recorded.
 const RECORDED_MAX: usize = 256;
 
 /// The kind of a message.
@@ -82,7 +83,7 @@ impl Kind {
     }
 }
 
-/// Chooses messages. `None` stands for any.
+/// Selects messages. A field that is `None` matches any value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Filter {
     /// The sending store; Prophet is 0.
@@ -94,12 +95,12 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// All messages to a store.
+    /// Returns a filter for all messages to `store`.
     pub fn to(store: u64) -> Filter {
         Filter { to: Some(store), ..Filter::default() }
     }
 
-    /// Whether it chooses all messages that `other` chooses.
+    /// Returns whether this filter matches every message that `other` matches.
     pub fn covers(self, other: Filter) -> bool {
         fn covers<T: PartialEq>(own: Option<T>, other: Option<T>) -> bool {
             own.is_none() || own == other
@@ -108,7 +109,7 @@ impl Filter {
     }
 }
 
-/// As in a command: `1 * append`.
+/// Formats as in a command: `1 * append`.
 impl fmt::Display for Filter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fn word(part: Option<impl ToString>) -> String {
@@ -127,12 +128,13 @@ pub(super) struct Message {
 }
 
 impl Message {
-    /// The narrowest filter that chooses it.
+    /// Returns the narrowest filter that matches this message.
     fn filter(&self) -> Filter {
         Filter { from: Some(self.from), to: Some(self.to), kind: Some(self.kind) }
     }
 
-    /// `None` for the answer to a call, which arrives once, and for messages whose copies would change nothing.
+    /// Returns a duplicate, or `None` for an RPC response, which arrives only once, and for messages whose duplicates
+    /// would change nothing.
     fn copy(&self) -> Option<Message> {
         let input = match &self.input {
             Input::Raft(message) => Input::Raft(message.clone()),
@@ -151,21 +153,21 @@ impl Message {
 
 #[derive(Default)]
 pub(super) struct Network {
-    /// In the order in which they were sent.
+    /// The messages in flight, in the order in which they were sent.
     queue: Vec<Message>,
-    /// New messages that one of these chooses are held.
+    /// A new message is held if one of these filters matches it.
     holds: Vec<Filter>,
     /// Stores whose messages are lost, in both directions.
     pub cut: BTreeSet<u64>,
     /// The messages that have arrived since `record`.
     pub recorded: Option<Vec<Message>>,
-    /// The next chunk with this number is lost.
+    /// The next snapshot chunk with this number is lost.
     pub lost_chunk: Option<u32>,
-    /// Acknowledgements of so many chunks or more are lost.
+    /// Acknowledgements of this many chunks or more are lost.
     pub deaf_from: Option<u32>,
-    /// Whether the next two chunks that travel together change places.
+    /// Whether the next two adjacent chunks of a wave are swapped.
     pub must_overtake: bool,
-    /// Makes garbled copies of each message.
+    /// If set, garbled copies of each message are delivered too.
     pub garble: Option<Rng>,
 }
 
@@ -176,13 +178,13 @@ impl Network {
         self.queue.push(Message { is_held, ..message });
     }
 
-    /// Holds these messages back, and those that are sent later.
+    /// Holds back the matching messages, including those that are sent later.
     pub fn hold(&mut self, filter: Filter) {
         self.delay(filter);
         self.holds.push(filter);
     }
 
-    /// Holds these messages back. Later ones overtake them.
+    /// Holds back the matching messages that are in flight. Later ones overtake them.
     pub fn delay(&mut self, filter: Filter) {
         self.chosen(filter).for_each(|message| message.is_held = true);
     }
@@ -200,13 +202,13 @@ impl Network {
         self.queue.iter_mut().filter(move |message| filter.covers(message.filter()))
     }
 
-    /// Ends all faults. Held messages are on their way again.
+    /// Ends all network faults, and releases the held messages.
     pub fn heal(&mut self) {
         self.release(Filter::default());
         *self = Network { queue: std::mem::take(&mut self.queue), ..Network::default() };
     }
 
-    /// Whether a message of one of these kinds will arrive with the next wave.
+    /// Returns whether a message of one of these kinds will arrive with the next wave.
     pub fn is_moving(&self, kinds: &[Kind]) -> bool {
         self.queue.iter().any(|message| kinds.contains(&message.kind) && self.will_arrive(message))
     }
@@ -215,7 +217,7 @@ impl Network {
         !message.is_held && !self.cut.contains(&message.from) && !self.cut.contains(&message.to)
     }
 
-    /// Takes out all messages that are not held.
+    /// Takes all messages that are not held.
     pub fn take_wave(&mut self) -> Vec<Message> {
         let mut messages: Vec<_> = self.queue.extract_if(.., |message| !message.is_held).collect();
         let pair = messages.windows(2).position(|pair| pair.iter().all(|message| message.kind == Kind::Chunk));
@@ -226,14 +228,14 @@ impl Network {
         messages
     }
 
-    /// Takes out the `nth` of these messages, counted from 1.
+    /// Takes the `nth` matching message, counted from 1.
     pub fn take_one(&mut self, filter: Filter, nth: u64) -> Option<Message> {
         let mut places = (0..self.queue.len()).filter(|place| filter.covers(self.queue[*place].filter()));
         let place = places.nth(nth.checked_sub(1)? as usize)?;
         Some(self.queue.remove(place))
     }
 
-    /// The name of a snapshot's message, if it is one to be lost.
+    /// Decides whether to drop a snapshot message. If so, returns its name for the output.
     pub fn loses(&mut self, input: &Input) -> Option<&'static str> {
         match input {
             Input::SnapshotChunk(chunk) => self.lost_chunk.take_if(|lost| *lost == chunk.number).map(|_| "chunk"),
@@ -250,7 +252,7 @@ impl Network {
         }
     }
 
-    /// Copies of these recorded messages.
+    /// Returns duplicates of the matching recorded messages.
     pub fn copies(&self, filter: Filter) -> Vec<Message> {
         let recorded = self.recorded.iter().flatten();
         recorded.filter(|message| filter.covers(message.filter())).filter_map(Message::copy).collect()
@@ -258,27 +260,27 @@ impl Network {
 }
 
 impl Cluster {
-    /// Whether nothing gets to or from that store.
+    /// Returns whether store `id` is cut off in both directions.
     pub fn is_cut(&self, id: u64) -> bool {
         self.network.cut.contains(&id)
     }
 
-    /// A filter for each message that will arrive with the next wave.
+    /// Returns a filter for each message that will arrive with the next wave.
     pub fn moving(&self) -> Vec<Filter> {
         self.network.queue.iter().filter(|message| self.network.will_arrive(message)).map(Message::filter).collect()
     }
 
-    /// A filter for each message that is held back.
+    /// Returns a filter for each message that is held back.
     pub fn held(&self) -> Vec<Filter> {
         self.network.queue.iter().filter(|message| message.is_held).map(Message::filter).collect()
     }
 
-    /// The filters by which new messages are held back.
+    /// Returns the filters that hold back new messages.
     pub fn holds(&self) -> &[Filter] {
         &self.network.holds
     }
 
-    /// A filter for each message that can be repeated.
+    /// Returns a filter for each recorded message, which can be delivered again.
     pub fn recorded(&self) -> Vec<Filter> {
         self.network.recorded.iter().flatten().map(Message::filter).collect()
     }

@@ -1,4 +1,4 @@
-//! Prophet's part in a story: the orders that commands give in its name, and its answers to the stores.
+//! The stand-in for Prophet in a story: the orders that commands issue in its name, and its responses to the stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,21 +16,21 @@ use super::{
     ranges::{Offer, key_before},
 };
 
-/// Prophet as the sender of a message.
+/// The sender id of Prophet's messages.
 const PROPHET: u64 = 0;
 
-/// New ids are above this, and so above those of the first shards and replicas.
+/// New ids are above this, so that they do not collide with those of the first shards and replicas.
 const FIRST_ID: u64 = 100;
 
 /// The state of Prophet in a story with checks.
 #[derive(Default)]
 pub(super) struct Prophet {
-    /// The newest descriptors, by the heartbeats of leaders.
+    /// The newest descriptors, according to the heartbeats of leaders.
     shards: BTreeMap<ShardId, Shard>,
     ids_given: u64,
     /// The orders of `recover-all`.
     recoveries: Vec<ShardRecoveryCommand>,
-    /// Whether `seek` was given.
+    /// Whether the story has used the command `seek`.
     is_seeking: bool,
 }
 
@@ -48,7 +48,7 @@ impl Prophet {
 
     fn removal(&self, MembershipQuery { shard, replica, conf_ver }: MembershipQuery) -> Option<ReplicaRemovalNotice> {
         let known = self.shards.get(&shard)?;
-        // A shard keeps its first key for as long as it exists.
+        // A shard keeps its start key for as long as it exists, so a newer shard with that key has absorbed it.
         let has_absorbed =
             |left: &Shard| left.epoch.version > known.epoch.version && left.range.contains(&known.range.start);
         if self.shards.values().any(has_absorbed) {
@@ -59,13 +59,13 @@ impl Prophet {
     }
 }
 
-/// The first replica on a store has ten times its id.
+/// Returns the first replica on `store`, whose id is ten times the store's id.
 fn peer(store: u64, role: PeerRole) -> Peer {
     Peer { replica: ReplicaId(store * 10), store: StoreId(store), role }
 }
 
 impl Cluster {
-    /// Empty orders.
+    /// Returns a heartbeat response without any orders.
     fn orders(&self) -> StoreHeartbeatResponse {
         StoreHeartbeatResponse {
             stores: vec![],
@@ -79,7 +79,7 @@ impl Cluster {
         }
     }
 
-    /// Creates a shard of all keys. Its replicas on the stores in `absent` are not created.
+    /// Creates a shard that has all keys. The stores in `absent` are members, but their replicas are not created.
     pub(super) fn create_whole(&mut self, on: &[u64], absent: &[u64]) {
         let peers = on.iter().chain(absent).map(|id| peer(*id, PeerRole::Voter)).collect();
         self.create(Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST, peers }, on);
@@ -118,7 +118,7 @@ impl Cluster {
         self.order_recoveries(id, vec![recovery]);
     }
 
-    /// Each remnant of store `id` is to go on as a shard of its own.
+    /// Orders store `id` to recover each of its orphaned ranges as a separate shard.
     pub(super) fn recover_remnants(&mut self, id: u64) {
         for LeaderlessReplica { replica, shard, .. } in stored_orphaned_ranges(&self.nodes[&id].disk.view()).unwrap() {
             let peers = vec![Peer { replica: ReplicaId(self.prophet.new_id()), ..peer(id, PeerRole::Voter) }];
@@ -133,7 +133,7 @@ impl Cluster {
         }
     }
 
-    /// Prophet tells store `id` that these keys of its first replica are served.
+    /// Tells store `id` that these keys of its first replica are served elsewhere.
     pub(super) fn serve_keys(&mut self, id: u64, range: KeyRange) {
         self.input(
             id,
@@ -144,7 +144,8 @@ impl Cluster {
         );
     }
 
-    /// Each shard is to go on with the replica of store `id`. Prophet plans at the first call, and then repeats itself.
+    /// Orders store `id` to recover each shard from its own replica. The first call makes the plan, and later calls
+    /// resend it.
     pub(super) fn recover_all(&mut self, id: u64) {
         if self.prophet.recoveries.is_empty() {
             for ShardRoute { shard, .. } in self.store(id).status().routes {
@@ -157,7 +158,8 @@ impl Cluster {
         self.order_recoveries(id, self.prophet.recoveries.clone());
     }
 
-    /// Prophet seeks data of the first shard on store `id`. From now on it only shows the heartbeats of stores.
+    /// Requests that store `id` report its data of the first shard. From then on, store heartbeats are only printed,
+    /// and get no response.
     pub(super) fn seek(&mut self, id: u64) {
         self.input(
             id,
@@ -166,7 +168,7 @@ impl Cluster {
         self.prophet.is_seeking = true;
     }
 
-    /// Store `id` is to begin the first shard anew, since no replica with data is left.
+    /// Orders store `id` to recreate the first shard empty, as if no replica with data were left.
     pub(super) fn recover_empty(&mut self, id: u64) {
         let peers = vec![Peer { replica: ReplicaId(100 + SHARD.0), ..peer(id, PeerRole::Voter) }];
         let shard = Shard { id: SHARD, range: KeyRange::all(), epoch: Epoch::FIRST.after_quorum_loss(), peers };
@@ -174,7 +176,8 @@ impl Cluster {
         self.order_recoveries(id, vec![recovery]);
     }
 
-    /// Store `id` gets an order for its first shard at once, about a replica with a fixed id on store `on`.
+    /// Gives store `id` an order for its first shard, bypassing the network. The order concerns a replica with a fixed
+    /// id on store `on`.
     pub(super) fn order(&mut self, id: u64, what: &str, on: u64, conf_ver: Option<u64>) {
         let second = Peer { replica: ReplicaId(on * 10 + 7), ..peer(on, PeerRole::Learner) };
         let step = match what {
@@ -191,8 +194,8 @@ impl Cluster {
         self.input(id, Input::OperatorCommands(vec![OperatorCommand { shard: shard.id, conf_ver, step }]));
     }
 
-    /// Prophet sends store `id` an order for the shard of `key`, about the replica on store `on`. It decides on the
-    /// descriptor that store `id` has, and sends nothing if the change does not fit it.
+    /// Sends store `id` an order for the shard of `key`, concerning the replica on store `on`. The order is based on
+    /// the descriptor that store `id` has, and nothing is sent if the change does not apply to it.
     pub(super) fn change(&mut self, id: u64, key: &str, what: &str, on: u64) {
         let Some(shard) = self.route(id, key.as_bytes()).map(|route| route.shard) else { return };
         let step = match (what, shard.peer_on(StoreId(on)).copied()) {
@@ -211,7 +214,8 @@ impl Cluster {
         self.network.send(PROPHET, id, Input::OperatorCommands(vec![order]));
     }
 
-    /// Without checks Prophet answers only the question for the ids of a split, and always with the same ones.
+    /// Handles a message from store `id` to Prophet. In a story without checks, Prophet responds only to requests for
+    /// split ids, and with fixed ids.
     pub(super) fn send_to_prophet(&mut self, id: u64, send: Send) {
         match send {
             Send::RequestSplitIds { shard, replicas } => {
@@ -244,7 +248,7 @@ impl Cluster {
             }
             _ if self.checks.is_none() || self.is_cut(id) => {}
             Send::StoreHeartbeat(heartbeat) => {
-                // No story with checks loses a shard.
+                // A story with checks never loses a shard, so every orphaned range is served elsewhere.
                 let served = heartbeat
                     .orphaned_ranges
                     .into_iter()
@@ -267,7 +271,7 @@ impl Cluster {
 
     fn split_ids(&mut self, replicas: u64) -> (ShardId, Vec<ReplicaId>) {
         if self.checks.is_none() {
-            // The shards of splits before a merge may be gone, and their ids are not given again.
+            // A merge may have removed the shard of an earlier split, and its ids must not be reused.
             let merges = self.requests.offers.iter().map(|offer| offer.shard).collect::<BTreeSet<_>>().len() as u64;
             return (ShardId(9 + merges), (1..=replicas).map(|n| ReplicaId(10 * n + 1 + merges)).collect());
         }

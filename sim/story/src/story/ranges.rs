@@ -1,5 +1,5 @@
-//! The commands for ranges, merges and watches. The story stands for the node that carries a frozen shard to its
-//! neighbour: `absorb` sends each copy by hand, and `carry` does what that node would do next.
+//! The commands for ranges, merges and watches. The story plays the node that sends a frozen shard to its neighbour:
+//! `absorb` sends each attempt explicitly, and `carry` does what that node would do next.
 
 use bytes::Bytes;
 use matrixkv::{
@@ -10,35 +10,35 @@ use matrixkv::{
 
 use super::{Cluster, commands::Words, settings::SELDOM};
 
-/// A frozen shard that a store wants to have sent.
+/// A frozen shard that a store wants sent to its left neighbour.
 pub(super) struct Offer {
     pub store: u64,
     pub shard: ShardId,
     pub right: FrozenShard,
     pub only_asks: bool,
-    /// The requests that carry it.
+    /// The tickets of the requests that have sent it.
     pub tickets: Vec<u64>,
-    /// The incarnation of its store that waits for the answer.
+    /// The incarnation of the store that waits for the response.
     pub incarnation: u64,
-    /// The key to whose shard `carry` sends it; `None` when that is over.
+    /// A key of the shard to which `carry` sends it, or `None` once the offer has a response.
     pub via: Option<Bytes>,
     /// Whether `carry` has sent it.
     pub is_carried: bool,
 }
 
-/// A key between the letter before `start` and `start`, since the boundaries of stories are letters.
+/// Returns a key just before `start`. It relies on the shard boundaries in stories being letters.
 pub(super) fn key_before(start: &[u8]) -> Bytes {
     start.first().map_or(Bytes::new(), |letter| vec![letter - 1, u8::MAX].into())
 }
 
-/// `FIRST END` at this place, each of which may be `*`.
+/// Parses `FIRST END` at `place`. Each of them may be `*`.
 pub(super) fn range(words: &Words, place: usize) -> KeyRange {
     let key = |place| words.word(place).trim_matches('*').into();
     KeyRange { start: key(place), end: key(place + 1) }
 }
 
 impl Cluster {
-    /// These commands. False for all others.
+    /// Executes a command of this module. Returns false for any other.
     pub(super) fn request_range(&mut self, words: &Words) -> bool {
         let key = || Bytes::copy_from_slice(words.word(2).as_bytes());
         let op = match words.word(0) {
@@ -89,7 +89,7 @@ impl Cluster {
         true
     }
 
-    /// Sends the offer at this place to `store`, or else to the newest leader of the shard before it.
+    /// Sends the offer with index `place` to `store`, or else to the newest leader of its left neighbour.
     fn carry(&mut self, place: usize, store: Option<u64>) {
         let Some(via) = self.requests.offers[place].via.clone() else { return };
         let Some(store) = store.or_else(|| self.leaders(&via).pop()) else { return };
@@ -101,12 +101,12 @@ impl Cluster {
         self.ask(store, op.into());
     }
 
-    /// The stores with a frozen shard that `carry` would send.
+    /// Returns the stores with a frozen shard that `carry` would send.
     pub fn offering(&self) -> Vec<u64> {
         self.requests.offers.iter().filter(|offer| offer.via.is_some()).map(|offer| offer.store).collect()
     }
 
-    /// Carries each offer that is due, and names one that has no answer.
+    /// Sends each offer that is due, and describes one that has no response yet, if any.
     pub(super) fn go_on_with_merges(&mut self) -> Option<String> {
         for place in 0..self.requests.offers.len() {
             if !self.requests.is_any_open(&self.requests.offers[place].tickets) {
@@ -116,7 +116,7 @@ impl Cluster {
         self.offering().first().map(|store| format!("no shard takes the frozen one of store {store}"))
     }
 
-    /// The answer to a frozen shard goes back to its store.
+    /// Passes the response to an offer back to the store that made it.
     pub(super) fn answer_offer(&mut self, from: u64, ticket: u64, reply: &DataReply) {
         let Some(offer) = self.requests.offers.iter_mut().find(|offer| offer.tickets.contains(&ticket)) else { return };
         let response = match reply {
@@ -132,7 +132,7 @@ impl Cluster {
         if !offer.is_carried {
             self.network.send(from, store, input);
         } else if was_open && offer.incarnation == self.nodes[&store].incarnation {
-            // A node hands its store one answer, which no network can delay or repeat.
+            // A node passes one response directly to its own store, so the network cannot delay or duplicate it.
             self.step(store, input);
         }
     }

@@ -1,4 +1,4 @@
-//! The requests of a story, and their answers.
+//! The requests of a story, and their responses.
 
 use bytes::Bytes;
 use matrixkv::{
@@ -32,7 +32,7 @@ pub(super) enum Router {
     First,
     /// The routes of that store.
     Store(u64),
-    /// The routes of the store that is asked.
+    /// The routes of the store that receives the request.
     Asked,
     /// The routes that a store once had.
     Remembered(Vec<ShardRoute>),
@@ -40,14 +40,14 @@ pub(super) enum Router {
 
 #[derive(Default)]
 pub(super) struct Requests {
-    /// The first one has ticket 1.
+    /// All requests, in order of ticket. The first one has ticket 1.
     pub all: Vec<Request>,
     pub router: Router,
     /// Whether the cluster began with two shards.
     pub has_halves: bool,
     /// The next page of each export that has more.
     pub next_pages: Vec<(Bytes, PinnedViewId)>,
-    /// The frozen shards that stores have wanted to send, the oldest first.
+    /// The frozen shards that stores have offered for a merge, oldest first.
     pub offers: Vec<Offer>,
     /// The number of polls so far.
     pub polls: u64,
@@ -61,17 +61,17 @@ impl Requests {
         self.all.len() as u64 + 1
     }
 
-    /// Whether a store owes the answer to one of these requests.
+    /// Returns whether a store still owes the response to one of these requests.
     pub fn is_any_open(&self, tickets: &[u64]) -> bool {
         tickets.iter().any(|ticket| self.all[*ticket as usize - 1].is_open)
     }
 
-    /// A store has restarted, and will answer none of its requests.
+    /// Closes the open requests of `store`, which has restarted and will not respond to them.
     pub fn give_up(&mut self, store: u64) {
         self.all.iter_mut().filter(|request| request.store == store).for_each(|request| request.is_open = false);
     }
 
-    /// The version of `key` in the answer to the last request that got one.
+    /// Returns the version of `key` in the response to the last request that showed one.
     fn seen(&self, key: &[u8]) -> Option<u64> {
         let mut of_key = self.all.iter().rev().filter(|request| request.op.key() == key);
         of_key.find_map(|request| match &request.answer {
@@ -82,7 +82,7 @@ impl Requests {
 }
 
 impl Cluster {
-    /// The commands that send requests. False for all others.
+    /// Executes a command that sends a request. Returns false for any other.
     pub(super) fn request(&mut self, words: &Words) -> bool {
         match words.word(0) {
             "learn" => self.requests.router = words.optional(1).map_or(Router::Asked, Router::Store),
@@ -115,12 +115,12 @@ impl Cluster {
         true
     }
 
-    /// The operation of a command `NAME STORE KEY ...`.
+    /// Parses the operation of a command `NAME STORE KEY ...`.
     fn op(&self, words: &Words) -> Option<Op> {
         let key = bytes(words.get(2)?);
         let when = words.after("if").map_or(When::Always, |place| self.when(&key, words.word(place)));
         let ttl = words.after("for").map(|place| words.optional(place).map_or(Ttl::Forever, Ttl::Millis));
-        // No store reads the named end, so any will do.
+        // No store reads the absolute expiry time, so any value will do.
         let ttl =
             ttl.or(words.after("until").map(|place| Ttl::ExpiresAt { millis: words.number(place), expires_at_ms: 1 }));
         let write = |edit, ttl, detail| Write {
@@ -162,7 +162,7 @@ impl Cluster {
                 Op::scan(range, words.number(3) as u32, u32::MAX)
             }
             "reverse" => {
-                // A scan goes on at a key with the end just behind it.
+                // The end is exclusive, so to include a key the range must end just after it.
                 let through = words.after("through").map(|place| KeyRange::of_key(words.word(place).as_bytes()).end);
                 let end = words.after("to").map(|place| words.word(place).into());
                 let range = KeyRange { start: key.to_vec(), end: through.or(end).unwrap_or_default() };
@@ -196,7 +196,7 @@ impl Cluster {
         }
     }
 
-    /// Asks for the next page of the oldest export of that store, if there is one.
+    /// Requests the next page of the oldest export of store `id`, if there is one.
     pub(super) fn ask_next_page(&mut self, id: u64) {
         if let Some(place) = self.requests.next_pages.iter().position(|(_, view)| view.store.0 == id) {
             let (from, view) = self.requests.next_pages.remove(place);
@@ -204,12 +204,12 @@ impl Cluster {
         }
     }
 
-    /// Whether that store has a request that it has not answered.
+    /// Returns whether store `id` still owes the response to a request.
     pub fn owes_answer(&self, id: u64) -> bool {
         self.requests.all.iter().any(|request| request.store == id && request.is_open)
     }
 
-    /// The stores with an export that has more pages.
+    /// Returns the stores with an export that has more pages.
     pub fn exporters(&self) -> Vec<u64> {
         self.requests.next_pages.iter().map(|(_, view)| view.store.0).collect()
     }
@@ -219,7 +219,7 @@ impl Cluster {
         self.input(id, request);
     }
 
-    /// A request for store `id`, with the next ticket.
+    /// Creates a request for store `id`, with the next ticket.
     pub fn new_request(&mut self, id: u64, op: Op) -> Input {
         let first = if self.requests.has_halves && op.key() >= &b"m"[..] { RIGHT } else { SHARD };
         let route = match &self.requests.router {
@@ -229,19 +229,20 @@ impl Cluster {
             Router::Remembered(routes) => routes.iter().find(|route| route.shard.range.contains(op.key())).cloned(),
         };
         let (shard, epoch) = route.map_or((first, Epoch::FIRST), |route| (route.shard.id, route.shard.epoch));
-        // Its input takes the next nanosecond, so it comes after all answers so far.
+        // The input takes the next nanosecond, so the request is ordered after all responses so far.
         let at = self.now + 1;
         self.requests.all.push(Request { store: id, op: op.clone(), at, answer: None, is_open: true, is_local: false });
         let ticket = Ticket(self.requests.all.len() as u64);
         Input::Request { ticket, arrived: self.clock(id), request: DataRequest::new(shard, epoch, SELDOM, op) }
     }
 
-    /// The shard of `key`, as that store knows it.
+    /// Returns the route of `key`, as store `id` knows it.
     pub fn route(&self, id: u64, key: &[u8]) -> Option<ShardRoute> {
         self.store(id).status().routes.into_iter().find(|route| route.shard.range.contains(key))
     }
 
-    /// The stores that lead the shard of `key` for all they know, the one with the newest range and term last.
+    /// Returns the stores that believe that they lead the shard of `key`. The one with the newest epoch version and
+    /// term is last.
     pub fn leaders(&self, key: &[u8]) -> Vec<u64> {
         let routes = self.nodes.keys().filter_map(|id| Some((*id, self.route(*id, key)?)));
         let mut leaders: Vec<_> =
@@ -274,7 +275,7 @@ fn set(key: &str, value: &str) -> Op {
     Op::set(bytes(key), bytes(value))
 }
 
-/// A page of one row.
+/// Returns the operation that exports a page of one row.
 fn export(from: Bytes, view: Option<PinnedViewId>) -> Op {
     Op::Export { from, view, bytes_max: 1, wants_ttls: false }
 }

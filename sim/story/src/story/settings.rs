@@ -15,10 +15,10 @@ pub(super) const SELDOM: Duration = Duration::from_secs(1 << 20);
 /// The time between two ticks.
 pub(super) const TICK: Duration = Duration::from_millis(100);
 
-/// Bytes that a store keeps free, once it knows what its disk has.
+/// The bytes that a store keeps free, once it knows the free space of its disk.
 const RESERVE: u64 = 1600;
 
-/// With the knob `slices` even a few rows take several turns to sweep, walk, split or merge.
+/// The thresholds of the knob `slices`, with which even a few rows take several turns to sweep, scan, split or merge.
 const SLICES: [(&str, u64); 6] = [
     ("first-sweep-rows", 0),
     ("sweep-rows", 1),
@@ -31,17 +31,17 @@ const SLICES: [(&str, u64); 6] = [
 /// The settings for stores that are opened from now on.
 pub(super) struct Settings {
     pub config: StoreConfig,
-    /// Chooses the stores' election time-outs.
+    /// Seeds the stores' election timeouts.
     pub seed: u64,
-    /// Milliseconds by which the clock of each store is ahead of that of the store before it.
+    /// The clock skew between stores with consecutive ids, in milliseconds.
     pub skew: u64,
-    /// Whether `blackout` loses the commits without a sync. That costs a copy of all rows before each of them.
+    /// Whether `blackout` loses unsynced commits. It costs a copy of all rows before the first commit after each sync.
     pub loses_unsynced: bool,
 }
 
 impl Default for Settings {
     fn default() -> Settings {
-        // Thresholds belong to the thread, on which another story may have run.
+        // Reset the thresholds: they are thread-local, and another story may have run on this thread.
         threshold::set_overrides([].into());
         let group = GroupConfig {
             heartbeat_ticks: 2,
@@ -120,7 +120,7 @@ impl Settings {
         }
     }
 
-    /// The configuration of a store. With `require_prophet` it reports to Prophet each second.
+    /// Returns the configuration of a store. With `has_prophet`, the store reports to Prophet every second.
     pub fn config(&self, has_prophet: bool) -> StoreConfig {
         let interval = if has_prophet { Duration::from_secs(1) } else { SELDOM };
         let config = self.config.clone();

@@ -1,4 +1,5 @@
-//! The driver of the stores: it gives them inputs, turns them, sends their messages, and restarts them.
+//! The driver of the stores: it gives them inputs, runs their turns, sends their messages, and restarts them. A turn is
+//! one cycle of `ready`, commit and `advance`.
 
 use matrixkv::{
     engine::Batch,
@@ -8,22 +9,22 @@ use matrixkv::{
 
 use super::{Cluster, Filter, Kind, disk::Disk, garbled, network::Message, settings::TICK, words};
 
-/// More turns than any story needs: a store that has work for ever has a bug.
+/// More turns than any story needs. A store that never runs out of work has a bug.
 const TURNS_MAX: usize = 2000;
-/// More waves of messages than any story needs: a cluster that talks for ever has a bug.
+/// More waves of messages than any story needs. A cluster that never stops sending has a bug.
 pub(super) const WAVES_MAX: u64 = 2000;
 
 /// The size of each disk.
 pub(super) const DISK_BYTES: u64 = 1 << 30;
 
-/// When a store makes its turns.
+/// When a store runs its turns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pace {
     /// After each input, until it has nothing to do.
     Quick,
     /// Once after each wave of messages, so that a turn has several inputs.
     Busy,
-    /// Only when a command demands it, and after each tick in a story with checks.
+    /// Only when a command requests it, and after each tick in a story with checks.
     Slow,
 }
 
@@ -33,9 +34,9 @@ pub(super) struct Node {
     pub incarnation: u64,
     pub pace: Pace,
     free_bytes: u64,
-    /// Whether `run` gives it no ticks.
+    /// Whether `run` skips this store's ticks.
     pub is_paused: bool,
-    /// Whether its rows were damaged, so that they differ from its counters.
+    /// Whether its rows were corrupted, so that they do not match its stats.
     pub is_damaged: bool,
 }
 
@@ -44,17 +45,17 @@ impl Cluster {
         self.nodes.get_mut(&id).unwrap_or_else(|| panic!("there is no store {id}"))
     }
 
-    /// The ids of all stores.
+    /// Returns the ids of all stores.
     pub fn stores(&self) -> Vec<u64> {
         self.nodes.keys().copied().collect()
     }
 
-    /// When that store makes its turns.
+    /// Returns when store `id` runs its turns.
     pub fn pace(&self, id: u64) -> Pace {
         self.nodes[&id].pace
     }
 
-    /// Whether `run` gives that store no ticks.
+    /// Returns whether `run` skips the ticks of store `id`.
     pub fn is_paused(&self, id: u64) -> bool {
         self.nodes[&id].is_paused
     }
@@ -103,7 +104,8 @@ impl Cluster {
         self.turn_if_quick(id);
     }
 
-    /// The store begins a turn, and dies when its first messages have left and nothing of the turn is on its disk.
+    /// Crashes and restarts the store in the middle of a turn: its early messages are sent, but nothing of the turn is
+    /// committed.
     pub(super) fn die(&mut self, id: u64) {
         self.begin_last_turn(id);
         self.restart(id);
@@ -149,12 +151,13 @@ impl Cluster {
         self.call(id, |node| node.store.step(now, input));
     }
 
-    /// The time on the clock of that store.
+    /// Returns the time on the clock of store `id`.
     pub(super) fn clock(&self, id: u64) -> Instant {
         Instant(self.now + id * self.settings.skew * 1_000_000)
     }
 
-    /// A real driver turns after each tick, however slow it is. A story with checks must do the same.
+    /// Ticks store `id`. A real driver runs a turn after each tick, however slow it is, so a story with checks does
+    /// too.
     pub(super) fn tick(&mut self, id: u64) {
         self.input(id, Input::Tick);
         if self.checks.is_some() {
@@ -174,9 +177,9 @@ impl Cluster {
         }
     }
 
-    /// False if there is nothing to do.
+    /// Runs one turn of store `id`. Returns false if the store has nothing to do.
     fn turn(&mut self, id: u64) -> bool {
-        // A garbled entry may split with any counters.
+        // A garbled entry may split a shard with arbitrary stats, so they are not checked.
         let is_garbled = self.network.garble.is_some();
         let node = self.node(id);
         if !node.store.has_work() {
@@ -209,7 +212,8 @@ impl Cluster {
             self.dispatch(id, send);
         }
         if has_changes && self.checks.is_some() {
-            // A real driver reports the free space after each commit. That gives a new store its first time.
+            // A real driver reports the free space after each commit. That input also gives a new store its first clock
+            // reading.
             let available = self.node(id).free_bytes;
             self.step(id, Input::DiskSpace { capacity: DISK_BYTES, available });
         }
@@ -218,7 +222,7 @@ impl Cluster {
 
     fn dispatch(&mut self, id: u64, mut send: Send) {
         if let Send::ConsistentSnapshotResponse { ticket, reply } = &mut send {
-            // The output names the cut.
+            // The output shows the snapshot's id instead of the ticket.
             ticket.0 = self.requests.cuts.take_reply(*ticket, reply, self.now).0;
         }
         if let Some(output) = self
@@ -233,7 +237,8 @@ impl Cluster {
             Send::SnapshotChunk { to, chunk } => (to, Input::SnapshotChunk(chunk)),
             Send::SnapshotChunkAck { to, ack } => (to, Input::SnapshotChunkAck(ack)),
             Send::ReplicaRemovedNotice { to, removal } => (to, Input::RemovedByPeer(removal)),
-            // Other stories tick a few stores at a time, and show what quiet groups do without these messages.
+            // Stories without checks drop these messages. They tick only some stores at a time, and show what quiesced
+            // groups do without them.
             Send::StoreAlive { to, without, wall_clock } if self.checks.is_some() => {
                 (to, Input::StoreAlive { store: StoreId(id), without, wall_clock })
             }
@@ -252,7 +257,8 @@ impl Cluster {
         self.network.send(id, to.0, input);
     }
 
-    /// Time passes for so many ticks, and messages travel. It ends early when one of a kind in `until` is on its way.
+    /// Advances time by `ticks` ticks, and delivers messages. Stops early when a message of a kind in `until` is in
+    /// flight.
     pub(super) fn run(&mut self, ticks: u64, until: &[Kind]) {
         for _ in 0..ticks {
             if self.deliver(WAVES_MAX, until) {
@@ -271,8 +277,8 @@ impl Cluster {
         self.deliver(WAVES_MAX, until);
     }
 
-    /// Messages travel in waves: those that are on their way arrive, then those that they caused. True if it ends early
-    /// because one of a kind in `until` is on its way.
+    /// Delivers messages in waves: first those in flight, then those that they caused, and so on. Returns true if it
+    /// stops early because a message of a kind in `until` is in flight.
     pub(super) fn deliver(&mut self, waves: u64, until: &[Kind]) -> bool {
         for _ in 0..waves {
             let messages = self.network.take_wave();
@@ -298,7 +304,7 @@ impl Cluster {
     }
 
     fn arrive(&mut self, message: Message) {
-        // A replica that was removed does not know its own store any more: replies to it are dropped.
+        // A removed replica no longer knows its own store, so replies to it have no valid destination. Drop them.
         if !self.nodes.contains_key(&message.to) {
             return;
         }
@@ -308,14 +314,14 @@ impl Cluster {
         self.input(message.to, message.input);
     }
 
-    /// The `nth` of these messages arrives before all others, even if it is held or its link is cut.
+    /// Delivers the `nth` matching message ahead of all others, even if it is held or its link is cut.
     pub(super) fn pass(&mut self, filter: Filter, nth: u64) {
         if let Some(message) = self.network.take_one(filter, nth) {
             self.arrive(message);
         }
     }
 
-    /// These recorded messages arrive once more, even over a cut; or only the `nth` of them.
+    /// Delivers the matching recorded messages again, or only the `nth` of them, even if their link is cut.
     pub(super) fn repeat(&mut self, filter: Filter, nth: Option<u64>) {
         for (number, message) in (1..).zip(self.network.copies(filter)) {
             if nth.is_none_or(|nth| nth == number) {

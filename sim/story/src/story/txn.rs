@@ -1,4 +1,4 @@
-//! The command `txn`: the story coordinates a transaction, and sends each request by hand.
+//! The command `txn`: the story acts as the coordinator of a transaction, and spells out each request.
 //!
 //! A transaction has a name such as `p1`. That word is the key of its primary lock, and its digits are its number.
 
@@ -23,7 +23,7 @@ pub(super) fn owner(name: &str) -> LockOwner {
     LockOwner { id: TxnId { number, store: StoreId(1), incarnation: Incarnation(1) }, primary: bytes(name) }
 }
 
-/// The request of `txn STORE KIND ...`, after the `earlier` ones.
+/// Parses the request of `txn STORE KIND ...`. The `earlier` requests supply the versions that its locks reserved.
 pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
     let from = |first| (first..).map_while(|place| words.get(place));
     let named = || owner(words.word(3));
@@ -51,7 +51,7 @@ pub(super) fn op(words: &Words, earlier: &[Request]) -> Op {
     Op::Txn(op.into())
 }
 
-/// `KEY=VALUE` writes, `KEY=` removes, and `KEY` reads.
+/// Parses a step of a program: `KEY=VALUE` writes, `KEY=` removes, and `KEY` reads.
 fn step(word: &str) -> Step {
     match word.split_once('=') {
         Some((key, "")) => Step::Write(bytes(key), Edit::Remove, Ttl::Forever),
@@ -60,7 +60,7 @@ fn step(word: &str) -> Step {
     }
 }
 
-/// `KEY?` is only read.
+/// Parses a key to lock. `KEY?` is locked only for reading.
 fn key_use(word: &str, primary: &str) -> (Bytes, KeyUse) {
     match word.strip_suffix('?') {
         _ if word == primary => (bytes(word), KeyUse::default()),
@@ -69,7 +69,7 @@ fn key_use(word: &str, primary: &str) -> (Bytes, KeyUse) {
     }
 }
 
-/// `KEY=VALUE` writes, `KEY=` removes, and `KEY` is only released.
+/// Parses the keys to unlock: `KEY=VALUE` writes, `KEY=` removes, and `KEY` is only released.
 fn settlements<'a>(owner: &LockOwner, words: impl Iterator<Item = &'a str>, earlier: &[Request]) -> KeysToUnlock {
     let settlement = |word: &str| {
         let Some((key, value)) = word.split_once('=') else { return (bytes(word), None) };
@@ -81,7 +81,7 @@ fn settlements<'a>(owner: &LockOwner, words: impl Iterator<Item = &'a str>, earl
     words.map(settlement).collect()
 }
 
-/// The version that this request has reserved for the transaction's write of `key`.
+/// Returns the version that `request` reserved for the transaction's write of `key`.
 fn reserved(request: &Request, owner: &LockOwner, key: &str) -> Option<u64> {
     let (Op::Txn(op), Some((_, DataReply::Done(OpResult::Txn(TxnReply::ObservedKeys(seen)))))) =
         (&request.op, &request.answer)

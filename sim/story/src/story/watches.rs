@@ -1,5 +1,5 @@
-//! The command `follow`: a watch of one key from the start of the story, which polls any store. Its events are
-//! judged as those of a seed are.
+//! The command `follow`: a watch of one key from the start of the story, which may poll any store. Its events are
+//! checked in the same way as in a seeded run.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,9 +24,10 @@ const WAIT: Duration = Duration::from_secs(1);
 
 struct Watch {
     watched: Watched,
-    /// It has all changes up to this one. `None` while it needs a new beginning.
+    /// The revision up to which the watch has all changes, or `None` while it must list the key again.
     revision: Option<u64>,
-    /// The polls from that revision, or else the requests for a beginning. Answers to older ones are dropped.
+    /// The tickets of the polls from that revision, or else of the list requests. Responses to older tickets are
+    /// dropped.
     tickets: Vec<u64>,
 }
 
@@ -58,7 +59,7 @@ impl Watch {
     }
 }
 
-/// By key.
+/// The watches by key.
 #[derive(Default)]
 pub(super) struct Watches(BTreeMap<Bytes, Watch>);
 
@@ -87,7 +88,7 @@ impl Watches {
 }
 
 impl Cluster {
-    /// `follow STORE KEY [wait] [any]`.
+    /// Executes `follow STORE KEY [wait] [any]`.
     pub(super) fn follow(&mut self, words: &Words) {
         words.allow(3, &["wait", "any"]);
         let wait = words.after("wait").map_or(Duration::ZERO, |_| WAIT);
@@ -117,7 +118,8 @@ impl Cluster {
         self.input(store, Input::Poll(Ticket(self.requests.polls), Box::new(poll)));
     }
 
-    /// Reports each wrong event. Gives the keys whose watches lack a change from before `due`, and what they lack.
+    /// Reports each wrong event as a violation. Returns the keys whose watches lack a change from before `due`, each
+    /// with a description.
     pub(super) fn judge_watches(&self, due: Duration) -> Vec<(Bytes, String)> {
         let Some(checks) = &self.checks else { return Vec::new() };
         let mut behind = Vec::new();
@@ -131,7 +133,7 @@ impl Cluster {
         behind
     }
 
-    /// Each watch that is behind asks the leader of its key. Names one of them.
+    /// Polls the leader for each watch that is behind, and describes one of them, if any.
     pub(super) fn go_on_with_watches(&mut self) -> Option<String> {
         let behind = self.judge_watches(self.now());
         for (key, _) in &behind {

@@ -1,4 +1,4 @@
-//! The output of a story: messages, facts and answers in words.
+//! The output of a story: messages, trace events and responses as text.
 
 use std::fmt::Write;
 

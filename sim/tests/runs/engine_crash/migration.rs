@@ -1,4 +1,4 @@
-//! The migration of a folder of format 6 on a disk that loses power, fails or is full.
+//! Tests the migration of a format 6 data directory on a disk that loses power, fails or is full.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the folder comes from an archive")]
 
@@ -21,12 +21,12 @@ use crate::engines::power_cycle;
 
 const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/stored/format6/killed.tar.gz");
 
-/// A member of Prophet that was killed, with batches in its journals only.
+/// A Prophet member that was killed while some batches existed only in its WALs.
 const NODE: &str = "127.46.2.3";
 
 const NAMES: [&str; 4] = ["prophet.journal", "prophet.redb", "store.journal", "store.redb"];
 
-/// More than half of the old journal, which therefore grows.
+/// More than half the size of the old WAL file, so the migration has to grow that file.
 const SEGMENT_BYTES: usize = 600 << 10;
 
 type Files = [Vec<u8>; 4];
@@ -56,7 +56,7 @@ fn migrate_folder(disk: &SimDisk) -> Result<(), EngineError> {
     migrate(&disk.mount(), Path::new(FOLDER), &parts)
 }
 
-/// The rows of all tables of both files, after a migration without a fault.
+/// Completes the migration without faults, and returns the rows of all tables in both files.
 fn migrated_rows(disk: &SimDisk) -> Vec<Vec<(Vec<u8>, Bytes)>> {
     migrate_folder(disk).expect("no fault is armed");
     let mut tables = Vec::new();
@@ -70,7 +70,7 @@ fn migrated_rows(disk: &SimDisk) -> Vec<Vec<(Vec<u8>, Bytes)>> {
     tables
 }
 
-/// Lets each operation of a migration fail in turn, and then migrates again.
+/// Fails each disk operation of a migration in turn, and asserts that a second migration produces the expected rows.
 fn survives_each(arm: fn(&SimDisk, u64), has_fired: fn(&SimDisk) -> bool) {
     let files = old_files();
     let expected = migrated_rows(&disk_with(&files, 0));

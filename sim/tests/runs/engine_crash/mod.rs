@@ -1,4 +1,5 @@
-//! Power cuts, errors and kills in the engine: the [seeds](matrixkv_sim::engine) of a hunt, and cases that they miss.
+//! Tests the engine under power cuts, disk errors and kills: the [seeds](matrixkv_sim::engine) that a hunt runs, and
+//! cases that those seeds miss.
 
 mod migration;
 mod repair;
@@ -32,7 +33,7 @@ fn run(seed: u64, bug: Option<Bug>) -> (Victim, u64) {
     })
 }
 
-/// Seen to fail when a sync that failed is tried again and believed, and when the journal begins anew before a
+/// Seen to fail when a failed sync is retried and the retry's success is trusted, and when the WAL is reset before a
 /// checkpoint is durable.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
@@ -56,11 +57,11 @@ fn a_commit_is_atomic_and_durable() {
         "{kills:?}; absent, there: {decided:?}; died while opening: {failed_opens}; commits, bytes lost: {lost:?}"
     );
     println!("{compacted} compactions were survived");
-    // Without these the test would have proved nothing.
+    // Check that the interesting cases occurred. Otherwise the test would prove nothing.
     assert!(decided.0 > 50 && decided.1 > 50 && failed_opens > 50 && lost.0 > 50 && lost.1 > 100_000);
 }
 
-/// Each rule of the flush is needed: without it rows are missing after a crash, or deleted rows are back.
+/// Shows that each rule of the flush is necessary: without it, a crash loses rows or resurrects deleted ones.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_bug_in_the_flush_is_found() {
@@ -72,7 +73,8 @@ fn a_bug_in_the_flush_is_found() {
     }
 }
 
-/// Whether the rows of a start outlast a power cut, where this operation of the commit before has failed.
+/// Fails disk operation number `operation` of a commit, and restarts the engine. Returns whether the rows visible after
+/// that restart survive a power cut.
 fn keeps_rows_after_an_error(seed: u64, operation: u64, bug: Option<Bug>) -> bool {
     run_seed(seed, move || async move {
         plant(bug);
@@ -94,8 +96,8 @@ fn a_record_whose_sync_has_failed_is_written_again() {
     assert_eq!([None, Some(Bug::TrustPageCache)].map(keeps_all), [true, false]);
 }
 
-/// The rows that are left when new ones are removed after a kill in the middle of their flush. With `restarts` the
-/// removals are read from the journal, too.
+/// Kills the engine while it flushes new rows, deletes those rows, and returns how many remain. With `restarts`, the
+/// deletions are also replayed from the WAL.
 fn left_after_interrupted_flush(restarts: bool, bug: Option<Bug>) -> usize {
     run_seed(1, move || async move {
         plant(bug);
@@ -124,7 +126,8 @@ fn left_after_interrupted_flush(restarts: bool, bug: Option<Bug>) -> usize {
     })
 }
 
-/// Seeds miss this: the flush must be of the journal's last batches, and its first part must have the row.
+/// Random seeds miss this case: the interrupted flush must cover the WAL's last batches, and its first part must
+/// contain the row.
 #[test]
 fn a_row_that_an_interrupted_flush_has_written_can_be_removed() {
     for restarts in [false, true] {
@@ -157,7 +160,7 @@ fn an_engine_that_died_while_it_made_its_file_opens_again() {
     assert!(created > 8 * 10);
 }
 
-/// A file of about two megabytes that is mostly free, and its rows.
+/// Creates a file of about two megabytes that is mostly free space, and returns its rows.
 fn mostly_free(disk: &SimDisk) -> Rows {
     let engine = open(disk).expect("no fault is armed");
     commit(&engine, Table::Data, (0..500).map(u64::to_be_bytes), Some(&[7; 3_000]));
@@ -165,8 +168,8 @@ fn mostly_free(disk: &SimDisk) -> Rows {
     rows(&engine).expect("it can be read")
 }
 
-/// Opens the file through a compaction with the power cut inside `operation`, then looks at what is left of `before`.
-/// Returns whether the compaction finished before the power went.
+/// Opens and compacts the file with a power cut during `operation`, and asserts that the rows `before` survive. Returns
+/// whether the compaction finished before the power cut.
 fn cut_inside_a_compaction(disk: &SimDisk, operation: u64, before: &Rows) -> bool {
     disk.arm_crash(operation);
     let opened = open_and_shrink(disk, &EngineOptions::default());
@@ -202,14 +205,14 @@ fn a_power_cut_inside_a_compaction_loses_nothing() {
     assert!(cuts > 8 * 40 && lost > 1_000_000);
 }
 
-/// Commits so much that each second batch makes a checkpoint, until the disk errs.
+/// Commits batches so large that every second one triggers a checkpoint. Stops at the first disk error.
 fn commit_much(engine: &Engine) -> Result<(), EngineError> {
     (0..6).try_for_each(|byte| put(engine, Table::Data, [byte % 2], vec![byte; 600 << 10]))
 }
 
-/// A disk error ends the process but leaves the page cache, so the next process reads data that never reached the disk.
-/// Its commits must survive a later power cut. Seen to fail when a start trusts a compaction's rename that was never
-/// synced.
+/// A disk error terminates the process but leaves the page cache intact, so the next process reads data that never
+/// reached the disk. Its commits must survive a later power cut. Seen to fail when startup trusts a compaction's rename
+/// that was never synced.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn a_power_cut_after_an_error_and_a_restart_loses_nothing() {
@@ -255,7 +258,7 @@ fn records_of_incarnations_that_begin_alike_do_not_mix() {
     begin_alike(false);
 }
 
-/// With a synced record in the journal, a start goes on behind it, without a checkpoint.
+/// If the WAL has a synced record, a restarted engine appends after it without a checkpoint.
 #[test]
 #[ignore = "long: run by `.ci/run`"]
 fn records_of_incarnations_that_resume_alike_do_not_mix() {

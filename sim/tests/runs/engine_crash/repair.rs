@@ -1,5 +1,5 @@
-//! The disk fails inside the repair of a value. Only a place that cannot be read makes the file count as damaged, since
-//! a node gives such a file up in the end.
+//! Tests disk failures during the repair of a value. Only an unreadable location may mark the file as corrupt, because
+//! a node eventually discards a corrupt file.
 
 use std::assert_matches;
 
@@ -13,7 +13,7 @@ use matrixkv_sim::env::{Among, SimDisk, Trace};
 use super::powered;
 use crate::engines::{flush_all, open_upgraded, put};
 
-/// The error of a repair on a disk that `arm` has prepared.
+/// Returns the error from repairing a value after `arm` has armed a disk fault.
 fn failed_repair(arm: impl FnOnce(&SimDisk)) -> EngineError {
     let (disk, value) = (powered(1, Trace::new()), Bytes::from("a long value".repeat(100)));
     let engine = open_upgraded(&disk, &EngineOptions::default());

@@ -1,4 +1,4 @@
-//! The bytes that an engine in format 12 writes and keeps, on a disk that counts them.
+//! Measures the write and space amplification of an engine in format 12, on a simulated disk.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ use crate::engines::{open, open_upgraded, put};
 
 const VALUES: &str = "/data/store.values";
 
-/// With the proportions of a node that has 512 MB, at a sixteenth of its size.
+/// Opens an engine with the proportions of a 512 MB node, scaled down to a sixteenth.
 fn raised(disk: &SimDisk) -> Engine {
     let sizes = EngineOptions { cache_bytes: 8 << 20, wal_segment_bytes: 1 << 20, ..EngineOptions::default() };
     open_upgraded(disk, &sizes)
@@ -26,7 +26,7 @@ fn key(number: u64) -> Vec<u8> {
     format!("key-{number:011}").into()
 }
 
-/// Writes values of this length, or deletes, a hundred keys in a batch.
+/// Writes values of length `bytes` to `keys`, or deletes them, in batches of a hundred keys.
 fn change(engine: &Engine, keys: impl Iterator<Item = u64>, bytes: Option<usize>) {
     commit(engine, keys, bytes, || while engine.flush().unwrap() {});
 }
@@ -61,16 +61,17 @@ fn random_writes_cost_few_bytes_and_leave_little_garbage() {
     let [written, kept] =
         [disk.counters().bytes_written - before, occupied(&disk)].map(|all| all as f64 / (KEYS * 1000) as f64);
     println!("{written} bytes are written for a byte, and {kept} are kept");
-    // The journal has each value, and so has the file of long values.
+    // Each value is written to the WAL and to the value log.
     assert!((2.0..3.8).contains(&written) && kept < 2.5);
 }
 
-/// The most megabytes of long values while one row of `table` is written again and again, beside many keys.
+/// Overwrites one row of `table` repeatedly in an engine with many other keys. Returns the peak size of the value log
+/// in megabytes.
 fn kept_for_one_row(table: Table, bug: Option<Bug>) -> u64 {
     run_seed(1, move || async move {
         plant(bug);
         let engine = raised(&powered(1, Trace::new()));
-        // The odd keys lie scattered among the even ones, so they are deferred.
+        // The odd keys are scattered among the even ones, so the flush defers them.
         change(&engine, (0..20_000).step_by(2).chain((1..20_000).step_by(2)), Some(10));
         let write = |nth: u8| {
             put(&engine, table, key(0), vec![nth; 900_000]).unwrap();
@@ -89,7 +90,8 @@ fn few_rows_with_long_values_do_not_fill_the_disk() {
     }
 }
 
-/// `write` replaces each value five times on average. That leaves little garbage, unless `bug` is planted.
+/// Asserts that `write`, which overwrites each value five times on average, leaves little garbage unless `bug` is
+/// planted.
 fn assert_little_garbage(bug: Bug, write: fn(&SimDisk, &[u64])) {
     const KEYS: u64 = 20_000;
     let [kept, planted] = [None, Some(bug)].map(|bug| {

@@ -1,7 +1,8 @@
-//! Jepsen's own histories, `history.edn`: a map for each event, one after the other or in one vector, as
-//! `{:type :invoke, :process 3, :f :write, :value 7, :time 12}`.
+//! Jepsen's `history.edn` format. Each event is a map such as
+//! `{:type :invoke, :process 3, :f :write, :value 7, :time 12}`, and the maps either follow each other or form one
+//! vector.
 //!
-//! This module converts values to and from JSON; `read` and `write` are about events.
+//! This module converts values to and from JSON. The submodules `read` and `write` convert whole events.
 
 mod read;
 #[cfg(test)]
@@ -15,11 +16,11 @@ pub(super) use write::write_files;
 
 use crate::{edn::Edn, source::EDN};
 
-/// The field of an answer to an add that holds the sum, since Jepsen's `:value` repeats the amount.
+/// The field that holds the sum in the response to an add. Jepsen's `:value` cannot, because it repeats the amount.
 pub(crate) const SUM: &str = "sum";
 
-/// Plain JSON where there is an equivalent, `{"edn": ":timeout"}` elsewhere. A map is an object only in a history that
-/// was JSON.
+/// Converts a value to plain JSON if there is an equivalent, and otherwise to a wrapper such as `{"edn": ":timeout"}`.
+/// A map becomes an object only if the history was JSON originally.
 pub(crate) fn to_json(edn: &Edn, was_json: bool) -> Json {
     let other = || json!({ EDN: edn.to_string() });
     match edn {
@@ -39,7 +40,7 @@ pub(crate) fn to_json(edn: &Edn, was_json: bool) -> Json {
     }
 }
 
-/// A value as EDN.
+/// Formats a JSON value as EDN.
 fn to_text(value: &Json) -> String {
     match value {
         Json::Null => "nil".into(),

@@ -1,8 +1,10 @@
-//! Reading: each event becomes a line of `history.jsonl`, with our words for what clients ask. A write of `nil` is a
-//! delete, since to a register both leave nothing; the values of independent keys, `[key value]`, are taken apart.
+//! Reads a history, converting each event to a `history.jsonl` record with our function names. A write of `nil` becomes
+//! a delete, because both leave a register empty. Values of independent keys, `[key value]`, are split into key and
+//! value.
 //!
-//! In a kv map a missing key reads `""`, so the empty string is taken for a missing key: a `get` that answers `""`
-//! found nothing and a `put` of `""` is a delete. An `append` of `""` would tell the two apart and is refused.
+//! In the kv map format a missing key reads as `""`, so the empty string is treated as a missing key: a `get` that
+//! returns `""` found nothing, and a `put` of `""` is a delete. An `append` of `""` would make the two distinguishable,
+//! and is rejected.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +18,7 @@ use crate::{
     source::{self, Events, Keys, Source, Syntax},
 };
 
-/// Events, each with its line from 0.
+/// Events, each with its zero-based line number.
 pub type Lines = Vec<(usize, Record)>;
 
 /// Reads a whole history.
@@ -24,7 +26,7 @@ pub fn read(text: &str) -> Result<(Syntax, Lines), HistoryError> {
     read_fields(text.into(), |_| true)
 }
 
-/// As [`read`], without the further fields that no verdict needs. They take most of the memory of an event.
+/// Like [`read`], but drops the extra fields that no verdict needs. Those fields take most of an event's memory.
 pub(crate) fn read_lean(source: Source) -> Result<(Syntax, Lines), HistoryError> {
     read_fields(source, |field| matches!(field, "node" | SUM))
 }
@@ -55,7 +57,7 @@ fn clients(lines: &Lines) -> impl Iterator<Item = &(usize, Record)> {
     lines.iter().filter(|(_, event)| event.client().is_some())
 }
 
-/// One event, still in the words of its file.
+/// Converts one event to a record, without translating its function name yet.
 fn record(mut event: Edn, syntax: Syntax, is_kept: fn(&str) -> bool) -> Result<Record, String> {
     let json = |value: &Edn| to_json(value, syntax.is_json());
     let process = match (source::client(&event), event.take("process")) {
@@ -81,8 +83,8 @@ fn record(mut event: Edn, syntax: Syntax, is_kept: fn(&str) -> bool) -> Result<R
     Ok(Record { process, event_type, f, key: json(&key), value: json(&value), time, more })
 }
 
-/// Makes the answer to each add its sum, or nothing. In Jepsen it repeats the amount; answers are sums only in a
-/// history in which one of them differs from its amount.
+/// Normalizes the response to each add, so that it holds the sum or nothing. Jepsen's responses repeat the amount, so
+/// responses are treated as sums only if at least one of them differs from its amount.
 fn take_sums(lines: &mut Lines) -> Result<(), HistoryError> {
     let mut amounts = BTreeMap::new();
     let mut are_sums = false;
@@ -110,7 +112,8 @@ fn take_sums(lines: &mut Lines) -> Result<(), HistoryError> {
     Ok(())
 }
 
-/// Gives the events the words of `history.jsonl`, each key beside its value, and times that never go back.
+/// Translates events to the conventions of `history.jsonl`: our function names, separate key and value fields, and
+/// timestamps that never decrease.
 fn translate(lines: &mut Lines, has_keys: bool) {
     let mut asked: BTreeMap<u64, Record> = BTreeMap::new();
     let mut now = 0;
@@ -132,14 +135,14 @@ fn translate(lines: &mut Lines, has_keys: bool) {
     }
 }
 
-/// Whether the value is that of an independent key, `[key value]`.
+/// Returns whether the event's value has the form of an independent key, `[key value]`.
 fn has_key(event: &Record) -> bool {
     let Json::Array(both) = &event.value else { return false };
     event.key.is_null() && both.len() == 2 && (event.f != "cas" || both[1].is_array())
 }
 
-/// Converts an answer to our format. It may omit fields of its invocation, and have an error where the value would
-/// stand.
+/// Converts a response to our format. The response may omit fields of its invocation, and may hold an error in place of
+/// the value.
 fn answer(event: &mut Record, question: Option<&Record>) {
     let is_other = !event.value.is_null() && question.is_some_and(|question| question.value != event.value);
     if is_other && event.event_type != EventType::Ok {
@@ -152,7 +155,7 @@ fn answer(event: &mut Record, question: Option<&Record>) {
     event.f = function(event, question);
 }
 
-/// Our name for the invoked function. `nil` in the answer to a write is an omitted value, not a delete.
+/// Returns our name for the invoked function. `nil` in the response to a write is an omitted value, not a delete.
 fn function(event: &Record, question: Option<&Record>) -> String {
     let writes_nothing = event.value.is_null() && question.is_none_or(|question| question.f != "set");
     match &event.f[..] {

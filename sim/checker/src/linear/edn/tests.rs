@@ -1,4 +1,4 @@
-//! Jepsen's words and ours, both ways.
+//! Tests the conversion between Jepsen's format and ours, in both directions.
 
 use super::{read::read, write::write};
 use crate::{
@@ -6,7 +6,7 @@ use crate::{
     linear::{History, Record},
 };
 
-/// The text that is written of `records` for the key of the first of them that is a client's.
+/// Writes `records` as EDN for the key of the first client record, and returns the text.
 fn written(records: &[Record]) -> String {
     let mut out = Vec::new();
     let client = records.iter().find(|record| record.client().is_some()).unwrap();
@@ -14,7 +14,7 @@ fn written(records: &[Record]) -> String {
     String::from_utf8(out).unwrap()
 }
 
-/// Through `history.jsonl`, as `convert` does it twice.
+/// Converts `edn` to `history.jsonl` and back, as running `convert` twice would.
 fn there_and_back(edn: &str) -> String {
     let lines: Vec<String> =
         History::parse(edn).unwrap().records.iter().map(|record| serde_json::to_string(record).unwrap()).collect();

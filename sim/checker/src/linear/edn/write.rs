@@ -1,7 +1,7 @@
-//! Writing, as Knossos expects a register: plain values, and a file for each key.
+//! Writes register histories in the form that Knossos expects: plain values, and one file per key.
 //!
-//! Knossos takes the value of an answer for that of its question, and refuses a process that asks again after `:info`.
-//! So each answer repeats what was asked, and such a process goes on under another number.
+//! Knossos takes a request's value from its response, and rejects a process that sends another request after `:info`.
+//! So each response repeats the request's value, and such a process continues under a new number.
 
 use std::{
     collections::BTreeMap,
@@ -16,13 +16,14 @@ use serde_json::{Value as Json, json};
 use super::{SUM, to_text};
 use crate::{history::EventType, linear::record::Record};
 
-/// Characters that need no escape in the name of a file.
+/// The characters to escape in a file name: all except ASCII letters, digits, `-`, `_` and `.`.
 const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
-/// Bytes of a key in the name of a file.
+/// The maximum number of bytes of a key to use in a file name.
 const NAME_MAX: usize = 100;
 
-/// Writes `path` itself for an only key, `run-KEY.edn` beside `run.edn` for each of several.
+/// Writes one file per key, and returns the paths. A single key goes to `path` itself. With several keys, the path
+/// `run.edn` yields files named `run-KEY.edn`.
 pub fn write_files(path: &Path, records: &[Record]) -> io::Result<Vec<PathBuf>> {
     let clients = records.iter().filter(|record| record.client().is_some());
     let keys: BTreeMap<String, &Json> = clients.map(|record| (record.key.to_string(), &record.key)).collect();
@@ -41,7 +42,8 @@ pub fn write_files(path: &Path, records: &[Record]) -> io::Result<Vec<PathBuf>> 
     Ok(files)
 }
 
-/// The key at `place` as part of a file's name. A long one is cut, and told from others by its place.
+/// Encodes `key` for use in a file name. A long key is truncated, and its index `place` is appended to keep the name
+/// unique.
 fn file_name(key: &Json, place: usize) -> String {
     let key = key.as_str().map_or_else(|| key.to_string(), str::to_owned);
     let mut name = utf8_percent_encode(&key, PLAIN).to_string();

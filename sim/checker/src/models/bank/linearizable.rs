@@ -18,7 +18,8 @@ use crate::{
     },
 };
 
-/// Looks for one order of all calls that explains each read. The reads have passed the other rules of the model.
+/// Searches for a linearization of all calls that explains every read. The reads must already have passed the model's
+/// other checks.
 pub fn check(calls: &[Call], allows_negative: bool, budget: Budget) -> Result<Found, HistoryError> {
     let mut accounts = BTreeMap::new();
     let (mut judged, mut steps) = (Vec::new(), Vec::new());
@@ -75,8 +76,9 @@ pub fn check(calls: &[Call], allows_negative: bool, budget: Budget) -> Result<Fo
     Ok(Found::violation(super::OVERDRAFT, sentence, transfer_bar(wrong), super::shown(wrong, earlier, calls)))
 }
 
-/// The invocation of an `init` that gives the opening balances. It is the only one, ends before all other calls begin,
-/// and names the accounts of the first read. To the search it is a read of those balances.
+/// Returns the invocation index of an `init` that sets the opening balances. To qualify, it must be the only `init`,
+/// end before all other calls begin, and name the same accounts as the first read. The search treats it as a read of
+/// those balances.
 fn opening(calls: &[Call]) -> Option<usize> {
     let [init, rest @ ..] = calls else { return None };
     let is_alone = rest.iter().all(|call| call.f != "init" && init.ended() < call.began());
@@ -87,7 +89,7 @@ fn opening(calls: &[Call]) -> Option<usize> {
     (init.f == "init" && is_alone && has_accounts && has_money).then_some(init.began())
 }
 
-/// The two accounts and the amount of a transfer.
+/// Parses the two accounts and the amount of a transfer.
 fn transfer(value: &Edn) -> Option<([String; 2], i128)> {
     Some(([value.get("from")?.name(), value.get("to")?.name()], value.get("amount")?.whole()?))
 }

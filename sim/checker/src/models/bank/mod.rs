@@ -13,10 +13,10 @@ use crate::{
     timeline::Bar,
 };
 
-/// Transfers that a violation shows, the last ones.
+/// How many of the most recent transfers a violation shows.
 const TRANSFERS_SHOWN: usize = 5;
 
-/// The kinds of violations that `allows_negative` removes.
+/// This kind of violation and the next are not reported if `allows_negative` is set.
 pub const NEGATIVE: &str = "negative balance";
 pub const OVERDRAFT: &str = "overdraft";
 
@@ -26,7 +26,7 @@ pub const DIFFERENT: &str = "different totals";
 /// Each account's name, and its balance unless that is `nil`.
 type Balances = Vec<(String, Option<i128>)>;
 
-/// Judges the reads of a bank. Without a `total`, they must agree with each other.
+/// Checks the reads of a bank. Without a `total`, the reads must agree with each other.
 pub fn check(calls: &[Call], total: Option<i128>, allows_negative: bool) -> Result<Found, HistoryError> {
     let reads = calls.iter().filter(|call| call.is_read() && call.is_done());
     let Some(first) = reads.clone().next() else {
@@ -36,7 +36,7 @@ pub fn check(calls: &[Call], total: Option<i128>, allows_negative: bool) -> Resu
     let expected = total.unwrap_or(sum(&at_first));
     let mut accounts: BTreeSet<String> = calls.iter().flat_map(parties).collect();
     accounts.extend(at_first.into_iter().map(|(account, _)| account));
-    // A negative balance may be allowed by the test, so any other violation comes first.
+    // The test may have meant to allow negative balances, so report one only if there is no other violation.
     let mut negative = None;
     let mut has_balances = false;
     for read in reads.clone() {
@@ -54,7 +54,8 @@ pub fn check(calls: &[Call], total: Option<i128>, allows_negative: bool) -> Resu
             let why = format!("a total of {found}, and {} one of {expected}, so two reads disagree", first.client());
             return Ok(violation(DIFFERENT, &why, read, Some(first), calls));
         }
-        // An empty account may have been opened after the first read. Money gets into one only by a transfer.
+        // Ignore empty accounts, which may have been opened after the first read. Only a transfer can put money into
+        // one.
         let stranger = balances.iter().find(|(account, balance)| *balance != Some(0) && !accounts.contains(account));
         if let Some((account, _)) = stranger {
             let why = format!("money in account {}, which neither the first read nor a transfer has", excerpt(account));
@@ -77,7 +78,7 @@ pub fn check(calls: &[Call], total: Option<i128>, allows_negative: bool) -> Resu
     })
 }
 
-/// As [`check`], and one order of the transfers must explain the balances of all reads.
+/// Like [`check`], but also requires a linearization of the transfers that explains the balances in every read.
 pub fn check_linearizable(
     calls: &[Call],
     total: Option<i128>,
@@ -90,7 +91,7 @@ pub fn check_linearizable(
     }
 }
 
-/// The total of the first read, which the others must show where none is given.
+/// Returns the total of the first read, which all other reads must match if no total is given.
 pub fn first_total(calls: &[Call]) -> Option<i128> {
     Some(sum(&balances(calls.iter().find(|call| call.is_read() && call.is_done())?).ok()?))
 }
@@ -99,7 +100,7 @@ fn violation(kind: &'static str, why: &str, read: &Call, example: Option<&Call>,
     Found::violation(kind, format!("{} read {why}", read.client()), read.bar(), shown(read, example, calls))
 }
 
-/// The last transfers before the end of `wrong`, and another read.
+/// Returns the bars to show with a violation: the last transfers that began before `wrong` ended, and `read` if given.
 fn shown(wrong: &Call, read: Option<&Call>, calls: &[Call]) -> Vec<(usize, Bar)> {
     let transfers = calls.iter().rev().filter(|call| !call.is_read() && !call.is_failed());
     let transfers = transfers.filter(|transfer| transfer.began() < wrong.ended()).take(TRANSFERS_SHOWN);
@@ -113,7 +114,7 @@ fn transfer_bar(transfer: &Call) -> (usize, Bar) {
     }
 }
 
-/// The accounts of a transfer.
+/// Returns the accounts that a transfer names.
 fn parties(call: &Call) -> Vec<String> {
     ["from", "to"].into_iter().filter_map(|field| call.asked.get(field)).map(Edn::name).collect()
 }
@@ -122,7 +123,7 @@ fn sum(balances: &Balances) -> i128 {
     balances.iter().filter_map(|(_, balance)| *balance).sum()
 }
 
-/// The balances of a read: a map, or in older tests a list with the account as the place.
+/// Parses the balances of a read. They are a map, or in older tests a list indexed by account.
 fn balances(read: &Call) -> Result<Balances, HistoryError> {
     let error = || read.bad_answer("the read of a bank returns a map from accounts to whole numbers");
     let entry = |account, balance: &Edn| match balance {

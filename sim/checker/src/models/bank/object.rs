@@ -1,13 +1,13 @@
-//! A bank as the search for an order sees it.
+//! The sequential model of a bank, for the linearizability search.
 //!
-//! A history does not say how the money was spread at first. So until the first read of an order is placed, the
-//! balances are relative to the opening ones, and that read fixes them.
+//! A history does not record the opening balances. So balances are tracked relative to the opening ones until the first
+//! read is placed, and that read determines the absolute values.
 
 use std::collections::BTreeMap;
 
 use crate::models::order::{Object, hash, number};
 
-/// The balances that are not zero, by the number of the account.
+/// The nonzero balances, by account number.
 pub type Money = BTreeMap<usize, i128>;
 
 /// The effect of a call.
@@ -24,7 +24,7 @@ pub struct Bank {
     balances: Money,
     /// The first read that is placed, and the relative balances that it replaced.
     anchor: Option<(usize, Money)>,
-    /// Before that read: the lowest relative balances, after each placed transfer.
+    /// The lowest relative balances reached so far, recorded after each transfer placed before the first read.
     lowest: Vec<Money>,
     /// The hash of the lowest or of the opening balances, after each placed call up to the first read.
     fingerprints: Vec<u64>,
@@ -45,7 +45,7 @@ impl Bank {
         }
     }
 
-    /// Makes `read` the first one, unless the transfers before it would have overdrawn an account.
+    /// Places `read` as the first read. Returns false if the transfers before it would then have overdrawn an account.
     fn anchor(&mut self, call: usize, read: Money) -> bool {
         let mut opening = read.clone();
         for (account, change) in &self.balances {

@@ -1,5 +1,5 @@
-//! Jepsen's counter: a read shows all adds that were acknowledged before it began or that an earlier read showed, and
-//! perhaps some of the others that had begun when it ended. Amounts may be negative.
+//! Jepsen's counter. A read must include every add that was acknowledged before the read began, or that an earlier read
+//! included. It may include any other add that began before the read ended. Amounts may be negative.
 
 mod object;
 mod subsets;
@@ -11,10 +11,10 @@ use super::{
 };
 use crate::{edn::Edn, history::HistoryError, linear::Budget, timeline::Bar};
 
-/// Adds that a violation shows, the last ones.
+/// How many of the most recent adds a violation shows.
 const ADDS_SHOWN: usize = 6;
 
-/// The promise of a counter.
+/// The consistency guarantee of a counter.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Guarantee {
     /// A read that is not marked as final may lack any of the adds, as in Maelstrom.
@@ -25,7 +25,7 @@ pub enum Guarantee {
     Linearizable,
 }
 
-/// Judges the reads of a counter that begins at `initial`.
+/// Checks the reads of a counter that starts at `initial`.
 pub fn check(calls: &[Call], initial: i128, guarantee: Guarantee, budget: Budget) -> Result<Found, HistoryError> {
     let (mut adds, mut reads) = (Vec::new(), Vec::new());
     for call in calls {
@@ -58,7 +58,7 @@ pub fn check(calls: &[Call], initial: i128, guarantee: Guarantee, budget: Budget
     })
 }
 
-/// The first read that is below the least or above the greatest sum of the adds.
+/// Returns a violation for the first read that is below the lowest or above the highest possible sum of the adds.
 fn out_of_bounds(
     adds: &[Valued],
     reads: &[Valued],
@@ -105,13 +105,13 @@ fn violation(kind: &'static str, wrong: Valued, why: &str, adds: &[Valued], mut 
     Found::violation(kind, format!("{} read {value}, {why}", read.client()), read.bar(), shown)
 }
 
-/// The value of a read that ended before the first add began, which may be where the counter started.
+/// Returns the result of a read that ended before the first add began. It may be the counter's initial value.
 pub fn first_value(calls: &[Call]) -> Option<i128> {
     let first_add = calls.iter().find(|call| !call.is_read() && !call.is_failed()).map_or(usize::MAX, Call::began);
     value(calls.iter().find(|call| call.is_read() && call.is_done() && call.ended() < first_add)?).ok()
 }
 
-/// A missing counter reads as `nil`.
+/// Parses the result of a read. A missing counter reads as `nil`, which counts as 0.
 fn value(read: &Call) -> Result<i128, HistoryError> {
     let value = if read.answer == Edn::Nil { Some(0) } else { read.answer.whole() };
     value.ok_or_else(|| read.bad_answer("the read of a counter returns an integer"))

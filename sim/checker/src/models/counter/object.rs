@@ -1,4 +1,4 @@
-//! A counter as the search for an order sees it.
+//! The sequential model of a counter, for the linearizability search.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +64,7 @@ impl Object for Counter {
         self.steps[call].class
     }
 
-    /// The distance that the add leaves to a pending read, if it brings the value closer to one.
+    /// Ranks an add by its remaining distance to a pending read's result, if it brings the value closer to one.
     fn usefulness(&self, call: usize, pending: &[usize]) -> Option<u128> {
         let next = self.value + self.steps[call].number;
         let reads = pending.iter().map(|call| &self.steps[*call]).filter(|step| step.is_read);

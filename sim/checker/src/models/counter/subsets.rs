@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use crate::models::sums::Valued;
 
-/// Ranges of possible sums that are kept apart. More of them become one range, which allows more.
+/// The maximum number of separate ranges of possible sums. Beyond it they are merged into one range, which can only
+/// make the check more lenient.
 const RANGES_MAX: usize = 512;
 
-/// A read that overlaps more adds than this is not judged here, so that the work for each read is bounded.
+/// A read that overlaps more adds than this is skipped here, to bound the work per read.
 const OVERLAPS_MAX: usize = 32;
 
 /// Sorted, disjoint and inclusive ranges of sums.
@@ -37,7 +38,8 @@ impl Ranges {
     }
 }
 
-/// The first read whose value no choice of the uncertain adds explains. Both slices are sorted by invocation.
+/// Returns the first read whose result no subset of the uncertain adds can explain. Both slices must be sorted by
+/// invocation.
 pub fn first_impossible_read<'c>(adds: &[Valued], reads: &[Valued<'c>], initial: i128) -> Option<Valued<'c>> {
     let mut acknowledged: Vec<Valued> = adds.iter().copied().filter(|(add, _)| add.is_done()).collect();
     acknowledged.sort_unstable_by_key(|(add, _)| add.ended());

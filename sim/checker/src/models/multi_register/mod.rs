@@ -18,13 +18,14 @@ use crate::{
     timeline::Bar,
 };
 
-/// The sweeps that are tried where a hasty one finds no order, until one decides.
+/// The sweeps to try in turn, until one is conclusive, if the `Hasty` sweep finds no linearization.
 const ATTEMPTS: [Unknowns; 4] = [Unknowns::Often, Unknowns::Once(1), Unknowns::Once(8), Unknowns::Once(64)];
 
-/// Writes that ended before the wrong transaction and are shown with it, the last ones.
+/// How many of the most recent writes before the offending transaction a violation shows.
 const WRITES_SHOWN: usize = 4;
 
-/// Judges transactions on registers that begin with `initial`: a map from registers to values, or the value of all.
+/// Checks transactions on registers. `initial` is either a map of each register's initial value, or one value for all
+/// registers.
 pub fn check<'c>(calls: &'c [Call<'c>], initial: &'c Edn<'c>, budget: Budget) -> Result<Found, HistoryError> {
     let transactions = Transactions::new(calls, initial)?;
     if let Some(call) = transactions.contradictory {
@@ -52,8 +53,8 @@ pub fn check<'c>(calls: &'c [Call<'c>], initial: &'c Edn<'c>, budget: Budget) ->
     Ok(Found::Undecided(why))
 }
 
-/// Values that the registers may have had at first: one for all, and one for each. They were read before any write of
-/// them began.
+/// Returns two guesses for the registers' initial values: one value for all, and a map with a value for each. The
+/// guesses are values that were read before any write of them began.
 pub fn first_values<'c>(calls: &'c [Call<'c>]) -> Vec<Edn<'c>> {
     let mut written = BTreeMap::new();
     for call in calls.iter().filter(|call| !call.is_failed()) {
@@ -72,7 +73,7 @@ pub fn first_values<'c>(calls: &'c [Call<'c>]) -> Vec<Edn<'c>> {
     first.values().next().cloned().map_or(Vec::new(), |value| vec![value, Edn::Map(first)])
 }
 
-/// `wrong` with the transactions around it that touch its registers.
+/// Builds a violation from `wrong` and the nearby transactions that touch its registers.
 fn violation(calls: &[Call], wrong: &Call) -> Found {
     let own = operations(wrong).unwrap_or_default();
     let touches = |call: &Call, writes_only: bool| {

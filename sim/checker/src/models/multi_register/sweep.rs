@@ -1,12 +1,12 @@
-//! Goes through the answers in their order, and keeps every configuration that explains the history so far: the values
-//! of the registers, and the pending transactions that have acted. A transaction is placed only when an answer needs
-//! it (Lowe, "Testing for linearizability", 2017).
+//! Sweeps through the responses in order, and keeps every configuration that explains the history so far. A
+//! configuration is the values of the registers plus the pending transactions that have taken effect. A transaction is
+//! placed only when a response requires it (Lowe, "Testing for linearizability", 2017).
 //!
-//! The work for one answer does not grow with the history:
+//! The work per response does not grow with the length of the history:
 //! - A configuration holds only the registers on which the configurations disagree.
-//! - Values that no transaction will read are all the same, and a write of them without an answer is forgotten.
-//! - Equal writes without an answer are counted, and a configuration that has used fewer of them replaces one that has
-//!   used more.
+//! - All values that no transaction will read are treated as equal, and a write of them without a response is dropped.
+//! - Identical writes without a response are counted, and a configuration that has used fewer of them replaces one that
+//!   has used more.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -17,31 +17,33 @@ use std::{
 use super::transactions::{Cell, Register, Transaction, Transactions, UNSEEN};
 use crate::linear::{Budget, Spent};
 
-/// Steps that each transaction adds to the budget, so that the length of a history alone leaves it decided.
+/// Extra steps granted per transaction, so that length alone never makes a history undecided.
 const STEPS_EACH: u64 = 1000;
 
-/// A configuration here takes the memory of so many in the search of one register.
+/// One configuration here takes as much memory as this many in the single-register search.
 const CONFIGURATION_SIZE: usize = 16;
 
-/// Answers between two copies of a hasty sweep, at least.
+/// The minimum number of responses between two checkpoints of a `Hasty` sweep.
 const ANSWERS_PER_COPY: usize = 12;
 
-/// The treatment of writes without an answer.
+/// How a sweep treats writes without a response.
 #[derive(Clone, Copy)]
 pub enum Unknowns {
-    /// As `Once(1)`, but each acts only for a pending read, and only if an answer has no other explanation. Where that
-    /// fails, the last answers are explained again with all choices. An order is a proof.
+    /// Like `Once(1)`, but such a write takes effect only for a pending read, and only if a response has no other
+    /// explanation. If the sweep gets stuck, it retries the last responses with all choices. Success proves
+    /// linearizability.
     Hasty,
-    /// Each acts at most once, and so many choices of them are kept for each configuration. An order is a proof.
+    /// Each write takes effect at most once, and each configuration keeps up to this many alternative sets of used
+    /// writes. Success proves linearizability.
     Once(usize),
-    /// Each may act many times. That allows more than the model does, so the lack of an order is a proof.
+    /// Each write may take effect many times. This allows more than the model does, so failure proves a violation.
     Often,
 }
 
 /// The result of a sweep.
 pub enum End {
     Ordered,
-    /// No configuration explains the answer to this call. That is certain unless a choice was dropped.
+    /// No configuration explains the response to this call. The violation is certain unless a choice was dropped.
     Stuck {
         call: usize,
         is_certain: bool,
@@ -53,22 +55,22 @@ pub enum End {
 struct Configuration {
     /// The registers that differ from [`Sweep::common`].
     cells: BTreeMap<Register, Cell>,
-    /// The pending transactions that have acted, ascending.
+    /// The pending transactions that have taken effect, in ascending order.
     placed: Vec<usize>,
 }
 
-/// How many of each group of equal writes without an answer have acted. Most steps pass it on unchanged.
+/// How many writes of each `Group` have taken effect. It is shared, because most steps pass it on unchanged.
 type Used = Rc<BTreeMap<usize, usize>>;
 
-/// Equal writes without an answer.
+/// A group of identical writes without a response.
 #[derive(Clone)]
 struct Group {
-    /// The first of them, which names the group.
+    /// The index of the group's first write, which identifies the group.
     first: usize,
     count: usize,
 }
 
-/// Configurations, each with the choices of writes without an answer that lead to it.
+/// The live configurations, each with the alternative sets of writes without a response that lead to it.
 #[derive(Clone, Default)]
 struct Frontier(BTreeMap<Configuration, Vec<Used>>);
 
@@ -77,25 +79,25 @@ struct Sweep<'t> {
     transactions: &'t Transactions<'t>,
     unknowns: Unknowns,
     budget: Budget,
-    /// The place of the answer that is explained now.
+    /// The event index of the response being processed.
     now: usize,
-    /// Answers that are explained, and transactions that have begun.
+    /// The number of responses explained so far. `begun` is the number of transactions invoked so far.
     explained: usize,
     begun: usize,
     frontier: Frontier,
-    /// The number of answers from which on the sweep is hasty.
+    /// The sweep is hasty once this many responses are explained.
     hasty_from: usize,
     common: Vec<Cell>,
-    /// Transactions that have begun and will be done.
+    /// Transactions that have been invoked and will succeed later.
     pending: Vec<usize>,
     groups: Rc<BTreeMap<&'t [(Register, Cell)], Group>>,
-    /// Up to this place a transaction may read a value of each group.
+    /// Up to this event index, every group has a value that some transaction may still read.
     groups_last_until: usize,
     steps: u64,
     has_dropped: bool,
 }
 
-/// Looks for an order of `transactions`.
+/// Searches for a linearization of `transactions`.
 pub fn sweep<'t>(transactions: &'t Transactions<'t>, unknowns: Unknowns, budget: Budget) -> End {
     let all = &transactions.all;
     let is_hasty = matches!(unknowns, Unknowns::Hasty);
@@ -117,7 +119,7 @@ pub fn sweep<'t>(transactions: &'t Transactions<'t>, unknowns: Unknowns, budget:
     };
     let mut answers: Vec<_> = all.iter().zip(0..).filter_map(|(one, place)| Some((one.ended?, place))).collect();
     answers.sort_unstable();
-    // A copy has every register, so with many of them copies are rarer.
+    // A checkpoint copies every register, so take checkpoints less often if there are many registers.
     let period = ANSWERS_PER_COPY.max(sweep.common.len() / 64);
     let mut copies = VecDeque::new();
     while let Some((now, answered)) = answers.get(sweep.explained).copied() {
@@ -140,7 +142,7 @@ pub fn sweep<'t>(transactions: &'t Transactions<'t>, unknowns: Unknowns, budget:
 }
 
 impl Sweep<'_> {
-    /// Goes on to the answer to the transaction `answered`, which has the place `now`.
+    /// Advances to the response of the transaction `answered`, which has the event index `now`.
     fn advance(&mut self, now: usize, answered: usize) -> Result<(), Spent> {
         self.now = now;
         while let Some(one) = self.transactions.all.get(self.begun).filter(|one| one.began < now) {
@@ -171,7 +173,7 @@ impl Sweep<'_> {
         Ok(())
     }
 
-    /// The end of the last transaction that read one of `writes`.
+    /// Returns the end of the last transaction that read one of `writes`.
     fn last_read(&self, writes: &[(Register, Cell)]) -> usize {
         writes.iter().map(|(_, cell)| self.transactions.last_read[*cell]).max().unwrap_or(0)
     }
@@ -190,7 +192,7 @@ impl Sweep<'_> {
         self.explained >= self.hasty_from
     }
 
-    /// The configurations that follow from `frontier` and in which `answered` has acted.
+    /// Returns the configurations reachable from `frontier` in which the transaction `answered` has taken effect.
     fn explain(&mut self, frontier: Frontier, answered: usize, with_unknown: bool) -> Result<Frontier, Spent> {
         let mut queue = VecDeque::new();
         for (configuration, choices) in frontier.0 {
@@ -226,7 +228,8 @@ impl Sweep<'_> {
         }
     }
 
-    /// Adds a configuration, unless it is there with a choice that is as good. Returns whether it was added.
+    /// Adds a configuration, unless `frontier` already has it with a subset of the `used` writes. Returns whether it
+    /// was added.
     fn keep(&mut self, frontier: &mut Frontier, configuration: &Configuration, used: &Used) -> bool {
         let is_within = |part: &Used, whole: &Used| {
             Rc::ptr_eq(part, whole) || part.iter().all(|(group, count)| whole.get(group) >= Some(count))
@@ -253,7 +256,7 @@ impl Sweep<'_> {
         if self.transactions.last_read[cell] >= self.now { cell } else { UNSEEN }
     }
 
-    /// The pending transactions that have not acted in `configuration`.
+    /// Returns the pending transactions that have not taken effect in `configuration`.
     fn unplaced<'a>(&'a self, configuration: &'a Configuration) -> impl Iterator<Item = (usize, &'a Transaction)> {
         let unplaced = self.pending.iter().filter(|place| configuration.placed.binary_search(place).is_err());
         unplaced.map(|place| (*place, &self.transactions.all[*place]))
@@ -263,7 +266,7 @@ impl Sweep<'_> {
         one.reads.iter().all(|(register, cell)| self.cell(configuration, *register) == *cell)
     }
 
-    /// A transaction that only reads changes nothing, so it acts as soon as it fits.
+    /// Places every pending read-only transaction that fits. It changes nothing, so placing it early never hurts.
     fn place_reads(&self, configuration: &mut Configuration) {
         let fitting =
             self.unplaced(configuration).filter(|(_, one)| one.writes.is_empty() && self.fits(configuration, one));
@@ -292,8 +295,9 @@ impl Sweep<'_> {
         successors.collect()
     }
 
-    /// A write of one register can wait until a pending transaction reads it. One of several cannot, since another
-    /// write may replace a part of it before.
+    /// Returns the configurations reached by applying one write without a response. A write to one register can be
+    /// deferred until a pending transaction reads it. A write to several cannot, because another write may overwrite
+    /// part of it first.
     fn unknown_successors(&self, configuration: &Configuration, used: &Used) -> Vec<(Configuration, Used)> {
         let is_new = |(register, cell): &(Register, Cell)| {
             self.visible(*cell) != UNSEEN && self.cell(configuration, *register) != *cell

@@ -1,4 +1,4 @@
-//! Transactions as the sweep sees them: the cells that each needs, and those that it leaves.
+//! Transactions in the form that the sweep uses: the cells that each one reads, and those that it writes.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -7,7 +7,7 @@ use crate::{edn::Edn, history::HistoryError, models::Call};
 /// The number of a register.
 pub type Register = usize;
 
-/// The number of a register's value. No two registers share one, except [`UNSEEN`].
+/// An interned value of one register. No two registers share a cell, except [`UNSEEN`].
 pub type Cell = usize;
 
 /// Any value that no transaction will read.
@@ -26,7 +26,7 @@ impl fmt::Display for Operation<'_> {
     }
 }
 
-/// The operations of a call. Its reads are known only if it was done.
+/// Parses the reads and writes of a call. Reads are included only if the call succeeded.
 pub fn operations<'c>(call: &'c Call<'c>) -> Result<Vec<Operation<'c>>, HistoryError> {
     const EXPECTED: &str = "a transaction is a list of [:read key value] and [:write key value]";
     let operation = |one: &'c Edn<'c>| {
@@ -46,11 +46,11 @@ pub fn operations<'c>(call: &'c Call<'c>) -> Result<Vec<Operation<'c>>, HistoryE
 /// A transaction that did not fail.
 #[derive(Clone)]
 pub struct Transaction {
-    /// Its place among the calls.
+    /// The transaction's index among the calls.
     pub call: usize,
     pub began: usize,
     pub ended: Option<usize>,
-    /// The values that it found, and that it left, ascending by register.
+    /// The values that the transaction read and wrote, each sorted by register.
     pub reads: Vec<(Register, Cell)>,
     pub writes: Vec<(Register, Cell)>,
 }
@@ -58,9 +58,9 @@ pub struct Transaction {
 /// All transactions of one key.
 #[derive(Clone)]
 pub struct Transactions<'c> {
-    /// In the order of their invocation.
+    /// The transactions in invocation order.
     pub all: Vec<Transaction>,
-    /// The first value of each register.
+    /// The initial value of each register.
     pub initial: Vec<Cell>,
     /// For each cell, the end of the last transaction that read it, or 0.
     pub last_read: Vec<usize>,
@@ -107,8 +107,8 @@ impl<'c> Transactions<'c> {
         Ok(Self { all, initial: first, last_read, contradictory })
     }
 
-    /// The same without the writes that have no answer, and without the reads that may have seen one. If these have no
-    /// order, neither have all.
+    /// Returns a copy without the writes that have no response, and without the reads that may have observed them. If
+    /// the copy is not linearizable, neither is the full history.
     pub fn certain_part(&self) -> Self {
         let mut written = vec![usize::MAX; self.last_read.len()];
         for one in self.all.iter().rev().filter(|one| one.ended.is_none()) {

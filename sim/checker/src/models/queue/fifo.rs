@@ -1,5 +1,6 @@
-//! A FIFO queue as the search for an order sees it. An order proves that a correct store could have given the history.
-//! The lack of one proves no violation, since a queue need not be FIFO, and a drain need not be atomic.
+//! The sequential model of a FIFO queue, for the linearizability search. Finding a linearization proves that a correct
+//! store could have produced the history. Finding none does not prove a violation, because a queue need not be FIFO,
+//! and a drain need not be atomic.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,7 @@ use crate::{
     },
 };
 
-/// Looks for an order of `calls` in which the elements leave the queue as they entered it.
+/// Searches for a linearization of `calls` in which elements leave the queue in the order in which they entered it.
 pub fn order<'c>(calls: &'c [Call<'c>], elements: &Elements<'c>, budget: Budget) -> Result<Order, HistoryError> {
     let mut numbers = BTreeMap::new();
     let (mut judged, mut steps) = (Vec::new(), Vec::new());
@@ -45,7 +46,7 @@ pub fn order<'c>(calls: &'c [Call<'c>], elements: &Elements<'c>, budget: Budget)
         });
         judged.push(call);
     }
-    // An element that never came out can only have left through a call without an answer.
+    // An element that was never returned can only have been removed by a call without a response.
     let unanswered = calls.iter().find(|call| call.f != "enqueue" && call.outcome == Outcome::Unknown);
     let began = unanswered.map_or(usize::MAX, Call::began);
     for (value, element) in &numbers {
@@ -73,29 +74,29 @@ enum Step {
         is_ordered: bool,
         leaves_nothing: bool,
     },
-    /// A dequeue without an answer.
+    /// A dequeue without a response.
     TakeFirst,
-    /// A drain without an answer.
+    /// A drain without a response.
     TakeAll,
 }
 
-/// When an element came out.
+/// The interval in which an element left the queue.
 #[derive(Clone, Copy)]
 struct Exit {
     began: usize,
     ended: usize,
-    /// The element's index in the answer of a drain.
+    /// The element's index in the response of a drain.
     index: usize,
 }
 
 struct Fifo {
     steps: Vec<Step>,
     classes: Vec<usize>,
-    /// The exits of the elements that were enqueued once, and of those that never came out.
+    /// The exits of the elements that were enqueued exactly once, and of those that were never returned.
     exits: BTreeMap<usize, Exit>,
-    /// How many of the elements that are not enqueued yet came out at each end and index.
+    /// The number of elements not yet enqueued, grouped by the `ended` and `index` of their exit.
     waiting: BTreeMap<(usize, usize), usize>,
-    /// All elements that were enqueued, also those that have left.
+    /// All elements enqueued so far, including those that have left the queue.
     entered: Vec<usize>,
     /// The hash of each prefix of `entered`.
     hashes: Vec<u64>,
@@ -108,8 +109,8 @@ impl Fifo {
         self.heads[self.heads.len() - 1]
     }
 
-    /// Refuses an element that would overtake one that came out before it. Without this check, the search would only
-    /// notice at the dequeue, and try all orders of the calls in between.
+    /// Enqueues `element`, or returns false if it would overtake an element that was dequeued before it. Without this
+    /// check the search would notice only at the dequeue, and would try all orders of the calls in between.
     fn enqueue(&mut self, element: usize) -> bool {
         if let Some(exit) = self.exits.get(&element) {
             if let Some((&(ended, index), _)) = self.waiting.first_key_value()
@@ -128,7 +129,8 @@ impl Fifo {
         true
     }
 
-    /// Whether a successful call returned `element`, so that no call without an answer can have taken it.
+    /// Returns whether a successful call returned `element`, in which case no call without a response can have taken
+    /// it.
     fn came_out(&self, element: &usize) -> bool {
         self.exits.get(element).is_some_and(|exit| exit.ended < usize::MAX)
     }
@@ -176,7 +178,7 @@ impl Object for Fifo {
         self.classes[call]
     }
 
-    /// [`Self::apply`] already refuses most calls that cannot help.
+    /// Ranks all calls equally, because [`Self::apply`] already rejects most calls that cannot help.
     fn usefulness(&self, _call: usize, _pending: &[usize]) -> Option<u128> {
         Some(0)
     }

@@ -1,5 +1,5 @@
-//! What a linearizable queue promises beyond at-least-once delivery: each element comes out once, and the queue seems
-//! empty only when it is.
+//! Checks what a linearizable queue guarantees beyond at-least-once delivery: each element is delivered once, and the
+//! queue appears empty only when it is.
 
 use super::{CALLS_SHOWN, Elements, fifo};
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
     models::{Call, Found, order::Order},
 };
 
-/// Judges a queue that has passed the other rules of the model. `otherwise` is their verdict.
+/// Checks a queue in which the model's other checks found no violation. `otherwise` is their verdict.
 pub fn check<'c>(
     calls: &'c [Call<'c>],
     elements: &Elements<'c>,
@@ -31,7 +31,7 @@ pub fn check<'c>(
     })
 }
 
-/// The first delivery for which no enqueue is left.
+/// Returns a violation for the first delivery that has no enqueue left to match it.
 fn duplicate(elements: &Elements) -> Option<Found> {
     let duplicates = elements.iter().filter_map(|(value, element)| {
         let enqueues: Vec<&Call> = element.possible_enqueues().collect();
@@ -58,7 +58,8 @@ fn duplicate(elements: &Elements) -> Option<Found> {
     Some(Found::violation("duplicate delivery", sentence, super::delivery_bar(wrong, value), shown.collect()))
 }
 
-/// The first drain or empty dequeue that passed over an element which was in the queue all the time.
+/// Returns a violation for the first drain or empty dequeue that missed an element that was in the queue for the whole
+/// call.
 fn missed<'c>(calls: &'c [Call<'c>], elements: &Elements<'c>) -> Option<Found> {
     let unanswered = calls.iter().find(|call| call.f != "enqueue" && call.outcome == Outcome::Unknown);
     let unanswered = unanswered.map_or(usize::MAX, Call::began);

@@ -1,10 +1,10 @@
 //! Jepsen's queue: clients enqueue elements, dequeue one, or drain all that are left. Delivery is at least once and in
-//! any order, as for Jepsen's total-queue.
+//! any order, as in Jepsen's total-queue.
 //!
-//! An element is *missing* at a drain if it was acknowledged before the drain began, and never came out, not even
-//! later. A dequeue without an answer may have taken one missing element, and a drain without an answer all of them.
-//! So with 1 and 2 enqueued, one such dequeue and an empty drain, an element is lost, although neither is certain to be
-//! the one. If the drain returns 2, the history is undecided.
+//! An element is *missing* at a drain if it was acknowledged before the drain began and was never delivered, not even
+//! later. A dequeue without a response may have taken one missing element, and a drain without a response may have
+//! taken all of them. For example, if 1 and 2 are enqueued, one dequeue times out and the drain is empty, then an
+//! element was lost, although it is unknown which. If the drain returns 2 instead, the history is undecided.
 
 mod fifo;
 mod linearizable;
@@ -19,14 +19,15 @@ use crate::{
     timeline::Bar,
 };
 
-/// Enqueues of a lost element that a violation shows, the last ones. As many dequeues without an answer are shown.
+/// How many of a lost element's most recent enqueues a violation shows. The same limit applies to dequeues without a
+/// response.
 const CALLS_SHOWN: usize = 6;
 
 /// The calls that concern one value. The value may be enqueued several times, and each time counts.
 #[derive(Default)]
 struct Element<'c> {
     enqueues: Vec<&'c Call<'c>>,
-    /// The dequeues and drains that returned the value, once for each time.
+    /// The dequeues and drains that returned the value, with one entry per delivery.
     deliveries: Vec<&'c Call<'c>>,
 }
 
@@ -41,23 +42,23 @@ impl<'c> Element<'c> {
         self.enqueues.iter().copied().filter(move |enqueue| enqueue.is_done() && enqueue.ended() < place)
     }
 
-    /// How many of the enqueues that were acknowledged before `place` in the history have no delivery.
+    /// Counts the enqueues that were acknowledged before the event index `place` and have no matching delivery.
     fn missing(&self, place: usize) -> usize {
         self.acknowledged_before(place).count().saturating_sub(self.deliveries.len())
     }
 }
 
-/// The findings that are no violation, summed over queues.
+/// Counts of anomalies that are not violations, summed over all queues.
 #[derive(Default)]
 pub struct Counts {
     /// Deliveries of a value beyond the number of its enqueues.
     pub duplicates: usize,
-    /// Acknowledged elements that never came out, and after which no drain succeeded.
+    /// Acknowledged elements that were never delivered, and after which no drain succeeded.
     pub undrained: usize,
 }
 
 impl Counts {
-    /// Adds those of one queue.
+    /// Adds the counts for one queue.
     pub fn add<'c>(&mut self, calls: &'c [Call<'c>]) -> Result<(), HistoryError> {
         let drained_at = last_drain_done(calls).map_or(0, Call::began);
         for element in elements(calls)?.values() {
@@ -71,13 +72,14 @@ impl Counts {
     }
 }
 
-/// Judges a queue that is empty at first.
+/// Checks a queue that is initially empty.
 pub fn check<'c>(calls: &'c [Call<'c>]) -> Result<Found, HistoryError> {
     let elements = elements(calls)?;
     if let Some(found) = impossible_delivery(&elements).or_else(|| lost(calls, &elements)) {
         return Ok(found);
     }
-    // A client that asked for a drain meant to show that nothing is lost. Jepsen's total-queue fails such a history.
+    // A test that attempts a drain intends to prove that nothing was lost, so do not pass it while elements are
+    // missing. Jepsen's total-queue fails such a history.
     let last_drain = calls.iter().rfind(|call| call.f == "drain");
     if let Some(drain) = last_drain
         && let count @ 1.. = missing(&elements, drain.began())
@@ -93,7 +95,7 @@ pub fn check<'c>(calls: &'c [Call<'c>]) -> Result<Found, HistoryError> {
     Ok(if has_delivery { Found::Valid } else { Found::Undecided("no element came out of the queue".into()) })
 }
 
-/// As [`check`], and the history passes only if a FIFO queue that delivers each element once could have given it.
+/// Like [`check`], but passes the history only if a FIFO queue with exactly-once delivery could have produced it.
 pub fn check_linearizable<'c>(calls: &'c [Call<'c>], budget: Budget) -> Result<Found, HistoryError> {
     match check(calls)? {
         found @ Found::Violation(_) => Ok(found),
@@ -118,7 +120,7 @@ fn elements<'c>(calls: &'c [Call<'c>]) -> Result<Elements<'c>, HistoryError> {
     Ok(elements)
 }
 
-/// The elements that a dequeue or a drain returned. An empty queue answers `nil`.
+/// Returns the elements that a dequeue or a drain delivered. An empty queue responds with `nil`.
 fn delivered<'c>(call: &'c Call<'c>) -> Result<Vec<&'c Edn<'c>>, HistoryError> {
     match &call.answer {
         Edn::Nil => Ok(Vec::new()),
@@ -129,7 +131,7 @@ fn delivered<'c>(call: &'c Call<'c>) -> Result<Vec<&'c Edn<'c>>, HistoryError> {
     }
 }
 
-/// Of the drains that succeeded, the one that began last.
+/// Returns the successful drain that began last.
 fn last_drain_done<'c>(calls: &'c [Call<'c>]) -> Option<&'c Call<'c>> {
     calls.iter().rfind(|call| call.f == "drain" && call.is_done())
 }
@@ -138,7 +140,7 @@ fn missing(elements: &Elements, place: usize) -> usize {
     elements.values().map(|element| element.missing(place)).sum()
 }
 
-/// The first delivery of a value that no enqueue can have put into the queue by then.
+/// Returns a violation for the first delivery of a value that cannot have been enqueued by then.
 fn impossible_delivery(elements: &Elements) -> Option<Found> {
     let impossible = elements.iter().filter_map(|(value, element)| {
         let first = element.deliveries.iter().min_by_key(|call| call.ended())?;
@@ -165,7 +167,7 @@ fn delivery_bar(call: &Call, value: &Edn) -> (usize, Bar) {
     })
 }
 
-/// The violation, if more elements are missing at the last drain than the calls without an answer can have taken.
+/// Returns a violation if more elements are missing at the last drain than the calls without a response can have taken.
 fn lost<'c>(calls: &'c [Call<'c>], elements: &Elements<'c>) -> Option<Found> {
     let drain = last_drain_done(calls)?;
     let unanswered: Vec<&Call> =

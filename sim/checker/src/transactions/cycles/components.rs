@@ -1,6 +1,6 @@
 //! Strongly connected components, by Tarjan's algorithm without recursion.
 
-/// A node that was not visited yet, and one whose component is known.
+/// `NEW` marks an unvisited node, and `DONE` a node whose component is known.
 const NEW: usize = 0;
 const DONE: usize = usize::MAX;
 
@@ -8,14 +8,15 @@ const DONE: usize = usize::MAX;
 struct Visit<I> {
     node: usize,
     number: usize,
-    /// Nodes that waited for their component when this one was entered.
+    /// The height of Tarjan's stack when this node was entered.
     waiting: usize,
     next: I,
 }
 
-/// The components with more than one of the nodes `0..count`, each ascending, in the order of their first nodes.
+/// Returns the strongly connected components of the nodes `0..count`, omitting single nodes. Each component is sorted,
+/// and the components are ordered by their first node.
 pub fn components<I: Iterator<Item = usize>>(count: usize, next: impl Fn(usize) -> I) -> Vec<Vec<usize>> {
-    // The lowest number of a node that can be reached from here and waits for its component.
+    // Tarjan's lowlink: for each node, the lowest visit number among the reachable nodes that are still on the stack.
     let mut lowest = vec![NEW; count];
     let (mut found, mut waiting, mut path) = (Vec::new(), Vec::new(), Vec::new());
     let mut number = NEW;

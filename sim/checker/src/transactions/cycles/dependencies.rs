@@ -1,4 +1,4 @@
-//! Which transaction came before which, as a graph.
+//! Builds the dependency graph, whose edges say which transaction must precede which.
 
 use super::{
     builder::{Builder, Readers, Version},
@@ -17,15 +17,16 @@ use crate::{
     },
 };
 
-/// The graph of all transactions that happened.
+/// The dependency graph of all transactions that took effect.
 pub struct Dependencies {
-    /// If it has a cycle of the rule for which it was built, every order of the writes has one.
+    /// If this graph has a cycle that its rule forbids, then every possible order of the writes has one.
     pub graph: Graph,
     /// Whether the converse holds too: if it has no such cycle, some order of the writes has none.
     pub is_complete: bool,
 }
 
-/// The edges that matter to `rule`. A rule with read-write edges needs a history in which `reads` finds no anomaly.
+/// Builds the graph of the edges that are relevant to `rule`. If the rule has read-write edges, `reads` must have found
+/// no anomaly in the history.
 pub fn dependencies(versions: &Versions<'_>, rule: Rule) -> Dependencies {
     let mut builder = Builder::new(versions.happened.len());
     if rule.allows_dirty_reads {
@@ -51,8 +52,8 @@ pub fn dependencies(versions: &Versions<'_>, rule: Rule) -> Dependencies {
     Dependencies { graph: builder.graph(), is_complete: inferred.is_complete }
 }
 
-/// Returns the appends whose order is open and matters. Those that no read shows fit any serial order, but snapshot
-/// isolation does not let two of them overlap.
+/// Adds the edges for all lists, and returns the appends whose order is unknown but matters. Appends that no read
+/// observed fit any serial order, but snapshot isolation does not allow two of them to overlap.
 fn add_lists(builder: &mut Builder, versions: &Versions<'_>, rule: Rule) -> Vec<Version> {
     let mut unordered = Vec::new();
     for (place, key) in versions.keys.iter().enumerate() {
@@ -65,7 +66,7 @@ fn add_lists(builder: &mut Builder, versions: &Versions<'_>, rule: Rule) -> Vec<
     unordered
 }
 
-/// The `unread` appends are not in the longest read, so they came after all that are.
+/// Adds the edges for one list. The `unread` appends are not in the longest read, so they follow all appends that are.
 fn add_list(builder: &mut Builder, key: &Key<'_>, unread: &[Write], happened: &[bool]) {
     let order: Vec<_> = key.order.iter().map(|one| one.filter(|append| happened[append.transaction])).collect();
     let appends: Vec<&Write> = order.iter().flatten().collect();
@@ -75,8 +76,8 @@ fn add_list(builder: &mut Builder, key: &Key<'_>, unread: &[Write], happened: &[
     if let Some(last) = appends.last() {
         unread.iter().for_each(|append| builder.add(Kind::WriteWrite, last.place(), append.place()));
     }
-    // A later read of a transaction ends with its own append or repeats its first read, unless the level is so weak
-    // that only the append which it shows matters.
+    // Only a transaction's first read of a key gets read-write edges. A later read ends with the transaction's own
+    // append or repeats the first read, unless the level is so weak that only its write-read edge matters.
     let mut last_readers = Readers::default();
     for read in &key.reads {
         let (seen, later) = order.split_at(read.elements.len());
@@ -92,7 +93,8 @@ fn add_list(builder: &mut Builder, key: &Key<'_>, unread: &[Write], happened: &[
     unread.iter().for_each(|append| builder.add_overwrite(&last_readers, append));
 }
 
-/// Each end of a transaction has a node. It leads to the next end, and to the transactions that begin before that.
+/// Adds the real-time edges. Each transaction's end gets an auxiliary node, with edges to the next end and to the
+/// transactions that begin before that end.
 fn add_real_time(builder: &mut Builder, versions: &Versions<'_>) {
     let transactions = versions.history.transactions.iter().enumerate().filter(|(place, _)| versions.happened[*place]);
     let mut moments: Vec<(usize, usize, bool)> = Vec::new();
@@ -107,7 +109,8 @@ fn add_real_time(builder: &mut Builder, versions: &Versions<'_>) {
     }
 }
 
-/// The same for each client. A transaction whose outcome is unknown may act after the next ones of its client.
+/// Adds the edges for each client's own order, in the same way as `add_real_time`. A transaction with an unknown
+/// outcome gets no outgoing edge, because it may take effect after its client's later transactions.
 fn add_processes(builder: &mut Builder, versions: &Versions<'_>) {
     let transactions = versions.history.transactions.iter().enumerate().filter(|(place, _)| versions.happened[*place]);
     let mut processes = HashMap::default();
@@ -120,7 +123,8 @@ fn add_processes(builder: &mut Builder, versions: &Versions<'_>) {
     }
 }
 
-/// Adds the beginning of a transaction, or its end with an edge of this kind, after the node of the `latest` end.
+/// Links a transaction's start after the node of the `latest` end. If `end` is given, links the transaction's end
+/// instead, using an edge of that kind.
 fn add_moment(builder: &mut Builder, latest: &mut Option<usize>, transaction: usize, end: Option<Kind>) {
     let node = if end.is_some() { builder.add_node() } else { transaction };
     if let Some(latest) = *latest {

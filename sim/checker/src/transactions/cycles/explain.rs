@@ -1,4 +1,4 @@
-//! A cycle in words.
+//! Explains a dependency cycle in words.
 
 use super::{
     graph::{Edge, Graph, Kind},
@@ -12,10 +12,11 @@ use crate::transactions::{
     violation::Violation,
 };
 
-/// The violation that `cycle`, which `graph` has under `rule`, shows.
+/// Builds the violation for `cycle`, which was found in `graph` under `rule`.
 pub fn violation(versions: &Versions<'_>, graph: &Graph, rule: Rule, cycle: Vec<Edge>) -> Violation {
     let mut cycle = stale_read(versions, graph, rule, &cycle).unwrap_or(cycle);
-    // Time comes last, since it is what the operations contradict. Otherwise the first transaction comes first.
+    // Rotate a real-time or process edge to the end, because it is what the operations contradict. Without such an
+    // edge, start at the earliest transaction.
     let time = cycle.iter().position(|edge| matches!(edge.kind, Kind::RealTime | Kind::Process));
     let last = time.or_else(|| (0..cycle.len()).min_by_key(|place| cycle[*place].to)).unwrap_or(0);
     cycle.rotate_left(last + 1);
@@ -32,8 +33,9 @@ pub fn violation(versions: &Versions<'_>, graph: &Graph, rule: Rule, cycle: Vec<
     Violation { order, ..Violation::new(versions.history, rule.name(&cycle), rule.weaker, &places, why) }
 }
 
-/// A cycle without a read-write edge may rest on a version that was taken for newer than another only because its
-/// reader came after the other's writer. The rest of the cycle shows that it is older, so the reader is at fault.
+/// Rewrites a cycle without read-write edges as a stale read, if possible. Such a cycle may depend on a version that
+/// was inferred to be newer than another only because its reader followed the other's writer. The rest of the cycle
+/// shows that the version is older, so the reader is at fault.
 fn stale_read(versions: &Versions<'_>, graph: &Graph, rule: Rule, cycle: &[Edge]) -> Option<Vec<Edge>> {
     if rule.shape < Shape::Apart || cycle.iter().any(|edge| edge.kind == Kind::ReadWrite) {
         return None;
@@ -50,7 +52,7 @@ fn stale_read(versions: &Versions<'_>, graph: &Graph, rule: Rule, cycle: &[Edge]
     })
 }
 
-/// The edge of time between two transactions, if `rule` has one.
+/// Returns the real-time or process edge between two transactions, if `rule` has one.
 fn in_time(versions: &Versions<'_>, rule: Rule, from: usize, to: usize) -> Option<Edge> {
     let [one, other] = [from, to].map(|place| &versions.history.transactions[place]);
     let end = one.ended?;
@@ -62,7 +64,7 @@ fn in_time(versions: &Versions<'_>, rule: Rule, from: usize, to: usize) -> Optio
     Some(Edge { from, to, kind, operations: [0, 0] })
 }
 
-/// Whether `edge` rests on an order of two writes that no read shows.
+/// Returns whether `edge` depends on an inferred order of two writes that no read shows directly.
 fn is_inferred(versions: &Versions<'_>, edge: &Edge) -> bool {
     if !matches!(edge.kind, Kind::WriteWrite | Kind::ReadWrite) {
         return false;
@@ -76,7 +78,7 @@ fn is_inferred(versions: &Versions<'_>, edge: &Edge) -> bool {
     }
 }
 
-/// Why the transaction with the name `one` came before `other`.
+/// Explains `edge` in words. `one` and `other` are the numbers of its two transactions in the report.
 fn reason(versions: &Versions<'_>, edge: &Edge, (one, other): (usize, usize)) -> String {
     match edge.kind {
         Kind::RealTime => return format!("T{one} had ended before T{other} began"),

@@ -1,47 +1,48 @@
-//! A directed graph. Its first nodes are the transactions, by their places.
+//! A directed graph of dependencies. The first nodes are the transactions, by index, and the rest are auxiliary nodes.
 
-/// Why the transaction at one end of an edge came before the one at the other end.
+/// The reason why an edge's source transaction precedes its target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// It wrote an earlier version of a key.
+    /// The source wrote an earlier version of a key than the target.
     WriteWrite,
-    /// The other read its write.
+    /// The target read the source's write.
     WriteRead,
-    /// It read a key before the other wrote to it.
+    /// The source read a key before the target wrote to it.
     ReadWrite,
-    /// It had ended before the other began.
+    /// The source ended before the target began.
     RealTime,
-    /// Its client had finished it before it began the other.
+    /// The same client finished the source before it began the target.
     Process,
-    /// The rest of an edge that passes a node which is no transaction. Such nodes save an edge for each pair of
+    /// The continuation of an edge through an auxiliary node. Such nodes avoid the need for one edge per pair of
     /// transactions.
     Rest,
 }
 
-/// An edge.
+/// A dependency between two nodes.
 #[derive(Clone, Copy, Debug)]
 pub struct Edge {
     /// The node that came first.
     pub from: usize,
     /// The node that came later.
     pub to: usize,
-    /// Why.
+    /// The kind of dependency.
     pub kind: Kind,
-    /// The operations that show it, by their places in the two transactions. An order in time has none.
+    /// The index, in each of the two transactions, of the operation that causes the dependency. Unused for real-time
+    /// and process edges.
     pub operations: [usize; 2],
 }
 
-/// A graph.
+/// A directed graph, stored as adjacency lists in one array.
 #[derive(Debug)]
 pub struct Graph {
     /// Sorted by `from`.
     edges: Vec<Edge>,
-    /// Where the edges of each node begin, and at last the number of edges.
+    /// The index in `edges` of each node's first edge, followed by the total number of edges.
     starts: Vec<usize>,
 }
 
 impl Graph {
-    /// A graph with so many nodes.
+    /// Builds a graph with `nodes` nodes from `edges`.
     pub fn new(nodes: usize, edges: &[Edge]) -> Self {
         let mut starts = vec![0; nodes + 1];
         edges.iter().for_each(|edge| starts[edge.from] += 1);
@@ -57,12 +58,12 @@ impl Graph {
         Self { edges: sorted, starts }
     }
 
-    /// The number of nodes.
+    /// Returns the number of nodes.
     pub fn nodes(&self) -> usize {
         self.starts.len() - 1
     }
 
-    /// The edges that leave `node`.
+    /// Returns the edges that leave `node`.
     pub fn leaving(&self, node: usize) -> &[Edge] {
         &self.edges[self.starts[node]..self.starts[node + 1]]
     }

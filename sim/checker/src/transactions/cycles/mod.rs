@@ -1,4 +1,4 @@
-//! Cycles of transactions, each of which came before the next. The kinds of their edges name the anomaly.
+//! Finds dependency cycles among transactions. The kinds of edges in a cycle determine the name of the anomaly.
 
 mod builder;
 mod components;
@@ -22,7 +22,8 @@ use shortest::Component;
 
 use super::{consistency::Consistency, versions::Versions, violation::Violation};
 
-/// The worst cycle that `consistency` forbids. Without one, returns whether that proves the history valid.
+/// Returns the worst cycle that `consistency` forbids as an error. If there is none, returns whether that proves the
+/// history valid.
 pub fn worst(versions: &Versions<'_>, consistency: Consistency) -> Result<bool, Violation> {
     let rules = Rule::all(consistency);
     let widest = rules[rules.len() - 1];
@@ -35,7 +36,7 @@ pub fn worst(versions: &Versions<'_>, consistency: Consistency) -> Result<bool, 
     Err(rules.into_iter().find_map(|rule| violation(versions, rule)).expect("the widest rule has a cycle"))
 }
 
-/// A cycle that breaks a weaker level than the anomaly which was `found` in a read.
+/// Looks for a cycle that violates a weaker isolation level than `found`, an anomaly detected in a read.
 pub fn worse_than(versions: &Versions<'_>, consistency: Consistency, found: &Violation) -> Option<Violation> {
     let rules = Rule::all(consistency).into_iter();
     rules.filter(|rule| rule.weaker < found.weaker).find_map(|rule| violation(versions, rule))
@@ -51,7 +52,7 @@ fn cyclic_components(graph: &Graph, rule: Rule) -> Vec<Vec<usize>> {
     components(2 * graph.nodes(), |place| rule.places(graph, place))
 }
 
-/// The shortest cycle of edges that `rule` allows; of several the one whose component begins first.
+/// Returns the shortest cycle in the class `rule`. Ties go to the component with the lowest first node.
 fn shortest_cycle(graph: &Graph, rule: Rule, transactions: usize) -> Option<Vec<Edge>> {
     let cycles = cyclic_components(graph, rule).into_iter().map(|places| {
         let number = |place| places.binary_search(&place).ok();

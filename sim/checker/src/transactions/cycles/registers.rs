@@ -1,8 +1,8 @@
-//! The dependencies of transactions on registers.
+//! Derives the dependencies between transactions on registers.
 //!
-//! A read of a register shows its writer, but not the order of the writes. This module infers the orders that follow
-//! from a few transactions, however far apart those are; `windows` finds more among neighbours. Each inference holds
-//! under snapshot isolation, and so under serializability.
+//! A read of a register identifies its writer, but not the order of the writes. This module infers the orders that
+//! follow from a few transactions, however far apart they are in the history. `windows` infers more among nearby
+//! transactions. Each inference holds under snapshot isolation, and therefore also under serializability.
 
 use super::{
     builder::{Builder, Readers, Version},
@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-/// Two versions of a key by their places, the older first.
+/// The indexes of two versions of a key, the older first.
 type Pair = [usize; 2];
 
 /// Adds the edges that matter to `rule`, and returns the versions whose order matters to it, sorted by key.
@@ -28,7 +28,7 @@ pub fn add(builder: &mut Builder, versions: &Versions<'_>, rule: Rule) -> Vec<Ve
         let write = key.source(read).filter(|write| versions.happened[write.transaction]);
         write.iter().for_each(|write| builder.add(Kind::WriteRead, write.place(), read.place()));
     }
-    // Without read-write edges, the writes may have happened in any order that the other edges allow.
+    // Without read-write edges, the writes may have any order that the other edges allow, so there is nothing to infer.
     if rule.shape < Shape::Apart {
         return Vec::new();
     }
@@ -73,7 +73,7 @@ struct Use {
     written: Option<usize>,
 }
 
-/// The uses of each transaction, sorted by key.
+/// Returns the `Use` entries of each transaction, sorted by key.
 fn uses(all: &[Version], transactions: usize) -> Vec<Vec<Use>> {
     let mut uses: Vec<Vec<Use>> = vec![Vec::new(); transactions];
     for (place, Version { key, write, readers }) in all.iter().enumerate() {
@@ -89,8 +89,8 @@ fn uses(all: &[Version], transactions: usize) -> Vec<Vec<Use>> {
     uses
 }
 
-/// A transaction that read one write of another saw all its writes. So in each key that the other wrote, it reads that
-/// version or a newer one, and writes a newer one.
+/// Infers version orders from reads. A transaction that read one write of another saw all of that transaction's writes.
+/// So for each key that the other wrote, it reads that version or a newer one, and writes a newer one.
 fn by_reads(all: &[Version], uses: &[Vec<Use>]) -> Vec<Pair> {
     let mut pairs = Vec::new();
     for own in uses {
@@ -105,16 +105,16 @@ fn by_reads(all: &[Version], uses: &[Vec<Use>]) -> Vec<Pair> {
     pairs
 }
 
-/// The uses of the keys that both have. The work follows the shorter list, so a huge transaction costs its partners
-/// nothing.
+/// Returns the uses of the keys that are in both lists. Iterates over the shorter list, so that one huge transaction
+/// does not slow down every comparison with it.
 fn common_keys<'u>(one: &'u [Use], other: &'u [Use]) -> impl Iterator<Item = (Use, Use)> + 'u {
     let find = |uses: &[Use], key| uses.binary_search_by_key(&key, |one| one.key).ok().map(|place| uses[place]);
     let shorter = if one.len() < other.len() { one } else { other };
     shorter.iter().filter_map(move |Use { key, .. }| find(one, *key).zip(find(other, *key)))
 }
 
-/// A client meets the versions of a key from the older to the newer. Where it goes back to one, the pairs so far make a
-/// cycle already.
+/// Infers version orders from each client's own order: a client sees the versions of a key from older to newer. If it
+/// returns to a version that it has already seen, the earlier pairs already form a cycle.
 fn by_process(transactions: &[Transaction], uses: &[Vec<Use>]) -> Vec<Pair> {
     let mut pairs = Vec::new();
     let mut latest = HashMap::default();
@@ -136,17 +136,18 @@ fn by_process(transactions: &[Transaction], uses: &[Vec<Use>]) -> Vec<Pair> {
     pairs
 }
 
-/// The moments that bound the life of a version.
+/// Real-time bounds on when a version was current.
 struct Zone {
     version: usize,
-    /// The first end of its writer or a reader: it had been written by then.
+    /// The earliest end of the version's writer or of a reader. The version had been written by then.
     written_by: usize,
-    /// The last beginning of its writer or a reader: it was not overwritten before then.
+    /// The latest start of the version's writer or of a reader. The version was not overwritten before then.
     current_at: usize,
 }
 
-/// A version is older than one that was current after it had been written. That would be a pair for most two versions,
-/// so each is compared only with the nearest that were current for a span of time. This finds every stale read.
+/// Infers version orders from real time: version A is older than B if B was still current after A had been written.
+/// That would give a quadratic number of pairs, so each version is compared only with the nearest ones that were
+/// current for a whole interval. This is enough to find every stale read.
 fn by_real_time(transactions: &[Transaction], all: &[Version]) -> Vec<Pair> {
     let zone = |(version, Version { write, readers, .. }): (usize, &Version)| {
         let users = readers.transactions.iter().chain([&write.transaction]).map(|place| &transactions[*place]);

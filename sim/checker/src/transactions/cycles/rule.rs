@@ -6,7 +6,7 @@ use crate::transactions::{
     violation::Level::{self, ReadCommitted, ReadUncommitted, SnapshotIsolation},
 };
 
-/// The dependencies that a cycle may have. Each allows those of the one before it.
+/// The kinds of dependency edges that a cycle may contain. Each variant also allows the edges of the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shape {
     /// Write-write edges.
@@ -23,18 +23,18 @@ pub enum Shape {
 /// A class of cycles.
 #[derive(Clone, Copy, Debug)]
 pub struct Rule {
-    /// Its dependencies.
+    /// The dependency edges that the cycle may contain.
     pub shape: Shape,
-    /// Its edges of time.
+    /// The real-time or process edges that the cycle may contain.
     pub timing: Timing,
-    /// The strongest level that allows it.
+    /// The strongest isolation level that allows such a cycle.
     pub weaker: Option<Level>,
     /// Whether a read may show a write that is rolled back later, and so does not prove that its transaction committed.
     pub allows_dirty_reads: bool,
 }
 
 impl Rule {
-    /// The classes that `consistency` forbids, the worst first. The last one contains all others.
+    /// Returns the classes of cycles that `consistency` forbids, the worst first. The last class contains all others.
     pub fn all(consistency: Consistency) -> Vec<Self> {
         let (level, timing) = consistency.parts();
         let shapes = [
@@ -51,20 +51,21 @@ impl Rule {
         free.chain(timed.filter(|_| timing != Timing::Free)).collect()
     }
 
-    /// The edges that leave `place`, and the places to which they lead. A place is a node, twice: the second stands for
-    /// the node after a read-write edge.
+    /// Returns the edges that may be followed from `place`, each with the place that it leads to. Each node has two
+    /// places: `2 * node + 1` if it was reached by a read-write edge under `Shape::Apart`, and otherwise `2 * node`.
     pub fn next<'g>(self, graph: &'g Graph, place: usize) -> impl Iterator<Item = (usize, &'g Edge)> + use<'g> {
         let (node, after_read_write) = (place / 2, place % 2 == 1);
         let edges = graph.leaving(node).iter();
         edges.filter_map(move |edge| Some((2 * edge.to + usize::from(self.follow(edge, after_read_write)?), edge)))
     }
 
-    /// The same without the edges.
+    /// Like `next`, but returns only the places.
     pub fn places<'g>(self, graph: &'g Graph, place: usize) -> impl Iterator<Item = usize> + use<'g> {
         self.next(graph, place).map(|(next, _)| next)
     }
 
-    /// Whether `edge` leads to the second place of its node, `None` if it may not be followed.
+    /// Returns whether `edge` leads to the second place of its target, or `None` if the rule does not allow following
+    /// it.
     fn follow(self, edge: &Edge, after_read_write: bool) -> Option<bool> {
         match (edge.kind, self.shape) {
             (Kind::WriteRead, Shape::Writes) | (Kind::ReadWrite, Shape::Writes | Shape::Reads) => None,
@@ -74,7 +75,7 @@ impl Rule {
         }
     }
 
-    /// Elle's name for a cycle of this class.
+    /// Returns Elle's name for `cycle`, which must be of this class.
     pub fn name(self, cycle: &[Edge]) -> &'static str {
         let read_writes = cycle.iter().filter(|edge| edge.kind == Kind::ReadWrite).count();
         let [free, process, real_time] = match self.shape {

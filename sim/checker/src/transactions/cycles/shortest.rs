@@ -1,15 +1,15 @@
-//! The shortest cycle of a strongly connected component.
+//! Finds the shortest cycle in a strongly connected component.
 
 use std::collections::VecDeque;
 
 use super::graph::{Edge, Kind};
 
-/// Nodes of a component from which a cycle is looked for. So the work grows with the number of edges only.
+/// The maximum number of start nodes to search from. The limit keeps the work linear in the number of edges.
 const STARTS_MAX: usize = 100;
-/// Times that a shorter cycle is looked for from the nodes of the best one.
+/// How many times the search is repeated from the nodes of the best cycle so far, to find a shorter one.
 const ROUNDS_MAX: usize = 4;
 
-/// A strongly connected component. Its nodes have numbers from 0.
+/// A strongly connected component, with its nodes numbered from 0.
 pub struct Component<'g> {
     /// The edges that leave each node, and the nodes to which they lead.
     pub next: Vec<Vec<(usize, &'g Edge)>>,
@@ -21,7 +21,8 @@ pub struct Component<'g> {
 type Cycle = Vec<(usize, Edge)>;
 
 impl Component<'_> {
-    /// The shortest cycle. In a component with more than [`STARTS_MAX`] transactions there may be a shorter one.
+    /// Returns the shortest cycle found. In a component with more than [`STARTS_MAX`] transactions, a shorter one may
+    /// exist.
     pub fn shortest_cycle(&self) -> Vec<Edge> {
         let mut best = self.shortest_through(&self.transactions);
         for _ in 0..ROUNDS_MAX {
@@ -40,7 +41,8 @@ impl Component<'_> {
         cycles.min_by_key(Vec::len).expect("a cycle has a transaction, since other nodes lead only forward")
     }
 
-    /// The shortest cycle through `start`, by a breadth-first search in which the rest of an edge costs nothing.
+    /// Returns the shortest cycle through `start`, using a breadth-first search in which `Kind::Rest` edges cost
+    /// nothing.
     fn cycle_through(&self, start: usize) -> Cycle {
         let mut came_from: Vec<Option<(usize, &Edge)>> = vec![None; self.next.len()];
         let mut lengths = vec![usize::MAX; self.next.len()];
@@ -71,7 +73,7 @@ impl Component<'_> {
     }
 }
 
-/// The same with each edge in one piece.
+/// Merges each `Kind::Rest` edge into the edge before it, so that every edge connects two transactions.
 fn joined(steps: Cycle) -> Cycle {
     let mut cycle: Cycle = Vec::new();
     for (node, step) in steps {

@@ -1,17 +1,18 @@
-//! Orders the versions of one window so that its events have no cycle. A set of events is a bit mask.
+//! Orders the versions in one window so that its events, which are snapshots and commits, form no cycle. Sets of events
+//! are bit masks.
 
-/// The events of a window.
+/// The maximum number of events in a window.
 pub const EVENTS_MAX: usize = u128::BITS as usize;
 
-/// The work after which a search gives up, in pairs of versions that it has looked at.
+/// The number of version pairs that a search may examine before it gives up.
 const STEPS_MAX: usize = 4_000_000;
 
 /// A version whose writer is in the window.
 #[derive(Clone, Copy)]
 pub struct Candidate {
-    /// Its place among all versions.
+    /// The version's index among all versions.
     pub version: usize,
-    /// The place of its key.
+    /// The index of its key.
     pub key: usize,
     /// The event at which its writer took its snapshot.
     pub snapshot: usize,
@@ -19,41 +20,41 @@ pub struct Candidate {
     pub commit: usize,
     /// The snapshots of its readers.
     pub readers: u128,
-    /// Whether its order against another version can be wrong.
+    /// Whether the order of this version relative to another can close a cycle.
     pub is_binding: bool,
     /// The commits of the versions that are known to be older.
     pub older: u128,
-    /// The commits of those that are known to be newer.
+    /// The commits of the versions that are known to be newer.
     pub newer: u128,
 }
 
-/// A window.
+/// The ordering constraints of one window.
 #[derive(Clone)]
 pub struct Solver {
-    /// The events to which each event leads.
+    /// For each event, the set of events reachable from it.
     later: Vec<u128>,
     /// Sorted by key, and then by commit.
     candidates: Vec<Candidate>,
 }
 
-/// The state of a window in which nothing more follows. The pairs are places of candidates.
+/// The state of a window once nothing more can be deduced. The pairs are indexes of candidates.
 enum State {
-    /// All versions are in order.
+    /// All versions are ordered.
     Solved,
-    /// These two may have either order.
+    /// These two versions may have either order.
     Open([usize; 2]),
-    /// These two close a cycle in either order.
+    /// These two versions close a cycle in either order.
     Conflict([usize; 2]),
 }
 
 impl Solver {
-    /// `candidates` are sorted by commit.
+    /// Creates a solver. `candidates` must be sorted by commit.
     pub fn new(later: Vec<u128>, mut candidates: Vec<Candidate>) -> Self {
         candidates.sort_by_key(|candidate| candidate.key);
         Self { later, candidates }
     }
 
-    /// The pairs of versions whose order is forced, the older first, and whether they make a cycle.
+    /// Returns the pairs of versions whose order is forced, the older first, and whether they form a cycle.
     pub fn deduce(mut self) -> (Vec<[usize; 2]>, bool) {
         match self.saturate(&mut 0) {
             State::Conflict(pair) => (self.pairs_with_cycle(pair), true),
@@ -61,8 +62,8 @@ impl Solver {
         }
     }
 
-    /// Tries both orders of the open pairs. Returns pairs that make a cycle if all orders do, and otherwise none; and
-    /// whether the search came to its end.
+    /// Tries both orders of every undetermined pair. If all orders have a cycle, returns pairs that form one, and
+    /// otherwise no pairs. Also returns whether the search finished within its limit.
     pub fn search(self) -> (Vec<[usize; 2]>, bool) {
         let mut pending = vec![self];
         let mut first_cycle = None;
@@ -73,7 +74,7 @@ impl Solver {
                 State::Conflict(pair) => drop(first_cycle.get_or_insert_with(|| window.pairs_with_cycle(pair))),
                 State::Open(_) if steps > STEPS_MAX => return (Vec::new(), false),
                 State::Open([one, other]) => {
-                    // A copy counts as work, which bounds the memory too.
+                    // Charge for the copy, so that the step limit also bounds memory.
                     steps += window.later.len() + 8 * window.candidates.len();
                     let mut reversed = window.clone();
                     reversed.order(other, one);
@@ -85,7 +86,7 @@ impl Solver {
         (first_cycle.unwrap_or_default(), true)
     }
 
-    /// Orders each pair that has one possible order, until there is none.
+    /// Repeatedly orders every pair that has only one possible order, until nothing changes.
     fn saturate(&mut self, steps: &mut usize) -> State {
         loop {
             let mut state = Some(State::Solved);
@@ -112,7 +113,7 @@ impl Solver {
         }
     }
 
-    /// The candidates of the same key before the one at `place`, the nearest first.
+    /// Returns the candidates of the same key that precede index `place`, the nearest first.
     fn earlier_of_key(&self, place: usize) -> impl Iterator<Item = usize> + use<> {
         let key = self.candidates[place].key;
         (self.candidates.partition_point(|candidate| candidate.key < key)..place).rev()
@@ -123,14 +124,14 @@ impl Solver {
         (one.older | one.newer) & 1 << other.commit != 0 || !(one.is_binding || other.is_binding)
     }
 
-    /// Whether `older` can be older than `newer`. Then its commit comes before the snapshot of the other writer, and
-    /// its readers before the commit of that writer.
+    /// Returns whether `older` can precede `newer`. That requires its commit to precede the snapshot of the newer
+    /// writer, and its readers to precede that writer's commit.
     fn allows(&self, older: usize, newer: usize) -> bool {
         let (older, newer) = (&self.candidates[older], &self.candidates[newer]);
         self.later[newer.snapshot] & 1 << older.commit == 0 && self.later[newer.commit] & older.readers == 0
     }
 
-    /// Makes `older` older than `newer`. Returns whether an event leads to more events now.
+    /// Records that `older` precedes `newer`. Returns whether that made any event newly reachable from another.
     fn order(&mut self, older: usize, newer: usize) -> bool {
         self.candidates[older].newer |= 1 << self.candidates[newer].commit;
         self.candidates[newer].older |= 1 << self.candidates[older].commit;
@@ -157,7 +158,7 @@ impl Solver {
         true
     }
 
-    /// The ordered pairs of versions with none between them. The others follow from these.
+    /// Returns the ordered pairs of versions that have no version between them. All other pairs follow by transitivity.
     fn pairs(&self) -> Vec<[usize; 2]> {
         let mut pairs = Vec::new();
         for (place, other) in self.candidates.iter().enumerate() {
@@ -172,7 +173,8 @@ impl Solver {
         pairs
     }
 
-    /// The same with a pair in conflict. It takes the order of its commits, so that the cycle shows the read at fault.
+    /// Like `pairs`, but adds the conflicting `pair`. It is put in commit order, so that the resulting cycle shows the
+    /// offending read.
     fn pairs_with_cycle(&self, pair: [usize; 2]) -> Vec<[usize; 2]> {
         let [one, other] = pair.map(|place| &self.candidates[place]);
         let is_reversed = self.later[other.commit] & 1 << one.commit != 0;

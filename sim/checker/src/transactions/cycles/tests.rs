@@ -1,9 +1,9 @@
-//! The size of the graph, which decides the time and the memory of a check.
+//! Tests the size of the dependency graph, which determines the time and memory that a check takes.
 
 use super::{dependencies::dependencies, rule::Rule};
 use crate::transactions::{Consistency, History, Workload, tests::store::Run, versions::Versions};
 
-/// The nodes and edges of the largest graph that `consistency` needs.
+/// Returns the number of nodes plus edges in the largest graph that `consistency` needs.
 fn size(history: &History, consistency: Consistency) -> usize {
     let graph = dependencies(&Versions::new(history, None), Rule::all(consistency).pop().unwrap()).graph;
     (0..graph.nodes()).map(|node| 1 + graph.leaving(node).len()).sum()
@@ -12,7 +12,7 @@ fn size(history: &History, consistency: Consistency) -> usize {
 #[test]
 fn ten_times_the_transactions_make_at_most_twelve_times_the_graph() {
     for workload in [Workload::ListAppend, Workload::RwRegister] {
-        // A hot list is changed now and then, or its reads alone would grow with the square of the history.
+        // Switch to a new hot list periodically, or the size of its reads alone would grow quadratically.
         let hot = if workload == Workload::ListAppend { 100 } else { usize::MAX };
         for consistency in [Consistency::StrictSerializable, Consistency::SnapshotIsolation] {
             for (keys, keys_last) in [(1, hot), (20, 200)] {
@@ -24,7 +24,7 @@ fn ten_times_the_transactions_make_at_most_twelve_times_the_graph() {
     }
 }
 
-/// Each reader came before each writer, and the writers have no order.
+/// Every reader precedes every writer, and the writers are unordered.
 #[test]
 fn a_crowd_on_one_key_needs_no_edge_for_each_pair() {
     for write in ["append", "w"] {

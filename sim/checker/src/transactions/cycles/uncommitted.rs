@@ -1,8 +1,8 @@
-//! The dependencies under read uncommitted: write-write edges between transactions that were acknowledged.
+//! Derives the dependencies under read uncommitted: write-write edges between acknowledged transactions.
 //!
-//! A dirty read shows appends that may be rolled back. After `[1 2]`, where the transaction of 2 timed out, a correct
-//! store may return `[1 3]`. So a read does not prove that a transaction committed, and the longest read need not be
-//! the latest. Only the acknowledged appends in each read show an order.
+//! A dirty read shows appends that may be rolled back. After a read of `[1 2]`, where the transaction that appended 2
+//! timed out, a correct store may return `[1 3]`. So a read does not prove that a transaction committed, and the
+//! longest read need not be the latest. Only the acknowledged appends in each read reveal an order.
 
 use super::{builder::Builder, graph::Kind};
 use crate::hash::HashSet;
@@ -39,7 +39,8 @@ pub fn add(builder: &mut Builder, versions: &Versions<'_>) -> bool {
     is_complete
 }
 
-/// The places of the acknowledged appends that reads show, in their order. `None` if two reads disagree on it.
+/// Returns the positions of the acknowledged appends that reads observed, in list order. Returns `None` if two reads
+/// disagree on that order.
 fn order(key: &Key<'_>, is_acknowledged: impl Fn(&Write) -> bool) -> Option<Vec<[usize; 2]>> {
     let mut order = Vec::new();
     for Read { elements, .. } in key.telling_reads() {

@@ -1,9 +1,10 @@
-//! Infers the order of writes that no read shows: where one order of two versions would close a cycle, the other holds.
+//! Infers write orders that no read reveals: if one order of two versions would close a cycle, the other order must
+//! hold.
 //!
-//! The general question is NP-complete, and even a table of which transaction leads to which
-//! grows with the square of the history. So the transactions are sorted along the edges, and overlapping windows of
-//! that order are solved one by one. A path between two members of a window never leaves it. A history that fits into
-//! one window is also searched, which makes the verdict exact.
+//! The general problem is NP-complete, and even a reachability table grows quadratically with the history. So the
+//! transactions are sorted topologically, and overlapping windows of that order are solved one at a time. A path
+//! between two members of a window never leaves the window. If the whole history fits into one window, it is also
+//! searched exhaustively, which makes the verdict exact.
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 
@@ -16,13 +17,13 @@ use super::{
 
 /// The result of [`infer`].
 pub struct Inferred {
-    /// Versions by their places, the older first. If they make a cycle, every order of the versions does.
+    /// Pairs of version indexes, the older first. If they form a cycle, then every order of the versions has one.
     pub pairs: Vec<[usize; 2]>,
-    /// Whether, unless they make a cycle, some order of all versions is known to make none.
+    /// Whether an acyclic order of all versions is known to exist, provided that `pairs` form no cycle.
     pub is_complete: bool,
 }
 
-/// Infers orders of `versions`, which are sorted by key, that `graph` does not have yet.
+/// Infers orders among `versions` that `graph` does not contain yet. `versions` must be sorted by key.
 pub fn infer(graph: &Graph, rule: Rule, happened: &[bool], versions: &[Version]) -> Inferred {
     let is_open = versions.windows(2).any(|pair| pair[0].key == pair[1].key);
     let Some(events) = is_open.then(|| Events::new(graph, rule, happened)).flatten() else {
@@ -46,15 +47,15 @@ pub fn infer(graph: &Graph, rule: Rule, happened: &[bool], versions: &[Version])
     Inferred { pairs, is_complete: false }
 }
 
-/// The places of a graph in an order that follows its edges, and otherwise the history.
+/// The places of a graph (see `Rule::next`) in topological order, with ties broken by history order.
 ///
-/// An event is a place of a transaction that happened. Under snapshot isolation the first place is its snapshot and the
-/// second its commit; under serializability the first is both.
+/// An event is a place of a transaction that took effect. Under snapshot isolation, a transaction's first place is its
+/// snapshot and the second is its commit. Under serializability, the first place is both.
 struct Events<'g> {
     graph: &'g Graph,
     rule: Rule,
     happened: &'g [bool],
-    /// All places, sorted.
+    /// All places in topological order.
     order: Vec<usize>,
     /// The position of each place in `order`.
     position: Vec<usize>,
@@ -63,14 +64,14 @@ struct Events<'g> {
 }
 
 impl<'g> Events<'g> {
-    /// `None` if the graph has a cycle.
+    /// Sorts the places topologically. Returns `None` if the graph has a cycle.
     fn new(graph: &'g Graph, rule: Rule, happened: &'g [bool]) -> Option<Self> {
         let places = 2 * graph.nodes();
         let mut events =
             Self { graph, rule, happened, order: Vec::new(), position: vec![0; places], positions: Vec::new() };
         let mut waiting = vec![0_usize; places];
         (0..places).flat_map(|place| events.next(place)).for_each(|next| waiting[next] += 1);
-        // The other places go first, so that they hold no event back.
+        // Process the places that are not events first, so that they never delay an event.
         let (ready, mut others): (Vec<_>, Vec<_>) =
             (0..places).filter(|place| waiting[*place] == 0).partition(|place| events.is_event(*place));
         let mut ready: BinaryHeap<_> = ready.into_iter().map(Reverse).collect();
@@ -105,7 +106,8 @@ impl<'g> Events<'g> {
         self.rule.places(self.graph, place).chain(commit)
     }
 
-    /// The window that begins with the event number `first`. `written` has the versions of each transaction.
+    /// Builds the solver for the window that starts at event number `first`. `written` lists the versions that each
+    /// transaction wrote.
     fn window(&self, first: usize, versions: &[Version], written: &[Vec<usize>]) -> Solver {
         let members = &self.positions[first..self.positions.len().min(first + EVENTS_MAX)];
         let number = |place: usize| members.binary_search(&self.position[place]).ok();
@@ -124,11 +126,11 @@ impl<'g> Events<'g> {
         Solver::new(self.later_events(members), candidates)
     }
 
-    /// For each of the events at these positions, the set of those among them to which it leads.
+    /// Returns, for each event at the positions `members`, the set of those events that are reachable from it.
     fn later_events(&self, members: &[usize]) -> Vec<u128> {
         let start = members[0];
         let places = &self.order[start..=members[members.len() - 1]];
-        // Here the set of an event has the event itself.
+        // During the computation, each event's set includes the event itself.
         let mut sets = vec![0; places.len()];
         members.iter().enumerate().for_each(|(number, position)| sets[position - start] = 1 << number);
         for (offset, place) in places.iter().enumerate().rev() {

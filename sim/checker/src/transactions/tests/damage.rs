@@ -1,5 +1,5 @@
-//! Random histories: long ones that are strictly serializable and then damaged, and short ones on which every serial
-//! order is tried.
+//! Tests with random histories: long ones that are strictly serializable and then corrupted, and short ones for which
+//! every serial order is tried.
 
 use std::{assert_matches, collections::BTreeMap};
 
@@ -14,7 +14,7 @@ use crate::transactions::{
 
 type Lists = BTreeMap<Value, Vec<Value>>;
 
-/// Transactions that acted one after the other, and overlapped with those next to them.
+/// Generates transactions that take effect serially, while each overlaps its neighbours in real time.
 fn serial_history(count: usize, keys: i64, rng: &mut Rng) -> History {
     let mut lists = Lists::new();
     let mut transactions = Vec::new();
@@ -35,7 +35,8 @@ fn serial_history(count: usize, keys: i64, rng: &mut Rng) -> History {
         if outcome == Outcome::Done || outcome == Outcome::Unknown && rng.bool() {
             act(&mut operations, &mut lists);
         }
-        // Each begins at an even moment and ends at an odd one, around the moment at which it acts.
+        // Each transaction begins at an even index and ends at an odd one, on either side of the point where it takes
+        // effect.
         let (began, end) = (8 * (place + 8) - 2 * rng.usize(..8), 8 * (place + 8) + 2 * rng.usize(..8) + 1);
         let ended = (outcome != Outcome::Unknown).then_some(end);
         transactions.push(Transaction { process: 0, line: place, outcome, began, ended, operations });
@@ -55,7 +56,7 @@ fn act(operations: &mut [Operation], lists: &mut Lists) {
     }
 }
 
-/// Whether some order of `left` explains all that was read, from `lists` on.
+/// Returns whether some order of `left`, starting from the state `lists`, explains all reads.
 fn has_order(left: &[&Transaction], lists: &Lists, with_time: bool) -> bool {
     if left.iter().all(|one| one.outcome != Outcome::Done) {
         return true;
@@ -95,7 +96,7 @@ fn verdicts_are_those_of_all_orders() {
     assert!(counts.iter().all(|count| *count > 300), "too few of a kind: {counts:?}");
 }
 
-/// Cuts the end of a read off, swaps two of its elements, or moves a transaction in time.
+/// Corrupts the history: truncates a read, swaps two of its elements, or moves a transaction in time.
 fn damage_somewhere(history: &mut History, rng: &mut Rng) {
     let place = rng.usize(..history.transactions.len());
     let transaction = &mut history.transactions[place];
@@ -113,8 +114,8 @@ fn damage_somewhere(history: &mut History, rng: &mut Rng) {
     }
 }
 
-/// Elements that a transaction read, and whose writer had ended before it began: the places of the reader and of the
-/// read, the place of the element in the list, and the end of its writer.
+/// Finds the elements that a transaction read and whose writer had ended before the reader began. Returns for each the
+/// read's `[transaction, operation]` indexes, the element's index in the list, and the end of its writer.
 fn settled_elements(history: &History) -> Vec<([usize; 2], usize, usize)> {
     let writers: BTreeMap<_, _> =
         history.writes().map(|(key, element, [writer, _])| ([key, element], writer)).collect();
@@ -133,7 +134,7 @@ fn settled_elements(history: &History) -> Vec<([usize; 2], usize, usize)> {
     found
 }
 
-/// The list that an operation read.
+/// Returns the list that an operation read.
 fn list(history: &mut History, [transaction, operation]: [usize; 2]) -> &mut Vec<Value> {
     match &mut history.transactions[transaction].operations[operation].action {
         Action::Read(elements) => elements,

@@ -1,4 +1,4 @@
-//! Each anomaly in a few transactions. Those of Adya and of Elle's documentation are among them.
+//! Tests each anomaly with a minimal history, including the examples from Adya and from Elle's documentation.
 
 mod damage;
 mod oracle;
@@ -22,7 +22,7 @@ fn judged(history: &History, consistency: Consistency) -> Report {
     judge(history, &Options { consistency, initial: None })
 }
 
-/// A history in which each of `steps`, an outcome and operations as EDN, overlaps with all others.
+/// Builds a history in which all `steps` overlap. Each step is an outcome followed by operations in EDN.
 fn overlapping(steps: &[&str]) -> String {
     let event = |word: &str, process: usize, value: &str| {
         format!("{{:type :{word}, :f :txn, :value {value}, :process {process}}}\n")
@@ -33,7 +33,7 @@ fn overlapping(steps: &[&str]) -> String {
     invocations.chain(answers).collect()
 }
 
-/// A history in which each of `steps` ends before the next begins.
+/// Builds a history in which each of `steps` ends before the next begins.
 fn one_by_one(steps: &[&str]) -> String {
     let lines = steps.iter().map(|step| overlapping(&[step]));
     lines.enumerate().map(|(process, lines)| lines.replace(":process 0", &format!(":process {process}"))).collect()
@@ -191,7 +191,7 @@ fn impossible_reads_have_their_names() {
             committed,
             "T1 and T2 both found key 3 empty, and then both appended to it",
         ),
-        // The weakest level that is broken is reported, whichever check finds it.
+        // The anomaly that violates the weakest level is reported, whichever check finds it.
         (
             &["ok [[:r 3 []] [:r 3 [1]]]", "ok [[:append 3 1]]", "fail [[:append 4 1]]", "ok [[:r 4 [1]]]"],
             "G1a",
@@ -218,7 +218,7 @@ fn transactions_without_an_outcome_count_if_they_were_seen() {
     assert_matches!(verdict(&overlapping(&unseen)), Verdict::StrictlySerializable { .. });
     let seen = ["ok [[:r :y [1 2]] [:r :x nil]]", "info [[:append :x 1] [:append :y 2]]", "ok [[:append :y 1]]"];
     assert_eq!(violation(&overlapping(&seen)).anomaly, "G-single");
-    // It may act long after the client gave up.
+    // A transaction with an unknown outcome may take effect long after the client gave up.
     let late = ["info [[:append :x 1]]", "ok [[:r :x nil]]", "ok [[:r :x [1]]]"];
     assert_matches!(verdict(&one_by_one(&late)), Verdict::StrictlySerializable { .. });
 }

@@ -1,4 +1,4 @@
-//! Short histories, on which every order of the commits and every snapshot is tried.
+//! Compares the checker with an oracle that tries every commit order and every snapshot of a short history.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::{
 /// All values that were written to each key, in their order.
 type State = BTreeMap<Value, Vec<Value>>;
 
-/// The definitions of the consistency models, with no graph in them.
+/// Implements the consistency models directly from their definitions, without a dependency graph.
 struct Oracle<'h> {
     consistency: Consistency,
     /// The transactions that have committed so far.
@@ -49,7 +49,8 @@ impl<'h> Oracle<'h> {
         Self { consistency, committed: Vec::new(), states: vec![State::new()] }.can_commit(&left)
     }
 
-    /// Whether all of `left` that were done can commit in some order, with any of the others among them.
+    /// Returns whether all successful transactions in `left` can commit in some order, together with any subset of the
+    /// others.
     fn can_commit(&mut self, left: &[&'h Transaction]) -> bool {
         left.iter().all(|one| one.outcome != Outcome::Done)
             || left.iter().enumerate().any(|(place, next)| {
@@ -98,7 +99,7 @@ impl<'h> Oracle<'h> {
             })
     }
 
-    /// Whether each read shows a committed state, or one that the transaction has made itself by then.
+    /// Returns whether each read sees a committed state, or a state that the transaction itself has produced by then.
     fn reads_committed_states(&self, next: &Transaction) -> bool {
         let mut states = self.states.clone();
         next.outcome != Outcome::Done
@@ -111,8 +112,9 @@ impl<'h> Oracle<'h> {
     }
 }
 
-/// Whether each read has only values that were written to its key, each once, and the acknowledged transactions have
-/// an order in which the lists show their appends. A list whose reads disagree on those appends shows no order.
+/// Returns whether the history satisfies read uncommitted: each read contains only values written to its key, each at
+/// most once, and some order of the acknowledged transactions matches the order of their appends in the lists. A list
+/// whose reads disagree on those appends imposes no order.
 fn is_read_uncommitted(history: &History) -> bool {
     let is_done = |transaction: &usize| history.transactions[*transaction].outcome == Outcome::Done;
     let writer = |key: &Value, value: &Value| {
@@ -140,7 +142,7 @@ fn is_read_uncommitted(history: &History) -> bool {
     can_append(history, &Vec::from_iter((0..history.transactions.len()).filter(is_done)), &shown)
 }
 
-/// Whether the transactions that are `left` can run one by one, so that each list gets the writers that are `shown`.
+/// Returns whether the transactions `left` can run serially, so that each list gets its writers in the order `shown`.
 fn can_append(history: &History, left: &[usize], shown: &BTreeMap<&Value, Vec<usize>>) -> bool {
     left.is_empty()
         || left.iter().enumerate().any(|(place, next)| {
@@ -154,7 +156,7 @@ fn can_append(history: &History, left: &[usize], shown: &BTreeMap<&Value, Vec<us
         })
 }
 
-/// Whether the stronger levels take an order of appends from reads that read uncommitted does not trust.
+/// Returns whether the stronger levels infer an order of appends from reads that read uncommitted does not trust.
 fn may_have_rollbacks(history: &History) -> bool {
     let versions = Versions::new(history, None);
     let mut transactions = history.transactions.iter().zip(&versions.happened);
@@ -162,7 +164,7 @@ fn may_have_rollbacks(history: &History) -> bool {
         || transactions.any(|(one, happened)| *happened && one.outcome == Outcome::Unknown)
 }
 
-/// Gives one read another result, mostly from the values that any transaction wrote to its key.
+/// Changes the result of one read, usually to values that some transaction wrote to its key.
 fn damage(history: &mut History, rng: &mut Rng) {
     let reads = history.operations().filter(|(_, operation)| operation.action.found().is_some());
     let Some([transaction, operation]) = rng.choice(reads.map(|(place, _)| place).collect::<Vec<_>>()) else { return };
@@ -184,7 +186,7 @@ fn damage(history: &mut History, rng: &mut Rng) {
     }
 }
 
-/// A history of a correct store with up to two damages.
+/// Generates a history of a correct store, and corrupts up to two of its reads.
 fn short_history(workload: Workload, seed: u64, transactions_max: usize) -> History {
     let mut rng = Rng::with_seed(seed);
     let mut history = Run {
@@ -216,7 +218,7 @@ fn compare(workload: Workload, seeds: u64, transactions_max: usize) {
                 }
                 Finding::Violation(found) => {
                     assert!(!allowed[place] && sentences::is_true(found, &history), "{}", context());
-                    // The level that the violation is said to leave is the strongest that holds.
+                    // The level that the violation reports as not violated must be the strongest one that holds.
                     for (model, is_allowed) in models().zip(&allowed).filter(|(model, _)| !is_unclear(*model)) {
                         let (level, timing) = model.parts();
                         let is_left = Some(level) <= found.weaker;
@@ -245,7 +247,7 @@ fn verdicts_on_registers_are_those_of_the_definitions() {
     compare(Workload::RwRegister, 1000, 6);
 }
 
-/// Damage to one read seldom makes a dirty write, so here two appends change places in all reads.
+/// Corrupting a single read seldom creates a dirty write, so this test swaps two appends in all reads.
 #[test]
 fn dirty_writes_are_those_of_the_definition() {
     let mut counts = [0; 2];
@@ -272,7 +274,7 @@ fn dirty_writes_are_those_of_the_definition() {
     assert!(counts.iter().all(|count| *count > 50), "too few of a kind: {counts:?}");
 }
 
-/// A long history is not searched, and its windows may part the transactions that matter.
+/// A long history is not searched exhaustively, and its windows may separate the transactions that matter.
 #[test]
 fn short_histories_keep_their_verdicts_within_long_ones() {
     for seed in 0..100 {
@@ -286,7 +288,7 @@ fn short_histories_keep_their_verdicts_within_long_ones() {
     }
 }
 
-/// `short` among 200 writes of other keys, of which so many come `before` it.
+/// Embeds `short` among 200 writes to other keys, with `before` of them ahead of it.
 fn padded(short: &History, before: usize) -> History {
     let write = |line: usize| {
         let operations =

@@ -1,4 +1,4 @@
-//! Long histories of correct stores, as they are and with one anomaly planted in them.
+//! Tests with long histories of correct stores, both unmodified and with one planted anomaly.
 
 use std::assert_matches;
 
@@ -55,7 +55,7 @@ fn a_store_fails_each_stronger_model() {
 /// An anomaly: its name, the weakest model that forbids it, and its transactions in the order in which they run.
 type Anomaly = (&'static str, Consistency, &'static [&'static str]);
 
-/// These are written for lists. A register shows the last element.
+/// Anomalies of both workloads, written for lists. For a register, a read returns the list's last element.
 #[rustfmt::skip]
 const OF_BOTH: [Anomaly; 19] = [
     ("garbage-read", ReadUncommitted, &["ok [[:r :x [1]]]"]),
@@ -90,7 +90,7 @@ const OF_LISTS: [Anomaly; 7] = [
     ("G0-realtime", StrongSnapshotIsolation, &["ok [[:append :x 1]]", "ok [[:append :x 2]]", "ok [[:r :x [2 1]]]"]),
 ];
 
-/// The transactions of `text`, which is written for lists, in `workload`.
+/// Parses `text`, which is written for lists, and converts its transactions to `workload`.
 fn parse(text: &str, workload: Workload) -> History {
     let mut history = History::parse(text).unwrap();
     for operation in history.transactions.iter_mut().flat_map(|one| &mut one.operations) {
@@ -134,7 +134,7 @@ fn a_planted_anomaly_is_found_under_its_name() {
                 assert!(!implies(model, weakest), "{workload}, {anomaly:?}: {report}");
                 continue;
             };
-            // Real time includes the order of each client.
+            // Real-time order subsumes each client's own order.
             let is_timed = implies(model, StrongSnapshotIsolation);
             let name = if is_timed { name.replace("-process", "-realtime") } else { name.into() };
             assert!(implies(model, weakest) && found.anomaly == name, "{workload}, {anomaly:?}: {report}");
@@ -182,7 +182,8 @@ fn writes_that_no_read_shows_conflict_too() {
     }
 }
 
-/// Each order of the writes of `:x` is possible, and each of `:y`, but no two together.
+/// Each order of the writes of `:x` is possible by itself, and so is each order for `:y`, but no combination of the two
+/// is.
 #[test]
 fn a_short_history_is_searched() {
     let steps = [

@@ -1,4 +1,4 @@
-//! The text and the JSON of reports, and the histories that get no verdict.
+//! Tests the text and JSON of reports, and the histories that get no verdict.
 
 use std::assert_matches;
 

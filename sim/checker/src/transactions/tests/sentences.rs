@@ -1,17 +1,17 @@
-//! Reads the explanation of a violation back, and compares each claim with the history.
+//! Parses the explanation of a violation, and verifies each of its claims against the history.
 
 use crate::{
     history::Outcome,
     transactions::{History, Transaction, Value, Violation},
 };
 
-/// Whether all that `violation` says is true of `history`, whose keys and values are numbers.
+/// Returns whether every claim in `violation` is true of `history`, whose keys and values must be numbers.
 pub fn is_true(violation: &Violation, history: &History) -> bool {
     let claims = if violation.order.is_empty() { std::slice::from_ref(&violation.why) } else { &violation.order };
     claims.iter().all(|claim| is_true_claim(claim, &violation.transactions, history))
 }
 
-/// The text with `#` for each number, and the numbers.
+/// Returns `claim` with each number replaced by `#`, and the numbers.
 fn pattern(claim: &str) -> (String, Vec<i64>) {
     let is_numeral = |letter: char| letter.is_ascii_digit() || letter == '-';
     let numbers = claim.split(|letter| !is_numeral(letter)).filter_map(|word| word.parse().ok()).collect();

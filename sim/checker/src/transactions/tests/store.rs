@@ -18,17 +18,17 @@ pub struct Run {
     pub clients: usize,
     /// The keys that are in use at a time.
     pub keys: i64,
-    /// The transactions after which the clients go on to new keys.
+    /// The number of transactions after which the clients move on to new keys.
     pub keys_last: usize,
 }
 
 /// A transaction that has not committed or aborted yet.
 struct Running {
-    /// `None` once its client has given up.
+    /// The transaction's client, or `None` once the client has given up.
     client: Option<usize>,
     operations: Vec<Operation>,
     done: usize,
-    /// The number of commits that it sees.
+    /// The number of commits visible to the transaction.
     snapshot: usize,
 }
 
@@ -47,7 +47,7 @@ struct Store {
 }
 
 impl Run {
-    /// The history of the run with this seed.
+    /// Runs the store with `seed`, and returns the history.
     pub fn history(self, seed: u64) -> History {
         let mut store = Store {
             run: self,
@@ -109,7 +109,8 @@ impl Store {
         self.begun += 1;
     }
 
-    /// Whether the next operation writes a key that another transaction has written. Only the weak levels have locks.
+    /// Returns whether the next operation writes a key that another running transaction has written. Only the weak
+    /// levels use locks.
     fn is_locked(&self, one: &Running) -> bool {
         let next = &one.operations[one.done];
         let mut others = self.running.iter().flat_map(|other| &other.operations[..other.done]);

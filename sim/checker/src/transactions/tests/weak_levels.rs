@@ -1,4 +1,4 @@
-//! Read uncommitted and repeatable read, and the names of the consistency models.
+//! Tests read uncommitted, repeatable read, and the names of the consistency models.
 
 use super::{judged, models, overlapping};
 use crate::transactions::{Consistency, History};

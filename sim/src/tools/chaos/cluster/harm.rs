@@ -1,4 +1,4 @@
-//! Faults: processes that are stopped, killed and paused, and links that are cut, reset and delayed.
+//! Fault injection for real processes: stops, kills and pauses nodes, and cuts, resets and delays their links.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ use crate::{
     world::ClientLinks,
 };
 
-/// How long a node may take to stop when it is asked to.
+/// How long a node may take to exit after it is signalled to stop.
 const STOPPING_MAX: Duration = Duration::from_secs(15);
 
 impl Breakable for ProcessCluster {
@@ -116,7 +116,9 @@ impl Breakable for ProcessCluster {
         true
     }
 
-    /// A proxy can only delay. A fault that was drawn repeats the chances of the knobs, which real links ignore.
+    /// Returns whether the proxies can produce `links`. They can only add latency, so the loss, duplication and
+    /// reordering rates must be zero, or equal to those in the knobs: generated faults copy these, and real links
+    /// ignore them.
     fn can_have(&self, links: &Links) -> bool {
         let chances = |links: &Links| [links.loss, links.duplicate, links.late];
         [[0.0; 3], chances(&self.0.knobs.links)].contains(&chances(links))
@@ -127,7 +129,7 @@ impl Breakable for ProcessCluster {
         for from in 0..self.0.knobs.nodes {
             for to in 0..self.0.knobs.nodes {
                 let latency = single.get(&(from, to)).unwrap_or(&usual).latency;
-                // The latency of the knobs means that no fault acts on the link, so it is as fast as before the fault.
+                // A latency equal to the knobs' means that no fault affects this link, so add no delay.
                 if from != to && latency != self.0.knobs.links.latency {
                     latencies.insert((from, to), latency);
                 }
@@ -136,7 +138,7 @@ impl Breakable for ProcessCluster {
         self.0.proxies.set_latencies(latencies);
     }
 
-    /// The node's own port, because its proxy accepts connections even while the node is down.
+    /// Returns the node's own port, not its proxy's, because the proxy accepts connections even while the node is down.
     fn peer_address(&self, node: usize) -> String {
         self.0.places.address(node, RAFT + BIND_OFFSET)
     }

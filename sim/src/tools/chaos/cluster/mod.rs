@@ -1,4 +1,5 @@
-//! The processes of a run: started, stopped, watched, asked. [`harm`] has what faults do to them.
+//! Starts, stops and monitors the node processes of a run, and sends requests to them. [`harm`] injects faults into
+//! them.
 
 #![allow(clippy::disallowed_methods, reason = "real processes at the edge")]
 
@@ -34,10 +35,10 @@ use crate::{
     world::ClientLinks,
 };
 
-/// How often it is looked whether a process has ended.
+/// How often to poll for process exits.
 const GLANCE: Duration = Duration::from_millis(20);
 
-/// The cluster. Cheap to clone; all clones are one.
+/// A cluster of real processes. Clones are cheap and share the same state.
 #[derive(Clone)]
 pub struct ProcessCluster(Arc<Inner>);
 
@@ -49,16 +50,17 @@ struct Inner {
     env: Platform,
     began: OnceLock<Instant>,
     nodes: Mutex<Vec<Process>>,
-    /// `None` once the run is over. It is locked after `nodes`.
+    /// `None` once the run is over. Lock order: `nodes` first, then this.
     reaper: Mutex<Option<Reaper>>,
     proxies: Proxies,
-    /// `None` without a user's command.
+    /// Faults between a user's command and the nodes. `None` if no such command is running.
     client_links: Mutex<Option<ClientLinks>>,
     recording: Mutex<Recording>,
 }
 
 impl ProcessCluster {
-    /// The nodes of `options`, none of them started. Writes what they need. `print` shows the progress.
+    /// Creates the cluster that `options` describes and writes the nodes' files, but starts no node. `print` receives
+    /// progress messages.
     pub fn new(options: &Options, print: fn(&str)) -> Result<Self, String> {
         let Options { knobs, software, folder, .. } = options;
         make_folder(folder)?;
@@ -81,7 +83,7 @@ impl ProcessCluster {
         Ok(ProcessCluster(Arc::new(inner)))
     }
 
-    /// Opens the proxies between the nodes, starts each node at its moment, and looks after all of them from now on.
+    /// Opens the proxies between the nodes, schedules each node's start, and begins to monitor the processes.
     pub async fn begin(&self) -> Result<(), String> {
         for node in 0..self.0.knobs.nodes {
             for (proxy_port, node_port) in self.0.software.proxied_ports(node, &self.0.places) {
@@ -100,12 +102,12 @@ impl ProcessCluster {
         Ok(())
     }
 
-    /// The plan begins now. Until then no time passes for it.
+    /// Starts the plan's clock, which reads zero until this is called.
     pub fn begin_plan(&self) {
         self.0.began.get_or_init(Instant::now);
     }
 
-    /// Starts `node` unless it is there, or the run is over.
+    /// Starts `node`, unless its process already exists or the run is over.
     pub fn start(&self, node: usize) {
         let mut nodes = lock(&self.0.nodes);
         if nodes[node].is_there() || lock(&self.0.reaper).is_none() {
@@ -129,7 +131,7 @@ impl ProcessCluster {
         }
     }
 
-    /// Sees processes end.
+    /// Polls for processes that have exited, and reports those that were not signalled to stop.
     async fn watch(&self) {
         loop {
             for node in 0..self.0.knobs.nodes {
@@ -148,7 +150,7 @@ impl ProcessCluster {
         }
     }
 
-    /// Asks all to stop, and waits.
+    /// Signals all running nodes to stop, and waits until they exit.
     pub async fn stop_all(&self) {
         let asked: Vec<_> = (0..self.0.knobs.nodes).filter(|node| self.ask_to_stop(*node)).collect();
         for node in asked {
@@ -156,7 +158,7 @@ impl ProcessCluster {
         }
     }
 
-    /// Kills whatever is left. No node starts after this.
+    /// Kills all remaining processes. No node can start after this.
     pub async fn kill_all(&self) {
         let Some(mut reaper) = lock(&self.0.reaper).take() else { return };
         for process in lock(&self.0.nodes).iter_mut() {
@@ -170,19 +172,19 @@ impl ProcessCluster {
         reaper.finish().await;
     }
 
-    /// Whether `node` was started, and runs no more.
+    /// Returns whether `node` was started and has since exited.
     pub fn has_ended(&self, node: usize) -> bool {
         let node = &lock(&self.0.nodes)[node];
         node.was_started && !node.is_there()
     }
 
-    /// The last line of a node's log.
+    /// Returns the last line of a node's log.
     pub fn last_words(&self, node: usize) -> String {
         let log = std::fs::read_to_string(self.0.places.log(node)).unwrap_or_default();
         log.lines().last().unwrap_or("nothing").to_owned()
     }
 
-    /// A panic that did not end its process is in the log.
+    /// Searches the nodes' logs for panics, because a panic does not always make the process exit.
     pub fn look_for_panics(&self) {
         for node in 0..self.0.knobs.nodes {
             let log = std::fs::read_to_string(self.0.places.log(node)).unwrap_or_default();
@@ -196,42 +198,43 @@ impl ProcessCluster {
         lock(&self.0.recording).states.push((self.now().as_nanos() as u64, node, state));
     }
 
-    /// The material for a page.
+    /// Takes the recorded node states and link cuts, for the run's HTML page.
     pub fn take_recording(&self) -> Recording {
         std::mem::take(&mut *lock(&self.0.recording))
     }
 
-    /// Resolves at `at` since the start of the run.
+    /// Waits until the plan's clock reads `at`.
     pub async fn sleep_until(&self, at: Duration) {
         self.0.env.sleep(at.saturating_sub(self.now())).await;
     }
 
-    /// The seed of the knobs.
+    /// Returns the seed of the run.
     pub fn seed(&self) -> u64 {
         self.0.knobs.seed
     }
 
-    /// Where the nodes are.
+    /// Returns the nodes' ports and file paths.
     pub fn places(&self) -> &Places {
         &self.0.places
     }
 
-    /// The connections between the nodes.
+    /// Returns the proxies between the nodes.
     pub fn proxies(&self) -> &Proxies {
         &self.0.proxies
     }
 
-    /// The faults between a user's command and the nodes, once there is one.
+    /// Locks the faults on the links between a user's command and the nodes. They are `None` if there is no such
+    /// command yet.
     pub fn client_links(&self) -> MutexGuard<'_, Option<ClientLinks>> {
         lock(&self.0.client_links)
     }
 
-    /// The process groups of the nodes that run.
+    /// Returns each node's process group id, or `None` for a node that is not running.
     pub fn groups(&self) -> Vec<Option<i32>> {
         lock(&self.0.nodes).iter().map(Process::group).collect()
     }
 
-    /// Runs `task` beside the others.
+    /// Spawns `task` in the background.
     pub fn run(&self, task: impl Future<Output = ()> + Send + 'static) -> tokio::task::JoinHandle<()> {
         tokio::spawn(task)
     }
@@ -254,7 +257,7 @@ impl Cluster for ProcessCluster {
         &self.0.record
     }
 
-    /// The time since the plan began.
+    /// Returns the time since the plan began.
     fn now(&self) -> Duration {
         self.0.began.get().map_or(Duration::ZERO, Instant::elapsed)
     }

@@ -16,7 +16,7 @@ use crate::{
 /// The fields of the replies that are used.
 #[derive(Deserialize)]
 struct Body {
-    /// Every reply has one.
+    /// Required, so that JSON that is not an etcd response fails to parse.
     #[serde(rename = "header")]
     _header: serde::de::IgnoredAny,
     #[serde(default)]
@@ -31,7 +31,7 @@ struct Row {
     value: String,
 }
 
-/// The request for `operation`.
+/// Returns the gateway request for `operation`.
 pub fn request(operation: &Operation, serializable: bool) -> Request {
     let key = STANDARD.encode(&operation.key);
     let put = json!({ "key": key, "value": STANDARD.encode(operation.value.as_deref().unwrap_or_default()) });
@@ -49,7 +49,7 @@ pub fn request(operation: &Operation, serializable: bool) -> Request {
     }
 }
 
-/// The outcome of an operation `f` that got this response.
+/// Returns the outcome of an operation `f` that received `response`.
 pub fn outcome(f: Function, response: &Response) -> Outcome<Option<String>> {
     let text = response.text();
     if response.status != 200 {

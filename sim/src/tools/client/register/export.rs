@@ -1,5 +1,6 @@
-//! Exports the registers of a shard through a node, page by page, while others write them and the shard splits and
-//! moves. All rows are of the moment of the first page, so the history has a get of each key during that request.
+//! Exports the registers of a shard through a node, page by page, while other clients write them and the shard splits
+//! and moves. All pages come from a snapshot taken for the first one, so the history records a get of each key during
+//! that first request.
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
@@ -21,19 +22,20 @@ use crate::{
 
 type Rows = BTreeMap<String, String>;
 
-/// Bytes of a page: few, so that a shard takes several.
+/// Page size. It is small, so that a shard takes several pages.
 const PAGE_BYTES: u32 = 30;
 
-/// The pages after which a slow export pauses.
+/// Number of pages after which a slow export pauses.
 const PAUSES: usize = 5;
 
-/// A store gives a view up after 100 ticks without a request.
+/// Maximum pause between pages. A store releases an export's view after 100 ticks without a request.
 const PAUSE_TICKS_MAX: u32 = 40;
 
-/// The reason why a store that holds as many views as it may refuses another export.
+/// The error text with which a store rejects an export when it holds the maximum number of views.
 const TOO_MANY: &str = "too many exports";
 
-/// Exports the registers from the `first` on, as far as their shard goes, with `pause` between the first pages.
+/// Exports the registers from number `first` to the end of its shard, and sleeps for `pause` between the first few
+/// pages.
 pub async fn export_some(client: &mut Client<impl Cluster>, node: usize, first: usize, pause: Duration) -> Outcome<()> {
     let (from, sent) = (client.cluster.knobs().key(first), client.now());
     let outcome = export(client, node, first, pause).await;
@@ -70,7 +72,7 @@ async fn export(client: &mut Client<impl Cluster>, node: usize, first: usize, pa
         next = later.next;
     }
     rows.iter().for_each(|(key, value)| ttl::judge_found(client, key, value, sent));
-    // The pages of an export that broke off count too.
+    // Check the pages received so far even if the export failed partway.
     let end = next.map_or(opening.end, |next| next.from);
     read.range = without_reserved(KeyRange { start: from.into(), end: exact(&end) });
     record.observer.requests().note_read(read);
@@ -99,7 +101,7 @@ fn write_down(
     client.cluster.record().operation_earlier(asked, answered);
 }
 
-/// The model knows the keys of all workloads.
+/// Adds all rows of `page` to `read`, not only the registers, because the model knows the keys of all workloads.
 fn note_rows(read: &mut Read, page: &Page) {
     for (key, value) in page.rows.lines().filter_map(|line| line.split_once('\t')) {
         read.found(&exact(key), &exact(value));
@@ -110,19 +112,21 @@ fn exact(escaped: &str) -> Vec<u8> {
     unescape(escaped).expect("an answer has no other escapes")
 }
 
-/// Only keys and values of another workload are no UTF-8.
+/// Unescapes a key or value. The conversion may be lossy, because only other workloads' keys and values are not UTF-8.
 fn plain(escaped: &str) -> String {
     String::from_utf8_lossy(&exact(escaped)).into_owned()
 }
 
-/// Adds the lines of a page that begins at `from`, of an export that ends at the escaped key `end`.
+/// Checks the order and range of a page that begins at `from`, and adds its rows to `rows`. The export ends at the
+/// escaped key `end`.
 fn add(rows: &mut Rows, from: &[u8], page: &Page, end: &str) -> Result<(), String> {
-    // The range of etcd's API may be reserved between two pages. An end inside it then becomes the end of all keys.
+    // The key range of etcd's API may become reserved between two pages. An end key inside that range then changes to
+    // the end of the keyspace.
     let clients_end = |end| without_reserved(KeyRange { start: Vec::new(), end: exact(end) });
     if clients_end(&page.end) != clients_end(end) {
         return Err(format!("ends at {end:?}, and in a later page at {:?}", page.end));
     }
-    // A bound need not be UTF-8, and a replacement character sorts before the characters of four bytes.
+    // Compare raw bytes. A bound need not be UTF-8, and the replacement character sorts before four-byte characters.
     let end = exact(page.next.as_ref().map_or(end, |next| &next.from));
     // Earlier pages have ended before `from`.
     let mut least = from.to_vec();

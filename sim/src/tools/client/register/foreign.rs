@@ -60,7 +60,7 @@ async fn send<G: Cluster>(client: &mut Client<G>, store: &ForeignStore, node: us
     }
 }
 
-/// A value that was read must be one of [`Client::new_value`].
+/// Returns an error unless the value that was read has the format of [`Client::new_value`].
 fn demand_written_by_clients(found: Option<String>) -> Found {
     let Some(value) = found else { return Ok(None) };
     let numbers = value.strip_prefix('c').and_then(|rest| rest.trim_end_matches('.').split_once('-'));
@@ -145,7 +145,7 @@ async fn send_to_program<G: Cluster>(
     }
 }
 
-/// The request that `store` has instead of `act`.
+/// Returns `act`, or a simpler substitute if `store` does not support it.
 pub fn plain(store: &ForeignStore, act: Act) -> Act {
     match act {
         Act::Scan(_) | Act::Export | Act::ExportSlowly(_) => Act::Get,
@@ -158,7 +158,7 @@ pub fn plain(store: &ForeignStore, act: Act) -> Act {
     }
 }
 
-/// Whether `node` answers a read, which is not written into the history; or why not.
+/// Checks that `node` responds to a read, and returns the error if not. The read is not recorded in the history.
 pub async fn answers<G: Cluster>(cluster: G, number: usize, node: usize) -> Result<(), String> {
     let get = Operation::get(cluster.knobs().key(0));
     Client::new(cluster, number).perform(node, &get).await.map(drop).map_err(|error| error.to_string())

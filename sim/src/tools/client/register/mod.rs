@@ -1,4 +1,4 @@
-//! Operations on registers. The client writes each into the history, when it is sent and when it ends.
+//! Operations on registers. The client records each in the history, once at its invocation and once at its completion.
 //!
 //! An operation with an unknown outcome may still be in progress, so its client continues under a new process number.
 
@@ -26,7 +26,7 @@ use crate::{
     history::{self, Event, EventType, Function, Value},
 };
 
-/// Replaces a value if it is unchanged.
+/// A Lua script for compare-and-set.
 const SWAP: &str = "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('SET', KEYS[1], ARGV[2])";
 
 /// An operation on a register.
@@ -61,7 +61,7 @@ impl Operation {
         Operation::new(Function::Set, key, Some(value))
     }
 
-    /// Its value in the history.
+    /// Returns the operation's value as the history records it.
     fn recorded(&self) -> Value {
         match &self.expected {
             Some(expected) => Value::Pair([expected.value.clone(), self.value.clone()]),
@@ -92,7 +92,7 @@ fn event_type<T>(outcome: &Outcome<T>) -> EventType {
     }
 }
 
-/// The value in a response to `GET /get`.
+/// Extracts the value from a response to `GET /get`.
 pub fn found_value(response: &Response) -> Outcome<Option<String>> {
     let body = response.json();
     match (body["found"].as_bool(), body["value"].as_str()) {
@@ -198,7 +198,8 @@ impl<G: Cluster> Client<G> {
         Ok(found)
     }
 
-    /// Counts a request, also by its `function`, so that one which never works is noticed. A calm cluster must serve it.
+    /// Counts a request, both in total and by `function`, so that a function that never succeeds is noticed. Reports a
+    /// violation if a calm cluster did not serve it.
     fn conclude<T>(
         &self,
         function: &str,
@@ -212,7 +213,8 @@ impl<G: Cluster> Client<G> {
         self.demand_served(node, sent, outcome, what);
     }
 
-    /// A process number that no client has used. Each client counts in steps of the number of all clients.
+    /// Returns a process number that no client has used. Each client counts up from its own number, in steps of the
+    /// total number of clients.
     fn new_process(&mut self) -> u64 {
         self.processes += 1;
         self.number as u64 + (self.processes - 1) * self.cluster.knobs().lanes() as u64

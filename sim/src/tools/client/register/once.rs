@@ -9,10 +9,11 @@ use crate::{
     cluster::Cluster,
 };
 
-/// Writes with an id, and later sends another copy, or a changed one. The history has one write, which ends before that
-/// copy is sent. Returns the write with its id.
+/// Sends a write with an id, and later a duplicate or a modified copy of it. The history records a single write, which
+/// completes before that copy is sent. Returns the write with its id.
 pub async fn set(client: &mut Client<impl Cluster>, node: usize, key: String, value: String) -> Outcome<Operation> {
-    // The next write of a session would restore an entry that a shard has lost, so most sessions have only one.
+    // Use a new session for most writes. A session's next write would recreate an entry that a shard has lost, and hide
+    // the loss.
     let session = Some(client.session_number()).filter(|number| !number.is_multiple_of(3)).unwrap_or_default();
     let id = client.maybe_in_session(&format!("client{}-{session}", client.number));
     // The padding of a long value would be too long for an id.
@@ -30,7 +31,8 @@ pub async fn set(client: &mut Client<impl Cluster>, node: usize, key: String, va
     }
     if let WriteId::Session(name, number) = id {
         let late = Operation { id: Some(WriteId::Session(name, number - 1)), ..write.clone() };
-        // A recovery in the meantime may have lost the write that acknowledged the number.
+        // A stale sequence number must be rejected, unless a recovery in the meantime may have lost the write that
+        // acknowledged it.
         if client.perform(other, &late).await.is_ok()
             && client.cluster.record().observer.model().shards.recovered() == recoveries
         {
@@ -41,14 +43,14 @@ pub async fn set(client: &mut Client<impl Cluster>, node: usize, key: String, va
     Ok(write)
 }
 
-/// Sends a changed copy of a write that is done and has an `Idempotency-Key`. The change is a condition that never holds,
-/// so the history needs no entry for it.
+/// Sends a modified copy of a completed write with the same `Idempotency-Key`, and checks that the cluster does not
+/// execute both. The modification is a condition that never holds, so the history needs no entry for it.
 async fn demand_refusal_of_change(client: &mut Client<impl Cluster>, node: usize, write: &Operation) {
     let changed = write.request().with("if-match", "\"0\"");
     match client.send(node, &changed).await.map(|response| response.status) {
         Ok(422) => client.cluster.record().count("changed retries refused", 1),
-        // A recovery or a clock jump may have made the key forget the write. Then the id belongs to the changed request
-        // now, and the original is refused.
+        // A recovery or a clock jump may have made the cluster forget the write's id. In that case the id belongs to
+        // the modified request, and the original must be rejected.
         Ok(412) if client.perform(node, write).await.is_ok() => {
             let why = format!("node{node} executes two different requests with the Idempotency-Key of {changed}");
             client.cluster.record().violation(Invariant::Keys, client.now(), why);

@@ -1,5 +1,5 @@
-//! Requests that write several keys: a range deletion, and a transaction of plain writes. The history has a write of
-//! each key for the duration of the request, so the checker of registers covers them.
+//! Requests that write several keys: a range deletion, and a transaction of plain writes. The history records a write
+//! of each key for the duration of the request, so the register checker covers them.
 
 use serde_json::{Value, json};
 
@@ -10,10 +10,10 @@ use crate::{
     history::{EventType, Function},
 };
 
-/// The digits at the end of a register's key.
+/// Number of digits at the end of a register's key.
 const DIGITS: usize = 3;
 
-/// Deletes `count` of the registers from the `first` on. The range ends before the keys of any other workload.
+/// Deletes up to `count` registers, starting at number `first`. The range ends before the keys of any other workload.
 pub async fn delete_registers(
     client: &mut Client<impl Cluster>,
     node: usize,
@@ -40,7 +40,7 @@ pub async fn delete(client: &mut Client<impl Cluster>, node: usize, body: Value,
     outcome
 }
 
-/// Sends a request that makes all these writes.
+/// Sends `request`, which performs all of `writes`, and records each write in the history under its own process number.
 pub async fn write_all(
     client: &mut Client<impl Cluster>,
     node: usize,

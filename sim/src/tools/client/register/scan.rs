@@ -1,5 +1,6 @@
-//! Scans of registers. The history has a scan as a get of each key that was ever written, and of each other key that it
-//! returns, from the first request to the last response. So the checkers of gets cover scans as well.
+//! Scans of registers. The history records a scan as one get for each key that was ever written and each other key that
+//! the scan returns. These gets last from the first request to the last response, so the checkers for gets cover scans
+//! as well.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,10 +17,10 @@ use crate::{
     knobs::Clients,
 };
 
-/// Rows of a page: few, so that a scan continues in the middle of a shard.
+/// Rows per page. The limit is small, so that scans resume in the middle of a shard.
 const ROWS_MAX: usize = 15;
 
-/// Each key of a scan is read by a process of its own, numbered from here.
+/// Base of the process numbers for a scan's gets. Each key is read by its own process.
 const FIRST_PROCESS: u64 = 1_000_000;
 
 /// Reads the keys of a `group` of clients through each running node, if the run has that group.
@@ -41,7 +42,7 @@ pub async fn read_group(client: &mut Client<impl Cluster>, group: Clients, until
 pub async fn read(client: &mut Client<impl Cluster>, prefix: &str, node: usize) -> Outcome<()> {
     let (known, sent) = (client.cluster.record().keys_asked(prefix), client.now());
     let mut scan = Scan::of_prefix(prefix, order_by_turns(node), ROWS_MAX);
-    // Earlier releases take no prefix.
+    // Earlier releases do not support the prefix parameter.
     scan.prefix.take_if(|_| client.cluster.knobs().old_builds);
     record_gets(client, node, &known, None);
     let outcome = client.pages(node, scan).await;
@@ -56,7 +57,7 @@ pub async fn read(client: &mut Client<impl Cluster>, prefix: &str, node: usize) 
     outcome.map(drop)
 }
 
-/// Reads one page with `count` of the registers from the `first` on, while other clients write them.
+/// Scans one page over `count` registers, starting at number `first`, while other clients write them.
 pub async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: usize, count: usize) -> Outcome<()> {
     let (knobs, sent) = (client.cluster.knobs(), client.now());
     let keys: BTreeSet<_> = (first..knobs.keys).take(count).map(|key| knobs.key(key)).collect();
@@ -74,7 +75,8 @@ pub async fn read_some(client: &mut Client<impl Cluster>, node: usize, first: us
     outcome.map(drop)
 }
 
-/// Descending for an odd `number`. The order is derived, since the scripts of plans do not name one.
+/// Returns descending order for an odd `number`. The order is derived, because the client scripts in plans do not
+/// specify one.
 fn order_by_turns(number: usize) -> Order {
     Order::reversed_if(number % 2 == 1)
 }
@@ -85,7 +87,8 @@ fn judge_ttls(client: &Client<impl Cluster>, pages: &[Page], sent: Duration) {
     }
 }
 
-/// Records the start of a get of each key, or with `pages` its end. A get fails if no page covers its key.
+/// Records the invocation of a get of each key or, if `pages` is given, its completion. A get fails if no page covers
+/// its key.
 fn record_gets(client: &Client<impl Cluster>, node: usize, keys: &BTreeSet<String>, pages: Option<&[Page]>) {
     for (index, key) in (FIRST_PROCESS..).zip(keys) {
         let page = pages.map(|pages| pages.iter().find(|page| page.covered.contains(key.as_bytes())));

@@ -1,6 +1,5 @@
-//! Values with a TTL. The expiry of a value is written into the history like a request of a client that is never
-//! answered: it replaces this very value by nothing, at some time after the TTL. So the checker of registers finds
-//! a key that was removed too early.
+//! Values with a TTL. The history records an expiry as a compare-and-set that removes exactly this value. It is invoked
+//! when the TTL elapses and never completes, so the register checker detects a key that was removed too early.
 
 use std::time::Duration;
 
@@ -13,14 +12,14 @@ use crate::{
     show,
 };
 
-/// Milliseconds of the longest TTL.
+/// The longest TTL, in milliseconds.
 pub const MILLIS_MAX: u64 = 1500;
 
-/// In a calm cluster a key may stay for so much longer than its TTL, and a quarter of it, however many leaders
-/// change.
+/// In a calm cluster a key may outlive its TTL by a quarter of the TTL plus this long, however often leaders change.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// Notes that `operation` is sent now. If it sets a TTL, the value may be removed at any time after that TTL.
+/// Records the future expiry of the value that `operation` is about to write, if it sets a TTL. The value may be
+/// removed at any time after that TTL.
 pub fn record_expiry(client: &mut Client<impl Cluster>, operation: &Operation) {
     let Some(ttl) = operation.ttl else { return };
     let now = client.cluster.now();
@@ -37,7 +36,7 @@ pub fn record_expiry(client: &mut Client<impl Cluster>, operation: &Operation) {
     client.cluster.record().event_later(event);
 }
 
-/// Notes the TTL of a write, or judges the value of a read.
+/// Records the TTL of a successful write, or checks that a read did not return an expired value.
 pub fn judge(client: &Client<impl Cluster>, operation: &Operation, outcome: &Outcome<Option<String>>, sent: Duration) {
     match (outcome, operation.ttl, &operation.value) {
         (Ok(_), Some(ttl), Some(value)) => {
@@ -50,7 +49,7 @@ pub fn judge(client: &Client<impl Cluster>, operation: &Operation, outcome: &Out
     }
 }
 
-/// Whether a read of `key` at `sent` must not find a value that was `written` then.
+/// Returns whether a value written at `written` must have expired for a read of `key` that was sent at `sent`.
 fn must_be_gone(client: &Client<impl Cluster>, key: &str, written: Duration, ttl: Duration, sent: Duration) -> bool {
     let timing = client.timing_of(&[key.as_bytes()]);
     let grace = ttl + ttl / 4 + GRACE;
@@ -58,8 +57,8 @@ fn must_be_gone(client: &Client<impl Cluster>, key: &str, written: Duration, ttl
     is_late || timing.is_over(written, ttl, sent)
 }
 
-/// In the calm cluster of a trial a value is gone 20 ms after its TTL, and little later if its
-/// leader changes.
+/// Reports a violation if a read found a value that should have expired. In a trial's calm cluster a value must be gone
+/// 20 ms after its TTL, or slightly later if its leader changes.
 pub fn judge_found(client: &Client<impl Cluster>, key: &str, found: &str, sent: Duration) {
     let record = client.cluster.record();
     let Some((written, ttl)) = record.ttl(found) else { return };

@@ -1,5 +1,5 @@
-//! Moves of many steps. Each makes a kind of situation that single random steps would seldom add up to, and leaves its
-//! details to chance.
+//! Moves with many steps. Each sets up a kind of situation that independent random steps would rarely produce, and
+//! randomises the details.
 
 use super::{Player, command};
 use crate::{
@@ -7,15 +7,16 @@ use crate::{
     story::Filter,
 };
 
-/// The turns for which an ambush waits.
+/// Maximum number of turns that an ambush waits for its trigger.
 const AMBUSH_TURNS_MAX: usize = 20;
 
-/// The moves of the others while a store is absent.
+/// The moves that the other stores make while one store is isolated.
 const MEANWHILE: [Move; 7] =
     [Move::Writes, Move::Writes, Move::Split, Move::Relocate, Move::Run, Move::Transact, Move::Merge];
 
 impl Player {
-    /// A store misses what the others do, and then meets them again with its old state and its old messages.
+    /// Isolates `store` while the others make progress, and then reconnects it with its stale state and its delayed
+    /// messages.
     pub(super) fn absence(&mut self, store: u64) {
         self.leave_unfinished(store);
         let (to, from) = (Filter::to(store), Filter { from: Some(store), ..Filter::default() });
@@ -24,7 +25,7 @@ impl Player {
         if holds.is_empty() {
             command!(self, "cut {store}");
         }
-        // A store without ticks never notices that it is alone.
+        // A paused store gets no ticks, so it never notices that it is isolated.
         let is_paused = self.rng.chance(0.6);
         if is_paused {
             command!(self, "pause {store}");
@@ -49,7 +50,7 @@ impl Player {
         if self.has_late_messages(store) && self.rng.chance(0.7) {
             self.ambush(store);
         } else {
-            // All that is unusual about a return is worth a stop.
+            // Any rare message while the store rejoins is a good point to interfere.
             let ticks = pick(&mut self.rng, &[1, 3, 5]);
             self.travel_until(&format!("run {ticks}"), &rare_kinds(), 0.7);
         }
@@ -62,12 +63,13 @@ impl Player {
         self.cluster().held().iter().any(|message| message.to == Some(store))
     }
 
-    /// The store goes on turn by turn. Its late messages arrive together with a rare message, or just after a turn that
-    /// has reached a probe.
+    /// Steps `store` one turn at a time, and releases its delayed messages together with a rare message, or just after
+    /// a turn that reached a probe.
     fn ambush(&mut self, store: u64) {
         let others = self.layout.stores.iter().filter(|other| **other != store);
         let others: String = others.map(|other| format!(" {other}")).collect();
-        // Without a preference the first rare message would nearly always be the one.
+        // Wait for a random subset of the rare kinds. Otherwise the first rare message would nearly always be the
+        // trigger.
         let awaited: Vec<_> = rare_kinds().into_iter().filter(|_| self.rng.chance(0.7)).collect();
         let is_awaited =
             |message: &Filter| message.to == Some(store) && message.kind.is_some_and(|kind| awaited.contains(&kind));
@@ -91,7 +93,7 @@ impl Player {
         command!(self, "quick {store}");
     }
 
-    /// The store is in the middle of a request, and the messages that are on their way to or from it come much later.
+    /// Often leaves `store` in the middle of a request, and delays the messages in flight to or from it.
     fn leave_unfinished(&mut self, store: u64) {
         if self.rng.chance(0.6) {
             if self.rng.chance(0.7) {
@@ -112,7 +114,7 @@ impl Player {
         }
     }
 
-    /// Messages travel until a rare one is on its way to the store, and that one comes much later.
+    /// Delivers messages until a rare one is in flight to `store`, and delays that one.
     fn delay_rare_answer(&mut self, store: u64) {
         let rare = rare_kinds();
         for _ in 0..5 {
@@ -125,7 +127,7 @@ impl Player {
         }
     }
 
-    /// The others elect a leader if they need one, and write, split or move replicas.
+    /// Lets the other stores elect a leader if they need one, and then write, split or move replicas.
     fn go_on_without(&mut self, store: u64) {
         let key = self.key();
         if self.leader(key) == store && self.rng.chance(0.9) {
@@ -135,7 +137,7 @@ impl Player {
             }
             self.travel(if is_reported { "run 4" } else { "run 25" });
         }
-        // A long absence outlasts the log.
+        // Compact the log, as would happen during a long absence.
         if self.rng.chance(0.4) {
             let leader = self.leader(key);
             command!(self, "compact {leader} {} {key}", pick(&mut self.rng, &[10, 18, 28]));
@@ -151,7 +153,8 @@ impl Player {
         }
     }
 
-    /// Prophet's steps that move a replica, with other moves between them. A replica may return to its old store.
+    /// Moves a replica with the same steps as Prophet, interleaved with other moves. A replica may return to its old
+    /// store.
     pub(super) fn relocate(&mut self) {
         let key = self.key();
         let leader = self.leader(key);
@@ -173,7 +176,7 @@ impl Player {
         }
     }
 
-    /// `message` is about to arrive. Something happens to it, or to one of its two stores.
+    /// Interferes with `message`, which is about to arrive, or with its sender or receiver.
     pub(super) fn interfere(&mut self, message: Filter) {
         let is_store = |id: &u64| self.layout.stores.contains(id);
         let Some(receiver) = message.to.filter(is_store) else { return };
@@ -188,7 +191,7 @@ impl Player {
         }
     }
 
-    /// The store turns step by step. New messages, late ones and requests arrive before any of its next turns.
+    /// Steps `store` one turn at a time, and lets new messages, delayed messages and requests arrive between its turns.
     fn collide(&mut self, store: u64) {
         command!(self, "slow {store}");
         let turns = pick(&mut self.rng, &[1, 2, 3, 5]);

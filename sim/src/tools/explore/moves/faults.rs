@@ -1,4 +1,4 @@
-//! The moves that harm messages and stores.
+//! The moves that inject faults into messages and stores.
 
 use strum::VariantArray;
 
@@ -9,7 +9,7 @@ use crate::{
 };
 
 impl Player {
-    /// A filter for one of `messages`. Each kind has the same chance, so that rare messages are chosen too.
+    /// Returns a filter for one of `messages`. Each kind is equally likely, so that rare messages are chosen too.
     pub(super) fn one_of(&mut self, messages: &[Filter]) -> Option<Filter> {
         let mut kinds: Vec<_> = messages.iter().map(|message| message.kind).collect();
         kinds.sort();
@@ -19,13 +19,13 @@ impl Player {
         any(&mut self.rng, &of_kind)
     }
 
-    /// `filter`, or one that chooses more.
+    /// Randomly replaces fields of `filter` with wildcards, so that it may match more messages.
     fn widen(&mut self, Filter { from, to, kind }: Filter) -> Filter {
         let mut keep = || self.rng.chance(0.7);
         Filter { from: from.filter(|_| keep()), to: to.filter(|_| keep()), kind: kind.filter(|_| keep()) }
     }
 
-    /// Delays or drops some of the messages that are on their way.
+    /// Delays or drops some of the messages in flight.
     pub(super) fn on_moving(&mut self, command: &str) {
         if let Some(message) = self.one_of(&self.cluster().moving()) {
             command!(self, "{command} {}", self.widen(message));
@@ -47,7 +47,7 @@ impl Player {
         }
     }
 
-    /// One message overtakes all others.
+    /// Delivers one message ahead of all others.
     pub(super) fn pass(&mut self) {
         let messages = [self.cluster().moving(), self.cluster().held()].concat();
         if let Some(message) = self.one_of(&messages) {
@@ -56,7 +56,7 @@ impl Player {
         }
     }
 
-    /// Old messages arrive at `store` again: one, those of a kind or a link, or all.
+    /// Redelivers recorded messages to `store`: a single one, all of one kind or link, or all of them.
     pub(super) fn repeat(&mut self, store: u64) {
         let mut messages = self.cluster().recorded();
         messages.retain(|message| message.to == Some(store));
@@ -70,7 +70,7 @@ impl Player {
         }
     }
 
-    /// The store ends, often in the middle of its work on the messages that are on their way.
+    /// Crashes or restarts `store`, often while it is processing the messages in flight.
     pub(super) fn crash(&mut self, store: u64) {
         let is_at_work = self.rng.chance(0.6);
         if is_at_work {
@@ -90,7 +90,7 @@ impl Player {
         }
     }
 
-    /// Another store believes that `store` is gone or out of reach, whether it is or not.
+    /// Tells another store that `store` is dead or unreachable, whether or not that is true.
     pub(super) fn suspect(&mut self, store: u64) {
         let other = self.any_store();
         match self.rng.below(3) {
@@ -100,14 +100,14 @@ impl Player {
         }
     }
 
-    /// All other stores believe that `store` is gone.
+    /// Tells all other stores that `store` is dead.
     pub(super) fn report_gone(&mut self, store: u64) {
         for other in self.layout.stores.clone().into_iter().filter(|other| *other != store) {
             command!(self, "gone {other} {store}");
         }
     }
 
-    /// Most faults end. Messages that were delayed one by one stay where they are.
+    /// Heals most faults. Messages that were delayed individually stay delayed.
     pub(super) fn mend(&mut self) {
         let cluster = self.cluster();
         let mut ends: Vec<_> = cluster.holds().iter().map(|hold| format!("release {hold}")).collect();

@@ -1,19 +1,20 @@
-//! Transactions, cuts, watches and merges. Each takes several round trips, and other moves come between them.
+//! The moves for transactions, consistent snapshots, watches and merges. Each takes several round trips, which are
+//! interleaved with other moves.
 
 use super::{Player, command};
 use crate::explore::mix::{any, pick};
 
-/// The first letters of primary locks. They lie between the keys, and so in any of the shards.
+/// First letters for the names of primary locks. They sort between the keys, so a lock may fall into any shard.
 const PRIMARY_LOCKS: [&str; 4] = ["b", "f", "n", "u"];
 
 impl Player {
-    /// At least one key, ascending.
+    /// Returns a random non-empty subset of the keys, in ascending order.
     pub(super) fn some_keys(&mut self) -> Vec<&'static str> {
         let sure = self.key();
         self.layout.keys.clone().into_iter().filter(|key| *key == sure || self.rng.chance(0.5)).collect()
     }
 
-    /// `KEY=VALUE` or `KEY=` for some keys.
+    /// Returns `KEY=VALUE` or `KEY=` for each of some random keys.
     pub(super) fn changes(&mut self) -> String {
         let keys = self.some_keys();
         let change = |key| match self.rng.chance(0.15) {
@@ -23,7 +24,7 @@ impl Player {
         keys.into_iter().map(change).collect::<Vec<_>>().join(" ")
     }
 
-    /// The messages of a round trip travel, or some of them, and something else may happen.
+    /// Delivers some or all messages of a round trip, and sometimes makes another move.
     fn round_trip(&mut self) {
         match self.rng.below(8) {
             0 => command!(self, "deliver {}", self.rng.between(1, 2)),
@@ -34,7 +35,7 @@ impl Player {
         }
     }
 
-    /// A transaction begins or goes on, its coordinator dies, or another node ends it.
+    /// Begins or advances a transaction. Its coordinator may die, or another node may resolve it.
     pub(super) fn transact(&mut self) {
         let unfinished = self.cluster().unfinished_transactions();
         let name = any(&mut self.rng, &unfinished)
@@ -54,13 +55,13 @@ impl Player {
     }
 
     fn begin_transaction(&mut self) -> String {
-        // The numbers of a node's transactions rise, and a shard refuses those below one that was aborted.
+        // Use increasing numbers, as a node does, because a shard rejects numbers below that of an aborted transaction.
         let name = format!("{}{}", pick(&mut self.rng, &PRIMARY_LOCKS), self.schedule.len());
         command!(self, "transact {name} {}{}", self.changes(), pick(&mut self.rng, &["", " wait"]));
         name
     }
 
-    /// Some stores pause, resume, and are read later.
+    /// Takes a consistent snapshot: pauses and resumes some stores, and reads from them later.
     pub(super) fn moment(&mut self) {
         let (cut, key) = (self.rng.between(1, 1 << 30), self.key());
         let mut stores = self.cluster().leaders(key.as_bytes());
@@ -80,14 +81,14 @@ impl Player {
         }
     }
 
-    /// The watch of a key asks its leader, or `store`.
+    /// Sends a watch request for a random key to its leader or to `store`.
     pub(super) fn follow(&mut self, store: u64) {
         let key = self.key();
         let store = if self.rng.chance(0.5) { self.leader(key) } else { store };
         command!(self, "follow {store} {key}{}", pick(&mut self.rng, &["", " any", " wait", " wait any"]));
     }
 
-    /// A shard is merged into the one before it. If there is only one, it is split.
+    /// Merges a shard into its left neighbour. If the chosen shard has none, splits instead.
     pub(super) fn merge(&mut self) {
         if self.cluster().offering().is_empty() {
             let key = self.key();

@@ -1,4 +1,4 @@
-//! Writes a schedule: it chooses the next move by the state of the stores, and runs its commands.
+//! Generates a schedule: chooses each move from the current state of the stores, and runs its commands.
 
 mod episodes;
 mod faults;
@@ -16,14 +16,14 @@ use super::{
 };
 use crate::story::{Cluster, Kind};
 
-/// No move begins after so many commands.
+/// No move begins once a schedule has this many commands.
 const COMMANDS_MAX: usize = 300;
-/// Moves within moves, such as an absence during an absence.
+/// Maximum nesting depth of moves, such as an absence during an absence.
 const DEPTH_MAX: usize = 3;
-/// Long waits end at this time. A store forgets the id of a write after ten minutes, and the checks do not.
+/// No waits are added after this time. A store forgets a write's id after ten minutes, but the checks do not.
 const TIME_MAX: Duration = Duration::from_secs(200);
 
-/// Runs the command that `format!` makes of the arguments.
+/// Formats a command with `format!` and runs it.
 macro_rules! command {
     ($player:ident, $($text:tt)*) => {{
         let line = format!($($text)*);
@@ -37,13 +37,14 @@ struct Player {
     rng: Rng,
     layout: Layout,
     mix: Mix,
-    /// The store that the last move concerned. Bugs need several things to happen to one store.
+    /// The store that the last move targeted. Moves tend to stay with it, because bugs need several events on one
+    /// store.
     focus: u64,
 
     depth: usize,
 }
 
-/// Writes and runs one schedule.
+/// Generates and runs one schedule.
 pub(super) fn play(start: &Start, mut rng: Rng, has_bug: bool) -> Outcome {
     let (layout, mix, lines) = match start {
         Start::Fresh => {
@@ -77,7 +78,8 @@ impl Player {
         lines.iter().for_each(|line| self.schedule.run(line.clone()));
     }
 
-    /// Most schedules begin with a leader and some data, since little can go wrong without them.
+    /// Plays a schedule from scratch. Most first elect a leader and write some data, because little can go wrong
+    /// without them.
     fn begin(&mut self) {
         if self.mix.moves.has(Move::Repeat) {
             command!(self, "record");
@@ -94,9 +96,9 @@ impl Player {
         self.moves(moves);
     }
 
-    /// Repeats the first `commands` of an earlier schedule, and goes on at random. It may stop just short of their end,
-    /// or put a few moves in between: a situation that is nearly the same as a rare one is rare too. Gives the
-    /// number of commands before the first difference.
+    /// Replays the first `commands` of an earlier schedule, and continues at random. May insert a few moves before the
+    /// end of that prefix, because a state close to a rare one is rare too. Returns the number of commands before the
+    /// first difference.
     fn go_on_from(&mut self, earlier: &Played, commands: usize) -> usize {
         let lines = &earlier.lines[self.layout.commands.min(commands)..commands];
         let left_out = pick(&mut self.rng, &[0, 0, 2, 8, lines.len() as u64]);
@@ -113,7 +115,7 @@ impl Player {
         repeated
     }
 
-    /// Interferes with a message that is on its way, or makes a few moves.
+    /// Interferes with a message in flight, or makes a few moves.
     fn deviate(&mut self) {
         let moves = self.rng.between(1, 3);
         match self.one_of(&self.cluster().moving()).filter(|_| self.rng.chance(0.6)) {
@@ -181,7 +183,7 @@ impl Player {
         self.depth -= 1;
     }
 
-    /// The store of the next move: that of the last one, a leader, or any.
+    /// Chooses the store for the next move: the same as for the last move, a leader, or a random one.
     fn store(&mut self) -> u64 {
         if !self.rng.chance(self.mix.focus_chance) {
             let key = self.key();
@@ -198,12 +200,13 @@ impl Player {
         pick(&mut self.rng, &self.layout.keys)
     }
 
-    /// The newest leader of the shard of `key`, or any store if it has none.
+    /// Returns the newest leader of the shard of `key`, or a random store if the shard has no leader.
     fn leader(&mut self, key: &str) -> u64 {
         self.cluster().leaders(key.as_bytes()).pop().unwrap_or_else(|| self.any_store())
     }
 
-    /// Runs `deliver` or `run`. It may stop when a message of a chosen kind is on its way, interfere, and go on.
+    /// Runs `deliver` or `run`. May pause when a message of a chosen kind is in flight, interfere with it, and
+    /// continue.
     fn travel(&mut self, command: &str) {
         self.travel_until(command, &self.mix.stops.clone(), self.mix.stop_chance);
     }

@@ -5,14 +5,15 @@ use matrixkv::types::PeerRole;
 use super::{Player, command};
 use crate::explore::mix::{Ask, any, pick};
 
-/// The last two make a value of the old one.
+/// The kinds of edits. The last two derive the new value from the old one.
 const EDITS: [&str; 5] = ["put", "keep", "remove", "append", "add"];
 
-/// After so many edits no value grows any more. The checker must try all subsets of such edits without an answer.
+/// After this many edits, a schedule stops using appends and additions. The checker has to try every subset of those
+/// that got no response.
 const GROWING_EDITS_MAX: usize = 12;
 
 impl Player {
-    /// A request to the store in focus, or to one that leads for all it knows.
+    /// Sends a request to the store in focus, or to a store that believes it is the leader.
     pub(super) fn request(&mut self) {
         let key = self.key();
         let leaders = self.cluster().leaders(key.as_bytes());
@@ -32,7 +33,7 @@ impl Player {
         if !leads || self.rng.chance(self.mix.read_chance) { self.read(store, key) } else { self.write(store, key) }
     }
 
-    /// Writes that are done one after the other, so that the log grows.
+    /// Performs several writes one after another, so that the log grows.
     pub(super) fn writes(&mut self) {
         for _ in 0..pick(&mut self.rng, &[1, 2, 4, 8, 8, 13]) {
             let key = self.key();
@@ -67,7 +68,7 @@ impl Player {
         }
     }
 
-    /// Values are numbers, so that additions can follow any write.
+    /// Sends a random kind of write. Values are numbers, so that an addition can follow any write.
     pub(super) fn write(&mut self, store: u64, key: &str) {
         let value = self.rng.between(100, 9999);
         let condition = pick(&mut self.rng, &["seen", "seen", "absent", "present"]);
@@ -98,7 +99,7 @@ impl Player {
         }
     }
 
-    /// A new write with an id, or a copy of an earlier one.
+    /// Returns the arguments for a new write with an id, or for a duplicate of an earlier one.
     fn write_with_id(&mut self, key: &str, value: u64, millis: u64) -> String {
         let writes = self.schedule.lines().iter().filter_map(|line| line.strip_prefix("once ")?.split_once(' '));
         if let Some((_, copy)) = any(&mut self.rng, &writes.collect::<Vec<_>>()).filter(|_| self.rng.chance(0.5)) {
@@ -112,7 +113,7 @@ impl Player {
         }
     }
 
-    /// Prophet orders a change that fits the replica on `store`.
+    /// Issues, as Prophet would, a change that is valid for the current role of the replica on `store`.
     pub(super) fn change(&mut self, store: u64) {
         let key = self.key();
         let leader = self.leader(key);

@@ -1,4 +1,4 @@
-//! An administrator who knows nothing but `ctl status`, and has no new hardware.
+//! A simulated administrator who acts only on `ctl status`, and has no spare hardware.
 
 use serde_json::json;
 
@@ -9,8 +9,8 @@ use crate::{
     world::State,
 };
 
-/// Does what the status advises for a problem that names `node`. Gives the advice that was followed in words, or the
-/// reason why there is none.
+/// Follows the status's remedy for a problem that names `node`. Returns a description of the remedy, or an error that
+/// says why none could be followed.
 pub(super) async fn follow_status(load: &Load, node: usize) -> Result<String, String> {
     let (world, name) = (&load.world, Knobs::host(node));
     let status = load.send(Call::get("/status"), 0).await.called.json();
@@ -34,7 +34,8 @@ pub(super) async fn follow_status(load: &Load, node: usize) -> Result<String, St
     })
 }
 
-/// The request of the first command in `remedy` that is given a store and nothing else, such as `matrixkv ctl drain 5`.
+/// Returns the request for the first command in `remedy` whose only argument is a store, such as
+/// `matrixkv ctl drain 5`.
 fn first_command(remedy: &str) -> Option<Call> {
     remedy.split('`').find_map(|quoted| {
         let (command, store) = quoted.strip_prefix("matrixkv ctl ")?.split_once(' ')?;

@@ -1,4 +1,5 @@
-//! Damage in the rows of a snapshot that is still arriving. No replica owns them yet, and one will serve them unread.
+//! Corruption in the rows of an incoming snapshot. No replica owns these rows yet, and the new replica will serve them
+//! without having read them first.
 
 use std::{num::NonZeroU64, time::Duration};
 
@@ -20,22 +21,22 @@ use crate::{
     world::World,
 };
 
-/// Bytes a second. The snapshot takes longer than several verifications.
+/// Bytes per second. At this rate the snapshot takes longer than several verifications.
 const BANDWIDTH: Option<NonZeroU64> = NonZeroU64::new(200_000);
 const GLANCE: Duration = Duration::from_millis(200);
-/// Until its flush ends, a value is read from memory and counts as being written.
+/// Time allowed for a flush. Until the flush ends, a value is read from memory and counts as still being written.
 const FLUSH_TIME: Duration = Duration::from_secs(2);
 
-/// A new replica on `node` gets its snapshot over a narrow link, and a bit flips in the first value that is flushed. No
-/// verification may pass before that value is repaired.
+/// Sends a snapshot to a new replica on `node` over a slow link, and flips a bit in the first value that is flushed.
+/// Checks that no verification passes before that value is repaired.
 pub(super) async fn verify(load: &Load, node: usize) -> Result<(), Broken> {
     let (world, knobs) = (&load.world, load.world.knobs());
-    // The others have to go on without this node.
+    // The other nodes must be able to continue without this one.
     if knobs.nodes < 3 || knobs.prophet_nodes < 3 {
         return Ok(());
     }
     let store = store_of(world, node).await.ok_or((Invariant::Converged, format!("node{node} has no store")))?;
-    // These keys are neighbours, and the node has never had their values.
+    // These keys are adjacent, and the node has never stored their values.
     let numbers = (1..=COLD_VALUES).map(|number| (COLD_VALUES + number) * knobs.keys as u64);
     let first = numbers.clone().min_by_key(|number| load.key(*number)).expect("there are values");
     world.kill(node, KillKind::Process).await;
@@ -55,7 +56,7 @@ pub(super) async fn verify(load: &Load, node: usize) -> Result<(), Broken> {
     sleep(FLUSH_TIME).await;
     world.intend(|intents| intents.damage.arriving = Some(node));
     world.rot(node, place().ok_or((Invariant::Recovery, format!("node{node} gets no new replica of {shard}")))?);
-    // That look reads only the rows of replicas.
+    // This lookup reads only rows that replicas own, so it finds nothing while the snapshot is still arriving.
     let is_arriving = verification::damaged_value(world).is_none();
     world.record().count("values damaged in an arriving snapshot", is_arriving.into());
     demand_whole(world).await?;

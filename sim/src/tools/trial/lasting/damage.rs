@@ -1,5 +1,6 @@
-//! Recovery from damage: values are fetched again, and a node with a damaged page is refilled, with power cuts in the
-//! midst of both. No administrator helps, but for the verification that a weekly scrub stands for.
+//! Checks recovery from corruption: corrupt values are fetched again, and a node with a corrupt page is refilled, with
+//! power cuts during both. No administrator helps, except to start a verification, which stands in for the weekly
+//! scrub.
 
 use std::{path::Path, time::Duration};
 
@@ -32,18 +33,19 @@ use crate::{
     world::{State, World},
 };
 
-/// Values among which some are damaged. They fill the journal several times, so the first ones are flushed.
+/// Number of values written before some of them are corrupted. They fill the WAL several times, so the first ones are
+/// flushed.
 pub(super) const COLD_VALUES: u64 = 256;
 /// Together these keys are larger than the quarter of the reserve that a rewrite may use.
 const LONG_KEYS: u64 = 700;
 const LONG_KEY_BYTES: usize = 3000;
-/// The interval at which a disk is looked at for the moment of a power cut.
+/// How often to poll a disk for the moment of a power cut.
 const GLANCE: Duration = Duration::from_millis(1);
-/// A start that sets files aside and creates new ones has about so many operations.
+/// Approximate number of disk operations in a start that quarantines files and creates new ones.
 const SET_ASIDE_OPERATIONS: u64 = 30;
 
-/// A bit flips in three values on each of `count` nodes from `first` on: one that is read, one that a write needs, and
-/// one that no client asks for. Each value keeps two sound copies.
+/// Flips a bit in three values on each of `count` nodes, starting at `first`, and checks that they are repaired. One
+/// value is read, one is needed by a write, and no client requests the third. Each value keeps two intact copies.
 pub(super) async fn repair_values(load: &Load, first: usize, count: usize) -> Result<(), Broken> {
     let (world, nodes) = (&load.world, load.world.knobs().nodes);
     let mut rng = seeded_rng(world.knobs().seed, "power cuts in repairs");
@@ -58,17 +60,17 @@ pub(super) async fn repair_values(load: &Load, first: usize, count: usize) -> Re
             damaged.push(number);
         }
         let [read, needed, _] = *damaged.last_chunk().expect("three were added");
-        // A repair is a write and a sync.
+        // Cut the power during the repair, which consists of a write and a sync.
         world.disk(node).arm_crash_among(Among::Files(".values"), rng.between(1, 3));
         let supervisor = restart_after_power_cut(world, node);
         load.get(read).to(world, node).await;
-        // The write before it shares its entry, and has to be taken back with it.
+        // The first append shares a log entry with the one that hits the corruption, and has to be rolled back with it.
         let steps = [COLD_VALUES, needed].map(|number| json!({ "op": "append", "key": load.key(number), "value": "" }));
         load.insist(Call::post("/txn", json!({ "then": steps }))).await?;
         sleep(GRACE).await;
         end_power_cuts(world, node, supervisor).await;
     }
-    // The collector meets the damaged values when their neighbours are overwritten.
+    // Overwrite the neighbouring values, so that garbage collection encounters the corrupt ones.
     let overwrites = cold.clone().chain(cold).map(|number| load.put(number, VALUE_BYTES));
     load.steady(overwrites, WRITE_INTERVAL_MIN).await;
     read_everywhere(load, damaged.iter().copied()).await?;
@@ -81,7 +83,7 @@ pub(super) async fn repair_values(load: &Load, first: usize, count: usize) -> Re
     }
 }
 
-/// A bit flips in a page of `count` nodes from `first` on, at the same time.
+/// Flips a bit in a page on each of `count` nodes at once, starting at `first`, and checks that the nodes are refilled.
 pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<(), Broken> {
     let (world, all) = (&load.world, load.world.knobs().nodes);
     let mut rng = seeded_rng(world.knobs().seed, "power cuts in refills");
@@ -125,28 +127,28 @@ pub(super) async fn refill(load: &Load, first: usize, count: usize) -> Result<()
     removed.map_err(|node| (Invariant::Cost, format!("node{node} keeps its damaged files beside a healthy cluster")))
 }
 
-/// The majority needs the damaged `node`, since the other ones are still away. Once it has met its page, no request may
-/// lead it there again.
+/// Checks that the corrupt `node` does not crash-loop while the majority needs it, because the other corrupt nodes are
+/// still down. Once it has hit the corrupt page, no request may make it read that page again.
 async fn demand_stay(world: &World, node: usize) -> Result<(), Broken> {
     sleep(GRACE).await;
     let before = world.incarnation(node);
     sleep(GRACE * 2).await;
     match world.incarnation(node) - before {
-        // A witness that is elected has to try.
+        // Allow a few exits, because a witness that is elected leader has to try.
         ..=2 => Ok(()),
         exits => Err((Invariant::Recovery, format!("node{node} exits {exits} times more while the cluster needs it"))),
     }
 }
 
-/// Kills `node`, and flips a bit in its page with the key of this number.
+/// Kills `node`, and flips a bit in the page that holds the key with this `number`.
 pub(super) async fn spoil_page(load: &Load, node: usize, number: u64) {
     load.world.kill(node, KillKind::Process).await;
     let place = page_of(&load.world, node, load.key(number).as_bytes()).expect("the disk was sound");
     assert!(load.world.spoil(node, STORE, Some(place.expect("the key is in the tree"))));
 }
 
-/// Writes a key whose page is damaged on `node`, and reads it through that node. A node that the cluster needs must
-/// stay clear of that page. Even seeds leave the writes out, which would meet the page before any read does.
+/// Repeatedly writes a key whose page is corrupt on `node`, and reads it through that node. A node that the cluster
+/// needs must avoid that page. Even-numbered seeds skip the writes, which would hit the page before any read does.
 async fn use_key(load: Load, node: usize, number: u64, is_over: Signal) {
     let writes = !load.world.knobs().seed.is_multiple_of(2);
     for turn in 0.. {
@@ -161,14 +163,15 @@ async fn use_key(load: Load, node: usize, number: u64, is_over: Signal) {
     }
 }
 
-/// A bit flips in a page of `node` while it runs. No verification may pass while the disk still has that page.
+/// Flips a bit in a page of `node` while it runs, and checks that no verification passes while the disk still has the
+/// corrupt page.
 pub(super) async fn rewrite(load: &Load, node: usize) -> Result<(), Broken> {
     let (world, disk) = (&load.world, load.world.disk(node));
     let key = |number| format!("{}-{}", load.key(number), "k".repeat(LONG_KEY_BYTES));
     for number in 0..LONG_KEYS {
         load.insist(Call::new("PUT", format!("/kv/{}", encoded(&key(number))), "")).await?;
     }
-    // A scrub has the journal flushed.
+    // A scrub forces the WAL to be flushed.
     verification::wait_until_sound(world, HEALS_WITHIN).await.map_err(|why| (Invariant::Recovery, why))?;
     let place = disk.find(STORE, key(0).as_bytes()).ok_or((Invariant::Recovery, "it has flushed no key".into()))?;
     let bytes = || disk.content(STORE)?.get(place.start as usize..place.end as usize).map(<[u8]>::to_vec);
@@ -183,7 +186,8 @@ pub(super) async fn rewrite(load: &Load, node: usize) -> Result<(), Broken> {
     if bytes() == wrong { Err((Invariant::Recovery, "the disk keeps that page".into())) } else { Ok(()) }
 }
 
-/// Moves all rows of a node that is away into its tree, and gives the bytes of `key` there. A start reads no such page.
+/// Moves all rows of a stopped node into its tree, and returns the byte range of `key` in that file. Startup reads no
+/// such page.
 fn page_of(world: &World, node: usize, key: &[u8]) -> Result<Option<std::ops::Range<u64>>, EngineError> {
     let (disk, path) = (world.disk(node), Path::new(STORE));
     disk.revive();
@@ -220,7 +224,8 @@ async fn end_power_cuts(world: &World, node: usize, supervisor: JoinHandle<()>) 
     supervisor.abort();
 }
 
-/// Reads each of these values through each node. A wrong one is a violation at once.
+/// Reads each of these values through each node. Fails without retrying at the first response that does not have the
+/// right value.
 pub(super) async fn read_everywhere(load: &Load, numbers: impl Iterator<Item = u64>) -> Result<(), Broken> {
     let world = &load.world;
     for (number, node) in numbers.flat_map(|number| (0..world.knobs().nodes).map(move |node| (number, node))) {

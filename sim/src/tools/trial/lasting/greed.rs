@@ -1,4 +1,5 @@
-//! Service under overload: however many clients list keys, small writes take about as long as beside a few of them.
+//! Checks fairness under overload: however many clients scan, small writes must take about as long as with only a few
+//! scanning clients.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ const KEYS: u64 = 600;
 const VALUE_BYTES: u64 = 20;
 /// With this slowdown a few hundred rows cost as much as tens of thousands.
 const CPU_SLOWDOWN: u32 = 100;
-/// The clients of the first measurement.
+/// Number of scanning clients in the baseline measurement.
 const FEW: usize = 4;
 const MEASURED: Duration = Duration::from_secs(4);
 const WRITE_INTERVAL: Duration = Duration::from_millis(40);
@@ -38,7 +39,7 @@ pub(super) async fn demand_fairness(load: &Load, clients: usize) -> Result<(), B
     Ok(())
 }
 
-/// The small writes beside so many clients that list. A list may be refused, but some have to be served.
+/// Measures small writes while `clients` clients scan. Scans may be rejected, but at least one must be served.
 async fn write_beside(load: &Load, clients: usize) -> Result<Vec<Sample>, Broken> {
     let until = load.world.now() + MEASURED;
     let list = async |client: usize| {

@@ -1,4 +1,4 @@
-//! Damage that leaves nothing to spare, or that no request and no verification meets.
+//! Checks for corruption that leaves only one intact copy, or that no request and no verification encounters.
 
 use std::{path::Path, time::Duration};
 
@@ -30,10 +30,11 @@ use crate::{
 };
 
 const VALUES_ASIDE: &str = "/data/matrixkv/damaged-1.store.values";
-/// Shorter than a verification.
+/// Polling interval, which is shorter than a verification.
 const GLANCE: Duration = Duration::from_millis(200);
 
-/// A value is damaged on all nodes but the one after `first`, and that one is harmed. The value must come back.
+/// Corrupts a value on all nodes except the one after `first`, and injects the fault `harm` into that node, which holds
+/// the last intact copy. Checks that the value is restored.
 pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), Broken> {
     let (world, keeper) = (&load.world, (first + 1) % load.world.knobs().nodes);
     if harm == Keeper::Behind {
@@ -73,7 +74,8 @@ pub(super) async fn keep(load: &Load, first: usize, harm: Keeper) -> Result<(), 
     read_everywhere(load, [number].into_iter()).await
 }
 
-/// An administrator asks `node` again and again to delete the keys of lost values, while a client reads this one.
+/// Repeatedly tells `node` to delete the keys of lost values, as an administrator might, while a client reads the value
+/// `number`.
 async fn insist_on_deletion(load: &Load, number: u64, node: usize) {
     for _ in 0..8 {
         load.get(number).to(&load.world, node).await;
@@ -82,8 +84,8 @@ async fn insist_on_deletion(load: &Load, number: u64, node: usize) {
     }
 }
 
-/// The files that `keeper` sets aside must stay while the other copies are damaged: the value `number` on all other
-/// nodes, and one more value on each of them.
+/// Checks that `keeper` retains its quarantined files while the other copies are corrupt: the value `number` on all
+/// other nodes, and one more value on each of them.
 async fn outlast_damage(load: &Load, keeper: usize, number: u64) -> Result<(), Broken> {
     let world = &load.world;
     let others: Vec<_> = (0..world.knobs().nodes).filter(|node| *node != keeper).collect();
@@ -95,7 +97,7 @@ async fn outlast_damage(load: &Load, keeper: usize, number: u64) -> Result<(), B
             sleep(GLANCE).await;
         }
     };
-    // The verification leads the node to its page.
+    // The verification makes the node read its corrupt page.
     tokio::select! {
         biased;
         () = is_set_aside => {}
@@ -113,7 +115,8 @@ async fn outlast_damage(load: &Load, keeper: usize, number: u64) -> Result<(), B
         if world.now() > until {
             return Err((Invariant::Cost, format!("node{keeper} keeps the files that it has set aside")));
         }
-        // A node that restarts forgets its part of the verification, which then proves nothing.
+        // Restart another node during the verification. The node forgets its part, so that verification must not count
+        // as proof.
         if !is_interrupted && is_verifying(world, keeper).await {
             is_interrupted = true;
             world.kill(others[0], KillKind::Process).await;
@@ -131,18 +134,19 @@ async fn outlast_damage(load: &Load, keeper: usize, number: u64) -> Result<(), B
     }
 }
 
-/// Whether the newest store of `node` has been asked to verify its data.
+/// Returns whether the newest store of `node` has been asked to verify its data.
 async fn is_verifying(world: &World, node: usize) -> bool {
     let answer = Call::get("/verify").to(world, node).await.json();
     let own = elements(&answer["stores"]).iter().rfind(|store| store["name"] == Knobs::host(node));
     own.is_some_and(|own| own["state"] == "reading" || own["state"] == "done")
 }
 
-/// Values in each shard are damaged on `node`, twice, and then a row is missing. Only the slow scrub can notice.
+/// Corrupts values in each shard on `node`, twice, and then removes a row. Checks that the slow background scrub
+/// repairs them, because nothing else can notice.
 pub(super) async fn scrub(load: &Load, node: usize) -> Result<(), Broken> {
     let world = &load.world;
     write(load, 0..COLD_VALUES).await?;
-    // The second round needs a later pass.
+    // The second round can only be found by a later pass of the scrub.
     for _ in 0..2 {
         let place = |number| world.disk(node).find(VALUES, Load::marker(number).as_bytes());
         (0..world.knobs().keys as u64).filter_map(place).for_each(|place| world.rot(node, place));
@@ -154,13 +158,15 @@ pub(super) async fn scrub(load: &Load, node: usize) -> Result<(), Broken> {
     lose_row(load, node, None).await
 }
 
-/// Nodes are [refilled](refill). Then a replica must be rebuilt beside a store that is gone, and none to spare.
+/// Has nodes [refilled](refill). Then checks that a replica is rebuilt while one store is gone and there is no spare
+/// one.
 pub(super) async fn refill_and_rebuild(load: &Load, first: usize, count: usize) -> Result<(), Broken> {
     refill(load, first, count).await?;
     lose_row(load, first, Some(Call::post("/verify", json!({})))).await
 }
 
-/// A row of `node` vanishes without a wrong checksum. Its replica must be rebuilt, at the latest after `trigger`.
+/// Deletes a row on `node` in a way that leaves the disk's checksums valid. Checks that its replica is rebuilt, at the
+/// latest after the request `trigger`.
 async fn lose_row(load: &Load, node: usize, trigger: Option<Call>) -> Result<(), Broken> {
     let world = &load.world;
     let number = seeded_rng(world.knobs().seed, "lost row").below(COLD_VALUES);

@@ -1,4 +1,4 @@
-//! The requests beside a lasting fault. They go through the sound nodes, to keys of their own in every shard.
+//! The client load during a lasting fault. Requests go through the healthy nodes, to dedicated keys in every shard.
 
 use std::time::Duration;
 
@@ -16,23 +16,23 @@ use crate::{
     world::World,
 };
 
-/// Bytes of the values that fill a disk or a link.
+/// Size of the values that fill a disk or saturate a link.
 pub(super) const VALUE_BYTES: u64 = 16 << 10;
 
-/// The time for which a write is repeated, since its shard may have to elect a leader.
+/// How long a write is retried, because its shard may have to elect a leader.
 const WRITE_WITHIN: Duration = Duration::from_secs(20);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// A client waits so much longer than the node's deadline.
+/// How much longer than the node's request deadline a client waits.
 const TRAVEL_MAX: Duration = Duration::from_secs(1);
 
-/// The client.
+/// A client that sends requests through the healthy nodes.
 pub(super) struct Load {
     pub world: World,
     sound: Vec<usize>,
 }
 
-/// One request of a steady load.
+/// One request, with its response and latency.
 pub(super) struct Sample {
     pub call: Call,
     pub called: Called,
@@ -44,7 +44,7 @@ impl Load {
         Load { world: world.clone(), sound: (0..world.knobs().nodes).filter(|node| *node != faulty).collect() }
     }
 
-    /// Each key follows a register's key, and so lies in that register's shard.
+    /// Returns the key with this `number`. It sorts right after a register's key, and so lies in that register's shard.
     pub fn key(&self, number: u64) -> String {
         let knobs = self.world.knobs();
         format!("{}-{number}", knobs.key(number as usize % knobs.keys))
@@ -63,7 +63,8 @@ impl Load {
         format!("/kv/{}", encoded(&self.key(number)))
     }
 
-    /// The value of the key with this number. Its first [`Self::marker`] is on no other key.
+    /// Returns the value for the key with this `number`. It starts with a [`Self::marker`] that no other key's value
+    /// has.
     pub fn value(number: u64, bytes: u64) -> String {
         let mut value = Self::marker(number);
         value.extend(std::iter::repeat_n('.', (bytes as usize).saturating_sub(value.len())));
@@ -86,7 +87,7 @@ impl Load {
         Call::new("DELETE", self.path(number), "")
     }
 
-    /// Sends `call` once, through the sound node that `turn` picks.
+    /// Sends `call` once, through the healthy node that `turn` selects.
     pub async fn send(&self, call: Call, turn: u64) -> Sample {
         let (world, began) = (&self.world, self.world.now());
         let address = world.client_address(self.sound[turn as usize % self.sound.len()]);
@@ -94,7 +95,7 @@ impl Load {
         Sample { call, called, took: world.now() - began }
     }
 
-    /// Repeats `call` until it is done.
+    /// Retries `call` until it succeeds or times out.
     pub async fn insist(&self, call: Call) -> Result<(), Broken> {
         let until = self.world.now() + WRITE_WITHIN;
         for turn in 0.. {
@@ -111,7 +112,7 @@ impl Load {
         Ok(())
     }
 
-    /// Sends a request at each `interval`, whether or not the earlier ones have been answered.
+    /// Sends one request every `interval`, without waiting for earlier responses.
     pub async fn steady(&self, calls: impl Iterator<Item = Call>, interval: Duration) -> Vec<Sample> {
         let send = async |(turn, call): (u32, Call)| {
             sleep(interval * turn).await;

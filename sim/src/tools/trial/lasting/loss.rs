@@ -1,5 +1,5 @@
-//! Values that are damaged on all their replicas. Their keys fail by name and all others are served, until a client
-//! replaces them or an administrator gives them up.
+//! Checks for values that are corrupt on all their replicas. Requests for them must fail with an error that names the
+//! key, while all other keys are served, until a client replaces the values or an administrator deletes them.
 
 use std::{ops::Range, time::Duration};
 
@@ -26,19 +26,20 @@ use crate::{
 };
 
 const GLANCE: Duration = Duration::from_millis(250);
-/// The remedy of the status.
+/// The remedy that the status suggests for lost values.
 const DELETE_LOST: &str = "`matrixkv ctl verify --delete-lost`";
 /// The text that is appended to a lost value.
 const SUFFIX: &str = "!";
-/// Values that are written to a shard whose followers are stalled.
+/// Number of values written to a shard whose followers are stalled.
 const BACKLOG_VALUES: usize = 16;
 
-/// Four values are lost: one is read and overwritten, one is deleted, and one is met only by a verification. With
-/// `stalls` the last one is needed by a committed write. `first` loses power while the damage is known.
+/// Corrupts four values on all nodes. One is read and overwritten, one is deleted, and one is found only by a
+/// verification. With `stalls`, a committed write needs the fourth. The node `first` loses power after the corruption
+/// is detected.
 pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(), Broken> {
     let world = &load.world;
     write(load, 0..COLD_VALUES + world.knobs().keys as u64).await?;
-    // The older ones are flushed.
+    // Choose among the older values, which have been flushed.
     let from = seeded_rng(world.knobs().seed, "lost values").below(COLD_VALUES / 4);
     // The last two are in one shard.
     let lost @ [read, deleted, needed, unread] = [0, 1, 2, 2 + world.knobs().keys as u64].map(|offset| from + offset);
@@ -47,7 +48,7 @@ pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(
 
     demand_named(load, read).await?;
     read_everywhere(load, others()).await?;
-    // Otherwise a shard may begin at that key already.
+    // If shards split by themselves, one may already begin at that key.
     if !world.knobs().splits() {
         demand_no_split(load, read).await?;
     }
@@ -59,7 +60,8 @@ pub(super) async fn give_up(load: &Load, first: usize, stalls: bool) -> Result<(
     demand_deleted(load, deleted, None).await?;
 
     let may_be_appended = stalls && append(load, needed).await?;
-    // Until here each replica has to find the row that its last change has left.
+    // Tell the model only at this point, so that until here it checks that each replica finds the row that its last
+    // change left.
     world.intend(|intents| intents.damage.lost_keys.extend([unread, needed].map(|number| load.key(number).into())));
     let is_appended = may_be_appended && has_stopped(load, needed).await?;
     if is_appended {
@@ -79,7 +81,7 @@ fn nodes(world: &World) -> Range<usize> {
     0..world.knobs().nodes
 }
 
-/// Flips a bit in each copy of a value on these nodes, behind its marker.
+/// Flips a bit in each copy of a value on these nodes, after the value's marker.
 pub(super) fn destroy(world: &World, number: u64, nodes: impl Iterator<Item = usize>) -> Result<(), Broken> {
     let marker = Load::marker(number);
     for node in nodes {
@@ -94,7 +96,8 @@ pub(super) fn destroy(world: &World, number: u64, nodes: impl Iterator<Item = us
     Ok(())
 }
 
-/// Each node soon refuses a read of the value with the name of its key, and none has another answer meanwhile.
+/// Checks that each node soon rejects a read of the value with an error that names its key, and that none gives a
+/// definite response meanwhile.
 async fn demand_named(load: &Load, number: u64) -> Result<(), Broken> {
     let (world, call, key) = (&load.world, load.get(number), load.key(number));
     let words = format!("\"{}\" is damaged on all its replicas", abbreviate_key(key.as_bytes()));
@@ -116,7 +119,7 @@ async fn demand_named(load: &Load, number: u64) -> Result<(), Broken> {
     Ok(())
 }
 
-/// A split at the key of a value that is known to be lost is refused.
+/// Checks that a split at the key of a value that is known to be lost is rejected.
 async fn demand_no_split(load: &Load, number: u64) -> Result<(), Broken> {
     let sample = load.send(Call::post("/split", json!({ "key": load.key(number) })), 0).await;
     match sample.is_done() {
@@ -125,7 +128,7 @@ async fn demand_no_split(load: &Load, number: u64) -> Result<(), Broken> {
     }
 }
 
-/// Each node answers that the key is missing, or has the value that was `written` after its deletion.
+/// Checks that each node reports the key as missing, or returns the value that was `written` after its deletion.
 async fn demand_deleted(load: &Load, number: u64, written: Option<&str>) -> Result<(), Broken> {
     let (world, call) = (&load.world, load.get(number));
     for node in nodes(world) {
@@ -141,7 +144,8 @@ async fn demand_deleted(load: &Load, number: u64, written: Option<&str>) -> Resu
     Ok(())
 }
 
-/// Appends to a value of whose damage no node knows. False if it is refused: a scrub may have found it.
+/// Appends to a value whose corruption no request has revealed yet. Returns false if the append is rejected, which can
+/// happen if a scrub has found the corruption.
 async fn append(load: &Load, number: u64) -> Result<bool, Broken> {
     let step = json!({ "op": "append", "key": load.key(number), "value": SUFFIX });
     let sample = load.send(Call::post("/txn", json!({ "then": [step] })), 0).await;
@@ -151,7 +155,8 @@ async fn append(load: &Load, number: u64) -> Result<bool, Broken> {
     }
 }
 
-/// Whether an append to this value, whose outcome is unknown, has stopped its shard. The status has to say so then.
+/// Returns whether an append to this value, whose outcome is unknown, has stopped its shard. If it has, the status must
+/// report that.
 async fn has_stopped(load: &Load, number: u64) -> Result<bool, Broken> {
     let (world, until) = (&load.world, load.world.now() + GRACE);
     let is_stop = |problem: &Value| problem["what"].as_str().is_some_and(|what| what.contains("has stopped"));
@@ -173,14 +178,14 @@ async fn has_stopped(load: &Load, number: u64) -> Result<bool, Broken> {
     Ok(true)
 }
 
-/// The numbers of unused keys in the shard of this one.
+/// Returns the numbers of unused keys in the same shard as the key `number`.
 fn neighbours(world: &World, number: u64) -> impl Iterator<Item = u64> + use<> {
     let keys = world.knobs().keys;
     (number + COLD_VALUES * keys as u64..).step_by(keys)
 }
 
-/// The value at which a shard has stopped is given up, and no other. The leader goes on, and its followers need a
-/// snapshot, which meets the shard's other lost value. Clients write meanwhile.
+/// Deletes the lost value at which a shard has stopped, and no other. The leader resumes, and its followers need a
+/// snapshot, which runs into the shard's other lost value. Clients write meanwhile.
 async fn resume_stopped_shard(load: &Load, number: u64) -> Result<(), Broken> {
     load.insist(delete_lost()).await?;
     let backlog = neighbours(&load.world, number).take(BACKLOG_VALUES);
@@ -200,7 +205,8 @@ pub(super) fn delete_lost() -> Call {
     Call::post("/verify", json!({ "delete-lost": true }))
 }
 
-/// Begins a verification, and deletes the lost keys whenever the status advises it, until these are served again.
+/// Starts a verification, and deletes the lost keys whenever the status advises it, until the keys `numbers` are served
+/// again.
 async fn follow_status(load: &Load, numbers: [u64; 2]) -> Result<(), Broken> {
     let (world, until) = (&load.world, load.world.now() + HEALS_WITHIN);
     load.insist(Call::post("/verify", json!({}))).await?;
@@ -233,7 +239,8 @@ mod tests {
         run::{run_in_world, start_nodes},
     };
 
-    /// No append has arrived, and the status names no stop. That is right only while the shard applies writes.
+    /// If the append never arrived, the status reports no stopped shard. That is correct only while the shard still
+    /// applies writes.
     #[test]
     fn a_shard_need_not_stop_at_a_write_that_never_arrived() {
         let (verdicts, report) = run_in_world(Knobs { shards: 1, ..Knobs::draw_lasting(1) }, async |world| {

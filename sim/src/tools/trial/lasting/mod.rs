@@ -1,6 +1,6 @@
-//! The end of a run with a [`LastingFault`]: the cluster must cope with it under a steady load. Only a slow node is
-//! healed afterwards, and must then lose its verdict. Times and bytes are taken from the simulated clock, network and
-//! disks. Only the progress of replicas is what the nodes report.
+//! The final phase of a run with a [`LastingFault`], which the cluster must cope with under a steady load. Only a slow
+//! node is healed afterwards, and must then stop being reported as slow. Times and byte counts come from the simulated
+//! clock, network and disks. Only the progress of replicas is taken from the nodes' own reports.
 
 mod administrator;
 mod arriving;
@@ -20,18 +20,19 @@ use matrixkv::types::ShardId;
 use self::load::Load;
 use crate::{check::Invariant, cluster::Cluster, knobs::LastingFault, world::World};
 
-/// A starved node waits so many times as long as it runs.
+/// Ratio of a starved node's waiting time to its running time.
 const WAITS_PER_RUN: u32 = 9;
 
-/// The status has to name a node that is this far away.
+/// Round-trip time from which the status must name a distant node.
 const NOTICED_ROUND_TRIP: Duration = Duration::from_millis(100);
 
-/// A violation.
+/// A violated invariant and its description.
 type Broken = (Invariant, String);
 
-/// Injects `fault` into a calm cluster in which each node has every shard, and judges it.
+/// Injects `fault` into a calm cluster in which each node has every shard, and checks how the cluster copes.
 pub(crate) async fn endure(world: &World, fault: LastingFault) {
-    // The faults before may have taken a replica or a member away, and a node that the cluster needs keeps its damage.
+    // Skip corruption if earlier faults have removed a replica or a member, because a node that the cluster needs keeps
+    // its corrupt data.
     let knobs = world.knobs();
     if fault.is_damage() && (world.fewest_replicas() < knobs.nodes || world.members().len() < knobs.prophet_nodes) {
         return world.record().skip("lasting", "the faults before have taken a replica or a member away");
@@ -76,7 +77,7 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
         LastingFault::LastCopy { keeper } => last_copy::keep(&load, node, keeper).await,
         LastingFault::ColdDamage {} => last_copy::scrub(&load, node).await,
     };
-    // Damage needs the nodes one after the other to be killed.
+    // These faults kill other nodes too, one after another, so those may lose their leaderships.
     let harms_others =
         matches!(fault, LastingFault::DamagedValues { nodes: 2.. } | LastingFault::DamagedFiles { nodes: 2.. });
     let harms_others = harms_others || matches!(fault, LastingFault::LostValues { .. } | LastingFault::LastCopy { .. });
@@ -107,7 +108,7 @@ pub(crate) async fn endure(world: &World, fault: LastingFault) {
     }
 }
 
-/// Ends with the node's process.
+/// Repeatedly pauses `node` for `waits`, until its process exits.
 async fn starve(world: World, node: usize, waits: Duration) {
     while let Some(incarnation) = world.pause(node) {
         sleep(waits).await;

@@ -1,5 +1,5 @@
-//! Recovery and cost: a node catches up behind a narrow link, and deleting frees a small disk.
-//! Where that does not happen by itself, the status must name the node and a remedy that works.
+//! Checks recovery and its cost: a node must catch up over a slow link, and deletions must free a small disk. If that
+//! does not happen by itself, the status must name the node and a remedy that works.
 
 use std::{num::NonZeroU64, time::Duration};
 
@@ -16,17 +16,18 @@ use crate::{
     world::World,
 };
 
-/// The time for a start, an election or a flush, beyond what the bytes take.
+/// Time allowed for a start, an election or a flush, on top of the time to transfer the data.
 pub(super) const GRACE: Duration = Duration::from_secs(10);
 
-/// The writes beside a node that catches up take a fifth of its link, and at most 50 values a second.
+/// While a node catches up, new writes use a fifth of its link, and at most 50 values per second.
 const LINK_SHARE: u32 = 5;
 pub(super) const WRITE_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
-/// It may take this multiple of the time that its link needs.
+/// Catching up may take this multiple of the time that the link needs for the missed data.
 const CATCH_UP_FACTOR: u32 = 3;
 
-/// It is sent at most one and a half times the values that it needs, and so much for heartbeats and headers.
+/// Allowance for heartbeats and headers. Beyond it, a node may be sent at most 1.5 times the bytes of the values that
+/// it needs.
 const OVERHEAD_BYTES: u64 = 512 << 10;
 
 /// Free bytes of a small disk beyond the reserve.
@@ -35,7 +36,8 @@ const SPARE_BYTES: u64 = 4 << 20;
 /// The time in which a deletion frees a disk, or damage is repaired.
 pub(super) const HEALS_WITHIN: Duration = Duration::from_secs(60);
 
-/// `node` misses values, and returns behind a narrow link while clients write.
+/// Makes `node` miss writes, restarts it behind a slow link while clients keep writing, and checks the time and bytes
+/// that it takes to catch up.
 pub(super) async fn catch_up(load: &Load, node: usize, rate: NonZeroU64, missed_bytes: u64) -> Result<(), Broken> {
     let (world, missed) = (&load.world, missed_bytes.div_ceil(VALUE_BYTES));
     world.kill(node, KillKind::Process).await;
@@ -49,11 +51,11 @@ pub(super) async fn catch_up(load: &Load, node: usize, rate: NonZeroU64, missed_
     let meanwhile = limit.div_duration_f64(interval) as u64;
     let until = world.now() + limit;
     load.steady((missed..missed + meanwhile).map(|number| load.put(number, VALUE_BYTES)), interval).await;
-    // Over a very narrow link the last write is long before the limit.
+    // With a very slow link, the last write is sent long before the limit.
     world.sleep_until(until).await;
     let (sent, needed) = (world.net().bytes_sent_to(node) - sent_before, (missed + meanwhile) * VALUE_BYTES);
     let bytes = format!("was sent {sent} bytes for {needed} bytes of values");
-    // Only the last writes may still be on their way.
+    // Only the last writes may still be in flight.
     if let Some(lag) = lag_despite_remedy(load, node, world.knobs().election_timeout()).await {
         return Err((Invariant::Recovery, format!("after {} it {bytes}: {lag}", show::time(limit))));
     }
@@ -63,7 +65,8 @@ pub(super) async fn catch_up(load: &Load, node: usize, rate: NonZeroU64, missed_
     Ok(())
 }
 
-/// Clients write more than the disk of `node` holds, and delete it all. The next nodes may have such disks too.
+/// Writes more than the disk of `node` holds, deletes it all, and checks that the space is freed. With `is_majority`,
+/// the following nodes get small disks too.
 pub(super) async fn free_space(load: &Load, node: usize, has_holes: bool, is_majority: bool) -> Result<(), Broken> {
     let world = &load.world;
     let (disk, free) = (world.disk(node), world.knobs().disk_reserve() + SPARE_BYTES);
@@ -75,7 +78,7 @@ pub(super) async fn free_space(load: &Load, node: usize, has_holes: bool, is_maj
     }
     // A leader with a full disk may refuse these.
     load.steady((0..values).map(|number| load.put(number, VALUE_BYTES)), WRITE_INTERVAL_MIN).await;
-    // Where most disks have space, each shard takes writes again by itself.
+    // If a majority of the disks has space, each shard must accept writes again without help.
     let until = world.now() + World::SETTLES_WITHIN;
     for number in (0..world.knobs().keys as u64).filter(|_| !is_majority) {
         while let Err(refusal) = load.insist(load.put(number, 100)).await {
@@ -88,11 +91,11 @@ pub(super) async fn free_space(load: &Load, node: usize, has_holes: bool, is_maj
         load.insist(load.delete(number)).await?;
     }
     let later = format!("{} after all its values were deleted", show::time(HEALS_WITHIN));
-    // The administrator has done what the status advises, so no other remedy is tried.
+    // The deletions are already the remedy that the status advises, so no other remedy is tried.
     if let Some(lag) = wait_for(world, HEALS_WITHIN, || world.record().observer.laggard()).await {
         return Err((Invariant::Recovery, format!("{later} {lag}")));
     }
-    // Below its reserve a store refuses writes.
+    // The space must come back, because a store rejects writes while its free space is below the reserve.
     let kept = || disk.used().checked_sub(used_before).filter(|kept| *kept > SPARE_BYTES);
     match wait_for(world, HEALS_WITHIN, kept).await {
         Some(kept) => Err((Invariant::Cost, format!("{later} it keeps {kept} bytes, and has space for {SPARE_BYTES}"))),
@@ -100,7 +103,8 @@ pub(super) async fn free_space(load: &Load, node: usize, has_holes: bool, is_maj
     }
 }
 
-/// The replica that lags after `limit`, unless the remedy of the status for `node` ends that.
+/// Returns a description of a replica that still lags after `limit`, unless following the status's remedy for `node`
+/// lets it catch up.
 async fn lag_despite_remedy(load: &Load, node: usize, limit: Duration) -> Option<String> {
     let laggard = || load.world.record().observer.laggard();
     let lag = wait_for(&load.world, limit, laggard).await?;
@@ -118,7 +122,7 @@ pub(super) async fn write(load: &Load, numbers: std::ops::Range<u64>) -> Result<
     Ok(())
 }
 
-/// Waits until `obstacle` is gone. Gives it if it is still there after `limit`.
+/// Waits until `obstacle` returns `None`. Returns its last result if `limit` elapses first.
 async fn wait_for<T>(world: &World, limit: Duration, obstacle: impl Fn() -> Option<T>) -> Option<T> {
     retry(world, world.now() + limit, world.knobs().tick, || async { obstacle().map_or(Ok(()), Err) }).await.err()
 }

@@ -1,5 +1,5 @@
-//! Service: beside one slow node the sound majority has the capacity for the load, so every request through it
-//! succeeds, within a small multiple of its calm latency.
+//! Checks service while one node is slow. The healthy majority has enough capacity for the load, so every request
+//! through it must succeed within a small multiple of the baseline latency.
 
 use std::time::Duration;
 
@@ -23,18 +23,21 @@ use crate::{
 const INTERVAL: Duration = Duration::from_millis(25);
 const VALUE_BYTES: u64 = 1000;
 
-/// The times for which the calm latency is measured, the cluster may adapt to the fault, and requests are judged.
+/// Durations of the three phases: measuring the baseline latency, letting the cluster adapt to the fault, and checking
+/// requests.
 const CALM: Duration = Duration::from_secs(3);
 const ADAPTING: Duration = Duration::from_secs(30);
 const JUDGED: Duration = Duration::from_secs(10);
 
-/// The p90 beside the fault is at most this multiple of the calm one.
+/// Maximum ratio of the p90 latency during the fault to the baseline p90.
 pub(super) const SLOWDOWN_MAX: u32 = 5;
 
-/// After a leader has frozen, a request ends within so many election time-outs. An election begins within two.
+/// Number of election timeouts within which a request must finish after a leader has frozen. An election begins within
+/// two.
 const FAILOVER_TIMEOUTS: u32 = 3;
 
-/// A consistent scan needs six round trips or more, which must fit into its deadline.
+/// Longest round trip at which a consistent scan is checked. The scan needs at least six round trips, which must fit
+/// within its deadline.
 const CUT_ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
 
 async fn write_keys(load: &Load) -> Result<(), Broken> {
@@ -44,7 +47,7 @@ async fn write_keys(load: &Load) -> Result<(), Broken> {
     Ok(())
 }
 
-/// Each key is written and read in turns, through each sound node.
+/// Alternately writes and reads each key through each healthy node, for the duration `time`.
 async fn requests_for(load: &Load, time: Duration) -> Vec<Sample> {
     let keys = load.world.knobs().keys as u64;
     let call = |turn: u64| {
@@ -62,7 +65,7 @@ pub(super) fn demand_all_done(samples: &[Sample], when: &str) -> Result<(), Brok
     ))
 }
 
-/// The status names `node` as slow, for this cause.
+/// Checks that the status reports `node` as slow, with this `cause`.
 pub(super) async fn demand_named(load: &Load, node: usize, cause: &str) -> Result<(), Broken> {
     let called = load.send(Call::get("/status"), 0).await.called;
     let status = called.json();
@@ -77,7 +80,7 @@ pub(super) async fn demand_named(load: &Load, node: usize, cause: &str) -> Resul
     }
 }
 
-/// The node is quick again after `heal`. If it counts as slow, that verdict must end.
+/// Calls `heal` to make the node fast again, and checks that the status stops reporting a slow store.
 pub(super) async fn demand_rehabilitation(load: &Load, heal: impl FnOnce()) {
     heal();
     let is_over = eventually(&load.world, async || {
@@ -95,11 +98,11 @@ pub(super) async fn demand_rehabilitation(load: &Load, heal: impl FnOnce()) {
     load.world.record().count("slow nodes that were healed", is_over.await.into());
 }
 
-/// All links get slow at once. Every request succeeds, and no leader moves.
+/// Slows all links down at once, and checks that every request succeeds and no leader moves.
 pub(super) async fn demand_steady_leaders(load: &Load, round_trip: Duration) -> Result<(), Broken> {
     let (world, nodes) = (&load.world, load.world.knobs().nodes);
     write_keys(load).await?;
-    // Prophet may still be evening the leaders out.
+    // Let Prophet finish balancing the leaders.
     requests_for(load, CALM).await;
     let leaders = || Vec::from_iter(world.model().leaders().into_iter().map(|(shard, by)| (shard, by.node)));
     let before = leaders();
@@ -116,7 +119,8 @@ pub(super) async fn demand_steady_leaders(load: &Load, round_trip: Duration) -> 
     }
 }
 
-/// `node` freezes under load. No request waits for it once it is replaced, and only a write that it may have fails.
+/// Freezes `node` under load. Checks that no request waits for it once it is replaced, and that the only failures are
+/// writes that it may have received.
 pub(super) async fn demand_quick_failover(load: &Load, node: usize) -> Result<(), Broken> {
     let (world, limit) = (&load.world, load.world.knobs().election_timeout() * FAILOVER_TIMEOUTS);
     write_keys(load).await?;
@@ -132,7 +136,7 @@ pub(super) async fn demand_quick_failover(load: &Load, node: usize) -> Result<()
     demand_all_done(&requests_for(load, CALM).await, &format!("{} later", show::time(limit)))
 }
 
-/// Judges the requests after `inject` by those before.
+/// Calls `inject`, and checks that requests then succeed with a latency close to the one before.
 pub(super) async fn demand(load: &Load, inject: impl FnOnce()) -> Result<(), Broken> {
     write_keys(load).await?;
     let calm = p90(&requests_for(load, CALM).await);

@@ -1,5 +1,5 @@
-//! An administrator who looks at the cluster all through a run, and tries commands on it at the end, when their effect
-//! is certain.
+//! An administrator who queries the admin API throughout a run. It issues commands only at the end, when no fault can
+//! keep them from taking effect.
 
 use std::time::Duration;
 
@@ -25,10 +25,10 @@ use crate::{
 /// The longest pause between two requests.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// The interval at which an effect is looked for.
+/// The interval for polling whether a command has taken effect.
 const GLANCE: Duration = Duration::from_millis(5);
 
-/// Asks any node for any route, now and then wrongly, until `until`.
+/// Sends admin requests, some of them invalid, to random nodes until `until`, and checks the responses.
 pub async fn inspect(world: World, until: Duration) {
     let mut rng = seeded_rng(world.knobs().seed, "inspector");
     while world.now() < until {
@@ -47,8 +47,8 @@ pub async fn inspect(world: World, until: Duration) {
     }
 }
 
-/// The healed cluster comes to show what an administrator has decided, and to follow it. With `is_inspected` all paths
-/// are looked at, and commands are tried.
+/// Checks that the healed cluster eventually reports and follows the administrator's decisions. With `is_inspected`, it
+/// queries all paths and also tries commands.
 pub async fn audit(world: &World, is_inspected: bool) {
     let mut rng = seeded_rng(world.knobs().seed, "audit");
     let node = pick(&mut rng, &world.nodes_up());
@@ -61,14 +61,14 @@ pub async fn audit(world: &World, is_inspected: bool) {
     if (is_inspected || world.has_changed_settings()) && !world.has_stuck_merge() {
         probe::eventually(world, async || demand_capacity(world, node).await).await;
     }
-    // A replica on a lost store can follow no command.
+    // A replica on a lost store cannot carry out a command.
     if is_inspected && !world.is_incomplete() {
         refuse_to_lose_data(world, node).await;
         command(world, node, &mut rng).await;
     }
 }
 
-/// A shard with more bytes than `shard-capacity` splits, unless it has a single key.
+/// Checks that no shard is larger than `shard-capacity`. Only a shard with a single key is exempt, as it cannot split.
 async fn demand_capacity(world: &World, node: usize) -> Result<(), String> {
     let shown = settings::shown(&probe::get(world, node, "/config").await?)?;
     let capacity = bytes(&shown["shard-capacity"]).ok_or("shard-capacity is no size")?;
@@ -84,9 +84,9 @@ fn bytes(size: &str) -> Option<u64> {
     Some(number.parse::<u64>().ok()? << shift)
 }
 
-/// The first shard whose first page of rows alone is over the capacity.
+/// Returns the first shard whose first scan page alone exceeds `capacity`.
 async fn too_large(world: &World, node: usize, capacity: u64) -> Option<Shard> {
-    // A page is about a megabyte.
+    // A page holds about a megabyte, so it cannot exceed a larger capacity.
     let shards = if capacity < 1 << 20 { world.model().shards.descriptors() } else { Vec::new() };
     for shard in shards {
         let [Ok(start), Ok(end)] = [&shard.range.start, &shard.range.end].map(|key| str::from_utf8(key)) else {
@@ -95,7 +95,7 @@ async fn too_large(world: &World, node: usize, capacity: u64) -> Option<Shard> {
         let page =
             Call::get(format!("/scan?start={}&end={}", encoded(start), encoded(end))).to(world, node).await.json();
         let rows = elements(&page["rows"]);
-        // The text of bytes that are not UTF-8 is longer than they are, and such a value has only base64.
+        // Count characters, because invalid UTF-8 grows when rendered as text. A binary value is only given in base64.
         let texts = rows.iter().flat_map(|row| [&row["key"], &row["value"]]).filter_map(|text| text.as_str());
         let binary = rows.iter().filter_map(|row| row["value-base64"].as_str());
         let bytes =
@@ -107,7 +107,8 @@ async fn too_large(world: &World, node: usize, capacity: u64) -> Option<Shard> {
     None
 }
 
-/// A store that lives and holds replicas is neither given up nor removed, and a shard keeps its last voter.
+/// Checks that unsafe commands are rejected, such as giving up or removing a live store that holds replicas, or
+/// removing a shard's last voter.
 async fn refuse_to_lose_data(world: &World, node: usize) {
     let shards = world.model().shards.descriptors();
     let (shard, store) = (&shards[0], shards[0].peers[0].store.0);
@@ -131,7 +132,7 @@ async fn refuse_to_lose_data(world: &World, node: usize) {
     }
 }
 
-/// A command that moves a leadership or a replica has its effect.
+/// Issues a random command that transfers leadership, or adds or removes a replica, and checks that it takes effect.
 async fn command(world: &World, node: usize, rng: &mut Rng) {
     let observer = &world.record().observer;
     let shards = observer.model().shards.descriptors();

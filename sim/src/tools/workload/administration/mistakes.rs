@@ -1,5 +1,5 @@
-//! Requests of an administrator that are wrong, or that ask for nothing. Each has the status of docs/api.md, says why,
-//! and changes nothing: all other checks go on as if it had not been sent.
+//! Admin requests that are invalid or are no-ops. Each must get the status documented in docs/api.md, with a reason if
+//! it is an error. None may change anything, so all other checks proceed as if it had not been sent.
 
 use matrixkv::client::token_hash_hex;
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use crate::{cluster::call::Call, world::World};
 /// No shard, store or member has this id. It is above the ids that a recovery of Prophet skips.
 const UNKNOWN: u64 = 999_999_999_999_999;
 
-/// Sends the request that `number` picks to `node`, and judges the answer.
+/// Sends the request selected by `number` to `node`, and checks the response.
 pub async fn make(world: &World, node: usize, number: u64) -> Result<(), String> {
     let mut all = all(world);
     let (call, status) = all.swap_remove(number as usize % all.len());
@@ -104,7 +104,7 @@ fn malformed() -> Vec<Call> {
         .collect()
 }
 
-/// Watches, range deletions and merges.
+/// Returns invalid watch, range deletion and merge requests.
 fn ranges() -> Vec<Call> {
     let paths =
         ["/watch?token=AQID", "/watch?key=a&prefix=a", "/watch?start=b&end=a", "/watch?list=yes", "/watch?from=a"];
@@ -123,7 +123,7 @@ fn ranges() -> Vec<Call> {
     paths.map(Call::get).into_iter().chain(bodies.map(|(path, body)| Call::new("POST", path, body))).collect()
 }
 
-/// Each command of `/operators`, about something that does not exist.
+/// Returns each `/operators` command, aimed at a shard, store or member that does not exist.
 fn commands(world: &World) -> Vec<Call> {
     let shards = world.model().shards.descriptors();
     let (shard, store) = shards.first().map_or((UNKNOWN, UNKNOWN), |shard| (shard.id.0, shard.peers[0].store.0));

@@ -1,5 +1,5 @@
-//! The routes for administrators show the true state, commands take effect, and no procedure of the manual loses data.
-//! The procedures themselves are faults, so that a plan can name their times.
+//! Checks that the admin endpoints report the true state, that commands take effect, and that no procedure in the
+//! manual loses data. The procedures themselves are implemented as faults, so that a plan can schedule them.
 
 mod inspector;
 mod mistakes;

@@ -1,5 +1,6 @@
-//! The routes that show the cluster to an administrator. Each answer is judged for its shape, and by what the simulator
-//! knows for sure. During faults a node may refuse, or show what it heard last; in a calm cluster it must answer.
+//! Checks the endpoints that show the cluster to an administrator. Each response must be well formed, and agree with
+//! what the simulator knows for certain. During faults a node may reject a request or return stale state, but in a calm
+//! (fault-free) cluster it must respond.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -22,7 +23,7 @@ use crate::{
     world::World,
 };
 
-/// All paths that [`look`] judges.
+/// All paths that [`look`] checks.
 pub const PATHS: [&str; 22] = [
     "/status",
     "/shards",
@@ -48,12 +49,12 @@ pub const PATHS: [&str; 22] = [
     "/ui/icon.svg",
 ];
 
-/// A request whose answer is judged.
+/// A request whose response is checked.
 struct Look<'a> {
     world: &'a World,
     node: usize,
     began: Duration,
-    /// Whether the answer must be that of a cluster without faults.
+    /// Whether the response must be that of a cluster without faults.
     is_calm: bool,
 }
 
@@ -67,7 +68,7 @@ fn number(value: &Value) -> Result<u64, String> {
     value.as_u64().ok_or_else(|| format!("{value} is no number"))
 }
 
-/// The lists of `/top` are short and in order, and their names are text.
+/// Checks that the lists of `/top` are short and sorted by rate, and that their names have no control characters.
 fn top(view: &Value) -> Judged {
     ["users", "addresses", "keys"].into_iter().try_for_each(|list| {
         let all = view[list].as_array().ok_or(format!("it has no {list}"))?;
@@ -77,7 +78,8 @@ fn top(view: &Value) -> Judged {
     })
 }
 
-/// Asks `node` for one of [`PATHS`], and judges the answer. With `is_calm` it must be that of a cluster without faults.
+/// Requests one of [`PATHS`] from `node`, and checks the response. With `is_calm`, the response must be that of a
+/// cluster without faults.
 pub async fn look(world: &World, node: usize, path: &str, is_calm: bool) -> Judged {
     let look = Look { world, node, began: world.now(), is_calm };
     let call = Call::get(if path == "/explain" { look.explain_path() } else { path.to_owned() });
@@ -85,7 +87,7 @@ pub async fn look(world: &World, node: usize, path: &str, is_calm: bool) -> Judg
     look.judge(path, &called).map_err(|why| format!("{why}: node{node} answers {call} with {called}"))
 }
 
-/// The same for the member of Prophet on `node`, at its client URL.
+/// Checks `/members` and `/health` at the client URL of the Prophet member on `node`.
 pub async fn look_at_member(world: &World, node: usize, is_calm: bool) -> Judged {
     for path in ["/members", "/health"] {
         let look = Look { world, node, began: world.now(), is_calm };
@@ -97,8 +99,8 @@ pub async fn look_at_member(world: &World, node: usize, is_calm: bool) -> Judged
 }
 
 impl Look<'_> {
-    /// Whether Prophet's leader may still lack the first heartbeats of shards. It hands over in a calm cluster too, if
-    /// an administrator keeps leaders off its node.
+    /// Returns whether Prophet's leader is so new that it may still lack the first shard heartbeats. Leadership can
+    /// change even without faults, if an administrator keeps leaders off the leader's node.
     fn is_prophet_new(&self) -> bool {
         let elected_by = self.began.saturating_sub(2 * self.world.knobs().shard_heartbeat);
         !self.world.model().rivals.is_current_since(elected_by)
@@ -160,7 +162,8 @@ impl Look<'_> {
         demand(!checks.is_empty() && is_missing != is_ready, "the checks and the verdict disagree")
     }
 
-    /// Each shard is shown as its replicas had it in that epoch, with the leader of that term.
+    /// Checks that each shard is shown with the descriptor that its replicas had in that epoch, and with the leader of
+    /// that term.
     fn shards(&self, view: &Value) -> Judged {
         let observer = &self.world.record().observer;
         number(&view["store-id"])?;
@@ -172,7 +175,7 @@ impl Look<'_> {
             let winner = observer.model().terms.winner(id, number(&shown["term"])?);
             let is_winner = |leader: &&Value| winner.is_none_or(|winner| leader["replica-id"] == winner.0);
             demand(leaders.iter().all(is_winner), &format!("{winner:?} leads {id} in that term"))?;
-            // Prophet shows the first shards, and recovered ones, before a store has made them.
+            // Prophet lists the initial shards, and recovered ones, before any store has created them.
             let Some(shard) = observer.model().shards.reported(id, Epoch { conf_ver, version }).cloned() else {
                 continue;
             };
@@ -206,7 +209,7 @@ impl Look<'_> {
                 if knobs.zones > 0 { json!([["zone", format!("z{}", zone(node, knobs.zones))]]) } else { json!([]) };
             demand(store["labels"] == labels, &format!("node{node} has the labels {labels}"))?;
             let config = self.world.options(node).config;
-            // A node that has just got other ports may not have started with them yet.
+            // Compare only the host: a node that was just assigned new ports may not have restarted with them yet.
             let host = config.addr_advertise_raft.split(':').next().unwrap_or_default();
             let is_own = |field: &str| store[field].as_str().is_some_and(|at| at.starts_with(host));
             demand(is_own("raft-address") && is_own("client-address"), &format!("node{node} is elsewhere"))?;
@@ -228,7 +231,7 @@ impl Look<'_> {
         demand(leads || !self.is_calm, "the leader is no member")
     }
 
-    /// The nodes of the members in `view`.
+    /// Returns the nodes that host the members in `view`.
     fn members(&self, view: &Value) -> Result<BTreeSet<usize>, String> {
         let members = elements(&view["members"]);
         let node = |member: &Value| {
@@ -238,7 +241,8 @@ impl Look<'_> {
         demand(nodes.len() == members.len(), "each member is another one of Prophet's nodes").map(|()| nodes)
     }
 
-    /// A removed member knows no leader, and names the others as it knew them last.
+    /// Checks a response from a Prophet member. A removed member knows no leader, and lists the other members as it
+    /// last knew them.
     fn judge_member(&self, path: &str, called: &Called) -> Judged {
         let (view, members) = (called.json(), self.world.model().intents.members.clone());
         let is_member = members.contains(&self.node);
@@ -256,7 +260,7 @@ impl Look<'_> {
         }
     }
 
-    /// An operator begins only while fewer than the limit of its kind are under way.
+    /// Checks the operator lists. An operator may start only while fewer than the limit for its kind are running.
     fn operators(&self, view: &Value) -> Judged {
         #[derive(Deserialize)]
         struct Operator {
@@ -276,7 +280,7 @@ impl Look<'_> {
         LIMITS.iter().try_for_each(|(kind, limit)| {
             let ages: Vec<_> = running.iter().filter(|one| one.kind == *kind).map(|one| one.age_ms).collect();
             let Some(youngest) = ages.iter().min() else { return Ok(()) };
-            // Prophet's clock may be slow, or have stood still.
+            // Leave a margin, because Prophet's clock may be slow or may have been frozen.
             let decided = self.began.saturating_sub(Duration::from_millis(*youngest) * 2 + PATIENCE * 3);
             let most = model.intents.settings.numbers(limit, model.known_by(decided)).max().unwrap_or(u64::MAX);
             demand(ages.len() as u64 <= most, &format!("{limit} is {most}"))
@@ -289,8 +293,8 @@ impl Look<'_> {
     }
 }
 
-/// Whether the only texts and lists of `user` are its name and its rights. A number or a flag has no room for a token or
-/// its hash, whatever the field is called.
+/// Returns whether the only strings and lists in `user` are its name and permissions. Numbers and booleans are allowed
+/// under any field name, because they cannot hold a token or its hash.
 fn hides_tokens(user: &Value) -> bool {
     let is_harmless = |(field, value): (&String, &Value)| {
         value.is_number() || value.is_boolean() || ["name", "role", "read", "write", "keyspace"].contains(&&**field)

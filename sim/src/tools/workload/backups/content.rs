@@ -1,5 +1,6 @@
-//! A restored cluster equals its backup: it has the same keys with the same values, each TTL is shorter by the
-//! time since the stamp, and it has the same users and settings. The files are read here without the product's reader.
+//! Checks that a restored cluster equals its backup: it has the same keys, values, users and settings, and each TTL is
+//! shorter by the time since the backup's timestamp. Backup files are parsed here independently of the product's
+//! reader.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +16,7 @@ use serde_json::Value;
 
 use crate::show;
 
-/// A value, and the rest of its TTL.
+/// A value and its remaining TTL.
 pub type Row = (Vec<u8>, Option<Duration>);
 
 /// Rows by key.
@@ -26,17 +27,17 @@ pub type Rows = BTreeMap<Vec<u8>, Row>;
 pub struct Content {
     /// All keys.
     pub rows: Rows,
-    /// Users and settings, as `GET /export/metadata` has them.
+    /// Users and settings, as returned by `GET /export/metadata`.
     pub metadata: Value,
-    /// The time since 1970 from which the TTLs count.
+    /// The Unix time at which the remaining TTLs were measured.
     pub stamp: Option<Duration>,
 }
 
 impl Content {
-    /// The content of an increment with these files, which builds on this backup.
+    /// Applies the backup files in `text` as an increment on top of this content, and returns the result.
     pub fn with_files(mut self, text: &str) -> Content {
         let (mut written, mut ttl) = (Rows::new(), None);
-        // By first key: the milliseconds by which the TTLs of unchanged keys have become shorter.
+        // For each range, keyed by its first key: the milliseconds by which the TTLs of unchanged keys have decreased.
         let mut aged: BTreeMap<Vec<u8>, i64> = BTreeMap::new();
         let bytes = |text| unescape(text).unwrap_or_default();
         self.stamp = None;
@@ -67,7 +68,8 @@ impl Content {
         self
     }
 
-    /// Shortens the TTLs as a restore must that begins after `unix_time`, and removes the keys that have ended by then.
+    /// Shortens the TTLs by the least amount required of a restore that starts after `unix_time`, and removes the keys
+    /// that have expired by then.
     pub fn age_to(&mut self, unix_time: Duration) {
         let passed = self.stamp.map_or(Duration::ZERO, |stamp| unix_time.saturating_sub(stamp));
         for (_, ttl) in self.rows.values_mut() {
@@ -76,8 +78,9 @@ impl Content {
         self.rows.retain(|_, (_, ttl)| passed.is_zero() || *ttl != Some(Duration::ZERO));
     }
 
-    /// The parts of `range` of which a backup must have every row. Of each keyspace of etcd's API it may lack the log
-    /// and the parts up to the mark of the head that it has, and the rows that count the applier's transactions.
+    /// Returns the parts of `range` in which a backup must have every row. For each etcd keyspace, the backup may omit
+    /// the log and commit part rows up to the applied mark in its head row, and the rows that count the applier's
+    /// transactions.
     pub fn without_dead_rows(&self, mut range: KeyRange) -> Vec<KeyRange> {
         let names =
             self.rows.keys().filter(|key| range.contains(key)).filter_map(|key| rows::RowKeyBuilder::keyspace_of(key));
@@ -98,12 +101,12 @@ impl Content {
         parts
     }
 
-    /// The users.
+    /// Returns the users in the metadata.
     pub fn users(&self) -> &[Value] {
         self.metadata["users"].as_array().map_or(&[], Vec::as_slice)
     }
 
-    /// The first difference between this backup and a cluster whose restore began `age` ago.
+    /// Compares this backup with a cluster whose restore started `age` ago. Fails with the first difference.
     pub fn judge_restored(&self, restored: &Content, age: Duration) -> Result<(), String> {
         if let Some(key) = restored.rows.keys().find(|key| !self.rows.contains_key(*key)) {
             return Err(format!("has {}, which the backup lacks or whose TTL has ended", name(key)));
@@ -118,8 +121,9 @@ impl Content {
         Ok(())
     }
 
-    /// A cluster refuses a new user whose etcd keyspace another user shares, unless the new one names that keyspace too.
-    /// So a restore names it. The default keyspace may belong to any user.
+    /// Returns the users expected after a restore. A cluster rejects a new user whose etcd keyspace another user
+    /// shares, unless the new user names that keyspace explicitly, so the restore adds the name. The default keyspace
+    /// may belong to any user.
     fn users_after_restore(&self) -> Value {
         fn keyspace_of(user: &Value) -> Option<&Value> {
             user.get("keyspace").or(user.get("limited-keyspace"))
@@ -135,7 +139,7 @@ impl Content {
     }
 }
 
-/// Whether `found` has each of the `wanted` rows, whose TTLs may have run for `age` since.
+/// Checks that `found` has each of the `wanted` rows, whose TTLs may have decreased by up to `age`.
 pub fn has_rows(found: &Rows, wanted: &Rows, age: Duration) -> Result<(), String> {
     for (key, (value, ttl)) in wanted {
         // A node counts whole milliseconds.
@@ -151,7 +155,7 @@ pub fn has_rows(found: &Rows, wanted: &Rows, age: Duration) -> Result<(), String
     Ok(())
 }
 
-/// The start of a key or a value.
+/// Formats the first bytes of a key or value for an error message.
 pub fn name(key: &[u8]) -> String {
     show::bytes(&key[..key.len().min(24)])
 }

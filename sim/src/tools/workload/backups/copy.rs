@@ -1,7 +1,7 @@
-//! An administrator writes awkward keys, and backs the cluster up with the product's code while the faults go on. The
-//! backup is interrupted and continued, and must have what was acknowledged before it began. Where clients make
-//! transactions it is always of one moment, and counts as one read of all their keys. Increments follow in the same
-//! way, each after some of these keys were changed.
+//! An administrator writes awkward keys, and backs up the cluster with the product's code while faults are active. The
+//! backup is interrupted and resumed, and must contain every write acknowledged before it started. If clients run
+//! transactions, the backup is always a consistent snapshot, and is checked as one read of all their keys. Incremental
+//! backups follow in the same way, each after some of the administrator's keys have changed.
 
 use std::{collections::BTreeSet, ops::RangeInclusive, path::Path, pin::pin, time::Duration};
 
@@ -32,41 +32,43 @@ use crate::{
     world::World,
 };
 
-/// The folder of the full backup, and those of the increments.
+/// The directory of the full backup, followed by those of the incremental backups.
 pub const BACKUP_FOLDERS: [&str; 3] = ["/backup", "/first-increment", "/second-increment"];
 
-/// Pages are short, so that a shard takes several.
+/// Uses small pages, so that each shard needs several.
 pub const BACKUP_PACE: Pace = Pace { rate: Some(1), page_bytes: 2048 };
 
-/// The keys sort before those of all other clients, whose scans would pay for the long ones.
+/// The prefix of the administrator's keys. It sorts before the keys of all other clients, so that their scans do not
+/// pay for the long ones.
 pub const BACKUP_PREFIX: &[u8] = b"\0\0backup/";
 
-/// Keys that the administrator writes before a backup.
+/// The number of keys that the administrator writes before a backup.
 const BACKUP_KEYS: usize = 4;
 
-/// No run sees its end, and no jump of a clock takes a tenth of it.
+/// A TTL so long that it never expires in a run, and that no clock jump consumes a tenth of it.
 pub const TTL: Duration = Duration::from_secs(1000 * 24 * 3600);
 
-/// A backup that rests so long has lost its cut, and must begin again.
+/// A backup that pauses for this long loses its consistent snapshot, and must start over.
 const OUTLASTS_CUT: Duration = Duration::from_secs(12);
 
 /// A complete backup.
 pub struct BackedUp {
     /// The disk with [`BACKUP_FOLDERS`].
     pub disk: SimDisk,
-    /// The files of its chain, as the simulator reads them.
+    /// The content of the backup's chain of files, as parsed by the simulator.
     pub content: Content,
     pub source: Source,
 }
 
 /// The backup that is restored.
 pub enum Source {
-    /// The last one of [`BACKUP_FOLDERS`] after so many increments.
+    /// The last backup in [`BACKUP_FOLDERS`] after this many increments.
     Increments(usize),
     Point(Chain),
 }
 
-/// The key after the zeros begins a page, and is too long for a URL. As JSON the zeros are six times as long.
+/// Returns rows that are hard to back up. The key after the zero-filled value starts a page, and is too long for a URL.
+/// The zeros grow sixfold when encoded as JSON.
 fn awkward_rows() -> Rows {
     let row = |key: &[u8], value: &[u8], ttl| ([BACKUP_PREFIX, key].concat(), (value.to_vec(), ttl));
     let rows: [_; BACKUP_KEYS] = [
@@ -78,8 +80,8 @@ fn awkward_rows() -> Rows {
     rows.into()
 }
 
-/// Begins the backup before `heal_at`, and goes on until it is complete. `None` after a violation. To be run on the
-/// watcher's machine.
+/// Starts the backup before `heal_at`, and retries until it is complete. Returns `None` after a violation. Must run on
+/// the watcher's machine.
 pub async fn back_up_under_faults(
     world: World,
     heal_at: Duration,
@@ -92,7 +94,7 @@ pub async fn back_up_under_faults(
     let has_transactions = world.knobs().has_transactions();
     let moments = if has_transactions || rng.chance(0.5) { Moments::One } else { Moments::PerShard };
     if has_transactions {
-        // Transactions are under way then.
+        // Start early in a round, while transactions are in flight.
         let (round, latency) = (world.knobs().get::<Transactions>().transaction_round, world.knobs().latency_max());
         at = round * at.div_duration_f64(round) as u32 + rng.duration(Duration::ZERO, latency * 8);
     }
@@ -103,7 +105,7 @@ pub async fn back_up_under_faults(
     for (number, folder) in BACKUP_FOLDERS.into_iter().enumerate().take(1 + increments) {
         let mut base = None;
         if number > 0 {
-            // The other clients' keys change too, and their shards split and move.
+            // Meanwhile the other clients' keys change too, and their shards split and move.
             world.sleep(rng.duration(Duration::ZERO, heal_at / 6)).await;
             keys.change(&world, &env, &mut rng, number).await;
             at = world.now();
@@ -119,7 +121,7 @@ pub async fn back_up_under_faults(
         if backup.is_of_one_moment() {
             judge_moment(&world, &content, &what, at..=world.now());
         } else {
-            // Only a backup of one moment has the keyspaces of etcd's API.
+            // Only a backup from a consistent snapshot includes the etcd keyspaces.
             compare_with_model(&world, &content, &what, without_reserved(KeyRange::all()), at..=world.now());
         }
         if moments == Moments::One && !backup.is_of_one_moment() {
@@ -133,7 +135,7 @@ pub async fn back_up_under_faults(
     Some(BackedUp { disk, content, source: Source::Increments(increments) })
 }
 
-/// Makes a backup in the folder, since the base if there is one. The first try is interrupted, at any time or
+/// Writes a backup to `folder`, incremental if there is a `base`. The first attempt is interrupted, at a random time or
 /// after its first file.
 async fn copy(
     world: &World,
@@ -168,7 +170,7 @@ async fn copy(
             Some(Ok(copied)) => return Some(copied.backup),
             Some(Err(why)) if must_succeed(world, began) => return wrong(world, format!("fails: {why}")),
             Some(Err(_)) => world.sleep(BACK_OFF.1).await,
-            // The interruption may come after the last file, while the cut is ended.
+            // The interruption may come after the last file, while the snapshot is being released.
             None => match Backup::open(&env.shared_disk(), Path::new(folder)) {
                 Ok(complete) => return Some(complete),
                 Err(_) => {
@@ -182,14 +184,15 @@ async fn copy(
     }
 }
 
-/// The addresses of all nodes, from any one on.
+/// Returns the client addresses of all nodes, starting at a random one.
 pub fn nodes_in_turn(world: &World, rng: &mut Rng) -> Vec<String> {
     let mut nodes: Vec<_> = (0..world.knobs().nodes).map(|node| world.client_address(node)).collect();
     nodes.rotate_left(rng.below(world.knobs().nodes as u64) as usize);
     nodes
 }
 
-/// A backup makes few calls, and increments often begin after the healing. So the faults of the plan seldom meet them.
+/// Runs `copying` with faults injected into its inner calls, if the knob asks for that. The plan's own faults seldom
+/// hit a backup, because it makes few calls and increments often start after the faults are healed.
 pub async fn with_failing_calls<T>(world: &World, copying: impl Future<Output = T>) -> T {
     if !world.knobs().get::<Backups>().fails_backup_calls {
         return copying.await;
@@ -201,13 +204,13 @@ pub async fn with_failing_calls<T>(world: &World, copying: impl Future<Output = 
     }
 }
 
-/// Whether a try that `began` then may not fail: in a trial, or long after the healing.
+/// Returns whether an attempt that started at `began` must succeed: in a trial, or long after the faults were healed.
 pub fn must_succeed(world: &World, began: Duration) -> bool {
     let is_overdue = began.checked_sub(World::SETTLES_WITHIN).is_some_and(|at| world.model().is_settled_since(at));
     is_overdue || world.model().is_calm_since(began)
 }
 
-/// Judges a backup that shows one moment `during` this time.
+/// Checks a backup that must be a consistent snapshot of some instant in `during`.
 pub fn judge_moment(world: &World, content: &Content, what: &str, during: RangeInclusive<Duration>) {
     for range in content.without_dead_rows(KeyRange::all()) {
         compare_with_model(world, content, what, range, during.clone());
@@ -221,18 +224,19 @@ pub fn judge_moment(world: &World, content: &Content, what: &str, during: RangeI
     }
 }
 
-/// Each key of all workloads is in the chain as it was at some point `during` this time.
+/// Reports the backup to the model as a read of `range`: each key must be as it was at some instant in `during`.
 fn compare_with_model(world: &World, content: &Content, what: &str, range: KeyRange, during: RangeInclusive<Duration>) {
     let mut read = Read::new(what.to_owned(), during, range);
     read.invariant = Invariant::Backup;
-    // A restore leaves out a key whose TTL has run out in the chain.
+    // A restore omits a key whose TTL has run out within the chain.
     for (key, (value, ttl)) in content.rows.iter().filter(|(_, (_, ttl))| *ttl != Some(Duration::ZERO)) {
         read.found_with_ttl(key, value, Some(ttl.is_some()));
     }
     world.record().observer.requests().note_read(read);
 }
 
-/// Writes a backup of one moment into the ledger. The restore is compared with the backup, so its sum is exact too.
+/// Records a consistent backup as a read in the transaction ledger. The restored cluster is compared with the backup,
+/// so this verifies its sum too.
 fn note_read(world: &World, content: &Content, during: RangeInclusive<Duration>) {
     let value = |key: Key| content.rows.get(key.name(world.knobs()).as_bytes());
     let found = Key::all().map(|key| (key, value(key).map(|(value, _)| String::from_utf8_lossy(value).into_owned())));
@@ -246,17 +250,17 @@ pub fn wrong<T>(world: &World, why: String) -> Option<T> {
     None
 }
 
-/// The administrator's keys, as far as their state is certain.
+/// The administrator's keys, as far as their state is known for certain.
 #[derive(Default)]
 pub struct OwnKeys {
     written: Rows,
     deleted: Vec<Vec<u8>>,
-    /// Keys with a write whose outcome is unknown. That write could overtake a later change.
+    /// Keys with a write whose outcome is unknown. That write could still take effect after a later change.
     unsure: BTreeSet<Vec<u8>>,
 }
 
 impl OwnKeys {
-    /// Writes as many rows as are acknowledged by `until`.
+    /// Writes the awkward rows, retrying each until it is acknowledged. Gives up at `until`.
     pub async fn write(&mut self, world: &World, env: &Platform, rng: &mut Rng, until: Duration) {
         for (key, row) in awkward_rows() {
             while !self.written.contains_key(&key) && world.now() < until {
@@ -265,8 +269,8 @@ impl OwnKeys {
         }
     }
 
-    /// Changes keys before the increment with this number: a deletion and a new value, or a renewed, a removed and a
-    /// new TTL.
+    /// Changes keys before increment `number`. For the first it deletes one key and overwrites another. For the second
+    /// it renews, removes and adds a TTL.
     pub async fn change(&mut self, world: &World, env: &Platform, rng: &mut Rng, number: usize) {
         let [timed, empty, zeros, long] =
             <[_; BACKUP_KEYS]>::try_from(Vec::from_iter(awkward_rows())).expect("they differ");
@@ -282,7 +286,7 @@ impl OwnKeys {
         }
     }
 
-    /// Whether a write of the `row`, or without one a deletion, is acknowledged.
+    /// Writes `row`, or deletes the key if `row` is `None`. Returns whether the request was acknowledged.
     async fn try_once(&mut self, world: &World, env: &Platform, rng: &mut Rng, key: &[u8], row: Option<&Row>) -> bool {
         world.think(rng.duration(BACK_OFF.1, Duration::from_secs(1)) / world.knobs().load_factor).await;
         let nodes: Vec<_> = (0..world.knobs().nodes).collect();
@@ -305,7 +309,7 @@ impl OwnKeys {
     }
 }
 
-/// All files of a backup, one after the other.
+/// Returns the concatenated files of a backup.
 pub fn text(disk: &dyn Disk, folder: &Path) -> String {
     let names = disk.list(folder).expect("the backup is there");
     let files = names
@@ -315,7 +319,7 @@ pub fn text(disk: &dyn Disk, folder: &Path) -> String {
     String::from_utf8_lossy(&files.collect::<Vec<_>>()).into_owned()
 }
 
-/// Compares a backup that `began` then with what the simulator knows.
+/// Compares a backup that started at `began` with what the simulator knows.
 fn judge(
     world: &World,
     backup: &Backup,
@@ -331,7 +335,7 @@ fn judge(
     if backup.rows != content.rows.len() {
         return Err(format!("counts {} keys, and has {}", backup.rows, content.rows.len()));
     }
-    // An old copy of a folder may answer for Prophet before its node notices what it is.
+    // A node running on an old copy of its data directory may respond for Prophet before it detects that it is stale.
     if (0..world.knobs().nodes).any(|node| world.may_have_forgotten(node)) && content.metadata["fresh"] != true {
         return Ok(());
     }

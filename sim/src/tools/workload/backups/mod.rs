@@ -1,4 +1,5 @@
-//! A backup has what was acknowledged before it, and a cluster that is restored from it equals it.
+//! Checks that a backup contains every write acknowledged before it started, and that a cluster restored from it equals
+//! it.
 
 mod content;
 mod copy;

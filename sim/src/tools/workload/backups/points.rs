@@ -1,6 +1,6 @@
-//! A continuous backup records points with the product's code while the faults go on. It is interrupted and restarted,
-//! and full backups run beside it. Each point that can be restored must show all keys as they were at its cut, and a chain
-//! that reaches a full backup must equal that backup.
+//! A continuous backup records restore points with the product's code while faults are active. It is interrupted and
+//! restarted, and full backups run alongside it. Each restorable point must show all keys as they were at its
+//! consistent snapshot, and a chain of points that reaches a full backup must equal that backup.
 
 use std::{
     collections::BTreeMap,
@@ -32,14 +32,14 @@ use super::{
 };
 use crate::{cluster::Cluster, env::WallClock, knobs::seeded_rng, workload::transactions::Transactions, world::World};
 
-/// The pause between two points. It is shorter than the product's, since a run is.
+/// The pause between two points. It is shorter than the product's, because runs are short.
 const PAUSE: RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_millis(1500);
-/// A calm cluster gives a point that can be restored within this time. Cuts that were given up last for ten seconds.
+/// A fault-free cluster must produce a restorable point within this time. Abandoned snapshots linger for ten seconds.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Points of a run that are compared with the model, beside those of full backups.
+/// The maximum number of points per run that are compared with the model, besides those compared with full backups.
 const JUDGED_MAX: usize = 40;
 const SCRATCH: &str = "/scratch";
-/// The wall clock of the backup's machine steps forward by so many milliseconds, now and then.
+/// The milliseconds by which the wall clock of the backup's machine occasionally steps forward.
 const CLOCK_STEP: i64 = 3_600_000;
 
 /// The points and the full backups so far.
@@ -49,7 +49,7 @@ struct Series {
     wall_clock: WallClock,
     folders: Vec<PathBuf>,
     full_backups: Arc<Mutex<FullBackups>>,
-    /// The time within which each cut was taken.
+    /// The interval within which each consistent snapshot was taken.
     cuts: BTreeMap<ConsistentSnapshotId, RangeInclusive<Duration>>,
 }
 
@@ -76,19 +76,19 @@ impl Series {
         Catalog::new(self.points(), &self.full_backups().complete)
     }
 
-    /// The chain of `point`, if it has one that begins at one of these `roots`.
+    /// Returns the chain that ends at `point`, if there is one that starts at one of `roots`.
     fn chain_of(&self, point: &Point, roots: &BTreeMap<PathBuf, Root>) -> Option<Chain> {
         let mut points = self.points();
         points.retain(|other| other.number < point.number || other == point);
         Catalog::new(points, roots).latest(|_| true).filter(|chain| chain.last() == point)
     }
 
-    /// A recorder that knows only the files.
+    /// Creates a recorder that resumes from the files alone, as after a restart.
     fn recorder(&self, world: &World, rng: &mut Rng) -> Recorder {
         let mut recorder =
             Recorder::new(&self.env, &nodes_in_turn(world, rng), &self.env.shared_disk(), BACKUP_PACE.page_bytes);
         if let Some((newest, cluster)) = self.catalog().newest() {
-            // An encrypted point cannot be read.
+            // Sometimes resume without a position, as happens when the newest point is encrypted and cannot be read.
             let position = Position::read(&self.env.shared_disk(), newest).ok().filter(|_| rng.chance(0.8));
             recorder.resume(newest, cluster, position);
         }
@@ -111,7 +111,7 @@ impl Series {
         });
     }
 
-    /// Records until a point from after `heal_at` can be restored.
+    /// Records points until one taken after `heal_at` can be restored.
     async fn record(&mut self, world: &World, rng: &mut Rng, heal_at: Duration) -> Result<(), String> {
         let mut recorder = self.recorder(world, rng);
         let mut last_error = String::new();
@@ -163,7 +163,7 @@ impl Series {
         }
     }
 
-    /// Judges the points, and gives one of them.
+    /// Checks the points, and returns the chain and content of a random one.
     fn judge(&self, world: &World, rng: &mut Rng, clocks: Clocks) -> Result<(Chain, Content), String> {
         let roots = self.full_backups().complete.clone();
         let points = self.points();
@@ -176,7 +176,8 @@ impl Series {
                 let cuts = self.cuts[&chain.points[0].cut].clone();
                 let is_calm = clocks.are_right && world.model().is_calm_since(*cuts.start());
                 let passed = self.cuts[&point.cut].end().saturating_sub(*cuts.start());
-                // Each point ages keys by the least advance of any shard, and the stores take their views one by one.
+                // Allow an error: each point ages keys by the smallest clock advance of any shard, and the stores do
+                // not take their snapshots at the same time.
                 let ttl_error_max = if is_calm { passed / 4 + Duration::from_millis(500) } else { Duration::MAX };
                 demand_equal(&content_of(&self.env, &chain)?, &full, ttl_error_max)
                     .map_err(|why| format!("{} {why}", point.name()))?;
@@ -198,8 +199,8 @@ impl Series {
     }
 }
 
-/// The time of the next point. A locked key shows a mistake only if nothing else has changed it since the last point, so
-/// many points come just before a round of transactions, and the next one within it.
+/// Returns the time of the next point. A bug with locked keys shows only if nothing else has changed the key since the
+/// previous point. So many points come just before a round of transactions, with the next one during that round.
 fn next_time(world: &World, rng: &mut Rng) -> Duration {
     let now = world.now();
     if !world.knobs().has_transactions() || rng.chance(0.1) {
@@ -213,7 +214,8 @@ fn next_time(world: &World, rng: &mut Rng) -> Duration {
     }
 }
 
-/// Records points until after `heal_at`, and gives one of them. `None` after a violation. To be run on the watcher's machine.
+/// Records points until after `heal_at`, and returns one of them, or `None` after a violation. Must run on the
+/// watcher's machine.
 pub async fn follow_under_faults(world: World, heal_at: Duration, clocks: Clocks) -> Option<BackedUp> {
     let env = world.watcher_env();
     let mut rng = seeded_rng(world.knobs().seed, "points");
@@ -234,7 +236,7 @@ pub async fn follow_under_faults(world: World, heal_at: Duration, clocks: Clocks
             world.sleep(rng.duration(Duration::ZERO, heal_at / 6)).await;
             keys.change(&world, &env, &mut rng, number).await;
         }
-        // The model knows whether this has happened.
+        // Ignore the outcome: the model knows whether the deletion took effect.
         let program = Program::with_env(env.clone(), nodes_in_turn(&world, &mut rng));
         let _ = program.delete_prefix([BACKUP_PREFIX, b"c"].concat()).await;
     };
@@ -245,7 +247,7 @@ pub async fn follow_under_faults(world: World, heal_at: Duration, clocks: Clocks
     }
 }
 
-/// The backup that shows the last point of `chain`.
+/// Merges `chain` into a backup of its last point, and opens that backup.
 pub fn open_point(env: &Platform, chain: &Chain) -> Result<Backup, String> {
     let disk = &env.shared_disk();
     disk.create_dir(Path::new(SCRATCH)).map_err(|error| error.to_string())?;
@@ -268,7 +270,8 @@ fn content_of(env: &Platform, chain: &Chain) -> Result<Content, String> {
     Ok(Content { rows, metadata, stamp })
 }
 
-/// The rest of a TTL may differ by `ttl_error_max`.
+/// Checks that a merged chain equals the full backup of the same snapshot. Remaining TTLs may differ by
+/// `ttl_error_max`.
 fn demand_equal(folded: &Content, full: &Content, ttl_error_max: Duration) -> Result<(), String> {
     let ranges = full.without_dead_rows(KeyRange::all());
     let keys = folded.rows.keys().chain(full.rows.keys()).filter(|key| ranges.iter().any(|range| range.contains(key)));

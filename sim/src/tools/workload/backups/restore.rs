@@ -1,4 +1,4 @@
-//! The backup of a run is restored into a [second cluster](second) with the product's code, without faults.
+//! Restores the run's backup into a [second cluster](second) with the product's code, without faults.
 
 use std::{path::Path, pin::pin, time::Duration};
 
@@ -32,35 +32,35 @@ use crate::{
     world::{FIRST_CLIENT, World, client_machine},
 };
 
-/// The time for the new cluster to start, and to take a key.
+/// The timeout for the new cluster to start, and to accept a key.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The interval at which a node is asked whether it is ready, or lets a stranger in.
+/// The interval for polling whether a node is ready, or serves an unauthenticated client.
 const GLANCE: Duration = Duration::from_millis(100);
 
-/// The reading of a cluster's time that a restore gets is less old than this.
+/// An upper bound on the age of the cluster time that a restore reads.
 const TIME_AGE_MAX: Duration = Duration::from_millis(500);
 
-/// The errors of one wall clock among three nodes, in milliseconds. A restore must ignore it.
+/// Possible wall clock errors for one of three nodes, in milliseconds. A restore must ignore that clock.
 const CLOCK_ERRORS: [i64; 3] = [0, 3_600_000, -3_600_000];
 
 /// Name and token of the administrator that some new clusters have before the restore.
 const OWNER: &str = "owner";
 
-/// The same of one that is added after the restore.
+/// Name and token of the administrator that is added after the restore.
 const KEEPER: &str = "keeper";
 
-/// Each recovery begins the versions of a shard at the next multiple of two to this power.
+/// Each recovery starts a shard's versions at the next multiple of `2^GENERATION_BIT`.
 const GENERATION_BIT: u32 = 44;
 
 /// Restores the backup, and reports how the new cluster differs from it.
 pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut content, source }: BackedUp) {
     let mut rng = seeded_rng(first.knobs().seed, "restore");
-    // A second node hears of the users later than the first.
+    // With users, use at least two nodes, because the second learns of the users later than the first.
     let nodes = if rng.chance(0.3) { 3 } else { 1 + usize::from(!content.users().is_empty()) };
     let knobs = Knobs {
         prophet_nodes: if nodes == 3 { 3 } else { 1 },
-        // The ordinary workloads expect their keys to be missing at first.
+        // Use another key shape, because the ordinary workloads expect their keys to be missing at first.
         key_shape: if first.knobs().key_shape == KeyShape::Short { KeyShape::Alike } else { KeyShape::Short },
         has_users: true,
         short_queues: false,
@@ -69,12 +69,12 @@ pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut con
         ..second::knobs(first.knobs(), nodes)
     };
     let longest = content.rows.values().map(|(value, _)| value.len()).max().unwrap_or_default();
-    // The restored cluster is read over HTTP, which hides the keyspaces of etcd's API.
+    // The restored cluster is read over HTTP, which hides the etcd keyspaces.
     content.rows.retain(|key, _| !key.starts_with(RESERVED_RANGE_START));
     let losses = first.model().shards.iter().map(|shard| shard.epoch.quorum_loss_count()).max().unwrap_or(0);
     // The first cluster could still be recovered, and would then hand out the versions of one more generation.
     let unused_from = (losses + 2) << GENERATION_BIT;
-    // The cluster is lost for a while, in which TTLs end.
+    // Let time pass between the loss of the cluster and the restore, so that some TTLs expire.
     first.sleep(rng.duration(Duration::ZERO, Duration::from_secs(60))).await;
     let story = async |world: World| {
         let all = second::all(&world);
@@ -82,7 +82,7 @@ pub(super) async fn demand_equal_restore(first: &World, BackedUp { disk, mut con
             world.wall_clock(0).set_error_millis(pick(&mut rng, &CLOCK_ERRORS));
         }
         for &node in &all {
-            // As if the backup had a value at the limit.
+            // Lower the value size limit so that the backup's longest value is exactly at it.
             world.configure(node, move |options| {
                 let limits = &mut options.config.limits;
                 limits.body_bytes_max -= limits.value_bytes_max - longest;
@@ -128,7 +128,7 @@ async fn judge(
     let first = address(0);
     let last = address(nodes - 1);
     let deadline = env.now() + PATIENCE;
-    // With `peers` a node answers reads before it takes writes.
+    // With `peers`, a node serves reads before it accepts writes, so wait for `/ready` too.
     for (node, path) in [(&first, "/ready"), (&first, "/get?key=a"), (&last, "/ready"), (&last, "/get?key=a")] {
         while ask(env, node, "GET", path, "").await.is_err() && env.now() < deadline {
             env.sleep(GLANCE).await;
@@ -139,14 +139,14 @@ async fn judge(
         ask(env, &first, "POST", "/users", &put_administrator(OWNER)).await?;
     }
 
-    // The first node must know of all others, or its own clock would be that of a majority.
+    // Wait until the first node knows all stores. Otherwise its own clock would count as the majority's.
     let has_all_stores = |stores: Value| stores["stores"].as_array().is_some_and(|stores| stores.len() == nodes);
     while !ask(env, &owner[0], "GET", "/stores", "").await.is_ok_and(has_all_stores) && env.now() < deadline {
         env.sleep(GLANCE).await;
     }
 
     let began = env.now();
-    // The clocks of the nodes may be a little ahead of this one, or behind it.
+    // The nodes' clocks may be slightly ahead of this client's, or behind it.
     env.sleep(SKEW_MAX).await;
     saved.age_to(env.unix_time());
     let saved = &saved;
@@ -173,7 +173,7 @@ async fn judge(
         return Err(format!("the restore fails: {why}"));
     }
 
-    // The clients of the first cluster go on with their token.
+    // The first cluster's clients must be able to keep using their token.
     let reader = if saved.users().is_empty() { owner[0].clone() } else { with_token(&last) };
     let mut found = read(env, &reader).await.map_err(|why| format!("the restored cluster cannot be read: {why}"))?;
     let users = found.metadata["users"].as_array_mut().ok_or("the restored cluster shows no users")?;
@@ -193,7 +193,7 @@ async fn judge(
     ask(env, &reader, "POST", "/users", &login::put_user()).await.map(drop)
 }
 
-/// No restored key may have a version that the first cluster has handed out, or still could.
+/// Checks that no restored key has a version that the first cluster has handed out, or still could.
 async fn demand_new_versions(env: &Platform, node: &str, saved: &Content, unused_from: u64) -> Result<(), String> {
     let program = Program::with_env(env.clone(), [node]);
     for key in saved.rows.keys() {
@@ -219,8 +219,8 @@ fn has_row(scan: Value) -> bool {
     !scan["rows"][0].is_null()
 }
 
-/// A cluster with keys takes a restore only with `overwrite`, and the users that were removed since stay out. Gives the
-/// address with the token of the administrator that is left.
+/// Checks that a non-empty cluster accepts a restore only with `overwrite`, and that users removed since the backup do
+/// not come back. Returns the node's address with the token of the remaining administrator.
 async fn restore_in_use(
     env: &Platform,
     node: &str,
@@ -249,14 +249,14 @@ async fn restore_in_use(
     Ok(node.clone())
 }
 
-/// The command for an administrator whose token is its name.
+/// Returns the command that adds an administrator whose token is its name.
 fn put_administrator(name: &str) -> String {
     json!({ "command": "put", "name": name, "role": "admin", "token-sha256": token_hash_hex(name.as_bytes()) })
         .to_string()
 }
 
-/// The new cluster's keys must get into no increment since `last`. Then the full backup loses its last file, and must
-/// not be continued with them either.
+/// Checks that backups of two clusters cannot be mixed. The new cluster must not supply an increment on top of `last`,
+/// nor complete the full backup once its last file has been removed.
 async fn demand_refusal(env: &Platform, node: &str, last: &Backup) -> Result<(), String> {
     let nodes = [node.to_owned()];
     let foreign = backup::Place::new(&env.shared_disk(), Path::new("/foreign"));
@@ -275,7 +275,7 @@ async fn demand_refusal(env: &Platform, node: &str, last: &Backup) -> Result<(),
     }
 }
 
-/// The body of an answer with status 200.
+/// Sends a request and returns the JSON body of the response. Fails unless the status is 200.
 async fn ask(env: &Platform, node: &str, method: &str, path: &str, body: &str) -> Result<Value, String> {
     let program = Program::with_env(env.clone(), [node]);
     let answer = program.request(method, path, None, body.as_bytes()).await.map_err(|error| error.to_string())?;
@@ -283,7 +283,7 @@ async fn ask(env: &Platform, node: &str, method: &str, path: &str, body: &str) -
     json.ok_or_else(|| format!("{method} {path}: {} {}", answer.status, String::from_utf8_lossy(&answer.body)))
 }
 
-/// All that the cluster has.
+/// Reads all rows and metadata of the cluster.
 async fn read(env: &Platform, node: &str) -> Result<Content, String> {
     let rows = undo::read_rows(env, node).await?;
     Ok(Content { rows, metadata: ask(env, node, "GET", "/export/metadata", "").await?, stamp: None })

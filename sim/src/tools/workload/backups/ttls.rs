@@ -1,5 +1,5 @@
-//! The TTLs of a backup and their stamp are true: a restore that subtracts the time since the stamp ends no key early, and
-//! none much later than its cluster would have.
+//! Checks the TTLs in a backup, and their timestamp. A restore that subtracts the time since the timestamp must expire
+//! no key early, and none much later than the original cluster would have.
 
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -15,24 +15,25 @@ use crate::{
     world::World,
 };
 
-/// The right wall clocks of two machines differ by less than this, and shards count whole milliseconds.
+/// The maximum skew between two correct wall clocks, including the shards' rounding to whole milliseconds.
 pub const SKEW_MAX: Duration = Duration::from_millis(300);
 
-/// A stamp adds a second to offsets that may be a second too high.
+/// The most by which a backup's timestamp may be late. It adds a second to clock offsets that may already be a second
+/// too high.
 const STAMP_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// The most by which an outage may delay an expiry.
 const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// The time within which the rows of a backup or a point were read.
+/// The interval within which the rows of a backup or a point were read.
 type Window = RangeInclusive<Duration>;
 
 /// The clocks of the nodes in a run.
 #[derive(Clone, Copy)]
 pub struct Clocks {
-    /// Whether no clock jumps, drifts, stands still or steps.
+    /// Whether no clock jumps, drifts, freezes or steps.
     pub are_right: bool,
-    /// The most by which a shard's time can run ahead of the true one.
+    /// The most by which a shard's clock can run ahead of true time.
     gain: Duration,
 }
 
@@ -44,14 +45,14 @@ impl Clocks {
     }
 }
 
-/// Judges the TTLs of a backup, which has one window, or of a point, which has the `windows` of its whole chain.
+/// Checks the TTLs of a backup or a point. `windows` has one entry for a backup, and one for each point in a chain.
 pub fn judge(world: &World, clocks: Clocks, content: &Content, windows: &[Window]) -> Result<(), String> {
     let during = windows.last().expect("a chain has a point");
     let has_ttls = content.rows.values().any(|(_, ttl)| ttl.is_some());
     if has_ttls && content.stamp.is_none() && world.knobs().all_know(ClusterVersion::RELEASE_0_2_0) {
         return Err("has TTLs and no stamp".into());
     }
-    // The administrator has written its keys since the start of the run.
+    // The administrator wrote its keys after the run started, which bounds their age.
     let passed_max = *during.end() + clocks.gain + SKEW_MAX;
     for (key, (_, ttl)) in content.rows.iter().filter(|(key, _)| key.starts_with(BACKUP_PREFIX)) {
         let Some(passed) = ttl.map(|ttl| TTL.saturating_sub(ttl)) else { continue };
@@ -73,8 +74,8 @@ pub fn judge(world: &World, clocks: Clocks, content: &Content, windows: &[Window
     Ok(())
 }
 
-/// The least time by which a key has aged in the last of these `windows`, if the clocks of all shards have run steadily
-/// `since` then. A point ages keys by the least advance of any shard's clock since the point before.
+/// Returns the least time by which a key must have aged in the last of `windows`, given that all shard clocks have run
+/// steadily from `since` on. A point ages keys by the smallest advance of any shard's clock since the previous point.
 fn ageing_min(windows: &[Window], since: Duration) -> Duration {
     let steady = windows.array_windows().filter(|[earlier, _]| *earlier.start() >= since);
     let gaps = steady.map(|[earlier, later]| later.start().saturating_sub(*earlier.end()));

@@ -1,4 +1,4 @@
-//! In the restored cluster an administrator deletes and changes keys by mistake, and brings them back by their prefix.
+//! In the restored cluster, an administrator deletes and overwrites keys by mistake, and then restores them by prefix.
 //! No key outside the prefix may change.
 
 use matrixkv::{
@@ -16,10 +16,11 @@ use super::{
 
 const TRIES: Tries = Tries { in_flight: 2, give_up: std::time::Duration::from_secs(30) };
 
-/// The prefix of the copies.
+/// The prefix under which copies of the keys are restored.
 const COPIES: &[u8] = b"\0\0copy/";
 
-/// `backup` has the `saved` content, and its restore through `node` `began` then.
+/// Overwrites and deletes keys, and checks that restoring their prefix undoes that. `saved` is the content of `backup`,
+/// and `began` is when its full restore through `node` started.
 pub(super) async fn demand_undo(
     env: &Platform,
     node: &str,
@@ -32,7 +33,7 @@ pub(super) async fn demand_undo(
     let Some((changed, deleted)) = own.split_first() else { return Ok(()) };
     let (program, nodes) = (Program::with_env(env.clone(), [node]), [node.to_owned()]);
     let mut wanted = saved.rows.clone();
-    // An empty value fits each limit. One of these keys may have it already.
+    // Write an empty value, which fits any size limit. The key's value may already be empty.
     let is_different = !saved.rows[*changed].0.is_empty();
     for key in saved.rows.keys().find(|key| !is_own(key)).into_iter().chain([*changed]) {
         program.set(key, b"").await.map_err(|failure| failure.to_string())?;
@@ -72,7 +73,7 @@ async fn demand_rows(env: &Platform, node: &str, wanted: &Rows, began: Instant) 
     has_rows(&found, wanted, env.now().since(began)).map_err(|why| format!("after the restore of a prefix it {why}"))
 }
 
-/// All keys with their TTLs. They are read as a client does, and not by an export.
+/// Reads all keys with their TTLs. It uses ordinary client requests, so as not to depend on the export code.
 pub(super) async fn read_rows(env: &Platform, node: &str) -> Result<Rows, String> {
     let program = Program::with_env(env.clone(), [node]);
     let (mut rows, mut next) = (Rows::new(), Some(Default::default()));
@@ -83,7 +84,7 @@ pub(super) async fn read_rows(env: &Platform, node: &str) -> Result<Rows, String
             let head =
                 connection.exchange("HEAD", &key_path(&key), &[], &[]).await.map_err(|error| error.to_string())?;
             let ttl = head.headers().get("ttl").and_then(|ttl| parse_duration(ttl.to_str().ok()?));
-            // The key's TTL may have ended since the scan.
+            // The key may have expired since the scan.
             rows.extend((head.status() != 404).then(|| (key.to_vec(), (value.to_vec(), ttl))));
         }
         next = page.next;

@@ -24,7 +24,7 @@ pub const PREFIX: &str = "bulk/";
 /// The longest pause between two bursts.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 
-/// The keys of one pipeline, and those of one `MSET`.
+/// The number of keys in one pipeline, and in one `MSET`.
 const PIPELINE: usize = 250;
 const KEYS_OF_MSET: usize = 50;
 
@@ -34,12 +34,12 @@ const TTL_MILLIS_MAX: u64 = 5000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Burst {
     Set,
-    /// `SET` with a TTL of so many milliseconds.
+    /// `SET` with a TTL of this many milliseconds.
     SetExpiring(u64),
     SetMany,
     Delete,
     Get,
-    /// One deletion of all its keys, over HTTP.
+    /// A single range deletion of all the burst's keys, over HTTP.
     DeleteRange,
 }
 
@@ -47,7 +47,7 @@ fn key(number: usize) -> String {
     format!("{PREFIX}{number:06}")
 }
 
-/// Writes `count` keys, and sends bursts until `until`. To be run on the watcher's machine.
+/// Writes `count` keys, and then sends bursts until `until`. Must run on the watcher's machine.
 pub async fn load(world: World, count: usize, until: Duration) {
     let (mut client, mut rng) = (Client::of_watcher(&world), seeded_rng(world.knobs().seed, "bulk"));
     let (preferred, mut loaded) = (rng.below(6) as usize, 0);
@@ -68,7 +68,8 @@ pub async fn load(world: World, count: usize, until: Duration) {
     }
 }
 
-/// Sends a command for each of `numbers`, until `until`. Returns the first key of a pipeline that was not done.
+/// Sends a command for each key in `numbers`, stopping at `until`. Returns the first key of the pipeline that failed,
+/// or the end of the range if none did.
 async fn send_burst(
     client: &mut Client<World>,
     node: usize,
@@ -96,7 +97,7 @@ async fn send_burst(
     numbers.end
 }
 
-/// Returns whether all commands were done.
+/// Sends one pipeline, and returns whether all its commands succeeded.
 async fn send_pipeline(client: &Client<World>, node: usize, burst: Burst, keys: &[String], value: &str) -> bool {
     let (record, sent) = (client.cluster.record(), client.now());
     let Ok(mut connection) = client.connect_redis(node).await else { return false };
@@ -111,7 +112,7 @@ async fn send_pipeline(client: &Client<World>, node: usize, burst: Burst, keys: 
         if !matches!(burst, Burst::Get | Burst::Delete) {
             keys.iter().for_each(|key| client.note_write(key, value, &outcome));
         } else if let Ok(found) = &outcome {
-            // An acknowledged deletion counts as a read of nothing.
+            // An acknowledged deletion counts as a read that finds the key missing.
             let what = format!("a {} through node{node}", if burst == Burst::Get { "GET" } else { "DEL, as a read," });
             let read = Read::of_key(what, sent..=client.now(), keys[0].as_bytes(), found.as_deref().map(str::as_bytes));
             record.observer.requests().note_read(read);
@@ -121,7 +122,7 @@ async fn send_pipeline(client: &Client<World>, node: usize, burst: Burst, keys: 
     is_done
 }
 
-/// The encoded command of a burst for these keys.
+/// Encodes the burst's command for `keys`.
 fn command(burst: Burst, keys: &[String], value: &str) -> Vec<u8> {
     match burst {
         Burst::Set => encode(&["SET", &keys[0], value]),

@@ -1,4 +1,5 @@
-//! Thousands of keys are as safe as a few: a load, an expiry of many keys at once, a mass deletion.
+//! Checks that operations on thousands of keys are as safe as those on a few: bulk loads, mass expiry and mass
+//! deletion.
 
 mod bursts;
 

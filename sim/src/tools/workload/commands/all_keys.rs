@@ -1,5 +1,6 @@
-//! The Redis commands on all keys. They show no single moment, so they are judged when the clients have stopped:
-//! `KEYS`, `SCAN`, `DBSIZE` and scans without values agree with a full scan, and `FLUSHDB` leaves none of these keys.
+//! Checks the Redis commands that cover all keys. They are not atomic, so they are checked after the clients have
+//! stopped. `KEYS`, `SCAN`, `DBSIZE` and scans without values must agree with a full scan, and `FLUSHDB` must leave
+//! none of the clients' keys.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -20,7 +21,8 @@ use crate::{
 /// The share of runs that end with `FLUSHDB`. In the others the rows stay for the last comparison of the replicas.
 const FLUSHING: f64 = 0.3;
 
-/// Judges these commands as client `number`, trying again until `until`. Fails with the one that is not served.
+/// Checks these commands as client `number`, retrying until `until`. Fails with the last error if they are never
+/// served.
 pub async fn judge_all_keys<G: Cluster>(cluster: G, number: usize, until: Duration) -> Result<(), String> {
     let mut rng = seeded_rng(cluster.knobs().seed, "all keys");
     let mut client = Client::new(cluster.clone(), number);
@@ -41,7 +43,8 @@ pub async fn judge_all_keys<G: Cluster>(cluster: G, number: usize, until: Durati
     }
 }
 
-/// A command on all keys may fail in many ways, for example after its scan has restarted too often.
+/// Turns a failure into a retryable error. A command on all keys may fail in many ways, for example after its scan has
+/// restarted too often.
 fn retry(failure: impl ToString) -> Error {
     Error::Refused(failure.to_string())
 }
@@ -63,10 +66,10 @@ async fn judge<G: Cluster>(client: &mut Client<G>, node: usize, flush: Option<&s
     }
     let keys_only = scan(client, node, third, "&keys-only=true").await?;
     let counted = scan(client, node, third, "&count-only=true").await?;
-    // TTLs end, and the clients of other checks write.
+    // Compare only if the set of keys is unchanged: keys expire, and the clients of other checks still write.
     if scan(client, node, rows, "").await?.0 == before {
         client.cluster.record().count("lists of all keys", 1);
-        // A late response of the cursor's node restarts the scan, which then repeats keys.
+        // Compare as a set: a late response from the cursor's node restarts the scan, which then repeats keys.
         if !BTreeSet::from_iter(alternating).iter().eq(&before) {
             return Err(Error::Invalid(format!(
                 "other keys in a SCAN that alternates with node{other_node} than in /scan"
@@ -111,7 +114,7 @@ async fn judge<G: Cluster>(client: &mut Client<G>, node: usize, flush: Option<&s
     }
 }
 
-/// All keys and the sum of the counts, in a scan with these `options`.
+/// Scans all keys with `options`, and returns the keys and the sum of the pages' counts.
 async fn scan<G: Cluster>(
     client: &mut Client<G>,
     node: usize,

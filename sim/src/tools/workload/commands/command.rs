@@ -1,4 +1,4 @@
-//! The Redis commands on keys: their words, their effect, and the meaning of their replies.
+//! The Redis commands on keys: their arguments, their effects, and how to interpret their replies.
 
 use std::time::Duration;
 
@@ -23,57 +23,57 @@ const SET_SCRIPT: &str = "redis.call('GET', KEYS[1]) return redis.call('SET', KE
 #[derive(Clone)]
 pub(super) struct Command {
     pub words: Vec<Bytes>,
-    /// An action for each key that it names, with the key's slot.
+    /// One action for each key that the command names, with the key's slot.
     pub actions: Actions,
     shape: Shape,
 }
 
-/// The meaning of a reply.
+/// How to interpret a reply.
 #[derive(Clone, Copy)]
 enum Shape {
     /// `OK`, or nil if the condition does not hold.
     Ok,
     /// 1, or 0 if the condition does not hold.
     Flag,
-    /// The value before.
+    /// The value before the command.
     Old,
     /// A list of the values.
     Values,
     Part(i64, i64),
-    /// The length afterwards.
+    /// The value's length after the command.
     Length,
     Type,
-    /// The number of keys that were there.
+    /// The number of keys that existed.
     Count,
     Integer,
     Float,
-    /// The rest of the TTL in this unit, added to the node's time if there is one.
+    /// The remaining TTL in this unit. If the node's time is given, the reply is the absolute expiry time instead.
     Left(Duration, Option<Duration>),
 }
 
-/// The facts that a reply is read with.
+/// The context needed to interpret a reply.
 #[derive(Clone, Copy)]
 pub(super) struct Reading {
     /// The version of the protocol.
     pub version: u8,
-    /// How far the node's clock may have gone on since the connection asked for its time.
+    /// How far the node's clock may have advanced since the connection requested its time.
     pub passed: Duration,
 }
 
-/// The words of a command, of which each may be anything that is text or bytes.
+/// Builds the words of a command from any mix of strings and bytes.
 macro_rules! words {
     ($($word:expr),*) => { vec![$(bytes::Bytes::copy_from_slice(AsRef::<[u8]>::as_ref(&$word))),*] };
 }
 pub(super) use words;
 
 impl Command {
-    /// A plain `SET` of the key in `slot`.
+    /// Returns a plain `SET` of the key in `slot`.
     pub fn set(keys: &Keys, slot: usize, value: Bytes) -> Command {
         let words = words!["SET", keys[slot].name, value];
         Command { words, actions: vec![(slot, Action::Put(value, When::Always, Ttl::Forever))], shape: Shape::Ok }
     }
 
-    /// A `GETSET`, for which the node reads the key, and writes it under a condition.
+    /// Returns a `GETSET`, which the node runs as a read followed by a conditional write.
     pub fn get_and_set(keys: &Keys, slot: usize, value: Bytes) -> Command {
         Command {
             words: words!["GETSET", keys[slot].name, value],
@@ -90,7 +90,7 @@ impl Command {
         Command { words: words!["GET", keys[slot].name], actions: vec![(slot, Action::Read)], shape: Shape::Old }
     }
 
-    /// A `DEL` of the key in `slot`.
+    /// Returns a `DEL` of the key in `slot`.
     pub fn delete(keys: &Keys, slot: usize) -> Command {
         let actions = vec![(slot, Action::Remove(When::Present))];
         Command { words: words!["DEL", keys[slot].name], actions, shape: Shape::Count }
@@ -98,7 +98,7 @@ impl Command {
 }
 
 impl<G: Cluster> Worker<G> {
-    /// Any command. `time` is the Unix time of the node, if the connection has asked for it.
+    /// Draws a random command. `time` is the node's Unix time, if the connection has requested it.
     pub fn draw_command(&mut self, keys: &Keys, time: Option<Duration>) -> Command {
         if self.rng.chance(0.12) {
             return self.draw_on_several(keys);
@@ -127,7 +127,7 @@ impl<G: Cluster> Worker<G> {
         Command { words, actions: vec![(slot, action)], shape }
     }
 
-    /// This and the following functions give the words without the key.
+    /// Draws a read command. Like the following functions, it returns the command's words without the key.
     fn draw_read(&mut self, time: Option<Duration>) -> (Vec<Bytes>, Action, Shape) {
         let names =
             ["GET", "GET", "GET", "GETEX", "MGET", "GETRANGE", "SUBSTR", "STRLEN", "TYPE", "EXISTS", "TOUCH", ""];
@@ -158,7 +158,8 @@ impl<G: Cluster> Worker<G> {
         pick(&mut self.rng, &[("", SECOND), ("P", MILLISECOND)])
     }
 
-    /// A TTL, and its number of `unit`s: since 1970 where `time` is given.
+    /// Draws a TTL, and returns it with its command argument in `unit`s. If `time` is given, the argument is a Unix
+    /// time.
     fn draw_ttl(&mut self, unit: Duration, time: Option<Duration>) -> (Ttl, String) {
         let units = |span: Duration| (span.as_millis() / unit.as_millis()) as u64;
         let Some(time) = time else {
@@ -173,7 +174,7 @@ impl<G: Cluster> Worker<G> {
         (Ttl::Until(Duration::from_millis(millis) - time, millis), end.to_string())
     }
 
-    /// A TTL as an option of `SET` or `GETEX`.
+    /// Draws a TTL as an option of `SET` or `GETEX`.
     fn draw_ttl_option(&mut self, time: Option<Duration>) -> (Ttl, Vec<Bytes>) {
         let (name, unit) = pick(&mut self.rng, &[("EX", SECOND), ("PX", MILLISECOND)]);
         let (ttl, number) = self.draw_ttl(unit, time);
@@ -277,7 +278,8 @@ impl<G: Cluster> Worker<G> {
         (words.collect(), Action::Expire(ttl, condition), Shape::Flag)
     }
 
-    /// A command that names more keys than one request to a shard may lock. All but the client's two keys are missing.
+    /// Draws a command that names more keys than one request to a shard may lock. Only the client's own two keys can
+    /// exist.
     pub fn draw_on_too_many(&mut self, keys: &Keys) -> Command {
         let name = pick(&mut self.rng, &["DEL", "UNLINK"]);
         let missing = (0..PROGRAM_KEYS_MAX).map(|number| Bytes::from(format!("{}none/{number}", keys[0].prefix)));
@@ -286,7 +288,7 @@ impl<G: Cluster> Worker<G> {
         Command { words, actions: [0, 1].map(|slot| (slot, Action::Remove(When::Present))).into(), shape: Shape::Count }
     }
 
-    /// A command on two keys, which may be the same.
+    /// Draws a command on two keys, which may be the same.
     fn draw_on_several(&mut self, keys: &Keys) -> Command {
         let slots = pick(&mut self.rng, &[[0, 1], [1, 0], [0, 1], [1, 0], [0, 0], [1, 1]]);
         let name = pick(&mut self.rng, &["MGET", "MGET", "MSET", "MSET", "DEL", "UNLINK", "EXISTS", "TOUCH"]);
@@ -297,7 +299,7 @@ impl<G: Cluster> Worker<G> {
                 "MSET" => {
                     let value = self.draw_value();
                     words.push(value.clone());
-                    // The last value of a key counts.
+                    // If a key appears twice, its last value wins.
                     actions.retain(|(other, _)| *other != slot);
                     Action::Put(value, When::Always, Ttl::Forever)
                 }
@@ -316,7 +318,8 @@ impl<G: Cluster> Worker<G> {
 }
 
 impl Reading {
-    /// The text of a reply, or `None` inside for nil as this version of the protocol writes it.
+    /// Returns the bytes of a string reply, `Some(None)` for this protocol version's nil, and `None` for any other
+    /// reply.
     fn text(self, reply: &Reply) -> Option<Option<Bytes>> {
         match (reply, self.version) {
             (Reply::Text(Some(text)), _) => Some(Some(text.clone())),
@@ -327,7 +330,7 @@ impl Reading {
 }
 
 impl Command {
-    /// The claims of `reply` for each action; `None` if the command cannot have such a reply.
+    /// Returns what `reply` claims about each action, or `None` if it is not a valid reply to this command.
     pub fn claims(&self, reply: &Reply, reading: Reading) -> Option<Claims> {
         let each = |claim: Claim| Some(vec![vec![claim]; self.actions.len()]);
         let number = if let Reply::Number(number) = reply { number.parse::<i64>().ok() } else { None };
@@ -364,7 +367,7 @@ impl Command {
     }
 }
 
-/// The claims of a reply to `TTL` and its like.
+/// Returns the claims of a reply to `TTL` or a related command.
 fn left(number: i64, unit: Duration, time: Option<Duration>, reading: Reading) -> Option<Vec<Claim>> {
     let millis = |span: Duration| span.as_millis() as u64;
     let shown = match number {
@@ -372,7 +375,7 @@ fn left(number: i64, unit: Duration, time: Option<Duration>, reading: Reading) -
         -1 => return Some(vec![Claim::Exists(true), Claim::Left(None)]),
         _ => u64::try_from(number).ok()? * millis(unit),
     };
-    // Seconds are rounded to the nearest.
+    // A reply in seconds is rounded to the nearest second.
     let (least, most) = (shown.saturating_sub(millis(unit) / 2), shown + millis(unit) / 2);
     let (earliest, latest) = time.map_or((0, 0), |time| (millis(time), millis(time + reading.passed) + 1));
     let left = most.checked_sub(earliest).map(|most| least.saturating_sub(latest)..=most);

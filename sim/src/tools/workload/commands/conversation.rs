@@ -1,5 +1,5 @@
-//! The requests of one turn on a Redis connection: a command, a pipeline, or a transaction, each with the reply that it
-//! must get.
+//! Generates the requests of one turn on a Redis connection: a command, a pipeline or a transaction, each with its
+//! expected reply.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{check::model::KEYS, client::resp::Reply, cluster::Cluster, knobs::pick};
 
-/// A request, and the meaning of its reply.
+/// A request and its expected reply.
 pub(super) struct Line {
     pub words: Vec<Bytes>,
     pub expects: Expects,
@@ -22,19 +22,19 @@ pub(super) struct Line {
 
 /// The reply that a request must get.
 pub(super) enum Expects {
-    /// That of this command.
+    /// A valid reply to this command.
     Keys(Command),
     /// A status or an error that begins with these words.
     Begins(&'static str),
-    /// This text.
+    /// A string with exactly these bytes.
     Text(Bytes),
-    /// A reply that passes this test, in this version of the protocol.
+    /// A reply that passes this test, which also receives the protocol version.
     Fits(fn(&Reply, u8) -> bool),
-    /// That of `HELLO` for this version of the protocol.
+    /// The reply to `HELLO` for this protocol version.
     Hello(u8),
     /// `OK` to a `WATCH` of the key in this slot, for the transaction with this number.
     Watch(usize, u64),
-    /// That of a transaction with these commands.
+    /// The reply to the `EXEC` of a transaction with these commands.
     Exec(Vec<Command>, Option<Watched>),
 }
 
@@ -60,7 +60,7 @@ fn watch(keys: &Keys, slot: usize, number: u64) -> Batch {
 }
 
 impl<G: Cluster> Worker<G> {
-    /// `time` is the Unix time of the node, if the connection has asked for it.
+    /// Draws the batches of one turn. `time` is the node's Unix time, if the connection has requested it.
     pub fn draw_conversation(&mut self, keys: &Keys, kind: Kind, time: Option<Duration>) -> Vec<Batch> {
         match kind {
             Kind::Retry => {
@@ -84,7 +84,7 @@ impl<G: Cluster> Worker<G> {
         }
     }
 
-    /// One pipeline of writes, or several of reads, which together last as long as a write to two shards.
+    /// Draws one pipeline of writes, or several of reads that together last as long as a write to two shards.
     fn draw_uniform_pipelines(&mut self, keys: &Keys) -> Vec<Batch> {
         let writes = self.rng.chance(0.4);
         let draw_pipeline = |_| {
@@ -99,7 +99,8 @@ impl<G: Cluster> Worker<G> {
         (0..if writes { 1 } else { 4 }).map(draw_pipeline).collect()
     }
 
-    /// A command on a thousand keys is costly, so it is sent only when a fault may break it off.
+    /// Returns whether a command on a thousand keys may be sent. It is expensive, so it is sent only while a fault
+    /// could interrupt it.
     fn may_name_too_many(&self) -> bool {
         let cluster = &self.client.cluster;
         let is_harmed =
@@ -125,7 +126,8 @@ impl<G: Cluster> Worker<G> {
         if self.rng.chance(0.7) { vec![lines] } else { lines.into_iter().map(|line| vec![line]).collect() }
     }
 
-    /// A transaction after `WATCH`. In between the connection may write to the key itself, or end the watch.
+    /// Draws a `WATCH` followed by a transaction. In between, the connection may write the key itself, or cancel the
+    /// watch.
     fn draw_watched(&mut self, keys: &Keys, time: Option<Duration>) -> Vec<Batch> {
         let (slot, number) = (self.draw_slot(), self.rng.nonzero_id());
         let mut batches = vec![watch(keys, slot, number)];
@@ -151,8 +153,8 @@ impl<G: Cluster> Worker<G> {
         batches
     }
 
-    /// A key is missing at its `WATCH` and at the `EXEC`, and was written in between. Only a replica's memory of removals
-    /// shows that, and removals of the other key may push it out.
+    /// Draws a transaction whose key is missing at both `WATCH` and `EXEC`, but was written and deleted in between.
+    /// Only the replica's record of recent deletions reveals that, and deletions of the other key may evict the entry.
     fn draw_come_and_gone(&mut self, keys: &Keys) -> Vec<Batch> {
         let (slot, number) = (self.draw_slot(), self.rng.nonzero_id());
         let mut batches = vec![vec![on_keys(Command::delete(keys, slot))], watch(keys, slot, number)];
@@ -170,7 +172,7 @@ impl<G: Cluster> Worker<G> {
         batches
     }
 
-    /// Most transactions run. The others are discarded, or have a wrong command.
+    /// Draws a transaction. Most are executed; the others are discarded, or contain an invalid command.
     fn draw_transaction(&mut self, keys: &Keys, watched: Option<Watched>, time: Option<Duration>) -> Vec<Line> {
         let commands: Vec<_> = (0..self.rng.between(1, 4)).map(|_| self.draw_command(keys, time)).collect();
         let mut lines = vec![begins(words!["MULTI"], "OK")];
@@ -182,14 +184,14 @@ impl<G: Cluster> Worker<G> {
                 let wrong = pick(&mut self.rng, &["GET", "LPUSH"]);
                 lines.extend([begins(words![wrong], "ERR"), begins(words!["EXEC"], "EXECABORT")]);
             }
-            // This error leaves the transaction as it is.
+            // This error does not abort the transaction.
             2 => lines.extend([begins(words!["MULTI"], "ERR MULTI calls can not be nested"), exec]),
             _ => lines.push(exec),
         }
         lines
     }
 
-    /// Commands that concern no key.
+    /// Draws commands that touch no key.
     fn draw_on_connection(&mut self) -> Vec<Line> {
         let text = self.draw_text();
         let fits = |words, test| Line { words, expects: Expects::Fits(test) };

@@ -28,7 +28,8 @@ const BUSY_PAUSE_MAX: Duration = Duration::from_millis(400);
 
 const WORKERS: usize = 3;
 
-/// The keys are replaced before one has taken as many writes with an id as it may. One with a list of tags counts twice.
+/// The keys are replaced before either reaches its limit of writes with an id. A write with a list of ETags counts
+/// twice.
 const IDS_MAX: usize = 120;
 
 /// Each write with an unknown outcome doubles the model's work in every later round. So the keys are replaced after
@@ -45,10 +46,10 @@ struct Generator<G: Cluster> {
     generation: usize,
     keys: Keys,
     model: KeyModel,
-    /// The writes with an id that the keys have taken.
+    /// The number of writes with an id made to the current keys.
     ids: usize,
     costly_rounds: usize,
-    /// The writes that the sequential model has yet to get. See [`Self::judge`].
+    /// The writes not yet reported to the sequential model. See [`Self::judge`].
     writes: Vec<UniqueWrite>,
 }
 
@@ -90,7 +91,7 @@ fn new_keys(prefix: &str, generation: usize) -> Keys {
 }
 
 fn new_model(cluster: &impl Cluster) -> KeyModel {
-    // A release that tears scans orders its pipelines by shard too.
+    // A release whose scans are not atomic also orders its pipelines only per shard.
     let is_by_shard = cluster.knobs().orders_by_shard || cluster.may_tear_scans();
     KeyModel::new(if is_by_shard { PipelineOrder::PerKey } else { PipelineOrder::PerConnection })
 }
@@ -112,7 +113,7 @@ impl<G: Cluster> Generator<G> {
             }
         }
         let count = self.rng.between(1, WORKERS as u64 + 1).min(WORKERS as u64) as usize;
-        // Workers meet more often if all prefer one key.
+        // Workers conflict more often if they all prefer the same key.
         let hot = self.rng.below(KEYS as u64) as usize;
         let turns = join_all(self.workers[..count].iter_mut().map(|worker| worker.take_turn(&self.keys, hot))).await;
         self.costly_rounds += usize::from(self.model.unknown_writes().len() > CHEAP_UNKNOWN_MAX);
@@ -121,11 +122,11 @@ impl<G: Cluster> Generator<G> {
         }
     }
 
-    /// Checks a round, and returns whether the model can go on with these keys.
+    /// Checks a round, and returns whether the model can continue with these keys.
     ///
-    /// The sequential model gets each unique write too, since it sees a second effect that no client reads. But a change
-    /// of the TTL writes the same value again. So a write is held back while its value may be current, and dropped if the
-    /// TTL changes meanwhile.
+    /// Each unique write is also reported to the sequential model, which detects a write applied twice even if no
+    /// client reads it. But a TTL change legitimately writes the same value again. So a write is held back while its
+    /// value may be current, and is dropped if the TTL changes meanwhile.
     fn judge(&mut self, turns: Vec<Turn>) -> bool {
         let (record, mut calls) = (self.client.cluster.record(), Vec::<Call>::new());
         if turns.iter().any(|turn| turn.is_confused) {

@@ -1,4 +1,4 @@
-//! A turn over HTTP: sends a request or two, and reads each response as `docs/api.md` explains it.
+//! A worker's turn over HTTP: sends a request or two, and interprets each response according to `docs/api.md`.
 
 use std::time::Duration;
 
@@ -26,14 +26,14 @@ use crate::{
     knobs::pick,
 };
 
-/// A write of a key, by any route.
+/// A write of a key, through any endpoint.
 #[derive(Clone)]
 pub(super) struct Write {
     /// `None` for a delete.
     value: Option<Bytes>,
     when: When,
     ttl: Option<Duration>,
-    /// The number by which the model knows it, and its id.
+    /// The number that identifies the write in the model, and the id sent with it.
     pub id: Option<(u64, WriteId)>,
 }
 
@@ -41,8 +41,8 @@ fn tag(version: u64) -> String {
     format!("\"{version}\"")
 }
 
-/// The headers that say `when`. Some `form`s add tags that match no value: weak ones, those of other servers, and
-/// versions that no key has.
+/// Returns the headers that express `when`. Some values of `form` add ETags that match no value: weak ones, those of
+/// other servers, and versions that no key has.
 fn condition(when: When, form: u64) -> Vec<(&'static str, String)> {
     let (wanted, unwanted) = (|tags: String| ("if-match", tags), |tags: &str| ("if-none-match", tags.to_owned()));
     match (when, form % 8) {
@@ -60,7 +60,7 @@ fn condition(when: When, form: u64) -> Vec<(&'static str, String)> {
     }
 }
 
-/// A request for the write, by one of the routes that can carry its key and value.
+/// Builds a request for the write, using a random endpoint that can carry its key and value.
 fn carry(rng: &mut Rng, key: &Bytes, value: Option<&Bytes>, ttl: Option<String>) -> Request {
     let query = |separator: char| ttl.as_ref().map_or(String::new(), |ttl| format!("{separator}ttl={ttl}"));
     let mark = pick(rng, &["", "", "\u{feff}"]);
@@ -80,7 +80,7 @@ fn carry(rng: &mut Rng, key: &Bytes, value: Option<&Bytes>, ttl: Option<String>)
     }
 }
 
-/// The conditions of a read: a version that the client wants, and one that it has.
+/// The conditions of a read: the version that the client requires, and the version that it has cached.
 #[derive(Clone, Copy)]
 struct Known {
     wanted: Option<u64>,
@@ -101,14 +101,14 @@ impl Known {
             .collect()
     }
 
-    /// The status that must replace the value of a key with this version.
+    /// Returns the status that must be sent instead of the value if the key has version `found`: 412, 304 or none.
     fn instead(self, found: Option<u64>) -> Option<u16> {
         let is_other = self.wanted.is_some() && self.wanted != found;
         if is_other { Some(412) } else { (found.is_some() && self.cached == found).then_some(304) }
     }
 }
 
-/// The claims of the response to a read of the bytes from `first` to `last`.
+/// Returns the claims of the response to a read of the bytes from `first` to `last`.
 fn range_claims(response: &Response, first: usize, last: usize) -> Option<Vec<Claim>> {
     if response.status == 200 {
         return response.body.is_empty().then(|| vec![Claim::Found(Some(Bytes::new()))]);
@@ -128,13 +128,13 @@ fn millis(text: &str) -> Option<u64> {
     text.strip_suffix("ms")?.parse().ok()
 }
 
-/// The claims of a page about each key that it covers.
+/// Returns what a scan page claims about each key that it covers.
 pub(super) fn page_claims(keys: &Keys, page: &Page) -> Claims {
     let found = |key: &Key| page.covered.contains(&key.name).then(|| Claim::Found(page.value(&key.name)));
     keys.iter().map(|key| Vec::from_iter(found(key))).collect()
 }
 
-/// An action as a step of a transaction.
+/// Encodes an action as a transaction step.
 fn step_json(key: &[u8], action: &Action) -> Value {
     let ttl_text = |ttl: &Ttl| match ttl {
         Ttl::For(ttl) => format!("{}ms", ttl.as_millis()),
@@ -154,7 +154,7 @@ fn step_json(key: &[u8], action: &Action) -> Value {
     step
 }
 
-/// The claims of the result of a step of a transaction.
+/// Returns the claims of a transaction step's result.
 fn step_claims(action: &Action, result: &Value) -> Option<Vec<Claim>> {
     let mut claims = vec![Claim::Exists(result["found"].as_bool()?)];
     match action {
@@ -199,13 +199,14 @@ impl<G: Cluster> Worker<G> {
         Write { value, when: self.draw_condition(key), ttl, id: None }
     }
 
-    /// A write that may be sent any number of times.
+    /// Draws a write with an idempotency key, so that it may be sent any number of times.
     pub fn draw_once(&mut self, key: &Key) -> Write {
         let number = self.rng.nonzero_id();
         Write { id: Some((number, WriteId::IdempotencyKey(format!("{number:x}")))), ..self.draw_write(key) }
     }
 
-    /// A copy of a write in a session must not act after the first one has failed its condition, although that holds now.
+    /// Checks deduplication in a session. After a write has failed its condition, a duplicate must not take effect,
+    /// even though the condition holds by then.
     pub async fn repeat_in_session(&mut self, keys: &Keys) {
         let (slot, number) = (self.draw_slot(), self.rng.nonzero_id());
         let id = Some((number, WriteId::Session(format!("{number:x}"), self.client.session_number())));
@@ -216,12 +217,12 @@ impl<G: Cluster> Worker<G> {
         }
     }
 
-    /// Returns whether the condition has held, if the response shows that.
+    /// Sends and records a write. Returns whether its condition held, if the response shows that.
     async fn write(&mut self, keys: &Keys, slot: usize, Write { value, when, ttl, id }: Write) -> Option<bool> {
         let (number, id) = id.unzip();
         let ttl_text = ttl.map(|ttl| format!("{}ms", ttl.as_millis()));
         let mut request = carry(&mut self.rng, &keys[slot].name, value.as_ref(), ttl_text).with_id(id.as_ref());
-        // The copies of a write have the same headers.
+        // Derive the form from the write's number, so that all its duplicates have the same headers.
         request.headers.extend(condition(when, number.unwrap_or_else(|| self.rng.nonzero_id())));
         let has_version = !(matches!(&*request.path, "/set" | "/delete") && request.headers.is_empty());
         let mut is_done = None;
@@ -237,7 +238,8 @@ impl<G: Cluster> Worker<G> {
         is_done
     }
 
-    /// `GET` or `HEAD` of `/kv/KEY`, which may have conditions and a range. Returns the version that it finds.
+    /// Sends a `GET` or `HEAD` of `/kv/KEY`, possibly with conditions and a byte range. Returns the version that it
+    /// finds.
     async fn read(&mut self, keys: &Keys, slot: usize) -> Option<u64> {
         let (key, method) = (&keys[slot], pick(&mut self.rng, &["GET", "GET", "GET", "HEAD"]));
         let known = Known::draw(&mut self.rng, key);
@@ -271,7 +273,7 @@ impl<G: Cluster> Worker<G> {
         found
     }
 
-    /// `/get`, `/set` or `/delete` of the key in the first slot, which is text.
+    /// Sends `/get`, `/set` or `/delete` for the key in the first slot, which is valid UTF-8.
     async fn use_json_routes(&mut self, keys: &Keys) {
         let (name, value) = (String::from_utf8_lossy(&keys[0].name), self.client.new_value(0) + "\"\n\u{e9}");
         let known = Known::draw(&mut self.rng, &keys[0]);
@@ -303,7 +305,7 @@ impl<G: Cluster> Worker<G> {
         self.record(keys, exchange, Guard::None, vec![(0, action)]);
     }
 
-    /// One page of a scan from one of the two keys on.
+    /// Reads one page of a scan that starts at one of the two keys.
     async fn scan(&mut self, keys: &Keys) {
         let range =
             KeyRange { start: keys[self.draw_slot()].name.to_vec(), end: format!("{}9", keys[0].prefix).into() };
@@ -322,7 +324,7 @@ impl<G: Cluster> Worker<G> {
         self.record(keys, exchange, Guard::None, Vec::new());
     }
 
-    /// A transaction that writes both keys, so that it takes locks if they are in two shards.
+    /// Runs a transaction that writes both keys, so that it takes locks if they are in different shards.
     pub async fn set_in_transaction(&mut self, keys: &Keys) {
         let (slot, set) = (self.draw_slot(), Action::Put(self.draw_text(), When::Always, Ttl::Forever));
         self.transact(keys, vec![(1 - slot, Action::Remove(When::Present)), (slot, set)]).await;
@@ -352,11 +354,11 @@ impl<G: Cluster> Worker<G> {
         (self.rng.below(KEYS as u64) as usize, action)
     }
 
-    /// Sends a request. `read` returns the claims of a response by which the node has served it.
+    /// Sends a request. If the node served it, `read` extracts the claims from the response.
     async fn send(&mut self, request: Request, read: impl FnOnce(&Response) -> Option<Claims>) -> Exchange {
         let (sent, is_read) = (self.client.now(), matches!(&*request.method, "GET" | "HEAD"));
         let response = self.client.exchange(self.node, &request).await.and_then(|response| {
-            // No cache may keep a read, and a read has no unknown outcome.
+            // The response to a read must forbid caching, and must never report an unknown outcome.
             if is_read && (response.header("cache-control") != Some("no-store") || response.status == 504) {
                 return Err(Error::invalid(response));
             }

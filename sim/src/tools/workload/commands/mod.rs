@@ -53,14 +53,14 @@ enum Kind {
     Program,
     /// Concurrent calls of one Rust client.
     Batch,
-    /// A write that a node or the client repeats by itself.
+    /// A write that a node or the client retries automatically.
     Retry,
     /// A Redis pipeline that only writes or only reads, which the node runs in few steps.
     Pipeline,
 }
 
 impl Commands {
-    /// The kinds of a run, each as often as its weight.
+    /// Returns the kinds enabled in a run, each repeated according to its weight.
     fn kinds(self, knobs: &Knobs) -> Vec<Kind> {
         let has_all = knobs.workloads.contains(&Clients::Commands);
         let weights = [

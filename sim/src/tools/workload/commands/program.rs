@@ -1,4 +1,4 @@
-//! Turns with the Rust client, [`matrixkv::client::Client`].
+//! A worker's turns with the Rust client, [`matrixkv::client::Client`].
 
 use std::time::Duration;
 
@@ -22,10 +22,11 @@ use crate::{
     knobs::pick,
 };
 
-/// The periods in which a client retries.
+/// The choices for how long a client keeps retrying.
 const PERIODS: [Duration; 3] = [Duration::from_millis(300), Duration::from_secs(2), Duration::from_secs(10)];
 
-/// The tasks that share a client, and the calls of each in a turn. The first call to a node is not batched.
+/// The number of tasks that share a client, and of calls that each makes per turn. The first call to a node is not
+/// batched.
 const TASKS: usize = 4;
 const CALLS: usize = 2;
 
@@ -39,7 +40,8 @@ pub(super) struct Program {
     last_used: Duration,
 }
 
-/// Makes the call that has the effect of `action`. However often the client retries it, the model allows one effect.
+/// Makes the call that performs `action`. However often the client retries, the model allows it to take effect only
+/// once.
 async fn call(cluster: &impl Cluster, client: &Client<Platform>, key: &[u8], action: &Action) -> Exchange {
     let sent = cluster.now();
     let done = |is_done| vec![Claim::Done(is_done)];
@@ -72,7 +74,7 @@ impl<G: Cluster> Worker<G> {
         self.record(keys, exchange, Guard::None, vec![(slot, action)]);
     }
 
-    /// Several tasks make calls at once, so that the client gathers them into batches.
+    /// Makes calls from several tasks at once, so that the client batches them.
     pub async fn run_batch(&mut self, keys: &Keys) {
         let (client, cluster) = (self.program(false), self.client.cluster.clone());
         let mut tasks = Vec::new();
@@ -122,7 +124,7 @@ impl<G: Cluster> Worker<G> {
         }
     }
 
-    /// The client of an earlier turn, unless its connections may be broken.
+    /// Returns the Rust client of an earlier turn, or a new one if its connections may be broken.
     fn program(&mut self, must_retry: bool) -> Client<Platform> {
         self.program.take_if(|program| self.client.may_be_broken(program.last_used));
         let program = self.program.get_or_insert_with(|| {
@@ -132,8 +134,8 @@ impl<G: Cluster> Worker<G> {
         });
         program.last_used = self.client.now();
         let client = if must_retry || self.rng.chance(0.6) { &program.retrying } else { &program.plain }.clone();
-        // With a timeout near the time of a write, many responses are lost after their writes have happened. A calm
-        // cluster must serve every request, so there the client is patient.
+        // Sometimes use a timeout close to the latency of a write, so that many writes take effect but lose their
+        // response. A fault-free cluster must serve every request, so keep the normal timeout there.
         if self.client.cluster.record().observer.model().is_calm_since(self.client.now()) || self.rng.chance(0.7) {
             return client;
         }

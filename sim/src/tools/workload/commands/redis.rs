@@ -1,4 +1,5 @@
-//! A turn over the Redis protocol: sends a conversation, and reads each reply as `docs/redis.md` explains it.
+//! A worker's turn over the Redis protocol: sends a conversation, and interprets each reply according to
+//! `docs/redis.md`.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -24,7 +25,7 @@ use crate::{
     workload::bulk::Bulk,
 };
 
-/// The words of a command that a report shows.
+/// The maximum number of a command's words shown in a report.
 const WORDS_SHOWN: usize = 10;
 
 /// The extra time that a listing of keys gets for each shard.
@@ -50,7 +51,8 @@ impl<G: Cluster> Worker<G> {
             is_usable = self.list_keys(&mut connection, keys).await;
         } else {
             for batch in self.draw_conversation(keys, kind, time) {
-                // An absolute time counts from the moment at which the node showed its clock.
+                // An absolute expiry time is relative to the node's clock reading, so date the request from before that
+                // reading.
                 let sent = if time.is_some() { began } else { self.client.now() };
                 is_usable = is_usable && self.send_batch(keys, &mut connection, batch, sent).await;
             }
@@ -62,7 +64,7 @@ impl<G: Cluster> Worker<G> {
         }
     }
 
-    /// A connection to the node of this turn, and that node's Unix time if it is wanted.
+    /// Returns a connection to this turn's node and, with `wants_time`, that node's Unix time.
     async fn open(&mut self, wants_time: bool) -> Outcome<(Connection, Option<Duration>)> {
         let mut connection = self.client.redis_for_transactions(self.node).await?;
         let time = if wants_time { Some(connection.time().await?) } else { None };
@@ -77,8 +79,8 @@ impl<G: Cluster> Worker<G> {
     /// Sends a batch and records its replies. Returns whether the connection is in the state that later batches expect.
     async fn send_batch(&mut self, keys: &Keys, connection: &mut Connection, batch: Batch, sent: Duration) -> bool {
         let commands: Vec<_> = batch.iter().flat_map(|line| resp::encode(&line.words)).collect();
-        // A client sends all of a pipeline again after `LOADING`, so there the error must be `NOTDONE`. The node may take
-        // a piece of a pipeline for a single command.
+        // A client resends a whole pipeline after `LOADING`, so in a pipeline the error must be `NOTDONE`. Check this
+        // only if the pipeline was written in one piece, because the node may mistake a fragment for a single command.
         let is_whole = connection.write(&commands).await;
         let wrong_code = is_whole.then_some(if batch.len() == 1 { "NOTDONE" } else { "LOADING" });
         let mut is_usable = true;
@@ -100,7 +102,7 @@ impl<G: Cluster> Worker<G> {
         is_usable
     }
 
-    /// Returns whether the connection is in the state that later lines expect.
+    /// Records the reply to one line. Returns whether the connection is in the state that later lines expect.
     fn record_line(
         &mut self,
         keys: &Keys,
@@ -161,7 +163,7 @@ impl<G: Cluster> Worker<G> {
         self.record(keys, exchange, aborted.map_or(Guard::Exec(number), Guard::Aborted), actions);
     }
 
-    /// Sends bytes after which the connection is of no use. None of them may write.
+    /// Sends bytes that leave the connection unusable. They must not write any key.
     async fn end_connection(&mut self, mut connection: Connection, keys: &Keys) {
         let (text, wanted, is_closed) = wrong::ending(&mut self.rng, &String::from_utf8_lossy(&keys[0].name));
         let (sent, mut replies) = (self.client.now(), Vec::new());
@@ -180,7 +182,7 @@ impl<G: Cluster> Worker<G> {
         let (cluster, prefix) = (&self.client.cluster, &keys[0].prefix);
         let tail = pick(&mut self.rng, &["*", "?/*", "[0-9]*", "[^a-z]\\/*?", "[10]/*0*"]);
         let (sent, pattern) = (cluster.now(), format!("{prefix}{tail}"));
-        // `COUNT` counts the keys that do not match too.
+        // `COUNT` includes the keys that do not match, so allow for the bulk keys.
         let others = cluster.knobs().get::<Bulk>().bulk_keys as u64;
         let count = self.rng.chance(0.6).then(|| self.rng.between(4, 40) + others / 4);
         connection.timeout += TIME_PER_SHARD * cluster.record().observer.model().shards.count() as u32;
@@ -199,7 +201,7 @@ impl<G: Cluster> Worker<G> {
 }
 
 impl Expects {
-    /// For the requests that concern no key.
+    /// Returns whether `reply` is the expected one. Handles only requests that touch no key.
     fn is_met_by(&self, reply: &Reply, version: u8) -> bool {
         match (self, reply) {
             (Expects::Begins(words), Reply::Status(line) | Reply::Error(line)) => line.starts_with(words),

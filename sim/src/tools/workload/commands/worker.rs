@@ -1,4 +1,4 @@
-//! A worker of a generator: what it draws in its turn, and how it records a request for the model.
+//! A generator's worker, which draws the requests of its turn and records them for the model.
 
 use std::{fmt::Display, time::Duration};
 
@@ -18,7 +18,7 @@ use crate::{
     plan::Plan,
 };
 
-/// The unit of TTLs that no run sees the end of, whatever its clocks do.
+/// The unit for TTLs that never expire in a run, whatever its clocks do.
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// A key of a generator.
@@ -30,14 +30,14 @@ pub(super) struct Key {
     versions: [u64; 2],
     /// The value that a worker has last tried to write.
     pub value: Bytes,
-    /// The write of which workers send copies.
+    /// The write with an id that workers send duplicates of.
     pub copied: Option<Write>,
 }
 
 pub(super) type Keys = [Key; KEYS];
 
 impl Key {
-    /// The key in the last slot is not UTF-8.
+    /// Creates the key for `slot`. The key in the last slot is not valid UTF-8.
     pub fn new(prefix: &str, slot: usize, generation: usize) -> Key {
         let tail: &[u8] = if slot + 1 == KEYS { b"\xff\\ %" } else { b"" };
         let name = [format!("{prefix}{slot}/{generation:03}").as_bytes(), tail].concat().into();
@@ -58,7 +58,7 @@ impl Key {
         }
     }
 
-    /// A version that the key has, or had.
+    /// Draws the key's latest known version, or sometimes the one before.
     pub fn draw_version(&self, rng: &mut Rng) -> u64 {
         self.versions[usize::from(rng.chance(0.8))]
     }
@@ -70,7 +70,7 @@ pub(super) struct Turn {
     /// The requests that have or may have taken effect.
     pub calls: Vec<Call>,
     pub writes: Vec<UniqueWrite>,
-    /// Whether the responses leave open which commands the node has run. Then the keys are replaced.
+    /// Whether the responses leave it unclear which commands the node ran. If so, the keys are replaced.
     pub is_confused: bool,
 }
 
@@ -87,7 +87,7 @@ pub(super) type Actions = Vec<(usize, Action)>;
 /// The claims of a response, for each action.
 pub(super) type Claims = Vec<Vec<Claim>>;
 
-/// A request that has ended.
+/// A finished request and its response.
 pub(super) struct Exchange {
     pub sent: Duration,
     pub received: Duration,
@@ -97,7 +97,8 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
-    /// `read` returns the claims of a response, or `None` if the request cannot have such a response.
+    /// Creates an exchange. `read` returns the claims of a response, or `None` if the response is invalid for the
+    /// request.
     pub fn new<R: Display>(
         (sent, received): (Duration, Duration),
         request: String,
@@ -137,7 +138,7 @@ impl<G: Cluster> Worker<G> {
 
     pub async fn take_turn(&mut self, keys: &Keys, hot: usize) -> Turn {
         (self.hot, self.kind, self.order.0) = (hot, pick(&mut self.rng, &self.kinds), self.number);
-        // Connections that are used again keep state that new ones lack.
+        // Often stay on the same node, because reused connections have state that new ones lack.
         if self.rng.chance(0.5) {
             self.node = self.client.draw_node(&mut self.rng);
         }
@@ -160,18 +161,18 @@ impl<G: Cluster> Worker<G> {
         if self.rng.chance(0.7) { self.hot } else { self.rng.below(KEYS as u64) as usize }
     }
 
-    /// A text that no other write has, and that is no number. Some are not UTF-8.
+    /// Draws a unique value that is not a number. Some are not valid UTF-8.
     pub fn draw_text(&mut self) -> Bytes {
         let tail = pick(&mut self.rng, &[&b""[..], b"", b"", b"\xfe\0", b"\r\n\t\"\\", "\u{20ac}".as_bytes()]);
         [self.client.new_value(0).as_bytes(), tail].concat().into()
     }
 
-    /// Whether each write of this turn has a unique value, and is the only one of its request.
+    /// Returns whether each write of this turn has a unique value, and is the only write in its request.
     fn has_unique_writes(&self) -> bool {
         matches!(self.kind, Kind::Batch | Kind::Retry | Kind::Pipeline)
     }
 
-    /// A text or a number; seldom an empty value, or the greatest integer.
+    /// Draws a value: usually text or a number, and rarely an empty value or the largest integer.
     pub fn draw_value(&mut self) -> Bytes {
         match self.rng.below(20) {
             _ if self.has_unique_writes() => self.draw_text(),
@@ -182,7 +183,7 @@ impl<G: Cluster> Worker<G> {
         }
     }
 
-    /// A TTL that ends within a few rounds, or days. It is a multiple of `unit`.
+    /// Draws a TTL that expires within a few rounds, or only after days. It is a multiple of `unit`.
     pub fn draw_ttl_length(&mut self, unit: Duration) -> Duration {
         if self.rng.chance(0.5) {
             return self.draw_days();
@@ -199,7 +200,7 @@ impl<G: Cluster> Worker<G> {
         pick(&mut self.rng, &[When::Always, When::Always, When::Absent, When::Present, version, version])
     }
 
-    /// Counts a request, and adds it to the calls of the turn unless it had no effect. Returns whether it was done.
+    /// Counts a request, and adds it to the turn's calls unless it had no effect. Returns whether it succeeded.
     pub fn record(&mut self, keys: &Keys, exchange: Exchange, guard: Guard, actions: Actions) -> bool {
         let Exchange { sent, received, request, response, outcome } = exchange;
         self.order.1 += 1;
@@ -235,7 +236,7 @@ impl<G: Cluster> Worker<G> {
         }
     }
 
-    /// Records a read of all keys. Unless it `is_atomic`, it may have read each key at another moment.
+    /// Records a read of all keys. Unless `is_atomic` is set, each key may have been read at a different time.
     pub fn record_listing(&mut self, keys: &Keys, exchange: Exchange, is_atomic: bool) -> bool {
         let is_done = self.record(keys, exchange, Guard::None, (0..KEYS).map(|slot| (slot, Action::Read)).collect());
         if let Some(call) = self.turn.calls.pop_if(|_| is_done && (!is_atomic || self.client.cluster.may_tear_scans()))

@@ -1,14 +1,14 @@
-//! Wrong requests. Each must get its error, and the model of its key shows that it changed nothing.
+//! Invalid requests. Each must get the expected error, and the key's model verifies that it changed nothing.
 
 use bytes::Bytes;
 use matrixkv::types::Rng;
 
 use crate::{client::http::Request, knobs::pick};
 
-/// One byte more than the longest key has.
+/// One byte more than the maximum key length.
 const LONG_KEY_BYTES: usize = 4097;
 
-/// Commands, in which `KEY` stands for a key and `LONG` for one that is too long, and how their errors begin.
+/// Invalid commands, each with the start of its error. `KEY` stands for a key, and `LONG` for one that is too long.
 const COMMANDS: [(&str, &str); 44] = [
     ("GET", "ERR wrong number"),
     ("MGET", "ERR wrong number"),
@@ -56,7 +56,7 @@ const COMMANDS: [(&str, &str); 44] = [
     ("KEYS STARS", "ERR pattern: 16385 bytes"),
 ];
 
-/// The last bytes that a client sends over a connection, how the replies begin, and whether the node then closes it.
+/// The last bytes that a client sends on a connection, the start of each reply, and whether the node then closes it.
 const ENDINGS: [(&str, &[&str], bool); 7] = [
     ("QUIT\r\nSET KEY wrong\r\n", &["OK"], true),
     ("POST / HTTP/1.1\r\nHost: node\r\n\r\nSET KEY wrong\r\n", &["ERR Protocol error: this is HTTP"], true),
@@ -67,10 +67,10 @@ const ENDINGS: [(&str, &[&str], bool); 7] = [
     ("MULTI\r\nSET KEY wrong\r\nRESET\r\nEXEC\r\n", &["OK", "QUEUED", "RESET", ""], false),
 ];
 
-/// Method and path, headers, body, and the status of the answer.
+/// Method and path, headers, body, and the expected status.
 type Wrong = (&'static str, &'static [(&'static str, &'static str)], &'static str, u16);
 
-/// `KEY` and `LONG` stand for the same as in [`COMMANDS`].
+/// Invalid HTTP requests. `KEY` and `LONG` have the same meaning as in [`COMMANDS`].
 const REQUESTS: [Wrong; 69] = [
     ("POST /set", &[], "", 400),
     ("POST /set", &[], r#"["KEY"]"#, 400),
@@ -143,7 +143,7 @@ const REQUESTS: [Wrong; 69] = [
     ("GET /export?from=KEY&view=0.0.0", &[], "", 400),
 ];
 
-/// A wrong command on `key`, and how its error begins.
+/// Draws an invalid command on `key`, and returns it with the start of its error.
 pub(super) fn command(rng: &mut Rng, key: &Bytes) -> (Vec<Bytes>, &'static str) {
     let (text, error) = pick(rng, &COMMANDS);
     let word = |word| match word {
@@ -155,7 +155,7 @@ pub(super) fn command(rng: &mut Rng, key: &Bytes) -> (Vec<Bytes>, &'static str) 
     (text.split(' ').map(word).collect(), error)
 }
 
-/// A wrong request for `key`, which needs no escapes, and the status of its answer.
+/// Draws an invalid request for `key`, and returns it with its expected status. `key` must need no escaping.
 pub(super) fn request(rng: &mut Rng, key: &str) -> (Request, u16) {
     let (line, headers, body, status) = pick(rng, &REQUESTS);
     let (method, path) = line.split_once(' ').expect("a path follows the method");
@@ -164,7 +164,7 @@ pub(super) fn request(rng: &mut Rng, key: &str) -> (Request, u16) {
     (Request { headers, ..Request::new(method, fill(path), fill(body)) }, status)
 }
 
-/// One of [`ENDINGS`] for `key`, which has no spaces.
+/// Draws one of [`ENDINGS`] for `key`, which must contain no spaces.
 pub(super) fn ending(rng: &mut Rng, key: &str) -> (String, &'static [&'static str], bool) {
     let (text, replies, is_closed) = pick(rng, &ENDINGS);
     (text.replace("KEY", key), replies, is_closed)

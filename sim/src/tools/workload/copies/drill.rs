@@ -1,6 +1,7 @@
-//! A copy of a cluster is a cluster of its own. For a restore drill, an administrator copies all disks at one moment,
-//! and starts the copies at new addresses on the same network, while faults harm the originals. No message of a copy
-//! may go to an original, and the copy must come to serve the rows of its own history.
+//! Checks that a copy of a cluster is independent of the original. For a restore drill, an administrator copies all
+//! disks at the same instant and starts the copies at new addresses on the same network, while the originals suffer
+//! faults. No copy may send a message to an original, and the copied cluster must eventually serve the rows of its own
+//! history.
 
 use std::time::Duration;
 
@@ -16,12 +17,12 @@ use crate::{
 /// The copy of node `n` is node `FIRST_COPY + n` of the network.
 pub(super) const FIRST_COPY: usize = 20;
 
-/// A node writes the addresses of the others to its disk within this time.
+/// A node persists its peers' addresses within this time.
 const ADDRESSES_SAVED: Duration = Duration::from_secs(5);
 
 const GLANCE: Duration = Duration::from_millis(500);
 
-/// Runs the drill, until the originals are healed.
+/// Runs the drill, which lasts until the original cluster is healed.
 pub(super) async fn run(world: &World, plan: &Plan, phases: &Phases) {
     world.sleep_until(seeded_rng(world.knobs().seed, "drill").duration(Duration::ZERO, plan.heal_at / 4)).await;
     while probe::is_replicated(world).await.is_err() {

@@ -1,4 +1,4 @@
-//! The steps that the cases of returning folders share.
+//! Steps shared by the cases in which old data directories are put back.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use crate::{
     world::World,
 };
 
-/// Within this time each node has saved what it has heard of the others.
+/// Each node persists what it has learned about its peers within this time.
 pub const MEMORY_SAVED: Duration = Duration::from_secs(7);
 
-/// Starts all nodes with empty folders, and writes some marks into some shards.
+/// Bootstraps a cluster from empty data directories, makes a few splits, and writes some marks.
 pub async fn found(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
     second::start(world, &all(world));
     if world.knobs().has_users {
@@ -34,15 +34,15 @@ pub async fn found(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
     Some(())
 }
 
-/// Harms the nodes that run up to `most` times. The steps of a restore or of a join take milliseconds, so half of the
-/// faults wait for their probes.
+/// Injects up to `most` faults into the running nodes. The steps of a restore or a join take only milliseconds, so half
+/// of the faults are triggered by their probes.
 pub async fn harm(world: &World, most: u64, rng: Rng) {
     let others = ["armed-crash", "power-loss-all", "isolate", "cut-link", "held-messages"];
     let areas = [Subsystem::Fencing, Subsystem::Bootstrap, Subsystem::Recovery];
     second::harm(world, &[["at-probe"; 5], others].concat(), &areas, most, rng).await;
 }
 
-/// Starts these nodes with empty folders, and with a configuration that founds no cluster.
+/// Restarts `nodes` with empty data directories, and with a configuration that cannot bootstrap a new cluster.
 pub async fn start_empty(world: &World, nodes: &[usize]) {
     second::kill(world, nodes, KillKind::Process).await;
     for &node in nodes {
@@ -52,7 +52,7 @@ pub async fn start_empty(world: &World, nodes: &[usize]) {
     second::start(world, nodes);
 }
 
-/// The stores of these nodes, which run.
+/// Returns the store ids of `nodes`, which must be running.
 pub async fn stores_of(world: &World, nodes: &[usize]) -> Option<Vec<u64>> {
     let mut stores = Vec::new();
     for &node in nodes {
@@ -63,7 +63,7 @@ pub async fn stores_of(world: &World, nodes: &[usize]) -> Option<Vec<u64>> {
     Some(stores)
 }
 
-/// Does what `ctl recover --yes` does for the `lost` nodes, which do not run, and their `stores`.
+/// Does what `ctl recover --yes` does for the `lost` nodes, which must be down, and their `stores`.
 pub async fn recover(world: &World, lost: &[usize], stores: Vec<u64>) -> Option<()> {
     let (observer, left) = (&world.record().observer, others(world, lost));
     lost.iter().for_each(|node| observer.lost_folder(*node));
@@ -78,12 +78,12 @@ pub async fn recover(world: &World, lost: &[usize], stores: Vec<u64>) -> Option<
     .await
 }
 
-/// All nodes but `those`.
+/// Returns all nodes except `those`.
 pub fn others(world: &World, those: &[usize]) -> Vec<usize> {
     all(world).into_iter().filter(|node| !those.contains(node)).collect()
 }
 
-/// `nodes` in a random order.
+/// Returns `nodes` in random order.
 pub fn shuffled(mut nodes: Vec<usize>, rng: &mut Rng) -> Vec<usize> {
     nodes.sort_by_cached_key(|_| rng.nonzero_id());
     nodes

@@ -1,5 +1,5 @@
-//! Keys that are written once each, so that no later write hides their loss. The ordinary client asks for them, and the
-//! ordinary history judges them.
+//! Marks are keys that are written only once, so that no later write can hide their loss. They go through the ordinary
+//! client, and are checked as part of the ordinary history.
 
 use std::{
     cell::{Cell, RefCell},
@@ -22,23 +22,23 @@ use crate::{
 
 const PREFIX: &str = "mark/";
 
-/// The number of the first request as a process of the history. It is beyond those of the other clients.
+/// The history's process number for the first request. It is above those of all other clients.
 const FIRST_PROCESS: u64 = 500_000;
 
-/// A write, and the time of its acknowledgement.
+/// A written key, and when the write was acknowledged.
 pub struct Mark {
     pub key: String,
     pub acknowledged: Option<Duration>,
 }
 
-/// The writes that may not be lost, in their order.
+/// The writes that must not be lost, in the order they were sent.
 #[derive(Default)]
 pub struct Marks {
     written: RefCell<Vec<Mark>>,
     requests: Cell<u64>,
 }
 
-/// One of some keys between which the marks lie.
+/// Draws one of a few split keys that lie between the marks.
 pub fn draw_boundary(rng: &mut Rng) -> String {
     format!("{PREFIX}{}", rng.below(8))
 }
@@ -48,7 +48,8 @@ fn client(world: &World) -> Client<World> {
 }
 
 impl Marks {
-    /// Whether the request was done. It ends in a task of its own, so the history has its outcome in any case.
+    /// Sends a request, and returns whether it succeeded. The request runs in its own task, so that the history records
+    /// its outcome even if the caller is cancelled.
     async fn ask(&self, world: &World, node: usize, operation: Operation) -> bool {
         let (own, process) = (world.clone(), FIRST_PROCESS + self.requests.replace(self.requests.get() + 1));
         let asking = world.watcher().spawn(async move {
@@ -72,7 +73,7 @@ impl Marks {
         Ok(())
     }
 
-    /// Has so many writes acknowledged, through any nodes.
+    /// Writes marks through random nodes until `count` are acknowledged.
     pub async fn write(&self, world: &World, count: u64, rng: &mut Rng) -> Option<()> {
         for _ in 0..count {
             eventually(world, async || self.try_write(world, &world.nodes_up(), rng).await).await?;
@@ -80,9 +81,9 @@ impl Marks {
         Some(())
     }
 
-    /// Does `work`, while marks are written and read through `nodes`. Any of these requests may fail.
+    /// Runs `work` while writing and reading marks through `nodes`. Any of these requests may fail.
     pub async fn during<T>(&self, world: &World, nodes: &[usize], mut rng: Rng, work: impl Future<Output = T>) -> T {
-        // Each node has a reader of its own, so that a node which does not answer hides no other.
+        // Use one reader per node, so that an unresponsive node does not hold up the reads of the others.
         let readers = join_all(nodes.iter().map(|node| self.keep_reading(world, *node, rng.fork())));
         let writer = async {
             loop {
@@ -101,7 +102,7 @@ impl Marks {
     async fn keep_reading(&self, world: &World, node: usize, mut rng: Rng) {
         loop {
             world.sleep(rng.duration(millis(10), millis(600))).await;
-            // An old copy lacks the last writes, and a wrong recovery may lose any.
+            // Prefer recent marks, which an old copy lacks, but read older ones too: a faulty recovery may lose any.
             let among = self.written.borrow().len().clamp(1, pick(&mut rng, &[1, 5, usize::MAX]));
             let back = rng.below(among as u64) as usize;
             let key = self
@@ -117,7 +118,7 @@ impl Marks {
         }
     }
 
-    /// Reads all marks through each node that runs.
+    /// Reads all marks through each running node.
     pub async fn read_all(&self, world: &World) -> Option<()> {
         for node in world.nodes_up() {
             let read = async || {
@@ -133,7 +134,7 @@ impl Marks {
         Some(())
     }
 
-    /// These writes may be lost from now on.
+    /// Allows the writes that match `may_be_lost` to be lost from now on.
     pub fn excuse(&self, world: &World, may_be_lost: impl Fn(&Mark) -> bool) {
         let mut written = self.written.borrow_mut();
         written.extract_if(.., |mark| may_be_lost(mark)).for_each(|mark| world.record().excuse(mark.key));

@@ -1,5 +1,5 @@
-//! A member of Prophet that has lost its place without an administrator's order becomes a voter again, by itself and
-//! with the folder that it has.
+//! Checks that a Prophet member that lost its membership without an administrator's command becomes a voter again,
+//! automatically and with the data directory that it has.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::{
     world::{State, World},
 };
 
-/// A member starts before its volume is mounted, and is then restarted with it.
+/// Starts a member before its volume is mounted, and then restarts it with the volume.
 pub async fn late_mount(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
     let node = rng.below(world.knobs().prophet_nodes as u64) as usize;
     second::stop(world, &[node]).await?;
@@ -44,7 +44,7 @@ pub async fn late_mount(world: &World, marks: &Marks, rng: &mut Rng) -> Option<(
     Some(())
 }
 
-/// Three of five members are lost. One of the other two goes on alone, and the second must join it.
+/// Loses three of five members. One of the two survivors continues alone, and the other must rejoin it.
 pub async fn dropped(world: &World, rng: &mut Rng) -> Option<()> {
     let nodes = shuffled(all(world), rng);
     let (survivors, lost) = nodes.split_at(2);

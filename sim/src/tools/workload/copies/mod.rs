@@ -1,6 +1,8 @@
-//! Copies of data folders. In a [drill] they run beside the cluster of the run, and never call it.
+//! Workloads with copies of data directories. In a [drill], the copies run alongside the run's cluster, and must never
+//! contact it.
 //!
-//! Copies are put back in a [second cluster](second), since a plan can neither let history go back nor demand an exit.
+//! Putting a copy back happens in a [second cluster](second), because a plan can neither roll back history nor require
+//! a node to exit.
 
 mod drill;
 mod folders;
@@ -98,12 +100,13 @@ impl PutBack {
             Transactions::add_to(&mut knobs, millis(500));
         }
         if self == PutBack::DroppedMember {
-            // Each survivor has every write, so the recovery may lose none.
+            // Replicate to all nodes: each survivor then has every write, so the recovery must lose none.
             knobs.replicas = nodes;
             knobs.prophet_nodes = nodes;
         }
         if self != PutBack::Snapshots {
-            // A folder must find its replicas still in use, or it could do no harm.
+            // Keep Prophet from replacing replicas: a returning data directory can only do harm while its replicas are
+            // still in use.
             knobs.peer_down_time = LONG_DOWN_TIME;
             knobs.store_down_time = LONG_DOWN_TIME;
         }

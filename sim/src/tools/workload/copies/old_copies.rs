@@ -1,8 +1,8 @@
-//! Some nodes return with folders that the others know to be stale. No sound node may exit, and no copy may serve old
-//! data beside a node that knows better.
+//! Some nodes return with data directories that the others know to be stale. No healthy node may exit, and no copy may
+//! serve stale data alongside a node that knows it is stale.
 //!
-//! Admission promises that only where each sound node has heard the original since the copy was made, and has saved it.
-//! So each case waits for that.
+//! Fencing guarantees this only if each healthy node has heard from the original since the copy was made, and has
+//! persisted that. So each case waits until that holds.
 
 use matrixkv::types::Rng;
 
@@ -21,7 +21,7 @@ use crate::{
 
 const KNOWN_AS_OLD: &str = "a node beside it knows that its folder is an old copy";
 
-/// Copies of all folders run in a drill, and one of them then replaces its node.
+/// Runs copies of all data directories in a drill, and then replaces one node with its copy.
 pub async fn drilled(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
     let nodes = all(world);
     let drill = copy_for_drill(world, &nodes).await?;
@@ -32,12 +32,13 @@ pub async fn drilled(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> 
         stop(&drill, &nodes).await?;
     }
     start(&drill, &nodes);
-    // A fault of links would cut the originals.
+    // Inject no link faults, which would partition the originals too.
     second::exercise(&drill, &["kill-leader", "pause", "power-loss"], rng).await?;
     replace_from_drill(world, &drill, pick(rng, &nodes), &nodes, marks, rng).await
 }
 
-/// The copy of one folder gives all other nodes up in a drill, and then replaces its node.
+/// Runs the copy of one data directory in a drill in which it gives up all other nodes, and then replaces its node with
+/// it.
 pub async fn recovered(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
     let node = rng.below(world.knobs().prophet_nodes as u64) as usize;
     let others = others(world, &[node]);
@@ -47,7 +48,8 @@ pub async fn recovered(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()
     folders::recover(&drill, &others, stores).await?;
     world.sleep(MEMORY_SAVED).await;
     stop(&drill, &[node]).await?;
-    // The copy has a majority of its own, which no rule can keep from serving. So no client asks it.
+    // The copy is a majority on its own, so nothing can stop it from serving. Clients therefore use only the other
+    // nodes.
     replace_from_drill(world, &drill, node, &others, marks, rng).await
 }
 
@@ -76,7 +78,7 @@ async fn replace_from_drill(
     copy.start(node);
     let clients = rng.fork();
     let beside_copy = async {
-        // A sound node that starts beside the copy has only its saved memory against it.
+        // A healthy node that restarts alongside the copy can reject it only from what it has persisted.
         folders::harm(world, 3, rng.fork()).await;
         second::kill(&copy, &[node], KillKind::Power).await;
         copy.restart(node);
@@ -89,15 +91,15 @@ async fn replace_from_drill(
     Some(())
 }
 
-/// Gives `node` another folder than its last one.
+/// Replaces the data directory of `node` with `image`.
 fn put_back(world: &World, node: usize, image: &Image, is_stale: bool) {
     world.record().observer.lost_folder(node);
     world.give_folder(node, image, is_stale);
     world.disk(node).power_loss();
 }
 
-/// Up to all nodes but one return with copies from before their last restarts. They must exit, and their true folders
-/// must be admitted afterwards.
+/// Restarts up to all but one of the nodes with copies that predate their last restarts. These nodes must exit, and
+/// must be accepted again once their real data directories are back.
 pub async fn from_before_restarts(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
     let mut nodes = shuffled(all(world), rng);
     nodes.truncate(rng.between(1, nodes.len() as u64 - 1) as usize);
@@ -122,8 +124,8 @@ pub async fn from_before_restarts(world: &World, marks: &Marks, rng: &mut Rng) -
     Some(())
 }
 
-/// After a few writes all three nodes stop gracefully. A copy then starts beside the node that has missed the last
-/// writes, so the two would form a majority without these.
+/// Stops all three nodes gracefully after a few writes, and then starts an old copy alongside the node that missed the
+/// last writes. Without fencing, the two would form a majority that lacks those writes.
 pub async fn in_quiet_cluster(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
     let [node, witness, last] = shuffled(all(world), rng)[..] else { unreachable!("the case has three nodes") };
     let copy = world.disk(node).image();
@@ -143,8 +145,8 @@ pub async fn in_quiet_cluster(world: &World, marks: &Marks, rng: &mut Rng) -> Op
     Some(())
 }
 
-/// Two nodes are given up although they have writes that the third lacks, and are refused when they return. The
-/// administrator stops the third and overrules the refusal, which must bring these writes back.
+/// Gives up two nodes that have writes which the third lacks. They are rejected when they return. The administrator
+/// then stops the third node and overrides the rejection, which must bring those writes back.
 pub async fn given_up(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
     let survivor = pick(rng, &all(world));
     let lost = others(world, &[survivor]);
@@ -162,7 +164,7 @@ pub async fn given_up(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()>
     demand_exit(world, &lost, "a node beside it has given it up").await?;
     stop(&hasty, &[survivor]).await?;
     for &node in &lost {
-        // No node has started more often.
+        // No node has started more often than this.
         world.configure(node, |options| options.config.disown_incarnation = 9);
         world.expect_refusal(node, false);
     }

@@ -1,6 +1,6 @@
-//! Damage is noticed before an answer comes from it, and is repaired without an administrator. Read errors and a full
-//! disk cost no data. The simulator asks the disks whether marks are left, and reads every row from them at the end of
-//! each run.
+//! Checks that corruption is detected before it reaches a response, and is repaired without an administrator. Read
+//! errors and a full disk must lose no data. At the end of each run, the simulator checks that no corruption markers
+//! remain on the disks, and reads every row from them.
 
 use std::time::Duration;
 
@@ -19,10 +19,10 @@ use crate::{
     world::World,
 };
 
-/// In a healthy cluster a node that may remove its old files does so within this time.
+/// In a healthy cluster, a node that may delete its quarantined files does so within this time.
 const TIME_TO_REMOVE: Duration = Duration::from_secs(20);
 
-/// The knobs of damage.
+/// The knobs for corruption.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct Damage {

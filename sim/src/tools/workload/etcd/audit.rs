@@ -1,4 +1,4 @@
-//! What a keyspace must do once all faults are healed. To be run on the watcher's machine.
+//! Checks the progress that a keyspace must make once all faults are healed. Must run on the watcher's machine.
 
 use std::time::Duration;
 
@@ -16,12 +16,13 @@ use crate::{
     world::World,
 };
 
-/// Seconds of a lease that outlasts an audit.
+/// A lease TTL that outlasts an audit, in seconds.
 const LONG_TTL: i64 = 600;
-/// A lease runs for so long before its sequencer moves. The move itself may stop its timer for a second.
+/// How long a lease runs before its sequencer moves. The move itself may stop the lease's timer for a second.
 const BEFORE_MOVE: Duration = Duration::from_secs(4);
 
-/// All leases end with their keys, a waiter gets a free lock, and each watcher reaches the last revision.
+/// Checks that all leases expire with their keys, that a waiter gets a released lock, and that each watcher reaches the
+/// last revision.
 pub async fn demand_progress(world: World, history: Shared, watchers: Vec<Watcher>) {
     let auditor = |name: &str| Caller::new(&world, &history, name.into()).patient();
     let mut caller = auditor("auditor");
@@ -52,7 +53,7 @@ pub async fn demand_progress(world: World, history: Shared, watchers: Vec<Watche
     }
 }
 
-/// An operator sees the keyspace at `newest` or later, without leases and without lag.
+/// Checks that `/keyspaces` shows the keyspace at revision `newest` or later, with no leases and no lag.
 async fn has_figures(world: &World, newest: i64) -> Result<(), String> {
     let called = Call::get("/keyspaces").to_any(world, world.now().as_millis() as u64).await;
     let view = called.json();
@@ -66,7 +67,7 @@ async fn has_figures(world: &World, newest: i64) -> Result<(), String> {
     if is_shown { Ok(()) } else { Err(format!("the figures of a keyspace at revision {newest} are {called}")) }
 }
 
-/// The second candidate gets a lock when the first one lets go, without calling again.
+/// Checks that the second candidate gets a lock when the first releases it, without having to call again.
 async fn pass_lock(first: &mut Caller, second: &mut Caller) -> Result<(), String> {
     let (world, name) = (first.world.clone(), format!("audit{}", first.world.now().as_millis()));
     let (lease, _) = holder::grant(first, 8).await.ok_or("no lease is granted")?;
@@ -80,7 +81,7 @@ async fn pass_lock(first: &mut Caller, second: &mut Caller) -> Result<(), String
     waited.map(drop).ok_or_else(|| "a waiter does not get a free lock of etcd's API".into())
 }
 
-/// The sequencer follows the leader of its shard, and that move renews no lease.
+/// Checks that the sequencer follows the leader of its shard, and that this move renews no lease.
 pub async fn demand_move(world: World, history: Shared) {
     let mut caller = Caller::new(&world, &history, "mover".into()).patient();
     let grant = LeaseGrantRequest { id: 0, ttl: LONG_TTL };
@@ -105,6 +106,6 @@ pub async fn demand_move(world: World, history: Shared) {
             world.record().violation(Invariant::Keys, world.now(), why);
         }
     }
-    // It ends by itself after a failure.
+    // If the revocation fails, the lease expires on its own.
     let _ = caller.call::<HeaderResponse>("Lease/LeaseRevoke", &LeaseId { id }).await;
 }

@@ -1,4 +1,4 @@
-//! One client's connections. Each call goes to any node once, and into the history.
+//! One etcd client and its connections. Each call is sent once, to a random node, and is recorded in the history.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -36,19 +36,19 @@ pub struct Caller {
     pub name: String,
     /// The node of the last call.
     pub node: usize,
-    /// Whether it stays with that node.
+    /// Whether all calls go to that node.
     pub is_pinned: bool,
     /// Name and token, in a cluster with users.
     pub login: (&'static str, &'static str),
-    /// The share of its calls that it gives up early, so that it goes on beside a node that stands still.
+    /// The fraction of calls with a short timeout, so that a paused node does not hold the client up.
     impatience: f64,
-    /// The bytes that a node may send ahead of it, if those are few.
+    /// The flow control window in bytes, if it is smaller than usual.
     window: Option<u32>,
     connections: BTreeMap<usize, Connection>,
 }
 
 impl Caller {
-    /// To be called on the watcher's machine.
+    /// Creates a client. Must be called on the watcher's machine.
     pub fn new(world: &World, history: &Shared, name: String) -> Caller {
         let (env, rng) = (world.watcher_env(), seeded_rng(world.knobs().seed, &format!("etcd {name}")));
         let (world, history, login, connections) =
@@ -68,23 +68,23 @@ impl Caller {
         }
     }
 
-    /// It waits for each call until the nodes give up.
+    /// Makes the client wait for each call until the nodes' own deadline has passed.
     pub fn patient(self) -> Caller {
         Caller { impatience: 0.0, ..self }
     }
 
-    /// Its nodes notice at once when it stops reading.
+    /// Shrinks the flow control window, so that nodes notice at once when the client stops reading.
     pub fn narrow(self) -> Caller {
         Caller { window: Some(NARROW_WINDOW), ..self }
     }
 
-    /// Another client, which stays with the node of the last call and shares the connection to it.
+    /// Returns another client that is pinned to the node of the last call, and shares the connection to it.
     pub fn on_same_connection(&self, name: String) -> Caller {
         let (node, window, connections) = (self.node, self.window, self.connections.clone());
         Caller { node, is_pinned: true, window, connections, ..Caller::new(&self.world, &self.history, name).patient() }
     }
 
-    /// Its next calls have the usual window.
+    /// Restores the usual flow control window for later calls.
     pub fn widen(&mut self) {
         if self.window.take().is_some() {
             self.connections.clear();
@@ -94,7 +94,7 @@ impl Caller {
     /// Pauses between two calls.
     pub async fn think(&mut self, at_most: Duration) {
         self.world.think(self.rng.duration(millis(1), at_most)).await;
-        // In a flood no client thinks, and a node that is down refuses at once.
+        // Always let time advance: in a flood clients have no think time, and a node that is down refuses at once.
         self.world.sleep_until(self.world.now() + millis(1)).await;
     }
 
@@ -104,7 +104,7 @@ impl Caller {
         self.finish(connection.call(method, request)).await
     }
 
-    /// Begins a streaming call, and waits for its first response.
+    /// Starts a streaming call, and waits for its first response.
     pub async fn stream<R: Message + Default>(
         &mut self,
         method: &str,
@@ -114,7 +114,7 @@ impl Caller {
         self.stream_on(&connection, method, first).await
     }
 
-    /// The first response of a call that has one request and many responses.
+    /// Makes a server-streaming call, and returns its first response.
     pub async fn first_response<R: Message + Default>(
         &mut self,
         method: &str,
@@ -146,7 +146,7 @@ impl Caller {
     pub async fn range(&mut self, request: RangeRequest) -> Result<RangeResponse, Status> {
         let (revision, newest) = (request.revision, self.history.lock().newest);
         let outcome = self.op(RequestOp { request_range: Some(request), ..RequestOp::default() }).await;
-        // A long list of the newest revision fails in that way if a compaction overtakes it.
+        // A long read of the newest revision also fails as compacted if a compaction overtakes it.
         let revision = if revision == 0 { newest } else { revision };
         if outcome == Err(Status::COMPACTED) {
             self.history.lock().called_compacted.push((revision, self.world.now()));
@@ -154,7 +154,7 @@ impl Caller {
         Ok(outcome?.responses.pop().and_then(|op| op.response_range).expect("it is the response to a range"))
     }
 
-    /// Sends `op` by its own method.
+    /// Sends `op` through the gRPC method for its kind, and records the call in the history.
     pub async fn op(&mut self, op: RequestOp) -> Result<TxnResponse, Status> {
         let asked = self.world.now();
         let (newest, compacted) = {
@@ -188,13 +188,13 @@ impl Caller {
         Ok(TxnResponse { header, succeeded: true, responses: vec![only] })
     }
 
-    /// A connection to any node. After an error nothing was sent.
+    /// Returns a connection to a random node, or to the pinned one. An error means that no request was sent.
     pub async fn connect(&mut self) -> Result<Connection, Status> {
         let node = self.rng.below(self.world.knobs().nodes as u64) as usize;
         self.connect_to(if self.is_pinned { self.node } else { node }).await
     }
 
-    /// A connection to `node`.
+    /// Returns a connection to `node`, reusing an open one if possible.
     pub async fn connect_to(&mut self, node: usize) -> Result<Connection, Status> {
         self.node = node;
         if let Some(open) = self.connections.get(&self.node).filter(|open| !open.is_closed()) {
@@ -208,7 +208,8 @@ impl Caller {
             let spawner = Spawner(Arc::new(move |task| spawning.spawn("etcd client", task)));
             let mut connection = Connection::open_with_flow_window(Box::new(socket), &address, spawner, window).await?;
             if has_users {
-                // This fails until the node has heard of the user, so no call reaches the keyspace without users.
+                // This fails until the node knows the user, so no call can reach the keyspace of a cluster without
+                // users.
                 let login = AuthenticateRequest { name: name.into(), password: token.into() };
                 let response: AuthenticateResponse = connection.call("Auth/Authenticate", &login).await?;
                 connection.token = Some(response.token.try_into().map_err(Status::invalid)?);
@@ -232,10 +233,10 @@ impl Caller {
         outcome
     }
 
-    /// All requests are valid, so only some statuses may answer them.
+    /// Checks the status of a failed call. All requests are valid, so only certain errors are allowed.
     pub fn note_failure(&mut self, status: &Status) {
         if status.code == Code::UNKNOWN {
-            // The machine at the other end may have lost power.
+            // Drop the connection, because the machine at the other end may have lost power.
             self.connections.remove(&self.node);
         }
         let is_passing = [Code::UNKNOWN, Code::UNAVAILABLE, Code::RESOURCE_EXHAUSTED].contains(&status.code);
@@ -249,7 +250,7 @@ impl Caller {
         }
     }
 
-    /// The node of the last call has given an answer that it never may.
+    /// Records that the node of the last call gave a response that is never valid.
     pub fn note_wrong(&self, answer: String) {
         let (node, now) = (self.node, crate::show::time(self.world.now()));
         self.history.lock().wrong_answer.get_or_insert(format!("node{node} answers {} at {now}: {answer}", self.name));

@@ -1,5 +1,5 @@
-//! The calls of the services Lock and Election. The nodes make their writes, so each of those goes into the history as
-//! one that may have happened.
+//! Calls of the Lock and Election services. The nodes make the writes on the client's behalf, so each write is recorded
+//! in the history as one that may have happened.
 
 use bytes::Bytes;
 use madsim::time::timeout;
@@ -21,10 +21,10 @@ use crate::knobs::millis;
 /// Locks and elections share their keys, so they exclude each other.
 const NAME: &str = "job";
 
-/// Competes once, as the holder of `lease`.
+/// Takes part in a lock or an election once, using `lease`.
 pub async fn compete(caller: &mut Caller, lease: i64) {
     if caller.rng.chance(0.5) {
-        // A second call keeps the place of the first.
+        // A retry keeps the first call's place in the queue.
         let mut own = lock(caller, NAME, lease).await;
         if own.is_none() {
             own = lock(caller, NAME, lease).await;
@@ -49,7 +49,7 @@ pub async fn compete(caller: &mut Caller, lease: i64) {
     }
 }
 
-/// The key with which it holds the lock.
+/// Acquires the lock `name`, and returns the key that holds it.
 pub async fn lock(caller: &mut Caller, name: &str, lease: i64) -> Option<Bytes> {
     let (request, own) = enqueue(caller, name, lease, Bytes::new());
     let newest = caller.history.lock().newest;
@@ -64,14 +64,14 @@ pub async fn lock(caller: &mut Caller, name: &str, lease: i64) -> Option<Bytes> 
     Some(key)
 }
 
-/// The holder asks for its lock again, and gives that call up. Its key must stay.
+/// Requests the lock again as its holder, and cancels that call. The holder's key must survive.
 async fn abandon_second_call(caller: &mut Caller, lease: i64) {
     let Ok(connection) = caller.connect().await else { return };
     let ((request, own), patience) =
         (enqueue(caller, NAME, lease, Bytes::new()), caller.rng.duration(millis(1), millis(40)));
     timeout(patience, connection.call::<LockResponse>("v3lockpb.Lock/Lock", &request)).await.ok();
     caller.think(millis(800)).await;
-    // The call may be so late that it comes after the release, and then it leaves the queue.
+    // The call may be delayed until after the release. It then joins the queue anew, and deletes its key on leaving.
     may_delete(caller, &own);
 }
 
@@ -80,7 +80,7 @@ pub async fn unlock(caller: &mut Caller, key: Bytes) {
     change(caller, "v3lockpb.Lock/Unlock", &UnlockRequest { key: key.clone() }, &key, None).await;
 }
 
-/// Calls a `method` that, if it succeeds, leaves `key` with this `value` or deletes it.
+/// Calls a `method` that on success sets `key` to `value`, or deletes it if `value` is `None`.
 async fn change(caller: &mut Caller, method: &str, request: &impl Message, key: &Bytes, value: Option<Bytes>) {
     let newest = caller.history.lock().newest;
     if let Ok(HeaderResponse { header }) = caller.call(method, request).await {
@@ -103,7 +103,7 @@ async fn campaign(caller: &mut Caller, lease: i64) -> Option<LeaderKey> {
     leader
 }
 
-/// Asks who leads, by either call.
+/// Queries the current leader, with either `Leader` or `Observe`.
 async fn observe(caller: &mut Caller) {
     let (request, newest) = (LockRequest { name: NAME.into(), ..LockRequest::default() }, caller.history.lock().newest);
     let response: Result<LeaderResponse, _> = if caller.rng.chance(0.5) {
@@ -119,10 +119,10 @@ async fn observe(caller: &mut Caller) {
     }
 }
 
-/// The request of a candidate, and its key.
+/// Returns a candidate's request and key, and records the writes that the node may make for it.
 fn enqueue(caller: &Caller, name: &str, lease: i64, value: Bytes) -> (LockRequest, Bytes) {
     let key = Bytes::from(format!("{name}/{lease:x}"));
-    // The second write is its claim, if another call with this lease has written the key meanwhile.
+    // The node writes a second time to claim the key, if another call with this lease has written it meanwhile.
     for _ in 0..2 {
         may_put(caller, &key, lease, value.clone());
     }

@@ -1,5 +1,5 @@
-//! Watchers that stop reading while large values are written. Their node runs out of memory for events, and must still
-//! serve the other watchers. When the crowd reads again, it must not have missed an event.
+//! A crowd of watchers that stop reading while large values are written. Their node runs out of memory for events, and
+//! must still serve the other watchers. When the crowd resumes reading, it must not have missed an event.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use matrixkv::etcd_layer::proto::{DeleteRangeRequest, PutRequest, RequestOp, Wat
 use super::{caller::Caller, watcher::Stalled};
 use crate::knobs::millis;
 
-/// Each holds up to three responses, and a node with `short-queues` has 16 MB for all.
+/// The number of stalled streams. Each holds up to three responses, and a node with `short-queues` has 16 MB in total.
 const STREAMS: usize = 16;
 const VALUE_BYTES: usize = 600 << 10;
-/// Together they exceed a request, so their deletion comes in fragments.
+/// Together their values exceed the size of a request, so the events of their deletion arrive in fragments.
 const KEYS: [&str; 3] = ["large/1", "large/2", "large/3"];
 const RANGE: (&str, &str) = ("large/", "large0");
 
@@ -47,7 +47,7 @@ async fn watch(caller: &Caller, number: usize) -> Option<Stalled> {
     Stalled::open(caller.on_same_connection(format!("crowd member {number}")), request).await
 }
 
-/// The caller records each outcome in the history.
+/// Writes the large values, and deletes them again. `caller` records each outcome in the history.
 async fn write_and_delete(caller: &mut Caller, heal_at: Duration) {
     for (number, key) in KEYS.into_iter().enumerate() {
         let put =
@@ -56,7 +56,7 @@ async fn write_and_delete(caller: &mut Caller, heal_at: Duration) {
     }
     let delete = DeleteRangeRequest { key: RANGE.0.into(), range_end: RANGE.1.into(), prev_kv: false };
     let delete = RequestOp { request_delete_range: Some(delete), ..RequestOp::default() };
-    // Each list of all keys would have them.
+    // Retry the deletion, or every later read of all keys would return the large values.
     while caller.op(delete.clone()).await.is_err() && caller.world.now() < heal_at {
         caller.think(millis(200)).await;
     }

@@ -1,5 +1,6 @@
-//! Faults that aim at the keyspace, beside those of the plan. A sequencer that wakes from a pause runs beside its
-//! successor, one whose shard has got another leader commits over the network, and splits part the rows of one commit.
+//! Faults aimed at the keyspace, in addition to those of the plan. A sequencer that wakes from a pause runs alongside
+//! its successor, a sequencer whose shard has a new leader commits over the network, and splits spread the rows of one
+//! commit over several shards.
 
 use std::time::Duration;
 
@@ -36,13 +37,14 @@ use crate::{
 /// The longest time between two faults.
 const INTERVAL_MAX: Duration = Duration::from_secs(4);
 
-/// A command may go through a node that stands still.
+/// The timeout of an admin command, which may be sent to a paused node.
 const COMMAND_MAX: Duration = Duration::from_secs(2);
 
-/// Goes on until the healing, in a run that may have further faults.
+/// Injects faults until the healing, if the plan allows additional faults.
 pub async fn harm_keyspace(mut caller: Caller, plan: &Plan) {
     let world = &caller.world.clone();
-    // A node that lags can then know the newest revision, while its replica of the keys is still catching up.
+    // Split the keys from the log. A lagging node can then know the newest revision while its replica of the keys is
+    // still catching up.
     let knobs = world.knobs().get::<Etcd>();
     if knobs.is_dense && !knobs.stays_in_one_shard && plan.allows_more_faults(world.knobs()) {
         world.sleep_until(world.now() + millis(500)).await;
@@ -77,7 +79,7 @@ fn shard_of_head(world: &World) -> Option<Shard> {
         .find(|shard| shard.range.contains(&head) && !observer.model().shards.is_absorbed(shard.id))
 }
 
-/// The store that leads the shard of the head, as an administrator sees it.
+/// Returns the store that leads the shard with the keyspace's head row, according to `/shards`.
 pub async fn leader_of_head(world: &World) -> Option<u64> {
     let (shard, view) = (shard_of_head(world)?, Call::get("/shards").to_any(world, 0).await.json());
     let shown = elements(&view["shards"]).iter().find(|shown| shown["shard-id"] == shard.id.0)?;
@@ -97,13 +99,14 @@ async fn split(world: &World, rows: &RowKeyBuilder, rng: &mut Rng) {
     split_at(world, pick(rng, &boundaries.each_ref()), rng).await;
 }
 
-/// Only `/presplit` takes a key that is no text. Prophet may merge its boundary away again.
+/// Splits at `key` through `/presplit`, the only endpoint that accepts a binary key. Prophet may merge the shards
+/// again.
 async fn split_at(world: &World, key: &Bytes, rng: &mut Rng) {
     let body = json!({ "key-base64": BASE64_STANDARD.encode(key) });
     world.record().count("etcd keyspaces split", command(world, rng, "/presplit", body).await.into());
 }
 
-/// Whether it was done.
+/// Sends an admin command, and returns whether it succeeded.
 async fn command(world: &World, rng: &mut Rng, path: &'static str, body: Value) -> bool {
     timeout(COMMAND_MAX, post(world, rng.below(64), path, body.to_string())).await.unwrap_or(false)
 }
@@ -124,7 +127,8 @@ async fn pause_sequencer(caller: &mut Caller, heal_at: Duration) {
     let until = world.now() + caller.rng.duration(election, election * 2 + world.knobs().request_deadline);
     let Some(node) = node.filter(|_| until < heal_at) else { return };
     let Some(incarnation) = world.pause_under(node, "a sequencer") else { return };
-    // A suspended machine wakes with no timer due, so its sequencer serves requests before it looks at the head.
+    // Sometimes freeze the clock, as on a suspended machine. It wakes with no timer due, so its sequencer serves
+    // requests before it checks the head row.
     let suspended = world.clock(node).filter(|_| world.knobs().get::<Etcd>().is_dense && caller.rng.chance(0.6));
     suspended.iter().for_each(|clock| world.set_drift(clock, STILL));
     let resume = async {
@@ -132,7 +136,8 @@ async fn pause_sequencer(caller: &mut Caller, heal_at: Duration) {
         suspended.iter().for_each(|clock| world.set_drift(clock, 0));
         world.resume(node, incarnation);
     };
-    // The keep-alive waits at the node. If it were confirmed, the successor would not know of that promise.
+    // Send a keep-alive that waits at the paused node. If the old sequencer confirmed it, its successor would not know
+    // of the renewal.
     let renew = held.map(async |held| {
         world.sleep_until(until - world.knobs().latency_max() * 2).await;
         held.renew(caller).await;

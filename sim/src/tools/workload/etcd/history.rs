@@ -1,4 +1,4 @@
-//! The requests of a keyspace's clients, and the answers and events that they have got.
+//! The requests of a keyspace's clients, and the responses and events that they received.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +15,7 @@ use matrixkv::etcd_layer::{
 
 use super::model::Keys;
 
-/// The history of all clients. Its clones are one.
+/// A handle to the history of all clients. Clones share the same history.
 #[derive(Clone, Default)]
 pub struct Shared(Arc<Mutex<History>>);
 
@@ -27,25 +27,25 @@ impl Shared {
 
 #[derive(Default)]
 pub struct History {
-    /// The highest revision that any client has heard of.
+    /// The highest revision that any client has seen.
     pub newest: i64,
     /// The highest revision of an acknowledged compaction.
     pub compacted: i64,
-    /// The revisions as a watcher of all keys heard them first. Those that were compacted before are missing.
+    /// Each revision as first received by a watcher of all keys. Revisions compacted before that are missing.
     pub log: BTreeMap<i64, Revision>,
     pub calls: Vec<Call>,
     pub watches: Vec<Watch>,
     pub leases: BTreeMap<i64, Lease>,
-    /// The compactions that may have happened: the revision, and when it was asked for.
+    /// The compactions that may have happened: the revision, and when the request was sent.
     pub compactions: Vec<(i64, Duration)>,
-    /// The revisions that a node has called compacted, each with the time of that answer.
+    /// The revisions that a node reported as compacted, each with the time of that response.
     pub called_compacted: Vec<(i64, Duration)>,
     pub leaderships: Vec<Leadership>,
     pub key_states: Vec<KeyState>,
     pub restore: Option<Restore>,
-    /// Whether a restore has begun and not ended well.
+    /// Whether a restore has started and has not succeeded.
     pub is_restore_open: bool,
-    /// The first answer that is wrong whatever else has happened.
+    /// The first response that is wrong regardless of the rest of the history.
     pub wrong_answer: Option<String>,
 }
 
@@ -57,20 +57,20 @@ pub struct Revision {
 /// A call on keys. A range, a put and a deletion count as a transaction of that one operation.
 pub struct Call {
     pub asked: Duration,
-    /// [`History::newest`] when it was asked.
+    /// [`History::newest`] when the request was sent.
     pub newest: i64,
-    /// [`History::compacted`] when it was asked.
+    /// [`History::compacted`] when the request was sent.
     pub compacted: i64,
     pub request: TxnRequest,
     pub outcome: Result<TxnResponse, Status>,
 }
 
-/// A node says that `key` is the oldest candidate for `name` at `revision`.
+/// A node's report that `key` is the oldest candidate for `name` at `revision`.
 pub struct Leadership {
     pub name: Bytes,
     pub key: Bytes,
     pub revision: i64,
-    /// [`History::newest`] when it was asked.
+    /// [`History::newest`] when the request was sent.
     pub newest: i64,
 }
 
@@ -80,11 +80,11 @@ pub struct KeyState {
     pub key: Bytes,
     pub value: Option<Bytes>,
     pub revision: i64,
-    /// [`History::newest`] when it was asked.
+    /// [`History::newest`] when the request was sent.
     pub newest: i64,
 }
 
-/// The keyspace was replaced by a backup of one of the revisions `backed_up`, and went on at `revision`.
+/// A restore that replaced the keyspace with a backup of one of the revisions `backed_up`, and continued at `revision`.
 pub struct Restore {
     pub backed_up: RangeInclusive<i64>,
     pub ended: Duration,
@@ -98,7 +98,7 @@ pub struct Watch {
     pub node: usize,
     pub asked: Duration,
     pub request: WatchCreateRequest,
-    /// Those with events, and the notifications of progress.
+    /// The responses with events, and the progress notifications.
     pub responses: Vec<WatchResponse>,
 }
 
@@ -107,45 +107,45 @@ pub struct Watch {
 pub struct Lease {
     /// The grant and each confirmed keep-alive: when it was sent, and its TTL.
     pub renewals: Vec<(Duration, Duration)>,
-    /// When a revocation was sent that may have happened.
+    /// When a revocation that may have taken effect was sent.
     pub revoked: Option<Duration>,
     /// The revision in the response to that revocation.
     pub gone_at_revision: Option<i64>,
-    /// When a node said for the first time that the lease does not exist.
+    /// When a node first reported that the lease does not exist.
     pub missed: Option<Duration>,
     /// The keys that nodes have listed for it, each list with its revision.
     pub listed: Vec<(i64, Vec<Bytes>)>,
 }
 
 impl History {
-    /// A client has heard of this revision.
+    /// Records that a client has seen `revision`.
     pub fn hear(&mut self, revision: i64) {
         self.newest = self.newest.max(revision);
     }
 
-    /// A node may make this write for a client after the revision `newest`.
+    /// Records a write that a node may make on a client's behalf, at any time after revision `newest`.
     pub fn may_write(&mut self, op: RequestOp, asked: Duration, newest: i64) {
         let (request, outcome) = (TxnRequest { success: vec![op], ..TxnRequest::default() }, Err(Status::TIMED_OUT));
         self.calls.push(Call { asked, newest, compacted: 0, request, outcome });
     }
 
-    /// A node says that the lease does not exist.
+    /// Records that a node reported the lease as not found.
     pub fn miss_lease(&mut self, id: i64, now: Duration) {
         self.leases.entry(id).or_default().missed.get_or_insert(now);
     }
 }
 
-/// Whether a write that has failed with `status` may have happened.
+/// Returns whether a write that failed with `status` may still have taken effect.
 pub fn is_unknown(status: &Status) -> bool {
     *status == Status::TIMED_OUT || status.code == Code::UNKNOWN
 }
 
-/// The revision in a header; 0, which no keyspace has, if the header is missing.
+/// Returns the revision in a header. A missing header gives 0, which is never a valid revision.
 pub fn revision_of(header: &Option<ResponseHeader>) -> i64 {
     header.as_ref().map_or(0, |header| header.revision)
 }
 
-/// The revision of an event.
+/// Returns the revision of an event.
 pub fn revision_of_event(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }

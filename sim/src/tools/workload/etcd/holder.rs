@@ -1,5 +1,5 @@
-//! A client that takes one lease after the other: it attaches a key, keeps the lease alive for a while, and then
-//! revokes or abandons it. The other clients attach their keys too.
+//! A client that takes one lease after another: it attaches a key, keeps the lease alive for a while, and then revokes
+//! or abandons it. The other clients attach keys to these leases too.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::knobs::{millis, pick};
 
-/// In seconds. The short ones end within a run, and the long one outlasts a change of the sequencer.
+/// Lease TTLs in seconds. The short ones expire within a run, and the long one outlasts a change of sequencer.
 const TTLS: [i64; 4] = [2, 2, 3, 8];
 
 /// Holds leases until `end_at`.
@@ -34,7 +34,7 @@ pub async fn hold_until(mut caller: Caller, end_at: Duration) {
         // The deletion of this key shows the watchers when the lease ends.
         attach(&mut caller, "lease", id).await;
         if caller.world.knobs().get::<Etcd>().races_leases && caller.rng.chance(0.6) {
-            // The two calls often share a commit.
+            // Race a put against the revocation. The two often land in the same commit.
             join(attach(&mut rival, "late", id), revoke(&mut caller, id)).await;
             continue;
         }
@@ -82,7 +82,8 @@ pub struct Held {
 }
 
 impl Held {
-    /// Takes a short lease, which ends before a later failover could renew it.
+    /// Takes a short lease, and opens a keep-alive stream to `node`. The lease expires before a later failover could
+    /// renew it.
     pub async fn through(caller: &mut Caller, node: usize) -> Option<Held> {
         let (id, _) = grant(caller, TTLS[0]).await?;
         attach(caller, "lease", id).await;
@@ -97,9 +98,9 @@ impl Held {
     }
 }
 
-/// The id and the TTL of a new lease.
+/// Requests a lease, and returns its id and TTL.
 pub async fn grant(caller: &mut Caller, ttl: i64) -> Option<(i64, Duration)> {
-    // The ids ascend, so that the other clients find the recent leases.
+    // Use ascending ids, so that the other clients can find the most recent leases.
     let sent = caller.world.now();
     let id = sent.as_millis() as i64 * 1_000_000 + caller.rng.below(1_000_000) as i64;
     let request = LeaseGrantRequest { id, ttl };
@@ -113,7 +114,7 @@ pub async fn grant(caller: &mut Caller, ttl: i64) -> Option<(i64, Duration)> {
     Some((id, ttl))
 }
 
-/// The time that a node says is left counts as a promise, which a move of the sequencer must keep.
+/// Queries the lease's remaining TTL. The response counts as a guarantee, which must hold even if the sequencer moves.
 async fn time_to_live(caller: &mut Caller, id: i64, granted: Duration) {
     let (sent, request) = (caller.world.now(), LeaseTimeToLiveRequest { id, keys: true });
     let Ok(response) = caller.call::<LeaseTimeToLiveResponse>("Lease/LeaseTimeToLive", &request).await else { return };
@@ -131,7 +132,7 @@ async fn time_to_live(caller: &mut Caller, id: i64, granted: Duration) {
     }
 }
 
-/// False if the lease has ended. Most keep-alives use the `stream` of the one before.
+/// Sends a keep-alive, usually on the `stream` of the previous one. Returns false if the lease has ended.
 async fn keep_alive(caller: &mut Caller, id: i64, stream: &mut Option<(RequestSender, ResponseReceiver)>) -> bool {
     let sent = caller.world.now();
     let renewed = match stream.take().filter(|_| caller.rng.chance(0.7)) {

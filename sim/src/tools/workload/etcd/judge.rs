@@ -1,6 +1,6 @@
-//! Judges a history. Revisions order it, so no order is searched for: the log is replayed into the model, and each
-//! answer is compared with the model at its revision. Revisions that were compacted before any watcher heard them are
-//! not judged, and the model resumes from the next read of all keys.
+//! Checks the history of a keyspace. Revisions give a total order, so no search is needed: the log is replayed into the
+//! model, and each response is compared with the model at its revision. Revisions that were compacted before any
+//! watcher received them are not checked, and the model resumes from the next read of all keys.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,12 +23,13 @@ use crate::{
     show,
 };
 
-/// Longer values are cut in messages.
+/// Longer values are truncated in error messages.
 const WORD_BYTES_MAX: usize = 80;
 /// Nodes count whole milliseconds.
 const ROUNDING: Duration = Duration::from_millis(2);
 
-/// The first violation. `retention` is that of the automatic compaction, or zero.
+/// Checks `history`, and fails with the first violation. `retention` is that of automatic compaction, or zero if it is
+/// off.
 pub fn judge(history: &History, clocks: &FastClocks, retention: Duration) -> Result<(), (Invariant, String)> {
     let judge = Judge { history, clocks, retention, states: replay(history) };
     let of = |invariant| move |why| (invariant, why);
@@ -43,7 +44,7 @@ pub fn judge(history: &History, clocks: &FastClocks, retention: Duration) -> Res
     history.wrong_answer.clone().map_or(Ok(()), Err).map_err(of(Invariant::Answer))
 }
 
-/// The keys at each revision at which they are known.
+/// Replays the log, and returns the keys at each revision for which they are known.
 fn replay(history: &History) -> BTreeMap<i64, Keys> {
     let mut snapshots = BTreeMap::from([(1, Keys::new())]);
     for call in history.calls.iter().filter(|call| range_of(call) == Some(&all_keys())) {
@@ -68,7 +69,7 @@ fn replay(history: &History) -> BTreeMap<i64, Keys> {
     states
 }
 
-/// The request of a call that is one range.
+/// Returns the request of a call that consists of a single range read.
 fn range_of(call: &Call) -> Option<&RangeRequest> {
     let [op] = &call.request.success[..] else { return None };
     op.request_range.as_ref().filter(|_| call.request.compare.is_empty())
@@ -82,7 +83,8 @@ struct Judge<'a> {
 }
 
 impl Judge<'_> {
-    /// An acknowledged call takes effect after all that was heard before it, and equals the model at its revision.
+    /// Checks that an acknowledged call took effect after every revision seen before it was sent, and that its response
+    /// matches the model at its revision.
     fn call(&self, call: &Call) -> Result<(), String> {
         let Ok(response) = &call.outcome else { return Ok(()) };
         let (revision, is_write) = (revision_of(&response.header), model::has_written(response));
@@ -110,8 +112,8 @@ impl Judge<'_> {
         }
     }
 
-    /// Each revision has a cause of its own: an acknowledged write, the end of a lease, or a write of unknown outcome.
-    /// So a refused write never happens, and no write happens twice.
+    /// Checks that each revision has its own cause: an acknowledged write, the end of a lease, or a write with an
+    /// unknown outcome. This shows that no rejected write took effect, and that no write took effect twice.
     fn causes(&self) -> Result<(), (Invariant, String)> {
         let History { calls, log, leases, .. } = self.history;
         let mut acknowledged = BTreeSet::new();
@@ -169,7 +171,7 @@ impl Judge<'_> {
         }
     }
 
-    /// Whether a lease may have ended by `at`. A keep-alive that was confirmed later counts too.
+    /// Checks that the lease may have ended by `at`. A keep-alive that was confirmed only later counts too.
     fn may_end(&self, id: i64, lease: &Lease, at: Duration) -> Result<(), String> {
         if lease.revoked.is_some_and(|revoked| revoked <= at) {
             return Ok(());
@@ -190,7 +192,7 @@ impl Judge<'_> {
         Err(format!("lease {id} has ended by {at}, and a request of {sent} has renewed it for {ttl}"))
     }
 
-    /// The oldest candidate leads.
+    /// Checks that the reported leader is the oldest candidate.
     fn leadership(&self, Leadership { name, key, revision, newest }: &Leadership) -> Result<(), String> {
         let prefix = [&name[..], b"/"].concat();
         let is_oldest = |keys: &Keys| {
@@ -203,7 +205,8 @@ impl Judge<'_> {
         Err(format!("{key:?} is said to lead at revision {revision}, to a call after revision {newest}"))
     }
 
-    /// An acknowledged unlock, proclamation or resignation has had its effect, and the leader's value is current.
+    /// Checks that an acknowledged unlock, proclamation or resignation took effect, and that the leader's value is
+    /// current.
     fn key_state(&self, state: &KeyState) -> Result<(), String> {
         let fits = |keys: &Keys| keys.get(&state.key).map(|kv| &kv.value) == state.value.as_ref();
         if state.revision >= state.newest && self.states.get(&state.revision).is_none_or(fits) {
@@ -212,7 +215,7 @@ impl Judge<'_> {
         Err(format!("the log contradicts a response about a lock or an election: {state:?}"))
     }
 
-    /// The restored keys are those of one moment of the backup.
+    /// Checks that the restored keys equal those of a single revision that the backup may have captured.
     fn restore(&self, Restore { backed_up, revision, keys, .. }: &Restore) -> Result<(), String> {
         let Some(keys) = keys else { return Ok(()) };
         if backed_up.clone().any(|moment| self.states.get(&moment).is_none_or(|then| then == keys)) {
@@ -221,12 +224,13 @@ impl Judge<'_> {
         Err(format!("a backup of the revisions {backed_up:?} is restored as revision {revision}, with {}", brief(keys)))
     }
 
-    /// Whether the clock of any node may have counted `span` between two moments.
+    /// Returns whether any node's clock may have advanced by `span` between `from` and `until`.
     fn may_have_passed(&self, span: Duration, from: Duration, until: Duration) -> bool {
         from + span <= until + self.clocks.gain(from, until) + ROUNDING
     }
 
-    /// A revision is compacted only by a client, or if it was replaced at least the retention ago.
+    /// Checks that a revision is compacted only at a client's request, or after it has been superseded for the
+    /// retention time.
     fn compactions(&self) -> Result<(), String> {
         let History { calls, compactions, called_compacted, .. } = self.history;
         for &(revision, at) in called_compacted {
@@ -243,12 +247,12 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// Each response has exactly the events from the end of the one before it up to its own last event, or up to the
-    /// revision of its progress.
+    /// Checks that each response has exactly the events since the previous response, up to its own last event or, for a
+    /// progress notification, up to its revision.
     fn watch(&self, Watch { node, asked, request, responses }: &Watch) -> Result<(), String> {
         let wrong =
             |why: String| Err(format!("{}, sent to node{node} at {}, gets {why}", brief(request), show::time(*asked)));
-        // The revision at which a restored keyspace goes on has no events, and a watch may begin there.
+        // The revision at which a restored keyspace continues has no events, and a watch may start there.
         let restored = self.history.restore.as_ref().map(|restore| restore.revision);
         let mut next = request.start_revision + i64::from(restored == Some(request.start_revision));
         for response in responses {
@@ -279,28 +283,28 @@ impl Judge<'_> {
     }
 }
 
-/// Whether the watch gets all events with all that they have.
+/// Returns whether the watch receives all events, with their previous values.
 pub fn is_of_whole_log(request: &WatchCreateRequest) -> bool {
     let all = all_keys();
     request.key == all.key && request.range_end == all.range_end && request.prev_kv && request.filters.is_empty()
 }
 
-/// `event` as the watch gets it, if it does.
+/// Returns `event` as the watch should receive it, or `None` if the watch excludes it.
 fn as_watched(request: &WatchCreateRequest, event: &Event) -> Option<Event> {
     let is_within = model::is_within(&event.kv.as_ref()?.key, &request.key, &request.range_end);
     let prev_kv = event.prev_kv.clone().filter(|_| request.prev_kv);
     (is_within && !request.filters.contains(&event.kind)).then(|| Event { prev_kv, ..event.clone() })
 }
 
-/// The lease of which the revision deletes all keys, and no other one.
+/// Returns the lease whose keys the revision deletes, if it deletes all of them and nothing else.
 fn ended_lease(before: &Keys, logged: &Revision, revision: i64) -> Option<i64> {
     let id = logged.events.first()?.prev_kv.as_ref()?.lease;
     let deletions = before.values().filter(|kv| kv.lease == id).map(|kv| model::deletion(kv, revision));
     deletions.eq(logged.events.iter().cloned()).then_some(id)
 }
 
-/// Gives each revision a call of its own, by augmenting paths. The values of puts are unique, but several deletions
-/// may fit one revision.
+/// A bipartite matching of revisions to calls, found by augmenting paths. Puts have unique values, but several
+/// deletions may fit the same revision.
 #[derive(Default)]
 struct Matching {
     candidates: BTreeMap<i64, Vec<usize>>,
@@ -308,7 +312,8 @@ struct Matching {
 }
 
 impl Matching {
-    /// Whether `revision` and all earlier ones can have a call.
+    /// Adds `revision` with its candidate `calls`. Returns whether it and all earlier revisions can each get a distinct
+    /// call.
     fn add(&mut self, revision: i64, calls: Vec<usize>) -> bool {
         self.candidates.insert(revision, calls);
         self.assign(revision, &mut BTreeSet::new())
@@ -326,7 +331,7 @@ impl Matching {
     }
 }
 
-/// A message for people, without most of the fields that are not set.
+/// Formats a message for a report, omitting most unset fields.
 fn brief(message: &impl Debug) -> String {
     let text = format!("{message:?}");
     let text = Vec::from_iter(text.split(' ').map(|word| &word[..word.floor_char_boundary(WORD_BYTES_MAX)])).join(" ");
@@ -342,7 +347,7 @@ mod tests {
 
     use super::*;
 
-    /// Judges a watch from `start_revision` that gets one event, in a keyspace that was restored as revision 100.
+    /// Checks a watch from `start_revision` that gets one event, in a keyspace that was restored as revision 100.
     fn judge_watch(start_revision: i64, mod_revision: i64) -> Result<(), String> {
         let kv = KeyValue { key: "k".into(), mod_revision, ..KeyValue::default() };
         let events = vec![Event { kv: Some(kv), ..Event::default() }];

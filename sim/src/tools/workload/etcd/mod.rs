@@ -1,5 +1,5 @@
-//! A keyspace of etcd's API is strictly serializable with gapless revisions, a watcher gets each event once and in
-//! order, and a lease ends when it is abandoned and not before. All clients speak gRPC.
+//! Checks the etcd API: a keyspace is strictly serializable with gapless revisions, a watcher gets each event once and
+//! in order, and a lease expires when it is abandoned and not before. All clients use gRPC.
 
 mod audit;
 mod caller;
@@ -55,7 +55,8 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Whether a workload lists, copies or deletes all keys. Those take any key of the range for a row of the etcd layer.
+    /// Returns whether another workload lists, copies or deletes all keys. Such workloads assume that any key in the
+    /// reserved range is a row of the etcd layer.
     pub(crate) fn covers_all_keys(knobs: &Knobs) -> bool {
         knobs.workloads.contains(&Clients::Commands)
             || knobs.get::<Backups>().backs_up
@@ -87,7 +88,8 @@ impl Workload for Etcd {
         let history = Shared::default();
         let working = work(world.clone(), plan.clone(), history.clone());
         let watchers = world.watcher().spawn(working).await.expect("clients do not die");
-        // A keyspace that a bug has broken may never pass the audit, which would hide the cause.
+        // Check the history first. A keyspace that a bug has broken may never pass the audit, which would hide the
+        // cause.
         if !passes(&world, &plan, &history) {
             return;
         }
@@ -105,7 +107,7 @@ impl Workload for Etcd {
     }
 }
 
-/// Reports the first thing in the history that must not be. Whether there is none.
+/// Checks the history, and reports the first violation. Returns false after one, or if the history cannot be checked.
 fn passes(world: &World, plan: &Plan, history: &Shared) -> bool {
     if may_be_torn(world) || history.lock().is_restore_open {
         return false;
@@ -119,16 +121,16 @@ fn passes(world: &World, plan: &Plan, history: &Shared) -> bool {
     }
 }
 
-/// A recovery from a lost majority may undo the writes of some shards of a keyspace.
+/// Returns whether a recovery from a lost majority may have undone the writes in some of the keyspace's shards.
 fn may_be_torn(world: &World) -> bool {
     world.model().shards.recovered() > 0
 }
 
-/// Runs all clients to the end of `plan`. To be run on the watcher's machine.
+/// Runs all clients until the end of `plan`. Must run on the watcher's machine.
 async fn work(world: World, plan: Plan, history: Shared) -> Vec<Watcher> {
     let caller = |role: &str, number: usize| Caller::new(&world, &history, format!("{role}{number}"));
     let mut open_write = None;
-    // Any other client would reserve the range before the race.
+    // Run the race first, because any other client would reserve the range.
     if world.knobs().get::<Etcd>().races_reservation {
         open_write = racer::race(caller("racer", 0), plan.end_at).await;
     }

@@ -1,4 +1,4 @@
-//! etcd's keys as a sequential model. It shares only the messages with the layer.
+//! A sequential model of etcd's keys. It shares only the message types with the product's etcd layer.
 
 use std::{cmp::Ordering, collections::BTreeMap};
 
@@ -12,7 +12,8 @@ use matrixkv::etcd_layer::proto::{
 /// The keys at one revision.
 pub type Keys = BTreeMap<Bytes, KeyValue>;
 
-/// Whether `key` is in the range of a request: one key without an `end`, and all from `start` on with a zero byte.
+/// Returns whether `key` is in a request's range. An empty `end` selects only `start`, and a single zero byte selects
+/// all keys from `start` on.
 pub fn is_within(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     match end {
         [] => key == start,
@@ -25,7 +26,7 @@ fn select<'a>(keys: &'a Keys, start: &'a [u8], end: &'a [u8]) -> impl Iterator<I
     keys.values().filter(move |kv| is_within(&kv.key, start, end))
 }
 
-/// Changes `keys` by one event.
+/// Applies one event to `keys`.
 pub fn apply(keys: &mut Keys, event: &Event) {
     let kv = event.kv.clone().unwrap_or_default();
     if event.kind == PUT {
@@ -35,13 +36,13 @@ pub fn apply(keys: &mut Keys, event: &Event) {
     }
 }
 
-/// The event by which `revision` deletes `kv`.
+/// Returns the event for the deletion of `kv` at `revision`.
 pub fn deletion(kv: &KeyValue, revision: i64) -> Event {
     let tombstone = KeyValue { key: kv.key.clone(), mod_revision: revision, ..KeyValue::default() };
     Event { kind: DELETE, kv: Some(tombstone), prev_kv: Some(kv.clone()) }
 }
 
-/// The response to `request` without its headers, and its events if it becomes `revision`.
+/// Executes `request` as `revision`. Returns its response, without headers, and its events.
 pub fn execute(before: &Keys, request: &TxnRequest, revision: i64) -> (TxnResponse, Vec<Event>) {
     let mut execution = Execution { before, keys: before.clone(), revision, events: Vec::new(), has_failed: false };
     let response = execution.txn(request);
@@ -49,12 +50,13 @@ pub fn execute(before: &Keys, request: &TxnRequest, revision: i64) -> (TxnRespon
 }
 
 struct Execution<'a> {
-    /// All comparisons see these keys, also the nested ones. Ranges see the writes before them.
+    /// The keys before the transaction. All comparisons see these, even nested ones, while ranges see the preceding
+    /// writes.
     before: &'a Keys,
     keys: Keys,
     revision: i64,
     events: Vec<Event>,
-    /// Whether a put keeps a part of a key that is missing.
+    /// Whether a put tried to keep the value or lease of a missing key.
     has_failed: bool,
 }
 
@@ -133,7 +135,7 @@ fn range(keys: &Keys, request: &RangeRequest) -> RangeResponse {
     RangeResponse { header: None, kvs, more, count }
 }
 
-/// A comparison holds for all keys of its range. A missing key has zeros, and no value.
+/// Returns whether a comparison holds for all keys in its range. A missing key has zero in each number, and no value.
 fn holds(keys: &Keys, compare: &Compare) -> bool {
     let target = COMPARE_TARGETS[compare.target as usize];
     let passes = |kv: &KeyValue| {
@@ -155,7 +157,7 @@ fn holds(keys: &Keys, compare: &Compare) -> bool {
     if found.peek().is_some() { found.all(passes) } else { target != "VALUE" && passes(&KeyValue::default()) }
 }
 
-/// `response` as [`execute`] would give it.
+/// Strips all headers from `response`, so that it can be compared with the result of [`execute`].
 pub fn without_headers(mut response: TxnResponse) -> TxnResponse {
     response.header = None;
     for op in &mut response.responses {
@@ -167,7 +169,7 @@ pub fn without_headers(mut response: TxnResponse) -> TxnResponse {
     response
 }
 
-/// Whether `response` says that a key has changed.
+/// Returns whether `response` shows that a key changed.
 pub fn has_written(response: &TxnResponse) -> bool {
     response.responses.iter().any(|op| {
         op.response_put.is_some()

@@ -1,4 +1,4 @@
-//! A client of HTTP that writes keys in the range of the etcd layer while the first calls try to reserve it.
+//! An HTTP client that writes keys in the etcd layer's range while the first etcd calls try to reserve that range.
 
 use std::time::Duration;
 
@@ -19,15 +19,16 @@ use crate::{
     world::World,
 };
 
-/// The steps in which a call moves from the end of a write to its start.
+/// The number of steps in which the etcd call moves from the end of a write to its start.
 const STEPS: u32 = 24;
 
-/// Writes and deletes one key after the other, each beside a call that wants to reserve the range. A cluster reserves it
-/// only once, so the race is aimed: each call begins a little earlier than the last, until one just misses its key.
-/// A key whose write was acknowledged must stay in reach. Gives the path of a write with an unknown outcome.
+/// Writes and deletes one key after another, each concurrently with an etcd call that tries to reserve the range. A
+/// cluster reserves the range only once, so the race is aimed: each call starts a little earlier than the last, until
+/// one just misses its key. A key whose write was acknowledged must stay accessible. Returns the path of a write with
+/// an unknown outcome, if there was one.
 pub async fn race(mut caller: Caller, until: Duration) -> Option<String> {
     let world = &caller.world.clone();
-    // The first write has no call beside it, and shows how long a write takes.
+    // The first write runs alone, to measure how long a write takes.
     let (mut step, mut took) = (0, None::<Duration>);
     while step <= STEPS && world.now() < until / 2 {
         let path = key_path(&[RESERVED_RANGE_START, format!("racer/{step}").as_bytes()].concat());
@@ -36,7 +37,7 @@ pub async fn race(mut caller: Caller, until: Duration) -> Option<String> {
         let reserve = async {
             let Some(took) = took else { return };
             world.sleep_until(began + took * (STEPS - step) / STEPS).await;
-            // The next write shows whether it has reserved the range.
+            // The next write shows whether this call reserved the range.
             let _ = caller.call::<LeaseLeasesResponse>("Lease/LeaseLeases", &Empty {}).await;
         };
         let ((put, duration), ()) = join(write, reserve).await;
@@ -54,7 +55,8 @@ pub async fn race(mut caller: Caller, until: Duration) -> Option<String> {
     None
 }
 
-/// A write with an unknown outcome may come after any deletion, and would then keep etcd's clients out for good.
+/// Keeps deleting the key of `open_write` until the range is reserved. A write with an unknown outcome may take effect
+/// after any deletion, and would then lock the etcd clients out for good.
 pub async fn delete_until_reserved(mut caller: Caller, open_write: Option<String>, until: Duration) {
     let (Some(path), world) = (open_write, &caller.world) else { return };
     let deletion = Call::new("DELETE", path, "");

@@ -25,31 +25,31 @@ use crate::{
     world::State,
 };
 
-/// The shared keys.
+/// The number of shared keys.
 pub const KEYS: u64 = 8;
 
-/// Old revisions are at most so far behind the newest one.
+/// How far an old revision usually lies behind the newest one, at most.
 pub const REVISIONS_BACK: u64 = 12;
 
-/// Such a value is too long for the cache of keys where `etcd-tail-bytes` is small, and the others are not.
+/// A value of this size does not fit the key cache when `etcd-tail-bytes` is small, while ordinary values do.
 const UNCACHED_VALUE_BYTES: usize = 600;
 
-/// A long value counts in the memory of its node.
+/// A value of this size is charged to its node's memory budget.
 const LONG_VALUE_BYTES: usize = 5000;
 
-/// Transactions within transactions.
+/// The maximum nesting depth of transactions.
 const DEPTH_MAX: usize = 2;
 
 pub fn key(index: u64) -> Bytes {
     format!("k{index}").into()
 }
 
-/// A read of all keys as they are now.
+/// Returns a request that reads all keys at the current revision.
 pub fn all_keys() -> RangeRequest {
     RangeRequest { key: Bytes::from_static(&[0]), range_end: Bytes::from_static(&[0]), ..RangeRequest::default() }
 }
 
-/// The key and the end of a range: one key, some keys, or all from a key on.
+/// Draws the start and end of a range: one key, some keys, or all keys from one on.
 pub fn draw_range(rng: &mut Rng) -> (Bytes, Bytes) {
     let start = rng.below(KEYS);
     match rng.below(3) {
@@ -61,9 +61,9 @@ pub fn draw_range(rng: &mut Rng) -> (Bytes, Bytes) {
 
 const READS_AT_LAGGARD: usize = 40;
 
-/// Asks until `end_at`.
+/// Sends random requests until `end_at`.
 pub async fn ask_until(mut caller: Caller, end_at: Duration) {
-    // Where a few rows of the log fill a shard, one more shard costs more than many requests.
+    // Slow down if a few log rows fill a shard, because one more shard costs more to simulate than many requests.
     let is_dense = caller.world.knobs().get::<Etcd>().is_dense;
     let think_max = if caller.world.knobs().splits() && !is_dense { millis(900) } else { millis(300) };
     let mut values = 0;
@@ -78,7 +78,7 @@ pub async fn ask_until(mut caller: Caller, end_at: Duration) {
     }
 }
 
-/// Whenever a node stands still, reads that node's own rows without a pause while it wakes up and catches up.
+/// Whenever a node is paused, sends it back-to-back serializable reads while it resumes and catches up.
 pub async fn read_at_laggards(mut caller: Caller, end_at: Duration) {
     let world = caller.world.clone();
     while world.now() < end_at {
@@ -94,7 +94,7 @@ pub async fn read_at_laggards(mut caller: Caller, end_at: Duration) {
     }
 }
 
-/// Some are so old that no node has their part of the log in memory.
+/// Draws a past revision. Some are so old that no node has that part of the log in memory.
 fn draw_old_revision(caller: &mut Caller) -> i64 {
     let back = pick(&mut caller.rng, &[REVISIONS_BACK, REVISIONS_BACK, 10 * REVISIONS_BACK]);
     (caller.history.lock().newest - caller.rng.below(back) as i64).max(1)
@@ -132,7 +132,7 @@ async fn read(caller: &mut Caller) {
     let _ = caller.range(request).await;
 }
 
-/// Lists all keys in pages of one revision, as Kubernetes does.
+/// Lists all keys in pages at a single revision, as Kubernetes does.
 async fn list(caller: &mut Caller) {
     let mut request = RangeRequest { limit: caller.rng.between(2, 5) as i64, ..all_keys() };
     if caller.rng.chance(0.3) {
@@ -149,9 +149,9 @@ async fn list(caller: &mut Caller) {
 }
 
 async fn compact(caller: &mut Caller) {
-    // A revision that no watcher has heard could not be judged.
+    // Compact only revisions that a watcher has received, because others could not be checked.
     let logged = caller.history.lock().log.keys().next_back().copied();
-    // Many clients together would leave no history.
+    // Compact less often with many clients, or hardly any history would remain.
     let share = 4.0 / caller.world.knobs().etcd_clients as f64;
     let Some(logged) = logged.filter(|_| caller.rng.chance(share.min(1.0))) else { return };
     let (revision, asked) = (draw_old_revision(caller).min(logged), caller.world.now());
@@ -187,14 +187,14 @@ async fn write(caller: &mut Caller, values: &mut u64, has_long_values: bool) {
     }
 }
 
-/// The draw of one request.
+/// The state for drawing one request.
 struct Draw<'a> {
     rng: &'a mut Rng,
     client: &'a str,
-    /// The values that the client has drawn. No two puts have the same.
+    /// The number of values that the client has drawn, which makes the value of each put unique.
     values: &'a mut u64,
     newest: i64,
-    /// The lease of all its puts, or 0.
+    /// The lease of all puts in the request, or 0.
     lease: i64,
     /// The first key that no operation writes yet. etcd refuses a transaction that writes a key twice.
     unwritten: u64,

@@ -1,4 +1,4 @@
-//! What an administrator does with a keyspace while its clients go on: share it, and restore it in place.
+//! Administrative operations on a keyspace while its clients keep running: sharing it, and restoring it in place.
 
 use std::{path::Path, time::Duration};
 
@@ -26,14 +26,14 @@ use crate::{
 
 /// Name and token of the second user.
 const SHARER: &str = "sharer";
-/// The same of a user whose prefixes apply in the shared keyspace.
+/// Name and token of a user whose prefix restrictions apply in the shared keyspace.
 const LIMITED: &str = "limited";
 const PACE: Pace = Pace { rate: None, page_bytes: 64 << 10 };
-/// The tool outlasts the faults of a run.
+/// The restore keeps retrying for longer than the faults of a run last.
 const TRIES: Tries = Tries { in_flight: 4, give_up: Duration::from_secs(90) };
 const FOLDER: &str = "/keyspace";
 
-/// Adds a user who shares the keyspace of all other clients, and asks as that one.
+/// Adds a user who shares the other clients' keyspace, and sends requests as that user.
 pub async fn share(mut caller: Caller, end_at: Duration) {
     let world = &caller.world.clone();
     let hash = token_hash_hex(SHARER.as_bytes());
@@ -52,7 +52,8 @@ pub async fn share(mut caller: Caller, end_at: Duration) {
     }
 }
 
-/// Adds the `user` again under another name, so that its prefixes apply. It must get no other key through any node.
+/// Adds `user` again under another name, with its prefix restrictions applied. Checks that no node lets it list all
+/// keys.
 async fn stay_within_prefixes(mut caller: Caller, mut user: Value) {
     let world = &caller.world.clone();
     user["name"] = LIMITED.into();
@@ -75,7 +76,7 @@ async fn stay_within_prefixes(mut caller: Caller, mut user: Value) {
     }
 }
 
-/// Backs the cluster up, and a little later replaces the keyspace with that copy.
+/// Backs up the cluster, and a little later replaces the keyspace with that backup.
 pub async fn restore(caller: Caller, heal_at: Duration) {
     let mut caller = caller.patient();
     let (world, env) = (&caller.world.clone(), &caller.env.clone());
@@ -87,7 +88,7 @@ pub async fn restore(caller: Caller, heal_at: Duration) {
     }
     let backup =
         Backup::open(&env.shared_disk(), Path::new(FOLDER)).expect("the disk of the administrator has no faults");
-    // The backup has no revision beyond that of a read after it.
+    // A read after the backup gives an upper bound on the backup's revision.
     let Ok(after) = caller.range(RangeRequest { count_only: true, ..all_keys() }).await else { return };
     let backed_up = first..=after.header.unwrap_or_default().revision;
     caller.think(millis(2000)).await;
@@ -97,7 +98,7 @@ pub async fn restore(caller: Caller, heal_at: Duration) {
     let (began, title) = (world.now(), if world.knobs().has_users { login::NAME } else { "default" });
     caller.history.lock().is_restore_open = true;
     let outcomes = restore_keyspaces(env, &nodes, &backup, &[title.into()], true, TRIES).await;
-    // A full disk refuses a restore, and then nothing says which contents the keyspace has.
+    // A restore fails on a full disk, which leaves the keyspace's contents unknown.
     let Some(Ok(done)) = outcomes.into_iter().flatten().next() else { return };
     let revision = done.rsplit(' ').next().and_then(|last| last.parse().ok()).expect("the sentence ends with it");
     let ended = world.now();

@@ -1,5 +1,5 @@
-//! A client that watches through one node after the other, and resumes after the last event or progress that it got.
-//! Further watches, its *visitors*, come and go on the same stream.
+//! A client that watches through one node after another, resuming after the last event or progress notification that it
+//! received. Additional watches, called *visitors*, are created and cancelled on the same stream.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,26 +20,26 @@ use super::{
 };
 use crate::knobs::{millis, pick};
 
-/// So many watchers get the whole log, so that one of them is seldom overtaken by a compaction.
+/// The number of watchers that receive the whole log. With several, a compaction seldom overtakes all of them.
 const OF_WHOLE_LOG: usize = 2;
 
-/// The watcher with this number stops reading now and then, for so long that the log may be trimmed meanwhile.
+/// The watcher with this number occasionally stops reading, for long enough that the log may be trimmed meanwhile.
 const SLOW: usize = 3;
 const STALL_MAX: Duration = Duration::from_secs(9);
 
-/// The longest time of one stream, for most of them. The others live to see a notification of progress.
+/// The maximum lifetime of most streams. The others live long enough to receive a progress notification.
 const STREAM_MAX: Duration = Duration::from_secs(4);
 
-/// The id of a watcher's own watch, and that in a response to a request for progress.
+/// The id of a watcher's own watch, and the id in the response to a progress request.
 const OWN: i64 = 0;
 const ALL: i64 = -1;
 
-/// A watcher asks for progress after a silence of at most this length.
+/// A watcher requests progress after at most this long without a response.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 pub struct Watcher {
     caller: Caller,
-    /// Its `start_revision` is the first one that the watcher lacks.
+    /// The watcher's own watch. Its `start_revision` is the first revision not yet received.
     request: WatchCreateRequest,
     is_slow: bool,
 }
@@ -47,10 +47,10 @@ pub struct Watcher {
 /// The watches of one stream, by their ids.
 #[derive(Default)]
 struct Stream {
-    /// Each with the revision that was known when it was asked for.
+    /// Watches requested but not yet created, each with the newest revision known when it was requested.
     asked: BTreeMap<i64, (Watch, i64)>,
     created: BTreeMap<i64, Watch>,
-    /// The events of a response that is not whole yet.
+    /// The events received so far of a fragmented response.
     fragments: Vec<Event>,
 }
 
@@ -61,7 +61,7 @@ type Opened = (Stream, RequestSender, ResponseReceiver);
 pub struct Stalled(Watcher, Opened);
 
 impl Stalled {
-    /// `request` must have a `start_revision`.
+    /// Opens a stream without reading its events. `request` must have a `start_revision`.
     pub async fn open(caller: Caller, request: WatchCreateRequest) -> Option<Stalled> {
         let mut watcher = Watcher { caller, request, is_slow: false };
         let opened = watcher.open().await?;
@@ -100,7 +100,7 @@ impl Watcher {
             self.caller.think(millis(400)).await;
             let rng = &mut self.caller.rng;
             if rng.chance(0.2) {
-                // A watch that has to catch up, perhaps from a revision that is compacted.
+                // Rewind, so that the watch has to catch up, perhaps from a compacted revision.
                 let back_max = pick(rng, &[REVISIONS_BACK, 10 * REVISIONS_BACK]);
                 self.request.start_revision = (self.request.start_revision - rng.below(back_max) as i64).max(2);
             }
@@ -109,11 +109,11 @@ impl Watcher {
             self.follow(until.min(end_at), i64::MAX).await;
         }
         self.is_slow = false;
-        // One large revision may need more time through a narrow window than a stream has.
+        // With a narrow window, one large revision may take longer to arrive than a stream lives.
         self.caller.widen();
     }
 
-    /// Fails unless one more stream brings the watcher to `revision`.
+    /// Opens at most one more stream, and fails unless the watcher reaches `revision`.
     pub async fn catch_up(&mut self, revision: i64) -> Result<(), String> {
         if self.request.start_revision <= revision {
             self.follow(self.caller.world.now() + STREAM_MAX, revision).await;
@@ -124,7 +124,7 @@ impl Watcher {
         }
     }
 
-    /// Follows one stream until that time, or up to the `last` revision.
+    /// Follows one stream until the time `until`, or up to revision `last`.
     async fn follow(&mut self, until: Duration, last: i64) {
         if let Some(opened) = self.open().await {
             self.listen(opened, until, last).await;
@@ -147,7 +147,7 @@ impl Watcher {
             if self.is_slow && rng.chance(0.02) {
                 world.sleep_until(until.min(world.now() + rng.duration(STALL_MAX / 3, STALL_MAX))).await;
             }
-            // Progress is most likely to overtake while events are still due.
+            // Request progress while events are still pending, when the notification is most likely to overtake them.
             if rng.chance(0.3) {
                 requests.send(&progress);
             }
@@ -174,7 +174,7 @@ impl Watcher {
         WatchRequest { create_request: Some(request), ..WatchRequest::default() }
     }
 
-    /// Begins or cancels a visitor. There are few ids, so that each is used again.
+    /// Creates or cancels a visitor. There are few ids, so that they get reused.
     fn change_visitors(&mut self, stream: &mut Stream, requests: &RequestSender) {
         let (newest, rng) = (self.caller.history.lock().newest, &mut self.caller.rng);
         let watch_id = rng.between(1, 3) as i64;
@@ -182,14 +182,14 @@ impl Watcher {
             requests
                 .send(&WatchRequest { cancel_request: Some(WatchCancelRequest { watch_id }), ..Default::default() });
         } else if !stream.asked.contains_key(&watch_id) {
-            // From now, from the past, or from a revision that is still to come.
+            // Start from now, from a past revision, or from a future one.
             let around = (newest + 4 - rng.below(2 * REVISIONS_BACK) as i64).max(2);
             let request = WatchCreateRequest { watch_id, start_revision: pick(rng, &[0, around]), ..draw_watch(rng) };
             requests.send(&self.ask(stream, request));
         }
     }
 
-    /// False if the watcher's own watch has ended.
+    /// Handles one response. Returns false if the watcher's own watch has ended.
     async fn take(&mut self, mut response: WatchResponse, stream: &mut Stream) -> bool {
         let (id, revision) = (response.watch_id, revision_of(&response.header));
         if response.created
@@ -245,7 +245,8 @@ impl Watcher {
         watch.responses.push(response);
     }
 
-    /// Reads all keys at the revision from which the watch can resume, as Kubernetes does.
+    /// Resumes after the watch was compacted. If the recorded log has a gap, it first reads all keys, as Kubernetes
+    /// does.
     async fn skip_compacted(&mut self, response: WatchResponse) {
         if response.compact_revision <= self.request.start_revision {
             return self.caller.note_wrong(format!("{response:?} to {:?}", self.request));

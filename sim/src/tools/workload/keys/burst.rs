@@ -1,5 +1,5 @@
-//! Contention: for a moment no client pauses. A run without any pause would take minutes, so the bursts come when races
-//! are most likely: at splits, snapshots and elections.
+//! Bursts of contention, in which no client pauses. A run without any pauses would take minutes, so bursts are timed
+//! for when races are most likely: during splits, snapshots and elections.
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use crate::{check::Moment, env::pause, fault::draw_soon, knobs::seeded_rng, worl
 const MOMENTS: [Moment; 6] =
     [Moment::Proposed, Moment::Receiving, Moment::Installing, Moment::Voted, Moment::Transferring, Moment::Removed];
 
-/// The requests of a burst.
+/// The number of requests in a burst.
 const REQUESTS: u64 = 80;
 
-/// The least time between two bursts.
+/// The minimum time between two bursts.
 const REST: Duration = Duration::from_millis(1500);
 
-/// A burst comes after this long without one of the moments too.
+/// A burst starts after this long even if none of `MOMENTS` has occurred.
 const WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// Starts bursts until `until`.

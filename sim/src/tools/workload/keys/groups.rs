@@ -1,5 +1,5 @@
-//! Small groups of clients that work beside those of the registers, each on keys of its own. They write into the same
-//! history, and [`Clients`] describes what each group does.
+//! Small groups of clients that run alongside the register clients, each on its own keys. They record into the same
+//! history. [`Clients`] describes what each group does.
 
 use std::{
     sync::{
@@ -21,11 +21,11 @@ use crate::{
 
 pub const GROUPS: [Clients; 5] = [Clients::Set, Clients::Monotonic, Clients::Churn, Clients::Counter, Clients::Leases];
 
-/// The keys of `monotonic`. A write with an unknown outcome may overwrite a higher number at any later time, so after one
-/// the writer moves to the next key.
+/// The number of keys of `monotonic`. A write with an unknown outcome may overwrite a higher number at any later time,
+/// so the writer then moves on to the next key.
 const MONOTONIC_KEYS: u64 = 12;
 
-/// The longest TTL that ends during a run, and one that does not, whatever the clocks do.
+/// The longest TTL that expires during a run, and a TTL that never does, whatever the clocks do.
 const SHORT_TTL_MILLIS_MAX: u64 = 5000;
 const LONG_TTL: Duration = Duration::from_secs(86_400);
 
@@ -35,11 +35,11 @@ struct Member<G: Cluster> {
     index: usize,
     rng: Rng,
     written: u64,
-    /// The writes of the group whose outcome is unknown.
+    /// The number of the group's writes whose outcome is unknown.
     unknown: Arc<AtomicU64>,
 }
 
-/// The clients of all groups that the run has.
+/// Returns the clients of all groups enabled in the run.
 pub fn clients<G: Cluster>(cluster: &G, plan: &Plan) -> Vec<Job> {
     let of_group = |group| {
         let unknown = Arc::<AtomicU64>::default();
@@ -50,8 +50,8 @@ pub fn clients<G: Cluster>(cluster: &G, plan: &Plan) -> Vec<Job> {
     GROUPS.into_iter().flat_map(of_group).collect()
 }
 
-/// The keys that a client of `set` or `leases` writes. Where a few keys fill a shard, one more shard costs more than
-/// many requests.
+/// Returns how many keys a client of `set` or `leases` writes. It is lower if a few keys fill a shard, because one more
+/// shard costs more to simulate than many requests.
 fn key_count(knobs: &Knobs, in_tiny_shards: u64) -> u64 {
     if knobs.shard_capacity <= 256 { in_tiny_shards } else { 40 }
 }
@@ -61,7 +61,7 @@ fn pause_max(group: Clients, knobs: &Knobs) -> Duration {
         // These write a fixed number of keys, which should last for most of a run.
         Clients::Set => Duration::from_millis(2500),
         Clients::Leases => Duration::from_secs(60) / key_count(knobs, 12) as u32,
-        // Together the others send about a tenth as many requests as the clients of the registers.
+        // Together, the other groups send about a tenth as many requests as the register clients.
         _ => {
             let endless = [Clients::Monotonic, Clients::Churn, Clients::Counter];
             let count: usize = endless.iter().map(|group| knobs.numbers_of(*group).len()).sum();
@@ -87,7 +87,7 @@ impl<G: Cluster> Member<G> {
         }
     }
 
-    /// The next operation, or `None` when the client has finished.
+    /// Draws the next operation, or returns `None` when the client has finished.
     fn draw(&mut self, knobs: &Knobs) -> Option<Operation> {
         let (prefix, rng) = (self.group.prefix(), &mut self.rng);
         let operation = match self.group {
@@ -103,7 +103,7 @@ impl<G: Cluster> Member<G> {
                 match self.index {
                     0 if current == MONOTONIC_KEYS => return None,
                     0 => Operation::set(key(current), (self.written + 1).to_string()),
-                    // A late write may show on a key that the writer has left.
+                    // Sometimes read an earlier key: a delayed write may appear on a key that the writer has left.
                     _ => Operation::get(key(if rng.chance(0.25) { rng.between(0, last) } else { last })),
                 }
             }
@@ -112,7 +112,7 @@ impl<G: Cluster> Member<G> {
                 (key, 4..7) => Operation::new(Function::Delete, key, None),
                 (key, _) => Operation::set(key, self.client.new_value(0)),
             },
-            // An add returns the sum, so one that is lost or applied twice shows in the next.
+            // An add returns the sum, so the next one reveals an add that was lost or applied twice.
             Clients::Counter => match rng.between(0, 3) {
                 0 => Operation::get(format!("{prefix}0")),
                 number => Operation::new(Function::Add, format!("{prefix}0"), Some(number.to_string())),
@@ -123,13 +123,13 @@ impl<G: Cluster> Member<G> {
         Some(operation)
     }
 
-    /// No client writes these keys again, so only their leaders remove them. Each leader must know them, also one that
-    /// got the shard by an election, a snapshot or a split.
+    /// Draws an operation of `leases`. No client rewrites these keys, so only expiry by the shard's leader removes
+    /// them. Each leader must know of them, even if it got the shard through an election, a snapshot or a split.
     fn draw_lease(&mut self, knobs: &Knobs) -> Operation {
-        // A few long keys fill the entry that removes them.
+        // With long keys, just a few fill the log entry that removes them.
         let padding = "l".repeat(if knobs.key_shape == KeyShape::Longest { 4000 } else { 0 });
         let key = |number: u64| format!("{}{number:03}{padding}", Clients::Leases.prefix());
-        // A read wakes a quiesced shard, so there are few.
+        // Read rarely, because a read wakes a quiesced shard.
         let has_all = self.written == key_count(knobs, 12) * u64::from(knobs.load_factor);
         if has_all || self.written > 0 && self.rng.chance(0.2) {
             return Operation::get(key(self.rng.below(self.written)));

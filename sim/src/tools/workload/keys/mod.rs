@@ -1,5 +1,5 @@
-//! Single keys are linearizable. Every run has the [`registers`]. Small [`groups`] of clients may have keys of their
-//! own beside them.
+//! Checks that single keys are linearizable. Every run has the [`registers`]. Small [`groups`] of clients may run
+//! alongside them, on their own keys.
 
 mod burst;
 mod groups;
@@ -24,7 +24,7 @@ use crate::{
     world::World,
 };
 
-/// The knobs of the registers' clients.
+/// The knobs of the register clients.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct Keys {
@@ -45,7 +45,7 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Draws which kinds of requests the clients of the registers send.
+    /// Draws which kinds of requests the register clients send.
     pub(crate) fn draw(rng: &mut Rng) -> Self {
         Keys {
             exports: rng.chance(0.7),

@@ -1,9 +1,9 @@
-//! The registers, and their clients.
+//! The registers and their clients.
 //!
 //! Invariants:
-//! - each value is written once in a run, so that a read shows which write it saw;
-//! - each client has a random generator of its own, or a script;
-//! - the requests are recorded as a script that repeats them.
+//! - each value is written only once in a run, so that a read shows which write it saw;
+//! - each client has its own random generator, or a script;
+//! - the requests are recorded as a script that can replay them.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -28,37 +28,38 @@ enum Source {
     /// Random requests.
     Random {
         rng: Rng,
-        /// How often the client has asked before.
+        /// The number of requests drawn so far.
         asked: u64,
-        /// The cold keys that it has yet to write. The last one is next, or under way.
+        /// The cold keys that the client has yet to write. The last one is next, or in flight.
         cold: Vec<usize>,
     },
-    /// A list.
+    /// A fixed list of requests.
     Script(VecDeque<Step>),
 }
 
-/// A client that repeats a write after the shards have changed.
+/// The state with which a client repeats a write after the shards have changed.
 #[derive(Default)]
 struct Echo {
-    /// Its last write with an id, if that was acknowledged.
+    /// The client's last write with an id, if it was acknowledged.
     write: Option<Operation>,
-    /// The splits, steps of merges, snapshots and openings of replicas until it last did so, and that time.
+    /// The count of splits, merge steps, snapshots and replica openings at the last repetition, and the time of that
+    /// repetition.
     changes: u64,
     at: Duration,
-    /// Its first acknowledged writes in sessions.
+    /// The client's first acknowledged writes in sessions.
     in_sessions: Vec<Operation>,
 }
 
-/// The writes that a client repeats when it ends.
+/// The maximum number of writes that a client repeats when it finishes.
 const LAST_ECHOES: usize = 12;
 
-/// The least time between two repetitions of one client.
+/// The minimum time between two repetitions by one client.
 const ECHO_PERIOD: Duration = Duration::from_secs(2);
 
-/// The last reads of so many keys go through each node, and those of further keys through one.
+/// The final reads of this many keys go through every node. Each further key is read through only one.
 const READ_EVERYWHERE: usize = 32;
 
-/// All clients.
+/// Returns the jobs of all register clients.
 pub fn clients<G: Cluster>(cluster: &G, plan: &Plan, own: Keys) -> Vec<Job> {
     let until = plan.end_at;
     let job = |number| -> Job {
@@ -70,7 +71,7 @@ pub fn clients<G: Cluster>(cluster: &G, plan: &Plan, own: Keys) -> Vec<Job> {
     (0..cluster.knobs().clients).map(job).collect()
 }
 
-/// Reads the registers through the nodes that run, trying again until `until`.
+/// Reads the registers through the running nodes, retrying until `until`.
 pub async fn read_all<G: Cluster>(reader: &mut Client<G>, until: Duration) -> Result<(), String> {
     let (nodes, keys) = (reader.cluster.nodes_up(), reader.cluster.knobs().keys);
     for (place, node) in nodes.iter().enumerate() {
@@ -81,7 +82,7 @@ pub async fn read_all<G: Cluster>(reader: &mut Client<G>, until: Duration) -> Re
     Ok(())
 }
 
-/// Writes some registers from all over their range, through the nodes in turn, trying again until `until`.
+/// Writes a sample of registers from across their range, through each node in turn, retrying until `until`.
 pub async fn write_all<G: Cluster>(cluster: G, number: usize, until: Duration) -> Result<(), String> {
     let (nodes, keys, mut client) = (cluster.nodes_up(), cluster.knobs().keys, Client::new(cluster, number));
     for (key, node) in (0..keys).step_by(keys.div_ceil(READ_EVERYWHERE)).zip(nodes.iter().cycle()) {
@@ -90,9 +91,9 @@ pub async fn write_all<G: Cluster>(cluster: G, number: usize, until: Duration) -
     Ok(())
 }
 
-/// Writes each key through one of `nodes` in turn and reads it through all of them, as client `number`, in the history
-/// as well, trying again until `until`; after that each must be done at the first try. Fails with the key that is not
-/// served.
+/// Writes each key through one of `nodes` in turn, and reads it through all of them. It runs as client `number`, and
+/// records into the history. Requests are retried until `until`, and after that must succeed at the first attempt.
+/// Fails with the key that is not served.
 pub async fn serve_all<G: Cluster>(
     cluster: G,
     number: usize,
@@ -125,7 +126,7 @@ impl Source {
         }
     }
 
-    /// The next request; `None` at the end of a script.
+    /// Returns the next request, or `None` at the end of a script.
     fn next(&mut self, knobs: &Knobs, own: Keys, client: usize, last_was_done: bool) -> Option<Step> {
         match self {
             Source::Script(steps) => steps.pop_front(),
@@ -138,7 +139,7 @@ impl Source {
                     let step = draw(knobs, own, rng, last_was_done);
                     return Some(Step { think: Duration::ZERO, act: Act::Set(knobs.value_bytes_max), key, ..step });
                 }
-                // A swap reads too.
+                // A swap both reads and writes, so it suits neither a read-only nor a write-only client.
                 let fits =
                     |act: Act| only_reads.is_none_or(|reads| act.is_read() == reads && !matches!(act, Act::Swap(_)));
                 let step = loop {
@@ -154,7 +155,7 @@ impl Source {
 }
 
 impl Keys {
-    /// The last key is cold, and the first one never is.
+    /// Returns whether `key` is cold. If any keys are, the last one is, and the first one never is.
     fn is_cold(self, key: usize, knobs: &Knobs) -> bool {
         key > 0 && (knobs.keys - 1 - key).checked_rem(self.cold_every) == Some(0)
     }
@@ -165,7 +166,8 @@ impl Keys {
     }
 }
 
-/// Whether a client that has asked so often reads and does not write, or the other way round; `None` if it does both.
+/// Returns whether a client that has sent `asked` requests only reads (true) or only writes (false). Returns `None` if
+/// it does both.
 fn only_reads(mix: Mix, client: usize, asked: u64) -> Option<bool> {
     match mix {
         Mix::Both => None,
@@ -175,35 +177,36 @@ fn only_reads(mix: Mix, client: usize, asked: u64) -> Option<bool> {
     }
 }
 
-/// The writes with which a client begins that only reads later.
+/// The number of writes with which a client starts before it becomes read-only.
 const FIRST_WRITES: u64 = 10;
 
-/// One scan in this many reads. One empty value in this many writes, one with a TTL, one in several copies, and
-/// one large one where there are large ones.
+/// The odds of the rare requests. One read in this many is a scan. About one write in this many has an empty value, and
+/// likewise a TTL, duplicates, or a large value if the run has those.
 const SELDOM: u64 = 16;
 
-/// The share of the requests for a cold key that are sent.
+/// The fraction of drawn requests for a cold key that are actually sent.
 const COLD_IS_MET: f64 = 0.02;
 
-/// Bytes of the longest text that is appended.
+/// The maximum length of appended text, in bytes.
 const APPENDED_BYTES_MAX: usize = 200;
 
 /// A value of this size counts as long in the counters.
 const LONG_VALUE_BYTES: usize = 1000;
 
-/// Keys of a range that is deleted. If the outcome is unknown, each of them may vanish at any later time.
+/// The maximum number of keys in a range deletion. If its outcome is unknown, each of them may vanish at any later
+/// time.
 const RANGE_KEYS_MAX: u64 = 6;
 
-/// Half of it reads, a fifth of the writes deletes.
+/// Draws a request. Half are reads, and a fifth of the writes are deletions.
 fn draw(knobs: &Knobs, own: Keys, rng: &mut Rng, last_was_done: Option<bool>) -> Step {
     let (rest, think) = match last_was_done {
         None => (rng.duration(Duration::ZERO, FIRST_PAUSE_MAX / knobs.load_factor), Duration::ZERO),
         Some(true) => (Duration::ZERO, rng.duration(Duration::ZERO, knobs.think_max)),
         Some(false) => (rng.duration(BACK_OFF.0, BACK_OFF.1), rng.duration(Duration::ZERO, knobs.think_max)),
     };
-    // The lowest of several random numbers prefers the first keys.
+    // Taking the minimum of several random numbers skews the choice towards the first keys.
     let key = (0..knobs.skew).map(|_| rng.below(knobs.keys as u64)).min().expect("skew is not zero") as usize;
-    // Long values that grow are too much for the checker.
+    // Append only if values are short, because long, growing values overwhelm the checker.
     let appends = knobs.value_bytes_max <= APPENDED_BYTES_MAX && knobs.large_value_bytes == 0;
     let act = match rng.below(10) {
         0..5 if rng.below(SELDOM) == 0 => Act::Scan(rng.between(1, knobs.keys as u64) as usize),
@@ -217,7 +220,8 @@ fn draw(knobs: &Knobs, own: Keys, rng: &mut Rng, last_was_done: Option<bool>) ->
         _ => match (rng.below(SELDOM), rng.between(1, knobs.value_bytes_max as u64) as usize) {
             (0, _) => Act::Set(0),
             (1, _) if knobs.large_value_bytes > 0 => Act::Set(knobs.large_value_bytes),
-            // The end of a TTL is written into the history as the end of one value, which an append would change.
+            // A key gets either appends or TTLs. The history records an expiry as the end of one value, which an append
+            // would change.
             (2 | 4..8, bytes) if appends && key % 2 == 1 => Act::Append(bytes),
             (2, bytes) => Act::SetFor(bytes, rng.between(1, MILLIS_MAX)),
             (3, bytes) => Act::SetOnce(bytes),
@@ -263,7 +267,7 @@ impl<G: Cluster> Client<G> {
             Act::SetFor(bytes, millis) => {
                 Operation { ttl: Some(Duration::from_millis(millis)), ..Operation::set(key, self.new_value(bytes)) }
             }
-            // The last byte keeps the texts apart.
+            // The final dot separates the appended texts.
             Act::Append(bytes) => Operation::new(Function::Append, key, Some(self.new_value(bytes) + ".")),
             Act::Swap(bytes) => {
                 let new = self.new_value(bytes);
@@ -300,7 +304,8 @@ impl<G: Cluster> Client<G> {
         Ok(())
     }
 
-    /// A write whose outcome is unknown may still act, so each try has a value of its own.
+    /// Writes `key`, retrying until `until`. A write with an unknown outcome may still take effect, so each attempt
+    /// uses a new value.
     async fn insist_on_write(&mut self, node: usize, key: usize, until: Duration) -> Result<(), String> {
         loop {
             let write = Operation::set(self.cluster.knobs().key(key), self.new_value(0));
@@ -311,14 +316,14 @@ impl<G: Cluster> Client<G> {
         }
     }
 
-    /// If shards have changed, repeats the last write through `node`, and scans across the start of a shard. The model
-    /// and the history show a write that is applied again.
+    /// If shards have changed, repeats the last write through `node`, and scans across a shard boundary. The model and
+    /// the history detect it if the write is applied again.
     async fn echo(&mut self, echo: &mut Echo, node: usize) {
         let cluster = self.cluster.clone();
         let (observer, knobs, now) = (&cluster.record().observer, cluster.knobs(), cluster.now());
         let tally = observer.model().tally.clone();
         let changes = tally.splits + tally.merge_steps + tally.snapshots + tally.opened;
-        // A recovery may have lost the id.
+        // Skip this after a recovery, which may have lost the write's id.
         if changes == echo.changes || now < echo.at + ECHO_PERIOD || observer.model().shards.recovered() > 0 {
             return;
         }
@@ -333,10 +338,12 @@ impl<G: Cluster> Client<G> {
         let _ = scan::read_some(self, node, before.unwrap_or(0), 2).await;
     }
 
-    /// The model shows a write that is applied again, whenever in the run its session was lost.
+    /// Repeats `writes` at the end of the run. The model detects a write that is applied again, no matter when its
+    /// session was lost.
     async fn echo_sessions(&mut self, writes: Vec<Operation>, node: usize) {
         for write in writes {
-            // A recovery may have lost it, and a node that does not answer would prolong the run.
+            // Stop after a recovery, which may have lost the session, and at an unresponsive node, which would prolong
+            // the run.
             if self.cluster.record().observer.model().shards.recovered() > 0
                 || matches!(self.perform(node, &write).await, Err(Error::Unknown(_)))
             {
@@ -345,7 +352,7 @@ impl<G: Cluster> Client<G> {
         }
     }
 
-    /// Repeats an operation until it is done, or it is `until`.
+    /// Retries an operation until it succeeds, or fails at `until`.
     async fn insist(&mut self, node: usize, operation: &Operation, until: Duration) -> Result<(), String> {
         while let Err(error) = self.operate(node, operation).await {
             if let Err(error) = self.back_off(error, until).await {

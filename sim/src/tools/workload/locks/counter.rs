@@ -1,4 +1,5 @@
-//! A retry gets the results of its first attempt, also after its shard was split, merged or moved.
+//! Checks that a retried transaction gets the results of its first attempt, even after its shard was split, merged or
+//! moved.
 
 use std::time::Duration;
 
@@ -18,13 +19,14 @@ use crate::{
     world::World,
 };
 
-/// The first key has the results. Both boundaries come and go, so the keys are in one shard or in two.
+/// The first key stores the results. Both boundaries are split and merged repeatedly, so the keys are sometimes in one
+/// shard and sometimes in two.
 const KEYS: [&str; 2] = ["sum/a", "sum/z"];
 const BOUNDARIES: [&str; 2] = ["sum/", "sum/m"];
 
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Counts until the end of `plan`. A transaction is sent until it has two responses.
+/// Increments both keys until the end of `plan`. Each transaction is sent until it has two successful responses.
 pub async fn count(world: World, plan: Plan) {
     let (knobs, clocks) = (world.knobs(), fast_clocks(&plan));
     let (mut client, mut rng) = (Client::of_watcher(&world), seeded_rng(knobs.seed, "sums"));
@@ -51,7 +53,7 @@ pub async fn count(world: World, plan: Plan) {
             }
         }
         let [first, second] = &bodies[..] else { continue };
-        // A clock that jumps ends the ten minutes for which a shard remembers.
+        // A clock jump can cut short the ten minutes for which a shard remembers results.
         if has_lost_writes(&world) || !clocks.gain(began, world.now()).is_zero() {
             continue;
         }

@@ -1,5 +1,5 @@
-//! Programs compete for one lock. Tokens rise, two programs hold it at once only if a fast clock has expired it, and no
-//! write under an older token succeeds after a newer grant.
+//! Programs compete for one lock. Fencing tokens must increase, two programs may hold the lock at once only if a fast
+//! clock expired it, and no write under an older token may succeed after a newer grant.
 
 use std::{
     collections::BTreeMap,
@@ -28,7 +28,7 @@ const PROGRAMS: usize = 3;
 const TTLS: [Duration; 2] = [Duration::from_millis(900), Duration::from_secs(3)];
 const RETRIES: Duration = Duration::from_secs(5);
 
-/// The knowledge that the programs share.
+/// The state that the programs share.
 struct Contest {
     world: World,
     clocks: FastClocks,
@@ -37,13 +37,13 @@ struct Contest {
 
 #[derive(Default)]
 struct State {
-    /// The highest token that a program has got.
+    /// The highest token granted so far.
     newest: u64,
-    /// The locks that programs have not given back, by token, each with the time at which it was asked for.
+    /// The locks not yet released, by token, each with the time at which it was requested.
     open: BTreeMap<u64, (Arc<Lock>, Duration)>,
 }
 
-/// Competes until the end of `plan`.
+/// Runs the competing programs until the end of `plan`.
 pub async fn compete(world: World, plan: Plan) {
     let contest = Contest { world: world.clone(), clocks: fast_clocks(&plan), state: Mutex::default() };
     let all = join(join_all((0..PROGRAMS).map(|number| contest.program(number))), contest.observe());
@@ -51,7 +51,8 @@ pub async fn compete(world: World, plan: Plan) {
 }
 
 impl Contest {
-    /// The first program knows all nodes. The others know one, and so are cut off with it.
+    /// Returns the client of program `number`. The first program knows all nodes. Each other one knows a single node,
+    /// so it is cut off when that node is.
     fn client(&self, number: usize) -> Client<Platform> {
         let nodes = 0..self.world.knobs().nodes;
         let known = nodes.filter(|node| number == 0 || *node == number % self.world.knobs().nodes);
@@ -76,7 +77,7 @@ impl Contest {
             };
             let Some(lock) = taken.map(Arc::new) else { continue };
             self.judge_grant(&lock, asked, before);
-            // The program writes without asking whether it still holds the lock, as one that was paused.
+            // Write without checking that the lock is still held, as a program would after a pause.
             for _ in 0..rng.between(1, 3) {
                 world.sleep(rng.duration(Duration::ZERO, ttl)).await;
                 let newest = self.state().newest;
@@ -92,7 +93,7 @@ impl Contest {
         }
     }
 
-    /// `before` was the newest token when the program asked.
+    /// Checks a granted lock. `before` was the newest token when the program requested it.
     fn judge_grant(&self, lock: &Arc<Lock>, asked: Duration, before: u64) {
         let (mut state, token) = (self.state(), lock.token());
         self.world.record().count("locks granted", 1);
@@ -107,7 +108,8 @@ impl Contest {
         }
     }
 
-    /// An observer of the election hears of no time without a leader twice, and only of values that programs have.
+    /// Checks that an observer of the election never sees two vacancies in a row, and only sees values that programs
+    /// have set.
     async fn observe(&self) {
         let client = self.client(0);
         loop {

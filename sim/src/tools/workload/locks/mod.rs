@@ -1,4 +1,5 @@
-//! The recipes of a correct program: the Rust client's lock and election, and a counter whose retries get its value.
+//! Checks the recipes that programs rely on: the Rust client's lock and election, and a counter whose retries return
+//! the original result.
 
 mod counter;
 mod holders;
@@ -39,7 +40,7 @@ impl Workload for Locks {
     }
 }
 
-/// Whether a recovery from a lost majority may have undone writes.
+/// Returns whether a recovery from a lost majority may have undone writes.
 fn has_lost_writes(world: &World) -> bool {
     world.model().shards.recovered() > 0
 }

@@ -1,5 +1,5 @@
-//! Locks are of use, and not only safe: a waiter gets a lock that is released, and a holder keeps its lock through an
-//! outage that is shorter than its TTL.
+//! Checks the liveness of locks: a waiter gets a released lock, and a holder keeps its lock through an outage shorter
+//! than its TTL.
 
 use std::time::Duration;
 
@@ -29,12 +29,12 @@ const OUTAGE_AFTER: Duration = Duration::from_secs(4);
 const OUTAGE: Duration = Duration::from_secs(4);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Takes a lock that no run outlasts, and waits for it with a second program, through all faults. Ends when that
-/// program has had the lock.
+/// Takes a lock that never expires within a run, and waits for it as a second program, through all faults. Returns once
+/// that program has acquired the lock.
 pub async fn wait(world: World) {
     let client = Client::of_watcher(&world).rust_client(0).with_retries(TIMEOUT);
     let held = loop {
-        // Without an answer the lock may be taken all the same, and then the next try finds it held.
+        // A request without a response may still have taken the lock. The next attempt then finds it held.
         match client.try_lock(AWAITED, ENDLESS_TTL).await {
             Ok(held) => break held,
             Err(_) => world.sleep(BACK_OFF.1).await,
@@ -51,21 +51,21 @@ pub async fn wait(world: World) {
     let _ = lock.unlock().await;
 }
 
-/// Releases the lock of [`wait`] in the healed cluster, and demands that the wait ends.
+/// Releases the lock of [`wait`] in the healed cluster, and checks that the waiter finishes.
 pub async fn release(world: &World, has_ended: impl Fn() -> bool) {
     let (delete, mut turns) = (Call::new("DELETE", format!("/kv/{}", encoded(AWAITED)), ""), 0..);
     eventually(world, async || {
         if has_ended() || has_lost_writes(world) || world.has_stuck_merge() {
             return Ok(());
         }
-        // Only the first deletion that finds the key gives an event, so the waiter cannot count on a later one.
+        // Only the first deletion that finds the key produces an event, so these retries cannot hide a missed wakeup.
         let called = delete.to_any(world, turns.next().expect("it has no end")).await;
         Err(format!("a waiter does not get the lock {AWAITED}, whose deletion gets {called}"))
     })
     .await;
 }
 
-/// Cuts a holder off from all nodes of a calm cluster.
+/// Partitions a lock holder from all nodes of a fault-free cluster, and checks that it keeps its lock.
 pub async fn outlast_outage(world: World) {
     let client = Client::of_watcher(&world).rust_client(0).with_retries(TIMEOUT).with_timeout(TIMEOUT);
     let fail = |why: String| world.record().violation(Invariant::Converged, world.now(), format!("{RENEWED}: {why}"));
@@ -78,7 +78,7 @@ pub async fn outlast_outage(world: World) {
     nodes.clone().for_each(|node| world.net().cut(own, node));
     world.sleep(OUTAGE).await;
     nodes.for_each(|node| world.net().mend(own, node));
-    // By then the TTL of the grant is over, so only a renewal after the outage can have kept the lock.
+    // Wait until the original TTL has passed, so that only a renewal after the outage can have kept the lock.
     let is_lost = within(&world.watcher_env(), RENEWED_TTL - OUTAGE_AFTER - OUTAGE / 2, lock.lost()).await.is_some();
     if is_lost || lock.unlock().await != Ok(true) {
         return fail(format!("its holder loses it in an outage of {OUTAGE:?}, with a TTL of {RENEWED_TTL:?}"));

@@ -1,5 +1,6 @@
-//! Once the clients have stopped, the boundaries of the shards come to rest. Emptied shards are merged, no shard is
-//! split and merged in turn, none is frozen or left over, and Prophet counts only those that live.
+//! Checks that shard boundaries settle once the clients have stopped. Empty shards must be merged, no shard may
+//! alternate between splitting and merging, none may stay frozen or be left over from a merge, and Prophet must count
+//! only live shards.
 
 use std::time::Duration;
 
@@ -15,17 +16,17 @@ use crate::{
 /// No run waits for a longer `merge-after`.
 const MERGE_AFTER_MAX: Duration = Duration::from_secs(10);
 
-/// With a `split-load` up to this one, a single read between two heartbeats may make a shard busy.
+/// With a `split-load` up to this value, a single read between two heartbeats may make a shard count as busy.
 const TINY_SPLIT_LOAD: u64 = 100;
 
-/// Waits for that rest, in a run that has had merges or is to have them.
+/// Waits until the boundaries have settled, in a run that has had merges or is expected to have them.
 pub(super) async fn demand_settled_boundaries(world: &World) {
     let (knobs, observer) = (world.knobs(), &world.record().observer);
     let merge_after = merge_after(world);
     if merge_after.is_none() && observer.model().tally.merge_steps == 0 {
         return;
     }
-    // A shard is reported as idle, and Prophet decides.
+    // Allow time for a shard to be reported as idle, and for Prophet to act on that.
     let round = merge_after.unwrap_or_default() + (knobs.shard_heartbeat + knobs.store_heartbeat) * 2;
     let changes = || observer.model().tally.splits + observer.model().tally.merge_steps;
     let (mut since, mut before) = (world.now(), changes());
@@ -40,7 +41,7 @@ pub(super) async fn demand_settled_boundaries(world: &World) {
     world.record().count("runs whose borders came to rest", at_rest.await.into());
 }
 
-/// The longest `merge-after` that the cluster may have, if it surely merges within a run.
+/// Returns the longest `merge-after` that the cluster may have, or `None` unless it is certain to merge within a run.
 fn merge_after(world: &World) -> Option<Duration> {
     let model = world.model();
     let possible = model.intents.settings.values("merge-after", world.now()).map(|value| parse_duration(value));
@@ -48,7 +49,7 @@ fn merge_after(world: &World) -> Option<Duration> {
     soon.collect::<Option<Vec<_>>>()?.into_iter().max()
 }
 
-/// Whether the keyspaces of etcd's API may stay busy without a client. A sequencer reads the end of its log each
+/// Returns whether etcd keyspaces may count as busy without any client. A sequencer reads the end of its log every
 /// second.
 fn may_keyspaces_stay_busy(world: &World) -> bool {
     let is_tiny = |load: &String| load.parse().is_ok_and(|load| (1..=TINY_SPLIT_LOAD).contains(&load));
@@ -60,7 +61,7 @@ async fn judge(world: &World, merges: bool) -> Result<(), String> {
     if let Some(shard) = observer.model().shards.merging().first().filter(|_| !world.has_stuck_merge()) {
         return Err(format!("this one is frozen, or left over from a merge: {}", show::shard(shard)));
     }
-    // Only shards that have all their replicas are merged, and no busy ones.
+    // Prophet merges only shards that are fully replicated and not busy.
     let may_stay_busy = may_keyspaces_stay_busy(world);
     let is_idle = |shard: &Shard| !(may_stay_busy && is_reserved_key(&shard.range.start));
     let needless = observer.model().needless_shard(is_idle);

@@ -1,4 +1,4 @@
-//! Splits and merges lose nothing, and the boundaries come to rest when the load does.
+//! Checks that splits and merges lose nothing, and that shard boundaries settle when the load does.
 
 mod boundaries;
 mod reshape;

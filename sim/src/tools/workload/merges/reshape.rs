@@ -1,5 +1,5 @@
-//! An administrator who keeps splitting, merging and moving the shard of the latest write. So the locks, sessions, TTLs
-//! and watches of any workload have to survive each of these changes, while they are in use.
+//! An administrator who keeps splitting, merging and moving the shard of the latest write. This forces the locks,
+//! sessions, TTLs and watches of every workload to survive each of these changes while they are in use.
 
 use std::time::Duration;
 
@@ -20,18 +20,19 @@ use crate::{
 
 const PAUSE_MAX: Duration = Duration::from_millis(700);
 
-/// A command may go through a node that stands still.
+/// The timeout of a change, whose command may be sent to a paused node.
 const CHANGE_MAX: Duration = Duration::from_millis(1500);
 
-/// With so many more shards than at the start it only merges, since each shard's heartbeats cost as much as a client.
+/// With more than this many additional shards, the administrator stops splitting. Each shard's heartbeats cost as much
+/// to simulate as a client.
 const NEW_SHARDS_MAX: u64 = 3;
 
-/// A part of the key of each primary lock.
+/// A substring of every primary lock's key.
 const PRIMARY_LOCK: &str = "!txn.";
 
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
-/// Goes on until `heal_at`.
+/// Keeps changing shards until `heal_at`.
 pub(super) async fn reshape(world: &World, heal_at: Duration) {
     let mut rng = seeded_rng(world.knobs().seed, "reshaping");
     loop {
@@ -45,7 +46,7 @@ pub(super) async fn reshape(world: &World, heal_at: Duration) {
     }
 }
 
-/// Whether the change was done, if there was one to ask for.
+/// Makes one random change. Returns whether it succeeded, or `None` if there was none to request.
 async fn change(world: &World, rng: &mut Rng) -> Option<bool> {
     let key = world.model().rows.last_written.clone()?;
     let shard = shard_of(world, &key)?;
@@ -60,7 +61,8 @@ async fn change(world: &World, rng: &mut Rng) -> Option<bool> {
             Some(split(world, number, &boundary).await)
         }
         _ => {
-            // The right shard of a merge hands its state over, so it mostly is the busy one.
+            // The right shard of a merge hands over its state, so usually pick the boundary that puts the busy shard on
+            // the right.
             let is_right = shard.range.end.is_empty() || !shard.range.start.is_empty() && rng.chance(0.7);
             let boundary = if is_right { &shard.range.start } else { &shard.range.end };
             Some(merge(world, number, as_text(boundary)?).await)
@@ -68,7 +70,7 @@ async fn change(world: &World, rng: &mut Rng) -> Option<bool> {
     }
 }
 
-/// A replica that began with a raft snapshot shows only as a leader what that snapshot lacked.
+/// Adds a replica and makes it the leader. State missing from its Raft snapshot only becomes visible when it leads.
 async fn move_leader_to_new_replica(world: &World, number: u64, shard: &Shard) -> Option<bool> {
     for node in world.nodes_up() {
         let store = store_of(world, node).await?;
@@ -95,7 +97,7 @@ fn shard_of(world: &World, key: &[u8]) -> Option<Shard> {
     world.model().shards.descriptors().into_iter().find(|shard| shard.range.contains(key))
 }
 
-/// The key, if an administrator may name it as a boundary.
+/// Returns `key` as text, if an administrator may use it as a shard boundary.
 fn as_text(key: &[u8]) -> Option<&str> {
     let is_private =
         |text: &str| text.contains(PRIMARY_LOCK) || WriteId::is_overflow_bucket_key(key) || is_reserved_key(key);

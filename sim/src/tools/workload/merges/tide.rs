@@ -1,6 +1,6 @@
-//! Keys that come and go, so that their shards split and merge again and again. During the *flood* the clients write
-//! values of half a shard, alone and in transactions, and delete parts of the range at the same moments. The *ebb*
-//! begins with a deletion of the whole prefix. Then one short value is written, whose TTL outlasts the merges.
+//! Keys that come and go, so that their shards split and merge repeatedly. During the *flood*, the clients write values
+//! of half a shard's capacity, singly and in transactions, and concurrently delete parts of the range. The *ebb* starts
+//! with a deletion of the whole prefix. Then one short value is written, whose TTL outlasts the merges.
 
 use std::time::Duration;
 
@@ -17,20 +17,19 @@ use crate::{
     knobs::Clients,
 };
 
-/// How the keys begin.
 const PREFIX: &str = Clients::Tide.prefix();
 
-/// The keys of the clients.
+/// The number of keys that the clients share.
 const TIDE_KEYS: usize = 6;
 
 /// The time between two requests of a client.
 const ROUND: Duration = Duration::from_millis(500);
 
-/// The rounds of a flood, and those of a flood and its ebb.
+/// The number of rounds in a flood, and in a whole cycle of flood and ebb.
 const FLOOD: u32 = 7;
 const CYCLE: u32 = 24;
 
-/// Bytes of the longest value.
+/// The maximum value length.
 const VALUE_BYTES_MAX: u64 = 4096;
 
 struct Tide<G: Cluster> {
@@ -38,7 +37,7 @@ struct Tide<G: Cluster> {
     rng: Rng,
 }
 
-/// Works as the client at `place` until `until`. The first one brings the ebb.
+/// Runs the client with index `place` until `until`. The first client starts each ebb.
 pub(super) async fn work<G: Cluster>(client: Client<G>, place: usize, rng: Rng, until: Duration) {
     let (cluster, mut tide) = (client.cluster.clone(), Tide { client, rng });
     let mut is_full = false;
@@ -107,7 +106,7 @@ impl<G: Cluster> Tide<G> {
         }
     }
 
-    /// Gives the outcome of the deletion.
+    /// Deletes all keys, and writes one with a TTL. Returns the outcome of the deletion.
     async fn ebb(&mut self, node: usize) -> Outcome<()> {
         let keys = (0..TIDE_KEYS).map(key).collect();
         let outcome = range::delete(&mut self.client, node, json!({ "prefix": PREFIX }), keys).await;
@@ -117,7 +116,7 @@ impl<G: Cluster> Tide<G> {
         outcome
     }
 
-    /// Between half of so many rounds and all of them.
+    /// Draws a TTL between half of `rounds` and all of them.
     fn draw_ttl(&mut self, rounds: u32) -> Duration {
         let millis = (ROUND * rounds).as_millis() as u64;
         Duration::from_millis(self.rng.between(millis / 2, millis))

@@ -1,5 +1,5 @@
-//! Replicas leave drained stores and full disks, and are spread evenly over the other stores. This workload only has
-//! the knob. The checks are in `trial/placement.rs`, since they run after the audits of all workloads.
+//! Replicas must leave drained stores and full disks, and be spread evenly over the other stores. This workload only
+//! defines the knob. The checks are in `trial/placement.rs`, because they run after the audits of all workloads.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,9 +1,9 @@
-//! A node can start from what a power cut leaves, at any moment. A run has time for few real restarts, and the next
-//! write or snapshot soon hides a wrong row. So after each rare probe the simulator copies the synced bytes of that
-//! node's disk, inspects the copy, and opens a store on it. The node notices nothing. The copy has the files under
-//! their present names, so only real restarts judge the syncs of the folder.
+//! Checks that a node can restart from whatever a power cut leaves, at any moment. A run has time for few real
+//! restarts, and the next write or snapshot soon hides a wrong row. So after each rare probe, the simulator copies the
+//! synced bytes of that node's disk, inspects the copy, and opens a store on it. The node is not affected. The copy has
+//! the files under their current names, so only real restarts test the syncs of the data directory itself.
 //!
-//! In the end such copies must also come to have no [`leftovers`].
+//! At the end of a run, such copies must also eventually have no [`leftovers`].
 
 use std::{path::Path, time::Duration};
 
@@ -35,10 +35,10 @@ use crate::{
     world::World,
 };
 
-/// The longest pause after a copy, which costs as much as a few requests.
+/// The longest pause between two copies. A copy costs as much to simulate as a few requests.
 const PAUSE_MAX: Duration = Duration::from_millis(600);
 
-/// Any node is copied if no rare probe comes within this time.
+/// A random node is copied if no rare probe is reached within this time.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The knobs of rehearsed restarts.
@@ -59,7 +59,7 @@ impl Workload for Restarts {
             world.sleep(rng.duration(Duration::ZERO, PAUSE_MAX)).await;
             let reached = timeout(WAIT_MAX, next_inner_probe()).await.ok().and_then(|machine| world.node_on(machine));
             let node = reached.unwrap_or(rng.below(world.knobs().nodes as u64) as usize);
-            // The turn with the probe has yet to sync its batch.
+            // Wait briefly, because the turn that reached the probe has yet to sync its batch.
             world.sleep(rng.duration(Duration::ZERO, world.knobs().sync_max() * 2)).await;
             rehearse(&world, node);
         }
@@ -70,13 +70,14 @@ impl Workload for Restarts {
     }
 }
 
-/// Whether no fault has changed the files of `node`.
+/// Returns whether no fault has altered the files of `node`.
 fn is_sound(world: &World, node: usize) -> bool {
     let is_damaged = world.model().intents.damage.has_rot || !world.model().intents.damage.replicas.is_empty();
     !is_damaged && node < world.knobs().nodes && !world.may_have_forgotten(node)
 }
 
-/// This copy has the unsynced bytes too, since an idle node need not sync a removal.
+/// Checks a copy of the node's disk for leftovers. This copy includes unsynced bytes, because an idle node need not
+/// sync a removal.
 fn demand_no_leftovers(world: &World, node: usize) -> Result<(), String> {
     let copy = SimDisk::new(0, node, Trace::new());
     copy.put_back(&world.disk(node).image());

@@ -1,6 +1,6 @@
-//! A tool's write is applied once, whatever it has to retry. An administrator loads keys with the code of `ctl load`,
-//! which restores use too, while the node that it asks stands still. That node gets the first tries long after the tool
-//! has ended, and after a client has deleted those keys.
+//! Checks that a tool's write is applied only once, however often it is retried. An administrator loads keys with the
+//! code of `ctl load`, which restores also use, while the node that it talks to is paused. That node processes the
+//! first attempts long after the tool has exited, and after a client has deleted those keys.
 
 use std::{sync::Arc, time::Duration};
 
@@ -58,7 +58,8 @@ async fn load_under_faults(world: World, plan: Plan) {
         }
         let mut nodes = Vec::from_iter(0..world.knobs().nodes);
         nodes.rotate_left(rng.below(world.knobs().nodes as u64) as usize);
-        // The tool would pass over a node that is silent before its first key.
+        // Pause the node only once the load has started, because the tool skips a node that is unresponsive from the
+        // outset.
         let progress = SignalSender::new();
         let has_begun = progress.signal();
         let pausing = async {
@@ -72,14 +73,14 @@ async fn load_under_faults(world: World, plan: Plan) {
     }
 }
 
-/// Loads new values through `nodes`, and gives the model each write.
+/// Loads new values through `nodes`, and reports each write to the model.
 async fn load_once(client: &mut Client<World>, nodes: &[usize], rng: &mut Rng, progress: Arc<SignalSender>) {
     let (world, value) = (client.cluster.clone(), client.new_value(rng.below(100) as usize));
     let entry = |number| (format!("{PREFIX}{number}").into_bytes(), Entry::permanent(value.clone().into_bytes()));
     let pairs: Pairs = (0..KEYS).map(entry).collect();
     let addresses: Vec<_> = nodes.iter().map(|node| world.client_address(*node)).collect();
     let sums = load(&client.env, &addresses, pairs, TRIES, Sums::default(), move || progress.raise()).await;
-    // The sums do not name the keys that are missing.
+    // The totals do not say which keys failed, so after any failure all outcomes are unknown.
     let outcome = if sums.done == KEYS as u64 { Ok(()) } else { Err(Error::Abandoned) };
     (0..KEYS).for_each(|number| client.note_write(&format!("{PREFIX}{number}"), &value, &outcome));
     world.record().count("keys that a tool has loaded", sums.done);

@@ -1,4 +1,4 @@
-//! The steps of transactions, whatever protocol carries them.
+//! Draws the steps of transactions, independently of the protocol that carries them.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,16 +9,17 @@ use crate::{
     knobs::pick,
 };
 
-/// The greatest amount of a transfer.
+/// The maximum amount of a transfer.
 const AMOUNT_MAX: u64 = 1000;
 
-/// Steps whose writes the client has worked out from what it has read. They must happen only if that is unchanged.
+/// A read-modify-write. The client has computed the writes from what it read, so they must take effect only if those
+/// values are unchanged.
 pub(super) struct Replacement {
     /// The steps for the ledger: the reads, and then the writes.
     pub steps: Vec<Step>,
     /// The new contents.
     pub writes: BTreeMap<Key, Content>,
-    /// The two accounts, if the whole balance of one goes to another that is missing.
+    /// The source and the target, if an account's whole balance moves to an account that does not exist.
     pub renames: Option<(Key, Key)>,
 }
 
@@ -26,13 +27,13 @@ pub(super) fn reads(keys: &[Key]) -> Vec<Step> {
     keys.iter().map(|key| Step::Read(*key, None)).collect()
 }
 
-/// The text that stands for an element of a list.
+/// Returns the text that represents `number` as a list element.
 pub(super) fn element(number: u64) -> String {
     format!("{number},")
 }
 
 impl<G: Cluster> Worker<G> {
-    /// The first lists are hot.
+    /// Draws a list, preferring the first ones so that they are contended.
     fn draw_list(&mut self) -> Key {
         let mut place = || self.rng.below(Key::LISTS.len() as u64) as usize;
         Key::LISTS[place().min(place())]
@@ -48,7 +49,7 @@ impl<G: Cluster> Worker<G> {
         [from, (from + self.rng.between(1, count - 1)) % count].map(|place| Key::ACCOUNTS[place as usize])
     }
 
-    /// A step that is a request of its own.
+    /// Draws a step that is sent as a plain request, outside a transaction.
     pub fn draw_plain(&mut self) -> Step {
         match self.rng.below(4) {
             0 => self.draw_append(),
@@ -66,7 +67,7 @@ impl<G: Cluster> Worker<G> {
         }
     }
 
-    /// Some TTLs end while the next transaction has the twins locked.
+    /// Draws a write of both twins. Some TTLs expire while the next transaction has the twins locked.
     pub fn draw_twin_write(&mut self) -> Vec<Step> {
         let (number, knobs) = (self.new_number(), self.client.cluster.knobs());
         let soon = (knobs.latency_max() + knobs.disk_latency.1).as_millis() as u64 * 10 + 2;
@@ -79,7 +80,7 @@ impl<G: Cluster> Worker<G> {
         }
     }
 
-    /// Appends, a transfer or both, with reads in between.
+    /// Draws appends, a transfer or both, with reads in between.
     pub fn draw_update(&mut self) -> Vec<Step> {
         let has_transfer = self.rng.chance(0.4);
         let appends = if has_transfer { self.rng.between(0, 1) } else { self.rng.between(1, 3) };
@@ -95,7 +96,7 @@ impl<G: Cluster> Worker<G> {
         steps
     }
 
-    /// The keys that a client reads before it replaces some of them.
+    /// Draws the keys that a client reads before it replaces some of them.
     pub fn draw_compared(&mut self) -> Vec<Key> {
         let mut keys = if self.rng.chance(0.6) { self.draw_two_accounts().into() } else { vec![self.draw_list()] };
         let list = self.draw_list();
@@ -103,12 +104,13 @@ impl<G: Cluster> Worker<G> {
         keys
     }
 
-    /// A transfer between the accounts of `seen`, and appends to some of its lists. An empty account is removed.
+    /// Draws a transfer between the accounts in `seen`, and appends to some of its lists. An emptied account is
+    /// deleted.
     pub fn draw_replacement(&mut self, seen: &[(Key, Content)]) -> Replacement {
         let mut steps: Vec<_> = seen.iter().map(|(key, content)| Step::Read(*key, content.clone())).collect();
         let (mut writes, mut renames) = (BTreeMap::new(), None);
         if let [(from @ Key::Account(_), old), (to, other), ..] = seen {
-            // The ledger reports a balance that is no number.
+            // Default to zero: the ledger already reports a balance that is not a number.
             let balance = |content: &Content| content.as_deref().and_then(|text| text.parse().ok()).unwrap_or(0_i64);
             let is_all = old.is_some() && self.rng.chance(0.7);
             let amount = if is_all { balance(old) } else { self.rng.between(1, AMOUNT_MAX) as i64 };
@@ -130,13 +132,13 @@ impl<G: Cluster> Worker<G> {
 }
 
 impl Replacement {
-    /// The results of its reads.
+    /// Returns the values that the replacement's reads found.
     pub fn found(&self) -> Vec<Content> {
         let found = |step: &Step| if let Step::Read(_, content) = step { Some(content.clone()) } else { None };
         self.steps.iter().filter_map(found).collect()
     }
 
-    /// The writes beside that of [`Self::renames`].
+    /// Returns the writes other than those of [`Self::renames`].
     pub fn other_writes(&self) -> impl Iterator<Item = (Key, &Content)> {
         let is_renamed = |key: Key| self.renames.is_some_and(|(from, to)| key == from || key == to);
         self.writes.iter().map(|(key, content)| (*key, content)).filter(move |(key, _)| !is_renamed(*key))

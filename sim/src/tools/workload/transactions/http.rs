@@ -16,18 +16,19 @@ use crate::{
     cluster::Cluster,
 };
 
-/// A key remembers only so many write ids, and all clients together stay below that.
+/// The maximum number of write ids per client. A key remembers only a limited number, and all clients together must
+/// stay below that.
 const IDS_MAX: usize = 25;
 
 /// The response to a transaction that was evaluated.
 #[derive(Clone, Debug)]
 struct Evaluated {
     is_then: bool,
-    /// `None` if an earlier copy has done it, and its results are not kept.
+    /// `None` if an earlier duplicate executed the transaction, and its results were not kept.
     results: Option<Vec<Value>>,
 }
 
-/// A key as a `get` has found it, with its version.
+/// The content and version of a key, as found by a `get`.
 type Found = (Content, Option<String>);
 
 fn found(result: &Value) -> Found {
@@ -36,7 +37,7 @@ fn found(result: &Value) -> Found {
 }
 
 impl Evaluated {
-    /// Reads the response to a transaction that has a write id.
+    /// Parses the response to a transaction that has a write id.
     fn of_copy(response: Response) -> Outcome<Evaluated> {
         let body = response.json();
         match (response.status, body["branch"].as_str()) {
@@ -47,12 +48,12 @@ impl Evaluated {
         }
     }
 
-    /// Reads the response to a transaction without a write id, which always has its results.
+    /// Parses the response to a transaction without a write id, which must always include its results.
     fn of(response: Response) -> Outcome<Evaluated> {
         if response.json()["results"].is_array() { Evaluated::of_copy(response) } else { Err(Error::invalid(response)) }
     }
 
-    /// The results of the reads of a transaction with these steps and without conditions.
+    /// Returns the results of the reads among `steps`, for an unconditional transaction.
     fn reads(self, steps: &[Step]) -> Outcome<Vec<Content>> {
         let results = self.results.as_deref();
         if !self.is_then || results.is_some_and(|results| results.len() != steps.len()) {
@@ -64,7 +65,7 @@ impl Evaluated {
 }
 
 impl<G: Cluster> Worker<G> {
-    /// Sends steps without conditions. Returns whether they were done.
+    /// Sends `steps` as an unconditional transaction. Returns false if the client should back off.
     pub async fn use_http(&mut self, steps: Vec<Step>) -> bool {
         if let [Step::Read(key, _)] = steps[..] {
             return self.get(key).await;
@@ -82,7 +83,7 @@ impl<G: Cluster> Worker<G> {
             && self.send_again(&request, outcome).await
     }
 
-    /// Reads keys at one moment.
+    /// Reads `keys` atomically.
     pub async fn look(&mut self, keys: &[Key]) -> Option<Vec<Found>> {
         let (steps, request) = (reads(keys), Request::post("/txn", json!({ "then": self.gets(keys) })));
         let sent = self.begin("POST /txn", &steps);
@@ -91,7 +92,7 @@ impl<G: Cluster> Worker<G> {
         Some(outcome.ok().filter(|_| is_done)?.results?.iter().map(found).collect())
     }
 
-    /// Reads keys, and replaces some of them if none has changed. Otherwise it reads them again.
+    /// Reads some keys, and replaces some of them if none has changed. Otherwise the transaction reads them again.
     pub async fn compare_and_replace(&mut self) -> bool {
         let keys = self.draw_compared();
         let Some(before) = self.look(&keys).await else { return false };
@@ -140,7 +141,7 @@ impl<G: Cluster> Worker<G> {
         match step {
             Step::Read(..) => json!({ "op": "get", "key": key }),
             Step::Append(_, number) => {
-                // No run sees the end of that TTL, but the leader watches it.
+                // A TTL of 1000 days never expires in a run, but the leader still has to track it.
                 let ttl = ["keep", "keep", "none", "1000d"][self.rng.below(4) as usize];
                 json!({ "op": "append", "key": key, "value": element(*number), "ttl": ttl })
             }
@@ -165,7 +166,7 @@ impl<G: Cluster> Worker<G> {
         self.finish(sent, &outcome)
     }
 
-    /// Sends a transaction whose last step adds to a list, so that none of its steps may happen.
+    /// Sends a transaction whose last step is invalid, a numeric add to a list. None of its steps may take effect.
     async fn spoil(&mut self, steps: &[Step], body: Value) -> bool {
         let sent = self.begin("POST /txn with a wrong step", steps);
         let error = match self.client.send(self.node, &Request::post("/txn", body)).await {
@@ -176,7 +177,7 @@ impl<G: Cluster> Worker<G> {
         self.finish(sent, &Err(error))
     }
 
-    /// The request for a transaction. If it `writes`, it may get a write id, which is its only header.
+    /// Builds the request for a transaction. If it `writes`, it may get a write id, which is its only header.
     fn draw_request(&mut self, body: Value, writes: bool) -> Request {
         let request = Request::post("/txn", body);
         if !writes || self.ids == IDS_MAX || self.rng.chance(0.6) {
@@ -187,7 +188,7 @@ impl<G: Cluster> Worker<G> {
         request.with_id(Some(&id.unwrap_or_else(|| WriteId::IdempotencyKey(format!("txn-{}", self.new_number())))))
     }
 
-    /// Sends a transaction, and repeats it if it has a write id.
+    /// Sends a transaction, and retries it if it has a write id.
     async fn transact(&mut self, request: &Request) -> Outcome<Evaluated> {
         if request.headers.is_empty() {
             let (env, patience) = (self.client.env.clone(), self.draw_patience(0.08));
@@ -197,7 +198,8 @@ impl<G: Cluster> Worker<G> {
         self.client.send_copies(self.node, request, patience, Evaluated::of_copy).await
     }
 
-    /// Sometimes sends one more copy of a transaction with a write id. It changes nothing, and gets no other results.
+    /// Sometimes sends one more duplicate of a transaction with a write id. It must change nothing, and must not get
+    /// different results.
     async fn send_again(&mut self, request: &Request, first: Outcome<Evaluated>) -> bool {
         let Some(first) = first.ok().filter(|_| !request.headers.is_empty() && self.rng.chance(0.4)) else {
             return true;

@@ -1,6 +1,6 @@
-//! Transactions over shards are strictly serializable: appends to lists, transfers between accounts, and writes of
-//! twins, over HTTP and the Redis protocol, beside plain requests and scans of the same keys. [`crate::check::ledger`]
-//! judges them.
+//! Checks that transactions across shards are strictly serializable. Clients append to lists, transfer between
+//! accounts, and write twin keys, over HTTP and the Redis protocol, alongside plain requests and scans of the same
+//! keys. [`crate::check::ledger`] checks the history.
 
 mod draw;
 mod http;
@@ -56,7 +56,7 @@ impl Default for Transactions {
 }
 
 impl Transactions {
-    /// Adds these clients to a run.
+    /// Adds the `transactions` clients to a run.
     pub fn add_to(knobs: &mut Knobs, transaction_round: Duration) {
         knobs.workloads.insert(Clients::Transactions);
         knobs.set(Transactions { transaction_round, ..knobs.get() });

@@ -1,6 +1,7 @@
-//! Transactions that do not conflict: each client gives the same value to two keys of its own, in two shards. Several
-//! go through one node at once, so they share its commands. And that node stands still between the locks of one and
-//! its decision, until others have aborted it and its first key lies in another shard.
+//! Transactions that do not conflict: each client writes the same value to two keys of its own, in two shards. Several
+//! go through one node at once, so that they share its commands. Sometimes that node is paused between a transaction's
+//! locks and its commit decision, until others have aborted the transaction and its first key has moved to another
+//! shard.
 
 use std::time::Duration;
 
@@ -17,16 +18,16 @@ use crate::{
     world::World,
 };
 
-/// The keys of a pair begin so. The first boundary of the transactions lies between them.
+/// The prefixes of a pair's two keys. The first shard boundary of the transactions lies between them.
 const PREFIXES: [&str; 2] = ["txm/", "txo/"];
 
 const CLIENTS: usize = 4;
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
-/// A lock whose coordinator is silent is aborted within this time.
+/// A transaction whose coordinator is unresponsive is aborted within this time.
 const ABORTED_WITHIN: Duration = Duration::from_millis(1800);
 
-/// Writes until the end of `plan`. To be run on the watcher's machine.
+/// Writes pairs until the end of `plan`. Must run on the watcher's machine.
 pub async fn write_all(world: World, plan: Plan) {
     let (knobs, client) = (world.knobs(), Client::of_watcher(&world));
     let (mut clients, mut rng) =
@@ -51,7 +52,7 @@ pub async fn write_all(world: World, plan: Plan) {
                     _ => false,
                 }
             };
-            // The command may go through the node that stands still.
+            // Use a timeout, because the command may be sent to the paused node.
             let _ = timeout(ABORTED_WITHIN / 2, change).await;
             world.resume(node, incarnation);
         };

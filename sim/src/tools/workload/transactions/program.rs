@@ -1,4 +1,4 @@
-//! Transactions as closures of the client for programs in Rust, [`matrixkv::client::Client::transact`].
+//! Transactions written as closures for the Rust client, [`matrixkv::client::Client::transact`].
 
 use std::time::Duration;
 
@@ -14,13 +14,13 @@ use crate::{
     cluster::Cluster,
 };
 
-/// The period in which the client sends a request again.
+/// How long the client keeps retrying a request.
 const RETRIES: Duration = Duration::from_secs(2);
 
-/// How long the closure may run again and again. It loses against transactions that wait in line.
+/// How long the closure may keep being retried. It loses conflicts against transactions that queue for their locks.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Does the steps on the keys with these names, and gives the results of the reads.
+/// Performs `steps` on the named keys, and returns the results of the reads.
 async fn body(keys: Transaction<'_, Platform>, steps: &[(String, Step)]) -> Result<Vec<Content>, Failure> {
     let mut found = Vec::new();
     for (name, step) in steps {
@@ -38,7 +38,7 @@ async fn body(keys: Transaction<'_, Platform>, steps: &[(String, Step)]) -> Resu
 }
 
 impl<G: Cluster> Worker<G> {
-    /// Whether the transaction was done.
+    /// Runs a random transaction as a closure. Returns false if the client should back off.
     pub async fn run_closure(&mut self) -> bool {
         let steps = if self.rng.chance(0.7) { self.draw_update() } else { self.draw_reads() };
         let named: Vec<_> = steps.iter().map(|step| (self.name(step.key()), step.clone())).collect();

@@ -15,7 +15,8 @@ use crate::{
     knobs::pick,
 };
 
-/// Does any steps: `ARGV` has a name and an argument for each key. An empty account is removed.
+/// A script that performs any steps. `ARGV` has a command name and an argument for each key. An emptied account is
+/// deleted.
 const SCRIPT: &str = "local found = {}
 for place, key in ipairs(KEYS) do
   local name, argument = ARGV[2 * place - 1], ARGV[2 * place]
@@ -29,7 +30,8 @@ for place, key in ipairs(KEYS) do
 end
 return found";
 
-/// Commands in a row, with their replies. Their two keys lie around those of the ledger, and so in two shards.
+/// A sequence of commands with their expected replies. Their two keys lie on either side of the ledger's keys, and so
+/// in two shards.
 const RENAMES: [(&str, &str); 8] = [
     ("SET txn- moved", "OK"),
     ("RENAME txn- txn0", "OK"),
@@ -57,14 +59,14 @@ fn content(reply: &Reply) -> Option<Content> {
     Some(text.as_ref().map(|text| String::from_utf8_lossy(text).into()))
 }
 
-/// The results of a command whose reply is a list with a value for each of `count` reads.
+/// Parses a reply that must be a list with one value for each of `count` reads.
 fn values(reply: Reply, count: usize) -> Outcome<Vec<Content>> {
     let Reply::List(Some(values)) = &reply else { return Err(Error::invalid(reply)) };
     let found = values.iter().map(content).collect::<Option<Vec<_>>>().filter(|found| found.len() == count);
     found.ok_or_else(|| Error::invalid(reply))
 }
 
-/// The results of the reads among `steps`, each of which has one reply.
+/// Returns the results of the reads among `steps`, given one reply per step.
 fn results(steps: &[Step], replies: &[Reply]) -> Outcome<Vec<Content>> {
     let is_written = |reply: &Reply| matches!(reply, Reply::Status(_) | Reply::Number(_));
     let (read, written): (Vec<_>, Vec<_>) = steps.iter().zip(replies).partition(|(step, _)| step.is_read());
@@ -91,8 +93,8 @@ async fn exchange(connection: &mut Connection, commands: &[Command]) -> Outcome<
     })
 }
 
-/// Sends `watch` and then `read`. Like many programs it goes on to `EXEC` after a refused `WATCH`, and that must run
-/// nothing.
+/// Sends `watch` and then `read`. Like many programs, it proceeds to `EXEC` after a rejected `WATCH`, and checks that
+/// this executes nothing.
 async fn watch_carelessly(connection: &mut Connection, [watch, read]: [Command; 2]) -> Outcome<Reply> {
     match exchange(connection, &[watch]).await {
         Ok(_) => exchange(connection, &[read]).await,
@@ -105,7 +107,7 @@ async fn watch_carelessly(connection: &mut Connection, [watch, read]: [Command; 
 }
 
 impl<G: Cluster> Worker<G> {
-    /// Sends steps without conditions. Returns whether they were done.
+    /// Sends `steps` unconditionally. Returns false if the client should back off.
     pub async fn use_redis(&mut self, steps: Vec<Step>) -> bool {
         let Some(connection) = self.open().await else { return false };
         let commands: Vec<_> = steps.iter().map(|step| self.step_command(step)).collect();
@@ -150,8 +152,8 @@ impl<G: Cluster> Worker<G> {
         .await
     }
 
-    /// Sends [`RENAMES`] up to the first that is not done. The ledger has these commands only within `MULTI`, where the
-    /// client knows the value that they move.
+    /// Sends [`RENAMES`], stopping at the first that fails. The ledger covers these commands only within `MULTI`, where
+    /// the client knows the value that they move.
     pub async fn rename(&mut self) {
         let Some(mut connection) = self.open().await else { return };
         for (text, wanted) in RENAMES {
@@ -179,7 +181,7 @@ impl<G: Cluster> Worker<G> {
         }
     }
 
-    /// The commands of a replacement. Each answers `OK` or 1.
+    /// Returns the commands of a replacement. Each must reply with `OK` or 1.
     fn replacing(&mut self, replacement: &Replacement) -> Vec<Command> {
         let mut commands = Vec::new();
         if let Some((from, to)) = replacement.renames {
@@ -201,7 +203,7 @@ impl<G: Cluster> Worker<G> {
         commands
     }
 
-    /// Sends one command that does all steps.
+    /// Sends a single command that performs all steps.
     async fn send_alone(
         &mut self,
         connection: Connection,
@@ -234,7 +236,7 @@ impl<G: Cluster> Worker<G> {
         .await
     }
 
-    /// Has [`SCRIPT`] do the steps, by its text or by its hash.
+    /// Runs the steps through [`SCRIPT`], sending either its text or its hash.
     async fn evaluate(&mut self, mut connection: Connection, steps: &[Step], commands: &[Command]) -> bool {
         let (mut name, mut script) = ("EVAL".to_owned(), SCRIPT.to_owned());
         if self.rng.chance(0.4) {
@@ -264,8 +266,8 @@ impl<G: Cluster> Worker<G> {
         outcome.ok()
     }
 
-    /// Sends the last commands of a request, and records what `read` makes of the last reply. Sometimes the client hangs
-    /// up early.
+    /// Sends the last commands of a request, and records the last reply as parsed by `read`. Sometimes the client
+    /// disconnects early.
     async fn complete(
         &mut self,
         mut connection: Connection,
@@ -276,7 +278,7 @@ impl<G: Cluster> Worker<G> {
         let patience = self.draw_patience(0.07);
         let outcome =
             abandon_after(&self.client.env, patience, exchange(&mut connection, commands)).await.and_then(read);
-        // Only then does the connection have no reply outstanding, and watch no key.
+        // Reuse the connection only after these outcomes, when it has no reply outstanding and watches no key.
         if matches!(outcome, Ok(_) | Err(Error::Unmet)) {
             self.client.keep_redis(self.node, connection);
         }

@@ -1,5 +1,6 @@
-//! All clients begin at the same moments, and each then asks a few times in a row. So they meet on the keys, although
-//! they make few requests in all. With [`Mix::Divided`] each only reads or only writes, and through one node.
+//! Runs the transaction clients in rounds. All start a round at the same time, and each then sends a few requests in a
+//! row. So they contend for the keys, although they send few requests overall. With [`Mix::Divided`], each client only
+//! reads or only writes, through a single node.
 
 use std::time::Duration;
 
@@ -13,14 +14,14 @@ use crate::{
     knobs::{Mix, pick},
 };
 
-/// The requests of a client in one round, at most.
+/// The maximum number of requests that a client sends in one round.
 const ROW_MAX: u64 = 3;
 
-/// The splits that the first client asks for in a run.
+/// The maximum number of splits that the first client requests in a run.
 const SPLITS_MAX: u64 = 2;
 
-/// Works as the client at `index` until `until`, with a round in each `period`. The first one splits shards until
-/// `heal_at`, and renames a key once after that.
+/// Runs client `index` until `until`, with one round per `period`. The first client also splits shards until `heal_at`,
+/// and renames a key once after that.
 pub(super) async fn work<G: Cluster>(
     client: Client<G>,
     index: usize,
@@ -56,7 +57,7 @@ pub(super) async fn work<G: Cluster>(
     }
 }
 
-/// Reads all keys through each node that runs, trying again until `until`.
+/// Reads all keys through each running node, retrying until `until`.
 pub(super) async fn read_all<G: Cluster>(client: &Client<G>, until: Duration) -> Result<(), String> {
     let cluster = client.cluster.clone();
     let mut worker = Worker::new(client.twin(0), 0, Rng::new(cluster.knobs().seed));
@@ -74,7 +75,8 @@ pub(super) async fn read_all<G: Cluster>(client: &Client<G>, until: Duration) ->
 }
 
 impl<G: Cluster> Worker<G> {
-    /// Whether the request was done. `only_reads` is `None` for a client that reads and writes.
+    /// Sends a random request, and returns false if the client should back off. `only_reads` is `None` for a client
+    /// that both reads and writes.
     async fn send_any(&mut self, only_reads: Option<bool>) -> bool {
         let speaks_redis = self.rng.chance(0.5);
         let kinds = match only_reads {
@@ -96,7 +98,7 @@ impl<G: Cluster> Worker<G> {
         if speaks_redis { Box::pin(self.use_redis(steps)).await } else { Box::pin(self.use_http(steps)).await }
     }
 
-    /// Requests a split at a key, or just behind it, where the primary locks of its transactions are.
+    /// Requests a split at a key, or just after it, where the primary locks of its transactions are stored.
     async fn split(&mut self) {
         let key = pick(&mut self.rng, &Key::all()).to_string() + pick(&mut self.rng, &["", "", "\0"]);
         let body = serde_json::json!({ "key": key });

@@ -1,6 +1,6 @@
-//! Scans of the keys of the transactions. Each response of a plain scan shows one moment, and with `consistent=false`
-//! each key has a moment of its own. A scan in a consistent snapshot reads all keys at one moment before its first
-//! response, however slowly the pages are fetched.
+//! Scans of the transactions' keys. Each page of a plain scan must be atomic, except that with `consistent=false` each
+//! key may be read at a different time. A scan in a consistent snapshot must show all keys at one instant before its
+//! first response, however slowly the pages are fetched.
 
 use std::time::Duration;
 
@@ -17,15 +17,15 @@ use crate::{
     cluster::Cluster,
 };
 
-/// The reasons for which a calm cluster may refuse a snapshot: a store limits its pauses and its views, and lets an
-/// administrator go first.
+/// The errors with which even a fault-free cluster may reject a snapshot: a store limits its pauses and its open views,
+/// and gives an administrator priority.
 const OTHER_CUTS: [&str; 3] = ["keeps its next pause", "has just paused for another cut", "cuts already"];
 
 /// Each key that a scan has covered, with its value.
 type Found = Vec<(Key, Content)>;
 
 impl<G: Cluster> Worker<G> {
-    /// Returns whether all pages were read.
+    /// Scans without a snapshot. Returns whether all pages were read.
     pub async fn scan_plainly(&mut self) -> bool {
         let (began, options) = (self.client.now(), if self.rng.chance(0.1) { "&consistent=false" } else { "" });
         let outcome = self.read_pages(options).await;
@@ -99,7 +99,7 @@ impl<G: Cluster> Worker<G> {
         Scan::new(KeyRange::of_prefix(PREFIX.as_bytes()), Order::reversed_if(self.node % 2 == 1), 0).with(options)
     }
 
-    /// Reads a page with a random limit. It must have no other keys than those of the ledger.
+    /// Reads a page with a random limit, and checks that it has only the ledger's keys.
     async fn page(&mut self, scan: Scan) -> Outcome<(Page, Found)> {
         let scan = Scan { limit: self.rng.between(2, 12) as usize, ..scan };
         let page = self.client.page(self.node, &scan).await?;

@@ -1,4 +1,5 @@
-//! `TIME` in a script is the time of its keys' shard, whichever node runs it and whatever that node's wall clock shows.
+//! Checks that `TIME` in a script returns the time of its keys' shard, whichever node runs it and whatever that node's
+//! wall clock shows.
 
 use std::time::Duration;
 
@@ -10,13 +11,13 @@ use crate::{
     world::World,
 };
 
-/// The TTL makes the shard keep its own offset to the wall clocks. With a second key the script takes locks.
+/// The TTL makes the shard keep its own offset from the wall clocks. With a second key, the script takes locks.
 const SCRIPT: &str = "local time = redis.call('TIME') redis.call('SET', KEYS[1], 1, 'EX', 600) return time[1]";
 const KEYS: [&str; 2] = ["txm/time", "txo/time"];
 
 const PAUSE: Duration = Duration::from_millis(300);
 
-/// A shard corrects its offset once that is wrong by a second, and the script returns whole seconds.
+/// A shard corrects its offset only once that is off by a second, and the script returns whole seconds.
 const TOLERANCE_SECONDS: f64 = 3.0;
 
 /// A call that has returned.
@@ -26,11 +27,11 @@ struct Call {
     seconds: f64,
 }
 
-/// Runs the script on the nodes in turn, from the healing of `plan` until its end. To be run on the watcher's machine.
+/// Runs the script on each node in turn, from the healing of `plan` until its end. Must run on the watcher's machine.
 pub async fn compare(world: World, plan: Plan) {
     let mut client = Client::of_watcher(&world);
     world.sleep_until(plan.heal_at).await;
-    // Until each key has a TTL, its shard may go by the wall clock of its leader.
+    // Give each key a TTL first. Until then, its shard may use its leader's wall clock.
     for key in KEYS {
         while world.now() < plan.end_at
             && client.command(0, &["EVAL", SCRIPT, "1", key]).await.and_then(Reply::into_value).is_err()

@@ -1,6 +1,6 @@
-//! A *stripe* is a few keys in three shards that transactions only set to one value together, or delete together. So
-//! each consistent read must find them equal. Its clients work in common rounds, so reads and consistent snapshots
-//! meet transactions whose secondary keys are not written yet.
+//! A *stripe* is a few keys in three shards that transactions only ever set to the same value, or delete together. So
+//! every consistent read must find them equal. The clients work in synchronized rounds, so that reads and consistent
+//! snapshots encounter transactions whose secondary keys are not written yet.
 
 use std::{fmt::Debug, time::Duration};
 
@@ -34,7 +34,7 @@ const BOUNDARIES: [&str; 2] = [KEYS[1], KEYS[2]];
 /// The time between two rounds. A client that still waits for a response skips a round.
 const ROUND: Duration = Duration::from_millis(125);
 
-/// Values that grow make a page longer than its store has counted. The longest one gets a separate lock.
+/// Value sizes. Growing values make a page larger than its store has counted. The largest gets a separate lock.
 const VALUE_BYTES: [usize; 4] = [0, 0, 40, 300];
 
 /// What a client does in each round.
@@ -51,7 +51,7 @@ pub enum Role {
 impl Role {
     pub const ALL: [Role; 5] = [Role::Write, Role::Split, Role::Read, Role::ScanSnapshot, Role::List];
 
-    /// The longest delay into a round, in the time of a commit.
+    /// Returns the role's longest delay into a round, in multiples of a commit's latency.
     fn commits(self) -> u32 {
         match self {
             Role::Write => 1,
@@ -62,7 +62,7 @@ impl Role {
     }
 }
 
-/// Works in `role` until the end of `plan`. To be run on the watcher's machine.
+/// Runs a client in `role` until the end of `plan`. Must run on the watcher's machine.
 pub async fn work(world: World, plan: Plan, role: Role) {
     let (knobs, name) = (world.knobs(), format!("stripe{}", role as usize));
     let (mut client, mut rng) = (Client::of_watcher(&world).twin(role as usize), seeded_rng(knobs.seed, &name));
@@ -96,7 +96,7 @@ pub async fn work(world: World, plan: Plan, role: Role) {
     }
 }
 
-/// Reports a violation unless `what` has found the same for all keys that are only written together.
+/// Reports a violation unless the read `what` found the same value in all keys, which are only written together.
 pub fn demand_equal<T: PartialEq + Debug>(world: &World, what: &str, found: impl AsRef<[T]>) {
     let found = found.as_ref();
     if found.iter().any(|value| *value != found[0]) {
@@ -110,7 +110,7 @@ pub(super) struct Together<'a> {
     pub keys: &'a [&'a str],
     /// Whether it reads the keys first.
     pub reads: bool,
-    /// The value that it writes, if it writes. `None` inside deletes the keys.
+    /// `None` writes nothing, `Some(None)` deletes the keys, and any other value is written to all of them.
     pub write: Option<Option<String>>,
     /// The name of the session that half of the writes use.
     pub session: &'a str,
@@ -138,7 +138,7 @@ impl Together<'_> {
     }
 }
 
-/// Merges keep taking the boundaries away.
+/// Splits at one of `BOUNDARIES` if no shard starts there. Merges keep removing these boundaries.
 async fn restore_boundary(world: &World, rng: &mut Rng) {
     let (key, shards) = (pick(rng, &BOUNDARIES), world.model().shards.unabsorbed());
     if shards.iter().all(|shard| shard.range.start != key.as_bytes()) {
@@ -158,7 +158,7 @@ async fn scan_snapshot(client: &mut Client<World>, node: usize, limit: usize) ->
 async fn scan_plainly(client: &mut Client<World>, node: usize, rng: &mut Rng) -> Outcome<()> {
     let scan = Scan::of_prefix(PREFIX, Order::reversed_if(rng.chance(0.4)), 100);
     let page = client.page(node, &scan.with(format!("&keys-only={}", rng.chance(0.4)))).await?;
-    // Long values may fill a small page.
+    // Check only a complete scan. Long values may fill a small page before all keys are read.
     if page.next.is_none() {
         let what = format!("a plain scan of {PREFIX} through node{node}");
         demand_equal(&client.cluster, &what, KEYS.map(|key| page.text(key)));

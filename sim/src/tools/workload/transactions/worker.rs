@@ -1,4 +1,4 @@
-//! A client of the transactions, and how it records a request in the ledger.
+//! A transaction client, and how it records its requests in the ledger.
 
 use std::time::Duration;
 
@@ -17,9 +17,9 @@ pub(super) struct Worker<G: Cluster> {
     pub rng: Rng,
     /// The node of the next request.
     pub node: usize,
-    /// The last number that it has appended or written.
+    /// The last number that the client appended or wrote.
     number: u64,
-    /// How many transactions it has sent with a write id.
+    /// The number of transactions sent with a write id.
     pub ids: usize,
 }
 
@@ -35,7 +35,7 @@ impl<G: Cluster> Worker<G> {
         Worker { client, rng, node: 0, number: index as u64, ids: 0 }
     }
 
-    /// A number that no other step of the run has.
+    /// Returns a number that no other step in the run uses.
     pub fn new_number(&mut self) -> u64 {
         self.number += Clients::Transactions.count() as u64;
         self.number
@@ -45,14 +45,14 @@ impl<G: Cluster> Worker<G> {
         key.name(self.client.cluster.knobs())
     }
 
-    /// With this `chance`, the time after which the client hangs up: some part of what a transaction takes.
+    /// With probability `chance`, draws a timeout after which the client disconnects, typically in mid-transaction.
     pub fn draw_patience(&mut self, chance: f64) -> Option<Duration> {
         let knobs = self.client.cluster.knobs();
         let step = knobs.latency_max() + knobs.disk_latency.1;
         self.rng.chance(chance).then(|| self.rng.duration(Duration::ZERO, step * 6))
     }
 
-    /// These steps are sent now, in the kind of request that `how` names.
+    /// Records in the ledger that `steps` are being sent, in the kind of request that `how` names.
     pub fn begin(&self, how: &'static str, steps: &[Step]) -> Sent {
         let (at, words) = (self.client.now(), format!("{how} through node{}", self.node));
         let number = self.client.cluster.record().ledger.begin(self.client.number, words, at, steps.to_vec());
@@ -70,7 +70,8 @@ impl<G: Cluster> Worker<G> {
         self.conclude(how, at, outcome)
     }
 
-    /// Counts a request. A calm cluster must serve it, however many clients want its keys.
+    /// Counts a request, and returns false if the client should back off. A fault-free cluster must serve the request,
+    /// however contended its keys are.
     pub fn conclude<T>(&self, how: &str, sent: Duration, outcome: &Outcome<T>) -> bool {
         self.client.count(outcome);
         self.client.count_for(Clients::Transactions, outcome);
@@ -78,7 +79,7 @@ impl<G: Cluster> Worker<G> {
         !has_failed(outcome)
     }
 
-    /// Records that the client has read these keys at one moment between two times.
+    /// Records that the client read these keys atomically, at some instant within `during`.
     pub fn record_read(&self, how: &str, during: [Duration; 2], found: Vec<(Key, Content)>) {
         let how = format!("{how} through node{}", self.node);
         self.client.cluster.record().ledger.read(self.client.number, how, during, found);

@@ -1,8 +1,8 @@
-//! The promises that take minutes. After all faults one client goes on alone for twelve minutes, which cost little in
-//! a cluster that is quiet:
-//! - a TTL of minutes ends on time, although its quiet shard is split;
-//! - a key remembers a write with an id for ten minutes, also in a bucket;
-//! - a key that forgets such a write keeps its value.
+//! Checks the guarantees that take minutes to observe. After all faults, one client continues alone for twelve minutes,
+//! which are cheap to simulate in a quiesced cluster:
+//! - a TTL of minutes expires on time, even though its quiesced shard is split;
+//! - a key remembers a write's id for ten minutes, even if the id is stored in an overflow bucket;
+//! - a key keeps its value when it forgets that id.
 
 use std::time::Duration;
 
@@ -15,18 +15,19 @@ use crate::{
     show,
 };
 
-/// The key whose TTL is watched.
+/// The key whose expiry is checked.
 const LEASE: &str = "ageing/ttl";
 const ONCE: &str = "/kv/ageing/once";
 /// The key that is written once, with an id.
 const KEPT: &str = "/kv/ageing/kept";
-/// A split between the two keys gives the first one a new leader. No row is here, so no shard splits here by itself.
+/// A split between the two keys, which gives the first one a new leader. No row has this key, so no shard splits here
+/// on its own.
 const BETWEEN: &str = "ageing/split";
 
-/// The writes with an id that a key takes in ten minutes without buckets.
+/// The number of writes with an id that a key accepts in ten minutes before it needs overflow buckets.
 const ROW_IDS_MAX: usize = 256;
 
-/// Runs as client `number` in a calm cluster. Fails with the answer that breaks a promise.
+/// Runs as client `number` in a fault-free cluster. Fails with the response that violates a guarantee.
 pub async fn age<G: Cluster>(cluster: G, number: usize) -> Result<(), String> {
     let ids = ROW_IDS_MAX + 10;
     let mut client = Timeline { began: cluster.now(), client: Client::new(cluster, number), requests: 0 };
@@ -78,7 +79,7 @@ impl<G: Cluster> Timeline<G> {
         cluster.sleep((self.began + Duration::from_secs(seconds)).saturating_sub(cluster.now())).await;
     }
 
-    /// Sends a request to the nodes in turn. Returns the response if it has this status.
+    /// Sends a request to the next node in turn. Returns the response if it has `status`, and fails otherwise.
     async fn demand(
         &mut self,
         status: u16,

@@ -1,6 +1,6 @@
-//! The end of a TTL, watched closely. Other clients seldom ask just after it. So in the calm cluster one client
-//! takes locks, and asks for each at the first moment at which it must be gone: through every node, with every kind of
-//! request, and after its shard got another leader, was split or was merged. A key that nobody asks for must go too.
+//! Checks the exact moment of an expiry, right after which other clients seldom read. In the fault-free cluster, one
+//! client takes locks with a TTL, and reads each as soon as it must be gone. It does so through every node, with every
+//! kind of request, and after a leader change, a split and a merge. A key that no client reads must be removed too.
 
 use std::time::Duration;
 
@@ -24,26 +24,26 @@ const PATH: &str = "/kv/lock";
 const UNREAD: &str = "lock1";
 const OWNER: &str = "the-owner";
 
-/// The requests that may find the lock: one that a follower answers, one for the leader, and a scan.
+/// The reads of the lock: one that a follower can serve, one that goes to the leader, and a scan.
 const READS: [&str; 3] = ["/get?key=lock", PATH, "/scan?start=lock&end=lock0"];
 
-/// The TTL of a lock whose leader changes, and its age at the change. The age exceeds what a change may cost.
+/// The TTL of a lock whose leader changes, and its age at the change. The age exceeds the delay that a change may add.
 const LONG: Duration = Duration::from_secs(3);
 const AGE: Duration = Duration::from_millis(2500);
 
-/// A leader removes a key within this time after its expiry, without a request for it.
+/// A leader removes a key within this time after its expiry, even if no client reads it.
 const REMOVED_WITHIN: Duration = Duration::from_secs(1);
 
-/// The steps in which the client waits.
+/// The polling interval.
 const STEP: Duration = Duration::from_millis(2);
 
-/// Runs as client `number` in a calm cluster. Fails with the request that finds a lock too late.
+/// Runs as client `number` in a fault-free cluster. Fails with the request that still finds an expired lock.
 pub async fn watch_locks<G: Cluster>(cluster: G, number: usize) -> Result<(), String> {
     let (rng, nodes) = (seeded_rng(cluster.knobs().seed, "locks"), cluster.nodes_up());
     let mut locker = Locker { client: Client::new(cluster, number), rng, lock: Lock::default() };
     for (turn, node) in nodes.iter().copied().enumerate() {
         let ttl = Duration::from_millis(locker.rng.between(1, 200));
-        // The lock before is over, so this one must be granted.
+        // The previous lock has expired, so this one must be granted.
         locker.take(node, ttl).await?;
         locker.wait_for_end().await;
         locker.demand_gone(node, READS[0]).await?;
@@ -71,7 +71,7 @@ pub async fn watch_locks<G: Cluster>(cluster: G, number: usize) -> Result<(), St
     Ok(())
 }
 
-/// A change of the lock's shard. After the split the lock is in the right shard, which the merge ends.
+/// A change to the lock's shard. After the split the lock is in the right-hand shard, which the merge then absorbs.
 #[derive(Clone, Copy)]
 enum Change {
     Transfer,
@@ -98,12 +98,12 @@ struct Lock {
 struct Locker<G: Cluster> {
     client: Client<G>,
     rng: Rng,
-    /// The last one that was granted.
+    /// The last lock that was granted.
     lock: Lock,
 }
 
 impl<G: Cluster> Locker<G> {
-    /// Takes the lock. An earlier one may be in the way only if a leader has changed meanwhile.
+    /// Takes the lock. The previous lock may still exist only if a leader has changed meanwhile.
     async fn take(&mut self, node: usize, ttl: Duration) -> Result<(), String> {
         let sent = self.client.now();
         let path = format!("{PATH}?ttl={}ms", ttl.as_millis());
@@ -138,13 +138,13 @@ impl<G: Cluster> Locker<G> {
         let sent = self.client.now();
         let response = self.send(node, Request::new("POST", "/cuts", "")).await?;
         let body = response.json();
-        // Older builds have no cuts. The clients of transactions judge other refusals.
+        // Older builds have no consistent snapshots. The transaction clients check other rejections.
         let Some(cut) = body["cut"].as_str() else { return Ok(()) };
         self.demand_gone_since(sent, node, &format!("/scan?start=lock&end=lock0&cut={cut}")).await?;
         self.send(node, Request::new("DELETE", format!("/cuts?cut={cut}"), "")).await.map(drop)
     }
 
-    /// `path` shows a moment after `sent`.
+    /// Reads `path`, which shows a state from after `sent`. Fails if it finds a lock that had expired by then.
     async fn demand_gone_since(&mut self, sent: Duration, node: usize, path: &str) -> Result<(), String> {
         let response = self.send(node, Request::get(path)).await?;
         if response.text().contains(OWNER) && self.is_over(sent) {
@@ -162,7 +162,7 @@ impl<G: Cluster> Locker<G> {
         }
     }
 
-    /// The unread key was written before the lock, so it has expired too.
+    /// Waits until the unread key is removed. It was written before the lock, so it has expired too.
     async fn demand_unread_removed(&self, change: Change) -> Result<(), String> {
         let (cluster, range) = (&self.client.cluster, KeyRange::of_key(UNREAD.as_bytes()));
         while !cluster.record().observer.model().rows.is_empty(&range) {
@@ -176,7 +176,7 @@ impl<G: Cluster> Locker<G> {
         Ok(())
     }
 
-    /// Whether the change was accepted. A shard that is changing may refuse.
+    /// Requests `change`, and returns whether it was accepted. A shard that is already changing may reject it.
     async fn change_shard(&mut self, node: usize, change: Change) -> bool {
         let (cluster, number) = (&self.client.cluster, node as u64);
         match change {

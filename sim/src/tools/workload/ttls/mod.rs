@@ -1,5 +1,5 @@
-//! A key goes when its TTL is over, and not before, so the time of a shard never runs ahead of the true one. In the end
-//! no key of any workload outlives a short TTL, and a trial watches the end of a TTL closely.
+//! Checks that a key expires when its TTL is over and not before, so a shard's clock must never run ahead of true time.
+//! At the end of a run, no key of any workload may outlive a short TTL. A trial also checks the exact moment of expiry.
 
 mod ageing;
 mod lock;
@@ -24,7 +24,7 @@ use crate::{
     world::World,
 };
 
-/// A run waits for the end of TTLs up to this length.
+/// A run waits for TTLs up to this length to expire.
 const AWAITED_MAX: Duration = Duration::from_secs(10);
 
 /// The knobs of TTLs.
@@ -43,12 +43,12 @@ impl Workload for Ttls {
     async fn simulate(self, world: World, plan: Plan, phases: Phases) {
         let record = world.record();
         phases.wait_for(Phase::Healed).await;
-        // The shards of a cluster that begins old have counted years before the run.
+        // Skip this for a cluster that starts with aged shards, whose clocks have counted years before the run.
         let begins_old = world.knobs().thresholds.contains_key(FIRST_AGE);
         if let Some(why) = record.observer.model().clocks.hasty_shard(&fast_clocks(&plan)).filter(|_| !begins_old) {
             record.violation(Invariant::Keys, world.now(), why);
         }
-        // A frozen shard removes no key.
+        // A shard frozen by a stuck merge removes no keys.
         eventually(&world, async || match record.observer.model().expiring_key(AWAITED_MAX, &witness_keys()) {
             Some(key) if !world.has_stuck_merge() => Err(format!("key {key} outlives its TTL")),
             _ => Ok(()),

@@ -1,8 +1,9 @@
-//! TTLs and retries across an outage of the settled cluster. Under random faults the model cannot demand that a key is
-//! gone, since a delayed message may delay its expiry. Here it can:
-//! - a key whose TTL ends during the outage is never read again;
-//! - another key ends no earlier than promised, and at most two seconds later, also if one wall clock steps meanwhile;
-//! - the retry of a write with an `Idempotency-Key` changes nothing, also after an outage of over ten minutes.
+//! Checks TTLs and retries across an outage of the settled cluster. Under random faults the model cannot require a key
+//! to be gone, because a delayed message may delay its expiry. Here it can require that:
+//! - a key whose TTL runs out during the outage is never read again;
+//! - another key expires no earlier than promised and at most two seconds later, even if one wall clock steps
+//!   meanwhile;
+//! - the retry of a write with an `Idempotency-Key` changes nothing, even after an outage of over ten minutes.
 
 use std::time::Duration;
 
@@ -35,13 +36,14 @@ const BOUNDARY: &str = "outage/";
 const SHORT_TTL: Duration = Duration::from_secs(3);
 const LONG_TTL: Duration = Duration::from_secs(3600);
 
-/// An outage outlasts the short TTL by more than [`STOP_DELAY_MAX`]. A long one outlasts the memory of write ids.
+/// Each outage outlasts the short TTL by more than [`STOP_DELAY_MAX`]. A long one also outlasts the retention of write
+/// ids.
 const SHORT_OUTAGE: Duration = Duration::from_secs(7);
 const LONG_OUTAGE: Duration = Duration::from_secs(11 * 60);
 
-/// A stop delays an expiry by at most two seconds. The right clocks of simulated machines differ a little too.
+/// Stopping nodes delays an expiry by at most two seconds. The rest allows for the skew between correct clocks.
 const STOP_DELAY_MAX: Duration = Duration::from_millis(2200);
-/// The delay by elections and by a merge, which is the travel time of their messages.
+/// The most by which elections and a merge delay an expiry: the travel time of their messages.
 const MESSAGES_DELAY_MAX: Duration = Duration::from_millis(700);
 /// Shards count whole milliseconds.
 const ROUNDING: Duration = Duration::from_millis(5);
@@ -65,15 +67,16 @@ pub enum Outage {
     MergeInElection,
 }
 
-/// Causes the outage in a complete cluster, and reports a broken promise as a violation.
+/// Causes `outage` if the cluster has all its nodes, and reports any violated guarantee.
 pub async fn check(world: &World, plan: &Plan, outage: Outage) {
     let knobs = world.knobs();
-    // The last steps of a trial have bounds in time, which hold only for a cluster that has been calm.
+    // Skip trials: their last steps have time bounds that hold only if the cluster has been free of faults.
     let is_fit = !plan.is_trial(knobs) && !world.is_incomplete() && world.nodes_up().len() == knobs.nodes;
     if outage == Outage::None || !is_fit || !knobs.all_know(ClusterVersion::RELEASE_0_2_0) {
         return;
     }
-    // A shard never forgets that its time has once lagged behind a majority of wall clocks, or run ahead of them.
+    // Allow for the plan's clock faults. A shard never makes up for having once lagged behind, or run ahead of, a
+    // majority of wall clocks.
     let forgiven = fast_clocks(plan).gain(Duration::ZERO, Duration::MAX);
     let number = knobs.clients;
     let rng = seeded_rng(knobs.seed, "outage");
@@ -94,7 +97,7 @@ struct Trial {
     rng: Rng,
 }
 
-/// A response, with the times at which the first try was sent and the last one was answered.
+/// A response, with the times at which the first attempt was sent and the last one completed.
 struct Timed {
     response: Response,
     sent: Duration,
@@ -164,7 +167,7 @@ impl Trial {
         for node in &nodes {
             world.end(*node, kind);
         }
-        // Minutes cost nothing while no node runs, and little while one node has few shards.
+        // Minutes are free to simulate while no node runs, and cheap while a single node with few shards does.
         let is_cheap = world.nodes_up().is_empty() || world.model().leaders().len() <= 4;
         let length = if is_cheap && self.rng.chance(0.5) { LONG_OUTAGE } else { SHORT_OUTAGE };
         world.record().count("outages of over ten minutes", (length == LONG_OUTAGE).into());
@@ -178,7 +181,7 @@ impl Trial {
         }
     }
 
-    /// Repeats a request through random nodes until it gets the status 200 or 404.
+    /// Retries a request through random nodes until it gets status 200 or 404.
     async fn send(&mut self, method: &str, path: &str, id: Option<&str>) -> Result<Timed, String> {
         let world = self.world.clone();
         let mut request = Request::new(method, path, if method == "PUT" { "value" } else { "" });
@@ -186,7 +189,8 @@ impl Trial {
         let began = world.now();
         while world.now() - began < World::SETTLES_WITHIN {
             let node = self.client.draw_node(&mut self.rng);
-            // An earlier try of a write may have taken effect. That of a read does not matter.
+            // Date a write from its first attempt, which may have taken effect. Earlier attempts of a read do not
+            // matter.
             let sent = if method == "GET" { world.now() } else { began };
             if let Ok(response) = self.client.exchange(node, &request).await
                 && [200, 404].contains(&response.status)
@@ -213,7 +217,8 @@ async fn merge_in_election(world: &World) {
         let left = model.shards.descriptors().into_iter().find(|shard| shard.range.end == BOUNDARY.as_bytes());
         model.leaders().into_iter().find(|(shard, _)| left.as_ref().is_some_and(|left| left.id == *shard))
     };
-    // Without a majority for an election the frozen shard would wait in the leader's socket, and nobody could tell how long.
+    // Freeze the leader only if the others can elect a new one. Otherwise the merge's message would wait in the
+    // leader's socket, and no node could tell for how long.
     let frozen = leader.map(|(_, leader)| leader.node).filter(|_| world.fewest_replicas() >= 3);
     join(freeze(world, Vec::from_iter(frozen), SHORT_OUTAGE), merge(world, 0, BOUNDARY)).await;
 }

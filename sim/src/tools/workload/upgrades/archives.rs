@@ -1,4 +1,5 @@
-//! The data directories of killed clusters, one for each release. The scripts beside them in `tests/stored` made them.
+//! Archived data directories of killed clusters, one per release. They were made by the scripts beside them in
+//! `tests/stored`.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +13,7 @@ use matrixkv::{client::token_hash_hex, config::Config, env::Disk};
 use crate::env::SimDisk;
 
 const DATA: &str = "/data/matrixkv";
-/// The pairs of keys in an archive that [has transfers](Archive::has_transfers).
+/// The number of key pairs in an archive that [has transfers](Archive::has_transfers).
 const TRANSFERS: usize = 4;
 
 /// The keys of a cluster, with their values.
@@ -21,18 +22,19 @@ pub(super) type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 /// A killed cluster.
 pub(super) struct Archive {
     pub name: &'static str,
-    /// The first three are members of Prophet.
+    /// The number of nodes. The first three are members of Prophet.
     pub nodes: usize,
     /// A user other than the administrator `root`, if there are users. Each has the token `token-of-NAME`.
     pub user: Option<&'static str>,
-    /// The addresses are in the data. This is their common beginning.
+    /// The common prefix of the nodes' addresses, which are stored in the data.
     network: &'static str,
     files: &'static [u8],
     content: Content,
 }
 
 enum Content {
-    /// A JSON object with the values that each key may have, since the cluster was killed under load.
+    /// A JSON object with the values that each key may have. There can be several, because the cluster was killed under
+    /// load.
     Values(&'static str),
     /// The number of rows and their [`digest`], both [`without_transfers`].
     Digest(usize, &'static str),
@@ -97,7 +99,7 @@ impl Archive {
         Ok(Config::parse(&config, "cube.toml").map_err(io::Error::other)?.0)
     }
 
-    /// The keys that say where `node` is, for the archive of format 6, which has no configuration.
+    /// Returns the address configuration of `node` for the archive of format 6, which has no configuration file.
     fn addresses(&self, node: usize) -> String {
         let own = self.host(node);
         let membership = if node < self.nodes - 1 {
@@ -116,12 +118,12 @@ impl Archive {
         )
     }
 
-    /// Whether the cluster was killed amid transactions across shards.
+    /// Returns whether the cluster was killed during cross-shard transactions.
     fn has_transfers(&self) -> bool {
         matches!(self.name, "format12" | "format13")
     }
 
-    /// Whether `found` has every key with a value that the old cluster may have acknowledged, and no other key.
+    /// Checks that `found` has every key with a value that the old cluster may have acknowledged, and no other key.
     pub fn judge(&self, found: &Rows) -> Result<(), String> {
         match self.content {
             Content::Values(json) => judge_values(json, found),
@@ -136,8 +138,8 @@ impl Archive {
     }
 }
 
-/// Takes out the keys `a/N` and `z/N`, between which transactions moved amounts at the kill. Whether the last one counts
-/// depends on who leads afterwards, but it counts on both keys or on neither.
+/// Checks and removes the keys `a/N` and `z/N`, between which transactions were moving amounts at the kill. Whether the
+/// last transfer commits depends on which replica leads afterwards, but it must apply to both keys or to neither.
 fn without_transfers(found: &Rows, pairs: usize) -> Result<Rows, String> {
     let mut rows = found.clone();
     for pair in 1..=pairs {
@@ -165,7 +167,7 @@ fn judge_values(json: &str, found: &Rows) -> Result<(), String> {
     Ok(())
 }
 
-/// The first 16 digits of the SHA-256 of all keys and values, each followed by a line feed.
+/// Returns the first 16 hex digits of the SHA-256 of all keys and values, each followed by a line feed.
 fn digest(rows: &Rows) -> String {
     let mut bytes = Vec::new();
     for (key, value) in rows {

@@ -1,4 +1,4 @@
-//! An administrator finishes an upgrade that the nodes hold open, some time before the healing.
+//! An administrator finishes an upgrade that the nodes are holding back, some time before the faults are healed.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::{
 
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Gives the command as `ctl upgrade --finish` does, until the cluster has the newest version or the clients end.
+/// Sends the command of `ctl upgrade --finish` until the cluster has the newest version, or until `end_at`.
 pub(super) async fn finish(world: World, heal_at: Duration, end_at: Duration) {
     let mut rng = seeded_rng(world.knobs().seed, "finish the upgrade");
     world.sleep_until(rng.duration(heal_at * 2 / 3, heal_at)).await;

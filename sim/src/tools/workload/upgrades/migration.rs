@@ -1,6 +1,5 @@
-//! The data directories of a killed cluster of some release are started with this build. Its nodes lose power during
-//! their migration and soon after it, and one may stay away until a user has been removed. That is a
-//! [second cluster](second).
+//! Starts this build on the data directories of a killed cluster of an earlier release, as a [second cluster](second).
+//! The nodes lose power during and soon after their migration, and one may stay down until a user has been removed.
 
 use std::time::Duration;
 
@@ -23,16 +22,16 @@ use crate::{
     world::{State, World},
 };
 
-/// A power cut strikes one of so many disk operations after a start. A migration has fewer.
+/// A power cut hits one of this many disk operations after a start. A migration needs fewer.
 const OPERATIONS_MAX: u64 = 200;
 /// A node that has not reached that operation loses power after this time.
 const UPTIME_MAX: Duration = Duration::from_secs(3);
-/// The time for the cluster to serve every key after the last power cut, and to spread a change of its users.
+/// The timeout for the cluster to serve every key after the last power cut, and to propagate a change of its users.
 const PATIENCE: Duration = Duration::from_secs(30);
 const GLANCE: Duration = Duration::from_millis(100);
 
-/// The thresholds that decide what a shard's command does. Some replicas of an archive have applied an entry with the
-/// release's values, so the others must apply it with the same ones.
+/// The thresholds that affect the result of a shard's command. Some replicas in an archive have applied an entry with
+/// the release's values, so the others must apply it with the same values.
 const THRESHOLDS_OF_COMMANDS: [&str; 9] = [
     "command-row-bytes",
     "commit-blocks",
@@ -45,13 +44,13 @@ const THRESHOLDS_OF_COMMANDS: [&str; 9] = [
     "unswept-ranges",
 ];
 
-/// Migrates the archive that the seed picks, and reports each key that is lost.
+/// Migrates the archive that the seed picks, and reports any lost key.
 pub(super) async fn demand_whole_migration(first: &World) {
     let seed = first.knobs().seed;
     let archive = &ARCHIVES[(seed % ARCHIVES.len() as u64) as usize];
     let lacks_a_store = !(seed / ARCHIVES.len() as u64).is_multiple_of(3);
     let mut rng = seeded_rng(seed, "migration");
-    // The journal's two segments are shorter than the old one, or longer.
+    // Make the WAL's two segments either shorter or longer than the old WAL.
     let journal_bytes_max = if rng.chance(0.5) { 64_000 } else { 640_000 };
     let plain = second::knobs(first.knobs(), archive.nodes);
     let mut knobs = Knobs { journal_bytes_max, has_users: false, has_peers: false, zones: 0, shards: 1, ..plain };
@@ -81,7 +80,7 @@ pub(super) async fn demand_whole_migration(first: &World) {
     threshold::set_overrides(first.knobs().thresholds.clone());
 }
 
-/// Starts `node` until a start has no power cut.
+/// Unpacks and starts `node`, and restarts it after each power cut until a start is left undisturbed.
 async fn start_despite_cuts(world: &World, archive: &Archive, node: usize, mut rng: Rng) {
     let disk = world.disk(node);
     let old = archive.unpack(node, &disk.mount()).expect("the archive is sound, and the disk has no faults yet");
@@ -106,13 +105,13 @@ async fn start_despite_cuts(world: &World, archive: &Archive, node: usize, mut r
     }
 }
 
-/// The HTTP address of `node`, with the token of `user` if the cluster has users.
+/// Returns the HTTP address of `node`, with the token of `user` if the cluster has users.
 fn address(archive: &Archive, node: usize, user: &str) -> String {
     let token = if archive.user.is_some() { format!("token-of-{user}@") } else { String::new() };
     format!("{token}{}:8080", archive.host(node))
 }
 
-/// Each of the `nodes` serves the same rows, and those are the rows of the archive.
+/// Checks that all `nodes` serve the same rows, and that those are the archive's rows.
 async fn demand_rows(world: &World, archive: &'static Archive, nodes: &[usize]) -> Option<()> {
     let (env, nodes) = (world.watcher_env(), nodes.to_vec());
     let judged = world.watcher().spawn(async move { judge_rows(&env, archive, &nodes).await });
@@ -153,8 +152,8 @@ async fn read(program: &Program<Platform>) -> Result<Rows, String> {
     Ok(found)
 }
 
-/// Removes `user`, who has access until then and none afterwards. Nodes ask for users by the stamp of the policy, which
-/// the commands of release 0.1.1 did not change.
+/// Removes `user`, and checks that it has access before and none afterwards. Nodes fetch the users based on the
+/// policy's stamp, which the commands of release 0.1.1 did not update.
 async fn remove_user(world: &World, archive: &Archive, nodes: &[usize], user: &str) -> Option<()> {
     let before = status_of_read(world, archive, nodes[0], user).await;
     if before == Some(401) {
@@ -162,7 +161,7 @@ async fn remove_user(world: &World, archive: &Archive, nodes: &[usize], user: &s
     }
     let removal = Call::post("/users", json!({ "command": "remove", "name": user }));
     let deadline = world.now() + PATIENCE;
-    // A copy of the command is refused if the first one has happened, so only the effect is judged.
+    // A retry is rejected if the first attempt took effect, so check only the effect.
     while removal.at(world, address(archive, nodes[0], "root"), PATIENCE).await.is_undecided() && world.now() < deadline
     {
         world.sleep(GLANCE).await;
@@ -176,7 +175,7 @@ async fn demand_no_access(world: &World, archive: &Archive, nodes: &[usize], use
     let deadline = world.now() + PATIENCE;
     for &node in nodes {
         let is_refused = || async { (status_of_read(world, archive, node, user).await == Some(401)).ok_or(()) };
-        // Many wrong tokens in a row would be throttled.
+        // Poll slowly, because many wrong tokens in a row would be throttled.
         if retry(world, deadline, GLANCE * 5, is_refused).await.is_err() {
             return second::fail(world, Invariant::Access, format!("node{node} admits the removed user {user}"));
         }

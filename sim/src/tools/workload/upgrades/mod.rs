@@ -1,4 +1,4 @@
-//! Nodes of different builds work together, and the data of an older release open whole.
+//! Checks that nodes of different builds work together, and that an older release's data opens without loss.
 
 mod archives;
 mod held;
@@ -13,7 +13,8 @@ use super::{
 };
 use crate::{knobs::Knobs, plan::Plan, world::World};
 
-/// The knobs of upgrades, beside `old-builds`, `old-version` and `holds-upgrade`, which are in the nodes' configuration.
+/// The knobs of upgrades, besides `old-builds`, `old-version` and `holds-upgrade`, which are part of the nodes'
+/// configuration.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct Upgrades {

@@ -1,5 +1,5 @@
-//! The users that each node may know, and what they may do by docs/security.md. An answer must fit a state of the user
-//! that the node may have, and shows that the node has left the earlier states behind for good.
+//! A model of the users that each node may know, and of what docs/security.md allows them to do. A response must match
+//! a state of the user that the node may have. It also proves that the node has left all earlier states for good.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,7 +10,7 @@ use crate::{check::register::Register, show};
 /// The users that change.
 pub const NAMES: [&str; 3] = ["ann", "ben", "cat"];
 
-/// A user, as one command has left it.
+/// The state of a user after one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
     pub token: String,
@@ -18,33 +18,33 @@ pub struct Account {
     pub read: Vec<&'static str>,
     pub write: Vec<&'static str>,
     pub backs_up: bool,
-    /// The tokens that rotations have kept for longer than the run lasts.
+    /// The old tokens that rotations have kept valid for longer than the run lasts.
     pub old_tokens: Vec<String>,
 }
 
 /// The token that a client sends, perhaps with a name.
 #[derive(Clone, Debug)]
 pub struct Login {
-    /// The user whose token it is or was, if any user's.
+    /// The user to whom the token belongs or belonged, if any.
     pub user: usize,
     pub token: String,
     pub name: Option<&'static str>,
 }
 
-/// The right that a request needs.
+/// The permission that a request needs.
 #[derive(Clone, Debug)]
 pub enum Need {
     Role(Role),
     Read(Vec<&'static str>),
     Write(Vec<&'static str>),
-    /// The rights to read the first key, and to write the second one.
+    /// Permission to read the first key and to write the second.
     Copy(&'static str, &'static str),
-    /// The right to write any key at all.
+    /// Permission to write at least one key.
     WriteSome,
     Backups,
 }
 
-/// The judgement of a node on a request.
+/// A node's access decision on a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// 401, `NOAUTH` or `WRONGPASS`.
@@ -56,14 +56,14 @@ pub enum Verdict {
 
 /// All changes of all users.
 pub struct Accounts {
-    /// By user; `None` while it does not exist.
+    /// The states of each user, with `None` while the user does not exist.
     pub users: [Register<Option<Account>>; NAMES.len()],
-    /// By node and user, the last change that the node has shown.
+    /// For each node and user, the last change that the node's responses have reflected.
     shown: BTreeMap<(usize, usize), usize>,
 }
 
 impl Account {
-    /// A user with no right but those of its role.
+    /// Creates a user with no permissions beyond those of its role.
     pub fn new(token: &str, role: Role) -> Account {
         Account {
             token: token.into(),
@@ -85,13 +85,13 @@ impl Account {
 }
 
 impl Login {
-    /// The account, if this login opens it.
+    /// Returns `account` if this login authenticates as it.
     pub fn opens<'a>(&self, account: Option<&'a Account>) -> Option<&'a Account> {
         let is_named = self.name.is_none_or(|name| name == "default" || name == NAMES[self.user]);
         account.filter(|account| (account.token == self.token || account.old_tokens.contains(&self.token)) && is_named)
     }
 
-    /// The verdict of a node that knows the user as `account`.
+    /// Returns the expected decision of a node that knows the user as `account`.
     pub fn verdict(&self, account: Option<&Account>, need: &Need) -> Verdict {
         let Some(account) = self.opens(account) else { return Verdict::Stranger };
         let is_allowed = match need {
@@ -113,14 +113,15 @@ impl Accounts {
         Accounts { users: NAMES.map(|_| Register::new(None)), shown: BTreeMap::new() }
     }
 
-    /// The oldest change of `user` that `node` may still go by. It has all that were acknowledged by `spread_by`.
+    /// Returns the oldest change of `user` that `node` may still be acting on. The node must have all changes that were
+    /// acknowledged by `spread_by`.
     pub fn least(&self, node: usize, user: usize, spread_by: Duration) -> usize {
         let shown = self.shown.get(&(node, user)).copied().unwrap_or_default();
         self.users[user].last_done_up_to(shown).max(self.users[user].last_done(spread_by))
     }
 
-    /// `node` has given an answer that `fits` some states of `user`. If it may have none of them, the error names
-    /// those that it may have.
+    /// Records a response of `node`, where `fits` tells which states of `user` explain it. If the node can have none of
+    /// those, the error lists the states that it may have.
     pub fn observe(
         &mut self,
         node: usize,

@@ -1,4 +1,4 @@
-//! An administrator adds, changes and removes users while faults go on.
+//! An administrator adds, changes and removes users while faults are active.
 
 use std::{
     collections::BTreeSet,
@@ -32,19 +32,19 @@ use crate::{
 pub(super) const PREFIXES: [&str; 8] =
     ["tenant/", "tenant/a", "tenant/a/", "tenant/a/b/", "tenant/a/x", "tenant/b", "tenant/y", "tenant/\u{e9}"];
 
-/// The longest pause between two changes. A node asks for the users every five seconds.
+/// The longest pause between two changes. A node fetches the users every five seconds.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// A console sends its first events, and ends after the removal of its user, within this time.
+/// Within this time, a console stream sends its first events, or closes after its user is removed.
 const CONSOLE_WITHIN: Duration = Duration::from_millis(1500);
 
 /// More wrong tokens than `failed-logins-per-client-max` allows in two seconds.
 const GUESSES: usize = 22;
 
-/// The answer to a wrong token over that limit waits a second, by the node's clock.
+/// The response to a wrong token over that limit is delayed by a second on the node's clock.
 const WRONG_TOKEN_WAITS: Duration = Duration::from_millis(900);
 
-/// The administrator of the users. Cheap to clone; all clones are one.
+/// The administrator who manages the users. Clones are cheap, and share their state.
 #[derive(Clone)]
 pub struct Users {
     pub world: World,
@@ -58,7 +58,7 @@ pub(super) fn put(name: &str, account: &Account) -> Call {
     Call::post("/users", body)
 }
 
-/// A user as `GET /users` shows it, without the end of its old tokens.
+/// Returns a user as `GET /users` shows it, without the expiry time of its old tokens.
 fn view(name: &str, Account { role, read, write, backs_up, .. }: &Account) -> Value {
     let mut view = json!({ "name": name, "role": role, "read": read, "write": write });
     if *backs_up {
@@ -71,8 +71,8 @@ pub(super) fn remove(name: &str) -> Call {
     Call::post("/users", json!({ "command": "remove", "name": name }))
 }
 
-/// The next state of a user. It keeps its token in half of the changes, but a token that was no administrator's never
-/// becomes one: its clients send `FLUSHDB`.
+/// Draws the next state of a user, which keeps its token in half of the changes. A non-admin token never becomes an
+/// admin token, because its clients send `FLUSHDB`.
 fn draw(last: Option<&Account>, new_token: String, rng: &mut Rng) -> Option<Account> {
     if rng.chance(if last.is_some() { 0.25 } else { 0.05 }) {
         return None;
@@ -101,7 +101,8 @@ impl Users {
     /// Changes users until `until`.
     pub async fn change_all_the_time(&self, until: Duration) {
         let mut rng = seeded_rng(self.world.knobs().seed, "changes of users");
-        // An edit with an unknown outcome may arrive after a later command, and leave a state that no command has named.
+        // Stop changing a user after an edit with an unknown outcome. That edit could arrive after a later command, and
+        // produce a state that the model does not know.
         let mut frozen = BTreeSet::new();
         for number in (0..).take_while(|_| self.world.now() < until) {
             let up = self.world.nodes_up();
@@ -127,14 +128,14 @@ impl Users {
         }
     }
 
-    /// The state of `user`, if it exists and can have no other one.
+    /// Returns the state of `user`, if it exists and only one state is possible.
     fn certain(&self, user: usize) -> Option<Account> {
         let accounts = self.accounts();
         let mut possible = accounts.users[user].since(self.world.now());
         possible.next().filter(|_| possible.next().is_none())?.clone()
     }
 
-    /// Sends a `call` that leaves `user` as `account`.
+    /// Sends `call`, which changes `user` to `account`, and checks the response.
     async fn change(&self, node: usize, user: usize, call: Call, account: Option<Account>) -> Fate {
         let (world, began) = (&self.world, self.world.now());
         let may_be_missing = self.accounts().users[user].since(began).any(Option::is_none);
@@ -161,7 +162,7 @@ impl Users {
         let answer = called.json();
         let knows = |other: &usize| match answer["nodes"].as_array() {
             Some(nodes) => nodes.contains(&json!({ "name": format!("node{other}"), "knows": true })),
-            // In an older cluster the node answers when it knows the change itself, or at its deadline.
+            // In an older cluster, the node responds once it knows the change itself, or at its deadline.
             None => *other == node && now - began < world.knobs().request_deadline / 2,
         };
         for other in (0..world.knobs().nodes).filter(knows).filter(|other| !world.may_have_forgotten(*other)) {
@@ -171,7 +172,7 @@ impl Users {
         fate
     }
 
-    /// `GET /users` shows each user as it was put. Gives the list.
+    /// Checks that `GET /users` shows each user as it was written, and returns the list.
     async fn list(&self, node: usize) -> Vec<Value> {
         let began = self.world.now();
         let called = Call::get("/users").to(&self.world, node).await;
@@ -198,7 +199,8 @@ impl Users {
         }
     }
 
-    /// Answers to many wrong tokens wait. A valid token from the same address does not, and load balancers need none.
+    /// Checks that responses to many wrong tokens are delayed. A valid token from the same address must not be delayed,
+    /// nor the health checks of load balancers, which need no token.
     async fn guess(&self, node: usize) {
         let world = &self.world;
         let timed = async |path: &str, address: String| {
@@ -221,8 +223,8 @@ impl Users {
         }
     }
 
-    /// The last commands, in a calm cluster: a token has one user, the last administrator stays, and the console of a
-    /// removed user ends.
+    /// Runs the final checks in a fault-free cluster. Among them: two users cannot share a token, the last
+    /// administrator cannot be removed, and a removed user's console stream closes.
     pub async fn audit(&self, node: usize) {
         self.audit_ranges(node).await;
         self.audit_edits(node).await;
@@ -251,7 +253,7 @@ impl Users {
     }
 }
 
-/// Whether the `events` of a console have the counts of requests of each store that is up and answers.
+/// Returns whether a console's `events` include request counts for each store that is up and responsive.
 fn counts_all(events: &str) -> bool {
     let named = |name: &str| -> Vec<Value> {
         let head = format!("event: {name}\ndata: ");

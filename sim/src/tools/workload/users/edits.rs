@@ -1,4 +1,5 @@
-//! Commands that change a part of a user: `rotate`, `grant` and `revoke`. Each comes with the user that it must leave.
+//! Commands that change part of a user: `rotate`, `grant` and `revoke`. Each is drawn with the state that it must
+//! produce.
 
 use std::time::Duration;
 
@@ -20,11 +21,11 @@ use crate::{
     knobs::pick,
 };
 
-/// The wall clocks of simulated nodes lie up to 34 years apart.
+/// A period that never ends in a run, although the wall clocks of simulated nodes lie up to 34 years apart.
 const FOR_GOOD: &str = "20000d";
-/// The limit of docs/security.md.
+/// The limit documented in docs/security.md.
 const OLD_TOKENS_MAX: usize = 8;
-/// The audit's old token is kept for this time, and must have ended after twice as long.
+/// In the audit, the old token stays valid for this time, and must have expired after twice as long.
 const OVERLAP: Duration = Duration::from_secs(1);
 
 fn rotate(name: &str, token: &str, keep_old: &str) -> Call {
@@ -32,8 +33,8 @@ fn rotate(name: &str, token: &str, keep_old: &str) -> Call {
     Call::post("/users", json!({ "command": "rotate", "name": name, "token-sha256": hash, "keep-old": keep_old }))
 }
 
-/// A command about the user `name`, which is `before`, and the user afterwards. No command makes an administrator, since
-/// the clients of other tokens send `FLUSHDB`.
+/// Draws a command for the user `name`, whose state is `before`, and returns it with the resulting state. No command
+/// creates an administrator, because the clients of non-admin tokens send `FLUSHDB`.
 pub(super) fn draw(name: &str, before: &Account, new_token: String, rng: &mut Rng) -> (Call, Account) {
     let mut after = before.clone();
     let change =
@@ -73,8 +74,8 @@ pub(super) fn draw(name: &str, before: &Account, new_token: String, rng: &mut Rn
 }
 
 impl Users {
-    /// In a calm cluster all nodes that run take a new token at once, and an old one ends by itself. A user with the
-    /// right to back up can note a backup, which `/status` shows.
+    /// Checks, in a fault-free cluster, that all running nodes accept a new token at once, and that the old one
+    /// expires. Also checks that a user with the backup permission can record a backup, which `/status` then shows.
     pub(super) async fn audit_edits(&self, node: usize) {
         let world = &self.world;
         self.demand(node, put("nightly", &Account { backs_up: true, ..Account::new("old", Role::Client) }), 200).await;

@@ -19,7 +19,8 @@ use crate::{
     knobs::pick,
 };
 
-/// Routes with the role that each needs. A `POST` has no body, so an administrator's changes nothing.
+/// Endpoints with the role that each needs. Each `POST` is sent without a body, so it changes nothing even for an
+/// administrator.
 const ROUTES: [(&str, &str, Role); 32] = [
     ("GET", "/status", Role::Viewer),
     ("GET", "/shards?local=true", Role::Viewer),
@@ -63,10 +64,11 @@ fn authorization(Login { token, name, .. }: &Login) -> String {
 }
 
 impl Tenant {
-    /// Sends any request to `node`, and checks the response.
+    /// Sends a random request to `node`, and checks the response.
     pub async fn use_http(&mut self, node: usize, login: Login) {
         let (attempt, key, other) = (self.begin(node, login), self.draw_key(), self.draw_key());
-        // A key with `~` has the rights of that without, and never a value. So a late request for it changes nothing.
+        // A key with `~` appended needs the same permissions, but never has a value. So a delayed request for it
+        // changes nothing.
         let (from, to) = (format!("{key}~"), format!("{other}~"));
         let txn = |body| Request::post("/txn", body);
         let (request, need) = match self.rng.below(24) {
@@ -106,7 +108,7 @@ impl Tenant {
         }
     }
 
-    /// Writes `key`. A transaction writes `other` in the branch that never runs.
+    /// Writes `key`. A transaction also names `other`, in a branch that never runs.
     async fn write(&mut self, attempt: &Attempt, key: &'static str, other: &'static str) {
         let (value, kind) = (self.client.new_value(0), self.rng.below(14));
         let path = format!("/kv/{}", encoded(key));
@@ -125,7 +127,7 @@ impl Tenant {
         self.end_write(attempt, key, (kind >= 2).then_some(&value[..]), &outcome).await;
     }
 
-    /// Scans page by page, from and to keys that may lie inside of a prefix. The user may change between two pages.
+    /// Scans page by page, between bounds that may lie inside a prefix. The user may change between two pages.
     async fn scan(&mut self, first: &Attempt) {
         let start = if self.rng.chance(0.5) { "tenant" } else { self.draw_key() };
         let end = Some(self.draw_key()).filter(|end| *end > start && self.rng.chance(0.5)).unwrap_or("tenant0");
@@ -151,7 +153,7 @@ impl Tenant {
         }
     }
 
-    /// Sends a request with the token of `attempt`, and checks the node's verdict.
+    /// Sends a request with the token of `attempt`, and checks the node's access decision.
     async fn send(&mut self, attempt: &Attempt, request: Request, need: &Need) -> Outcome<Response> {
         let authorized = request.clone().with("authorization", authorization(&attempt.login));
         let response = self.client.exchange(attempt.node, &authorized).await?;

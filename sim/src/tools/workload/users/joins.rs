@@ -1,5 +1,5 @@
-//! Nodes join a [second cluster](second) before, while and after it gets its first user. Without a trusted network the
-//! cluster must end up with the user or with further nodes, and never with both.
+//! Nodes join a [second cluster](second) before, while and after it gets its first user. Without a trusted network, the
+//! cluster must end up with either the user or the additional nodes, and never with both.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ const NODES: usize = 3;
 enum Setup {
     Default,
     TrustedNetwork,
-    /// As with a secret, except that the simulator has no TLS.
+    /// The setup with a cluster secret, except that the simulator has no TLS.
     FirstAdmin,
 }
 
@@ -44,7 +44,7 @@ pub(super) async fn run(first: &World) {
     let mut rng = seeded_rng(first.knobs().seed, "joins around the first user");
     let setup = pick(&mut rng, &[Setup::Default, Setup::Default, Setup::TrustedNetwork, Setup::FirstAdmin]);
     let knobs = Knobs {
-        // The other nodes join Prophet first, or only register their stores.
+        // The other nodes either join Prophet first, or only register their stores.
         prophet_nodes: pick(&mut rng, &[1, NODES]),
         has_peers: false,
         waits_for_replicas: false,
@@ -70,7 +70,7 @@ fn fail<T>(world: &World, why: String) -> Option<T> {
     second::fail(world, Invariant::Access, why)
 }
 
-/// Waits until `node` is ready or has exited. Whether it is ready.
+/// Waits until `node` is ready or has exited, and returns whether it is ready.
 async fn settles(world: &World, node: usize) -> Option<bool> {
     eventually(world, async || match world.state(node) {
         State::Down => Ok(false),
@@ -79,7 +79,7 @@ async fn settles(world: &World, node: usize) -> Option<bool> {
     .await
 }
 
-/// Repeats `call` until it is decided. Gives the text of a refusal.
+/// Retries `call` until its outcome is definite. The inner error is the text of a rejection.
 async fn decide(world: &World, call: Call) -> Option<Result<(), String>> {
     eventually(world, async || {
         let called = call.to(world, 0).await;
@@ -110,7 +110,7 @@ async fn add_first_user(world: &World, is_trusted: bool, rng: &mut Rng) -> Optio
         }
         Arrival::Meanwhile => {
             world.start(1);
-            // A node needs some commits and round trips until it asks Prophet.
+            // A starting node needs a few commits and round trips before it contacts Prophet.
             let start_time = (world.knobs().sync_max() + world.knobs().latency_max()) * 12;
             world.sleep(rng.duration(Duration::ZERO, start_time)).await;
         }
@@ -144,7 +144,8 @@ async fn add_first_user(world: &World, is_trusted: bool, rng: &mut Rng) -> Optio
         return fail(world, "the last user is removed".into());
     }
     if !is_trusted {
-        // The single node must get on without its ports between nodes. Then the advice of the refusal must help.
+        // The single node must work without its peer ports. After that, following the advice in the rejection must let
+        // the others join.
         restart(world, &[0]).await?;
         eventually(world, async || probe::get(world, 0, "/users").await).await?;
         for node in 0..NODES {
@@ -166,7 +167,7 @@ async fn restart(world: &World, nodes: &[usize]) -> Option<()> {
     Some(())
 }
 
-/// No node ever serves a request without a token, or refuses the token of the secret before that is rotated.
+/// Checks that no node ever serves a request without a token, or rejects the secret's token before it is rotated.
 async fn begin_with_admin(world: &World, rng: &mut Rng) -> Option<()> {
     let digits = token_hash_hex(TOKEN.as_bytes());
     let hash = std::array::from_fn(|byte| u8::from_str_radix(&digits[2 * byte..][..2], 16).expect("it is hexadecimal"));
@@ -191,14 +192,14 @@ async fn begin_with_admin(world: &World, rng: &mut Rng) -> Option<()> {
     }
     let rotate =
         json!({ "command": "rotate", "name": "admin", "token-sha256": token_hash_hex(b"new"), "keep-old": "0s" });
-    // After an unknown outcome the old token may have ended, so that a repetition gets 401.
+    // After an attempt with an unknown outcome, the old token may already be invalid, so a retry may get 401.
     eventually(world, async || match Call::post("/users", rotate.clone()).to(world, 0).await.status() {
         Some(200 | 401) => Ok(()),
         status => Err(format!("node0 answers the rotation with {status:?}")),
     })
     .await?;
     restart(world, &second::all(world)).await?;
-    // Each node asks the new leader for the users in this time.
+    // Each node fetches the users from the new leader within this time.
     world.sleep(super::SPREAD_WITHIN).await;
     for node in 0..NODES {
         if with_token(node).await != Some(401) {

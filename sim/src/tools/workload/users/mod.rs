@@ -1,6 +1,7 @@
-//! A user may do what was granted, and nothing else. Where the cluster has a user, all clients send its token, and no
-//! node that has refused a request without it takes one later. Further users may come and go ([`changes`]), and a
-//! client asks with their tokens ([`tenant`]). In a second cluster, nodes join around the first user ([`joins`]).
+//! Checks that a user can do what was granted, and nothing else. If the cluster has a user, all clients send its token,
+//! and a node that has rejected a request without a token must never accept one later. Further users may be added and
+//! removed ([`changes`]), while a client sends requests with their tokens ([`tenant`]). In a second cluster, nodes join
+//! around the time that the first user is added ([`joins`]).
 
 mod accounts;
 mod changes;
@@ -43,7 +44,7 @@ use crate::{
     world::World,
 };
 
-/// How long until the user is added again, and between the strangers' questions.
+/// The pause between attempts to add the user, and between rounds of unauthenticated requests.
 const PAUSE: Duration = Duration::from_millis(300);
 
 /// The longest pause of the tenant between two requests.
@@ -84,7 +85,7 @@ impl Rights {
     }
 }
 
-/// Adds the user, from whichever node decides it first.
+/// Adds the first user, trying each node until one acknowledges it.
 pub(crate) async fn add(cluster: impl Cluster) {
     loop {
         for node in cluster.nodes_up() {
@@ -96,11 +97,11 @@ pub(crate) async fn add(cluster: impl Cluster) {
     }
 }
 
-/// The users that change, and their client, after their work.
+/// The changing users and their client, kept for the audit after their work is done.
 struct Tenancy(Tenant);
 
-/// Adds the first user. Then others change until `heal_at`, and the tenant asks until `end_at`. To be run on the
-/// watcher's machine.
+/// Adds the first user. Then changes other users until `heal_at`, while the tenant sends requests until `end_at`. Must
+/// run on the watcher's machine.
 async fn change(world: World, heal_at: Duration, end_at: Duration) -> Tenancy {
     add(world.clone()).await;
     let users = Users::new(&world);
@@ -115,7 +116,7 @@ async fn change(world: World, heal_at: Duration, end_at: Duration) -> Tenancy {
                 continue;
             }
             if !closed.contains(&node) {
-                // Until a node hears of the first user, it lets every client do everything.
+                // Until a node learns of the first user, it allows every request.
                 closed.extend((ask_without_token(&world, node).await == Ok(401)).then_some(node));
             } else if tenant.rng.chance(0.5) {
                 let login = tenant.draw_login();
@@ -131,7 +132,8 @@ async fn change(world: World, heal_at: Duration, end_at: Duration) -> Tenancy {
 }
 
 impl Tenancy {
-    /// In a calm cluster every node goes by the last change of each user. To be run on the watcher's machine.
+    /// Checks that, in a fault-free cluster, every node enforces the last change of each user. Must run on the
+    /// watcher's machine.
     async fn audit(self) {
         let Tenancy(mut tenant) = self;
         let world = tenant.world().clone();
@@ -150,13 +152,13 @@ impl Tenancy {
     }
 }
 
-/// Asks all nodes without a token, again and again: one that has refused must not forget the user.
+/// Keeps sending requests without a token to all nodes. A node that has rejected one must never accept another.
 async fn try_as_stranger(cluster: impl Cluster) {
     let mut closed = BTreeSet::new();
     loop {
         for node in cluster.nodes_up() {
             let status = ask_without_token(&cluster, node).await;
-            // An old copy of a folder may lack the user, and so does a second cluster.
+            // An old copy of a data directory may lack the user, and so does a second cluster.
             let may_have_forgotten = cluster.lost_its_folder(node);
             match status {
                 Ok(401) => drop(closed.insert(node)),

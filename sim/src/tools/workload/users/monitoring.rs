@@ -1,4 +1,4 @@
-//! The port for monitoring takes no token, so it must show no key and no user.
+//! The monitoring port requires no token, so it must reveal no keys and no users.
 
 use super::changes::Users;
 use crate::{
@@ -6,7 +6,7 @@ use crate::{
     knobs::monitor_address,
 };
 
-/// Its three routes, and some of the API that it must lack.
+/// The port's three endpoints, and some API endpoints that it must not serve, with their expected statuses.
 const ROUTES: [(&str, u16); 6] = [
     ("/health", 200),
     ("/ready?verbose", 200),
@@ -17,7 +17,7 @@ const ROUTES: [(&str, u16); 6] = [
 ];
 
 impl Users {
-    /// Asks the port of `node`, in a calm cluster.
+    /// Checks the monitoring port of `node`, in a fault-free cluster.
     pub(super) async fn audit_monitoring(&self, node: usize) {
         let address = monitor_address(&self.world.http_address(node));
         for (path, status) in ROUTES {

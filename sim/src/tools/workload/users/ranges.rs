@@ -1,5 +1,5 @@
-//! The rights of a user on ranges, in a calm cluster. A watch shows only the keys that the user may read, and ends when
-//! that right changes. A range is deleted only if the user may write all of it.
+//! Checks a user's permissions on ranges, in a fault-free cluster. A watch shows only the keys that the user may read,
+//! and ends when that permission changes. A range is deleted only if the user may write all of it.
 
 use std::time::Duration;
 
@@ -22,16 +22,16 @@ use crate::cluster::{
 /// The name and the token of the user.
 const NAME: &str = "follower";
 
-/// The prefix that it may read and write at first.
+/// The prefix that the user may read and write at first.
 const OWN: &str = "follow/own/";
 
-/// Another one, which it gains and loses.
+/// Another prefix, to which the user gains and loses access.
 const MORE: &str = "follow/more/";
 
 /// The keys of both prefixes after the first watch.
 const READABLE: [&str; 4] = ["follow/more/listed", "follow/own/after", "follow/own/before", "follow/own/listed"];
 
-/// A watch has begun, and has sent a change, within this time.
+/// A watch starts, or delivers a change, within this time.
 const STEP: Duration = Duration::from_millis(700);
 
 fn account(prefix: &'static str) -> Account {
@@ -39,7 +39,7 @@ fn account(prefix: &'static str) -> Account {
 }
 
 impl Users {
-    /// Adds the user through `node`, judges its requests there, and removes it.
+    /// Adds the user through `node`, and checks its requests on that node while its permissions change.
     pub(super) async fn audit_ranges(&self, node: usize) {
         let (world, address) = (&self.world, format!("{NAME}@{}", self.world.http_address(node)));
         let set =
@@ -76,7 +76,8 @@ impl Users {
         }
     }
 
-    /// Pages of one row end where a prefix ends, and the scan must go on in the next one.
+    /// Scans the user's two prefixes with one row per page. A page then ends where a prefix does, and the scan must
+    /// continue in the next prefix.
     async fn scan_two_prefixes(&self, node: usize, address: &str) {
         self.demand(node, put(NAME, &Account { read: vec![MORE], ..account(OWN) }), 200).await;
         let is_reverse = node % 2 == 1;
@@ -96,7 +97,7 @@ impl Users {
         }
     }
 
-    /// The user gains a prefix and loses it again. Each time its watch ends, and is resumed.
+    /// Grants the user a prefix and revokes it again. Each change must end the user's watch, which is then resumed.
     async fn resume_with_other_rights(&self, node: usize, address: &str) -> Result<(), String> {
         let (world, both) = (&self.world, Account { write: vec![OWN, MORE], ..account(OWN) });
         self.demand(node, put(NAME, &account(OWN)), 200).await;

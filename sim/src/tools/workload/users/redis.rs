@@ -19,17 +19,17 @@ use crate::{
 /// The longest time between `MULTI` and `EXEC`, in which the user may change.
 const QUEUED_MAX: Duration = Duration::from_millis(500);
 
-/// A connection, and what its node knows about it.
+/// A connection, and its authentication state on the node.
 pub struct Session {
     connection: Connection,
     node: usize,
-    /// The token that the node took last.
+    /// The last token that the node accepted.
     login: Login,
-    /// Whether the node knew no user for the last command.
+    /// Whether the node treated the last command as unauthenticated.
     is_stranger: bool,
 }
 
-/// An error, or all texts and numbers of a reply in their order.
+/// An error, or all strings and numbers of a reply in order.
 type Reply = Result<Vec<Option<String>>, String>;
 
 fn flatten(reply: resp::Reply) -> Reply {
@@ -58,8 +58,8 @@ fn without_token() -> Login {
 }
 
 impl Session {
-    /// Sends any command to `node`, on the `idle` connection or a new one, and checks the reply. Returns the connection
-    /// if its state is certain.
+    /// Sends a random command to `node`, on the `idle` connection or a new one, and checks the reply. Returns the
+    /// connection if its state is certain.
     pub async fn use_redis(idle: Option<Session>, tenant: &mut Tenant, node: usize) -> Option<Session> {
         let mut session = match idle {
             Some(session) => session,
@@ -84,7 +84,7 @@ impl Session {
                 self.only_judge(tenant, args, &Need::Role(Role::Admin)).await
             }
             27 => self.only_judge(tenant, &["EVAL_RO", "return redis.call('GET', KEYS[1])", "1", key], &read).await,
-            // A key with `~` has the rights of that without, and never a value.
+            // A key with `~` appended needs the same permissions, but never has a value.
             26 => {
                 let (from, to) = (format!("{key}~1"), format!("{other}~2"));
                 self.only_judge(tenant, &["COPY", &from, &to], &Need::Copy(key, other)).await
@@ -129,7 +129,7 @@ impl Session {
         }
     }
 
-    /// After a wrong token the connection keeps the one before.
+    /// Authenticates with a random login. After a wrong token, the connection keeps the previous one.
     async fn log_in(&mut self, tenant: &mut Tenant) -> Option<()> {
         let login = tenant.draw_login();
         let args = match login.name {
@@ -157,7 +157,7 @@ impl Session {
         Some(())
     }
 
-    /// Sends a write of these keys. If it is refused, they are as before.
+    /// Sends a write of `keys`. If it is rejected, they must be unchanged.
     async fn write(
         &mut self,
         tenant: &mut Tenant,
@@ -181,7 +181,7 @@ impl Session {
         reply.map(drop)
     }
 
-    /// The rights at the time of `EXEC` count.
+    /// Sends a transaction with a pause before `EXEC`. The permissions at the time of `EXEC` must apply.
     async fn transaction(&mut self, tenant: &mut Tenant, key: &'static str, value: &str) -> Option<()> {
         if self.judged(tenant, &self.begin(tenant), &["MULTI"], &Need::Role(Role::Client)).await?.is_err() {
             return Some(());
@@ -190,7 +190,7 @@ impl Session {
         let pause = tenant.rng.duration(Duration::ZERO, QUEUED_MAX);
         tenant.world().sleep(pause).await;
         self.write(tenant, &["EXEC"], &[key], Some(value)).await?;
-        // Also an `EXEC` that is refused ends the transaction.
+        // Even a rejected `EXEC` ends the transaction.
         let discarded = self.exchange(&["DISCARD"]).await?;
         if discarded.is_ok() {
             tenant.users.violation(format!("node{} keeps commands queued after EXEC", self.node));
@@ -211,8 +211,8 @@ impl Session {
         Some(())
     }
 
-    /// Removes no key that the user may not write. It is sent in a calm cluster only, where no removal comes late, and
-    /// never with an administrator's token, which would remove the keys of the history.
+    /// Checks that `FLUSHDB` removes no key that the user may not write. It is sent only in a settled cluster, where no
+    /// deletion is delayed, and never with an administrator's token, which would remove the history's keys.
     async fn flush(&mut self, tenant: &mut Tenant) -> Option<()> {
         let attempt = self.begin(tenant);
         let was_admin = tenant.users.accounts().users[self.login.user]
@@ -248,7 +248,7 @@ impl Session {
         Some(reply)
     }
 
-    /// `None` if the connection is lost.
+    /// Sends a command and returns its reply, or `None` if the connection is lost.
     async fn exchange(&mut self, args: &[&str]) -> Option<Reply> {
         self.connection.exchange(args).await.ok().map(flatten)
     }

@@ -1,5 +1,5 @@
-//! A client with the tokens of the users that change, the old ones too. It works on keys of its own, outside of the
-//! history, and judges each answer at once: by the user's rights, and by the values that the keys may have.
+//! A client that uses the tokens of the changing users, including their old tokens. It works on its own keys, outside
+//! the history, and checks each response at once against the user's permissions and the values that the keys may have.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,34 +18,35 @@ use crate::{
     world::World,
 };
 
-/// Its keys, ascending. They lie at the beginning of prefixes, inside them, and right behind their end.
+/// The tenant's keys, in ascending order. They lie at the start of prefixes, inside them, and just past their end.
 pub const KEYS: [&str; 8] =
     ["tenant/", "tenant/a", "tenant/a/", "tenant/a/b/x", "tenant/a/x", "tenant/a0", "tenant/b", "tenant/\u{e9}1"];
 
-/// In a calm cluster every node knows a change after this time. The documentation promises about five seconds.
+/// In a fault-free cluster, every node learns of a change within this time. The documentation promises about five
+/// seconds.
 pub const SPREAD_WITHIN: Duration = Duration::from_secs(7);
 
-/// The client.
+/// The client that sends requests as the changing users.
 pub struct Tenant {
     pub users: Users,
-    /// Sends no token by itself.
+    /// A client that adds no token on its own.
     pub client: Client<World>,
     administrator: Client<World>,
     pub rng: Rng,
     values: BTreeMap<&'static str, Register<Option<String>>>,
 }
 
-/// A request that is under way.
+/// A request in flight.
 pub struct Attempt {
     pub node: usize,
     pub login: Login,
-    /// The time from which on its answer may show values.
+    /// The earliest time whose values the response may show.
     pub began: Duration,
-    /// The oldest change of the user that the node may go by.
+    /// The oldest change of the user that the node may be acting on.
     least: usize,
 }
 
-/// The keys that a read of several has found, with their values if it shows them.
+/// The keys that a multi-key read found, with their values if it returns them.
 pub type Found = BTreeMap<String, Option<String>>;
 
 impl Tenant {
@@ -60,7 +61,8 @@ impl Tenant {
         &self.users.world
     }
 
-    /// Mostly the newest token of a user, or the one before; now and then with a wrong name, or none that a user had.
+    /// Draws a login, usually with a user's newest or previous token. Sometimes it has the wrong name, or a token that
+    /// no user ever had.
     pub fn draw_login(&mut self) -> Login {
         let user = self.rng.below(NAMES.len() as u64) as usize;
         let age = pick(&mut self.rng, &[0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 2, 99]);
@@ -75,7 +77,7 @@ impl Tenant {
         pick(&mut self.rng, &KEYS)
     }
 
-    /// A request to `node` begins.
+    /// Starts a request to `node`.
     pub fn begin(&self, node: usize, login: Login) -> Attempt {
         let began = self.world().now();
         let spread_by = began.checked_sub(SPREAD_WITHIN).filter(|at| self.world().model().is_settled_since(*at));
@@ -83,7 +85,7 @@ impl Tenant {
         Attempt { node, login, began, least }
     }
 
-    /// The answer to a request, which `what` describes, must fit a state of the user that the node may know.
+    /// Checks that the response described by `what` matches a state of the user that the node may know.
     fn observe(&self, attempt: &Attempt, what: &str, fits: impl Fn(Option<&Account>) -> bool) {
         let Attempt { node, login, least, .. } = attempt;
         if let Err(known) = self.users.accounts().observe(*node, login.user, *least, fits) {
@@ -91,13 +93,13 @@ impl Tenant {
         }
     }
 
-    /// The node has given this verdict on a request with this need.
+    /// Checks the node's `verdict` on a request that requires `need`.
     pub fn judge(&self, attempt: &Attempt, need: &Need, verdict: Verdict, what: &str) {
         self.world().record().count(&format!("requests of users: {verdict:?}").to_lowercase(), 1);
         self.observe(attempt, what, |account| attempt.login.verdict(account, need) == verdict);
     }
 
-    /// A read has found this value. No refused write has left one.
+    /// Checks the value that a read found. It must not come from a rejected write.
     pub fn judge_value(&self, began: Duration, key: &str, found: Option<&str>) {
         let possible: Vec<_> = self.values[key].since(began).map(Option::as_deref).collect();
         if !possible.contains(&found) {
@@ -106,7 +108,7 @@ impl Tenant {
         }
     }
 
-    /// A read of all keys that are `covered` has found exactly those that the user may read.
+    /// Checks that a read of all `covered` keys found exactly those that the user may read.
     pub fn judge_listing(&self, attempt: &Attempt, found: &Found, covered: impl Fn(&str) -> bool, what: &str) {
         for (key, value) in found.iter().filter(|(key, value)| value.is_some() && KEYS.contains(&key.as_str())) {
             self.judge_value(attempt.began, key, value.as_deref());
@@ -121,14 +123,14 @@ impl Tenant {
         self.observe(attempt, &what, |account| attempt.login.opens(account).is_some_and(fits));
     }
 
-    /// A write of `key` has this outcome.
+    /// Records the outcome of a write of `key`.
     pub fn note_write(&mut self, attempt: &Attempt, key: &str, value: Option<String>, fate: Fate) {
         let register = self.values.get_mut(key).expect("it is one of KEYS");
         let number = register.begin(value, attempt.began);
         register.end(number, fate);
     }
 
-    /// A write of `key` has ended. If the node has refused it, the administrator checks that the key is unchanged.
+    /// Records a finished write of `key`. If the node rejected it, the administrator checks that the key is unchanged.
     pub async fn end_write<T>(&mut self, attempt: &Attempt, key: &str, value: Option<&str>, outcome: &Outcome<T>) {
         let fate = match effect(outcome) {
             history::Outcome::Done => Fate::Done(self.world().now()),
@@ -141,14 +143,14 @@ impl Tenant {
         }
     }
 
-    /// Whether the node may know the user as one who may write `key`.
+    /// Returns whether the node may know the user in a state that allows writing `key`.
     pub fn may_have_written(&self, attempt: &Attempt, key: &str) -> bool {
         let accounts = self.users.accounts();
         let mut possible = accounts.users[attempt.login.user].since_write(attempt.least);
         possible.any(|(_, account)| attempt.login.opens(account.as_ref()).is_some_and(|account| account.may_write(key)))
     }
 
-    /// The administrator reads `key` after a write was refused.
+    /// Reads `key` as the administrator after a rejected write, and checks its value.
     pub async fn verify(&mut self, node: usize, key: &str) {
         let began = self.world().now();
         let response = self.administrator.execute(node, &Request::get(format!("/get?key={}", encoded(key)))).await;

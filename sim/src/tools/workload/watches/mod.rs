@@ -1,4 +1,4 @@
-//! A watcher gets each change of its keys once and in order, or is told to read them again.
+//! Checks that a watcher gets each change of its keys once and in order, or is told to read them again.
 
 mod program;
 mod stream;

@@ -1,4 +1,4 @@
-//! A watch through the Rust client, which resumes it by itself.
+//! A watch through the Rust client, which resumes it automatically.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use super::watcher::{GLANCE, Watch, Watcher};
 use crate::cluster::Cluster;
 
 impl Watcher {
-    /// Follows the watch until `until`, or until the run is over. Then it has a position to go on from, unless the
-    /// cluster has refused it.
+    /// Follows the watch until `until`, or until the run is over. The watch then has a position to resume from, unless
+    /// the cluster rejected it.
     pub(super) async fn follow_by_program(&mut self, watch: &mut Watch, until: Duration) -> Result<(), String> {
         let (world, asked) = (self.world.clone(), self.world.now());
         let program =

@@ -1,4 +1,4 @@
-//! One connection of a watch. Nothing is taken from the socket while no message is asked for.
+//! One connection of a watch. The socket is read only while the caller waits for a message.
 
 use bytes::Bytes;
 use http::Request;
@@ -12,15 +12,15 @@ use matrixkv::{
 
 use crate::cluster::call::Call;
 
-/// The body of an answer with status 200.
+/// The body of a response with status 200.
 pub(super) struct Stream {
     body: Incoming,
     parser: Parser,
 }
 
-/// The reason why there is no stream.
+/// The reason why a stream could not be opened.
 pub(super) struct Refusal {
-    /// The status of the answer, if there is one.
+    /// The status of the response, if there was one.
     pub status: Option<u16>,
     pub why: String,
 }
@@ -35,7 +35,7 @@ impl Stream {
         let (token, host) = address.rsplit_once('@').map_or((None, address), |(token, host)| (Some(token), host));
         let socket = env.connect(host).await.map_err(unanswered)?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(unanswered)?;
-        // The body shows how it has ended.
+        // Ignore the connection's result, because reading the body shows how it ended.
         env.spawn("watcher", async move { drop(connection.await) });
         let headers = token.map(|token| ("authorization", format!("Bearer {token}"))).into_iter().chain(call.header);
         let request = Request::builder().method(call.method).uri(call.path).header("host", host);
@@ -50,7 +50,7 @@ impl Stream {
         Ok(Stream { body, parser: Parser::default() })
     }
 
-    /// The next message; `None` when the connection has ended. Fails with an event that cannot be read.
+    /// Returns the next message, or `None` once the connection has closed. Fails if an event cannot be parsed.
     pub async fn next(&mut self) -> Result<Option<EventWithResumeToken>, String> {
         loop {
             if let Some(message) = self.parser.next_message().map_err(|error| error.to_string())? {

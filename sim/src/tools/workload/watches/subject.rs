@@ -12,7 +12,7 @@ use crate::{
     workload::transactions::{Transactions, stripes},
 };
 
-/// Bytes of the longest token that goes into a URL or a header.
+/// The maximum length of a resume token that is sent in a URL or a header.
 const SHORT_TOKEN_MAX: usize = 2048;
 
 /// A key, a prefix, a range or all keys.
@@ -50,13 +50,13 @@ impl Subject {
         Subject { range, lists: rng.chance(0.6), named }
     }
 
-    /// The request that begins the watch, or that resumes it at `token`.
+    /// Returns the request that starts the watch, or resumes it at `token`.
     pub fn call(&self, token: Option<String>, rng: &mut Rng) -> Call {
         let mut fields: Vec<_> = self.named.iter().map(|(name, text)| (*name, Value::from(text.as_str()))).collect();
         fields.extend(self.lists.then_some(("list", Value::Bool(true))));
         let is_short = token.as_ref().is_none_or(|token| token.len() <= SHORT_TOKEN_MAX);
         match token {
-            // A browser repeats its first request.
+            // Resume as a browser does, by repeating the first request with a `last-event-id` header.
             Some(token) if is_short && rng.chance(0.3) => return get(fields).with("last-event-id", token),
             Some(token) => {
                 let names_keys = rng.chance(0.3);

@@ -1,8 +1,9 @@
-//! Watchers of the other clients' keys. Each follows one watch after the other, and resumes it by its token on any
-//! node: when its stream ends, and at random. Now and then one stops reading. [`crate::check::watch`] judges the
-//! events.
+//! Watchers of the other clients' keys. Each follows one watch after another, and resumes it with its token on a random
+//! node, both when its stream ends and at random times. Sometimes a watcher stops reading. [`crate::check::watch`]
+//! checks the events.
 //!
-//! The last watch of each goes on until it has caught up. Then the values that it has heard must be those of a scan.
+//! Each watcher's last watch continues until it has caught up. The values that it has received must then equal those of
+//! a scan.
 
 use std::{
     collections::BTreeMap,
@@ -39,29 +40,30 @@ use crate::{
     world::World,
 };
 
-/// A stream has an event every five seconds at least.
+/// A stream sends an event at least every five seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 
-/// A watch has caught up so long after the last request.
+/// A watch must have caught up this long after the last request.
 const CATCHING_UP_MAX: Duration = World::SETTLES_WITHIN;
 
-/// The interval at which a watcher looks whether it is to catch up, or has done so.
+/// The interval at which a watcher checks whether it should catch up, or has done so.
 pub(super) const GLANCE: Duration = Duration::from_millis(400);
 
-/// The longest time of a watch that is not the last one.
+/// The maximum duration of any watch but the last.
 const WATCH_MAX: Duration = Duration::from_secs(25);
 
 /// The longest time for which a slow watcher reads nothing.
 const STALL_MAX: Duration = Duration::from_secs(8);
 
-/// A watcher's queue holds this part of the bytes of a store's history. An event in JSON may be six times its change.
+/// A watcher's queue holds one part in this many of the bytes of a store's history. A JSON event may be six times the
+/// size of its change.
 const QUEUE_PART: u64 = 4;
 const EVENT_GROWTH: u64 = 6;
 
 /// The watchers of a run.
 pub struct Watchers {
     tasks: Vec<JoinHandle<()>>,
-    /// The time by which all changes must be heard, once it has come.
+    /// The time up to which all changes must be received. It is set when the watchers are told to catch up.
     due: Arc<OnceLock<Duration>>,
     /// See [`Self::stay`].
     stays: Arc<AtomicBool>,
@@ -78,7 +80,7 @@ pub(super) struct Watcher {
     queue_bytes: u64,
 }
 
-/// A watch, over all its connections.
+/// A watch, across all its connections.
 pub(super) struct Watch {
     pub subject: Subject,
     pub position: Position,
@@ -90,7 +92,7 @@ pub(super) struct Watch {
 }
 
 impl Watchers {
-    /// Starts so many. None begins a watch after `end_at`.
+    /// Starts `count` watchers. None starts a new watch after `end_at`.
     pub fn start(world: &World, count: usize, end_at: Duration) -> Watchers {
         let (due, stays) = (Arc::new(OnceLock::new()), Arc::new(AtomicBool::new(false)));
         let start = |number| {
@@ -105,12 +107,13 @@ impl Watchers {
         Watchers { tasks: (0..count).map(start).collect(), due, stays }
     }
 
-    /// Each keeps its connection until it is to catch up. A watch that is resumed reads its shards, which is load.
+    /// Makes each watcher keep its connection until it is told to catch up. Resuming a watch reads its shards, which
+    /// would count as load.
     pub fn stay(&self) {
         self.stays.store(true, Ordering::Relaxed);
     }
 
-    /// Waits until each has heard all changes up to `now`, and ends it.
+    /// Waits until each watcher has received all changes up to `now`, and has exited.
     pub async fn catch_up(&mut self, now: Duration) {
         self.due.get_or_init(|| now);
         for task in self.tasks.drain(..) {
@@ -159,7 +162,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Follows one connection, until `leaves_at` at most.
+    /// Opens one connection, and follows it until `leaves_at` at the latest.
     async fn connect(&mut self, watch: &mut Watch, leaves_at: Duration) -> Result<(), String> {
         let (world, asked) = (self.world.clone(), self.world.now());
         watch.node = self.rng.below(world.knobs().nodes as u64) as usize;
@@ -185,7 +188,8 @@ impl Watcher {
         }
     }
 
-    /// The reason for which the stream has ended before the watcher has left it, unless the watcher was too slow.
+    /// Reads events from `stream`. Returns the reason if the stream ended before the watcher left it, unless the
+    /// watcher was too slow.
     async fn read(
         &mut self,
         watch: &mut Watch,
@@ -198,7 +202,8 @@ impl Watcher {
             world.sleep(self.rng.duration(Duration::ZERO, STALL_MAX)).await;
             (heard_at, has_stalled) = (world.now(), true);
         }
-        // Messages take no time, so the watcher would never leave between two that have come together.
+        // Sometimes leave after a number of messages. Reading takes no simulated time, so a deadline alone never falls
+        // between two messages that arrived together.
         let mut messages_left = if self.rng.chance(0.3) { self.rng.between(1, 12) } else { u64::MAX };
         let mut leaves_at = leaves_at.max(world.now() + if has_stalled { GLANCE } else { Duration::ZERO });
         while self.must_stay() || messages_left > 0 && world.now() < leaves_at {
@@ -211,7 +216,7 @@ impl Watcher {
                 }
                 continue;
             };
-            // The node closes the connection of a watcher that does not even take its last event.
+            // The node closes the connection of a watcher that does not even read its final error event.
             let Some(message) = next? else { return Ok((!has_stalled).then(|| "a broken connection".into())) };
             (heard_at, messages_left) = (world.now(), messages_left.saturating_sub(1));
             watch.advance(&message)?;
@@ -231,7 +236,7 @@ impl Watcher {
         Ok(None)
     }
 
-    /// Some events count as a read: the key has had that value, with or without a TTL.
+    /// Reports some events to the model as reads: the key must have had that value, with or without a TTL.
     fn compare_with_model(&mut self, watch: &Watch, event: &Event) {
         if let Event::Put { key, value, ttl_ms, .. } = event
             && self.rng.chance(0.2)
@@ -253,7 +258,7 @@ impl Watcher {
         let kind = if let Event::Error { code, .. } = event { code.into() } else { event.name() };
         record.count(&format!("events of watches: {kind}"), 1);
         let Some(heard) = watch.apply(event) else { return Ok(()) };
-        // The check of the events knows more of each key that has changed.
+        // This is only a coarse check. The later check of all events knows more about each key that changed.
         if let Heard::ReadAgain(range) = &heard
             && !record.observer.model().histories.may_be_lost(range, watch.watched.asked)
         {
@@ -263,13 +268,14 @@ impl Watcher {
         Ok(())
     }
 
-    /// Whether more has changed since the watch began than its queue holds. It may have been away for all that time.
+    /// Returns whether more has changed since the watch started than its queue holds. The watcher may have been
+    /// disconnected for all that time.
     fn may_overflow(&self, watch: &Watch) -> bool {
         let changed = self.world.model().histories.all_bytes_since(watch.watched.asked);
         changed * EVENT_GROWTH > self.queue_bytes
     }
 
-    /// Judges the events so far. True if the run is over, and the watch has all its changes.
+    /// Checks the events so far. Returns true if the run is over and the watch has received all its changes.
     async fn has_caught_up(&self, watch: &Watch) -> Result<bool, String> {
         let (world, due) = (&self.world, self.due.get().copied());
         let judged = watch.watched.judge(&world.model(), due.unwrap_or_default());
@@ -294,7 +300,8 @@ impl Watcher {
         }
     }
 
-    /// The first difference between a scan and the events. Only a watch with a list knows all its keys.
+    /// Compares the events with a scan, and fails with the first difference. Only a watch with an initial list knows
+    /// all its keys.
     async fn compare(&self, watch: &Watch) -> Result<(), String> {
         let nodes = self.world.nodes_up().into_iter().map(|node| self.world.client_address(node));
         let (program, range) = (Program::with_env(self.env.clone(), nodes), &watch.subject.range);
@@ -320,8 +327,8 @@ impl Watch {
         Watch { subject, position: Position::default(), watched, mirror: BTreeMap::new(), node: 0 }
     }
 
-    /// Moves the position behind `message`. A token that goes back would repeat events, if the watch were resumed
-    /// there.
+    /// Advances the position past `message`. Fails if the token moves backwards, because resuming from it would repeat
+    /// events.
     fn advance(&mut self, message: &EventWithResumeToken) -> Result<(), String> {
         let before = self.position.clone();
         self.position.apply(message).map_err(|why| why.to_string())?;
@@ -339,10 +346,11 @@ impl Watch {
         Ok(())
     }
 
-    /// Changes the mirror. Gives the event as the check takes it, if it concerns keys.
+    /// Applies `event` to the mirror. Returns it in the checker's form, if it concerns keys.
     fn apply(&mut self, event: Event) -> Option<Heard> {
         let mut set = |key: &Bytes, value| self.mirror.insert(key.clone(), value);
-        // The end of all keys stands for the end of the clients' keys, here as in the range of the watch.
+        // Exclude the reserved keys, as in the watch's range: the end of all keys stands for the end of the clients'
+        // keys.
         let range = |start: Bytes, end: Bytes| without_reserved(KeyRange { start: start.into(), end: end.into() });
         let heard = match event {
             Event::Put { key, value, version, listed, .. } => {

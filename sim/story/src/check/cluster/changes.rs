@@ -1,6 +1,6 @@
-//! The sequential model: the committed changes of all keys in their order, according to the facts of the replicas that
-//! applied them. [`crate::check::reads`] compares what clients read and wrote with it, and [`crate::check::watch`]
-//! what they heard.
+//! The sequential model: the committed changes of all keys in order, built from the trace events of the replicas that
+//! applied them. [`crate::check::reads`] compares the clients' reads and writes with it, and [`crate::check::watch`]
+//! their watch events.
 
 use std::{collections::BTreeMap, fmt, ops::Bound, time::Duration};
 
@@ -12,13 +12,13 @@ use super::rows::Place;
 /// A change of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// It gets a value with this version.
+    /// The key gets a value with this version.
     Put(u64),
-    /// A client removes its value.
+    /// A client deletes the key's value.
     Delete,
-    /// The key's TTL ends.
+    /// The key expires.
     Expire,
-    /// A range that contains it is deleted, whether it has a value or not.
+    /// A range that contains the key is deleted, whether or not the key has a value.
     DeleteRange,
 }
 
@@ -27,18 +27,19 @@ pub enum Change {
 pub(crate) struct Applied {
     pub change: Change,
     pub at: Duration,
-    /// Whether it may have been lost with a majority.
+    /// Whether the change may have been lost in a quorum loss.
     pub is_doubtful: bool,
     pub content: Content,
 }
 
-/// The content that a change leaves.
+/// The content of a key after a change.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Content {
     /// The hash of the value, if there is one.
     pub hash: Option<u64>,
     pub has_ttl: bool,
-    /// Whether a transaction has written it. Its client, and a cut, may see it as soon as the primary lock has decided.
+    /// Whether a transaction wrote the value. Its client, and a consistent snapshot, may see it as soon as the primary
+    /// lock records the commit.
     pub is_of_transaction: bool,
 }
 
@@ -57,7 +58,8 @@ struct Reports {
 pub(crate) struct Changes {
     of_keys: BTreeMap<Bytes, BTreeMap<Place, (Change, Reports)>>,
     of_ranges: BTreeMap<(Place, ShardId), (KeyRange, Reports)>,
-    /// The keys that went on with the replica of one node, and the losses of its shard until then.
+    /// The forced recoveries: the key range, the shard's quorum loss count before the recovery, and the node whose
+    /// replica was used.
     recoveries: Vec<(KeyRange, u64, usize)>,
 }
 
@@ -72,7 +74,7 @@ impl Change {
         }
     }
 
-    /// The version of the key's value afterwards.
+    /// Returns the version of the key's value after this change.
     pub fn version(self) -> Option<u64> {
         if let Change::Put(version) = self { Some(version) } else { None }
     }
@@ -94,7 +96,7 @@ fn bit(node: usize) -> u64 {
 }
 
 impl Changes {
-    /// `node` reports `fact`.
+    /// Records a trace event of `node`.
     pub fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
         match fact {
             TraceEvent::RowChanged { index, command, step, change: row, .. } => {
@@ -118,13 +120,13 @@ impl Changes {
         }
     }
 
-    /// The keys of `range` that have ever changed.
+    /// Returns the keys in `range` that have ever changed.
     pub fn keys(&self, range: &KeyRange) -> impl Iterator<Item = &Bytes> {
         let from = self.of_keys.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
         from.map(|(key, _)| key).take_while(|key| range.contains(key))
     }
 
-    /// Whether a range with `key` was deleted after one place, and up to another.
+    /// Returns whether a range deletion in `(after, until]` covers `key`.
     pub fn is_deleted(&self, key: &[u8], after: Place, until: Place) -> bool {
         let since = self.of_ranges.range((after, ShardId(u64::MAX))..);
         since.take_while(|((place, _), _)| *place <= until).any(|(_, (range, _))| range.contains(key))
@@ -134,12 +136,12 @@ impl Changes {
         self.recoveries.clear();
     }
 
-    /// Whether the shard of `key` has ever gone on without its majority.
+    /// Returns whether the shard of `key` has ever been recovered from a quorum loss.
     pub fn was_recovered(&self, key: &[u8]) -> bool {
         self.recoveries.iter().any(|(range, ..)| range.contains(key))
     }
 
-    /// The changes of `key`, in their order.
+    /// Returns the changes of `key`, in order.
     pub fn of_key(&self, key: &[u8]) -> Vec<Applied> {
         let own = self.of_keys.get(key).into_iter().flatten().map(|(place, (change, by))| (*place, *change, by));
         let ranges = self.of_ranges.iter().filter(|(_, (range, _))| range.contains(key));

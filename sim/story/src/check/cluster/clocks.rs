@@ -1,4 +1,4 @@
-//! The clocks by which shards count TTLs: when they may have stood still, and how far they ran ahead.
+//! Tracks the clocks by which shards count TTLs: when they may have stopped, and how far they ran ahead.
 
 use std::time::Duration;
 
@@ -10,23 +10,23 @@ use crate::check::model::FastClocks;
 /// The clocks of all shards.
 #[derive(Clone, Default)]
 pub struct Clocks {
-    /// When a replica won an election or proposed a split, and when a merge began or was applied, each with its keys.
-    /// Prophet's group has none.
+    /// The time and key range of each event that may stop a clock: a won election, a proposed split, and the start and
+    /// the application of a merge. Prophet's group has no key range.
     pub(super) stops: Vec<(Duration, Option<KeyRange>)>,
-    /// The most by which the time of a shard was ahead of the simulator's, and that shard.
+    /// The furthest that any shard's clock has been ahead of simulated time, and that shard.
     lead: (Duration, ShardId),
 }
 
 impl Clocks {
-    /// A shard that has counted more time than has passed since the run began, although these clocks run ahead, in
-    /// words. Its keys would expire early.
+    /// Describes a shard whose clock is further ahead of simulated time than the fast `clocks` can explain, if any. Its
+    /// keys would expire early.
     pub fn hasty_shard(&self, clocks: &FastClocks) -> Option<String> {
         let (lead, shard) = self.lead;
         let is_hasty = lead > clocks.gain(Duration::ZERO, Duration::MAX);
         is_hasty.then(|| format!("the time of {shard} has run {lead:?} ahead of the true one"))
     }
 
-    /// `shards` does not have `fact` yet, so that only the first report of a merge counts.
+    /// Records a trace event. `shards` must not include `fact` yet, so that only the first report of a merge counts.
     pub(super) fn fact(&mut self, at: Duration, fact: &TraceEvent, shards: &Shards) {
         match fact {
             TraceEvent::BecameLeader { shard, .. } | TraceEvent::SplitProposed { shard } => {

@@ -1,4 +1,5 @@
-//! The keys of which each folder has rows, and when keys have left a folder. A split that is applied moves nothing.
+//! Tracks the key ranges for which each data directory has rows, and when ranges leave a directory. Applying a split
+//! moves no rows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +10,7 @@ use matrixkv::types::{KeyRange, ReplicaId, Shard, ShardId, TraceEvent};
 
 use super::Shards;
 
-/// The rows in all folders, also in those of nodes that are down.
+/// The rows in all data directories, including those of nodes that are down.
 #[derive(Clone, Default)]
 pub struct Copies {
     /// By node, the replicas that have rows.
@@ -17,18 +18,18 @@ pub struct Copies {
     /// The replicas that have installed a snapshot, and are about to report its descriptor.
     installed: BTreeSet<(usize, ShardId)>,
     remnants: BTreeMap<usize, Vec<KeyRange>>,
-    /// The last change of a shard's replicas.
+    /// When the replicas of any shard last changed.
     pub moved_at: Duration,
-    /// The last merge into a shard on other stores.
+    /// When a shard was last merged into a shard on other stores.
     pub merged_away_at: Duration,
-    /// The keys that such a merge or a raft snapshot has taken from a store, with the time.
+    /// The key ranges that such a merge or a Raft snapshot removed from a store, with the time.
     pub dropped: Vec<(Duration, KeyRange)>,
-    /// The splits, snapshots, remnants and recoveries that gave replicas their rows, with time and node.
+    /// The splits, snapshots, orphaned ranges and recoveries that gave replicas their rows, with time and node.
     pub sources: Vec<(Duration, usize, TraceEvent)>,
 }
 
 impl Copies {
-    /// The keys whose rows a replica on `node` gives up by `fact`, and its shard.
+    /// Returns the shard and the key ranges whose rows a replica on `node` gives up through `fact`.
     pub(crate) fn given_up(&self, node: usize, fact: &TraceEvent) -> Option<(ShardId, Vec<KeyRange>)> {
         let (shard, replica, kept) = match fact {
             TraceEvent::ReplicaDestroyed { shard, replica } => (*shard, replica, Vec::new()),
@@ -41,7 +42,7 @@ impl Copies {
         Some((shard, range.subtract(kept)))
     }
 
-    /// The keys of all replicas but `except`.
+    /// Returns the key ranges of all replicas but `except`.
     pub(crate) fn of_replicas(&self, except: Option<(usize, ShardId)>) -> impl Iterator<Item = &KeyRange> {
         self.replicas.iter().filter(move |(home, _)| Some(**home) != except).map(|(_, (_, range))| range)
     }
@@ -50,7 +51,7 @@ impl Copies {
         self.remnants.get(&node).map_or(&[], Vec::as_slice)
     }
 
-    /// `shards` does not have `fact` yet.
+    /// Records a trace event. `shards` must not include `fact` yet.
     pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent, shards: &Shards) {
         if matches!(
             fact,
@@ -71,7 +72,7 @@ impl Copies {
                 self.hold(node, *replica, shard);
             }
             TraceEvent::Split { replica, left, right, .. } => {
-                // The new replica is opened some turns later, and its rows are there already.
+                // The new replica is opened a few turns later, but its rows are already on the store.
                 let store = left.peer(*replica).map(|peer| peer.store);
                 if let Some(new) = store.and_then(|store| right.peer_on(store)) {
                     self.replicas.entry((node, right.id)).or_insert((new.replica, right.range.clone()));
@@ -90,7 +91,7 @@ impl Copies {
             TraceEvent::ReplicaDestroyed { shard, .. } if self.given_up(node, fact).is_some() => {
                 self.replicas.remove(&(node, *shard));
             }
-            // Its rows are no copy that a recovery could trust.
+            // A recovery cannot trust the rows of a quarantined replica, so they do not count as a copy.
             TraceEvent::Quarantined { shard, .. } => _ = self.replicas.remove(&(node, *shard)),
             _ => {}
         }

@@ -1,5 +1,5 @@
-//! What each node has saved about the data folders of others. A node is only bound to refuse a folder that it knows
-//! better, so the faults that bring old folders back wait for this.
+//! Tracks the fencing state that each node has persisted about the data directories of other nodes. A node need only
+//! reject a stale directory if it knows of a newer one, so faults that restore an old directory wait until it does.
 
 use std::collections::BTreeMap;
 
@@ -17,24 +17,24 @@ struct Saved {
 }
 
 impl Folders {
-    /// `node` reports `fact`.
+    /// Records a trace event of `node`.
     pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
         if let TraceEvent::FencingStatePersisted { own, admitted, gone } = fact {
             self.0.insert(node, Saved { own: *own, admitted: admitted.clone(), gone: gone.clone() });
         }
     }
 
-    /// `node` has ended, and may start again with another folder.
+    /// Forgets the state of `node`, which has exited and may restart with another data directory.
     pub(super) fn ended(&mut self, node: usize) {
         self.0.remove(&node);
     }
 
-    /// Whether `node` has saved the present incarnation of `other`.
+    /// Returns whether `node` has persisted the current incarnation of `other`.
     pub fn knows_incarnation(&self, node: usize, other: usize) -> bool {
         self.0.get(&node).zip(self.0.get(&other)).is_some_and(|(saved, other)| saved.admitted.contains(&other.own))
     }
 
-    /// Whether `node` has saved that all these stores are gone.
+    /// Returns whether `node` has persisted that all these stores are gone.
     pub fn knows_as_gone(&self, node: usize, stores: &[u64]) -> bool {
         self.0.get(&node).is_some_and(|saved| stores.iter().all(|store| saved.gone.contains(&StoreId(*store))))
     }

@@ -1,28 +1,28 @@
-//! When a store may have lost the history of a key, which is the only excuse for a `read-again`: its replica began
-//! anew, or the store has applied more changes since than it keeps.
+//! Tracks when a store may have lost the change history of a key, which is the only valid reason for a `read-again`.
+//! Either its replica started without the earlier history, or the store has since applied more changes than it retains.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::types::{KeyRange, ShardId, TraceEvent};
 
-/// Bytes that a store counts for a change beside its key and value, at most.
+/// Upper bound on the bytes that a store charges for a change, in addition to its key and value.
 const CHANGE_BYTES: u64 = 256;
 
-/// The losses so far.
+/// The losses of history so far.
 #[derive(Clone, Default)]
 pub struct Histories {
-    /// The bytes of changes that a store keeps.
+    /// The bytes of changes that a store retains.
     pub bytes_max: u64,
-    /// When a replica of these keys began without the history before, ascending.
+    /// When a replica of a key range started without its earlier history, in order of time.
     losses: Vec<(Duration, KeyRange)>,
-    /// The keys of each replica by node and shard, and the time of its last snapshot.
+    /// The key range of each replica by node and shard, and the time of its last snapshot.
     replicas: BTreeMap<(usize, ShardId), (KeyRange, Option<Duration>)>,
-    /// For each node, the bytes of all changes that it has applied up to a time, ascending.
+    /// For each node, the running total of the bytes of its applied changes, in order of time.
     applied: BTreeMap<usize, Vec<(Duration, u64)>>,
 }
 
 impl Histories {
-    /// `node` reports `fact`.
+    /// Records a trace event of `node`.
     pub fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
         match fact {
             TraceEvent::RowChanged { change, .. } => {
@@ -37,7 +37,7 @@ impl Histories {
             }
             TraceEvent::RecoveryForced { range, .. } => self.losses.push((at, range.clone())),
             TraceEvent::Merged { right, .. } => self.losses.push((at, right.range.clone())),
-            // The fact does not name the keys of the snapshot. The descriptor of the same turn does.
+            // This event lacks the snapshot's key range. The descriptor that is reported in the same turn has it.
             TraceEvent::SnapshotInstalled { shard, .. } => {
                 if let Some((range, installed)) = self.replicas.get_mut(&(node, *shard)) {
                     *installed = Some(at);
@@ -56,7 +56,8 @@ impl Histories {
         }
     }
 
-    /// `node` starts. Its disk may have replicas that it never reported, so this concerns all keys.
+    /// Records that `node` starts. A restart affects all keys, because the disk may have replicas that were never
+    /// reported.
     pub fn started(&mut self, node: usize, at: Duration) {
         if self.replicas.keys().any(|(home, _)| *home == node) {
             self.losses.push((at, KeyRange::all()));
@@ -68,19 +69,19 @@ impl Histories {
         applied.push((at, bytes + applied.last().map_or(0, |(_, all)| *all)));
     }
 
-    /// The bytes of the changes that `node` has applied from `since` on.
+    /// Returns the bytes of the changes that `node` has applied from `since` on.
     fn bytes_since(&self, node: usize, since: Duration) -> u64 {
         let applied = self.applied.get(&node).map_or(&[][..], Vec::as_slice);
         let sum = |changes: &[(Duration, u64)]| changes.last().map_or(0, |(_, all)| *all);
         sum(applied) - sum(&applied[..applied.partition_point(|(at, _)| *at < since)])
     }
 
-    /// The bytes of the changes that all nodes together have applied from `since` on.
+    /// Returns the bytes of the changes that all nodes together have applied from `since` on.
     pub fn all_bytes_since(&self, since: Duration) -> u64 {
         self.applied.keys().map(|node| self.bytes_since(*node, since)).sum()
     }
 
-    /// Whether a store may lack a change of `range` that was first applied after `since`.
+    /// Returns whether a store may lack a change of `range` that was first applied after `since`.
     pub fn may_be_lost(&self, range: &KeyRange, since: Duration) -> bool {
         let mut losses = self.losses.iter().rev().take_while(|(at, _)| *at >= since);
         losses.any(|(_, lost)| lost.overlaps(range))

@@ -1,5 +1,5 @@
-//! What faults and administrators do to a cluster on purpose. They say so here, and the checks read it, so that no fault
-//! knows a check.
+//! What faults and administrators do to a cluster on purpose. They record it here and the checks read it, so that no
+//! fault depends on a check.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,30 +18,32 @@ const BAD_STAGED_VALUE: &str = "the staged value of";
 /// What the model knows of the cluster's history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Past {
-    /// It has heard all facts since the founding.
+    /// The model has seen every trace event since the cluster was founded.
     #[default]
     Known,
-    /// The cluster began with data. Their keys are judged from their next change on.
+    /// The cluster started with existing data. Each existing key is checked from its next change on.
     Unknown,
-    /// The same, and the folders are of different moments, so their descriptors may contradict each other.
+    /// As `Unknown`, and the data directories date from different times, so their descriptors may contradict each
+    /// other.
     Skewed,
-    /// The same, and the folders have run apart since, so their logs may differ at one index. The checks follow the facts,
-    /// but only clients judge until the skew has ended.
+    /// As `Skewed`, and the data directories have diverged since, so their logs may differ at the same index. The
+    /// checks follow the trace events, but only the clients report violations until the skew has ended.
     Diverged,
-    /// Nodes have forgotten their votes and acknowledgements, so no promise of raft holds. Only clients judge.
+    /// Nodes have forgotten votes and acknowledgements, so none of Raft's guarantees hold. Only the clients report
+    /// violations.
     Forked,
 }
 
-/// The intents. The default demands nothing.
+/// What the faults and administrators of a run intend. The default requires nothing of the cluster.
 #[derive(Clone, Default)]
 pub struct Intents {
     /// See [`Past`].
     pub past: Past,
-    /// The number of voters below which no shard is to fall again.
+    /// The target number of voters. A shard that has reached it must not fall below it.
     pub voters: usize,
-    /// The shards of which a replica may go before its successor has come, and what was split off them.
+    /// The shards that may lose a replica before its replacement is added, and the shards split off from them.
     pub may_shrink: BTreeSet<ShardId>,
-    /// The nodes that are to be members of Prophet.
+    /// The nodes that should be members of Prophet.
     pub members: BTreeSet<usize>,
     /// The stores whose removal was acknowledged, each with the time.
     pub removed_stores: Vec<(u64, Duration)>,
@@ -49,30 +51,32 @@ pub struct Intents {
     pub settings: Settings,
     /// The boundaries that administrators have made or removed.
     pub boundaries: Boundaries,
-    /// The damage that faults have done.
+    /// The corruption that faults have caused.
     pub damage: Damage,
-    /// The number of nodes in the key `peers`, if the nodes have that key.
+    /// The number of nodes in the configuration key `peers`, if it is set.
     pub peers: Option<usize>,
-    /// Whether nodes without that key take no write until the shards have `max-replicas` voters.
+    /// Whether nodes without `peers` accept no write until the shards have `max-replicas` voters.
     pub waits_for_replicas: bool,
-    /// The newest version that each node's build knows, once it has been started.
+    /// The newest version that each node's build supports. A node has an entry once it has been started.
     pub builds: BTreeMap<usize, ClusterVersion>,
-    /// Whether the nodes hold an upgrade that no administrator has finished.
+    /// Whether the nodes hold back an upgrade that no administrator has finished yet.
     pub holds_upgrade: bool,
-    /// The longest pause for a cut in a calm cluster, if the run has such a bound.
+    /// The longest write pause for a consistent snapshot in a calm cluster, if the run has such a bound.
     pub pause_max: Option<Duration>,
-    /// Whether an old copy and one node that knows better are all that runs. No shard can elect a leader then.
+    /// Whether only two nodes run: one with an old copy of its data directory, and one that knows the copy is stale. No
+    /// shard may elect a leader then.
     pub has_only_copy_and_witness: bool,
-    /// Since when the cluster is fully replicated and without faults, if it is.
+    /// Since when the cluster has been fully replicated and free of faults, if it is now.
     pub settled_since: Option<Duration>,
 }
 
-/// Damage on purpose.
+/// Corruption that faults have caused on purpose.
 #[derive(Clone, Default)]
 pub struct Damage {
-    /// The replicas that are damaged and not destroyed yet, by node.
+    /// The corrupted replicas that are not destroyed yet, by node and shard.
     pub replicas: BTreeSet<(usize, ShardId)>,
-    /// The node with a damaged value in an arriving snapshot. If that is staged, its replica is replaced too.
+    /// The node whose incoming snapshot has a corrupt value. If that value is staged, the node's replica is replaced
+    /// too.
     pub arriving: Option<usize>,
     /// Whether a bit has flipped in a long value.
     pub has_rot: bool,
@@ -80,7 +84,7 @@ pub struct Damage {
     pub destroys_values: bool,
     /// The keys whose rows no replica can read any more.
     pub lost_keys: BTreeSet<Vec<u8>>,
-    /// The node that has kept its lost files as set aside.
+    /// The node that has quarantined its lost files, and so still has them on disk.
     pub files_aside: Option<usize>,
 }
 
@@ -92,7 +96,7 @@ impl Intents {
     pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
         match fact {
             TraceEvent::Quarantined { shard, reason, .. } => {
-                // The replica may have to go before its own store can take the next one.
+                // The replica may have to be removed before its store can take the replacement.
                 self.may_shrink.insert(*shard);
                 let is_staged = reason.contains(BAD_STAGED_VALUE) && self.damage.arriving == Some(node);
                 if is_staged {
@@ -109,25 +113,26 @@ impl Intents {
 }
 
 impl Damage {
-    /// The replica of `shard` on `node` is to be damaged. False if another one is damaged and not replaced yet, since a
-    /// shard needs its other replicas.
+    /// Records that the replica of `shard` on `node` is about to be corrupted. Returns false if another corrupted
+    /// replica has not been replaced yet, since a shard needs its other replicas.
     pub fn add_replica(&mut self, node: usize, shard: ShardId) -> bool {
         self.replicas.is_empty() && self.replicas.insert((node, shard))
     }
 }
 
 impl Boundaries {
-    /// An administrator is about to ask for a split at `key`, or else for a merge there. Gives the command's number.
+    /// Records that an administrator is about to request a split or a merge at `key`. Returns the command's number.
     pub fn begin(&mut self, key: &str, is_split: bool, now: Duration) -> usize {
         self.0.entry(key.into()).or_insert_with(|| Register::new(false)).begin(is_split, now)
     }
 
-    /// That command is acknowledged.
+    /// Records that the command with this number was acknowledged.
     pub fn done(&mut self, key: &str, command: usize, now: Duration) {
         self.0.get_mut(key.as_bytes()).expect("the command has begun").end(command, Fate::Done(now));
     }
 
-    /// Whether the last command on `key` may have been a split, or a merge.
+    /// Returns whether the last command on `key` may have been a split (if `is_pinned`) or a merge (otherwise). A key
+    /// without commands counts as merged.
     pub fn may_be(&self, key: &[u8], is_pinned: bool) -> bool {
         let possible = |register: &Register<bool>| register.since(Duration::MAX).any(|pinned| *pinned == is_pinned);
         self.0.get(key).map_or(!is_pinned, possible)

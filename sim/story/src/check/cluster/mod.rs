@@ -1,5 +1,5 @@
-//! The model of the cluster, built from the facts of its nodes. Faults add only their [`Intents`]. Checks, faults
-//! and workloads query it.
+//! The model of the cluster, built from the trace events of its nodes. Faults add only their [`Intents`]. Checks,
+//! faults and workloads query it.
 
 pub(super) mod changes;
 mod clocks;
@@ -33,7 +33,7 @@ pub use self::{
 use super::model::{FastClocks, Timing};
 use crate::show;
 
-/// The state of the cluster, according to the facts so far.
+/// The state of the cluster, according to the trace events so far.
 #[derive(Clone, Default)]
 pub struct ClusterModel {
     /// Descriptors and replicas.
@@ -42,7 +42,7 @@ pub struct ClusterModel {
     pub terms: Terms,
     /// The changes of each key.
     pub rows: Rows,
-    /// The folders that have rows of each key.
+    /// The data directories that have rows of each key.
     pub copies: Copies,
     /// The progress of all replicas.
     pub progress: Progress,
@@ -50,7 +50,7 @@ pub struct ClusterModel {
     pub rivals: Rivals,
     /// The replica of Prophet's group that each node has opened last.
     pub member_replicas: BTreeMap<usize, ReplicaId>,
-    /// What the nodes have saved about each other's folders.
+    /// The fencing state that the nodes have persisted about each other's data directories.
     pub folders: Folders,
     /// What faults and administrators do on purpose.
     pub intents: Intents,
@@ -60,74 +60,76 @@ pub struct ClusterModel {
     pub histories: Histories,
     /// The clocks of the shards.
     pub clocks: Clocks,
-    /// Counts of facts.
+    /// Counts of trace events.
     pub tally: Tally,
     pub(super) changes: Changes,
     removals: Removals,
-    /// Since when the cluster is fully replicated and calm, if it is.
+    /// Since when the cluster has been calm: fully replicated, with no further fault to come.
     pub(super) calm_since: Option<Duration>,
 }
 
 impl ClusterModel {
-    /// The leader of each living group in its highest term.
+    /// Returns the leader of the highest term of each group that still exists.
     pub fn leaders(&self) -> Vec<(ShardId, Leadership)> {
         let lives = |shard| !self.shards.is_absorbed(shard) && !self.shards.has_vanished(shard);
         self.terms.highest().into_iter().filter(|(shard, _)| lives(*shard)).collect()
     }
 
-    /// Whether the cluster is fully replicated, and no fault will come.
+    /// Returns whether the cluster is calm: fully replicated, with no further fault to come.
     pub fn is_calm(&self) -> bool {
         self.calm_since.is_some()
     }
 
-    /// Whether the cluster has been fully replicated and calm since `at`, so that every request must be done.
+    /// Returns whether the cluster has been calm since `at`, in which case every request must succeed.
     pub fn is_calm_since(&self, at: Duration) -> bool {
         self.calm_since.is_some_and(|since| since <= at)
     }
 
-    /// Whether the cluster has been fully replicated and without faults since `at`.
+    /// Returns whether the cluster has been fully replicated and free of faults since `at`.
     pub fn is_settled_since(&self, at: Duration) -> bool {
         self.intents.settled_since.is_some_and(|since| since <= at)
     }
 
-    /// An answer of Prophet to a request that began at `began` has all decisions that were acknowledged by this time.
+    /// Returns a time such that Prophet's response to a request that started at `began` reflects every decision
+    /// acknowledged by then. It is zero if the response may be stale.
     pub fn known_by(&self, began: Duration) -> Duration {
         if self.rivals.is_current_since(began) { began } else { Duration::ZERO }
     }
 
-    /// An idle shard without any row that has a left neighbour, and whose boundary no administrator has asked for.
+    /// Returns a shard that should be merged away: it is idle, has no rows, has a left neighbour, and no administrator
+    /// requested its boundary.
     pub fn needless_shard(&self, is_idle: impl Fn(&Shard) -> bool) -> Option<Shard> {
         let is_free = |start: &[u8]| !start.is_empty() && !self.intents.boundaries.may_be(start, true);
         let mut shards = self.shards.iter().filter(|_| self.intents.past == Past::Known);
         shards.find(|shard| is_idle(shard) && is_free(&shard.range.start) && self.rows.is_empty(&shard.range)).cloned()
     }
 
-    /// A key whose TTL was to end within `ttl` of its last change, and that is still there. The keys of `unknown`, and
-    /// those of recovered shards, may have lost that change.
+    /// Returns a key that still exists although it was due to expire within `ttl` of its last change. Skips the keys in
+    /// `unknown` and those of recovered shards, which may have lost that change.
     pub fn expiring_key(&self, ttl: Duration, unknown: &KeyRange) -> Option<String> {
         let mut keys = self.rows.expiring(ttl.as_millis() as u64);
         keys.find(|key| !unknown.contains(key) && !self.changes.was_recovered(key)).map(|key| show::bytes(key))
     }
 
-    /// The time of the last event up to `until` that may have delayed the expiry of `key`, also outside a calm cluster: a
-    /// change of that key, or an election, split or merge of any shard.
+    /// Returns the time of the last event up to `until` that may have delayed the expiry of `key`: a change of that
+    /// key, or an election, split or merge of any shard. Events count even if the cluster was not calm.
     pub fn ttl_runs_steadily_since(&self, key: &[u8], until: Duration) -> Duration {
         let stops = self.clocks.stops.iter().filter(|(_, keys)| keys.is_some()).map(|(at, _)| *at);
         let changes = self.changes.of_key(key).into_iter().map(|change| change.at);
         stops.chain(changes).filter(|at| *at <= until).max().unwrap_or(until)
     }
 
-    /// The bounds of TTLs as of now, if these clocks run ahead.
+    /// Returns the current bounds on when TTLs expire, given the fast `clocks`.
     pub fn timing(&self, clocks: FastClocks) -> Timing {
         self.timing_where(clocks, |_| true)
     }
 
-    /// The bounds of the TTLs of these keys, which the changes of other shards do not delay.
+    /// Returns the bounds on when the TTLs of `keys` expire. Leader changes in other shards do not delay them.
     pub fn timing_of(&self, keys: &[&[u8]], clocks: FastClocks) -> Timing {
         self.timing_where(clocks, |range| range.is_some_and(|range| keys.iter().any(|key| range.contains(key))))
     }
 
-    /// The bounds of TTLs, with the changes of leaders whose keys count.
+    /// Returns the bounds on when TTLs expire, considering only the shards whose key range `counts` accepts.
     fn timing_where(&self, clocks: FastClocks, counts: impl Fn(Option<&KeyRange>) -> bool) -> Timing {
         let changes = self.clocks.stops.iter().filter(|(_, keys)| self.calm_since.is_some() && counts(keys.as_ref()));
         let leader_changes = changes.map(|(at, _)| *at).collect();
@@ -146,7 +148,7 @@ impl ClusterModel {
     pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
         self.clocks.fact(at, fact, &self.shards);
         self.copies.fact(node, at, fact, &self.shards);
-        // Only now, since those two compare the fact with the shards as they were.
+        // Update the shards only now, because the two calls above compare the event with the previous shards.
         self.shards.fact(node, fact);
         self.terms.fact(node, fact);
         self.rows.fact(fact);

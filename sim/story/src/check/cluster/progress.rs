@@ -1,16 +1,16 @@
-//! Which replicas have all data of their group. A fault that destroys a majority asks this, so that the checks know
-//! which writes must survive.
+//! Tracks which replicas have all the data of their group. A fault that destroys a majority consults this, so that the
+//! checks know which writes must survive.
 
 use std::collections::BTreeMap;
 
 use matrixkv::types::{ShardId, TraceEvent};
 
-/// How far each group and each replica has applied.
+/// The applied index of each group and each replica.
 #[derive(Clone, Default)]
 pub struct Progress {
     groups: BTreeMap<ShardId, Newest>,
     applied: BTreeMap<(usize, ShardId), u64>,
-    /// The stamp of a policy that has every acknowledged command of an administrator.
+    /// The lowest policy stamp that includes every acknowledged administrator command.
     decided: u64,
     /// By node, the stamp of the policy on its disk.
     policies: BTreeMap<usize, u64>,
@@ -21,12 +21,12 @@ pub struct Progress {
 struct Newest {
     index: u64,
     data: u64,
-    /// The last entry that changed data or descriptor. The empty entry of a new leader does not.
+    /// The last entry that changed the data or the descriptor. The empty entry of a new leader changes neither.
     changed_by: u64,
 }
 
 impl Progress {
-    /// `node` reports `fact`.
+    /// Records a trace event of `node`.
     pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
         match *fact {
             TraceEvent::ReplicaOpened { shard, index, .. } => drop(self.applied.insert((node, shard), index)),
@@ -50,25 +50,25 @@ impl Progress {
         }
     }
 
-    /// Nothing that `node` had on disk is there.
+    /// Forgets everything that `node` had on disk.
     pub(super) fn lost_folder(&mut self, node: usize) {
         self.applied.retain(|(home, _), _| *home != node);
         self.policies.remove(&node);
     }
 
-    /// Whether `node` has all users, settings and drains that were acknowledged.
+    /// Returns whether `node` has all users, settings and drains that were acknowledged.
     pub fn has_policy(&self, node: usize) -> bool {
         self.policies.get(&node).is_some_and(|stamp| *stamp >= self.decided)
     }
 
-    /// Whether the replica of `shard` on `node` has data that it could serve.
+    /// Returns whether the replica of `shard` on `node` has data that it could serve.
     pub fn has_data(&self, node: usize, shard: ShardId) -> bool {
         self.applied.get(&(node, shard)).is_some_and(|applied| *applied > 0)
     }
 
-    /// Whether the replica of `shard` on `node` has every change that a client may have seen.
+    /// Returns whether the replica of `shard` on `node` has every change that a client may have seen.
     pub fn has_all(&self, node: usize, shard: ShardId) -> bool {
-        // A replica without data stands at index 0.
+        // A replica without data has applied index 0.
         let needed = self.groups.get(&shard).map_or(0, |newest| newest.changed_by).max(1);
         self.applied.get(&(node, shard)).is_some_and(|applied| *applied >= needed)
     }

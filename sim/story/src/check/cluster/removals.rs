@@ -1,5 +1,5 @@
-//! The removals of keys that replicas may have forgotten. A replica remembers only its last ones, so after more of them
-//! it cannot tell that a missing key was not written, and an `EXEC` after a `WATCH` of that key may do nothing.
+//! Tracks the key removals that replicas may have forgotten. A replica remembers only its most recent removals. Once it
+//! forgets one, it cannot prove that a missing key was not written, so an `EXEC` after a `WATCH` of that key may abort.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -10,9 +10,9 @@ use matrixkv::types::{RowChange, RowChangeCause, ShardId, TraceEvent};
 
 #[derive(Clone)]
 pub(super) struct Removals {
-    /// The number that a replica has to remember.
+    /// The number of removals that a replica must remember.
     pub remembered: usize,
-    /// The times of those, by node and shard.
+    /// The times of the remembered removals, by node and shard.
     last: BTreeMap<(usize, ShardId), VecDeque<Duration>>,
     /// The time of the latest removal that a replica of each shard may have forgotten.
     forgotten: BTreeMap<ShardId, Duration>,
@@ -25,10 +25,10 @@ impl Default for Removals {
 }
 
 impl Removals {
-    /// `node` reports `fact`.
+    /// Records a trace event of `node`.
     pub fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
         let TraceEvent::RowChanged { shard, change: RowChange { cause, before, after, .. }, .. } = fact else { return };
-        // A key may come and go within one transaction.
+        // A key may be created and deleted within one transaction.
         if after.version.is_none() && (before.version.is_some() || matches!(cause, RowChangeCause::Transaction { .. }))
         {
             self.add(node, *shard, at);
@@ -44,7 +44,7 @@ impl Removals {
         }
     }
 
-    /// The time of the latest removal that may be forgotten in one of the shards that count.
+    /// Returns the time of the latest removal that may have been forgotten in a shard that `counts` accepts.
     pub fn forgotten(&self, counts: impl Fn(ShardId) -> bool) -> Option<Duration> {
         self.forgotten.iter().filter(|(shard, _)| counts(**shard)).map(|(_, at)| *at).max()
     }

@@ -1,22 +1,22 @@
-//! The times at which an answer of Prophet may be stale. Its leader asks a majority only before it sends users or
-//! settings, so a deposed leader lacks the decisions of the next one, and a new leader lacks those that it has not
-//! applied yet. At all other times an answer has every decision that was acknowledged.
+//! Tracks when a response from Prophet may be stale. Its leader confirms its leadership with a quorum only before it
+//! sends users or settings. So a deposed leader lacks its successor's decisions, and a new leader lacks those that it
+//! has not applied yet. At all other times a response reflects every acknowledged decision.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use matrixkv::types::{ShardId, TraceEvent};
 
-/// The members of Prophet that may take themselves for its leader.
+/// The members of Prophet that may believe that they are its leader.
 #[derive(Clone, Default)]
 pub struct Rivals {
     /// By node: its term, and whether it has applied an entry of that term.
     leaders: BTreeMap<usize, (u64, bool)>,
-    /// The end of the last time in which an answer could be stale.
+    /// The end of the last period in which a response could be stale.
     stale_until: Option<Duration>,
 }
 
 impl Rivals {
-    /// `node` reports `fact`.
+    /// Records a trace event of `node`.
     pub(super) fn fact(&mut self, node: usize, now: Duration, fact: &TraceEvent) {
         let own = self.leaders.get(&node).map(|(term, _)| *term);
         let leads = match *fact {
@@ -30,7 +30,7 @@ impl Rivals {
         self.leaders.extend(leads.map(|leads| (node, leads)));
     }
 
-    /// `node` has stepped down, or its process has ended.
+    /// Records that `node` has stepped down or exited.
     pub(super) fn leads_no_more(&mut self, node: usize, now: Duration) {
         if self.may_be_stale() {
             self.stale_until = Some(now);
@@ -38,7 +38,7 @@ impl Rivals {
         self.leaders.remove(&node);
     }
 
-    /// Whether every answer from `at` on had all decisions.
+    /// Returns whether every response from `at` on reflected all decisions.
     pub fn is_current_since(&self, at: Duration) -> bool {
         !self.may_be_stale() && self.stale_until.is_none_or(|until| until < at)
     }

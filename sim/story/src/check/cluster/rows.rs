@@ -1,4 +1,4 @@
-//! The states that the changes of each key have left.
+//! The state of each key after each of its changes.
 
 use std::{collections::BTreeMap, ops::Bound};
 
@@ -10,13 +10,13 @@ use matrixkv::{
 
 use crate::show;
 
-/// The place of a change in the chain of its key. Each split, merge and lost majority raises the epoch's version.
+/// The position of a change in the history of its key. Each split, merge and quorum loss raises the epoch's version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Place {
     pub epoch_version: u64,
     pub index: u64,
     pub command: u32,
-    /// A command removes an expired or deleted value before its own change of that key.
+    /// False for the removal of an expired or range-deleted value, which precedes the command's own change of the key.
     pub is_own: bool,
     pub step: u32,
 }
@@ -26,7 +26,7 @@ impl Place {
         Place { epoch_version: epoch.version, index, command, is_own: true, step: 0 }
     }
 
-    /// The place behind the last command that a replica has applied.
+    /// Returns the position just after the last command that a replica has applied.
     pub fn behind(ShardHistoryPosition { epoch, applied_index: applied, .. }: ShardHistoryPosition) -> Place {
         Place::of_command(epoch, applied, u32::MAX)
     }
@@ -37,7 +37,7 @@ impl Place {
     }
 }
 
-/// The row that a change leaves, also a doubtful change.
+/// The row after a change. Changes that may have been lost in a quorum loss are included.
 #[derive(Clone)]
 pub(crate) struct Left {
     shard: ShardId,
@@ -45,7 +45,7 @@ pub(crate) struct Left {
     pub version: Option<u64>,
     pub is_locked: bool,
     has_row: bool,
-    /// The milliseconds that its TTL had left then.
+    /// The remaining TTL at the time of the change, in milliseconds.
     pub ttl_left: Option<u64>,
 }
 
@@ -58,7 +58,7 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// The keys of `range` that have ever changed, with their changes.
+    /// Returns the keys in `range` that have ever changed, with their changes.
     pub(crate) fn within(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &BTreeMap<Place, Left>)> {
         let from = self.chains.range::<[u8], _>((Bound::Included(&range.start[..]), Bound::Unbounded));
         from.take_while(|(key, _)| range.contains(key))
@@ -68,7 +68,7 @@ impl Rows {
         self.chains.iter().filter_map(|(key, chain)| chain.last_key_value().map(|(place, left)| (key, place, left)))
     }
 
-    /// Whether no key of `range` has a row.
+    /// Returns whether no key in `range` has a row.
     pub fn is_empty(&self, range: &KeyRange) -> bool {
         !self.last().any(|(key, _, last)| last.has_row && range.contains(key))
     }
@@ -79,14 +79,14 @@ impl Rows {
         Some(format!("key {} is still held, since index {} of {shard}", show::bytes(key), place.index))
     }
 
-    /// The keys of `shard` that a change before `place` has left locked.
+    /// Returns the keys of `shard` whose last change precedes `place` and left them locked.
     pub(crate) fn locked_before(&self, shard: ShardId, place: Place) -> impl Iterator<Item = &Bytes> {
         self.last()
             .filter(move |(_, at, last)| last.is_locked && last.shard == shard && **at < place)
             .map(|(key, ..)| key)
     }
 
-    /// The keys whose last change has left a TTL of at most so many milliseconds.
+    /// Returns the keys whose remaining TTL was at most `millis` at their last change.
     pub(super) fn expiring(&self, millis: u64) -> impl Iterator<Item = &Bytes> {
         self.last().filter(move |(.., last)| last.ttl_left.is_some_and(|left| left <= millis)).map(|(key, ..)| key)
     }

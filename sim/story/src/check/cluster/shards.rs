@@ -14,102 +14,102 @@ pub struct Shards {
     epochs: BTreeMap<ReplicaKey, Epoch>,
     /// The replica of each shard on a node.
     living: BTreeMap<(usize, ShardId), ReplicaId>,
-    /// Replicas that have gone with their folders.
+    /// Replicas that were lost with their data directories.
     lost: BTreeSet<ReplicaId>,
-    /// Shards that take no more writes, and have not ended.
+    /// Shards that are frozen for a merge that has not completed. They accept no more writes.
     frozen: BTreeSet<ShardId>,
-    /// Shards whose merge is committed. Their replicas may go before any replica has applied it.
+    /// Shards whose merge is committed. Their replicas may be destroyed before any replica has applied the merge.
     absorbed: BTreeSet<ShardId>,
-    /// The last descriptors of the shards whose keys another one has.
+    /// The last descriptors of the shards whose keys another shard has taken over by a merge.
     ended: BTreeMap<ShardId, Shard>,
-    /// Shards that were split off on lost nodes alone, and whose keys a recovery has taken back.
+    /// Shards that were split off only on nodes that are now lost, and whose keys a recovery has taken back.
     vanished: BTreeSet<ShardId>,
-    /// The most losses of a shard that each one has absorbed. It counts them as its own.
+    /// For each shard that has absorbed others, their highest quorum loss count. The shard inherits that count.
     inherited: BTreeMap<ShardId, u64>,
-    /// The losses of each shard after its own last recovery.
+    /// The quorum loss count of each shard after its own last recovery.
     recoveries: BTreeMap<ShardId, u64>,
     stores: BTreeMap<ReplicaId, StoreId>,
     range_changes: u64,
 }
 
 impl Shards {
-    /// The running members of Prophet by node.
+    /// Returns the running members of Prophet by node.
     pub fn prophet_members(&self) -> BTreeMap<usize, ReplicaId> {
         let members = self.living.iter().filter(|((_, shard), _)| *shard == ShardId::METADATA);
         members.map(|((node, _), replica)| (*node, *replica)).collect()
     }
 
-    /// The node that has opened `replica` since its last start.
+    /// Returns the node that has opened `replica` since it last started.
     pub fn node_of(&self, shard: ShardId, replica: ReplicaId) -> Option<usize> {
         self.living.iter().find(|(key, living)| (key.1, **living) == (shard, replica)).map(|((node, _), _)| *node)
     }
 
-    /// The newest descriptor of `shard`.
+    /// Returns the newest descriptor of `shard`.
     pub fn newest(&self, shard: ShardId) -> Option<&Shard> {
         self.newest.get(&shard)
     }
 
-    /// The descriptor that `shard` had in `epoch`.
+    /// Returns the descriptor that `shard` had in `epoch`.
     pub fn reported(&self, shard: ShardId, epoch: Epoch) -> Option<&Shard> {
         self.reported.get(&(shard, epoch.conf_ver, epoch.version))
     }
 
-    /// The newest descriptor of every shard.
+    /// Returns the newest descriptor of every shard.
     pub fn iter(&self) -> impl Iterator<Item = &Shard> {
         self.newest.values()
     }
 
-    /// Whether this member of `shard` is on a store whose folder is lost.
+    /// Returns whether this member of `shard` is on a store whose data directory is lost.
     pub fn is_lost(&self, shard: &Shard, peer: &Peer) -> bool {
         let is_on_its_store = |lost| self.stores.get(lost) == Some(&peer.store);
         self.node_of(shard.id, peer.replica).is_none() && self.lost.iter().any(is_on_its_store)
     }
 
-    /// Whether any replica has gone with its folder.
+    /// Returns whether any replica was lost with its data directory.
     pub(crate) fn has_lost_replicas(&self) -> bool {
         !self.lost.is_empty()
     }
 
-    /// Whether a merge of `shard` into its neighbour is committed.
+    /// Returns whether a merge of `shard` into its neighbour is committed.
     pub fn is_absorbed(&self, shard: ShardId) -> bool {
         self.absorbed.contains(&shard)
     }
 
-    /// Whether a replica of `shard` is frozen, and the shard has not ended.
+    /// Returns whether a replica of `shard` is frozen, and the merge has not completed.
     pub fn is_frozen(&self, shard: ShardId) -> bool {
         self.frozen.contains(&shard)
     }
 
-    /// How many shards have ended.
+    /// Returns how many shards have been merged away.
     pub fn merged(&self) -> usize {
         self.ended.len()
     }
 
-    /// The shards that are frozen, or have ended and still have a replica.
+    /// Returns the shards that are frozen, or are merged away but still have a replica.
     pub fn merging(&self) -> Vec<Shard> {
         let left_over = self.living.keys().filter_map(|(_, shard)| self.ended.get(shard));
         self.frozen.iter().filter_map(|shard| self.newest.get(shard)).chain(left_over).cloned().collect()
     }
 
-    /// Whether a shard that has absorbed another one has a member on no node. It cannot confirm that merge, so it is
-    /// not split, and the replicas of the other one stay.
+    /// Returns whether a shard that has absorbed another has a member that no node hosts. Such a shard cannot confirm
+    /// the merge, so it is not split, and the replicas of the absorbed shard stay.
     pub fn has_stuck_merge(&self) -> bool {
         let mut grown = self.inherited.keys().filter_map(|shard| self.newest.get(shard));
         grown.any(|shard| shard.peers.iter().any(|peer| self.node_of(shard.id, peer.replica).is_none()))
     }
 
-    /// Whether `shard` has gone on without its majority since it had this descriptor.
+    /// Returns whether `shard` has been recovered from a quorum loss since it had this descriptor.
     pub fn is_recovered_since(&self, shard: &Shard) -> bool {
         let has_more_losses = |losses: &u64| *losses > shard.epoch.quorum_loss_count();
         self.has_vanished(shard.id) || self.recoveries.get(&shard.id).is_some_and(has_more_losses)
     }
 
-    /// Whether the keys of `shard` have gone on in the shard that it was split off.
+    /// Returns whether the keys of `shard` have returned to the shard from which it was split.
     pub fn has_vanished(&self, shard: ShardId) -> bool {
         self.vanished.contains(&shard) && !self.newest.contains_key(&shard)
     }
 
-    /// A replica on a node that the newest membership of its shard lacks, or whose shard has ended.
+    /// Describes a replica that is still on its node although it was removed or its shard was merged away, if any.
     pub fn lingering(&self) -> Option<String> {
         self.living.iter().find_map(|((node, shard), replica)| {
             if let Some(ended) = self.ended.get(shard) {
@@ -122,7 +122,7 @@ impl Shards {
         })
     }
 
-    /// Learners on `node`, as far as the newest descriptors say.
+    /// Returns the number of learners on `node`, according to the newest descriptors.
     pub fn learners_on(&self, node: usize) -> usize {
         let here = self.living.iter().filter(|((home, _), _)| *home == node);
         let is_learner = |shard, replica| {
@@ -132,64 +132,65 @@ impl Shards {
         here.filter(|((_, shard), replica)| is_learner(shard, **replica)).count()
     }
 
-    /// How many shards went on after they had lost their majority for good.
+    /// Returns how many shards were recovered from a permanent quorum loss.
     pub fn recovered(&self) -> usize {
         self.recoveries.len()
     }
 
-    /// How many shards there are.
+    /// Returns the number of shards.
     pub fn count(&self) -> usize {
         self.newest.len()
     }
 
-    /// A copy of the newest descriptor of every shard.
+    /// Returns a copy of the newest descriptor of every shard.
     pub fn descriptors(&self) -> Vec<Shard> {
         self.iter().cloned().collect()
     }
 
-    /// Those descriptors, without the shards whose merge is committed.
+    /// Returns the newest descriptors, except those of shards whose merge is committed.
     pub fn unabsorbed(&self) -> Vec<Shard> {
         self.iter().filter(|shard| !self.is_absorbed(shard.id)).cloned().collect()
     }
 
-    /// Whether a member of some shard has gone with its folder, and is not replaced yet.
+    /// Returns whether a member of any shard was lost with its data directory, and has not been replaced yet.
     pub fn misses_a_replica(&self) -> bool {
         self.iter().any(|shard| shard.peers.iter().any(|peer| self.is_lost(shard, peer)))
     }
 
-    /// The last descriptor of `shard`, if another shard has taken its keys.
+    /// Returns the last descriptor of `shard`, if another shard has taken over its keys.
     pub fn ended(&self, shard: ShardId) -> Option<&Shard> {
         self.ended.get(&shard)
     }
 
-    /// The epoch that a replica has reported last.
+    /// Returns the epoch that a replica last reported.
     pub fn epoch_of(&self, replica: ReplicaKey) -> Option<Epoch> {
         self.epochs.get(&replica).copied()
     }
 
-    /// The replica of each shard on a node.
+    /// Returns the open replicas, by node and shard.
     pub fn living(&self) -> &BTreeMap<(usize, ShardId), ReplicaId> {
         &self.living
     }
 
-    /// How many voters of `shard` have gone with their folders.
+    /// Returns how many voters of `shard` were lost with their data directories.
     pub fn lost_voters(&self, shard: &Shard) -> usize {
         shard.voters().filter(|peer| self.lost.contains(&peer.replica)).count()
     }
 
-    /// How often a shard has appeared, or has got another range.
+    /// Returns how many times a shard has appeared or changed its range.
     pub fn range_changes(&self) -> u64 {
         self.range_changes
     }
 
-    /// Whether this descriptor would become the newest of its shard. That of a shard which has ended does not, although
-    /// its members may still change, and a recovery may copy it so that it can offer its rows again.
+    /// Returns whether this descriptor would become the newest of its shard. The descriptor of a shard that was merged
+    /// away never does, although its members may still change, and a recovery may copy the shard so that it can offer
+    /// its rows again.
     pub fn is_newer(&self, shard: &Shard) -> bool {
         self.newest(shard.id).is_none_or(|known| known.epoch.is_older_than(shard.epoch))
             && !self.ended.contains_key(&shard.id)
     }
 
-    /// `node` reports `fact`.
+    /// Records a trace event of `node`.
     pub(super) fn fact(&mut self, node: usize, fact: &TraceEvent) {
         match fact {
             TraceEvent::ReplicaOpened { shard, replica, .. } => {
@@ -215,7 +216,7 @@ impl Shards {
             TraceEvent::ReplicaDestroyed { shard, .. } => {
                 self.living.remove(&(node, *shard));
             }
-            // The replica is out of service, and still on its node.
+            // A quarantined replica is still on its node.
             TraceEvent::Quarantined { shard, replica, .. } if !replica.is_none() => {
                 self.living.insert((node, *shard), *replica);
             }
@@ -223,19 +224,20 @@ impl Shards {
         }
     }
 
-    /// `node` starts, and will report each of its replicas. A replica that was destroyed just before the last end,
-    /// without a report, is not among them.
+    /// Forgets the replicas of `node`, which is starting and will report each of them again. That leaves out any
+    /// replica that was destroyed without a trace event just before the node exited.
     pub(super) fn started(&mut self, node: usize) {
         self.living.retain(|(home, _), _| *home != node);
     }
 
-    /// `node` has lost its folder, or has an old copy with replicas that were destroyed since.
+    /// Records that `node` has lost its data directory, or has an old copy with replicas that were destroyed since.
     pub(super) fn lost_folder(&mut self, node: usize) {
         self.living.retain(|(home, _), _| *home != node);
         self.lost.extend(self.epochs.extract_if(.., |(home, _, _), _| *home == node).map(|((.., replica), _)| replica));
     }
 
-    /// Forgets the shards of which no member runs. They were only in folders of another moment.
+    /// Forgets the shards that have no running member. They existed only in data directories from another point in
+    /// time.
     pub(super) fn forget_dead(&mut self) {
         let living = &self.living;
         let is_dead = |id: &ShardId, _: &mut Shard| !living.keys().any(|(_, shard)| shard == id);
@@ -274,7 +276,8 @@ impl Shards {
         }
     }
 
-    /// A node may die before it reports a merge, so any descriptor that shows one counts.
+    /// Marks the absorbed shards that `owner` covers as merged away. A node may crash before it reports a merge, so any
+    /// descriptor that shows the merge counts.
     fn end_absorbed(&mut self, owner: &Shard) {
         let is_ended = |id: &ShardId, other: &mut Shard| {
             let is_taken = other.epoch.version < owner.epoch.version && owner.range.contains(&other.range.start);
@@ -292,13 +295,13 @@ impl Shards {
             .is_some_and(|before| before.epoch.quorum_loss_count().max(inherited) < shard.epoch.quorum_loss_count())
         {
             self.recoveries.insert(shard.id, shard.epoch.quorum_loss_count());
-            // The replica that it goes on with may have missed the freeze.
+            // The replica from which the shard is recovered may have missed the freeze.
             self.frozen.remove(&shard.id);
         }
     }
 
-    /// A recovery takes the keys back from a shard that was split off on the lost nodes alone. If a replica of that
-    /// shard shows up after all, it overlaps.
+    /// Forgets the shards that were split off only on lost nodes, since the recovery takes their keys back. If a
+    /// replica of such a shard appears after all, it shows up as an overlap.
     fn forget_vanished(&mut self, recovered: &Shard) {
         let (living, epochs) = (&self.living, &self.epochs);
         let vanished = self.newest.extract_if(.., |id, other| {

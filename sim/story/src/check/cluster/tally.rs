@@ -1,27 +1,27 @@
-//! Counts of facts.
+//! Counts of trace events.
 
 use std::collections::BTreeMap;
 
 use matrixkv::types::{StaleMessageKind, TraceEvent};
 
-/// Numbers that the facts add up to.
+/// Counts of trace events, by kind.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
     /// Elections won.
     pub elections: u64,
-    /// Transfers of a leadership that began.
+    /// Leadership transfers started.
     pub transfers: u64,
     /// Entries applied, on all replicas together.
     pub applied: u64,
     /// Snapshots installed.
     pub snapshots: u64,
-    /// Chunks of snapshots put aside.
+    /// Snapshot chunks staged.
     pub chunks: u64,
     /// Replicas opened, or created.
     pub opened: u64,
-    /// Leaders that stepped down for want of an answered round.
+    /// Leaders that stepped down because no quorum responded.
     pub given_up: u64,
-    /// Times that a leader had nothing to do and stopped ticking.
+    /// Times that an idle leader quiesced.
     pub quieted: u64,
     /// Splits applied, on all replicas together.
     pub splits: u64,
@@ -31,9 +31,9 @@ pub struct Tally {
     pub ranges_deleted: u64,
     /// Replicas destroyed.
     pub destroyed: u64,
-    /// Times that Prophet held a store for Down.
+    /// Times that Prophet proposed to mark a store as Down.
     pub stores_down: u64,
-    /// Replicas put out of service.
+    /// Replicas quarantined.
     pub quarantined: u64,
     /// Messages that came too late, twice or too early.
     pub stale: BTreeMap<StaleMessageKind, u64>,

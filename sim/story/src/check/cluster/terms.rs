@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use matrixkv::types::{ReplicaId, ShardId, TraceEvent};
 
-/// A replica that leads, according to its own facts.
+/// A replica that is a leader, according to its own trace events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
-    /// Its node.
+    /// The leader's node.
     pub node: usize,
-    /// Its term.
+    /// The leader's term.
     pub term: u64,
 }
 
@@ -20,17 +20,17 @@ pub struct Terms {
 }
 
 impl Terms {
-    /// The replica that has won `term` in `shard`, if any has.
+    /// Returns the replica that has won `term` in `shard`, if any.
     pub fn winner(&self, shard: ShardId, term: u64) -> Option<ReplicaId> {
         self.winner_and_node(shard, term).map(|(replica, _)| replica)
     }
 
-    /// That replica, and its node.
+    /// Returns the replica that has won `term` in `shard`, and its node.
     pub fn winner_and_node(&self, shard: ShardId, term: u64) -> Option<(ReplicaId, usize)> {
         self.won.get(&(shard, term)).copied()
     }
 
-    /// The winner of the highest term of each group, also of the groups that have ended.
+    /// Returns the winner of the highest term of each group, including groups that no longer exist.
     pub fn highest(&self) -> BTreeMap<ShardId, Leadership> {
         let mut highest = BTreeMap::new();
         for (&(shard, term), &(_, node)) in &self.won {
@@ -45,7 +45,7 @@ impl Terms {
         }
     }
 
-    /// All replicas of `shard` are lost, and it begins with the first term again.
+    /// Forgets the elections of `shard`, because all its replicas are lost and its terms start over.
     pub(super) fn lost_shard(&mut self, shard: ShardId) {
         self.won.retain(|(of, _), _| *of != shard);
     }

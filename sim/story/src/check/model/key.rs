@@ -23,16 +23,16 @@ pub(super) struct Key {
     pub version: Version,
 }
 
-/// The version of a key, as far as answers have shown it.
+/// The version of a key, as far as responses have revealed it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Version {
-    /// The highest that was shown.
+    /// The highest version that a response has shown.
     shown: u64,
-    /// Whether the key still has that one. Otherwise it has a higher one.
+    /// Whether the key still has that version. Otherwise it has a higher one.
     pub is_current: bool,
 }
 
-/// The end of an action.
+/// The outcome of an action.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effect {
     Unchanged,
@@ -41,7 +41,7 @@ pub(super) enum Effect {
 }
 
 impl Version {
-    /// Whether an answer may show `number`. From then on the version is known.
+    /// Returns whether a response may show version `number`, and records it as the current version.
     fn may_show(&mut self, number: u64) -> bool {
         let fits = if self.is_current { number == self.shown } else { number > self.shown };
         *self = Version { shown: number, is_current: true };
@@ -49,7 +49,7 @@ impl Version {
     }
 }
 
-/// Whether an answer may show `shown` for a key with `version`; either is `None` for a missing key.
+/// Returns whether a response may show `shown` for a key with `version`. Either is `None` for a missing key.
 pub(super) fn may_show(version: Option<&mut Version>, shown: Option<u64>) -> bool {
     match (version, shown) {
         (Some(version), Some(shown)) => version.may_show(shown),
@@ -58,7 +58,8 @@ pub(super) fn may_show(version: Option<&mut Version>, shown: Option<u64>) -> boo
 }
 
 impl Key {
-    /// The possible ends of `action`. There are two where a condition depends on what no answer has shown.
+    /// Returns the possible outcomes of `action`. There are two if its condition depends on something that no response
+    /// has revealed.
     pub fn act(&self, action: &Action, moment: &Moment) -> Vec<(Key, Effect)> {
         let old = self.value.clone().unwrap_or_default();
         let keeping_ttl = |value: Option<Vec<u8>>| match value {
@@ -94,12 +95,12 @@ impl Key {
         written.into_iter().chain(unchanged).collect()
     }
 
-    /// A missing key counts as 0.
+    /// Parses the value as a number. A missing key counts as 0.
     fn number<N: std::str::FromStr>(&self) -> Option<N> {
         str::from_utf8(self.value.as_deref().unwrap_or(b"0")).ok()?.parse().ok()
     }
 
-    /// Whether the condition holds; `None` if it may.
+    /// Returns whether the condition holds, or `None` if the model cannot tell.
     fn meets(&self, when: When) -> Option<bool> {
         let Version { shown, is_current } = self.version;
         match when {
@@ -111,7 +112,7 @@ impl Key {
         }
     }
 
-    /// Whether the key takes a new TTL; `None` if it may.
+    /// Returns whether the key accepts the new TTL, or `None` if the model cannot tell.
     fn takes_ttl(&self, ttl: Ttl, condition: TtlIf, moment: &Moment) -> Option<bool> {
         let Some(expiry) = self.expiry else {
             let takes = matches!(condition, TtlIf::Always | TtlIf::Unlimited | TtlIf::Shorter);
@@ -121,7 +122,7 @@ impl Key {
         let (old_least, old_most) = moment.left(expiry);
         let (new_least, new_most) = moment.left(new);
         let is_longer = if new_least > old_most { Some(true) } else { (new_most < old_least).then_some(false) };
-        // Two ends that clients have named are compared as they are, whatever the clocks of their nodes showed.
+        // Two absolute expiry times from clients are compared directly, whatever the clocks of their nodes showed.
         let (is_longer, is_shorter) = match new.named_end.zip(expiry.named_end) {
             Some((new, old)) => (Some(new > old), Some(new < old)),
             None => (is_longer, is_longer.map(|is_longer| !is_longer)),
@@ -135,7 +136,7 @@ impl Key {
     }
 }
 
-/// A call that happens at some time up to `until`.
+/// A call that takes effect at some time up to `until`.
 pub(super) struct Moment<'a> {
     pub call: &'a Call,
     pub timing: &'a Timing,
@@ -143,7 +144,7 @@ pub(super) struct Moment<'a> {
 }
 
 impl Moment<'_> {
-    /// The TTL that the call begins, as long as it has no answer.
+    /// Returns the TTL that the call sets, without the time of its response.
     fn expiry(&self, ttl: Ttl) -> Expiry {
         let (duration, named_end) = match ttl {
             Ttl::For(duration) => (duration, None),
@@ -153,7 +154,7 @@ impl Moment<'_> {
         Expiry { ttl: duration, asked: self.call.sent, answered: None, named_end }
     }
 
-    /// The least and the most that is left of a TTL.
+    /// Returns the lower and upper bound of the remaining TTL.
     fn left(&self, expiry: Expiry) -> (Duration, Duration) {
         (self.timing.least_left(expiry, self.until), self.timing.most_left(expiry, self.call.sent))
     }
@@ -186,7 +187,7 @@ fn digits(number: impl ToString) -> Vec<u8> {
     number.to_string().into_bytes()
 }
 
-/// The exact sum of a decimal and `by`, which both are multiples of a quarter; `None` if `old` is no number.
+/// Returns the exact sum of the decimal `old` and `by`, both multiples of 0.25, or `None` if `old` is not a number.
 fn sum_of_quarters(old: &[u8], by: f64) -> Option<Vec<u8>> {
     let old = str::from_utf8(old).ok().filter(|old| !old.is_empty())?;
     let (whole, fraction) = old.split_once('.').unwrap_or((old, ""));
@@ -196,14 +197,14 @@ fn sum_of_quarters(old: &[u8], by: f64) -> Option<Vec<u8>> {
     Some(text.trim_end_matches('0').trim_end_matches('.').into())
 }
 
-/// `None` where the value would be too long.
+/// Returns `old` with `part` written at offset `at`, or `None` if the value would be too long.
 fn overwritten(old: &[u8], at: usize, part: &[u8]) -> Option<Vec<u8>> {
     let end = Some(at + part.len()).filter(|end| *end <= VALUE_BYTES_MAX)?;
     let before = old.iter().copied().chain(std::iter::repeat(0)).take(at);
     Some(before.chain(part.iter().copied()).chain(old.iter().copied().skip(end)).collect())
 }
 
-/// Both places are included, and negative ones count from the end.
+/// Returns the bytes from `from` to `to`, both inclusive. Negative offsets count from the end.
 fn part(value: &[u8], from: i64, to: i64) -> &[u8] {
     let place = |at: i64| if at < 0 { value.len().saturating_sub(at.unsigned_abs() as usize) } else { at as usize };
     value.get(place(from)..value.len().min(place(to) + 1)).unwrap_or_default()

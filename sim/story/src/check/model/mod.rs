@@ -1,10 +1,10 @@
-//! Strict serializability of requests on a few keys, with everything that a key has: value, version, TTL, watches and
-//! the ids of its writes. Requests come in rounds of a few at once, and each round is checked when it ends, so a failure
+//! Checks strict serializability of requests on a few keys, covering a key's whole state: value, version, TTL, watches
+//! and write ids. Requests come in rounds of a few concurrent calls. Each round is checked when it ends, so a failure
 //! names the first wrong response.
 //!
 //! The model keeps every state that the keys may have after the rounds so far. For a new round it tries each order of
-//! the calls that their times and their pipelines allow. A write without a response may happen in any later round, and a
-//! TTL may end between any two calls once it can be over.
+//! the calls that their timing and their pipelines allow. A write without a response may take effect in any later
+//! round, and a key may expire between any two calls once its TTL can have elapsed.
 
 mod call;
 mod key;
@@ -33,47 +33,47 @@ const UNKNOWN_MAX: usize = 6;
 /// The limit on the positions that the search of one round visits.
 const POSITIONS_MAX: usize = 20_000;
 
-/// States that a report lists.
+/// The number of states that a report lists.
 const SHOWN_MAX: usize = 4;
 
 /// The possible states of the keys.
 #[derive(Clone, Debug)]
 pub struct KeyModel {
-    /// Each with a bit for every write of `unknown` that has happened on the way to it.
+    /// Each possible state, with a bit for every write in `unknown` that took effect on the way to it.
     states: BTreeSet<(State, u32)>,
     unknown: Vec<Call>,
     order: PipelineOrder,
 }
 
-/// The reason why the model cannot go on.
+/// The reason why the model cannot continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stuck {
-    /// No order of the calls explains their answers; in words.
+    /// No order of the calls explains their responses. The string describes the failure.
     Wrong(String),
-    /// Too many writes have no response to search all orders. Clients go on with other keys.
+    /// Too many writes lack a response for all orders to be searched. The clients continue with other keys.
     TooManyUnknown,
 }
 
 impl KeyModel {
-    /// All keys are missing at first.
+    /// Creates a model in which all keys are missing.
     pub fn new(order: PipelineOrder) -> Self {
         KeyModel { states: BTreeSet::from([(State::default(), 0)]), unknown: Vec::new(), order }
     }
 
-    /// The writes that may still take effect.
+    /// Returns the writes that may still take effect.
     pub fn unknown_writes(&self) -> &[Call] {
         &self.unknown
     }
 
-    /// Whether the key in `slot` may have `value`, now or after a write that may still take effect.
+    /// Returns whether the key in `slot` may have `value`, now or after a write that may still take effect.
     pub fn may_have(&self, slot: usize, value: &Bytes) -> bool {
         let mut pending = self.unknown.iter().flat_map(|call| &call.steps);
         pending.any(|step| matches!(&step.action, Action::Put(written, ..) if written == value))
             || self.states.iter().any(|(state, _)| state.keys[slot].value.as_ref() == Some(value))
     }
 
-    /// Judges the calls of a round, which were all sent after those of earlier rounds had ended. Later rounds may send
-    /// copies of the writes with the ids `copied`.
+    /// Checks the calls of a round, which were all sent after the calls of earlier rounds had ended. Later rounds may
+    /// retry the writes whose ids are in `copied`.
     pub fn judge(&mut self, calls: Vec<Call>, copied: &[u64], timing: &Timing) -> Result<(), Stuck> {
         let (known, unknown): (Vec<_>, Vec<_>) = calls.into_iter().partition(|call| call.received.is_some());
         self.unknown.extend(unknown.into_iter().filter(Call::is_write));
@@ -97,7 +97,7 @@ impl KeyModel {
         Ok(())
     }
 
-    /// The states after all `known` calls.
+    /// Returns the states that are possible after all `known` calls.
     fn search(&self, known: &[Call], timing: &Timing) -> Result<BTreeSet<(State, u32)>, Stuck> {
         let mut open: Vec<_> = self.states.iter().map(|(state, happened)| (state.clone(), *happened, 0_u64)).collect();
         let (mut seen, mut ends) = (BTreeSet::new(), BTreeSet::new());
@@ -131,7 +131,7 @@ impl KeyModel {
         Ok(ends)
     }
 
-    /// Drops the writes without an answer that have happened in every state.
+    /// Drops the writes without a response that have taken effect in every state.
     fn forget_happened(&mut self) {
         let everywhere = self.states.iter().fold(u32::MAX, |all, (_, happened)| all & happened);
         for number in (0..self.unknown.len()).rev().filter(|number| everywhere >> number & 1 == 1) {
@@ -156,7 +156,8 @@ impl KeyModel {
     }
 }
 
-/// Of two ways to one state, the one on which fewer writes have happened allows all that the other does.
+/// Removes redundant states. If two paths lead to the same state, and one has applied a subset of the other's unknown
+/// writes, it allows everything that the other does.
 fn without_dominated(states: BTreeSet<(State, u32)>) -> BTreeSet<(State, u32)> {
     let mut kept: Vec<(State, u32)> = Vec::new();
     for (state, happened) in states {

@@ -1,4 +1,4 @@
-//! The state of all keys, and the effect of a call on it: its steps happen at one moment.
+//! The state of all keys, and the effect of a call on it. The steps of a call take effect atomically.
 
 use std::{fmt, time::Duration};
 
@@ -14,7 +14,7 @@ use super::{
 pub(super) struct State {
     pub keys: [Key; KEYS],
     watches: Vec<Watch>,
-    /// The first results of writes with an id.
+    /// For each write with an id, the result of the first attempt that took effect.
     results: Vec<FirstResult>,
 }
 
@@ -40,12 +40,12 @@ struct Progress {
     state: State,
     is_written: [bool; KEYS],
     is_created: [bool; KEYS],
-    /// Whether the last step has found its key.
+    /// Whether the previous step found its key.
     has_found: bool,
 }
 
 impl State {
-    /// The state after the TTL of the key in `slot` has ended, if that can have happened by `until`.
+    /// Returns the state after the key in `slot` expires, if it can have expired by `until`.
     pub fn expired(&self, slot: usize, timing: &Timing, until: Duration) -> Option<State> {
         self.keys[slot].expiry.filter(|expiry| timing.least_left(*expiry, until).is_zero())?;
         let mut state = self.clone();
@@ -54,20 +54,21 @@ impl State {
         Some(state)
     }
 
-    /// Forgets the watches and ids that no call can name from now on.
+    /// Forgets the watches and write ids that no later call can refer to.
     pub fn keep_only(&mut self, is_needed: impl Fn(u64) -> bool) {
         self.watches.retain(|watch| is_needed(watch.number));
         self.results.retain(|result| is_needed(result.id));
     }
 
-    /// The states that `call` may leave if it happens by `until`. There are none if this state cannot explain its response.
+    /// Returns the possible states after `call`, if it takes effect by `until`. There are none if this state cannot
+    /// explain its response.
     pub fn after(&self, call: &Call, timing: &Timing, until: Duration) -> Vec<State> {
         let mut expiries = call.steps.iter().filter_map(|step| self.keys[step.slot].expiry);
         if expiries.any(|expiry| timing.is_overdue(expiry, call.sent)) {
             return Vec::new();
         }
         let watches = |number| self.watches.iter().filter(move |watch| watch.number == number);
-        // A missing key has no version. Only the memory of a replica shows that it was not there in between.
+        // A missing key has no version. Only a replica's memory of removals can prove that it did not exist in between.
         let may_abort =
             |watch: &Watch| watch.is_written || watch.was_missing && !timing.knows_removals_since(watch.sent);
         match call.guard {
@@ -84,7 +85,7 @@ impl State {
         }
     }
 
-    /// A copy of a write gets the first response, and changes nothing.
+    /// Applies a retry of a write, which must get the first response again and changes nothing.
     fn after_copy(&self, id: u64, call: &Call) -> Vec<State> {
         let mut state = self.clone();
         let first = state.results.iter_mut().find(|first| first.id == id).expect("the caller has looked");
@@ -114,8 +115,8 @@ impl State {
         paths.into_iter().filter_map(|path| path.finish(moment.call)).collect()
     }
 
-    /// Transactions and commands that read first may write nothing if they would leave the key as it was, unless it
-    /// has come and gone in between.
+    /// Returns whether the key may keep its version. Transactions and read-modify-write commands may skip a write that
+    /// would leave the key unchanged, unless the key was created and deleted in between.
     fn may_keep_version(&self, slot: usize, after: &State, call: &Call) -> bool {
         let is_put = call.steps.iter().all(|step| matches!(step.action, Action::Put(..)));
         let is_plain = is_put && !matches!(call.guard, Guard::Exec(_));
@@ -150,7 +151,7 @@ impl Progress {
         paths
     }
 
-    /// The state after the whole call, if the versions in its response fit.
+    /// Returns the state after the whole call, if the versions in its response are consistent with it.
     fn finish(self, call: &Call) -> Option<State> {
         let mut state = self.state;
         for Step { slot, claims, .. } in &call.steps {

@@ -7,7 +7,7 @@ use super::*;
 
 const UNKNOWN: u64 = u64::MAX;
 
-/// A call on a connection of its own, between two moments in milliseconds.
+/// Returns a call on its own connection. The times are in milliseconds.
 fn call(sent: u64, received: u64, action: Action, claims: &[Claim]) -> Call {
     Call {
         steps: vec![Step { slot: 0, action, claims: claims.to_vec() }],

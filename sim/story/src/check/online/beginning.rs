@@ -1,6 +1,8 @@
-//! The beginning of a cluster, and of a new version. With `peers` no cluster is founded while a peer has never run, and
-//! no key is written before the shards and Prophet are replicated. Nodes with role files wait for the shards alone. While
-//! an upgrade is held, nothing of the new version is used.
+//! Checks how a cluster is founded, and when it starts to use a new version.
+//!
+//! - With `peers`, no cluster is founded until every peer has started once, and no key is written before the shards and
+//!   Prophet are replicated. Nodes with role files wait only for the shards.
+//! - While an upgrade is held, no node uses a feature of the new version.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,7 +10,7 @@ use matrixkv::types::{ClusterVersion, Shard, ShardId, TraceEvent};
 
 use super::{Check, Found, Invariant, Past, Seen};
 
-/// The facts so far.
+/// The state of the cluster's bootstrap, according to the trace events so far.
 #[derive(Clone, Default)]
 pub struct Beginning {
     /// The most voters that each shard has had.

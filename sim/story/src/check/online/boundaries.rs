@@ -1,5 +1,5 @@
-//! A boundary that an administrator has made stays, until an administrator merges its shards. No boundary is
-//! made at the primary lock of a transaction, or at a bucket of write ids.
+//! Checks shard boundaries. A boundary that an administrator created stays until an administrator merges its shards. No
+//! shard splits at the primary lock of a transaction, or at a bucket of write ids.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,11 @@ use matrixkv::{types::TraceEvent, wire::WriteId};
 use super::{Check, Found, Invariant, Seen, keys::is_primary_lock};
 use crate::show;
 
-/// The merges so far.
+/// The merges that have been checked.
 #[derive(Clone, Default)]
 pub struct Boundaries {
-    /// The highest version of a frozen shard at each key. Its other replicas report it later.
+    /// The highest epoch version of a frozen shard, by start key. Only the first report of a freeze is checked, because
+    /// the other replicas may report it much later.
     judged: BTreeMap<Vec<u8>, u64>,
 }
 
@@ -26,7 +27,7 @@ impl Check for Boundaries {
         let judged = self.judged.entry(shard.range.start.clone()).or_default();
         let is_new = *judged < shard.epoch.version;
         *judged = shard.epoch.version.max(*judged);
-        // A shard that has lost all its replicas does not know who made it.
+        // A shard that has lost all its replicas no longer knows whether an administrator created its boundary.
         (is_new && shard.epoch.quorum_loss_count() == 0 && !model.intents.boundaries.may_be(&shard.range.start, false))
             .then(|| {
                 let shard = show::shard(shard);

@@ -1,4 +1,5 @@
-//! Prophet's decisions follow the settings, and no node gives up a value that another disk has.
+//! Checks that Prophet's decisions follow the settings, and that no node declares a value lost while another disk has a
+//! copy.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use matrixkv::types::{DiskEvent, TraceEvent};
 
 use super::{Check, Found, Invariant, Seen};
 
-/// A decision of Prophet is reported within this time.
+/// Maximum delay between a decision of Prophet and its trace event.
 const REPORTED_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Default)]

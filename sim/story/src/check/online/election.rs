@@ -1,13 +1,14 @@
-//! Election safety, on the facts of every replica.
+//! Checks election safety, using the trace events of every replica.
 //!
-//! - Each raft group has at most one leader in a term. A second one means that a vote was given twice.
-//! - A replica's term never goes back, and it votes for one replica in a term, also over restarts (the persistent state
-//!   of figure 2 in the raft paper). A forgotten vote does harm only if a candidate asks for it again, which is rare.
-//!   This check sees it at once.
+//! - Each Raft group has at most one leader per term. A second leader means that a replica voted twice.
+//! - A replica's term never decreases, and it votes for at most one candidate per term, even across restarts (the
+//!   persistent state in figure 2 of the Raft paper). A forgotten vote does harm only if another candidate requests it,
+//!   which is rare. This check detects the forgotten vote at once.
 //!
-//! A leader that was elected in a calm, fully replicated cluster is answered by a majority, so it never gives up.
-//! And in such a cluster a group gets another leader only if the last one hands over. A shard that is merged into its
-//! neighbour is excepted from both, since its replicas go one by one.
+//! Two more rules hold while the cluster is calm, that is, fully replicated and free of faults. A leader elected in
+//! that time hears from a majority, so it never steps down. And a group changes its leader only by a leadership
+//! transfer. A shard that is merged into its neighbour is exempt from both rules, since its replicas are destroyed one
+//! by one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,10 +26,10 @@ pub struct Elections {
     votes: BTreeMap<ReplicaKey, Vote>,
     /// The terms that were won while the cluster was calm.
     won_in_calm: BTreeSet<(ShardId, u64)>,
-    /// The groups whose last leader has not begun to hand over.
+    /// The groups whose latest leader has not started a leadership transfer.
     settled: BTreeSet<ShardId>,
-    /// Leaders of a calm cluster to which no transfer was reported so far. The old leader reports it after a commit,
-    /// which may end after the election.
+    /// Leaders elected in a calm cluster for which no transfer has been reported yet. The old leader reports the
+    /// transfer after a commit, which may finish after the election.
     unasked: BTreeMap<ShardId, (ReplicaId, u64)>,
 }
 
@@ -36,7 +37,7 @@ pub struct Elections {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Vote {
     term: u64,
-    /// None if no candidate got it yet.
+    /// `ReplicaId::NONE` if the replica has not voted in this term.
     to: ReplicaId,
 }
 
@@ -68,7 +69,7 @@ impl Check for Elections {
             }
             _ => {}
         }
-        // Prophet may have a single member.
+        // Prophet's group is exempt, because it may have a single member.
         if let TraceEvent::BecameLeader { shard, .. } = *fact
             && model.intents.has_only_copy_and_witness
             && shard != ShardId::METADATA
@@ -96,7 +97,8 @@ impl Check for Elections {
 }
 
 impl Elections {
-    /// Finds an election that no leader asked for, when the next one of its group shows that no report will come.
+    /// Detects an election that no leadership transfer caused. The violation is reported at the group's next election,
+    /// because the transfer's trace event may still arrive until then.
     fn follow_transfers(&mut self, fact: &TraceEvent, is_calm: bool) -> Found {
         match *fact {
             TraceEvent::TransferringLeader { shard, to, .. }
@@ -117,7 +119,7 @@ impl Elections {
         None
     }
 
-    /// At the end of a run: an election that no leader asked for.
+    /// Describes an election in a calm cluster that no leadership transfer caused, if any. Call it at the end of a run.
     pub fn needless(&mut self) -> Option<String> {
         self.unasked.pop_first().map(unasked)
     }

@@ -1,8 +1,9 @@
-//! Linearizability, at its cause: a read is answered from a view that has all entries which any leader had committed
-//! when the read arrived. A stale view is found even if the key has not changed meanwhile, or no client has heard of
-//! the change.
+//! Checks that no replica serves a stale read. A read must be served from a view that includes every entry that any
+//! leader had committed when the read arrived. Unlike a check of the client history, this detects a stale view even if
+//! the key has not changed, or no client has seen the change.
 //!
-//! A frozen shard answers no read that arrives later, since its neighbour may have changed the keys by then.
+//! A shard must not serve a read that arrives after it is frozen, since its neighbour may have changed the keys by
+//! then.
 
 use std::collections::BTreeMap;
 
@@ -15,22 +16,23 @@ use super::{Check, Found, Invariant, Seen};
 struct Commit {
     index: u64,
     node: usize,
-    /// Whether one of the entries has frozen the shard.
+    /// Whether a committed entry has frozen the shard.
     is_frozen: bool,
 }
 
-/// The reads that wait, with the commit index that each must see.
+/// The pending reads, with the commit index that each must see.
 #[derive(Clone, Default)]
 pub struct Reads {
     commits: BTreeMap<ShardId, Commit>,
-    /// How often each shard has lost its majority for good.
+    /// How many times each shard has permanently lost its quorum.
     losses: BTreeMap<ShardId, u64>,
-    /// By node and token. A refused read stays.
+    /// The pending reads by node and token. The entry of a refused read is not removed.
     waiting: BTreeMap<(usize, u64), Commit>,
 }
 
 impl Check for Reads {
-    /// A new incarnation issues the tokens again, and a local read is answered without having been taken.
+    /// Forgets the node's pending reads. A restarted node reuses tokens, and a local read is served without being
+    /// accepted first, so it could match a stale entry.
     fn started(&mut self, node: usize) {
         self.waiting.retain(|(own, _), _| *own != node);
     }
@@ -45,7 +47,7 @@ impl Check for Reads {
             {
                 self.commits.entry(shard.id).or_default().is_frozen = true;
             }
-            // A shard of which no replica is left begins a new log.
+            // A shard that has lost all its replicas starts a new log.
             TraceEvent::DescriptorChanged { ref shard, .. }
                 if shard.epoch.quorum_loss_count() > *self.losses.get(&shard.id).unwrap_or(&0) =>
             {

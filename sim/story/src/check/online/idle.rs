@@ -1,5 +1,5 @@
-//! No leak: once the clients have stopped and nothing moves, no node has a request, a reservation or half a snapshot
-//! left.
+//! Checks for leaked work. Once the clients have stopped and the cluster is idle, no node may still hold a request, a
+//! reservation or a partial snapshot.
 
 use std::collections::BTreeMap;
 
@@ -10,18 +10,18 @@ use super::{Check, Found, Seen};
 /// Names and numbers of pending work.
 type Counts = Vec<(&'static str, u64)>;
 
-/// The counts that stay while a merge waits for a member that is lost.
+/// The counts that stay above zero while a merge waits for a lost member.
 const OF_MERGES: &[&str] = &["merges", "frozen replicas", "grown replicas"];
 
 /// The pending work of all nodes.
 #[derive(Clone, Default)]
 pub struct Unfinished {
-    /// The last report, by node and part.
+    /// The last report, by node and component.
     last: BTreeMap<(usize, NodeComponent), Option<Counts>>,
 }
 
 impl Check for Unfinished {
-    /// A part that had nothing once has no leak.
+    /// Records a component's pending work. One empty report proves that it has no leak, so later reports are ignored.
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         let TraceEvent::PendingWorkCounts { component, counts } = fact else { return None };
         let last = self.last.entry((node, *component)).or_default();
@@ -35,13 +35,13 @@ impl Check for Unfinished {
 }
 
 impl Unfinished {
-    /// From now on each part of `nodes` has to report once that it has no unfinished work.
+    /// Starts the check: from now on, each component of `nodes` must report once that it has no pending work.
     pub fn ask(&mut self, nodes: &[usize]) {
         let parts = nodes.iter().flat_map(|node| [NodeComponent::Store, NodeComponent::Rpcs].map(|part| (*node, part)));
         self.last = parts.map(|key| (key, None)).collect();
     }
 
-    /// The first part that has not, in words.
+    /// Describes the first component that has not yet reported that it has no pending work.
     pub fn leak(&self) -> Option<String> {
         let ((node, part), last) =
             self.last.iter().find(|(_, last)| last.as_ref().is_none_or(|last| !last.is_empty()))?;

@@ -1,14 +1,15 @@
-//! Versions, TTLs and locks, on each change of a key that a replica applies. The changes of a key form one chain, over
-//! splits, merges, snapshots and restarts.
+//! Checks versions, TTLs and locks whenever a replica applies a change to a key. The changes of a key form one chain,
+//! across splits, merges, snapshots and restarts.
 //!
-//! - Each replica finds the row that the change before has left. Otherwise it is the odd replica.
-//! - A version is higher than all earlier ones of its key, also after a delete and after a lost majority.
+//! - Each replica finds the row that the previous change left. Otherwise it has diverged, and is reported as the "odd
+//!   replica".
+//! - A new version is higher than all earlier versions of its key, even after a delete or a quorum loss.
 //! - A change that keeps the version keeps the length of the value.
-//! - The time of a key's shard never goes back, and a value is removed only after its expiry.
-//! - A merge moves a key to another clock. It keeps the version, and makes no TTL longer. A frozen shard
-//!   changes no key.
-//! - A value that a range deletion has covered is never found again, and no other one is swept.
-//! - A write with an id is applied once in ten minutes of that time.
+//! - The clock of a key's shard never goes back, and a value expires only after its expiry time.
+//! - A merge moves a key to another shard's clock. It keeps the version, and extends no TTL. A frozen shard changes no
+//!   key.
+//! - A value that a range deletion covered is never found again, and the sweep removes no other value.
+//! - A write with an id is applied at most once in ten minutes of shard time.
 //! - While a key is locked, only the lock owner changes its content.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,36 +20,36 @@ use matrixkv::types::{KeyRange, ReplicaId, RowChange, RowChangeCause, ShardId, T
 use super::{Check, Found, Invariant, Seen};
 use crate::{check::cluster::Place, show};
 
-/// For so many milliseconds docs/reference/limits.md promises that a key remembers a write.
+/// How long a key remembers the id of a write, as promised in docs/reference/limits.md.
 const REMEMBERED_MILLIS: u64 = 10 * 60_000;
 
-/// The key of a transaction's primary lock has these bytes before its id.
+/// The bytes that precede the transaction id in the key of a primary lock.
 pub(crate) const PRIMARY_LOCK_MARK: &[u8] = b"!txn.";
 
-/// The commands that concern whole ranges.
+/// The commands that affect whole key ranges.
 #[derive(Clone, Default)]
 struct RangeCommands {
-    /// The range deletions, each with the losses of its shard.
+    /// The range deletions, each with the quorum loss count of its shard.
     deletions: BTreeMap<(Place, ShardId), (KeyRange, u64)>,
-    /// The keys of the frozen shards, by their last versions.
+    /// The key ranges of the frozen shards, by final epoch version and shard.
     frozen: BTreeMap<(u64, ShardId), KeyRange>,
 }
 
 impl RangeCommands {
-    /// The losses of each shard that has deleted a range with `key` after one change and up to another.
+    /// Returns the shard's quorum loss count for each range deletion that covers `key` and lies in `(after, until]`.
     fn deletions(&self, key: &[u8], after: Place, until: Place) -> impl Iterator<Item = u64> {
         let between = self.deletions.range((after, ShardId(u64::MAX))..).take_while(move |((at, _), _)| *at <= until);
         between.filter(move |(_, (range, _))| range.contains(key)).map(|(_, (_, losses))| *losses)
     }
 
-    /// Whether `key` has come to another shard's clock between two changes.
+    /// Returns whether a merge moved `key` to another shard's clock between two changes.
     fn has_moved(&self, key: &[u8], after: Place, before: Place) -> bool {
         let since = self.frozen.range((after.epoch_version, ShardId(0))..);
         since.take_while(|((version, _), _)| *version < before.epoch_version).any(|(_, range)| range.contains(key))
     }
 }
 
-/// A change as its first reporter has applied it.
+/// One change of a key, as applied by the first replica that reported it.
 #[derive(Clone)]
 struct Link {
     shard: ShardId,
@@ -56,7 +57,7 @@ struct Link {
     time: u64,
     after: TracedRowSummary,
     is_locked: bool,
-    /// The hash of the row that each replica has left.
+    /// The hash of the resulting row on each replica.
     reports: Vec<(ReplicaId, u64)>,
 }
 
@@ -66,9 +67,9 @@ struct Chain {
     links: BTreeMap<Place, Link>,
     highest_version: u64,
     was_lost: bool,
-    /// The change that has written its value, unless a majority was lost since.
+    /// The change that wrote the current value, unless the shard has lost its quorum since.
     written: Option<Place>,
-    /// The shard's time at which each id was applied last.
+    /// The shard time at which each write id was last applied.
     ids: BTreeMap<[u8; 16], u64>,
 }
 
@@ -77,9 +78,11 @@ struct Chain {
 pub struct Keys {
     chains: BTreeMap<Bytes, Chain>,
     commands: RangeCommands,
-    /// The versions and shards that a replica has reported as frozen, after all its changes.
+    /// The epoch version and id of each shard that a replica has reported as frozen. That report follows all the
+    /// shard's changes, so no new change may appear.
     closed: BTreeSet<(u64, ShardId)>,
-    /// Keys whose replica took entries for committed that may not be, with its number of losses until then.
+    /// The key ranges of forced recoveries, each with the quorum loss count before the recovery. A recovering replica
+    /// applies entries that may never have been committed.
     recovered: Vec<(KeyRange, u64)>,
 }
 
@@ -96,7 +99,7 @@ impl Check for Keys {
                     return None;
                 }
                 let chain = self.chains.entry(change.key.clone()).or_default();
-                // No replica can read the row of such a key, so its next change may find none.
+                // No replica can read the row of a lost key, so its next change may find no row.
                 if model.intents.damage.lost_keys.contains(&change.key[..])
                     && !std::mem::replace(&mut chain.was_lost, true)
                 {
@@ -136,7 +139,7 @@ impl Keys {
         self.recovered.iter().any(|(range, losses)| epoch.quorum_loss_count() <= *losses && range.contains(key))
     }
 
-    /// The first key of which two replicas have left different rows when they applied this entry.
+    /// Returns the first key for which the two replicas produced different rows when they applied the entry at `index`.
     pub(super) fn first_difference(&self, shard: ShardId, index: u64, replicas: [ReplicaId; 2]) -> Option<&Bytes> {
         let differs = |(place, link): (&Place, &Link)| {
             let [first, second] = replicas.map(|replica| link.reports.iter().rfind(|(by, _)| *by == replica));
@@ -148,7 +151,8 @@ impl Keys {
 }
 
 impl Chain {
-    /// The change of an odd replica is not added, so that the others are not measured by it.
+    /// Checks a change and adds it to the chain. The change of a diverged replica is not added, so that the other
+    /// replicas are not compared with it.
     fn add(
         &mut self,
         shard: ShardId,
@@ -158,7 +162,7 @@ impl Chain {
         commands: &RangeCommands,
     ) -> Found {
         let (losses, time, after) = (change.epoch.quorum_loss_count(), change.shard_time_millis, change.after);
-        // The last changes before a lost majority may be lost with it.
+        // The last changes before a quorum loss may be lost, so do not compare across one.
         let before = self.links.range(..place).next_back().filter(|(_, link)| link.losses == losses);
         if let Some((earlier, link)) = before.filter(|(_, link)| link.after != change.before) {
             let (found, left) = (describe(change.before), describe(link.after));
@@ -206,7 +210,7 @@ impl Chain {
             RowChangeCause::RangeTombstoneSweep => {
                 deletions.next().is_none().then(|| format!("sweeps {}, which no client deleted", describe(*before)))
             }
-            // The deletion may be lost with a majority.
+            // A deletion from before a quorum loss may have been lost.
             _ => deletions
                 .any(|losses| losses == epoch.quorum_loss_count())
                 .then(|| format!("finds {} after its range was deleted", describe(*before))),
@@ -241,12 +245,13 @@ impl Chain {
     }
 }
 
-/// Whether `key` is the row with the decision of a transaction. That row is locked, and has no value to delete.
+/// Returns whether `key` is the row that holds a transaction's decision. That row is locked, and has no value to
+/// delete.
 pub(super) fn is_primary_lock(key: &[u8]) -> bool {
     key.windows(PRIMARY_LOCK_MARK.len()).any(|part| part == PRIMARY_LOCK_MARK)
 }
 
-/// The content of a key that was locked changes only as its transaction releases it.
+/// Checks that the content of a locked key changes only when its transaction releases the lock.
 fn judge_lock(RowChange { cause, before, after, is_locked, .. }: &RowChange) -> Option<String> {
     let is_changed = (before.version, before.expiry) != (after.version, after.expiry);
     let is_settled = matches!(cause, RowChangeCause::Transaction { .. }) && !is_locked;
@@ -254,8 +259,8 @@ fn judge_lock(RowChange { cause, before, after, is_locked, .. }: &RowChange) -> 
         .then(|| format!("changes a held key to {}: {cause:?}", describe(*after)))
 }
 
-/// A merge keeps a value and its lock, and leaves it no more of its TTL than it had at its last change. The
-/// clients find a TTL that has become shorter.
+/// Checks that a merge keeps a value and its lock, and leaves no more TTL than remained at the key's last change. A TTL
+/// that became shorter is left for the clients to detect.
 fn judge_merge(change: &RowChange, time_before: Option<u64>, was_locked: bool) -> Option<String> {
     let RowChange { cause, shard_time_millis: time, before, after, is_locked, .. } = change;
     let earlier = time_before.filter(|_| *cause == RowChangeCause::Merge)?;
@@ -329,7 +334,7 @@ mod tests {
         )
     }
 
-    /// The first violation when one replica applies these changes.
+    /// Applies `changes` on one replica, and returns the first violation.
     fn judge<const N: usize>(changes: [RowChange; N]) -> Option<String> {
         let mut keys = Rig::<Keys>::default();
         (6..).zip(changes).find_map(|(index, change)| apply(&mut keys, 1, index, change)).map(|(_, why)| why)

@@ -1,15 +1,16 @@
-//! Log matching and state machine safety, on the facts of every replica.
+//! Checks log matching and state machine safety, using the trace events of every replica.
 //!
-//! - The committed entry at an index of a group has the same term on all replicas. The one from which a shard is
-//!   recovered also applies entries that were never committed.
-//! - Replicas with the same applied index have the same hash of data and descriptor, and the same rolling hash of
-//!   all entries. The rolling hash shows an entry that was applied twice, or not at all, even if the data agree.
-//! - A replica that is opened again stands where some replica stood at that index. It never applies an entry that its
-//!   disk already had, and between restarts its index only grows.
-//! - While a snapshot replaces a replica's data it applies nothing, also over restarts, and it does not begin with
-//!   another snapshot.
+//! - The committed entry at an index has the same term on all replicas of a group. The replica from which a shard is
+//!   recovered is exempt, because it also applies entries that were never committed.
+//! - Replicas with the same applied index have the same hash of data and descriptor, and the same rolling hash of all
+//!   entries. The rolling hash exposes an entry that was applied twice or skipped, even if the data agree.
+//! - A reopened replica has the state that was reported for its applied index. It never applies an entry that its disk
+//!   already reflects, and between restarts its applied index only grows.
+//! - While a snapshot replaces a replica's data, the replica applies no entry and starts no other snapshot, even across
+//!   restarts.
 //!
-//! Two replicas that differ do not show which is wrong. So the odd one is named at the end, when more have reported.
+//! When two replicas differ, either may be wrong. So the diverged ("odd") replica is named at the end of the run, when
+//! more replicas have reported.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +22,7 @@ use matrixkv::types::{Peer, ShardId, TraceEvent};
 use super::{Check, Found, Invariant, ReplicaKey, Seen, keys::Keys};
 use crate::{check::cluster::Shards, show};
 
-/// The state of a group after an index, and its first reporter.
+/// The state of a group after it applied an index, and the replica that reported it.
 #[derive(Clone, Copy, Debug)]
 struct Step {
     /// Known once a replica applied the entry; a snapshot does not carry it.
@@ -35,20 +36,22 @@ struct Step {
 /// All committed entries of all groups, as far as any replica applied them.
 #[derive(Clone, Default)]
 pub struct Logs {
-    /// For each index: all that is known of it, and each report.
+    /// For each shard and index: the state merged from all reports, and the individual reports.
     steps: BTreeMap<(ShardId, u64), (Step, Vec<Step>)>,
-    /// The index at which replicas differ, by the message of the violation.
+    /// The shard and index at which replicas differ, keyed by the violation's message.
     disputes: BTreeMap<String, (ShardId, u64)>,
-    /// How far each replica got in its node's current incarnation.
+    /// The applied index of each replica in its node's current incarnation.
     applied: BTreeMap<ReplicaKey, u64>,
-    /// The snapshot by which each replica's data are being replaced, as recorded on its disk. It survives a restart.
+    /// The index of the snapshot that each replica is installing. The replica records it on disk, so it survives a
+    /// restart.
     installing: BTreeMap<ReplicaKey, u64>,
-    /// Replicas that were open when their shard was lost: a removed one may still apply entries of the old log. Also
-    /// those of `recovering` that have left the committed log.
+    /// Replicas that are exempt from comparison. Some were open when their shard was lost, and a removed replica may
+    /// still apply entries of the old log. The others are in `recovering`, and have diverged from the committed log.
     of_lost_logs: BTreeSet<ReplicaKey>,
-    /// The first key of each replica, which never changes.
+    /// The start key of each replica, which never changes.
     starts: BTreeMap<ReplicaKey, Vec<u8>>,
-    /// Replicas that go on without their majority. They apply their whole log, also what another leader has replaced.
+    /// Replicas that a forced recovery continues without a quorum. They apply their whole log, including entries that
+    /// another leader has overwritten.
     recovering: BTreeSet<ReplicaKey>,
 }
 
@@ -58,7 +61,7 @@ impl Check for Logs {
             TraceEvent::ReplicaOpened { shard, replica, index, rolling_hash, .. } => {
                 let key = (node, shard, replica);
                 self.applied.insert(key, index);
-                // The end may have become durable without a report.
+                // The installation may have become durable without a trace event.
                 if self.installing.get(&key).is_some_and(|snapshot| *snapshot <= index) {
                     self.installing.remove(&key);
                 }
@@ -111,7 +114,7 @@ impl Check for Logs {
         self.installing.retain(|(survives, _, _), _| *survives != node);
     }
 
-    /// All replicas of `shard` are lost, and it begins with another log.
+    /// Forgets the log of `shard`, because all its replicas are lost and it starts a new log.
     fn lost_shard(&mut self, shard: ShardId) {
         self.steps.retain(|(of, _), _| *of != shard);
         self.of_lost_logs.extend(self.applied.keys().filter(|(_, of, _)| *of == shard));
@@ -119,7 +122,7 @@ impl Check for Logs {
 }
 
 impl Logs {
-    /// A violation if the replica does `what` while it is still installing a snapshot.
+    /// Returns a violation if the replica does `what` while it is still installing a snapshot.
     fn during_install(&self, key: ReplicaKey, what: fmt::Arguments) -> Found {
         let index = self.installing.get(&key)?;
         let (node, shard, replica) = key;
@@ -128,7 +131,8 @@ impl Logs {
         Some((Invariant::Applied, message))
     }
 
-    /// A replica that has not applied all that another one of its shard has, and has not gone with its folder.
+    /// Describes a replica that has applied less than another replica of its shard, if any. Replicas that were lost
+    /// with their data directory are ignored.
     pub fn laggard(&self, shards: &Shards) -> Option<String> {
         let mut applied = BTreeMap::new();
         for ((node, shard, replica), index) in &self.applied {
@@ -146,7 +150,7 @@ impl Logs {
         })
     }
 
-    /// A replica's index only grows within an incarnation.
+    /// Checks that a replica's applied index only grows within an incarnation.
     fn advances(&mut self, key: ReplicaKey, index: u64) -> Found {
         let before = self.applied.insert(key, index)?;
         let (node, shard, replica) = key;
@@ -156,7 +160,7 @@ impl Logs {
         })
     }
 
-    /// All replicas have the same state at the same index.
+    /// Checks that all replicas have the same state at the same index.
     fn stands(&mut self, key: ReplicaKey, index: u64, now: Step) -> Found {
         let committed_term = || self.steps.get(&(key.1, index)).and_then(|(known, _)| known.term);
         if now.term.is_some() && self.recovering.contains(&key) && now.term != committed_term() {
@@ -178,7 +182,7 @@ impl Logs {
         described
     }
 
-    /// If `message` says that replicas differ, puts the odd replica and the first key that differs before it.
+    /// If `message` says that replicas differ, prefixes it with the diverged replica and the first key that differs.
     pub fn blame(&self, message: &mut String, keys: &Keys) {
         let Some(&(shard, index)) = self.disputes.get(message) else { return };
         let Some((_, reports)) = self.steps.get(&(shard, index)) else { return };
@@ -202,7 +206,7 @@ fn name((node, _, replica): ReplicaKey) -> String {
     format!("{replica} on node{node}")
 }
 
-/// The reports that agree in `state`, one of each replica, the largest side first.
+/// Groups the reports by `state`, largest group first. A group has at most one report from each replica.
 fn sides(reports: &[Step], state: impl Fn(&Step) -> Option<u64>) -> Vec<Vec<Step>> {
     let mut sides: BTreeMap<u64, BTreeMap<ReplicaKey, Step>> = BTreeMap::new();
     for (state, step) in reports.iter().filter_map(|step| Some((state(step)?, step))) {

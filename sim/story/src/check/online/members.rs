@@ -1,6 +1,6 @@
-//! Prophet adds a voter before it removes one. A shard that has had as many voters as it is to have
-//! never has fewer again, unless an administrator asked for that, or one of its replicas is out of service: that one
-//! may have to go before its own store can take the next one.
+//! Checks that Prophet adds a voter before it removes one. Once a shard has its target number of voters, it never has
+//! fewer, unless an administrator requested that or one of its replicas is quarantined. A quarantined replica may have
+//! to be removed before its store can take the replacement.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,7 @@ impl Members {
             return None;
         }
         self.newest.insert(shard.id, (shard.epoch, voters));
-        // A shard that has lost its majority for good goes on with one replica.
+        // A shard that has permanently lost its quorum is recovered with a single replica.
         let is_recovered = |epoch: Epoch| epoch.quorum_loss_count() < shard.epoch.quorum_loss_count();
         let is_short = |(epoch, before): &(Epoch, usize)| {
             *before >= intents.voters && voters < intents.voters && !is_recovered(*epoch)

@@ -1,5 +1,5 @@
-//! The checks that judge each fact while the run goes on. A new one is a file with a type that implements [`Check`],
-//! and a line in the list below.
+//! The checks that examine each trace event while the run is in progress. To add one, write a file with a type that
+//! implements [`Check`], and add it to the list below.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use matrixkv::{
 
 use super::{ClusterModel, Invariant, Past, ReplicaKey};
 
-/// A fact, with all that a check may know beside it.
+/// A trace event, with the context that a check may use.
 #[derive(Clone, Copy)]
 pub(super) struct Seen<'a> {
     /// The node that reports it.
@@ -20,43 +20,43 @@ pub(super) struct Seen<'a> {
     pub model: &'a ClusterModel,
 }
 
-/// The invariant that is violated and how, if one is.
+/// The violated invariant and a description of the violation, if there is one.
 pub(super) type Found = Option<(Invariant, String)>;
 
-/// A check of facts. It keeps only the state that the model lacks.
+/// A check of trace events. It keeps only the state that the cluster model lacks.
 pub(super) trait Check {
-    /// Judges a fact against the model as it was before.
+    /// Checks a trace event before it is applied to the model.
     fn fact(&mut self, _seen: Seen) -> Found {
         None
     }
 
-    /// Judges a claim of `node`.
+    /// Checks a trace event that reports which rows `node` read or dropped.
     fn claim(&mut self, _node: usize, _claim: &ReadTraceEvent, _model: &ClusterModel) -> Found {
         None
     }
 
-    /// The least that the model must know of the cluster's history for this check to hold.
+    /// Returns the least that the model must know of the cluster's history for this check to be valid.
     fn bears(&self) -> Past {
         Past::Diverged
     }
 
-    /// Judges the model that the fact has left.
+    /// Checks the model after the trace event has been applied to it.
     fn after_fact(&mut self, _seen: Seen) -> Found {
         None
     }
 
-    /// All facts of an instant are in.
+    /// Called once all trace events of an instant have been reported.
     fn time_passes(&mut self) -> Found {
         None
     }
 
-    /// A node starts a new incarnation.
+    /// Called when a node starts a new incarnation.
     fn started(&mut self, _node: usize) {}
 
-    /// A node has lost its folder, or has an old copy of it.
+    /// Called when a node's data directory is lost, or replaced by an old copy.
     fn lost_folder(&mut self, _node: usize) {}
 
-    /// All voters of a shard have lost their folders, so it begins as a new raft group.
+    /// Called when all voters of a shard have lost their data directories, so that it restarts as a new Raft group.
     fn lost_shard(&mut self, _shard: ShardId) {}
 }
 
@@ -76,7 +76,7 @@ macro_rules! checks {
                 $(visit(&mut self.$module);)*
             }
 
-            /// Visits those that hold with this `past`.
+            /// Visits the checks that are valid for this `past`.
             pub fn judging(&mut self, past: Past, mut visit: impl FnMut(&mut dyn Check)) {
                 self.each(|check| {
                     if past <= check.bears() {
@@ -88,7 +88,7 @@ macro_rules! checks {
     };
 }
 
-// A report is about the first violation. So where one fact fails two checks, the order decides.
+// A report shows only the first violation. If one trace event fails two checks, this order decides which is shown.
 checks! {
     election::Elections,
     log::Logs,
@@ -112,7 +112,7 @@ checks! {
 mod tests {
     use super::*;
 
-    /// One check with a model of its own, fed as the observer feeds them.
+    /// One check with its own model. It passes them trace events in the same order as the observer.
     #[derive(Default)]
     pub(super) struct Rig<C> {
         pub check: C,

@@ -1,5 +1,5 @@
-//! For consistent snapshots, a store keeps writes waiting for no longer than `limits.cut-pause-max`, and for a tenth of
-//! its time at most.
+//! Checks how long a store pauses writes for consistent snapshots: at most `limits.cut-pause-max` at a time, and at
+//! most a tenth of the time overall.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,16 +8,16 @@ use matrixkv::types::{Instant, TraceEvent};
 use super::{Check, Found, Invariant, Seen};
 use crate::show;
 
-/// Writes go on for this many times the length of a pause.
+/// After a pause, writes must run for this many times its length.
 const REST_TIMES: u32 = 9;
 
-/// A longer pause comes of a fault, and counts as one of this length.
+/// A longer pause is caused by a fault, and counts as a pause of this length.
 const COUNTED_MAX: Duration = Duration::from_secs(1);
 
 /// The pauses of all stores.
 #[derive(Clone, Default)]
 pub struct Pauses {
-    /// The end and the length of each node's last pause, by the clock of its present incarnation.
+    /// The end and the length of each node's last pause, by the clock of its current incarnation.
     last: BTreeMap<usize, (Instant, Duration)>,
 }
 
@@ -37,7 +37,7 @@ impl Check for Pauses {
         None
     }
 
-    /// `node` begins a new incarnation, whose clock is a new one.
+    /// Forgets the node's last pause, because a new incarnation has a new clock.
     fn started(&mut self, node: usize) {
         self.last.remove(&node);
     }

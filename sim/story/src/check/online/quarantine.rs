@@ -1,16 +1,16 @@
-//! No replica is out of service but those that the plan damaged: whatever else puts one there is a bug, also where the
-//! cluster heals it by itself.
+//! Checks that only replicas corrupted by the plan are quarantined. Any other quarantine is a bug, even if the cluster
+//! repairs the replica by itself.
 
 use matrixkv::types::TraceEvent;
 
 use super::{Check, Found, Invariant, Seen};
 
-/// The reasons for which damaged replicas went out of service.
+/// The reasons for which corrupted replicas were quarantined.
 #[derive(Clone, Default)]
 pub struct Quarantine(Vec<String>);
 
 impl Check for Quarantine {
-    /// The model learns from the fact itself which replica has a damaged value.
+    /// Runs after the model is updated, because the model may learn from this very event which replica is corrupt.
     fn after_fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         let TraceEvent::Quarantined { shard, replica, reason } = fact else { return None };
         if !model.intents.damage.replicas.contains(&(node, *shard)) {
@@ -23,7 +23,7 @@ impl Check for Quarantine {
 }
 
 impl Quarantine {
-    /// Whether a damaged replica has gone out of service for this panic.
+    /// Returns whether a deliberately corrupted replica was quarantined because of this panic.
     pub fn explains(&self, panic: &str) -> bool {
         self.0.iter().filter_map(|why| why.split_once("panic: ")).any(|(_, why)| panic.starts_with(why))
     }

@@ -1,16 +1,17 @@
-//! Key ranges and memberships, on the facts of every replica.
+//! Checks key ranges and memberships, using the trace events of every replica.
 //!
-//! - the newest descriptors of all shards never overlap, and cover the key space from the time on when they first do;
-//! - all descriptors of one shard and epoch are equal. A replica's epoch only grows;
-//! - a shard has at most one replica on a store, in its descriptors and on the node. A replica id is used for one shard
-//!   on one store, once;
-//! - a replica is destroyed only if a newer membership lacks it, or a merge of its shard is committed. It never comes
-//!   back, and neither does an earlier one;
-//! - a shard takes the keys of another one only by a merge, and with a higher version. That one has ended for good;
-//! - raft's voters are the descriptor's.
+//! - The newest descriptors of all shards never overlap. Once they cover the key space, they always do.
+//! - All descriptors of one shard and epoch are equal. A replica's epoch only grows.
+//! - A shard has at most one replica per store, both in its descriptors and on the node. A replica id is used once, for
+//!   one shard on one store.
+//! - A replica is destroyed only if a newer membership omits it, or a merge of its shard is committed. It never comes
+//!   back, and neither does an earlier replica.
+//! - A shard takes over the keys of another shard only by a merge, and with a higher epoch version. The absorbed shard
+//!   never returns.
+//! - Raft's voters are the same as the descriptor's.
 //!
-//! A removed replica, or one of a shard that has ended, may exist for a while during the run. A settled cluster has
-//! none at the end.
+//! A removed replica, or a replica of a merged shard, may linger during the run. None may be left once the cluster has
+//! settled.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,21 +20,21 @@ use matrixkv::types::{Epoch, KeyRange, ReplicaId, Shard, ShardId, StoreId, Trace
 use super::{Check, Found, Invariant, Past, ReplicaKey, Seen};
 use crate::{check::cluster::Shards, show};
 
-/// The past of replicas and ranges, which the model does not keep.
+/// The history of replicas and ranges, which the model does not keep.
 #[derive(Clone, Default)]
 pub struct Ranges {
     homes: BTreeMap<ReplicaId, (ShardId, StoreId)>,
     destroyed: BTreeSet<ReplicaKey>,
-    /// Replicas that were opened where an earlier one had been destroyed.
+    /// Replicas that were opened on a node where an earlier replica of their shard had been destroyed.
     successors: BTreeSet<ReplicaKey>,
-    /// Replicas that a later membership of their shard was without.
+    /// Replicas that a later membership of their shard omitted.
     removed: BTreeSet<ReplicaId>,
-    /// The node, epoch and keys of each replica whose rows a recovery has taken.
+    /// The node, epoch and key range of each replica whose rows a recovery has used.
     sources: Vec<(usize, Epoch, KeyRange)>,
-    /// The number of changes of ranges that are judged.
+    /// The number of range changes that have been checked.
     judged: u64,
     covered: bool,
-    /// A gap in the key space, as of now.
+    /// A description of the current gap in the key space, if any.
     gap: Option<String>,
 }
 
@@ -85,21 +86,21 @@ impl Check for Ranges {
         self.judge_ranges(&model.shards).map(|message| (Invariant::Ranges, message))
     }
 
-    /// A restarted node reports its replicas one by one, and may have applied a split that
-    /// no fact has named. So a gap counts only if it is still there afterwards.
+    /// Reports a gap only if it remains at the end of the instant. A restarted node reports its replicas one by one,
+    /// and may have applied a split without a trace event.
     fn time_passes(&mut self) -> Found {
         let gap = std::mem::take(&mut self.gap)?;
         Some((Invariant::Ranges, gap))
     }
 
-    /// An old copy of a folder may have replicas that were destroyed since.
+    /// Forgets the node's destroyed replicas, because an old copy of its data directory may still contain them.
     fn lost_folder(&mut self, node: usize) {
         self.destroyed.retain(|(home, _, _)| *home != node);
     }
 }
 
 impl Ranges {
-    /// How many replicas were opened where an earlier one of their shard had been destroyed.
+    /// Returns how many replicas were opened on a node where an earlier replica of their shard had been destroyed.
     pub fn successors(&self) -> usize {
         self.successors.len()
     }
@@ -108,7 +109,7 @@ impl Ranges {
         let (node, shard, replica) = key;
         let other = shards.living().get(&(node, shard)).copied().filter(|other| *other != replica);
         if let Some(replaced) = other.filter(|other| shard == ShardId::METADATA && *other < replica) {
-            // A member of Prophet has joined again, in the batch that erases its old replica.
+            // A member of Prophet has rejoined. The batch that creates its new replica also erases the old one.
             self.destroyed.insert((node, shard, replaced));
         } else if let Some(other) = other {
             return Some(format!("{replica} of {shard} is opened on node{node}, which has {other} of it already"));
@@ -126,19 +127,19 @@ impl Ranges {
         let (node, shard, replica) = key;
         self.destroyed.insert(key);
         let newest = shards.newest(shard).filter(|_| !shards.is_absorbed(shard))?;
-        // A store that could not read the id of its replica reports the last one that it may have had. That one may be
-        // on another node.
+        // A store that could not read its replica's id reports the latest id that the replica may have had. That id may
+        // belong to a replica on another node.
         let is_elsewhere =
             shards.living().iter().any(|((home, id), other)| *home != node && (*id, *other) == (shard, replica));
         let is_member = newest.peer(replica).is_some() && !is_elsewhere && !self.saves_other_half(shards, key, newest);
         is_member.then(|| format!("{replica} on node{node} is destroyed, and is a member: {}", show::shard(newest)))
     }
 
-    /// Whether `shard` has lost its majority, and a recovery takes a replica that has missed its split. That one goes
-    /// first, for the keys that were split off, and then the shard goes on with another one.
+    /// Returns whether `shard` has lost its quorum, and a recovery uses the replica `key`, which missed a split. That
+    /// replica is destroyed first, to recover the keys that were split off. The shard then continues with another one.
     fn saves_other_half(&self, shards: &Shards, key: ReplicaKey, shard: &Shard) -> bool {
         let lost = shards.lost_voters(shard);
-        // The recovery applies the rest of its log first, which may change its members.
+        // The recovery first applies the rest of the log, which may change the members. So compare only the version.
         let is_source = |(node, epoch, range): &(usize, Epoch, KeyRange)| {
             *node == key.0
                 && shards.epoch_of(key).is_some_and(|own| own.version == epoch.version)
@@ -168,7 +169,7 @@ impl Ranges {
         self.judge_placement(shard)
     }
 
-    /// Whether its replicas are on the stores where they may be.
+    /// Checks that each replica has a store of its own, was never removed, and has an id that is not used elsewhere.
     fn judge_placement(&mut self, shard: &Shard) -> Option<String> {
         let stores: BTreeSet<_> = shard.peers.iter().map(|peer| peer.store).collect();
         if stores.len() < shard.peers.len() {
@@ -211,7 +212,7 @@ impl Ranges {
     }
 }
 
-/// Whether raft's own membership is another one than the descriptor.
+/// Returns a violation if Raft's voters differ from the descriptor's.
 fn counts_others(replica: ReplicaId, shard: &Shard, voters: &[ReplicaId]) -> Option<String> {
     let described: BTreeSet<_> = shard.voters().map(|peer| peer.replica).collect();
     let counted = voters.iter().copied().collect();

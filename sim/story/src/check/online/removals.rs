@@ -1,9 +1,9 @@
-//! No store gives up the last copy of a key. The rows that a replica loses by its removal or by a raft snapshot stay on
-//! its store as a remnant, or a replica in a folder that is not lost has those keys. A remnant goes only beside such a
-//! replica.
+//! Checks that no store deletes the last copy of a key. When a replica loses rows through its removal or a Raft
+//! snapshot, either the rows stay on its store as an orphaned range, or a replica in a surviving data directory has
+//! those keys. An orphaned range is dropped only if such a replica exists.
 //!
-//! The keys that the replica's own shard still has are excepted, since that shard has decided the removal in its log. So
-//! are those of a merge, whose rows are in the log of the shard that absorbs them.
+//! Keys that the replica's own shard still owns are exempt, since that shard decided the removal in its log. So are the
+//! keys of a merge, whose rows are in the log of the absorbing shard.
 
 use matrixkv::{
     read_trace::ReadTraceEvent,
@@ -35,7 +35,8 @@ impl Check for Removals {
     }
 }
 
-/// `node` gives up the rows of `ranges`, which are those of its replica of `shard` or else of a remnant.
+/// Checks that another copy exists when `node` deletes the rows of `ranges`. They belong to its replica of `shard`, or
+/// to an orphaned range if `shard` is `None`.
 fn judge(
     model: &ClusterModel,
     node: usize,

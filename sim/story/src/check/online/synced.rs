@@ -1,5 +1,5 @@
-//! Durability, at its cause: when a leader counts an entry as committed, and so answers its writes, a majority of the
-//! voters has synced it. A missing sync is found without the power cut that would lose the write.
+//! Checks that a majority of the voters has synced an entry by the time the leader commits it and acknowledges its
+//! writes. This detects a missing sync without the power cut that would lose the write.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,9 @@ use matrixkv::{
 use super::{Check, Found, Invariant, Seen};
 use crate::show;
 
-/// The ends that the logs of all replicas have had on disk. None is forgotten, since a leader may count on an
-/// acknowledgement that is on its way while the follower loses its folder, or gets the entries of the next leader.
+/// The last index that each replica has synced in each term. Nothing is forgotten, because a leader may count an
+/// acknowledgement that is still in flight while the follower loses its data directory, or receives the entries of the
+/// next leader.
 #[derive(Clone, Default)]
 pub struct Synced(BTreeMap<(ShardId, ReplicaId), LastIndexByTerm>);
 
@@ -26,7 +27,7 @@ impl Check for Synced {
                 *last = index.max(*last);
                 None
             }
-            // A new group begins with a committed index that stands for no entry.
+            // A new group starts with a commit index that corresponds to no entry.
             TraceEvent::Committed { shard, replica, index, term, ref voters } if index > INITIAL_LOG_INDEX => {
                 let lacking = || voters.iter().filter(|voter| !self.has(shard, **voter, index, term));
                 (2 * lacking().count() >= voters.len()).then(|| {
@@ -45,7 +46,8 @@ impl Check for Synced {
 }
 
 impl Synced {
-    /// One sync may cover the entry and those of a later leader behind it.
+    /// Returns whether `replica` has synced the entry. Later terms count too, because one sync may cover both the entry
+    /// and a later leader's entries after it.
     fn has(&self, shard: ShardId, replica: ReplicaId, index: u64, term: u64) -> bool {
         self.0.get(&(shard, replica)).is_some_and(|ends| ends.range(term..).any(|(_, last)| *last >= index))
     }

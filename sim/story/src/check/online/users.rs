@@ -1,6 +1,6 @@
-//! Access, at its cause: the list of users by which a node judges requests never goes back, also over restarts.
+//! Checks that a node never reverts to an older user list for access control, even across restarts.
 //!
-//! A list has no version, so it counts as old as the applied index of the member of Prophet that sent it.
+//! A user list has no version, so it is dated by the applied index of the member of Prophet that sent it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,12 +8,12 @@ use matrixkv::types::{TraceEvent, User};
 
 use super::{Check, Found, Invariant, Past, Seen};
 
-/// The lists that Prophet has sent, and how far each node has come.
+/// The user lists that Prophet has sent, and how recent each node's list is.
 #[derive(Clone, Default)]
 pub struct Users {
     /// By the hash of a list: the applied indexes at which it was sent.
     sent: BTreeMap<u64, BTreeSet<u64>>,
-    /// By node: the lowest index that its list can be of.
+    /// By node: the lowest index at which its current list may have been sent.
     known: BTreeMap<usize, u64>,
 }
 
@@ -21,7 +21,7 @@ impl Check for Users {
     fn fact(&mut self, Seen { node, fact, model, .. }: Seen) -> Found {
         match *fact {
             TraceEvent::UserListSent { applied, hash, .. } => drop(self.sent.entry(hash).or_default().insert(applied)),
-            // Its folder has a list that was sent before the first fact.
+            // The node's data directory has a list that was sent before the trace began.
             TraceEvent::UserListApplied { hash }
                 if model.intents.past != Past::Known && !self.known.contains_key(&node) =>
             {
@@ -42,7 +42,7 @@ impl Check for Users {
 impl Users {
     fn learn(&mut self, node: usize, hash: u64) -> Found {
         let indexes = self.sent.entry(hash).or_default();
-        // A node of a cluster that is too old for users knows without asking that there are none.
+        // If the cluster version predates users, a node knows that the list is empty without a request to Prophet.
         indexes.extend((hash == User::hash_all(&[])).then_some(0));
         let before = self.known.remove(&node).unwrap_or(0);
         if let Some(index) = indexes.range(before..).next() {

@@ -1,10 +1,10 @@
-//! A replica's rows are those of the model at its applied index, whenever it uses them.
+//! Checks that whenever a replica reads its rows, they match the model at its applied index.
 //!
-//! - A read finds exactly the values and locks that the changes up to that index have left. Local reads, scans, exports
-//!   and cuts all count.
-//! - A leader's walk finds each key that has a TTL or a lock from the first step of the walk to the last.
+//! - A read finds exactly the values and locks that the changes up to that index produced. This covers local reads,
+//!   scans, exports and consistent snapshots.
+//! - A leader's TTL scan, here called a walk, finds every key that has a TTL or a lock from its first step to its last.
 //!
-//! The changes of a key before a lost majority may be lost, so such a key is judged again from its next change on.
+//! A key's changes before a quorum loss may be lost, so checking of that key resumes at its next change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,11 +20,11 @@ use crate::{
     show,
 };
 
-/// The walks under way.
+/// The TTL scans in progress.
 #[derive(Clone, Default)]
 pub struct Views {
     walks: BTreeMap<(usize, ShardId), Walk>,
-    /// The keys of the step that is about to be reported.
+    /// The keys found by the scan step that is about to be reported.
     found: Vec<Bytes>,
 }
 
@@ -32,7 +32,7 @@ pub struct Views {
 struct Walk {
     term: u64,
     began: Place,
-    /// The first key of its first step, and that of its last one.
+    /// The start key of the first step. `reached` is the start key of the latest step.
     start: Vec<u8>,
     reached: Vec<u8>,
     found: BTreeSet<Bytes>,
@@ -63,7 +63,7 @@ impl Check for Views {
 }
 
 impl Views {
-    /// Gives the walk if this step is its last one.
+    /// Records one step of a TTL scan, and returns the scan if that was its last step.
     fn step(
         &mut self,
         node: usize,
@@ -112,7 +112,8 @@ fn judge_read(
             compared.push((key.clone(), found, ObservedKeyState { version, is_locked: last.is_locked }));
         }
     }
-    // No change has made these rows. A scan also reports the row before which it stops.
+    // No change created the remaining rows. Ignore those outside the range: a scan also reports the row at which it
+    // stops.
     rows.retain(|key, _| model.intents.past == Past::Known && range.contains(key));
     compared.extend(rows.into_iter().map(|(key, found)| (key, found, ObservedKeyState::default())));
     let (key, found, left) = compared.into_iter().find(|(_, found, left)| found != left)?;
@@ -146,7 +147,8 @@ mod tests {
 
     const SHARD: ShardId = ShardId(3);
 
-    /// The key `k` gets version 1 with a TTL at index 6, and is deleted with a range at index 8.
+    /// Checks `claims` against a history in which `k` gets version 1 with a TTL at index 6, and a range deletion
+    /// removes it at index 8.
     fn judge(claims: &[ReadTraceEvent]) -> Option<String> {
         let (mut views, replica, epoch) = (Rig::<Views>::default(), ReplicaId(1), Epoch::FIRST);
         let (before, after) =

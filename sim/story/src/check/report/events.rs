@@ -1,5 +1,5 @@
-//! The events of a run, for the report of a failure. During the run it is not known which ones will matter, so all are
-//! kept up to a limit, and [`super::story`] chooses among them at the end.
+//! The events of a run, for the report of a failure. Which events matter is not known until the run ends, so all are
+//! kept up to a limit, and [`super::story`] then selects among them.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -10,28 +10,28 @@ use matrixkv::types::{DiskEvent, KeyRange, ReplicaId, Shard, ShardId, TraceEvent
 
 use crate::show::Homes;
 
-/// Events that are kept, the last ones: those of some ten busy minutes.
+/// The number of most recent events that are kept. It covers about ten busy minutes.
 const KEPT_MAX: usize = 50_000;
 
-/// All that happened so far.
+/// The events and faults so far.
 #[derive(Default)]
 pub struct Events {
     pub(super) kept: VecDeque<(Duration, What)>,
     pub(super) faults: Vec<Fault>,
-    /// Which shard has had which keys, and since when.
+    /// Each key range that a shard has had, and since when.
     ranges: Vec<(Duration, ShardId, KeyRange)>,
     versions: BTreeMap<ShardId, u64>,
     pub(super) homes: Homes,
-    /// The versions that operations read or named, in words, by process and by the time of the request.
+    /// Descriptions of the versions that operations read or named, by process and request time.
     pub(super) tags: BTreeMap<(u64, Duration), String>,
 }
 
 /// An event.
 #[allow(clippy::large_enum_variant, reason = "nearly all are facts")]
 pub(super) enum What {
-    /// A node reported a fact.
+    /// A node reported a trace event.
     Fact(usize, TraceEvent),
-    /// Something else, in words.
+    /// The description of an event in the simulated world.
     World(String),
 }
 
@@ -43,7 +43,7 @@ pub(super) struct Fault {
 }
 
 impl Events {
-    /// `node` reports `fact`.
+    /// Records a trace event of `node`.
     pub(super) fn fact(&mut self, node: usize, at: Duration, fact: &TraceEvent) {
         match fact {
             TraceEvent::DescriptorChanged { replica, shard, .. } => self.learn(node, at, *replica, [shard]),
@@ -56,23 +56,23 @@ impl Events {
         }
     }
 
-    /// Something happened to the world.
+    /// Records an event in the simulated world.
     pub(super) fn world(&mut self, at: Duration, text: String) {
         self.keep(at, What::World(text));
     }
 
-    /// A fault happened, and lasts for so long.
+    /// Records a fault that starts at `at` and has the duration `lasts`.
     pub(super) fn fault(&mut self, at: Duration, lasts: Duration, text: String) {
         self.faults.push(Fault { at, until: at + lasts, text });
     }
 
-    /// No fault acts any more.
+    /// Records that all faults are healed.
     pub(super) fn healed(&mut self, at: Duration) {
         self.faults.iter_mut().for_each(|fault| fault.until = fault.until.min(at));
         self.world(at, "all faults are healed".into());
     }
 
-    /// The shard that had `key` at that time.
+    /// Returns the shard that owned `key` at time `at`.
     pub(super) fn holder(&self, key: &[u8], at: Duration) -> Option<ShardId> {
         let known = self.ranges.iter().take_while(|(since, ..)| *since <= at);
         known.fold(None, |holder, (_, shard, range)| match range.contains(key) {
@@ -88,7 +88,7 @@ impl Events {
         self.kept.push_back((at, what));
     }
 
-    /// A replica's descriptor says on which store it is, and so whose store that is.
+    /// Records the key ranges of `shards`, and that the store of `replica` belongs to `node`.
     fn learn<const N: usize>(&mut self, node: usize, at: Duration, replica: ReplicaId, shards: [&Shard; N]) {
         for shard in shards {
             self.homes.extend(shard.peer(replica).map(|peer| (peer.store, node)));
@@ -101,7 +101,7 @@ impl Events {
     }
 }
 
-/// Applied entries and the like are too many, and explain nothing.
+/// Returns whether reports may show `fact`. Applied entries and similar events are too frequent, and explain nothing.
 fn is_kept(fact: &TraceEvent) -> bool {
     !fact.is_per_request()
         && !matches!(

@@ -1,19 +1,19 @@
-//! The operations of clients that show a violation.
+//! The client operations that demonstrate a violation.
 
 use crate::{history::Operation, show};
 
 /// The result of checking a whole history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Its kind, where the linearizability checker found it.
+    /// The kind of anomaly, if the linearizability checker found it.
     pub kind: Option<&'static str>,
-    /// In words.
+    /// A description of the violation.
     pub message: String,
-    /// The operations that show it, in the order of their questions.
+    /// The operations that demonstrate it, in order of invocation.
     pub operations: Vec<Operation>,
 }
 
-/// An operation for a line that begins with the moment at which it was asked.
+/// Formats an operation for a line that starts with its invocation time.
 pub(super) fn line(operation: &Operation) -> String {
     let node = operation.node.map_or(String::new(), |node| format!(", node{node}"));
     let answer = match operation.return_time {

@@ -19,28 +19,28 @@ pub use self::{
 use super::{Invariant, lock};
 use crate::{history::Operation, show};
 
-/// Violations of an invariant that are kept; a broken run can have one for each entry.
+/// The number of violations that are kept for each invariant. A broken run can have one for every log entry.
 const VIOLATIONS_MAX: usize = 8;
 
-/// Something that must not be.
+/// A violation of an invariant.
 #[derive(Clone, Debug)]
 pub struct Violation {
     /// The invariant.
     pub invariant: Invariant,
-    /// When, since the start of the run.
+    /// When it was observed, relative to the start of the run.
     pub at: Duration,
-    /// How.
+    /// A description of the violation.
     pub message: String,
-    /// The operations of clients that show it, where they do.
+    /// The client operations that demonstrate it, if any.
     pub operations: Vec<Operation>,
-    /// Its kind, where the linearizability checker found it.
+    /// The kind of anomaly, if the linearizability checker found it.
     pub kind: Option<&'static str>,
-    /// The faults that were under way during these operations.
+    /// The faults that were active during these operations.
     pub faults: Vec<String>,
 }
 
 impl Violation {
-    /// Something that was seen at `at`.
+    /// Creates a violation that was observed at `at`.
     pub fn new(invariant: Invariant, at: Duration, message: String) -> Self {
         Violation { invariant, at, message, operations: Vec::new(), kind: None, faults: Vec::new() }
     }
@@ -59,7 +59,7 @@ pub struct Reporter(Mutex<Inner>);
 #[derive(Default)]
 struct Inner {
     violations: Vec<Violation>,
-    /// Is dropped at the first violation.
+    /// Dropped at the first violation, which wakes the receiver.
     unviolated: Option<oneshot::Sender<()>>,
     /// See [`Story::status`].
     status: Option<String>,
@@ -70,40 +70,40 @@ struct Inner {
 }
 
 impl Reporter {
-    /// Remembers an event of the world, to be printed with a failure.
+    /// Records an event in the simulated world, to be printed with a failure.
     pub fn event(&self, at: Duration, text: String) {
         let mut inner = lock(&self.0);
         inner.last_seen = at;
         inner.events.world(at, text);
     }
 
-    /// Remembers a fault that lasts for so long.
+    /// Records a fault that starts at `at` and has the duration `lasts`.
     pub fn fault(&self, at: Duration, lasts: Duration, text: String) {
         let mut inner = lock(&self.0);
         inner.last_seen = at;
         inner.events.fault(at, lasts, text);
     }
 
-    /// All faults so far, with their moments.
+    /// Returns all faults so far, each with the interval in which it was active.
     pub fn faults(&self) -> Vec<(Range<Duration>, String)> {
         lock(&self.0).events.faults.iter().map(|fault| (fault.at..fault.until, fault.text.clone())).collect()
     }
 
-    /// No fault acts any more.
+    /// Records that all faults are healed.
     pub fn healed(&self, at: Duration) {
         let mut inner = lock(&self.0);
         inner.last_seen = at;
         inner.events.healed(at);
     }
 
-    /// A second cluster begins, with the same names for nodes, stores and shards. The story and all
-    /// violations are about that cluster until [`Self::end_cluster`].
+    /// Records the start of a second cluster, which reuses the names of nodes, stores and shards. The story and all
+    /// violations refer to that cluster until [`Self::end_cluster`].
     pub fn begin_cluster(&self, name: &str) {
         let mut inner = lock(&self.0);
         inner.first_cluster = Some((name.into(), std::mem::take(&mut inner.events)));
     }
 
-    /// The second cluster has ended.
+    /// Returns to the events of the first cluster, unless there is a violation to report.
     pub fn end_cluster(&self) {
         let mut inner = lock(&self.0);
         if let Some((_, events)) = inner.first_cluster.take().filter(|_| inner.violations.is_empty()) {
@@ -111,17 +111,18 @@ impl Reporter {
         }
     }
 
-    /// A node reports that this store is its own.
+    /// Records that `store` belongs to `node`.
     pub fn home(&self, store: StoreId, node: usize) {
         lock(&self.0).events.homes.insert(store, node);
     }
 
-    /// The operation that `process` began at `asked_at` read or named a version, which a report shows in these words.
+    /// Records that the operation that `process` invoked at `asked_at` read or named a version. A report shows `words`
+    /// next to the operation.
     pub fn tag(&self, process: u64, asked_at: Duration, words: String) {
         lock(&self.0).events.tags.insert((process, asked_at), words);
     }
 
-    /// A key in words, with the shard that has it now.
+    /// Describes a key, with the shard that currently owns it.
     pub fn key(&self, key: &str) -> String {
         self.binary_key(key.as_bytes())
     }
@@ -133,15 +134,15 @@ impl Reporter {
         format!("key {}{shard}", show::text(&String::from_utf8_lossy(key)))
     }
 
-    /// A check has found something.
+    /// Records a violation that a check has found.
     pub fn violation(&self, invariant: Invariant, at: Duration, message: String) {
         self.add(Violation::new(invariant, at, message));
     }
 
-    /// The history shows something that must not be.
+    /// Records a violation that was found in the client history.
     pub fn finding(&self, invariant: Invariant, end: Duration, finding: Finding) {
         let Finding { kind, message, operations } = finding;
-        // It was there to be seen when the last answer came.
+        // Date the violation by the last response, which is when it became observable.
         let seen = operations.iter().filter_map(|one| one.return_time).max().map_or(end, Duration::from_nanos);
         let began = operations.first().map_or(seen, |first| Duration::from_nanos(first.invoke_time));
         let faults = self.faults().into_iter().filter(|(span, _)| span.start <= seen && began <= span.end);
@@ -149,35 +150,35 @@ impl Reporter {
         self.add(Violation { invariant, at: seen, message, operations, kind, faults });
     }
 
-    /// Whether the cluster has failed to recover, and its own diagnosis is not noted yet.
+    /// Returns whether the cluster has failed to recover, and its own status report is not recorded yet.
     pub fn lacks_status(&self) -> bool {
         let inner = lock(&self.0);
         inner.status.is_none() && inner.violations.iter().any(|violation| violation.invariant.is_of_recovery())
     }
 
-    /// Keeps that diagnosis for the report.
+    /// Records the cluster's own status report, to be shown with the failure.
     pub fn note_status(&self, status: String) {
         lock(&self.0).status.get_or_insert(status);
     }
 
-    /// Resolves at the next violation.
+    /// Returns a future that resolves at the next violation.
     pub fn first_violation(&self) -> oneshot::Receiver<()> {
         let (unviolated, violated) = oneshot::channel();
         lock(&self.0).unviolated = Some(unviolated);
         violated
     }
 
-    /// Whether anything was violated so far.
+    /// Returns whether any violation has been recorded.
     pub fn is_violated(&self) -> bool {
         !lock(&self.0).violations.is_empty()
     }
 
-    /// The time of the last fact or event.
+    /// Returns the time of the last recorded event.
     pub fn last_seen(&self) -> Duration {
         lock(&self.0).last_seen
     }
 
-    /// Keeps `violation`, unless its invariant has enough of them.
+    /// Records `violation`, unless the limit for its invariant is reached.
     pub fn add(&self, mut violation: Violation) {
         let mut inner = lock(&self.0);
         if let Some((name, _)) = &inner.first_cluster {
@@ -196,7 +197,7 @@ impl Reporter {
         inner.last_seen = at;
     }
 
-    /// Takes out what was found: the violations, and what led to the first. `explain` may add to each message.
+    /// Takes the violations, and the story of the events that led to the first one. `explain` may add to each message.
     pub(super) fn finish(&self, explain: impl Fn(&mut String)) -> (Vec<Violation>, Story) {
         let mut inner = lock(&self.0);
         let mut violations = std::mem::take(&mut inner.violations);

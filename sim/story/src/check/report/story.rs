@@ -1,5 +1,5 @@
-//! The story of a violation: the operations that show it, the faults at that time, and the last events of its shards
-//! and nodes. An event concerns the shards and nodes that its text names.
+//! The story of a violation: the operations that demonstrate it, the faults at that time, and the last events of its
+//! shards and nodes. An event is relevant to the shards and nodes that its text names.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,48 +16,49 @@ use super::{
 };
 use crate::show;
 
-/// Lines of a story.
+/// The number of lines in a story, unless more than this must always be shown.
 const LINES_MAX: usize = 30;
 
-/// Operations in a story, the last ones.
+/// The number of operations in a story. The most recent ones are chosen.
 const OPERATIONS_MAX: usize = 10;
 
-/// Events of flushes in a story, the last ones. A node with a short journal has more of them than of all others.
+/// The number of flush events in a story. The most recent ones are chosen. They need their own limit, because a node
+/// with a short WAL has more flush events than all other events together.
 const FLUSHES_MAX: usize = 4;
 
 /// The story of a violation.
 #[derive(Clone, Debug, Default)]
 pub struct Story {
-    /// The shards that it is about, or else the nodes; empty where that is not known.
+    /// The shards that the story is about, or else the nodes. Empty if neither is known.
     pub about: String,
     /// The events in order.
     pub lines: Vec<Line>,
-    /// What `ctl status` says of a cluster that has not recovered.
+    /// The output of `ctl status` for a cluster that has not recovered.
     pub status: Option<String>,
 }
 
 /// An event of a story.
 #[derive(Clone, Debug)]
 pub struct Line {
-    /// When it happened.
+    /// When the event happened.
     pub at: Duration,
-    /// The text.
+    /// A description of the event.
     pub text: String,
     /// How many events before it, of the same shards and nodes, were left out.
     pub left_out: usize,
 }
 
-/// The subject of a violation.
+/// The times, shards and nodes that a violation involves.
 struct Scene {
-    /// When its operations began and ended; or when it was seen, and when something happened last to the replica that
-    /// it names first. Ascending.
+    /// The start and end times of its operations, ascending. Without operations: when it was observed, and the time of
+    /// the last event of the first replica that it names.
     moments: Vec<Duration>,
     shards: BTreeSet<ShardId>,
     nodes: BTreeSet<usize>,
 }
 
 impl Events {
-    /// The story of `violation`.
+    /// Returns the story of `violation`.
     pub(super) fn story(&self, violation: &Violation) -> Story {
         let scene = self.scene(violation);
         let named = |text: &str| show::named(text, &self.homes);
@@ -84,14 +85,15 @@ impl Events {
                 candidates.push(Candidate { at: *at, far: Some(far), text: named(&text) });
             }
         }
-        // A cluster that is stuck retries for minutes, which would crowd the cause out. For safety the order matters.
+        // A stuck cluster retries for minutes, which would crowd out the cause. Safety violations keep their repeats,
+        // because there the order of events matters.
         if violation.invariant.is_of_recovery() {
             candidates = fold_repeats(candidates);
         }
         Story { about: scene.about(), lines: closest(candidates), status: None }
     }
 
-    /// The last flushes on the node that the violation names first, or else on any node of the scene.
+    /// Returns the last flushes on the first node that the violation names, or else on any node of the scene.
     fn flushes(&self, violation: &Violation, scene: &Scene) -> Vec<Candidate> {
         let suspect = show::nodes_in(&violation.message).next();
         let is_meant = |node| suspect.map_or(scene.nodes.contains(&node), |suspect| suspect == node);
@@ -124,7 +126,7 @@ impl Events {
         Scene { moments, shards, nodes }
     }
 
-    /// When something happened last to `replica`, up to `until`.
+    /// Returns the time of the last event of `replica` up to `until`.
     fn last_of(&self, replica: ReplicaId, until: Duration) -> Option<Duration> {
         let mut known = Known::default();
         let of_replica = self.kept.iter().filter(|(at, what)| {
@@ -133,7 +135,7 @@ impl Events {
         of_replica.map(|(at, _)| *at).last()
     }
 
-    /// The nodes that had a replica of one of these shards.
+    /// Returns the nodes that have had a replica of one of these shards.
     fn nodes_of(&self, shards: &BTreeSet<ShardId>) -> BTreeSet<usize> {
         let had = self.kept.iter().filter_map(|(_, what)| match what {
             What::Fact(node, TraceEvent::ReplicaOpened { shard, .. }) if shards.contains(shard) => Some(*node),
@@ -142,7 +144,7 @@ impl Events {
         had.collect()
     }
 
-    /// Whether it acted at one of the violation's moments, or was the last one before.
+    /// Returns whether `fault` was active at one of the violation's moments, or was the last fault before one.
     fn may_have_begun_it(&self, scene: &Scene, fault: &Fault) -> bool {
         scene.moments.iter().any(|moment| {
             let last = self.faults.iter().filter(|fault| fault.at <= *moment).map(|fault| fault.at).max();
@@ -151,7 +153,7 @@ impl Events {
     }
 }
 
-/// The node of an event, if that is a step of a flush.
+/// Returns the node of an event if the event is a step of a flush.
 fn flusher(what: &What) -> Option<usize> {
     let What::Fact(node, TraceEvent::Disk(fact)) = what else { return None };
     matches!(fact, DiskEvent::FlushStarted(_) | DiskEvent::Flushed(_) | DiskEvent::CommitBypassedWal(_))
@@ -161,12 +163,12 @@ fn flusher(what: &What) -> Option<usize> {
 /// An event that may be shown.
 struct Candidate {
     at: Duration,
-    /// How long before a moment of the violation it came; `None` if it is shown in any case.
+    /// How long before a moment of the violation the event happened, or `None` if it is always shown.
     far: Option<Duration>,
     text: String,
 }
 
-/// Keeps the last of the events with the same text, and lets it count the others.
+/// Keeps only the last of the events with the same text, and appends the number of repeats to it.
 fn fold_repeats(candidates: Vec<Candidate>) -> Vec<Candidate> {
     let mut places: BTreeMap<String, Vec<(usize, Duration)>> = BTreeMap::new();
     for (place, one) in candidates.iter().enumerate() {
@@ -188,7 +190,7 @@ fn fold_repeats(candidates: Vec<Candidate>) -> Vec<Candidate> {
     folded
 }
 
-/// The lines that are always shown, and the closest of the others, in order of time.
+/// Returns the lines that are always shown, and the others that are closest to the violation, in order of time.
 fn closest(mut candidates: Vec<Candidate>) -> Vec<Line> {
     candidates.sort_by_key(|one| one.far);
     let shown = candidates.iter().filter(|one| one.far.is_none()).count().max(LINES_MAX);
@@ -205,12 +207,13 @@ fn closest(mut candidates: Vec<Candidate>) -> Vec<Line> {
 }
 
 impl Scene {
-    /// How long before one of its moments `at` was; `None` if it was after all of them.
+    /// Returns the time from `at` to the next moment of the scene, or `None` if `at` is after all of them.
     fn before(&self, at: Duration) -> Option<Duration> {
         self.moments.iter().find(|moment| **moment >= at).map(|moment| *moment - at)
     }
 
-    /// Whether an event concerns it: `text` has the ids as they are, `named` the names of the nodes behind them.
+    /// Returns whether an event is relevant to the scene. `text` has the raw ids, and `named` has the names of the
+    /// nodes behind them.
     fn concerns(&self, text: &str, named: &str) -> bool {
         let shards = show::shards_in(text);
         if !shards.is_empty() && !self.shards.is_empty() {
@@ -244,7 +247,7 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    /// A shard of one replica, which is on the store with the number after its node's.
+    /// Returns the descriptor event of a shard with one replica, on store `node + 1`.
     fn candidates(id: u64, (start, end): (&str, &str), version: u64, node: u64) -> TraceEvent {
         let (replica, store) = (ReplicaId(10 * id + node), StoreId(node + 1));
         let range = KeyRange { start: start.into(), end: end.into() };
@@ -266,7 +269,7 @@ mod tests {
         story.lines.iter().map(|line| line.text.as_str()).collect()
     }
 
-    /// Node n has shard n: shard 1 of the keys below "m", shard 2 of the others.
+    /// Returns the events of two shards: shard 1 on node 1 has the keys below "m", and shard 2 on node 2 has the rest.
     fn two_shards() -> Events {
         let mut events = Events::default();
         for (node, range) in [(1, ("", "m")), (2, ("m", ""))] {

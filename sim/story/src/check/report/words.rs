@@ -1,4 +1,4 @@
-//! Facts in words, each change of a shard once: all its replicas report it, and only the first report is shown.
+//! Describes trace events in words. All replicas report each change of a shard, and only the first report is shown.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::show;
 pub(super) struct Known(BTreeMap<ShardId, Shard>);
 
 impl Known {
-    /// The event in words, with ids as the types print them; `None` if it is no news.
+    /// Describes an event, with ids as their types print them. Returns `None` if the event adds nothing to the story.
     pub(super) fn describe(&mut self, what: &What) -> Option<String> {
         match what {
             What::World(text) => Some(text.clone()),
@@ -88,7 +88,7 @@ impl Known {
         Some(text)
     }
 
-    /// The news in `shard`.
+    /// Records the descriptor `shard` and describes what has changed, or returns `None` if it is not newer.
     fn learn(&mut self, shard: &Shard) -> Option<String> {
         let Some(before) = self.0.insert(shard.id, shard.clone()) else { return Some(show::shard(shard)) };
         if !before.epoch.is_older_than(shard.epoch) {

@@ -1,4 +1,4 @@
-//! A keyspace of etcd's API in a restore. Its revisions must not repeat those that its clients saw after the snapshots.
+//! Checks an etcd keyspace across a restore. It must not reuse revisions that its clients saw after the snapshots.
 
 use std::sync::Arc;
 
@@ -20,12 +20,12 @@ use crate::{
     world::World,
 };
 
-/// Writes one key, always the same, and gives the revision.
+/// Writes a fixed key, and returns the revision.
 pub async fn write(world: &World, rng: &mut Rng) -> Option<i64> {
     Some(put(world, rng).await?.header.unwrap_or_default().revision)
 }
 
-/// The key is still there, and its next revision is beyond the `highest` from before the restore.
+/// Checks that the key still exists, and that its next revision exceeds `highest`, the highest from before the restore.
 pub async fn demand_jump(world: &World, highest: i64, rng: &mut Rng) -> Option<()> {
     let response = put(world, rng).await?;
     let revision = response.header.unwrap_or_default().revision;

@@ -1,4 +1,4 @@
-//! The volumes of all running nodes are snapshotted one after the other, and the whole cluster comes back from them.
+//! Snapshots the volumes of all running nodes one after another, and restores the whole cluster from those snapshots.
 
 mod keyspace;
 mod restore;
@@ -17,10 +17,11 @@ use crate::{
     world::World,
 };
 
-/// All nodes start with the key `restored`. The cluster must come to one history, with each write from before the
-/// oldest snapshot outside the losses that it names, and no node may exit. Gives the restored cluster.
+/// Starts all nodes with the configuration key `restored`, and returns the restored cluster. The cluster must converge
+/// on one history that has every write from before the oldest snapshot, except in the ranges that it reports as lost.
+/// No node may exit.
 pub async fn with_key(mut world: World, marks: &Marks, rng: &mut Rng) -> Option<World> {
-    // The folders of a second restore have the traces of the first.
+    // Sometimes restore twice, so that the data directories carry the state left by the first restore.
     for round in 1..=pick(rng, &[1, 1, 1, 1, 2]) {
         let between = pick(rng, &[Between::Writes, Between::Boundaries, Between::Anything, Between::Anything]);
         let series = Series::take(&world, marks, between, rng.chance(0.3), rng).await?;
@@ -29,19 +30,20 @@ pub async fn with_key(mut world: World, marks: &Marks, rng: &mut Rng) -> Option<
     Some(world)
 }
 
-/// The nodes start as after a power cut, the one with the newest snapshot last. Any of them may exit, and earlier writes
-/// may be lost. But no node may lack a write that is acknowledged from then on.
+/// Starts the nodes as after a power cut, the one with the newest snapshot last. Any node may exit, and earlier writes
+/// may be lost, but no node may lack a write that is acknowledged from then on.
 pub async fn without_key(world: &World, marks: &Marks, rng: &mut Rng) -> Option<()> {
     let between = pick(rng, &[Between::Writes, Between::Writes, Between::Boundaries]);
     let series = Series::take(world, marks, between, false, rng).await?;
     if series.has_new_owners {
-        // The old and the new stores of a key may each have a majority, which only the key prevents.
+        // After a move, the old and the new stores of a key may each form a majority. Only `restored` prevents that.
         return restore::run(world, marks, &series, "after-moves", rng).await.map(drop);
     }
     let (world, newest) = (&series.put_back(world, marks, Past::Forked).await, series.newest());
     second::start(world, &others(world, &[newest]));
     sleep(millis(pick(rng, &[0, 4000, 4000, 8000]))).await;
-    // With few writes the new log ends before that of the newest snapshot. With many the fork is compacted away.
+    // With few writes, the new log is shorter than that of the newest snapshot. With many, the point where they fork is
+    // compacted away.
     let writes = async {
         for _ in 0..pick(rng, &[0, 0, 3, 20, 80]) {
             let _ = marks.try_write(world, &world.nodes_up(), rng).await;

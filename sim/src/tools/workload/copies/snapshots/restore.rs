@@ -1,4 +1,4 @@
-//! An administrator brings the snapshots up with the key `restored`, while nodes crash and links fail.
+//! An administrator starts the snapshots with the configuration key `restored`, while nodes crash and links fail.
 
 use std::time::Duration;
 
@@ -29,10 +29,10 @@ use crate::{
     world::World,
 };
 
-/// The percent of each disk that is used in some restores. It is above `low-space-ratio`.
+/// The disk usage in some restores, in percent. It is above `low-space-ratio`.
 const NEARLY_FULL: u8 = 90;
 
-/// One restore, as its administrator knows it.
+/// One restore, as its administrator sees it.
 struct Restore<'a> {
     world: &'a World,
     marks: &'a Marks,
@@ -47,7 +47,7 @@ struct Restore<'a> {
     has_losses: bool,
 }
 
-/// Restores `series` under this `name`, until the cluster is whole and serves. Gives that cluster.
+/// Restores `series` under `name`, waits until the cluster is complete and serving, and returns it.
 pub async fn run(before: &World, marks: &Marks, series: &Series, name: &str, rng: &mut Rng) -> Option<World> {
     let tries_without_key = !series.has_moves && rng.chance(0.15);
     let mut world = series.put_back(before, marks, if tries_without_key { Past::Forked } else { Past::Skewed }).await;
@@ -57,7 +57,7 @@ pub async fn run(before: &World, marks: &Marks, series: &Series, name: &str, rng
     let (world, nodes) = (&world, all(&world));
     let absent = rng.chance(0.25).then(|| pick(rng, &nodes));
     let present = shuffled(others(world, absent.as_slice()), rng);
-    // Prophet moves no replica to such a disk for the sake of zones.
+    // Only without zones: Prophet does not move a replica to a nearly full disk just to spread it over zones.
     let is_nearly_full = world.knobs().zones == 0 && rng.chance(0.4);
     for &node in &nodes {
         let name = name.to_owned();
@@ -88,7 +88,8 @@ pub async fn run(before: &World, marks: &Marks, series: &Series, name: &str, rng
     Some(world.clone())
 }
 
-/// The administrator learns of the key only from the nodes that exit. Gives the world with the folders after that.
+/// Starts the nodes without `restored`, like an administrator who learns of that key only when nodes exit. Returns a
+/// world with the resulting data directories.
 async fn start_without_key(world: &World, rng: &mut Rng) -> World {
     let nodes = all(world);
     second::start(world, &nodes);
@@ -114,7 +115,8 @@ impl Restore<'_> {
         join(start_and_harm, eventually(world, async || self.attend(rng).await)).await.1
     }
 
-    /// Looks at each node, and confirms what one of them waits for. Succeeds when all have decided.
+    /// Polls each node's restore state, and sends the confirmation that a node is waiting for. Succeeds once all nodes
+    /// have decided.
     async fn attend(&mut self, rng: &mut Rng) -> Result<(), String> {
         for node in shuffled(self.present.clone(), rng) {
             let shown = Call::get("/restored").to(self.world, node).await.json();
@@ -139,7 +141,8 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Only the writes in a range that was shown before its confirmation may be lost.
+    /// Accepts the `losses` that `node` reports. Writes may be lost only in ranges that were reported before the
+    /// confirmation.
     fn accept(&mut self, node: usize, losses: &Value) {
         self.has_losses = true;
         for loss in elements(losses) {
@@ -169,8 +172,8 @@ impl Restore<'_> {
     }
 }
 
-/// The snapshot of the store that was given up may turn up after all, and must do no harm. An empty folder then
-/// replaces it, and ignores the key.
+/// Replaces the store that was given up. Its snapshot may first turn up after all, and must do no harm. The node then
+/// starts with an empty data directory, and must ignore `restored`.
 async fn replace_absent(world: &World, before: &World, marks: &Marks, node: usize, rng: &mut Rng) {
     if rng.chance(0.5) {
         let (late, config) = (before.rewound(Past::Skewed), world.options(node).config);
@@ -183,7 +186,8 @@ async fn replace_absent(world: &World, before: &World, marks: &Marks, node: usiz
     folders::start_empty(world, &[node]).await;
 }
 
-/// A key that is left in place makes no node wait, and starts no second restore, which would renew Prophet's members.
+/// Restarts nodes with `restored` still set. That must neither make a node wait nor start a second restore, which would
+/// replace Prophet's members.
 async fn restart_with_key(world: &World, rng: &mut Rng) -> Option<()> {
     let members = || world.model().member_replicas.clone();
     let before = members();

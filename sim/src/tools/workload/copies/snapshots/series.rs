@@ -1,4 +1,4 @@
-//! One snapshot of each volume, and what happens to the cluster between them.
+//! Takes one snapshot of each volume, and changes the cluster in between.
 
 use std::time::Duration;
 
@@ -27,40 +27,40 @@ use crate::{
     world::World,
 };
 
-/// Within this time each replica has heard of a move, also the one that was removed.
+/// Each replica learns of a move within this time, including the one that was removed.
 const MOVE_KNOWN: Duration = Duration::from_secs(3);
 
-/// What happens between two snapshots. Prophet may move replicas by itself in any case.
+/// What happens between two snapshots. In each case, Prophet may also move replicas on its own.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Between {
     Writes,
-    /// Splits and merges too.
+    /// Writes, splits and merges.
     Boundaries,
-    /// Moves, drains and restarts too.
+    /// Writes, splits, merges, moves, drains and restarts.
     Anything,
 }
 
-/// The snapshots.
+/// One snapshot of each node's volume.
 #[derive(Default)]
 pub struct Series {
-    /// With their nodes, the oldest first.
+    /// The snapshots with their nodes, oldest first.
     images: Vec<(usize, Image)>,
-    /// The time of the oldest.
+    /// When the oldest snapshot was taken.
     pub began: Duration,
-    /// Whether replicas have moved between them.
+    /// Whether replicas moved between the snapshots.
     pub has_moves: bool,
-    /// Whether keys have moved to other stores between them, with a replica or in a merge.
+    /// Whether keys moved to other stores between the snapshots, with a replica or in a merge.
     pub has_new_owners: bool,
-    /// The keys that merges and raft snapshots have taken from a store between them.
+    /// The key ranges that merges and Raft snapshots removed from a store between the volume snapshots.
     pub dropped_keys: Vec<KeyRange>,
-    /// The stores that were drained between them.
+    /// The stores that were drained between the snapshots.
     pub drained: Vec<u64>,
-    /// A revision of etcd's API that none of them has.
+    /// An etcd revision that is later than all snapshots.
     pub later_revision: Option<i64>,
 }
 
 impl Series {
-    /// Takes the snapshots in a random order. With `has_laggard` the first node has missed writes, splits and merges.
+    /// Takes the snapshots in random order. With `has_laggard`, the first node has missed writes, splits and merges.
     pub async fn take(
         world: &World,
         marks: &Marks,
@@ -71,7 +71,7 @@ impl Series {
         if world.knobs().has_etcd() {
             keyspace::write(world, rng).await?;
         }
-        // These writes are not applied everywhere yet when the first snapshot is taken.
+        // These writes are not yet applied on all replicas when the first snapshot is taken.
         marks.write(world, 4, rng).await?;
         let mut series = Series::default();
         let nodes = shuffled(all(world), rng);
@@ -91,7 +91,7 @@ impl Series {
             for _ in 1..changes {
                 split_or_merge(world, rng).await;
             }
-            // The snapshot may fall into the middle of the last change.
+            // The snapshot may be taken in the middle of the last split or merge.
             let delay_max = millis(if changes == 0 { 0 } else { pick(rng, &[30, 300, 1500]) });
             let delay = rng.duration(Duration::ZERO, delay_max);
             let snapshot = async {
@@ -108,7 +108,7 @@ impl Series {
         if world.knobs().has_etcd() {
             series.later_revision = Some(keyspace::write(world, rng).await?);
         }
-        // A log may have a move that is applied only after its snapshot.
+        // Run a little longer before looking for moves: a snapshot's log may hold a move that is applied only later.
         marks.write(world, 4, rng).await?;
         let copies = &world.model().copies;
         series.has_moves = copies.moved_at >= all_knew;
@@ -129,7 +129,8 @@ impl Series {
             }
             1 | 2 => move_from(world, node, rng).await,
             _ => {
-                // Replicas that leave the later volumes for the earlier ones are in no snapshot.
+                // Replicas that move from volumes not yet snapshotted to those already snapshotted end up in no
+                // snapshot.
                 let taken = Vec::from_iter(self.images.iter().map(|(node, _)| *node));
                 for &store in &self.drained {
                     set_drained(world, store, false).await;
@@ -146,12 +147,13 @@ impl Series {
         Some(())
     }
 
-    /// The node with the newest snapshot.
+    /// Returns the node with the newest snapshot.
     pub fn newest(&self) -> usize {
         self.images.last().expect("a cluster has nodes").0
     }
 
-    /// Ends all nodes, and gives the world in which each has its snapshot. The writes since the oldest one may be lost.
+    /// Kills all nodes, and returns a world in which each has its snapshot. Writes since the oldest snapshot may be
+    /// lost.
     pub async fn put_back(&self, world: &World, marks: &Marks, past: Past) -> World {
         second::kill(world, &all(world), KillKind::Process).await;
         marks.excuse(world, |mark| mark.acknowledged.is_none_or(|at| at > self.began));
@@ -174,7 +176,7 @@ async fn leave_behind(world: &World, marks: &Marks, node: usize, rng: &mut Rng) 
     marks.write(world, 8, rng).await
 }
 
-/// Orders a split at some key, or a merge if a shard begins there. The order may fail.
+/// Requests a split at a random key, or a merge if a shard starts there. The request may fail.
 async fn split_or_merge(world: &World, rng: &mut Rng) {
     let key = draw_boundary(rng);
     if world.model().shards.iter().any(|shard| shard.range.start == key.as_bytes()) {
@@ -184,7 +186,7 @@ async fn split_or_merge(world: &World, rng: &mut Rng) {
     }
 }
 
-/// Orders that some replica leaves `node`, which Prophet then replaces. The order may fail.
+/// Requests the removal of a random replica from `node`, which Prophet then replaces. The request may fail.
 async fn move_from(world: &World, node: usize, rng: &mut Rng) {
     let own = Call::get("/shards?local=true").to(world, node).await.json();
     let shards = Vec::from_iter(elements(&own["shards"]).iter().filter_map(|shard| shard["shard-id"].as_u64()));
@@ -196,11 +198,11 @@ async fn move_from(world: &World, node: usize, rng: &mut Rng) {
     }
 }
 
-/// Drains `store`, or uses it again.
+/// Drains or undrains `store`.
 pub async fn set_drained(world: &World, store: u64, is_drained: bool) {
     let call =
         Call::post("/operators", json!({ "command": if is_drained { "drain" } else { "undrain" }, "store": store }));
-    // Prophet refuses both for a store that was given up, so any clear answer ends the tries.
+    // Prophet rejects both commands for a store that was given up, so stop retrying at any definite response.
     while call.to_any(world, 0).await.is_undecided() {
         world.sleep(millis(200)).await;
     }
