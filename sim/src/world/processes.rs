@@ -44,8 +44,9 @@ impl World {
     pub fn spoil(&self, node: usize, file: &str, bytes: Option<Range<u64>>) -> bool {
         let slot = &mut self.nodes()[node];
         assert_eq!(slot.state, State::Down, "node{node} still runs");
-        slot.spoiled |= slot.disk.flip_bit(file, bytes);
-        slot.spoiled
+        let is_flipped = slot.disk.flip_bit(file, bytes);
+        slot.spoiled |= is_flipped;
+        is_flipped
     }
 
     /// Flips a bit like `spoil`, but on a running node, which may still have the original bytes cached.

@@ -113,7 +113,7 @@ impl<G: Cluster> Prober<G> {
 
     /// Tries once to delete `key` through `node`.
     pub async fn delete(&self, key: &str, node: usize) {
-        self.operate(&mut self.client(), node, Function::Delete, key).await;
+        let _ = self.operate(&mut self.client(), node, Function::Delete, key).await;
     }
 
     /// Does the same as [`Self::serve_each_key`] for one key.
