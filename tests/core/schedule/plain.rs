@@ -110,16 +110,17 @@ fn affinity_gain(cluster: &Cluster, (shard, giver, taker): Move) -> i64 {
     others.map(|peer| shared(peer.store, taker) - shared(peer.store, giver)).sum()
 }
 
-/// Whether two more moves for each one under way would even out enough stores for two sets.
+/// Whether three more moves for each one under way would even out enough stores for two sets.
 fn awaits_moves(cluster: &Cluster) -> bool {
     let mut loads: Vec<_> = cluster.usable_stores().map(|store| cluster.load_score(store)).collect();
     // The order of a sum decides its rounding.
     loads.sort_by(|a, b| b.total_cmp(a));
     let average = loads.iter().sum::<f64>() / loads.len() as f64;
-    let surplus: f64 = loads.iter().filter(|load| **load > average).map(|load| load - average).sum();
+    let enough = average + (average * 0.03).max(1.0) / 2.0;
+    let surplus: f64 = loads.iter().filter(|load| **load > enough).map(|load| load - enough).sum();
     let running =
         cluster.view.operators.running().filter(|(_, operator)| operator.kind == OperatorKind::BalanceShards).count();
-    loads.len() >= 6 && running > 0 && 2.0 * running as f64 >= surplus
+    loads.len() >= 6 && running > 0 && 3.0 * running as f64 >= surplus
 }
 
 /// The scheduler's move is an allowed one. It is the first of those, unless another of that giver gains more affinity.

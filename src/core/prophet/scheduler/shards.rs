@@ -60,7 +60,7 @@ pub fn schedule_replica_move(cluster: &Cluster, scan: &mut StoreScanProgress) ->
     let least = candidates.lowest_load()?;
     let sources = stores.iter().take_while(|(_, load)| load - least > thresholds.tolerated_load_difference);
     let sources = sources.map(|(store, _)| (*store, cluster.view.store_load(*store).replicas));
-    let gain_min = if must_finish_started_moves(cluster, &stores, thresholds.average_load) { 0 } else { i64::MIN };
+    let gain_min = if must_finish_started_moves(cluster, &stores, thresholds) { 0 } else { i64::MIN };
     scan.find_first_move(sources, |source| pick_replica_move_from(cluster, source, &candidates, thresholds, gain_min))
 }
 
@@ -68,16 +68,16 @@ pub fn schedule_replica_move(cluster: &Cluster, scan: &mut StoreScanProgress) ->
 /// shard from one copyset (set of stores) to another, one replica at a time. If the remaining replicas of the moving
 /// shards suffice to balance the cluster, starting on more shards would leave many of them halfway between two
 /// copysets.
-fn must_finish_started_moves(cluster: &Cluster, stores: &[(StoreId, f64)], average_load: f64) -> bool {
+fn must_finish_started_moves(cluster: &Cluster, stores: &[(StoreId, f64)], thresholds: LoadThresholds) -> bool {
     let replicas = cluster.settings.max_replicas;
-    // Shards that are between two of their moves have no operator. Assume that they are as many as those that have one.
-    let started_shards = 2 * cluster.view.operators.count(OperatorKind::BalanceShards);
-    let remaining_moves = started_shards * (replicas as u64 - 1);
+    // Each running move is followed by moves of that shard's other replicas. Count one more, for the shards that are
+    // between two of their moves and have no operator.
+    let remaining_moves = cluster.view.operators.count(OperatorKind::BalanceShards) * replicas as u64;
+    // Balancing stops at the tolerated difference, so a store keeps about half of that above the average.
+    let final_load = thresholds.average_load + thresholds.tolerated_load_difference / 2.0;
     let surplus: f64 =
-        stores.iter().map(|(store, load)| (load - average_load).max(0.0) * cluster.view.capacity_share(*store)).sum();
-    // Each running balancing move is expected to be followed by moves of that shard's other replicas. Count on those
-    // moves to remove the `surplus` only if there are at least `2 * replicas` stores. With fewer, a shard can never
-    // move all of its replicas to other stores.
+        stores.iter().map(|(store, load)| (load - final_load).max(0.0) * cluster.view.capacity_share(*store)).sum();
+    // With fewer than `2 * replicas` stores, a shard can never move all of its replicas to other stores.
     stores.len() >= 2 * replicas && remaining_moves > 0 && remaining_moves as f64 >= surplus
 }
 
