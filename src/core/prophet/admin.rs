@@ -2,7 +2,10 @@
 //! and the administrator monitors its progress.
 
 use super::{
-    Command, Prophet, ReplyTicket, checker::OperatorDraft, cluster::Cluster, guard::Liveness, operator::OperatorKind,
+    Command, Prophet, ReplyTicket,
+    checker::OperatorDraft,
+    cluster::{Cluster, Liveness},
+    operator::OperatorKind,
     scheduler,
 };
 use crate::{

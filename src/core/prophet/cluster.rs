@@ -8,7 +8,6 @@ use std::{
 
 use super::{
     ClusterView,
-    guard::Liveness,
     locations::location,
     operator::OperatorKind,
     view::{StoreHeartbeatState, weighted_bytes},
@@ -99,6 +98,19 @@ pub struct Cluster<'a> {
     pub view: &'a ClusterView,
     /// The current time.
     pub now: Instant,
+}
+
+/// The health of a replica according to store and shard heartbeats, ordered from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Liveness {
+    /// The replica has caught up with its leader, and its store sends heartbeats.
+    Live,
+    /// The replica has not caught up, or has not responded to a new leader yet.
+    Lagging,
+    /// The replica's store has not sent a heartbeat recently.
+    StoreUnresponsive,
+    /// The replica is reported down by its leader, is quarantined, or is on a store that is Down, Lost or Removed.
+    Dead,
 }
 
 impl Cluster<'_> {
@@ -394,6 +406,22 @@ impl Cluster<'_> {
             let needed = required_disk_bytes(report, self.view.shard_size(shard.id));
             report.info.available_disk_bytes.saturating_sub(needed) > report.info.disk_capacity_bytes / HEADROOM_DIVISOR
         })
+    }
+
+    pub(super) fn liveness(&self, heartbeat: &ShardHeartbeat, peer: &Peer) -> Liveness {
+        let is_in_use = matches!(self.store_state(peer.store), StoreState::Up | StoreState::Draining);
+        let is_quarantined = self.view.is_quarantined(heartbeat.route.shard.id, peer);
+        let is_alive = self.is_alive(peer.store);
+        planted!(CountSilentVoterAsLive, let is_alive = true);
+        if !is_in_use || is_quarantined || heartbeat.unresponsive_duration(peer.replica).is_some() {
+            Liveness::Dead
+        } else if !is_alive {
+            Liveness::StoreUnresponsive
+        } else if !heartbeat.caught_up_replicas.contains(&peer.replica) {
+            Liveness::Lagging
+        } else {
+            Liveness::Live
+        }
     }
 
     /// Whether the shard accepts no writes because some of its voters are on stores that reject writes, and the other

@@ -6,8 +6,7 @@ use std::time::Duration;
 use super::{
     Command, PendingRequest, Prophet, SCHEDULE_INTERVAL,
     checker::{CheckResult, OperatorDraft, location, replicas},
-    cluster::Cluster,
-    guard::Liveness,
+    cluster::{Cluster, Liveness},
     operator::{Operator, OperatorKind},
     scheduler,
 };

@@ -7,44 +7,18 @@
 //! Invariant: a learner is promoted only after the replicated metadata contains it. Every Prophet leader therefore
 //! knows all stores that may have a voter, however stale the heartbeats it receives.
 
-use super::{Prophet, cluster::Cluster};
+use super::{
+    Prophet,
+    cluster::{Cluster, Liveness},
+};
 use crate::{
     Rejection, planted,
     raft::keeps_live_majority,
     types::{KeyRange, Peer, PeerRole, Shard, StoreId},
-    wire::{OperatorCommand, ShardHeartbeat, ShardStep, StoreState},
+    wire::{OperatorCommand, ShardHeartbeat, ShardStep},
 };
 
-/// The health of a replica according to store and shard heartbeats, ordered from best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Liveness {
-    /// The replica has caught up with its leader, and its store sends heartbeats.
-    Live,
-    /// The replica has not caught up, or has not responded to a new leader yet.
-    Lagging,
-    /// The replica's store has not sent a heartbeat recently.
-    StoreUnresponsive,
-    /// The replica is reported down by its leader, is quarantined, or is on a store that is Down, Lost or Removed.
-    Dead,
-}
-
 impl Cluster<'_> {
-    pub(super) fn liveness(&self, heartbeat: &ShardHeartbeat, peer: &Peer) -> Liveness {
-        let is_in_use = matches!(self.store_state(peer.store), StoreState::Up | StoreState::Draining);
-        let is_quarantined = self.view.is_quarantined(heartbeat.route.shard.id, peer);
-        let is_alive = self.is_alive(peer.store);
-        planted!(CountSilentVoterAsLive, let is_alive = true);
-        if !is_in_use || is_quarantined || heartbeat.unresponsive_duration(peer.replica).is_some() {
-            Liveness::Dead
-        } else if !is_alive {
-            Liveness::StoreUnresponsive
-        } else if !heartbeat.caught_up_replicas.contains(&peer.replica) {
-            Liveness::Lagging
-        } else {
-            Liveness::Live
-        }
-    }
-
     /// Whether the shard keeps a live quorum after removing `leaving`.
     pub(super) fn may_remove(&self, heartbeat: &ShardHeartbeat, leaving: &Peer) -> bool {
         self.keeps_quorum_without(heartbeat, leaving, Liveness::Live)

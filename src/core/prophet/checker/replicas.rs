@@ -24,7 +24,10 @@ use super::{CheckResult, OperatorDraft};
 use crate::{
     planted,
     probe::probe,
-    prophet::{cluster::Cluster, guard::Liveness, operator::OperatorKind},
+    prophet::{
+        cluster::{Cluster, Liveness},
+        operator::OperatorKind,
+    },
     types::{Peer, PeerRole, Shard},
     wire::{ShardHeartbeat, StoreInfo},
 };

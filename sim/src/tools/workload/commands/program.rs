@@ -13,7 +13,7 @@ use matrixkv::{
 use super::{
     Kind,
     http::page_claims,
-    worker::{Exchange, Keys, Worker},
+    worker::{Exchange, Keys, Program, Worker},
 };
 use crate::{
     check::model::{Action, Claim, Guard, KEYS, Ttl},
@@ -32,13 +32,6 @@ const CALLS: usize = 2;
 
 /// The model numbers the connections of tasks from here, after those of the workers.
 const FIRST_TASK: usize = 10;
-
-/// A Rust client that a worker keeps.
-pub(super) struct Program {
-    plain: Client<Platform>,
-    retrying: Client<Platform>,
-    last_used: Duration,
-}
 
 /// Makes the call that performs `action`. However often the client retries, the model allows it to take effect only
 /// once.

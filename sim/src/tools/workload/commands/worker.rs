@@ -3,9 +3,9 @@
 use std::{fmt::Display, time::Duration};
 
 use bytes::Bytes;
-use matrixkv::{types::Rng, wire::When};
+use matrixkv::{client, env::Platform, types::Rng, wire::When};
 
-use super::{Kind, http::Write, program::Program};
+use super::{Kind, http::Write};
 use crate::{
     check::{
         model::{Action, Call, Claim, Guard, KEYS, Step},
@@ -109,6 +109,13 @@ impl Exchange {
         let outcome = response.and_then(|response| read(&response).ok_or_else(|| Error::invalid(&text)));
         Exchange { sent, received, request, response: text, outcome }
     }
+}
+
+/// A Rust client that a worker keeps.
+pub(super) struct Program {
+    pub plain: client::Client<Platform>,
+    pub retrying: client::Client<Platform>,
+    pub last_used: Duration,
 }
 
 /// A client with its own connections, which talks to one node in a turn.
