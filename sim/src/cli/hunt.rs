@@ -123,8 +123,8 @@ impl Hunter<'_> {
             profiles = vec![(CROSSED_SHARE, Profile::crossed()), (DIRECTED_SHARE, Profile::focused())];
             others = vec![
                 self.target(EXPLORER_SHARE, runs / RUNS_PER_ROUND, |seed| self.explore(seed)),
-                self.target(ENGINE_SHARE, runs, |seed| Ok(self.run_component(&ENGINE, seed))),
-                self.target(ETCD_LAYER_SHARE, runs, |seed| Ok(self.run_component(&ETCD_LAYER, seed))),
+                self.target(ENGINE_SHARE, runs, |seed| self.run_component(&ENGINE, seed)),
+                self.target(ETCD_LAYER_SHARE, runs, |seed| self.run_component(&ETCD_LAYER, seed)),
             ];
         }
         let count = profiles.len() as u64;
@@ -200,11 +200,12 @@ impl Hunter<'_> {
     }
 
     /// Runs one seed of `component`. A failure is not saved to a file, since the seed reproduces it.
-    fn run_component(&self, component: &'static Component, seed: u64) {
+    fn run_component(&self, component: &'static Component, seed: u64) -> Result<(), String> {
         let bug = self.bug;
         if let Some(has_passed) = unless_interrupted(move || component.passes(seed, bug)) {
             self.totals().add(component.name, Tally { runs: 1, failed: u64::from(!has_passed), undecided: 0 });
         }
+        Ok(())
     }
 }
 

@@ -76,7 +76,7 @@ impl Cluster {
             for row in before.scan(Table::Data, &range.start, &range.end).unwrap() {
                 let (key, _) = row.unwrap();
                 let changes_key =
-                    |event| matches!(event, &TraceEvent::RowChanged { ref change, .. } if change.key == key);
+                    |event: &TraceEvent| matches!(event, TraceEvent::RowChanged { change, .. } if change.key == key);
                 if after.get(Table::Data, &key).unwrap().is_none() && !events.iter().any(changes_key) {
                     let (key, range) = (show::bytes(&key), show::range(range));
                     self.fail(Invariant::Durable, format!("store {id} deletes {key} from its orphaned range {range}"));
