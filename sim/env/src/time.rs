@@ -130,10 +130,12 @@ impl WallClock {
 
     /// Returns the clock's Unix time at the true time `now`.
     pub fn show(&self, now: u64) -> Duration {
-        let right = EPOCH + self.skew + Duration::from_nanos(now);
+        let correct_start = EPOCH + self.skew;
         let error = self.error_millis();
         let amount = Duration::from_millis(error.unsigned_abs());
-        if error < 0 { right.saturating_sub(amount) } else { right + amount }
+        // An error that reaches before 1970 resets the clock to that year, and it keeps running from there.
+        let start = if error < 0 { correct_start.saturating_sub(amount) } else { correct_start + amount };
+        start + Duration::from_nanos(now)
     }
 
     /// Returns how many milliseconds the clock is ahead, or a negative number if it is behind.
