@@ -77,7 +77,11 @@ async fn serve(world: &World) -> Result<Served, String> {
     let replica_sets = stores.collect::<BTreeSet<_>>().len();
     // Warm up, so that the nodes learn their routes and open their connections.
     rate(world, "PUT").await?;
-    Ok(Served { replica_sets, sets: rate(world, "PUT").await?, gets: rate(world, "GET").await? })
+    let sets = rate(world, "PUT").await?;
+    // A round of gets takes only milliseconds of CPU time, so one periodic task of a node can dominate it.
+    let mut gets = [rate(world, "GET").await?, rate(world, "GET").await?, rate(world, "GET").await?];
+    gets.sort_by(f64::total_cmp);
+    Ok(Served { replica_sets, sets, gets: gets[1] })
 }
 
 /// Runs a load with this `method`, and returns the requests per CPU second of the busiest node.
