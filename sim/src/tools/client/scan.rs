@@ -80,7 +80,7 @@ impl Scan {
 
     /// Parses the page in `response`. Returns `None` if it is not a valid response to this request.
     pub fn parse(&self, response: &Response) -> Option<Page> {
-        let body = Some(response.json()).filter(|_| response.status == 200)?;
+        let body = (response.status == 200).then(|| response.json())?;
         let row = |row: &Value| match (bytes_field(row, "value"), self.options.contains("keys-only=true")) {
             (Some(value), false) => Some((bytes_field(row, "key")?, value)),
             (None, true) => Some((bytes_field(row, "key")?, Bytes::new())),

@@ -28,12 +28,15 @@ pub(super) const LOST_DISK: Scenario = Scenario {
     name: "lost disk",
     draw: |draft| {
         draft.aim(&["drain", "rolling-restart"], &[Subsystem::Bootstrap, Subsystem::Prophet, Subsystem::Fencing]);
-        let mut fault = draw_with_spare_nodes(draft, &["empty-folder", "old-folder", "replace-disks"]);
-        if let Fault::OldFolder(old) = &mut fault
-            && draft.rng.chance(0.5)
-        {
-            // The fault itself rarely copies the directory of a running node.
-            (old.node, old.ahead) = (1, millis(0));
+        let mut fault = draw_with_spare_nodes(draft, &["empty-folder", "old-folder", "replace-disks", "old-folder"]);
+        if let Fault::OldFolder(old) = &mut fault {
+            if draft.in_turn(&[true, true, false, false]) {
+                // The copy starts before all other nodes.
+                (old.down, old.ahead) = (old.down.min(millis(500)), old.ahead.max(millis(1000)));
+            } else {
+                // The copy is of a running node, which the fault itself rarely draws.
+                (old.node, old.ahead) = (1, millis(0));
+            }
         }
         draft.long_fault(fault)
     },
