@@ -338,9 +338,6 @@ fn row(bug: Bug) -> (&'static [Invariant], &'static [Finder]) {
             &[Converged],
             &[Scenario("moves::placement_follows_disk_space"), Core("replicas_leave_stores_that_refuse_writes")],
         ),
-        Bug::WeighTinyReplicas => {
-            (&[Converged], &[Scenario("moves::placement_ignores_small_writes"), Core("a_few_bytes_move_no_replica")])
-        }
         Bug::DeleteRowsOfMissedSplit => (ANY, &[Story("a_removed_replica_keeps_the_keys_that_it_never_split_off")]),
         Bug::RecoveryIgnoresLaggingFollower => (ANY, &[Story("a_follower_that_has_missed_a_split_reports_its_rows")]),
         Bug::DeleteRowsOfSkippedSplit => (ANY, &[Story("a_skipped_split_keeps_the_last_copy")]),

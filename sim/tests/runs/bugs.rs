@@ -67,7 +67,6 @@ const SCENARIOS: &[(&str, fn())] = by_name![
     moves::exports_go_on_while_replicas_move,
     moves::leaders_are_removed,
     moves::placement_follows_disk_space,
-    moves::placement_ignores_small_writes,
     moves::removed_replicas_are_gone_whatever_they_heard,
     prophet::a_long_power_cut_makes_no_store_down,
     prophet::members_return_empty_again_and_again,

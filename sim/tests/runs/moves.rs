@@ -250,6 +250,6 @@ pub fn placement_follows_disk_space() {
 /// Nearly empty shards are spread evenly, and stay where they are.
 #[test]
 #[ignore = "long: run by `just soak`"]
-pub fn placement_ignores_small_writes() {
+fn placement_ignores_small_writes() {
     check_placement(PlacementChange::SmallWrites);
 }

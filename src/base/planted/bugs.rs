@@ -81,9 +81,6 @@ bugs! {
     /// Replicas leave a store that rejects writes only for stores below `high-space-ratio`, and only within their zones.
     /// A shard may then reject writes for good, although other stores have space.
     StayOnStoreWithoutSpace = "stay-without-space",
-    /// Prophet weighs replicas by their size relative to the average, however small both are. A few bytes in one shard
-    /// then outweigh all empty shards.
-    WeighTinyReplicas = "weigh-tiny-replicas",
     /// A removed replica deletes all of its rows, including those that a split moved to another shard. The replica
     /// never applied that split, so it has no proof that another copy of them exists.
     DeleteRowsOfMissedSplit = "remove-unproven-keys",

@@ -28,7 +28,6 @@ const WEIGHTED_REPLICA_BYTES_MIN: Threshold<u64> = threshold!("weighted-replica-
 
 /// Returns the size with which a replica of `bytes` counts towards the load of its store.
 pub(super) fn weighted_bytes(bytes: u64) -> u64 {
-    planted!(WeighTinyReplicas, return bytes);
     bytes.max(WEIGHTED_REPLICA_BYTES_MIN.get())
 }
 

@@ -163,17 +163,15 @@ fn a_shard_returns_to_a_zone_only_if_its_replica_fills_no_disk() {
 
 #[test]
 fn a_few_bytes_move_no_replica() {
-    fails_only_with(Bug::WeighTinyReplicas, || {
-        let mut made = Made::new(5);
-        (1..=12).for_each(|shard| drop(made.shard(shard, &[1, 2, 3])));
-        made.come_to_rest();
-        for (shard, size_bytes) in [(1, 10), (2, 100_000), (1, MB)] {
-            let grown = ShardHeartbeat { size_bytes, ..made.view.shards[&ShardId(shard)].clone() };
-            assert!(made.view.record_shard_heartbeat(grown));
-            assert_eq!(made.come_to_rest(), 0, "after {size_bytes} bytes");
-        }
-        assert!(made.held().iter().all(|held| (7..=8).contains(held)), "{:?}", made.held());
-    });
+    let mut made = Made::new(5);
+    (1..=12).for_each(|shard| drop(made.shard(shard, &[1, 2, 3])));
+    made.come_to_rest();
+    for (shard, size_bytes) in [(1, 10), (2, 100_000), (1, MB)] {
+        let grown = ShardHeartbeat { size_bytes, ..made.view.shards[&ShardId(shard)].clone() };
+        assert!(made.view.record_shard_heartbeat(grown));
+        assert_eq!(made.come_to_rest(), 0, "after {size_bytes} bytes");
+    }
+    assert!(made.held().iter().all(|held| (7..=8).contains(held)), "{:?}", made.held());
 }
 
 #[test]
