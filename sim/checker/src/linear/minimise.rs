@@ -10,7 +10,7 @@
 //!
 //! The result is locally minimal: removing any operation, together with its observers, makes the rest linearizable. The
 //! minimiser tries to remove halves, then quarters and so on, in four different orders, and keeps the smallest result.
-//! It does not search all subsets, so in rare cases a smaller fragment may exist.
+//! The minimiser does not search all subsets, so in rare cases a smaller fragment may exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 

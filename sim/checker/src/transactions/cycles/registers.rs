@@ -146,7 +146,7 @@ struct Zone {
 }
 
 /// Infers version orders from real time: version A is older than B if B was still current after A had been written.
-/// That would give a quadratic number of pairs, so each version is compared only with the nearest ones that were
+/// The number of such pairs is quadratic, so each version is compared only with the nearest ones that were
 /// current for a whole interval. This is enough to find every stale read.
 fn by_real_time(transactions: &[Transaction], all: &[Version]) -> Vec<Pair> {
     let zone = |(version, Version { write, readers, .. }): (usize, &Version)| {
