@@ -68,6 +68,11 @@ const TURN_MAX: Duration = Duration::from_micros(200);
 const SHORT_QUEUES: &str =
     "inbox-messages-max = 256\npeer-queue-messages-max = 128\nconnections-per-client-max = 64\nmemory-max = \"64MB\"\n";
 
+/// The defaults of the knobs `compact-bytes`, `journal-bytes-max` and `requests-max`.
+const LOG_BYTES: u64 = 16 << 20;
+const JOURNAL_BYTES: u64 = 1 << 20;
+const REQUESTS_MAX: u64 = 4096;
+
 /// The smallest WAL size with which transactions meet their deadline.
 const TRIAL_JOURNAL_BYTES: u64 = 128 << 10;
 
@@ -136,33 +141,28 @@ const ODD: [&str; 14] =
 
 /// The knobs of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", default = "usual_knobs")]
+#[serde(rename_all = "kebab-case", default = "Knobs::usual")]
 pub struct Knobs {
     /// The seed of all random choices in the run.
     pub seed: u64,
     /// The number of nodes. Each has a store, and the first `prophet-nodes` are also members of Prophet.
     pub nodes: usize,
     /// The number of members of Prophet.
-    #[serde(default = "usual_prophet_nodes")]
     pub prophet_nodes: usize,
     /// The number of replicas of each shard (`[prophet.replication] max-replicas`).
-    #[serde(default = "usual_replicas")]
     pub replicas: usize,
     /// `max-replicas` in the files of the Prophet members that join, where it differs from the founder's.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub joiners_replicas: Option<usize>,
     /// The number of zones. Nodes are assigned to them round-robin, and a shard's replicas are spread over them. With 0
     /// there are no zones.
-    #[serde(default)]
     pub zones: usize,
     /// The latency that is added to each message between two zones.
-    #[serde(with = "span", default, skip_serializing_if = "Duration::is_zero")]
+    #[serde(with = "span", skip_serializing_if = "Duration::is_zero")]
     pub zone_distance: Duration,
     /// How many times slower a node's CPU is than a server's core. With 0, computing takes no simulated time.
-    #[serde(default)]
     pub cpu_slowdown: u32,
     /// Whether a node's other tasks may run between the disk operations of one commit or read.
-    #[serde(default)]
     pub interleaves: bool,
     /// The number of clients that read and write single keys, the registers of the linearizability check.
     pub clients: usize,
@@ -171,13 +171,12 @@ pub struct Knobs {
     /// The size in bytes above which a shard is split (`--shard-capacity`).
     pub shard_capacity: u64,
     /// The time after which a small, unchanged shard is merged (`[prophet.schedule] merge-after`); 0 is never.
-    #[serde(with = "span", default, skip_serializing_if = "Duration::is_zero")]
+    #[serde(with = "span", skip_serializing_if = "Duration::is_zero")]
     pub merge_after: Duration,
     /// The requests per second above which a shard is split (`[prophet.schedule] split-load`); 0 is never.
-    #[serde(default)]
     pub split_load: u64,
     /// The memory for recent changes, from which watches resume (`[limits] watch-history-bytes`).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub history_bytes: Option<u64>,
     /// The number of keys that the clients use.
     pub keys: usize,
@@ -186,7 +185,6 @@ pub struct Knobs {
     /// Bytes of the longest value.
     pub value_bytes_max: usize,
     /// The size of the large values that clients write now and then. With 0 they write none.
-    #[serde(default)]
     pub large_value_bytes: usize,
     /// How strongly clients prefer the first keys: 1 is not at all.
     pub skew: u32,
@@ -200,10 +198,8 @@ pub struct Knobs {
     #[serde(with = "span")]
     pub request_deadline: Duration,
     /// The number of requests that a node handles at once (`[limits] requests-in-flight-max`).
-    #[serde(default = "usual_requests")]
     pub requests_max: u64,
     /// Whether a node has queues so short that faults fill them, and a low limit of connections per client address.
-    #[serde(default)]
     pub short_queues: bool,
     /// The unit of Raft's timeouts (`[raft] tick-interval`).
     #[serde(with = "span")]
@@ -222,10 +218,8 @@ pub struct Knobs {
     pub compact_threshold: u64,
     /// Whether log entries are deleted as soon as every replica has them, as in a real cluster. Otherwise the checks
     /// have longer logs to compare.
-    #[serde(default)]
     pub compacts_replicated: bool,
     /// The size above which a Raft log is compacted (`[raft.raft-log] compact-bytes`).
-    #[serde(default = "usual_log_bytes")]
     pub compact_bytes: u64,
     /// The size of one chunk of a snapshot (`[snapshot] snap-chunk-size`).
     pub chunk_bytes: u64,
@@ -253,75 +247,69 @@ pub struct Knobs {
     #[serde(with = "span::pair")]
     pub disk_latency: (Duration, Duration),
     /// For each node, the percent of its disk that other programs use until `heal-at`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub disks_used: Vec<u8>,
     /// The size of a journal segment, after which there is a checkpoint (`[limits] journal-bytes-max`).
-    #[serde(default = "usual_journal_bytes")]
     pub journal_bytes_max: u64,
     /// The unused bytes above which the data files are shrunk (`[limits] file-slack-max`).
     pub file_slack_max: u64,
     /// The time in which a node reads all its data to find damage (`[limits] scrub-interval`). With 0 it is the
     /// server's default, which is longer than any run.
-    #[serde(default, with = "span", skip_serializing_if = "Duration::is_zero")]
+    #[serde(with = "span", skip_serializing_if = "Duration::is_zero")]
     pub scrub_interval: Duration,
     /// The time after which a node exits if its disk hangs (`[limits] disk-stall-max`).
     #[serde(with = "span")]
     pub disk_stall_max: Duration,
     /// Whether `[limits] cut-pause-max` and `[etcd] lease-checkpoints` keep their defaults. Otherwise some seeds change
     /// them.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_other_defaults: bool,
     /// Further groups of clients, which run beside those of `clients`.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub workloads: BTreeSet<Clients>,
     /// Whether each of the `clients` both reads and writes, or does only one of these.
-    #[serde(default)]
     pub mix: Mix,
     /// Whether the nodes have `host`, `peers` and a `shutdown-delay`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_peers: bool,
     /// Whether nodes without `peers` serve no key until the shards are replicated, as those on several machines do. It
     /// has no effect with `old-builds`, or with fewer nodes than replicas.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub waits_for_replicas: bool,
     /// Whether an upgrade with `old-builds` uses `hold-upgrade`. An administrator then finishes the upgrade at about
     /// `heal-at`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub holds_upgrade: bool,
     /// Whether the run is a rolling upgrade. A node starts with an older build, is upgraded at its first restart,
     /// rolled back at its second, and upgraded for good at its third.
-    #[serde(default)]
     pub old_builds: bool,
     /// The newest cluster version that the older build knows. Without this key it is that of the previous release.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub old_version: Option<ClusterVersion>,
     /// Whether clients speak the Redis protocol wherever they can, and not only where they must.
-    #[serde(default)]
     pub speaks_redis: bool,
     /// Whether the nodes keep the order of a Redis pipeline only within each shard (`[redis] pipeline-order`).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub orders_by_shard: bool,
     /// Clients that read and write keys through etcd's API, beside watchers and holders of leases. With 0 the nodes do
     /// not serve it.
-    #[serde(default)]
     pub etcd_clients: usize,
     /// How long old revisions of etcd's keys are kept (`[etcd] auto-compaction-retention`). With 0 only clients
     /// compact.
-    #[serde(with = "span", default, skip_serializing_if = "Duration::is_zero")]
+    #[serde(with = "span", skip_serializing_if = "Duration::is_zero")]
     pub etcd_retention: Duration,
     /// Whether the cluster has a user, whose token all clients send.
-    #[serde(default)]
     pub has_users: bool,
     /// Faults that strike a leader one after the other at the end of the run, to test failover. The list ends at the
     /// first fault that takes the node away for good.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub last_faults: Vec<LastFault>,
     /// A fault that is never healed, in place of `last-faults`. sim/README.md lists the kinds under "Lasting faults".
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub lasting_fault: Option<LastingFault>,
     /// Overrides of the sizes and counts at which the server changes its path, such as `slice-rows = 2`.
     /// sim/src/knobs/thresholds.rs lists them.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub thresholds: BTreeMap<String, u64>,
     /// Whether the faults of links lose, delay and repeat single messages, or hold up byte streams as with TCP.
     pub transport: Transport,
@@ -364,69 +352,8 @@ impl Place {
     }
 }
 
-/// Returns the values of the knobs that a plan file omits, unless a field has its own default. They do not depend on
-/// the seed, so that a file keeps its meaning. Without `starts`, all nodes start at once.
-fn usual_knobs() -> Knobs {
-    Knobs {
-        seed: 1,
-        nodes: 5,
-        clients: 8,
-        shards: 3,
-        shard_capacity: 64 << 20,
-        keys: 20,
-        key_shape: KeyShape::Short,
-        value_bytes_max: 24,
-        skew: 1,
-        think_max: millis(200),
-        request_deadline: millis(2000),
-        tick: millis(100),
-        heartbeat_ticks: 2,
-        election_ticks: 10,
-        quiet_after_ticks: 30,
-        batch_bytes_max: 256 << 10,
-        inflight_max: 256,
-        compact_threshold: 64,
-        chunk_bytes: 4096,
-        chunks_max: 8,
-        shard_heartbeat: millis(600),
-        store_heartbeat: millis(600),
-        peer_down_time: millis(6000),
-        store_down_time: millis(6000),
-        membership_check: millis(2000),
-        founding_wait: millis(1000),
-        disk_latency: (micros(50), millis(2)),
-        file_slack_max: 64 << 20,
-        scrub_interval: Duration::ZERO,
-        disk_stall_max: millis(60_000),
-        transport: Transport::Datagrams,
-        links: usual_links(),
-        starts: Vec::new(),
-        ..Knobs::draw_plain(1)
-    }
-}
-
 fn usual_links() -> Links {
     Links { latency: (micros(200), millis(3)), loss: 0.0, duplicate: 0.0, late: 0.0, late_by: millis(50) }
-}
-
-fn usual_prophet_nodes() -> usize {
-    PROPHET_NODES
-}
-
-fn usual_replicas() -> usize {
-    3
-}
-
-fn usual_log_bytes() -> u64 {
-    16 << 20
-}
-
-fn usual_journal_bytes() -> u64 {
-    1 << 20
-}
-
-fn usual_requests() -> u64 {
-    4096
 }
 
 pub(crate) const fn millis(n: u64) -> Duration {
@@ -442,9 +369,79 @@ pub(crate) fn pick<T: Copy>(rng: &mut Rng, choices: &[T]) -> T {
 }
 
 impl Knobs {
-    /// Returns the knobs of a plan file that specifies none.
+    /// Returns the values of the knobs that a plan file omits. They do not depend on the seed, so that a file keeps its
+    /// meaning. Without `starts`, all nodes start at once.
     pub fn usual() -> Self {
-        toml::from_str("").expect("each knob has a default")
+        Knobs {
+            seed: 1,
+            nodes: 5,
+            prophet_nodes: PROPHET_NODES,
+            replicas: 3,
+            joiners_replicas: None,
+            zones: 0,
+            zone_distance: Duration::ZERO,
+            cpu_slowdown: 0,
+            interleaves: false,
+            clients: 8,
+            shards: 3,
+            shard_capacity: 64 << 20,
+            merge_after: Duration::ZERO,
+            split_load: 0,
+            history_bytes: None,
+            keys: 20,
+            key_shape: KeyShape::Short,
+            value_bytes_max: 24,
+            large_value_bytes: 0,
+            skew: 1,
+            think_max: millis(200),
+            load_factor: 1,
+            request_deadline: millis(2000),
+            requests_max: REQUESTS_MAX,
+            short_queues: false,
+            tick: millis(100),
+            heartbeat_ticks: 2,
+            election_ticks: 10,
+            quiet_after_ticks: 30,
+            batch_bytes_max: 256 << 10,
+            inflight_max: 256,
+            compact_threshold: 64,
+            compacts_replicated: false,
+            compact_bytes: LOG_BYTES,
+            chunk_bytes: 4096,
+            chunks_max: 8,
+            shard_heartbeat: millis(600),
+            store_heartbeat: millis(600),
+            peer_down_time: millis(6000),
+            store_down_time: millis(6000),
+            membership_check: millis(2000),
+            founding_wait: millis(1000),
+            disk_latency: (micros(50), millis(2)),
+            disks_used: Vec::new(),
+            journal_bytes_max: JOURNAL_BYTES,
+            file_slack_max: 64 << 20,
+            scrub_interval: Duration::ZERO,
+            disk_stall_max: millis(60_000),
+            keeps_other_defaults: false,
+            workloads: BTreeSet::new(),
+            mix: Mix::Both,
+            has_peers: false,
+            waits_for_replicas: false,
+            holds_upgrade: false,
+            old_builds: false,
+            old_version: None,
+            speaks_redis: false,
+            orders_by_shard: false,
+            etcd_clients: 0,
+            etcd_retention: Duration::ZERO,
+            has_users: false,
+            last_faults: Vec::new(),
+            lasting_fault: None,
+            thresholds: BTreeMap::new(),
+            transport: Transport::Datagrams,
+            links: usual_links(),
+            starts: Vec::new(),
+            of_workloads: Table::new(),
+        }
     }
 
     /// Returns the knobs of one workload. Panics if they are invalid, but a plan file's are validated when it is read.
@@ -480,11 +477,6 @@ impl Knobs {
         self.etcd_clients > 0
     }
 
-    /// Returns whether the nodes find each other through the configuration key `peers`.
-    pub fn uses_peers(&self) -> bool {
-        self.has_peers
-    }
-
     /// Returns whether `waits_for_replicas` is set and takes effect.
     pub(crate) fn role_files_wait(&self) -> bool {
         self.waits_for_replicas && !self.has_peers && !self.old_builds && self.nodes >= self.replicas
@@ -492,7 +484,7 @@ impl Knobs {
 
     /// Returns how long a node keeps serving after it is asked to stop.
     pub fn shutdown_delay(&self) -> Duration {
-        if self.uses_peers() { Duration::from_millis(100) } else { Duration::ZERO }
+        if self.has_peers { Duration::from_millis(100) } else { Duration::ZERO }
     }
 
     /// Returns whether the run is an upgrade that the nodes hold open with `hold-upgrade`.
@@ -601,7 +593,7 @@ impl Knobs {
 
     /// Returns whether the limit of concurrent requests is so low that nodes reject some even without faults.
     pub fn is_overloaded_on_purpose(&self) -> bool {
-        self.requests_max < usual_requests()
+        self.requests_max < REQUESTS_MAX
     }
 
     /// Returns `[limits] disk-reserve` of every node. Like the default, it has room for 64 of the largest values. The
@@ -672,7 +664,7 @@ mod tests {
             assert_eq!(knobs.split_keys().len(), knobs.shards - 1 + usize::from(knobs.has_transactions()));
             for node in 0..knobs.nodes {
                 let config = knobs.config(node, &Place::simulated);
-                let is_founder = node == 0 && !knobs.uses_peers();
+                let is_founder = node == 0 && !knobs.has_peers;
                 assert_eq!(config.prophet.prophet_node, node < knobs.prophet_nodes);
                 assert_eq!(config.join_addresses().is_empty(), is_founder || node >= knobs.prophet_nodes);
             }

@@ -34,11 +34,10 @@ pub enum Clients {
 }
 
 /// The mix of requests that the register clients send.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mix {
     /// Each reads and writes through any node.
-    #[default]
     Both,
     /// Each only reads or only writes, and through one node.
     Divided,

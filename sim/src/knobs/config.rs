@@ -42,7 +42,7 @@ impl Knobs {
     /// Returns the keys that control the first start, the shutdown and the upgrade of `node`.
     fn operation_keys(&self, node: usize, place: &dyn Fn(usize) -> Place) -> String {
         let hold = if self.is_upgrade_held() { "hold-upgrade = true\n" } else { "" };
-        if !self.uses_peers() {
+        if !self.has_peers {
             return hold.into();
         }
         // Rotate the list for each node, because its order must not matter.
@@ -78,14 +78,14 @@ impl Knobs {
         let ms = |duration: Duration| format!("\"{}ms\"", duration.as_millis());
         let members = self.prophet_nodes;
         let others: Vec<_> = (0..members).filter(|member| *member != node).map(place).collect();
-        let membership = match (node < members, self.uses_peers()) {
+        let membership = match (node < members, self.has_peers) {
             (true, false) => member_keys(&bind, port + bind_offset),
             // List the URLs explicitly. Those derived from `peers` have the default ports, which a fault may have
             // changed.
             (true, true) => member_keys(&bind, port + bind_offset) + &external_keys(&others),
             (false, _) => external_keys(&others),
         };
-        let join = if node == 0 && !self.uses_peers() { &[] } else { &others[..] };
+        let join = if node == 0 && !self.has_peers { &[] } else { &others[..] };
         let etcd = if node < members { etcd_section(place(node), join) } else { String::new() };
         format!(
             "{operations}addr-raft = \"{bind}:{bound_raft}\"\naddr-advertise-raft = \"{host}:{raft}\"\n\

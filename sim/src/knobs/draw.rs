@@ -1,16 +1,13 @@
 //! Draws the knobs of a seed.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use matrixkv::{config::Config, types::Rng};
 
 use super::{
-    Clients, KeyShape, Knobs, LONG_DOWN_TIME, LastFault, Links, Mix, PROPHET_NODES, RARE_HEARTBEAT,
-    TRIAL_JOURNAL_BYTES, Transport, micros, millis, pick, seeded_rng, sparse_pause, thresholds, usual_journal_bytes,
-    usual_log_bytes, usual_requests,
+    Clients, JOURNAL_BYTES, KeyShape, Knobs, LOG_BYTES, LONG_DOWN_TIME, LastFault, Links, Mix, PROPHET_NODES,
+    RARE_HEARTBEAT, REQUESTS_MAX, TRIAL_JOURNAL_BYTES, Transport, micros, millis, pick, seeded_rng, sparse_pause,
+    thresholds, usual_links,
 };
 
 /// The fraction of the seeds that keep their drawn shard capacity, so that shards split if it is small.
@@ -36,7 +33,7 @@ impl Knobs {
             key_shape: pick(&mut rng, &[KeyShape::Short, KeyShape::Short, KeyShape::Short, KeyShape::Odd]),
             large_value_bytes: 0,
             think_max: plain.think_max.max(sparse_pause(plain.clients)),
-            requests_max: if rng.chance(0.7) { usual_requests() } else { plain.requests_max },
+            requests_max: if rng.chance(0.7) { REQUESTS_MAX } else { plain.requests_max },
             mix: pick(&mut rng, &[[Mix::Both; 4], [Mix::Both, Mix::Divided, Mix::Writes, Mix::Reads]].concat()),
             cpu_slowdown: pick(&mut rng, &[0, 0, 1, 4]),
             interleaves: rng.chance(0.4),
@@ -91,7 +88,7 @@ impl Knobs {
             self.journal_bytes_max = self.journal_bytes_max.max(TRIAL_JOURNAL_BYTES);
         }
         let starts = self.starts.iter().map(|start| millis(200).min(*start)).collect();
-        Knobs { requests_max: usual_requests(), last_faults: LastFault::draw(self.seed), starts, ..self }
+        Knobs { requests_max: REQUESTS_MAX, last_faults: LastFault::draw(self.seed), starts, ..self }
     }
 
     /// Draws the knobs of `seed` with the basic load that scenarios start from: at least five keys, which every client
@@ -123,18 +120,10 @@ impl Knobs {
             nodes,
             prophet_nodes: if nodes == 5 && seeded_rng(seed, "members").chance(0.5) { 5 } else { PROPHET_NODES },
             replicas: pick(&mut seeded_rng(seed, "replicas"), &[3, 3, 3, 3, 3, 3, 3, 3, 1, 2, 4, 5]).min(nodes),
-            joiners_replicas: None,
             zones: pick(&mut seeded_rng(seed, "zones"), &[0, 0, 0, 2, 3]),
-            zone_distance: Duration::ZERO,
-            cpu_slowdown: 0,
-            interleaves: false,
-            thresholds: BTreeMap::new(),
             clients,
             shards: world.between(1, 8).min(keys as u64) as usize,
             shard_capacity: pick(&mut split, &[16, 64, 256, 1024, 8192, 64 << 20]),
-            merge_after: Duration::ZERO,
-            split_load: 0,
-            history_bytes: None,
             keys,
             key_shape: pick(
                 &mut seeded_rng(seed, "key-shape"),
@@ -155,12 +144,8 @@ impl Knobs {
             ),
             skew,
             think_max: if sparse { think_max.max(sparse_pause(clients)) } else { think_max },
-            load_factor: 1,
             request_deadline: millis(pick(&mut load, &[500, 1000, 2000, 5000])),
-            requests_max: pick(
-                &mut seeded_rng(seed, "requests"),
-                &[usual_requests(), usual_requests(), usual_requests(), 6],
-            ),
+            requests_max: pick(&mut seeded_rng(seed, "requests"), &[REQUESTS_MAX, REQUESTS_MAX, REQUESTS_MAX, 6]),
             short_queues: seeded_rng(seed, "queues").chance(0.25),
             tick: millis(pick(&mut raft, &[40, 60, 100])),
             heartbeat_ticks: raft.between(1, 3),
@@ -171,7 +156,7 @@ impl Knobs {
             compact_threshold: pick(&mut raft, &[4, 16, 64, 256]),
             // The byte limit below takes effect only with long values or large batches.
             compacts_replicated: seeded_rng(seed, "replicated").chance(0.6),
-            compact_bytes: pick(&mut seeded_rng(seed, "log-bytes"), &[usual_log_bytes(), usual_log_bytes(), 16 << 10]),
+            compact_bytes: pick(&mut seeded_rng(seed, "log-bytes"), &[LOG_BYTES, LOG_BYTES, 16 << 10]),
             chunk_bytes: pick(&mut chunks, &[64, 256, 4096, 4 << 20]),
             chunks_max: pick(&mut chunks, &[1, 2, 8]),
             shard_heartbeat: millis(pick(&mut prophet, &[300, 600, 1000])),
@@ -184,37 +169,24 @@ impl Knobs {
                 &mut disk,
                 &[(micros(20), micros(100)), (micros(50), millis(2)), (millis(1), millis(8))],
             ),
-            disks_used: Vec::new(),
             // These sizes range from a checkpoint every few commits to hardly any.
             journal_bytes_max: pick(
                 &mut seeded_rng(seed, "checkpoint"),
-                &[8 << 10, 32 << 10, 128 << 10, usual_journal_bytes()],
+                &[8 << 10, 32 << 10, 128 << 10, JOURNAL_BYTES],
             ),
             // These limits range from shrinking the file at every start to never. A file has a few hundred kilobytes,
             // and grows by doubling.
             file_slack_max: pick(&mut seeded_rng(seed, "slack"), &[1, 256 << 10, 64 << 20]),
-            scrub_interval: Duration::ZERO,
             disk_stall_max: millis(pick(&mut seeded_rng(seed, "disk-stall-max"), &[60_000, 60_000, 2000])),
-            keeps_other_defaults: false,
             workloads: draw_workloads(seed, !old_builds),
-            mix: Mix::Both,
-            has_peers: false,
-            waits_for_replicas: false,
-            holds_upgrade: false,
             old_builds,
-            old_version: None,
             // Older builds reject most Redis commands.
             speaks_redis: !old_builds && seeded_rng(seed, "redis").chance(0.4),
-            orders_by_shard: false,
-            etcd_clients: 0,
-            etcd_retention: Duration::ZERO,
             has_users,
-            last_faults: Vec::new(),
-            lasting_fault: None,
             transport: if net.chance(0.5) { Transport::Streams } else { Transport::Datagrams },
             links: draw_links(&mut net),
             starts: draw_starts(seed, nodes),
-            of_workloads: Default::default(),
+            ..Knobs::usual()
         }
     }
 
@@ -280,13 +252,7 @@ impl Knobs {
             of_workloads: Default::default(),
             speaks_redis: false,
             has_users: false,
-            links: Links {
-                latency: (Duration::ZERO, Duration::ZERO),
-                loss: 0.0,
-                duplicate: 0.0,
-                late: 0.0,
-                ..drawn.links
-            },
+            links: Links { latency: (Duration::ZERO, Duration::ZERO), ..usual_links() },
             starts: vec![Duration::ZERO; nodes],
             ..drawn
         }
@@ -296,15 +262,8 @@ impl Knobs {
 /// Draws fast or slow links, which in some seeds are slightly unreliable even without a fault.
 fn draw_links(rng: &mut Rng) -> Links {
     let latency = pick(rng, &[(micros(50), micros(300)), (micros(200), millis(3)), (millis(1), millis(15))]);
-    let flaky = rng.chance(0.3);
-    let rate = |flaky: bool, rate: f64| if flaky { rate } else { 0.0 };
-    Links {
-        latency,
-        loss: rate(flaky, 0.005),
-        duplicate: rate(flaky, 0.01),
-        late: rate(flaky, 0.01),
-        late_by: millis(50),
-    }
+    let reliable = Links { latency, ..usual_links() };
+    if rng.chance(0.3) { Links { loss: 0.005, duplicate: 0.01, late: 0.01, ..reliable } } else { reliable }
 }
 
 /// Draws the workloads. The counter runs whenever the nodes support Redis. About half of the seeds add one of three

@@ -1,12 +1,12 @@
 //! Faults that are never healed, and the knobs of the plain cluster that they strike. `trial::lasting` injects them and
 //! checks the outcome.
 
-use std::{collections::BTreeSet, fmt, num::NonZeroU64, time::Duration};
+use std::{fmt, num::NonZeroU64, time::Duration};
 
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::{KeyShape, Knobs, LONG_DOWN_TIME, Links, Transport, micros, millis, pick, seeded_rng, usual_knobs};
+use super::{KeyShape, Knobs, LONG_DOWN_TIME, Links, Transport, micros, millis, pick, seeded_rng, usual_links};
 use crate::{show, span};
 
 /// Limits that keep a run short, and its times within the range of the simulated clock.
@@ -215,12 +215,9 @@ impl Knobs {
     /// Draws the knobs of `seed` with a lasting fault: three nodes on byte streams, with Raft's default settings. The
     /// tiny limits of other seeds would make even a healthy cluster slow.
     pub fn draw_lasting(seed: u64) -> Self {
-        let usual = usual_knobs();
         Knobs {
             seed,
             nodes: 3,
-            prophet_nodes: 3,
-            replicas: 3,
             zones: 3,
             zone_distance: micros(pick(&mut seeded_rng(seed, "lasting zones"), &[0, 500])),
             cpu_slowdown: 1,
@@ -228,23 +225,15 @@ impl Knobs {
             shards: pick(&mut seeded_rng(seed, "lasting shards"), &[3, 6, 9]),
             clients: 2,
             think_max: millis(1000),
-            large_value_bytes: 0,
             request_deadline: millis(5000),
-            requests_max: super::usual_requests(),
-            short_queues: false,
             compact_threshold: 256,
             compacts_replicated: true,
-            compact_bytes: super::usual_log_bytes(),
-            journal_bytes_max: super::usual_journal_bytes(),
             chunk_bytes: 512 << 10,
             peer_down_time: LONG_DOWN_TIME,
             store_down_time: LONG_DOWN_TIME,
-            workloads: BTreeSet::new(),
-            old_builds: false,
-            has_users: false,
             transport: Transport::Streams,
-            links: Links { latency: (micros(100), micros(500)), ..usual.links },
-            ..usual
+            links: Links { latency: (micros(100), micros(500)), ..usual_links() },
+            ..Knobs::usual()
         }
         .enduring(LastingFault::draw(seed))
     }

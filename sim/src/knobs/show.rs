@@ -96,7 +96,7 @@ impl Knobs {
         for (key, value) in &self.of_workloads {
             write!(f, "; {key} = {value}")?;
         }
-        f.write_str(if self.uses_peers() { "; a list of peers" } else { "" })?;
+        f.write_str(if self.has_peers { "; a list of peers" } else { "" })?;
         if self.old_builds {
             write!(f, "; an older build of {}", self.old_build())?;
         }

@@ -462,7 +462,7 @@ fn first_intents(knobs: &Knobs) -> Intents {
         voters: knobs.replicas.min(knobs.nodes),
         members: (0..knobs.prophet_nodes).collect(),
         settings: Settings::new(&knobs.config(0, &Place::simulated).cluster),
-        peers: knobs.uses_peers().then_some(knobs.prophet_nodes),
+        peers: knobs.has_peers.then_some(knobs.prophet_nodes),
         waits_for_replicas: knobs.role_files_wait(),
         holds_upgrade: knobs.is_upgrade_held(),
         pause_max: Some(knobs.longest_pause()),
