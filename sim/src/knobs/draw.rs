@@ -25,7 +25,6 @@ impl Knobs {
     pub fn draw(seed: u64) -> Self {
         let (plain, mut rng) = (Self::draw_plain(seed), seeded_rng(seed, "cluster"));
         let mut knobs = Knobs {
-            workloads: BTreeSet::new(),
             old_builds: false,
             has_users: false,
             has_peers: rng.chance(0.2),
@@ -178,7 +177,6 @@ impl Knobs {
             // and grows by doubling.
             file_slack_max: pick(&mut seeded_rng(seed, "slack"), &[1, 256 << 10, 64 << 20]),
             disk_stall_max: millis(pick(&mut seeded_rng(seed, "disk-stall-max"), &[60_000, 60_000, 2000])),
-            workloads: draw_workloads(seed, !old_builds),
             old_builds,
             // Older builds reject most Redis commands.
             speaks_redis: !old_builds && seeded_rng(seed, "redis").chance(0.4),
@@ -264,23 +262,6 @@ fn draw_links(rng: &mut Rng) -> Links {
     let latency = pick(rng, &[(micros(50), micros(300)), (micros(200), millis(3)), (millis(1), millis(15))]);
     let reliable = Links { latency, ..usual_links() };
     if rng.chance(0.3) { Links { loss: 0.005, duplicate: 0.01, late: 0.01, ..reliable } } else { reliable }
-}
-
-/// Draws the workloads. The counter runs whenever the nodes support Redis. About half of the seeds add one of three
-/// other workloads, and a few add all three.
-fn draw_workloads(seed: u64, has_redis: bool) -> BTreeSet<Clients> {
-    let mut rng = seeded_rng(seed, "workloads");
-    let mut workloads = match rng.below(16) {
-        0..8 => BTreeSet::new(),
-        15 => BTreeSet::from([Clients::Set, Clients::Monotonic, Clients::Churn]),
-        _ => BTreeSet::from([pick(&mut rng, &[Clients::Set, Clients::Monotonic, Clients::Churn])]),
-    };
-    if has_redis {
-        workloads.insert(Clients::Counter);
-    } else {
-        workloads.remove(&Clients::Counter);
-    }
-    workloads
 }
 
 /// Draws the start times of the nodes: all at once, or in any order over a few seconds.

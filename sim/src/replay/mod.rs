@@ -229,7 +229,7 @@ mod tests {
     use crate::{
         fault::{Fault, Isolate, Kill, PowerLoss},
         history::{self, EventType, Function},
-        knobs::{Knobs, Transport},
+        knobs::{Clients, Knobs, Transport},
         plan::Plan,
         run::{Options, run},
         target::Target,
@@ -237,7 +237,7 @@ mod tests {
 
     /// Records a short run in which one node goes down and another is isolated, so that messages are lost.
     fn recorded(transport: Transport) -> Report {
-        let knobs = Knobs { transport, ..Knobs::draw_plain(3) };
+        let knobs = Knobs { transport, workloads: [Clients::Set].into(), ..Knobs::draw_plain(3) };
         let (at, lasts) = (Duration::from_secs(4), Duration::from_secs(2));
         // A machine that loses power does not close its connections, so its peers keep sending.
         let kill_kind: Fault = match transport {
