@@ -180,7 +180,7 @@ impl Chaos {
         }
         report.foreign_command = Some(again.join(" "));
         if self.verbose {
-            warn(&format!("knobs:\n{}\nplan:\n{}\ncounters:\n{}", report.knobs, report.plan, report.counters));
+            warn(&format!("knobs:\n{}plan:\n{}\ncounters:\n{}", report.knobs, report.plan, report.counters));
         }
         report.violations.iter().for_each(|violation| warn(&violation.to_string()));
         report.plan.warnings().chain(report.counters.skip_reasons()).for_each(|line| warn(&line));

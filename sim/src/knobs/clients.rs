@@ -1,7 +1,7 @@
 //! The groups of clients that a plan names in `workloads`, and the mix of reads and writes. These clients record their
 //! operations in the history, so each has a number. They also run against real processes.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +12,10 @@ pub const USUAL_ANSWER: Duration = Duration::from_millis(40);
 pub(super) const TRANSACTION_BOUNDARY: &str = "txn/2";
 
 /// A group of clients that runs in addition to the register clients.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::VariantArray)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display, strum::VariantArray,
+)]
+#[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 pub enum Clients {
     /// Elements are added, each once.
@@ -77,11 +80,5 @@ impl Clients {
     /// Returns the prefix of the group's keys.
     pub const fn prefix(self) -> &'static str {
         self.row().2
-    }
-}
-
-impl fmt::Display for Clients {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
     }
 }

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use super::{pick, seeded_rng};
 
 /// A fault of a node that leads shards.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 #[serde(rename_all = "kebab-case")]
 pub enum LastFault {
     /// It is cut off for a while, and gets old messages.
@@ -46,13 +47,6 @@ impl LastFault {
 
     /// Returns the fault's name in plans and counters.
     pub fn name(self) -> &'static str {
-        match self {
-            LastFault::Isolate => "isolate",
-            LastFault::Pause => "pause",
-            LastFault::Kill => "kill",
-            LastFault::Stop => "stop",
-            LastFault::PowerLoss => "power-loss",
-            LastFault::HungDisk => "hung-disk",
-        }
+        self.into()
     }
 }

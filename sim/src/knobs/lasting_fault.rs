@@ -1,13 +1,13 @@
 //! Faults that are never healed, and the knobs of the plain cluster that they strike. `trial::lasting` injects them and
 //! checks the outcome.
 
-use std::{fmt, num::NonZeroU64, time::Duration};
+use std::{num::NonZeroU64, time::Duration};
 
 use matrixkv::types::Rng;
 use serde::{Deserialize, Serialize};
 
 use super::{KeyShape, Knobs, LONG_DOWN_TIME, Links, Transport, micros, millis, pick, seeded_rng, usual_links};
-use crate::{show, span};
+use crate::span;
 
 /// Limits that keep a run short, and its times within the range of the simulated clock.
 const SPAN_MAX: Duration = Duration::from_secs(60);
@@ -242,46 +242,5 @@ impl Knobs {
     pub fn enduring(self, fault: LastingFault) -> Self {
         let scrub_interval = millis(if fault == (LastingFault::ColdDamage {}) { 8000 } else { 0 });
         Knobs { lasting_fault: Some(fault), scrub_interval, ..self }
-    }
-}
-
-impl fmt::Display for LastingFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match *self {
-            LastingFault::DistantNode { round_trip } => write!(f, "round trips take {} longer", show::time(round_trip)),
-            LastingFault::NarrowDisk { bytes_per_second } => {
-                write!(f, "a disk writes {bytes_per_second} bytes a second")
-            }
-            LastingFault::StarvedNode { waits } => {
-                write!(f, "a node runs a tenth of the time, in waits of {}", show::time(waits))
-            }
-            LastingFault::NarrowLink { bytes_per_second, missed_bytes } => {
-                write!(f, "a node misses {missed_bytes} bytes, behind a link of {bytes_per_second} bytes a second")
-            }
-            LastingFault::AllDistant { round_trip } => {
-                write!(f, "all round trips take {} longer", show::time(round_trip))
-            }
-            LastingFault::FrozenNode {} => f.write_str("a node freezes"),
-            LastingFault::GreedyScans { clients } => write!(f, "{clients} clients list all keys again and again"),
-            LastingFault::SlowCpu { slowdown } => write!(f, "turns take {slowdown} times as long"),
-            LastingFault::SmallDisk { holes, majority } => {
-                let kind = if holes { "" } else { " without holes" };
-                write!(f, "a small disk{kind} fills up{}", if majority { " on most nodes" } else { "" })
-            }
-            LastingFault::DamagedValues { nodes } => write!(f, "a bit flips in a value on {nodes} of the nodes"),
-            LastingFault::DamagedFiles { nodes } => write!(f, "a bit flips in a page on {nodes} of the nodes"),
-            LastingFault::WrongBlock {} => f.write_str("a bit flips in a page of a nearly full disk"),
-            LastingFault::LastCopy { keeper: Keeper::Away } => f.write_str("the last copy of a value is away"),
-            LastingFault::LastCopy { keeper: Keeper::Removed } => f.write_str("the last copy of a value is to go"),
-            LastingFault::LastCopy { keeper: Keeper::SetAside } => f.write_str("the last copy of a value is set aside"),
-            LastingFault::LastCopy { keeper: Keeper::Behind } => f.write_str("the last copy of a value is in the logs"),
-            LastingFault::LastCopy { keeper: Keeper::Refilled } => {
-                f.write_str("the last copy of a value lies beside a damaged page")
-            }
-            LastingFault::ColdDamage {} => f.write_str("rows are damaged that no request reads"),
-            LastingFault::LostValues { stalls } => {
-                write!(f, "values are damaged on all nodes{}", if stalls { ", and a write needs one" } else { "" })
-            }
-        }
     }
 }

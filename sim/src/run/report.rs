@@ -277,7 +277,7 @@ impl fmt::Display for Report {
             // Omit the knobs, most of which only apply to MatrixKV.
             return write!(f, "plan:\n{}\ncounters:\n{}again: {command}", self.plan, self.counters);
         }
-        writeln!(f, "knobs:\n{}\nplan:\n{}", self.knobs, self.plan)?;
+        writeln!(f, "knobs:\n{}plan:\n{}", self.knobs, self.plan)?;
         write!(f, "counters:\n{}", self.counters)?;
         self.write_again(f)
     }
