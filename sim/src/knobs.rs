@@ -64,10 +64,6 @@ pub const DISK_RESERVE: u64 = 8 << 20;
 /// The duration of a busy turn on a real server's core.
 const TURN_MAX: Duration = Duration::from_micros(200);
 
-/// The keys of `[limits]` for [`Knobs::short_queues`].
-const SHORT_QUEUES: &str =
-    "inbox-messages-max = 256\npeer-queue-messages-max = 128\nconnections-per-client-max = 64\nmemory-max = \"64MB\"\n";
-
 /// The defaults of the knobs `compact-bytes`, `journal-bytes-max` and `requests-max`.
 const LOG_BYTES: u64 = 16 << 20;
 const JOURNAL_BYTES: u64 = 1 << 20;

@@ -11,7 +11,7 @@ use crate::{
     check::serving::Serving,
     fault::check_links,
     invariant::Invariant,
-    knobs::{Knobs, PROPHET_NODES},
+    knobs::{Knobs, PROPHET_NODES, Place},
     plan::{Change, Liveness, Plan, Timed},
     script::{Act, Script},
     span,
@@ -273,7 +273,7 @@ fn check_knobs(knobs: &Knobs) -> Result<(), String> {
         fault.check(knobs).map_err(|why| format!("knobs.lasting-fault: {why}"))?;
     }
     for node in 0..knobs.nodes {
-        let (text, name) = (knobs.config_text(node), Knobs::host(node));
+        let (text, name) = (knobs.config_text_at(node, &Place::simulated), Knobs::host(node));
         Config::parse(&text, &name).map_err(|error| format!("knobs: the configuration of {error}"))?;
     }
     Ok(())
