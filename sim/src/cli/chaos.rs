@@ -8,6 +8,7 @@ use std::{
 };
 
 use clap::Args;
+use matrixkv::planted::Bug;
 use matrixkv_sim::{
     chaos::{self, Finished, Options, Server, Software, say, warn},
     foreign::{ForeignStore, TargetFile},
@@ -121,10 +122,8 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
     }
     println!("seed {}", options.knobs.seed);
     let Finished { mut report, no_verdict } = chaos::run(&options)?;
-    report.plan_file.clone_from(&arguments.plan);
-    report.foreign_command = arguments.other_store().map(|_| arguments.command(options.knobs.seed));
-    report.arguments = arguments.servers();
-    report.keep_plan(Path::new(""));
+    report.chaos_command = Some(arguments.command(options.knobs.seed));
+    report.is_foreign = arguments.other_store().is_some();
     if arguments.verbose {
         say(&report.to_string());
     } else if no_verdict.is_some() {
@@ -135,7 +134,7 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
         say(&report.brief().to_string());
     }
     // Defer write errors: the run is not reproducible, so a bad path for one output must not lose its history.
-    let written = arguments.write(&options, &report).and(arguments.output.write(&[(&report).into()]));
+    let written = arguments.write(&report).and(arguments.output.write(&[(&report).into()]));
     let good = report.verdict() == Verdict::Passed;
     match (good, &arguments.dir) {
         (true, None) if written.is_ok() => {
@@ -178,7 +177,7 @@ impl Chaos {
         if self.seed.is_none() {
             again.insert(2, format!("--seed {drawn_from}"));
         }
-        report.foreign_command = Some(again.join(" "));
+        report.chaos_command = Some(again.join(" "));
         if self.verbose {
             warn(&format!("knobs:\n{}plan:\n{}\ncounters:\n{}", report.knobs, report.plan, report.counters));
         }
@@ -236,10 +235,7 @@ impl Chaos {
         knobs.has_users = false;
         // The processes share one host, and `peers` identifies nodes by host.
         knobs.has_peers = false;
-        let bug = self.bug.as_deref().map(super::bug).transpose()?.or(planned);
-        if bug.is_some() && !matrixkv::planted::CAN_PLANT_BUGS {
-            return Err("bugs are planted only in a build with --features planted".into());
-        }
+        let bug = super::bug(self.bug.as_deref().or(planned.map(Bug::name)))?;
         let program = self.server.clone().map_or_else(chaos::server, Ok)?;
         let software = Software::Own(Server { program, old_program: self.old_server.clone(), bug });
         Ok(Options { knobs, plan, software, folder })
@@ -259,7 +255,7 @@ impl Chaos {
         self.profile.clone().unwrap_or_else(usual)
     }
 
-    fn what(&self) -> Result<(Knobs, Plan, Option<matrixkv::planted::Bug>), String> {
+    fn what(&self) -> Result<(Knobs, Plan, Option<Bug>), String> {
         if let Some(path) = &self.plan {
             let file = PlanFile::read(path)?;
             return Ok((file.knobs, file.plan, file.bug));
@@ -270,7 +266,7 @@ impl Chaos {
         Ok((knobs, plan, None))
     }
 
-    fn write(&self, options: &Options, report: &Report) -> Result<(), String> {
+    fn write(&self, report: &Report) -> Result<(), String> {
         let named = |path: &PathBuf, error: std::io::Error| format!("{}: {error}", path.display());
         if let Some(path) = &self.history {
             write_history(path, report)?;
@@ -279,39 +275,29 @@ impl Chaos {
             std::fs::write(path, card).map_err(|error| named(path, error))?;
         }
         if let Some(path) = &self.html {
-            let page = replay::page(report, self.command(options.knobs.seed));
+            let page = replay::page(report, report.again());
             std::fs::write(path, &page).map_err(|error| named(path, error))?;
             say(&format!("drawn in {} ({} bytes)", path.display(), page.len()));
         }
         Ok(())
     }
 
-    /// Returns the arguments that select the server binaries.
-    fn servers(&self) -> Vec<String> {
-        let flags = [("--server", &self.server), ("--old-server", &self.old_server)];
-        let given =
-            flags.into_iter().filter_map(|(flag, path)| Some([flag.into(), path.as_ref()?.display().to_string()]));
-        given.flatten().collect()
-    }
-
     /// Returns the command that repeats a run with these arguments and `seed`.
     fn command(&self, seed: u64) -> String {
-        let mut words = vec!["chaos".to_owned()];
-        let mut add = |flag: &str, value: String| words.extend([flag.to_owned(), value]);
-        if let Some(target) = &self.target {
-            add("--target", target.clone());
-        }
-        if let Some(path) = &self.plan {
-            add("--plan", path.display().to_string());
-        } else {
-            add("--seed", seed.to_string());
-            add("--seconds", self.seconds().to_string());
-            add("--profile", self.profile().name().to_owned());
-        }
-        if let Some(bug) = &self.bug {
-            add("--bug", bug.clone());
-        }
-        words.into_iter().chain(self.servers()).fold(program_words(), |line, word| line + " " + &shell_word(&word))
+        let path = |path: &Option<PathBuf>| Some(path.as_ref()?.display().to_string());
+        let unless_plan = |value: String| self.plan.is_none().then_some(value);
+        let flags = [
+            ("--target", self.target.clone()),
+            ("--plan", path(&self.plan)),
+            ("--seed", unless_plan(seed.to_string())),
+            ("--seconds", unless_plan(self.seconds().to_string())),
+            ("--profile", unless_plan(self.profile().name().to_owned())),
+            ("--bug", self.bug.clone()),
+            ("--server", path(&self.server)),
+            ("--old-server", path(&self.old_server)),
+        ];
+        let given = flags.into_iter().filter_map(|(flag, value)| Some(format!(" {flag} {}", shell_word(&value?))));
+        format!("{} chaos{}", program_words(), given.collect::<String>())
     }
 }
 

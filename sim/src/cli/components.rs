@@ -4,9 +4,7 @@ use std::{ops::Range, thread};
 
 use clap::Args;
 use matrixkv::planted::{Bug, plant};
-use matrixkv_sim::engine;
-
-use super::explore;
+use matrixkv_sim::{engine, run::command_line};
 
 #[derive(Args)]
 pub struct Seeds {
@@ -42,7 +40,7 @@ fn run_etcd_layer(seed: u64, bug: Option<Bug>) -> Result<(), String> {
 impl Component {
     /// Runs the seeds up to the first one that fails, and returns whether all have passed.
     pub fn run_until_failure(&self, arguments: &Seeds) -> Result<bool, String> {
-        let bug = explore::bug(arguments.bug.as_deref())?;
+        let bug = super::bug(arguments.bug.as_deref())?;
         let has_passed = arguments.seeds.clone().all(|seed| self.passes(seed, bug));
         if has_passed {
             println!("ok: {} has passed the seeds {:?}", self.name, arguments.seeds);
@@ -53,7 +51,7 @@ impl Component {
     /// Runs one seed, and prints a report if it fails. Returns whether it passed.
     pub fn passes(&self, seed: u64, bug: Option<Bug>) -> bool {
         let Err(why) = (self.run)(seed, bug) else { return true };
-        let again = explore::command(&format!("{} --seeds {seed}..{}", self.command, seed + 1), bug);
+        let again = command_line(&format!("{} --seeds {seed}..{}", self.command, seed + 1), bug);
         println!("{} seed {seed} FAILED\n  {why}\nagain: {again}", self.command);
         false
     }

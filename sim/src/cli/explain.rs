@@ -3,7 +3,7 @@
 
 use clap::Args;
 use matrixkv::buggify::{self, FaultInjectionSite};
-use matrixkv_sim::{plan::kinds, run::simulator};
+use matrixkv_sim::{plan::kinds, run::command_line};
 
 const FAULTS: &str = include_str!("../../snapshots/fault-reference.md");
 const KNOBS: &str = include_str!("../../snapshots/knobs.md");
@@ -48,7 +48,8 @@ pub fn explain(arguments: &Explain) -> Result<bool, String> {
 
 fn list_faults() -> String {
     let rows: String = faults().map(|fault| row(fault.title, fault.about)).collect();
-    format!("Faults, for a [[fault]] of a plan:\n{rows}\n`{} explain FAULT` shows the fields of one.\n", simulator(""))
+    let command = command_line("explain FAULT", None);
+    format!("Faults, for a [[fault]] of a plan:\n{rows}\n`{command}` shows the fields of one.\n")
 }
 
 fn list_knobs() -> String {
@@ -82,10 +83,10 @@ fn describe(name: &str) -> Result<Vec<String>, String> {
     }
     if parts.is_empty() {
         return Err(format!(
-            "there is no fault or knob {name:?}{}; `{} explain` lists them, but for those within \
+            "there is no fault or knob {name:?}{}; `{}` lists them, but for those within \
              the knobs `lasting-fault` and `thresholds`, and `explain sites` lists the sites of `inner-calls`",
             kinds::suggestion(name),
-            simulator("")
+            command_line("explain", None)
         ));
     }
     Ok(parts)

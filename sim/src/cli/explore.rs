@@ -7,7 +7,7 @@ use matrixkv::planted::{Bug, plant};
 use matrixkv_sim::{
     explore::{Failure, Options, ROUND, Search, shrink},
     interrupt::is_interrupted,
-    run::simulator,
+    run::command_line,
     show::shell_word,
     story,
 };
@@ -56,14 +56,10 @@ fn minutes(text: &str) -> Result<f64, String> {
     minutes.ok_or_else(|| "a number of minutes is valid, such as 5 or 0.5".into())
 }
 
-pub fn bug(name: Option<&str>) -> Result<Option<Bug>, String> {
-    name.map(super::bug).transpose()
-}
-
 /// Explores schedules until one fails or the limit is reached. Returns whether all passed.
 pub fn explore(arguments: &Explore) -> Result<bool, String> {
     let Explore { seed, minutes, schedules, jobs, .. } = *arguments;
-    let bug = bug(arguments.bug.as_deref())?;
+    let bug = super::bug(arguments.bug.as_deref())?;
     let mut search = Search::new(Options { seed, bug, jobs, is_steered: !arguments.unsteered });
     let began = processor_seconds();
     let (failure, seconds) = loop {
@@ -93,7 +89,7 @@ pub fn explore(arguments: &Explore) -> Result<bool, String> {
     keep(&failure, bug, &path)?;
     let steering = if arguments.unsteered { " --unsteered" } else { "" };
     let schedules = failure.number.next_multiple_of(ROUND);
-    println!("again: {}", command(&format!("explore --seed {seed} --schedules {schedules}{steering}"), bug));
+    println!("again: {}", command_line(&format!("explore --seed {seed} --schedules {schedules}{steering}"), bug));
     Ok(false)
 }
 
@@ -103,16 +99,8 @@ pub fn keep(failure: &Failure, bug: Option<Bug>, path: &Path) -> Result<(), Stri
     let file = shrink(failure, bug);
     println!("\n{file}");
     plans::write(path, &file)?;
-    println!("kept as a story: {}", command(&format!("story {}", shell_word(&path.to_string_lossy())), bug));
+    println!("kept as a story: {}", command_line(&format!("story {}", shell_word(&path.to_string_lossy())), bug));
     Ok(())
-}
-
-/// Returns the command line that runs the simulator with `arguments`, and with `bug` planted.
-pub fn command(arguments: &str, bug: Option<Bug>) -> String {
-    match bug {
-        Some(bug) => format!("{} {arguments} --bug {}", simulator(" --features planted"), bug.name()),
-        None => format!("{} {arguments}", simulator("")),
-    }
 }
 
 /// Maximum size of a story file.
@@ -123,7 +111,7 @@ pub fn story(arguments: &Story) -> Result<bool, String> {
     let path = &arguments.file;
     let file =
         matrixkv::text::read_limited(path, STORY_BYTES_MAX).map_err(|error| format!("{}: {error}", path.display()))?;
-    plant(bug(arguments.bug.as_deref())?);
+    plant(super::bug(arguments.bug.as_deref())?);
     let (output, verdict) = story::run(&file);
     if let Some(mistake) = verdict.mistake {
         return Err(format!("{}: {}", path.display(), mistake.escape_debug()));

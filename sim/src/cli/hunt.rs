@@ -101,7 +101,7 @@ pub fn hunt(arguments: &Hunt) -> Result<bool, String> {
     if let Some(file) = arguments.keep.ancestors().find(|path| path.is_file()) {
         return Err(format!("--keep: {} is a file, so no failure could be saved", file.display()));
     }
-    let (first_seed, bug) = (arguments.seed.unwrap_or_else(fresh_seed), super::explore::bug(arguments.bug.as_deref())?);
+    let (first_seed, bug) = (arguments.seed.unwrap_or_else(fresh_seed), super::bug(arguments.bug.as_deref())?);
     let hunter = Hunter { arguments, first_seed, bug, idle_explorers: Mutex::default(), totals: Mutex::default() };
     println!("seeds from {first_seed} for {minutes} min, {jobs} at a time");
     search(&hunter.targets(), jobs, Duration::from_secs(minutes.saturating_mul(60)));

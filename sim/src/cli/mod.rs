@@ -28,6 +28,7 @@ use std::{
 };
 
 use clap::{Args, Parser, Subcommand};
+use matrixkv::planted::{Bug, CAN_PLANT_BUGS};
 use matrixkv_sim::{
     interrupt,
     parallel::cores,
@@ -231,12 +232,11 @@ pub fn main() -> ExitCode {
 }
 
 fn suggest_release_build() {
-    let features = if matrixkv::planted::CAN_PLANT_BUGS { " --features planted" } else { "" };
     let words: Vec<_> = std::env::args_os().skip(1).map(|word| shell_word(&word.to_string_lossy())).collect();
     eprintln!(
         "note: `cargo sim` builds quickly, but is slow for many runs. A release build runs several times as fast:"
     );
-    eprintln!("  {} {}", run::release_simulator(features), words.join(" "));
+    eprintln!("  {} {}", run::release_simulator(CAN_PLANT_BUGS), words.join(" "));
 }
 
 /// Returns the verdict that starts the last line of a search's output.
@@ -279,7 +279,7 @@ fn twice(compare: Compare) -> Result<bool, String> {
     let first = std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
     // Run one extra seed. Equal traces prove nothing unless different seeds produce different traces.
     let seeds = seeds.map_or_else(|| seed.map_or(0..=0, |seed| seed..=seed + 1), |seeds| seeds.start..=seeds.end);
-    let how = How { seconds, bug: name.as_deref().map(bug).transpose()? };
+    let how = How { seconds, bug: bug(name.as_deref())? };
     let second = match together {
         Some(jobs) => Second::Known(twice::together(&seeds, jobs, how)),
         None => Second::Process(other_binary.unwrap_or_else(|| first.clone())),
@@ -305,27 +305,25 @@ fn twice(compare: Compare) -> Result<bool, String> {
     Ok(good)
 }
 
-fn bug(name: &str) -> Result<matrixkv::planted::Bug, String> {
-    use matrixkv::planted::{Bug, CAN_PLANT_BUGS};
-    if !CAN_PLANT_BUGS {
-        let how = "cargo run --release -p matrixkv-sim --features planted -- mutants";
-        return Err(format!("this build carries no planted bugs; build one that does:\n  {how}"));
-    }
+/// Returns an error that explains how to build with planted bugs, unless this build has them.
+fn require_planted_build() -> Result<(), String> {
+    let how = "cargo run --release -p matrixkv-sim --features planted -- mutants";
+    CAN_PLANT_BUGS.ok_or_else(|| format!("this build carries no planted bugs; build one that does:\n  {how}"))
+}
+
+/// Returns the bug to plant, if one is named.
+fn bug(name: Option<&str>) -> Result<Option<Bug>, String> {
+    let Some(name) = name else { return Ok(None) };
+    require_planted_build()?;
     let names: Vec<_> = Bug::ALL.iter().map(|bug| bug.name()).collect();
     let found = Bug::ALL.iter().copied().find(|bug| bug.name() == name);
-    found.ok_or_else(|| format!("no such bug {name:?}; there are {}", names.join(", ")))
+    found.map(Some).ok_or_else(|| format!("no such bug {name:?}; there are {}", names.join(", ")))
 }
 
 fn mutants(options: Mutants) -> Result<bool, String> {
-    use matrixkv::planted::Bug;
     use matrixkv_sim::mutants::{Hunt, hunt, table};
-    // The error explains how to build with planted bugs, even if no bug was named.
-    let one = options.bug.as_deref().unwrap_or(Bug::ALL[0].name());
-    let one = bug(one)?;
-    let bugs = match options.bug {
-        Some(_) => vec![one],
-        None => Bug::ALL.to_vec(),
-    };
+    require_planted_build()?;
+    let bugs = bug(options.bug.as_deref())?.map_or_else(|| Bug::ALL.to_vec(), |bug| vec![bug]);
     let Mutants { seeds, seconds, profile: profiles, jobs, .. } = options;
     let cluster = Hunt { seeds, length: Length::of_flag(seconds), profiles, jobs };
     let mut mutants = Vec::new();

@@ -15,7 +15,7 @@ use matrixkv_sim::{
     plan::{Plan, Profile},
     plan_file::PlanFile,
     replay,
-    run::{Options, Verdict, run, simulator},
+    run::{Options, Verdict, command_line, run},
     scenarios::Length,
     script::Script,
     show::{self, shell_word},
@@ -134,7 +134,7 @@ impl Chosen {
             (None, None) => return Err("--seed or --plan is needed".into()),
         };
         let name = self.bug.as_deref().or(file.bug.map(Bug::name)).filter(|_| !without_bug);
-        file.bug = name.map(super::bug).transpose()?;
+        file.bug = super::bug(name)?;
         Ok(file)
     }
 
@@ -153,7 +153,6 @@ impl Chosen {
 
     /// Returns the command that repeats the run.
     fn command(&self, bug: Option<Bug>) -> String {
-        let features = if bug.is_some() { " --features planted" } else { "" };
         let Expand { seconds, profile } = &self.expand;
         let seconds = seconds.map_or(String::new(), |seconds| format!(" --seconds {seconds}"));
         let faults =
@@ -162,8 +161,7 @@ impl Chosen {
             (Some(path), _) => format!("--plan {}", shell_word(&path.to_string_lossy())),
             (None, seed) => format!("--seed {}{seconds}{faults}", seed.unwrap_or_default()),
         };
-        let bug = bug.map_or(String::new(), |bug| format!(" --bug {}", bug.name()));
-        format!("{} run {which}{bug}", simulator(features))
+        command_line(&format!("run {which}"), bug)
     }
 }
 

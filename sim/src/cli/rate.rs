@@ -24,7 +24,7 @@ pub struct Rate {
 
 /// Runs every seed with every planted bug, and prints the rate at which bugs are found.
 pub fn rate(arguments: &Rate) -> Result<bool, String> {
-    super::bug(Bug::ALL[0].name())?;
+    super::require_planted_build()?;
     // Skip bugs that break determinism, since detecting them requires comparing two runs.
     let bugs = Bug::ALL.iter().copied().filter(|bug| !expected(*bug).contains(&Invariant::Repeatable));
     let runs: Vec<_> = bugs.flat_map(|bug| arguments.seeds.clone().map(move |seed| (bug, seed))).collect();

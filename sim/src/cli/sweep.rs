@@ -7,6 +7,7 @@ use std::{
 };
 
 use clap::Args;
+use matrixkv::planted::Bug;
 use matrixkv_sim::{
     interrupt,
     knobs::Knobs,
@@ -64,7 +65,7 @@ pub fn sweep(arguments: &Arguments) -> Result<bool, String> {
 /// Runs the plan at `path` with each seed.
 fn sweep_plan(arguments: &Arguments, sweep: &Sweep, path: &Path) -> Result<bool, String> {
     let PlanFile { bug, knobs, plan, .. } = PlanFile::read(path)?;
-    let bug = bug.map(|bug| super::bug(bug.name())).transpose()?;
+    let bug = super::bug(bug.map(Bug::name))?;
     plan.warnings().for_each(|warning| println!("{warning}"));
     println!("seeds {}..{} of {}, {} at a time", sweep.seeds.start, sweep.seeds.end, path.display(), sweep.jobs);
     let sums =

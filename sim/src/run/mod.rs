@@ -25,7 +25,7 @@ use matrixkv::{
     probe, threshold,
 };
 use matrixkv_story::panic;
-pub use report::{Report, Verdict, is_quick_build, release_simulator, simulator};
+pub use report::{Report, Verdict, command_line, is_quick_build, release_simulator};
 pub use results::{RunResult, json_lines, junit};
 pub(crate) use start::start_nodes;
 

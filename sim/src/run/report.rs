@@ -10,7 +10,7 @@ use std::{
 
 use matrixkv::planted::Bug;
 
-use super::Recorded;
+use super::{Recorded, seed_arguments};
 use crate::{
     check::{Invariant, Line, Story, Violation},
     fault::Fault,
@@ -46,12 +46,12 @@ pub struct Report {
     pub plan: Plan,
     /// The bug that was planted.
     pub bug: Option<Bug>,
-    /// The command that repeats the run, if it tested another store or a user's command.
-    pub foreign_command: Option<String>,
+    /// The command that repeats the run, if it ran on real processes.
+    pub chaos_command: Option<String>,
+    /// Whether the run tested another store than MatrixKV.
+    pub is_foreign: bool,
     /// The path of the plan file, if there is one.
     pub plan_file: Option<PathBuf>,
-    /// Extra arguments for the command that repeats the run.
-    pub arguments: Vec<String>,
     /// The violations in the order in which they were found.
     pub violations: Vec<Violation>,
     /// Why the linearizability checker could not decide.
@@ -91,9 +91,9 @@ impl Report {
             knobs,
             plan,
             bug,
-            foreign_command: None,
+            chaos_command: None,
+            is_foreign: false,
             plan_file: None,
-            arguments: Vec::new(),
             violations,
             undecided: None,
             story,
@@ -130,8 +130,7 @@ impl Report {
     /// Saves the plan of a run that did not pass in `folder`, unless it already has a file or the seed alone reproduces
     /// it. Never overwrites the file of a different plan, because an earlier report may refer to it.
     pub fn keep_plan(&mut self, folder: &Path) {
-        let is_known = self.plan_file.is_some() || self.foreign_command.is_some();
-        if self.verdict() == Verdict::Passed || is_known || self.seed_arguments().is_some() {
+        if self.verdict() == Verdict::Passed || !self.needs_plan_file() {
             return;
         }
         let text = self.plan_text();
@@ -158,32 +157,26 @@ impl Report {
         PlanFile { about, breaks, bug: self.bug, knobs: self.knobs.clone(), plan: self.plan.clone() }.text()
     }
 
-    fn seed_arguments(&self) -> Option<String> {
-        super::seed_arguments(&self.knobs, &self.plan, self.trace_hash.is_none())
+    /// Returns whether the run can be repeated only after its plan has been saved.
+    fn needs_plan_file(&self) -> bool {
+        self.plan_file.is_none() && self.chaos_command.is_none() && seed_arguments(&self.knobs, &self.plan).is_none()
     }
 
-    /// Returns the command that repeats this run. It refers to the file `plan` if the seed alone is not enough.
-    fn command(&self, plan: &Path) -> String {
-        let which = self.seed_arguments().unwrap_or_else(|| format!("--plan {}", shell_word(&plan.to_string_lossy())));
-        let (features, bug) = match self.bug {
-            Some(bug) => (" --features planted", format!(" --bug {}", bug.name())),
-            None => ("", String::new()),
-        };
-        let command = if self.trace_hash.is_some() { "run" } else { "chaos" };
-        let further: String = self.arguments.iter().map(|word| format!(" {}", shell_word(word))).collect();
-        format!("{} {command} {which}{bug}{further}", simulator(features))
-    }
-
-    /// Returns the command that repeats this run. The command may refer to a plan file that has yet to be saved.
+    /// Returns the command that repeats this run. If the seed alone is not enough, it refers to a plan file, which may
+    /// not have been saved yet.
     pub fn again(&self) -> String {
-        let own = || self.command(self.plan_file.as_ref().unwrap_or(&self.plan_name().into()));
-        self.foreign_command.clone().unwrap_or_else(own)
+        if let Some(command) = &self.chaos_command {
+            return command.clone();
+        }
+        let path = self.plan_file.clone().unwrap_or_else(|| self.plan_name().into());
+        let plan = format!("--plan {}", shell_word(&path.to_string_lossy()));
+        command_line(&format!("run {}", seed_arguments(&self.knobs, &self.plan).unwrap_or(plan)), self.bug)
     }
 
     /// Writes the instructions for repeating the run. They come last, so that the user can copy an unsaved plan from
     /// here to the end of the output.
     fn write_again(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.plan_file.is_some() || self.seed_arguments().is_some() {
+        if !self.needs_plan_file() {
             return write!(f, "again: {}", self.again());
         }
         match self.plan_text() {
@@ -226,10 +219,7 @@ impl Report {
             counters.skip_reasons().iter().try_for_each(|line| writeln!(f, "           {line}"))?;
         }
         writeln!(f, "--verbose adds the knobs, the plan and all counters")?;
-        match &self.foreign_command {
-            Some(command) => write!(f, "again: {command}"),
-            None => self.write_again(f),
-        }
+        self.write_again(f)
     }
 
     fn write_head(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -273,30 +263,32 @@ impl fmt::Display for Report {
         if let Some(why) = &self.undecided {
             writeln!(f, "linearizability [{}] is {why}", Invariant::Linearizable.letter())?;
         }
-        if let Some(command) = &self.foreign_command {
-            // Omit the knobs, most of which only apply to MatrixKV.
-            return write!(f, "plan:\n{}\ncounters:\n{}again: {command}", self.plan, self.counters);
+        // Most knobs only apply to MatrixKV.
+        if !self.is_foreign {
+            write!(f, "knobs:\n{}", self.knobs)?;
         }
-        writeln!(f, "knobs:\n{}plan:\n{}", self.knobs, self.plan)?;
-        write!(f, "counters:\n{}", self.counters)?;
+        write!(f, "plan:\n{}\ncounters:\n{}", self.plan, self.counters)?;
         self.write_again(f)
     }
 }
 
-/// Returns the command that starts the simulator: a cargo invocation with `features`, or the binary's name if this is
+/// Returns the command that starts the simulator with `arguments`, and with `bug` planted. It uses cargo unless this is
 /// an installed program.
 #[allow(clippy::disallowed_methods, reason = "only a report depends on it")]
-pub fn simulator(features: &str) -> String {
-    if is_quick_build() {
-        return "cargo sim".into();
-    }
-    let is_in_checkout = std::env::var_os("CARGO").is_some() || Path::new(".cargo/rustc.sh").exists();
-    if is_in_checkout { release_simulator(features) } else { "matrixkv-sim".into() }
+pub fn command_line(arguments: &str, bug: Option<Bug>) -> String {
+    let program = if is_quick_build() {
+        "cargo sim".into()
+    } else if std::env::var_os("CARGO").is_some() || Path::new(".cargo/rustc.sh").exists() {
+        release_simulator(bug.is_some())
+    } else {
+        "matrixkv-sim".into()
+    };
+    format!("{program} {arguments}{}", bug.map_or_default(|bug| format!(" --bug {}", bug.name())))
 }
 
-/// Returns the command that builds and starts an optimized simulator with `features`.
-pub fn release_simulator(features: &str) -> String {
-    format!("cargo run --release -p matrixkv-sim{features} --")
+/// Returns the command that builds and starts an optimized simulator.
+pub fn release_simulator(can_plant_bugs: bool) -> String {
+    format!("cargo run --release -p matrixkv-sim{} --", if can_plant_bugs { " --features planted" } else { "" })
 }
 
 /// Returns whether this program was started by the `cargo sim` alias of .cargo/config.toml, which builds with little

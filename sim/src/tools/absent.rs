@@ -9,7 +9,7 @@ pub(crate) mod run {
     use crate::{knobs::Knobs, plan::Plan};
 
     /// Returns `None`, because the run of a user's program is not generated from a profile.
-    pub(crate) fn seed_arguments(_: &Knobs, _: &Plan, _is_real: bool) -> Option<String> {
+    pub(crate) fn seed_arguments(_: &Knobs, _: &Plan) -> Option<String> {
         None
     }
 }

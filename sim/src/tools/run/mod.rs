@@ -32,22 +32,17 @@ impl Options {
 }
 
 /// Returns the command-line arguments that reproduce exactly this run from its seed, if a built-in profile does.
-pub(crate) fn seed_arguments(knobs: &Knobs, plan: &Plan, is_real: bool) -> Option<String> {
+pub(crate) fn seed_arguments(knobs: &Knobs, plan: &Plan) -> Option<String> {
     let seed = knobs.seed;
     let draws = |(name, seconds): &(&str, Option<u64>)| {
         let profile: Profile = name.parse().expect("the built-in profiles are valid");
-        let length = Length::of_flag(*seconds);
-        let (drawn_knobs, drawn_plan) = match is_real {
-            true => (Knobs::draw_real(seed), Plan::draw(knobs, length.longest(), &profile)),
-            false => scenarios::draw(seed, length, &profile),
-        };
+        let (drawn_knobs, drawn_plan) = scenarios::draw(seed, Length::of_flag(*seconds), &profile);
         drawn_knobs == *knobs && drawn_plan == *plan
     };
-    let usual = if is_real { "chaos" } else { "all" };
     // Also try without the flag: it takes whole seconds, while a seed may choose a fractional duration.
     let flags = [Some(plan.end_at.as_secs()), None];
     let (name, seconds) = Profile::names().flat_map(|name| flags.map(|seconds| (name, seconds))).find(draws)?;
     let seconds = seconds.map_or(String::new(), |seconds| format!(" --seconds {seconds}"));
-    let profile = if name == usual { String::new() } else { format!(" --profile {name}") };
+    let profile = if name == "all" { String::new() } else { format!(" --profile {name}") };
     Some(format!("--seed {seed}{seconds}{profile}"))
 }
