@@ -1,7 +1,6 @@
 //! `matrixkv-sim`: runs whole clusters from one seed.
 
 mod cli;
-mod twice;
 
 // A simulated node unwinds out of redb when a read needs a page that is not cached.
 #[cfg(not(panic = "unwind"))]

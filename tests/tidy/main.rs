@@ -178,7 +178,6 @@ const LAYERS: [(&str, &[&str]); 7] = [
             "replay",
             "testing",
             "chaos",
-            "twice",
             "cli",
         ],
     ),

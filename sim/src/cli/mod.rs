@@ -19,9 +19,9 @@ mod prophet;
 mod rate;
 mod scale;
 mod sweep;
+mod twice;
 
 use std::{
-    collections::BTreeMap,
     ops::Range,
     path::{Path, PathBuf},
     process::ExitCode,
@@ -40,7 +40,6 @@ use matrixkv_sim::{
 };
 
 use self::output::Output;
-use crate::twice::{self, How, Second, Twice};
 
 #[derive(Parser)]
 #[command(
@@ -85,7 +84,7 @@ enum Command {
     /// Run a story, such as one that `explore` wrote, and print its output; exit status 1 if a check fails
     Story(explore::Story),
     /// Run seeds in two processes each and compare their traces
-    Twice(Compare),
+    Twice(twice::Twice),
     /// Plant bugs one at a time and see which seed finds each
     Mutants(Mutants),
     /// Measure Prophet alone, with simulated stores and many shards; exit status 1 if some are not repaired or balanced
@@ -141,28 +140,6 @@ struct Run {
 }
 
 #[derive(Args)]
-struct Compare {
-    /// One seed. The next one runs too, since two seeds must differ
-    #[arg(long, conflicts_with = "seeds", required_unless_present = "seeds")]
-    seed: Option<u64>,
-    /// Several, as A..B
-    #[arg(long, value_parser = seeds)]
-    seeds: Option<Range<u64>>,
-    /// Simulated seconds of each seed. Without it a seed takes up to 60
-    #[arg(long)]
-    seconds: Option<u64>,
-    /// Another build of this program for the second run, such as one without optimisation
-    #[arg(long)]
-    other_binary: Option<PathBuf>,
-    /// Run all seeds in one process the second time, this many at a time
-    #[arg(long, conflicts_with = "other_binary")]
-    together: Option<usize>,
-    /// A bug to plant in both runs; needs --features planted
-    #[arg(long)]
-    bug: Option<String>,
-}
-
-#[derive(Args)]
 struct Mutants {
     /// Which seeds to try, as A..B
     #[arg(long, value_parser = seeds, default_value = "0..300")]
@@ -209,7 +186,7 @@ pub fn main() -> ExitCode {
         Command::Shrink(shrink) => plans::shrink_one(&shrink),
         Command::Sweep(arguments) => sweep::sweep(&arguments),
         Command::Explain(arguments) => explain::explain(&arguments),
-        Command::Twice(compare) => twice(compare),
+        Command::Twice(arguments) => twice::twice(&arguments),
         Command::Hunt(hunt) => hunt::hunt(&hunt),
         Command::Explore(arguments) => explore::explore(&arguments),
         Command::Engine(arguments) => components::ENGINE.run_until_failure(&arguments),
@@ -272,37 +249,6 @@ fn run_one(arguments: Run) -> Result<bool, String> {
     }
     arguments.output.write(&[(&report).into()])?;
     Ok(report.verdict() == Verdict::Passed)
-}
-
-fn twice(compare: Compare) -> Result<bool, String> {
-    let Compare { seed, seeds, seconds, other_binary, together, bug: name } = compare;
-    let first = std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
-    // Run one extra seed. Equal traces prove nothing unless different seeds produce different traces.
-    let seeds = seeds.map_or_else(|| seed.map_or(0..=0, |seed| seed..=seed + 1), |seeds| seeds.start..=seeds.end);
-    let how = How { seconds, bug: bug(name.as_deref())? };
-    let second = match together {
-        Some(jobs) => Second::Known(twice::together(&seeds, jobs, how)),
-        None => Second::Process(other_binary.unwrap_or_else(|| first.clone())),
-    };
-    let twice = Twice { first, second, how };
-    let mut hashes: BTreeMap<String, u64> = BTreeMap::new();
-    let mut good = true;
-    for seed in seeds {
-        match twice.compare(seed) {
-            Ok(hash) => {
-                println!("seed {seed}: trace {hash}, twice");
-                if let Some(earlier) = hashes.insert(hash, seed) {
-                    println!("seeds {earlier} and {seed} have the same trace");
-                    good = false;
-                }
-            }
-            Err(why) => {
-                println!("{why}");
-                good = false;
-            }
-        }
-    }
-    Ok(good)
 }
 
 /// Returns an error that explains how to build with planted bugs, unless this build has them.
