@@ -22,16 +22,9 @@ pub struct Failing {
     pub report: Report,
 }
 
-impl Case {
-    /// Returns the number of faults plus the number of scripted requests, if there are any.
-    pub fn steps(&self) -> usize {
-        self.plan.faults.len() + self.plan.requests().unwrap_or_default()
-    }
-}
-
 /// Returns each list that results from removing one chunk of `size` items from `items`. The last chunk is removed
 /// first, because late items often come after the failure.
-pub fn without_chunks<T: Clone>(items: &[T], size: usize) -> Vec<Vec<T>> {
+fn without_chunks<T: Clone>(items: &[T], size: usize) -> Vec<Vec<T>> {
     let starts = (0..items.len()).step_by(size.max(1));
     let lists = starts.rev().map(|start| {
         let end = (start + size).min(items.len());

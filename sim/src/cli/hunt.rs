@@ -15,7 +15,6 @@ use matrixkv_sim::{
     explore::{self, ROUND, Search},
     interrupt::unless_interrupted,
     plan::Profile,
-    plan_file::PlanFile,
     run::{LENGTH, Options, Report, Until, Verdict, run},
     scenarios::{Coverage, Scenario},
     search::{Target, search},
@@ -175,12 +174,8 @@ impl Hunter<'_> {
         let seed = report.knobs.seed;
         // A custom profile is named by its path. Use only the file name, so that the plan stays inside the directory.
         let name = profile.name().rsplit('/').next().unwrap_or_default();
-        let why = report.violations.first().map_or("undecided".to_owned(), ToString::to_string);
-        let about = Some(format!("seed {seed} under {name}: {why}"));
         let path = self.arguments.keep.join(format!("{name}-{seed}.toml"));
-        let file =
-            PlanFile { about, bug: self.bug, breaks: None, knobs: report.knobs.clone(), plan: report.plan.clone() };
-        plans::write(&path, &file.text()?)?;
+        plans::write(&path, &report.plan_text(&format!("seed {seed} under {name}"))?)?;
         Ok(path)
     }
 

@@ -13,6 +13,7 @@ mod explain;
 mod explore;
 mod histories;
 mod hunt;
+mod mutants;
 mod output;
 mod plans;
 mod prophet;
@@ -32,10 +33,8 @@ use matrixkv::planted::{Bug, CAN_PLANT_BUGS};
 use matrixkv_sim::{
     interrupt,
     parallel::cores,
-    plan::Profile,
     plan_file::PlanFile,
     run::{self, Options, Verdict},
-    scenarios::Length,
     show::shell_word,
 };
 
@@ -86,7 +85,7 @@ enum Command {
     /// Run seeds in two processes each and compare their traces
     Twice(twice::Twice),
     /// Plant bugs one at a time and see which seed finds each
-    Mutants(Mutants),
+    Mutants(mutants::Mutants),
     /// Measure Prophet alone, with simulated stores and many shards; exit status 1 if some are not repaired or balanced
     Prophet(prophet::Prophet),
     /// Measure how many planted bugs are found per CPU minute
@@ -139,28 +138,6 @@ struct Run {
     output: Output,
 }
 
-#[derive(Args)]
-struct Mutants {
-    /// Which seeds to try, as A..B
-    #[arg(long, value_parser = seeds, default_value = "0..300")]
-    seeds: Range<u64>,
-    /// Only this bug
-    #[arg(long)]
-    bug: Option<String>,
-    /// Simulated seconds of each seed. Without it a seed takes up to 60
-    #[arg(long)]
-    seconds: Option<u64>,
-    /// Which faults, as for `hunt`; a bug that no seed finds under the first profile is hunted under the next
-    #[arg(long, value_delimiter = ',', default_value = "all")]
-    profile: Vec<Profile>,
-    /// How many at a time
-    #[arg(long, default_value_t = cores())]
-    jobs: usize,
-    /// Shrink each failing run, and write the plans into this folder, one file per bug
-    #[arg(long)]
-    shrink_to: Option<PathBuf>,
-}
-
 /// Runs the command line. Exits with 0 on success, 1 if a problem was found, and 2 if the command could not be
 /// executed; `check` also uses 3 for undecided. A command that a signal interrupts before it finds a problem exits with
 /// 128 plus the signal number.
@@ -194,7 +171,7 @@ pub fn main() -> ExitCode {
         Command::Story(story) => explore::story(&story),
         Command::Check(check) => return histories::check(&check),
         Command::Convert(convert) => histories::convert(&convert),
-        Command::Mutants(options) => mutants(options),
+        Command::Mutants(arguments) => mutants::mutants(&arguments),
         Command::Prophet(options) => prophet::prophet(&options),
         Command::Rate(rate) => rate::rate(&rate),
     };
@@ -264,26 +241,4 @@ fn bug(name: Option<&str>) -> Result<Option<Bug>, String> {
     let names: Vec<_> = Bug::ALL.iter().map(|bug| bug.name()).collect();
     let found = Bug::ALL.iter().copied().find(|bug| bug.name() == name);
     found.map(Some).ok_or_else(|| format!("no such bug {name:?}; there are {}", names.join(", ")))
-}
-
-fn mutants(options: Mutants) -> Result<bool, String> {
-    use matrixkv_sim::mutants::{Hunt, hunt, table};
-    require_planted_build()?;
-    let bugs = bug(options.bug.as_deref())?.map_or_else(|| Bug::ALL.to_vec(), |bug| vec![bug]);
-    let Mutants { seeds, seconds, profile: profiles, jobs, .. } = options;
-    let cluster = Hunt { seeds, length: Length::of_flag(seconds), profiles, jobs };
-    let mut mutants = Vec::new();
-    for bug in bugs {
-        let mut mutant = hunt(bug, &cluster);
-        match &mutant.found_by {
-            Some((report, _)) => println!("{}: {}", bug.name(), report.violations[0]),
-            None => println!("{}: not found; other failures in seeds {:?}", bug.name(), mutant.misfires),
-        }
-        if let Some(folder) = &options.shrink_to {
-            plans::shrink_mutant(&mut mutant, folder)?;
-        }
-        mutants.push(mutant);
-    }
-    println!("{}", table(&mutants));
-    Ok(mutants.iter().all(|mutant| mutant.found_by.is_some()))
 }

@@ -1,35 +1,33 @@
 //! Plans as files: print one, run one, shrink a failing one.
 
 use std::{
-    io::IsTerminal,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use clap::Args;
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{ProgressBar, ProgressStyle};
 use matrixkv::planted::Bug;
 use matrixkv_sim::{
     interrupt,
-    mutants::Mutant,
     plan::{Plan, Profile},
     plan_file::PlanFile,
     replay,
-    run::{Options, Verdict, command_line, run},
+    run::{Options, Report, Verdict, command_line, run},
     scenarios::Length,
     script::Script,
     show::{self, shell_word},
-    shrink::{self, Case, Progress, Shrunk, shrink},
+    shrink::{self, Case, Shrunk, shrink},
 };
 
 /// The directory of regression plans, relative to the repository root.
 pub const REGRESSIONS: &str = "sim/tests/regressions";
 
 /// How many random seeds are tried on each smaller plan, by default.
-const TRIES: u64 = 3;
+pub const TRIES: u64 = 3;
 
 /// The maximum number of runs, by default.
-const RUNS_MAX: u64 = 1500;
+pub const RUNS_MAX: u64 = 1500;
 
 /// Which run is meant.
 #[derive(Args)]
@@ -147,7 +145,7 @@ impl Chosen {
     fn origin(&self, seed: u64) -> String {
         match &self.which.plan {
             Some(_) => format!("a plan of seed {seed}"),
-            None => origin(seed, self.expand.profile.name()),
+            None => origin(seed, &self.expand.profile),
         }
     }
 
@@ -206,94 +204,66 @@ pub fn shrink_one(arguments: &Shrink) -> Result<bool, String> {
     let (usual, given) = (default_out(seed, bug), arguments.chosen.plan_file());
     let is_input = given.is_some_and(|given| given.canonicalize().ok() == usual.canonicalize().ok() && usual.exists());
     let out = arguments.out.clone().unwrap_or(if is_input { usual.with_extension("shrunk.toml") } else { usual });
-    let (bar, show_progress) = screen(arguments.runs);
     let options = shrink::Options { jobs: arguments.jobs, tries: arguments.tries, runs_max: arguments.runs };
-    let shrunk = shrink(Case { knobs, plan }, bug, options, &show_progress);
-    bar.finish_and_clear();
-    let mut shrunk = shrunk?;
-    shrunk.smallest.report.plan_file = Some(out.clone());
-    let text = shrunk.file(about(&shrunk, &arguments.chosen.origin(seed))).text()?;
-    write(&out, &text)?;
-    println!("{}\n{}", shrunk.smallest.report, summary(&shrunk, &out));
-    Ok(true)
-}
-
-/// Shrinks the run that found a planted bug, and writes the resulting plan into `folder`.
-pub fn shrink_mutant(mutant: &mut Mutant, folder: &Path) -> Result<(), String> {
-    let Some((report, source)) = &mutant.found_by else { return Ok(()) };
-    let origin = origin(report.knobs.seed, source.name());
-    let options = shrink::Options { jobs: super::cores(), tries: TRIES, runs_max: RUNS_MAX };
-    let (bar, show_progress) = screen(RUNS_MAX);
-    let done = mutant.shrink(options, &show_progress);
-    bar.finish_and_clear();
-    done?;
-    // A nondeterministic failure cannot be shrunk.
-    let Some(shrunk) = &mutant.left else { return Ok(()) };
-    write(&folder.join(format!("{}.toml", mutant.bug.name())), &shrunk.file(about(shrunk, &origin)).text()?)
-}
-
-/// Returns the directory for the plans of failing runs: the regressions directory in a checkout, and the current
-/// directory elsewhere.
-pub fn default_folder() -> PathBuf {
-    if Path::new(REGRESSIONS).is_dir() { REGRESSIONS.into() } else { PathBuf::new() }
-}
-
-fn default_out(seed: u64, bug: Option<Bug>) -> PathBuf {
-    default_folder().join(format!("{}-{seed}.toml", bug.map_or("seed", Bug::name)))
-}
-
-fn origin(seed: u64, profile: &str) -> String {
-    if profile == Profile::all().name() { format!("seed {seed}") } else { format!("seed {seed} under {profile}") }
-}
-
-fn about(shrunk: &Shrunk, origin: &str) -> String {
-    let with = shrunk.bug.map_or(String::new(), |bug| format!(" with the bug {}", bug.name()));
-    format!("left of {origin}{with}: {}", shrunk.smallest.report.violations[0])
-}
-
-fn summary(shrunk: &Shrunk, out: &Path) -> String {
-    let Plan { faults, end_at, .. } = &shrunk.smallest.case.plan;
-    let requests = shrunk.smallest.case.plan.requests();
-    let requests = requests.map_or("random requests".to_owned(), |requests| format!("{requests} requests"));
-    let enough = if interrupt::is_interrupted() {
+    let shrunk = shrink_to(&out, Case { knobs, plan }, bug, options, &arguments.chosen.origin(seed))?;
+    let Report { knobs, plan, violations, .. } = &shrunk.smallest;
+    let early = if interrupt::is_interrupted() {
         " (interrupted)"
     } else if shrunk.gave_up {
         " (the limit)"
     } else {
         ""
     };
-    format!(
-        "after {} runs{enough}: {} faults, {requests}, {} nodes, {}; still {}\nwritten to {}",
-        shrunk.runs,
-        faults.len(),
-        shrunk.smallest.case.knobs.nodes,
-        show::time(*end_at),
-        shrunk.breaks,
-        out.display()
-    )
+    let (runs, size, end, breaks) = (shrunk.runs, size(plan), show::time(plan.end_at), violations[0].invariant);
+    println!("{}", shrunk.smallest);
+    println!("after {runs} runs{early}: {size}, {} nodes, {end}; still {breaks}", knobs.nodes);
+    println!("written to {}", out.display());
+    Ok(true)
+}
+
+/// Shrinks `case`, and writes the resulting plan to `out`. Shows a progress bar, or without a terminal a line per step.
+pub fn shrink_to(
+    out: &Path,
+    case: Case,
+    bug: Option<Bug>,
+    options: shrink::Options,
+    origin: &str,
+) -> Result<Shrunk, String> {
+    let style = ProgressStyle::with_template("{bar:32} {pos}/{len} runs, {elapsed}  {msg}");
+    let bar = ProgressBar::new(options.runs_max).with_style(style.expect("the template is fine"));
+    let shrunk = shrink(case, bug, options, &|runs, plan| {
+        bar.set_position(runs);
+        bar.set_message(size(plan));
+        if bar.is_hidden() {
+            eprintln!("{runs} runs: {}", size(plan));
+        }
+    });
+    bar.finish_and_clear();
+    let mut shrunk = shrunk?;
+    let with = bug.map_or(String::new(), |bug| format!(" with the bug {}", bug.name()));
+    write(out, &shrunk.smallest.plan_text(&format!("left of {origin}{with}"))?)?;
+    shrunk.smallest.plan_file = Some(out.into());
+    Ok(shrunk)
+}
+
+/// Describes the size of a plan: `2 faults, 5 requests`.
+pub fn size(plan: &Plan) -> String {
+    let requests = plan.requests().map_or("random".to_owned(), |requests| requests.to_string());
+    format!("{} faults, {requests} requests", plan.faults.len())
+}
+
+/// Returns the path for a shrunk plan: in the regressions directory of a checkout, or else in the current directory.
+fn default_out(seed: u64, bug: Option<Bug>) -> PathBuf {
+    let folder = if Path::new(REGRESSIONS).is_dir() { REGRESSIONS } else { "" };
+    Path::new(folder).join(format!("{}-{seed}.toml", bug.map_or("seed", Bug::name)))
+}
+
+/// Describes where the plan of `seed` came from.
+pub fn origin(seed: u64, profile: &Profile) -> String {
+    if profile.is_usual() { format!("seed {seed}") } else { format!("seed {seed} under {}", profile.name()) }
 }
 
 pub fn write(path: &Path, text: &str) -> Result<(), String> {
     let folder = path.parent().map_or(Ok(()), std::fs::create_dir_all);
     folder.and_then(|()| std::fs::write(path, text)).map_err(|error| format!("{}: {error}", path.display()))
-}
-
-/// Returns a progress bar and the callback that updates it. Without a terminal, the callback prints a line per step.
-fn screen(runs_max: u64) -> (ProgressBar, impl Fn(Progress)) {
-    let style = ProgressStyle::with_template("{bar:32} {pos}/{len} runs, {elapsed}  {msg}");
-    let bar = ProgressBar::with_draw_target(Some(runs_max), ProgressDrawTarget::stderr());
-    bar.set_style(style.expect("the template is fine"));
-    let shown = bar.clone();
-    let terminal = std::io::stderr().is_terminal();
-    let show_progress = move |progress: Progress| {
-        let requests = progress.requests.map_or(String::new(), |requests| format!(", {requests} requests"));
-        let left = format!("{} faults{requests}", progress.faults);
-        if terminal {
-            shown.set_position(progress.runs);
-            shown.set_message(left);
-        } else {
-            eprintln!("{} runs: {left}", progress.runs);
-        }
-    };
-    (bar, show_progress)
 }

@@ -133,7 +133,7 @@ impl Report {
         if self.verdict() == Verdict::Passed || !self.needs_plan_file() {
             return;
         }
-        let text = self.plan_text();
+        let text = self.plan_text(&format!("seed {}", self.knobs.seed));
         let is_free = |path: &PathBuf| !path.exists() || std::fs::read_to_string(path).ok() == text.clone().ok();
         let later = (2..).map(|number| format!("failed-{}-{number}.toml", self.knobs.seed));
         let mut paths = [self.plan_name()].into_iter().chain(later).map(|name| folder.join(name));
@@ -150,10 +150,11 @@ impl Report {
         format!("failed-{}.toml", self.knobs.seed)
     }
 
-    /// Serializes the plan in the format of a plan file.
-    fn plan_text(&self) -> Result<String, String> {
-        let first = self.violations.first();
-        let (about, breaks) = (first.map(Violation::to_string), first.map(|violation| violation.invariant));
+    /// Returns the text of a plan file that repeats this run. Its description is `origin` and the first violation.
+    pub fn plan_text(&self, origin: &str) -> Result<String, String> {
+        let why = self.violations.first().map_or("undecided".to_owned(), Violation::to_string);
+        let about = Some(format!("{origin}: {why}"));
+        let breaks = self.violations.first().map(|violation| violation.invariant);
         PlanFile { about, breaks, bug: self.bug, knobs: self.knobs.clone(), plan: self.plan.clone() }.text()
     }
 
@@ -179,7 +180,7 @@ impl Report {
         if !self.needs_plan_file() {
             return write!(f, "again: {}", self.again());
         }
-        match self.plan_text() {
+        match self.plan_text(&format!("seed {}", self.knobs.seed)) {
             _ if self.verdict() == Verdict::Passed => write!(f, "again: no profile draws this plan from its seed"),
             Ok(text) => {
                 writeln!(f, "again: save the lines below as {} and run", self.plan_name())?;

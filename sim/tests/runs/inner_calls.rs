@@ -90,6 +90,6 @@ fn forwarded_etcd_writes_share_a_call_when_others_may_run() {
 fn shrinking_keeps_the_site_that_shows_a_bug() {
     let fields = "sites = ['flush-late', 'read-refused', 'try-answer-lost']\nchance = 0.5\nrest = '100ms'";
     let options = shrink::Options { jobs: 1, tries: 1, runs_max: 20 };
-    let shrunk = shrink::shrink(case("clients = 2", fields).unwrap(), Some(Bug::RetryUnknown), options, &|_| {});
-    assert_eq!(sites_of(&shrunk.unwrap().smallest.case.plan), ["try-answer-lost"]);
+    let shrunk = shrink::shrink(case("clients = 2", fields).unwrap(), Some(Bug::RetryUnknown), options, &|_, _| {});
+    assert_eq!(sites_of(&shrunk.unwrap().smallest.plan), ["try-answer-lost"]);
 }

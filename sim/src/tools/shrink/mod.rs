@@ -8,73 +8,41 @@
 //! - the result has been seen to fail and will fail again, because the plan and knobs alone determine a run;
 //! - the same input and options give the same result, whatever the number of jobs.
 
-mod judge;
 mod passes;
+mod shrinker;
 
 use matrixkv::planted::Bug;
 
-pub use crate::minimise::{Case, Failing};
-use crate::{check::Invariant, plan_file::PlanFile};
-
-/// Limits on the effort spent shrinking.
-#[derive(Clone, Copy, Debug)]
-pub struct Options {
-    /// Number of parallel runs.
-    pub jobs: usize,
-    /// Number of seeds that each candidate is tried with, at least 1.
-    pub tries: u64,
-    /// Maximum number of runs, including the first.
-    pub runs_max: u64,
-}
+pub use self::shrinker::Options;
+use self::shrinker::{Shrinker, run_once};
+pub use crate::minimise::Case;
+use crate::{plan::Plan, run::Report};
 
 /// The result of shrinking.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
     /// The smallest run.
-    pub smallest: Failing,
-    /// The violated invariant.
-    pub breaks: Invariant,
-    /// The bug that was planted.
-    pub bug: Option<Bug>,
+    pub smallest: Report,
     /// Number of runs used.
     pub runs: u64,
     /// Whether shrinking stopped early, because of [`Options::runs_max`] or a signal.
     pub gave_up: bool,
 }
 
-/// A progress report during shrinking.
-#[derive(Clone, Copy, Debug)]
-pub struct Progress {
-    /// Runs so far.
-    pub runs: u64,
-    /// Faults that are left.
-    pub faults: usize,
-    /// Requests that are left, once the plan lists them individually.
-    pub requests: Option<usize>,
-}
-
-/// Shrinks `case`. Returns an error if the case does not fail, or if its first run is interrupted.
+/// Shrinks `case`, and calls `show_progress` with the number of runs so far and each smaller plan. Returns an error if
+/// the case does not fail, or if its first run is interrupted.
 pub fn shrink(
     case: Case,
     bug: Option<Bug>,
     options: Options,
-    show_progress: &dyn Fn(Progress),
+    show_progress: &dyn Fn(u64, &Plan),
 ) -> Result<Shrunk, String> {
-    let first = judge::run_once(&case, bug).ok_or("interrupted during the first run, so nothing is shrunk")?;
-    let Some(violation) = first.violations.first() else {
-        return Err(format!("nothing to shrink: {}", first.summary()));
-    };
-    let breaks = violation.invariant;
-    let mut judge = judge::Judge::new(bug, breaks, options, show_progress);
-    let mut best = Failing { case, report: first };
-    passes::all(&mut judge, &mut best);
-    Ok(Shrunk { smallest: best, breaks, bug, runs: judge.runs(), gave_up: judge.gave_up() })
-}
-
-impl Shrunk {
-    /// Returns a plan file that reproduces the smallest run.
-    pub fn file(&self, about: String) -> PlanFile {
-        let Case { knobs, plan } = self.smallest.case.clone();
-        PlanFile { about: Some(about), bug: self.bug, breaks: Some(self.breaks), knobs, plan }
+    let best = run_once(case, bug).ok_or("interrupted during the first run, so nothing is shrunk")?;
+    if best.violations.is_empty() {
+        return Err(format!("nothing to shrink: {}", best.summary()));
     }
+    let tries = options.tries.min(options.runs_max.saturating_sub(1)).max(1);
+    let mut shrinker = Shrinker { best, runs: 1, options: Options { tries, ..options }, show_progress };
+    passes::all(&mut shrinker);
+    Ok(Shrunk { gave_up: shrinker.gave_up(), runs: shrinker.runs, smallest: shrinker.best })
 }
