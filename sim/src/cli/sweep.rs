@@ -13,9 +13,9 @@ use matrixkv_sim::{
     knobs::Knobs,
     plan::Profile,
     plan_file::PlanFile,
-    run::Options,
+    run::{Options, Verdict},
     scenarios::Length,
-    sweep::{Sums, Sweep},
+    sweep::{Sums, run_seeds},
 };
 
 use super::output::Output;
@@ -48,13 +48,12 @@ pub struct Arguments {
 pub fn sweep(arguments: &Arguments) -> Result<bool, String> {
     let Arguments { seeds, jobs, profile, .. } = arguments;
     let length = Length::of_flag(arguments.seconds);
-    let sweep = Sweep { seeds: seeds.clone(), jobs: *jobs, length, profile: profile.clone() };
     if let Some(path) = &arguments.plan {
-        return sweep_plan(arguments, &sweep, path);
+        return sweep_plan(arguments, path);
     }
     println!("seeds {}..{}, {jobs} at a time, {length} of simulated time each", seeds.start, seeds.end);
     println!("profile {profile}");
-    let sums = sweep.run();
+    let sums = run_seeds(seeds, *jobs, |seed| Options::of_profile(seed, length, profile));
     let mut details = Vec::new();
     if sums.judges_probes(profile, length.longest()) {
         details.push(sums.describe_probes());
@@ -63,13 +62,16 @@ pub fn sweep(arguments: &Arguments) -> Result<bool, String> {
 }
 
 /// Runs the plan at `path` with each seed.
-fn sweep_plan(arguments: &Arguments, sweep: &Sweep, path: &Path) -> Result<bool, String> {
+fn sweep_plan(arguments: &Arguments, path: &Path) -> Result<bool, String> {
     let PlanFile { bug, knobs, plan, .. } = PlanFile::read(path)?;
     let bug = super::bug(bug.map(Bug::name))?;
     plan.warnings().for_each(|warning| println!("{warning}"));
-    println!("seeds {}..{} of {}, {} at a time", sweep.seeds.start, sweep.seeds.end, path.display(), sweep.jobs);
-    let sums =
-        sweep.run_each(|seed| Options { bug, ..Options::of_plan(Knobs { seed, ..knobs.clone() }, plan.clone()) });
+    let Arguments { seeds, jobs, .. } = arguments;
+    println!("seeds {seeds:?} of {}, {jobs} at a time", path.display());
+    let sums = run_seeds(seeds, *jobs, |seed| Options {
+        bug,
+        ..Options::of_plan(Knobs { seed, ..knobs.clone() }, plan.clone())
+    });
     // A plan whose faults were all skipped passes too, so its author has to see these counts.
     let kinds: BTreeSet<_> = plan.faults.iter().map(|timed| timed.fault.name()).collect();
     let count =
@@ -91,7 +93,7 @@ fn conclude(arguments: &Arguments, sums: &Sums, details: &[String], complaints: 
     }
     println!("{}", sums.describe_speed());
     complaints.iter().for_each(|complaint| println!("{complaint}"));
-    let passed = sums.seeds - (sums.failed.len() + sums.undecided.len()) as u64;
+    let passed = sums.seeds_with(Verdict::Passed).len() as u64;
     let mut counts = format!("{passed} of {} seeds passed", sums.seeds);
     if passed == sums.seeds && !complaints.is_empty() {
         counts += ", but they tested too little";

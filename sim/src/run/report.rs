@@ -26,7 +26,8 @@ use crate::{
 const KINDS_IN_A_LINE: usize = 7;
 
 /// The verdict on a run.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, strum::IntoStaticStr)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, strum::IntoStaticStr)]
+#[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum Verdict {
     /// Nothing was violated.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::Report;
+use super::{Report, Verdict};
 use crate::{junit, linear::operation_json};
 
 /// The result of a run.
@@ -13,8 +13,8 @@ use crate::{junit, linear::operation_json};
 pub struct RunResult {
     /// The run's seed.
     pub seed: u64,
-    /// `passed`, `failed` or `undecided`.
-    verdict: &'static str,
+    /// The run's verdict.
+    pub verdict: Verdict,
     operations: u64,
     operations_done: u64,
     /// Wall-clock duration.
@@ -59,7 +59,7 @@ impl From<&Report> for RunResult {
         });
         RunResult {
             seed: report.knobs.seed,
-            verdict: report.verdict().into(),
+            verdict: report.verdict(),
             operations,
             operations_done,
             seconds: seconds(report.wall),
@@ -86,7 +86,7 @@ impl RunResult {
         let violated =
             self.violations.iter().map(|Violated { invariant, at, why, .. }| format!("[{invariant}] {at} s: {why}"));
         let lines: Vec<_> = violated.chain(self.undecided.clone()).collect();
-        let failure = (self.verdict != "passed").then(|| format!("{}\nagain: {}", lines.join("\n"), self.again));
+        let failure = (self.verdict != Verdict::Passed).then(|| format!("{}\nagain: {}", lines.join("\n"), self.again));
         junit::Case { name: format!("seed {}", self.seed), seconds: self.seconds, failure }
     }
 }
@@ -95,7 +95,7 @@ impl RunResult {
 mod tests {
     use super::*;
 
-    fn result(seed: u64, verdict: &'static str, why: &str) -> RunResult {
+    fn result(seed: u64, verdict: Verdict, why: &str) -> RunResult {
         let violated = Violated { invariant: "L".into(), at: 1.5, why: why.into(), ..Violated::default() };
         let violations = if why.is_empty() { Vec::new() } else { vec![violated] };
         let (operations, operations_done, again) = (10, 9, format!("run --seed {seed}"));
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn other_programs_can_read_results() {
-        let results = [result(3, "passed", ""), result(4, "failed", "read \"a\" <\u{1}> & more")];
+        let results = [result(3, Verdict::Passed, ""), result(4, Verdict::Failed, "read \"a\" <\u{1}> & more")];
         let lines: Vec<serde_json::Value> =
             json_lines(&results).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!(lines[1]["violations"][0]["why"], "read \"a\" <\u{1}> & more");

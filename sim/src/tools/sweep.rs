@@ -17,7 +17,6 @@ use crate::{
     plan::Profile,
     record::{Counters, Reaches},
     run::{FAULTY_MINORITIES, LENGTH, Options, Report, RunResult, Verdict, run},
-    scenarios::Length,
     search::for_each,
 };
 
@@ -32,28 +31,11 @@ const SEEDS_TO_REACH_ALL: u64 = 500;
 /// The probes that need two messages in one turn. The explorer reaches them, and seeds need not.
 const LEFT_TO_THE_EXPLORER: [&str; 1] = ["a confirmed read waits while a snapshot is installed"];
 
-/// The options of a sweep.
-#[derive(Clone, Debug)]
-pub struct Sweep {
-    /// The seeds to run.
-    pub seeds: Range<u64>,
-    /// Number of seeds run in parallel.
-    pub jobs: usize,
-    /// Simulated duration of each run.
-    pub length: Length,
-    /// The profile that generates the runs.
-    pub profile: Profile,
-}
-
 /// The result of a sweep.
 #[derive(Clone, Debug, Default)]
 pub struct Sums {
     /// Number of seeds run.
     pub seeds: u64,
-    /// Failed seeds, ascending.
-    pub failed: Vec<u64>,
-    /// Seeds that the checker could not decide, ascending.
-    pub undecided: Vec<u64>,
     /// Machine-readable results, ascending by seed.
     pub results: Vec<RunResult>,
     /// The counters, summed over all runs.
@@ -66,51 +48,36 @@ pub struct Sums {
     pub wall: Duration,
 }
 
-impl Sweep {
-    /// Runs the sweep, and prints each seed's result as it ends. A plan that only the sweep's own profile can reproduce
-    /// is saved as a file in the current directory.
-    pub fn run(&self) -> Sums {
-        self.run_each(|seed| Options::of_profile(seed, self.length, &self.profile))
-    }
-
-    /// Like [`Self::run`], but calls `options` to turn each seed into a run.
-    pub fn run_each(&self, options: impl Fn(u64) -> Options + Sync) -> Sums {
-        let began = Instant::now();
-        // The bar shows only on a terminal.
-        let style = ProgressStyle::with_template("{bar:32} {pos}/{len} seeds, {per_sec}, {eta} to go  {msg}");
-        let bar = ProgressBar::new(self.seeds.end.saturating_sub(self.seeds.start))
-            .with_style(style.expect("the template is fine"));
-        let sums = Mutex::new(Sums::default());
-        for_each(&self.seeds, self.jobs, |seed| {
-            let options = options(seed);
-            let Some(mut report) = unless_interrupted(|| run(options)) else { return };
-            report.keep_plan(Path::new(""));
-            let mut sums = sums.lock().expect("no worker panics");
-            sums.add(&report);
-            let text = if report.verdict() == Verdict::Passed { report.summary() } else { format!("{report}\n") };
-            bar.suspend(|| println!("{text}"));
-            bar.set_message(sums.so_far(report.knobs.seed));
-            bar.inc(1);
-        });
-        bar.finish_and_clear();
-        let mut sums = sums.into_inner().expect("no worker panics");
-        sums.failed.sort_unstable();
-        sums.undecided.sort_unstable();
-        sums.results.sort_by_key(|result| result.seed);
-        sums.wall = began.elapsed();
-        sums
-    }
+/// Runs the `options` of each seed on `jobs` threads, and prints each result as its run ends. A plan that no built-in
+/// profile can reproduce is saved as a file in the current directory.
+pub fn run_seeds(seeds: &Range<u64>, jobs: usize, options: impl Fn(u64) -> Options + Sync) -> Sums {
+    let began = Instant::now();
+    // The bar shows only on a terminal.
+    let style = ProgressStyle::with_template("{bar:32} {pos}/{len} seeds, {per_sec}, {eta} to go  {msg}");
+    let bar = ProgressBar::new(seeds.end - seeds.start).with_style(style.expect("the template is fine"));
+    let sums = Mutex::new(Sums::default());
+    for_each(seeds, jobs, |seed| {
+        let options = options(seed);
+        let Some(mut report) = unless_interrupted(|| run(options)) else { return };
+        report.keep_plan(Path::new(""));
+        let mut sums = sums.lock().expect("no worker panics");
+        sums.add(&report);
+        let text = if report.verdict() == Verdict::Passed { report.summary() } else { format!("{report}\n") };
+        bar.suspend(|| println!("{text}"));
+        bar.set_message(sums.so_far(report.knobs.seed));
+        bar.inc(1);
+    });
+    bar.finish_and_clear();
+    let mut sums = sums.into_inner().expect("no worker panics");
+    sums.results.sort_by_key(|result| result.seed);
+    sums.wall = began.elapsed();
+    sums
 }
 
 impl Sums {
     fn add(&mut self, report: &Report) {
         self.seeds += 1;
         self.results.push(report.into());
-        match report.verdict() {
-            Verdict::Passed => {}
-            Verdict::Undecided => self.undecided.push(report.knobs.seed),
-            Verdict::Failed => self.failed.push(report.knobs.seed),
-        }
         self.counters.add_all(&report.counters);
         self.simulated += report.simulated;
         self.busy += report.wall;
@@ -118,17 +85,22 @@ impl Sums {
 
     fn so_far(&self, last: u64) -> String {
         let hours = self.simulated.as_secs_f64() / 3600.0;
-        format!("last {last}, {hours:.1} simulated hours, {} failed", self.failed.len())
+        format!("last {last}, {hours:.1} simulated hours, {} failed", self.seeds_with(Verdict::Failed).len())
+    }
+
+    /// Returns the seeds whose runs got `verdict`.
+    pub fn seeds_with(&self, verdict: Verdict) -> Vec<u64> {
+        self.results.iter().filter(|result| result.verdict == verdict).map(|result| result.seed).collect()
     }
 
     /// Returns messages about failed and undecided seeds, and about a function that succeeded in no seed.
     pub fn failures(&self) -> Vec<String> {
         let mut complaints = Vec::from_iter(self.counters.never_worked());
-        if !self.failed.is_empty() {
-            complaints.push(format!("{} seeds failed: {:?}", self.failed.len(), self.failed));
-        }
-        if !self.undecided.is_empty() {
-            complaints.push(format!("{} seeds are undecided: {:?}", self.undecided.len(), self.undecided));
+        for (verdict, words) in [(Verdict::Failed, "failed"), (Verdict::Undecided, "are undecided")] {
+            let seeds = self.seeds_with(verdict);
+            if !seeds.is_empty() {
+                complaints.push(format!("{} seeds {words}: {seeds:?}", seeds.len()));
+            }
         }
         complaints
     }
@@ -144,15 +116,11 @@ impl Sums {
             }
         }
         if self.judges_probes(profile, length) {
-            let never = |Probe { description: situation, file, line, .. }| {
-                format!("no seed reached this probe: {situation} ({file}:{line})")
-            };
-            complaints.extend(
-                self.unreached()
-                    .into_iter()
-                    .filter(|probe| !LEFT_TO_THE_EXPLORER.contains(&probe.description))
-                    .map(never),
-            );
+            for Probe { description, file, line, .. } in probe::all_probes() {
+                if self.counters.reaches(description).runs == 0 && !LEFT_TO_THE_EXPLORER.contains(&description) {
+                    complaints.push(format!("no seed reached this probe: {description} ({file}:{line})"));
+                }
+            }
         }
         let (done, all) = self.counters.operations();
         if done * 2 < all {
@@ -166,11 +134,6 @@ impl Sums {
         *profile == Profile::all() && length >= LENGTH && self.seeds >= SEEDS_TO_REACH_ALL
     }
 
-    /// Returns the probes that no seed reached.
-    pub fn unreached(&self) -> Vec<Probe> {
-        probe::all_probes().into_iter().filter(|probe| self.counters.reaches(probe.description).runs == 0).collect()
-    }
-
     /// Formats a table with one line per probe, the rarest last.
     pub fn describe_probes(&self) -> String {
         let mut probes: Vec<_> =
@@ -181,7 +144,7 @@ impl Sums {
             text += &format!("  {runs:>6} {times:>10}  {situation} ({file}:{line})\n");
         }
         let rare = probes.iter().filter(|(reaches, _)| reaches.runs * 100 < self.seeds).count();
-        let (all, reached) = (probes.len(), probes.len() - self.unreached().len());
+        let (all, reached) = (probes.len(), probes.iter().filter(|(reaches, _)| reaches.runs > 0).count());
         text + &format!("{reached} of {all} probes reached, {rare} of all in fewer than 1 seed in 100")
     }
 
