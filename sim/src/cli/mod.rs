@@ -16,7 +16,6 @@ mod hunt;
 mod mutants;
 mod output;
 mod plans;
-mod prophet;
 mod rate;
 mod scale;
 mod sweep;
@@ -31,9 +30,11 @@ use std::{
 use clap::{Args, Parser, Subcommand};
 use matrixkv::planted::{Bug, CAN_PLANT_BUGS};
 use matrixkv_sim::{
+    env::{SimDisk, Trace},
     interrupt,
     parallel::cores,
     plan_file::PlanFile,
+    prophet,
     run::{self, Options, Verdict},
     show::shell_word,
 };
@@ -87,7 +88,7 @@ enum Command {
     /// Plant bugs one at a time and see which seed finds each
     Mutants(mutants::Mutants),
     /// Measure Prophet alone, with simulated stores and many shards; exit status 1 if some are not repaired or balanced
-    Prophet(prophet::Prophet),
+    Prophet(prophet::Options),
     /// Measure how many planted bugs are found per CPU minute
     Rate(rate::Rate),
     /// Measure the throughput of clusters of several sizes, by the simulator's costs; exit status 1 if a request fails
@@ -172,7 +173,7 @@ pub fn main() -> ExitCode {
         Command::Check(check) => return histories::check(&check),
         Command::Convert(convert) => histories::convert(&convert),
         Command::Mutants(arguments) => mutants::mutants(&arguments),
-        Command::Prophet(options) => prophet::prophet(&options),
+        Command::Prophet(options) => Ok(measure_prophet(options)),
         Command::Rate(rate) => rate::rate(&rate),
     };
     match good {
@@ -226,6 +227,11 @@ fn run_one(arguments: Run) -> Result<bool, String> {
     }
     arguments.output.write(&[(&report).into()])?;
     Ok(report.verdict() == Verdict::Passed)
+}
+
+/// Returns false if the cluster is not repaired and balanced at the end of the benchmark.
+fn measure_prophet(options: prophet::Options) -> bool {
+    prophet::measure(&SimDisk::new(0, 0, Trace::new()), options).inspect_err(|why| println!("{why}")).is_ok()
 }
 
 /// Returns an error that explains how to build with planted bugs, unless this build has them.

@@ -5,11 +5,11 @@
 //! each shard must have three voters on live stores, and the stores must be balanced.
 
 mod member;
-mod report;
 mod stores;
 
 use std::{collections::BTreeMap, fs, time::Duration};
 
+use clap::{Args, value_parser};
 use matrixkv::{
     env::Disk,
     prophet::Input,
@@ -17,10 +17,8 @@ use matrixkv::{
     wire::{ProphetReply, ProphetRequest},
 };
 
-pub use self::report::Report;
 use self::{
     member::Member,
-    report::Span,
     stores::{Stores, heartbeat, info},
 };
 
@@ -35,17 +33,40 @@ const CALM: Duration = Duration::from_secs(30);
 /// The fraction of the average by which stores may differ, as in Prophet's schedulers.
 const TOLERANCE: f64 = 0.03;
 
-/// The size of a measurement.
-#[derive(Clone, Copy, Debug)]
+/// The size of a measurement, as the command line gives it.
+#[derive(Args, Clone, Copy, Debug)]
 pub struct Options {
-    /// Initial number of stores.
-    pub stores: u64,
-    /// Number of shards, each with three replicas.
-    pub shards: u64,
-    /// Simulated seconds between heartbeats of a shard.
-    pub heartbeat: u64,
-    /// Timeout for the measurement, in real time.
-    pub limit: Duration,
+    /// How many stores; Prophet accepts at most 1,024, and the run adds one later
+    #[arg(long, default_value_t = 1000, value_parser = value_parser!(u64).range(4..1024))]
+    stores: u64,
+    /// How many shards, with three replicas each
+    #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u64).range(1..=1_000_000))]
+    shards: u64,
+    /// Simulated seconds between heartbeats of a shard: 2 is the default of a node, 16 that of shards without traffic
+    #[arg(long, default_value_t = 2, value_parser = value_parser!(u64).range(1..=30))]
+    heartbeat: u64,
+    /// Real minutes after which it gives up
+    #[arg(long, default_value_t = 10)]
+    minutes: u64,
+}
+
+/// How long something took.
+#[derive(Clone, Copy, Default)]
+struct Span {
+    simulated: Duration,
+    /// Real time spent in Prophet during that period, on heartbeats and everything else.
+    busy: Duration,
+}
+
+impl Span {
+    /// Returns the time from `earlier` to `self`. Both must be measured from the same start.
+    fn since(self, earlier: Span) -> Span {
+        Span { simulated: self.simulated - earlier.simulated, busy: self.busy - earlier.busy }
+    }
+
+    fn describe(self) -> String {
+        format!("{:.1} s simulated; Prophet takes {:.2} s", self.simulated.as_secs_f64(), self.busy.as_secs_f64())
+    }
 }
 
 struct Run {
@@ -58,31 +79,42 @@ struct Run {
     ordered: Span,
 }
 
-/// Runs the benchmark, with Prophet's metadata on `disk`.
-pub fn measure(disk: &dyn Disk, options: Options) -> Result<Report, String> {
+/// Runs the benchmark, with Prophet's metadata on `disk`, and prints each figure once it is known.
+pub fn measure(disk: &dyn Disk, options: Options) -> Result<(), String> {
+    let Options { stores, shards, heartbeat, .. } = options;
+    println!("{stores} stores, {shards} shards, each sends a heartbeat every {heartbeat} s");
+    let row = |name: &str, value: String| println!("{name:<36} {value}");
+    let millis = |time: Duration| format!("{:.1} ms", time.as_secs_f64() * 1e3);
+
     let mut run = Run::begin(disk, options)?;
     let before = resident_bytes()?;
     run.calm_down()?;
-    let view_bytes = resident_bytes()?.saturating_sub(before);
+    let view = resident_bytes()?.saturating_sub(before) >> 20;
     run.member.longest = Duration::ZERO;
 
     let (sent, end) = (run.stores.heartbeats, run.now().simulated + STEADY);
-    let steady = run.until(|run| run.now().simulated >= end)?;
-    let heartbeats = run.stores.heartbeats - sent;
+    let Span { simulated, busy } = run.until(|run| run.now().simulated >= end)?;
+    let (heartbeats, load) = (run.stores.heartbeats - sent, busy.div_duration_f64(simulated));
+    let verdict = if load > 1.0 { ": Prophet falls behind" } else { "" };
+    row("heartbeats a second and core", format!("{:.0}", heartbeats as f64 / busy.as_secs_f64()));
+    row("load of these heartbeats", format!("{load:.3} of a core{verdict}"));
 
     let lost = *run.stores.living.keys().next_back().expect("there are several stores");
     run.stores.lose(lost);
-    let waits = run.until(|run| run.stores.is_repair_begun())?;
-    let repair = run.until(|run| run.stores.unhealthy.is_empty())?;
+    row("a store is lost: first repair after", run.until(|run| run.stores.is_repair_begun())?.describe());
+    row("all its shards repaired after", run.until(|run| run.stores.unhealthy.is_empty())?.describe());
     run.calm_down()?;
 
-    run.add_store(options.stores + 1)?;
-    let balance = run.calm_down()?;
-    let (longest, before) = (run.member.longest, run.now());
+    run.add_store(stores + 1)?;
+    row("a store is added: balanced after", run.calm_down()?.describe());
+    row("longest turn", millis(run.member.longest));
+
+    let before = run.now();
     run.check()?;
-    let routes = run.now().since(before).busy;
-    let bytes = resident_bytes()?;
-    Ok(Report { options, heartbeats, steady, longest, waits, repair, balance, routes, bytes, view_bytes })
+    row("answer with all routes", millis(run.now().since(before).busy));
+    let all = resident_bytes()? >> 20;
+    row("memory, with simulated stores", format!("{all} MiB; {view} MiB came with the first heartbeats"));
+    Ok(())
 }
 
 impl Run {
@@ -99,8 +131,7 @@ impl Run {
             return Err(format!("Prophet refuses {first}"));
         };
         let stores = Stores::new(living, orders.shards_to_create);
-        let ordered = Span { simulated: Duration::ZERO, busy: Duration::ZERO };
-        Ok(Run { options, began, member, stores, tick: 0, ordered })
+        Ok(Run { options, began, member, stores, tick: 0, ordered: Span::default() })
     }
 
     /// Returns the time since the start.
@@ -139,7 +170,7 @@ impl Run {
     fn until(&mut self, is_done: impl Fn(&Run) -> bool) -> Result<Span, String> {
         let from = self.now();
         while !is_done(self) {
-            if self.began.elapsed() > self.options.limit {
+            if self.began.elapsed() > Duration::from_mins(self.options.minutes) {
                 let (now, unhealthy) = (self.now().simulated, self.stores.unhealthy.len());
                 return Err(format!(
                     "not done in time: {unhealthy} shards are unhealthy after {now:.1?} of simulated time"
