@@ -1,12 +1,12 @@
 //! Splits a batch into the equivalent single-key requests. The user's program made individual calls that its client
 //! library batched, so reports show those calls.
 
-use httparse::{EMPTY_HEADER, Status};
 use matrixkv::{api::batch::BATCH_ENDPOINT_PATH, client::key_path};
 use serde_json::{Map, Value, json};
 
 use super::{
-    decode::{Body, Captured, HEADERS_MAX},
+    decode::{Captured, json_object},
+    message::Message,
     readable::bytes_of,
 };
 
@@ -22,48 +22,27 @@ impl Captured {
     }
 
     fn parts(&self) -> Option<Vec<Captured>> {
-        let mut headers = [EMPTY_HEADER; HEADERS_MAX];
-        let mut head = httparse::Request::new(&mut headers);
-        let Ok(Status::Complete(head_bytes)) = head.parse(&self.sent) else { return None };
-        head.path.filter(|path| *path == BATCH_ENDPOINT_PATH)?;
-        let parts = lines(&self.sent, &Body::find(&self.sent, head_bytes, head.headers));
-        let answers = self.answers();
+        let (.., batch) = Message::request(&self.sent).filter(|(_, target, _)| *target == BATCH_ENDPOINT_PATH)?;
+        let accepted = Message::response(&self.received).filter(|(status, _)| *status == 200);
+        let answers = accepted.map(|(_, response)| json_lines(&response));
         let part = |(place, (part, _)): (usize, &(Line, usize))| {
             let (received, ended) = match &answers {
                 // If the batch as a whole was rejected or got no response, that applies to every part.
                 None => (self.received.clone(), self.ended),
                 Some(answers) => match answers.iter().find(|(line, _)| line.get("part") == Some(&place.into())) {
-                    Some((line, end)) => {
-                        (answer(line), self.reads.iter().find(|(length, _)| length > end).map(|(_, at)| *at))
-                    }
+                    Some((line, end)) => (answer(line), Some(self.arrival(*end))),
                     None => (Vec::new(), None),
                 },
             };
             Some(Captured { sent: request(part)?, received, ended, reads: Vec::new(), ..*self })
         };
-        parts.iter().enumerate().map(part).collect::<Option<Vec<_>>>().filter(|parts| !parts.is_empty())
-    }
-
-    /// Returns the lines of the response, or `None` unless its status is 200.
-    fn answers(&self) -> Option<Vec<(Line, usize)>> {
-        let mut headers = [EMPTY_HEADER; HEADERS_MAX];
-        let mut head = httparse::Response::new(&mut headers);
-        let Ok(Status::Complete(head_bytes)) = head.parse(&self.received) else { return None };
-        (head.code == Some(200)).then(|| lines(&self.received, &Body::find(&self.received, head_bytes, head.headers)))
+        json_lines(&batch).iter().enumerate().map(part).collect::<Option<Vec<_>>>().filter(|parts| !parts.is_empty())
     }
 }
 
-/// Parses the complete JSON lines of `body`. Returns each with the offset of its last byte in `message`.
-fn lines(message: &[u8], body: &Body) -> Vec<(Line, usize)> {
-    let (mut lines, mut line) = (Vec::new(), Vec::new());
-    for place in body.parts.iter().cloned().flatten() {
-        line.push(message[place]);
-        if message[place] == b'\n' {
-            lines.extend(serde_json::from_slice(&std::mem::take(&mut line)).ok().map(|line| (line, place)));
-        }
-    }
-    lines.extend(serde_json::from_slice(&line).ok().map(|line| (line, message.len() - 1)));
-    lines
+/// Parses the complete JSON lines of a body. Returns each with the offset of its last byte in `message`.
+fn json_lines(message: &Message<'_>) -> Vec<(Line, usize)> {
+    message.lines().into_iter().filter_map(|(line, end)| Some((json_object(&line)?, end))).collect()
 }
 
 fn request(part: &Line) -> Option<Vec<u8>> {

@@ -1,8 +1,7 @@
 //! Decodes the bytes of a request and its response into an [`Exchange`], after the run.
 
-use std::{ops::Range, time::Duration};
+use std::time::Duration;
 
-use httparse::{EMPTY_HEADER, Header, Status};
 use matrixkv::{
     client::{KEY_PATH, Keys},
     text::printable,
@@ -12,10 +11,9 @@ use serde_json::{Map, Value};
 
 use super::{
     exchange::{Effect, Exchange, Note},
+    message::Message,
     readable::{Reader, bytes_of, quoted},
 };
-
-pub(super) const HEADERS_MAX: usize = 64;
 
 /// The headers by which a node recognises a retry.
 const RETRY_HEADERS: [&str; 2] = ["client-session", "idempotency-key"];
@@ -45,46 +43,12 @@ pub(super) struct Decoded {
     pub deleted: Option<Keys>,
 }
 
-/// The body of a message, as ranges of the message's bytes.
-pub(super) struct Body {
-    pub parts: Vec<Range<usize>>,
-    is_whole: bool,
-}
-
-impl Body {
-    pub fn find(message: &[u8], mut at: usize, headers: &[Header<'_>]) -> Body {
-        if header(headers, "transfer-encoding").is_none() {
-            let length = header(headers, "content-length").and_then(|length| length.parse().ok());
-            let is_whole = message.len() - at >= length.unwrap_or(0);
-            return Body { parts: Vec::from([Range { start: at, end: message.len() }]), is_whole };
-        }
-        let mut parts = Vec::new();
-        while let Some(Ok(Status::Complete((line, size)))) = message.get(at..).map(httparse::parse_chunk_size) {
-            if size == 0 {
-                return Body { parts, is_whole: true };
-            }
-            let end = (at + line).saturating_add(size as usize).min(message.len());
-            parts.push(at + line..end);
-            at = end + "\r\n".len();
-        }
-        Body { parts, is_whole: false }
-    }
-
-    fn bytes(&self, message: &[u8]) -> Vec<u8> {
-        self.parts.iter().flat_map(|part| &message[part.clone()]).copied().collect()
-    }
-}
-
-fn header<'a>(headers: &[Header<'a>], name: &str) -> Option<&'a str> {
-    str::from_utf8(headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?.value).ok()
-}
-
 /// Formats a header as `name=value`, without the quotes around a version.
 fn header_in_words(name: &str, value: &str) -> String {
     format!("{name}={}", printable(&value.replace('"', "")))
 }
 
-fn json_object(bytes: &[u8]) -> Option<Map<String, Value>> {
+pub(super) fn json_object(bytes: &[u8]) -> Option<Map<String, Value>> {
     serde_json::from_slice(bytes).ok()
 }
 
@@ -106,10 +70,7 @@ struct Answer {
 impl Captured {
     /// Decodes the request and its response. Returns `None` unless the request is HTTP.
     pub fn decode(&self) -> Option<Decoded> {
-        let mut headers = [EMPTY_HEADER; HEADERS_MAX];
-        let mut head = httparse::Request::new(&mut headers);
-        let Ok(Status::Complete(head_bytes)) = head.parse(&self.sent) else { return None };
-        let (method, target) = head.method.zip(head.path)?;
+        let (method, target, request) = Message::request(&self.sent)?;
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let key = path.strip_prefix(KEY_PATH).map(|key| percent_decode_str(key).collect::<Vec<_>>());
 
@@ -119,10 +80,9 @@ impl Captured {
         for (name, value) in query.split('&').filter_map(|parameter| parameter.split_once('=')) {
             words.push(reader.parameter(name, &percent_decode_str(&value.replace('+', " ")).collect::<Vec<_>>()));
         }
-        let named = |name| header(head.headers, name).map(|value| header_in_words(name, value));
+        let named = |name| request.header(name).map(|value| header_in_words(name, value));
         words.extend(["if-match", "if-none-match"].into_iter().filter_map(named));
-        let body = Body::find(&self.sent, head_bytes, head.headers);
-        let bytes = body.bytes(&self.sent);
+        let bytes = request.body();
         let json = json_object(&bytes).filter(|_| key.is_none());
         match &json {
             Some(json) => words.push(reader.object(json)),
@@ -130,7 +90,7 @@ impl Captured {
             None if !bytes.is_empty() => words.push(reader.field("body", &bytes)),
             None => {}
         }
-        if !body.is_whole {
+        if !request.is_whole {
             words.push("...".into());
         }
         let retry_id = RETRY_HEADERS.into_iter().find_map(named);
@@ -166,19 +126,16 @@ impl Captured {
     /// Decodes the response, or returns `None` if its headers are incomplete. If `reads_value` is set, the body of a
     /// successful response is the key's value.
     fn answer(&self, reads_value: bool, reader: &mut Reader) -> Option<Answer> {
-        let mut headers = [EMPTY_HEADER; HEADERS_MAX];
-        let mut head = httparse::Response::new(&mut headers);
-        let Ok(Status::Complete(head_bytes)) = head.parse(&self.received) else { return None };
-        let body = Body::find(&self.received, head_bytes, head.headers);
-        let mut answer = Answer { status: head.code, is_whole: body.is_whole, ..Answer::default() };
-        if header(head.headers, "content-type").is_some_and(|kind| kind.starts_with("text/event-stream")) {
+        let (status, response) = Message::response(&self.received)?;
+        let mut answer = Answer { status: Some(status), is_whole: response.is_whole, ..Answer::default() };
+        if response.header("content-type").is_some_and(|kind| kind.starts_with("text/event-stream")) {
             let text = if self.is_truncated { "its later events were too many to keep" } else { "" };
-            let events = if self.is_lost { Vec::new() } else { self.events(&body) };
+            let events = if self.is_lost { Vec::new() } else { self.events(&response) };
             return Some(Answer { text: text.into(), events, is_whole: true, ..answer });
         }
-        let mut words = Vec::from_iter(header(head.headers, "etag").map(|tag| header_in_words("version", tag)));
-        let bytes = body.bytes(&self.received);
-        if reads_value && head.code == Some(200) {
+        let mut words = Vec::from_iter(response.header("etag").map(|tag| header_in_words("version", tag)));
+        let bytes = response.body();
+        if reads_value && status == 200 {
             words.push(reader.field("value", &bytes));
         } else if let Some(mut json) = json_object(&bytes) {
             // Drop the echoed key: it repeats the request, and loses any bytes that are not UTF-8.
@@ -188,7 +145,7 @@ impl Captured {
         } else if !bytes.is_empty() {
             words.push(quoted(&bytes));
         }
-        if !body.is_whole {
+        if !response.is_whole {
             words.push("...".into());
         }
         Some(Answer { text: join(words), ..answer })
@@ -196,25 +153,25 @@ impl Captured {
 
     /// Returns the events of a watch, each stamped with the arrival time of its last byte. Omits events that only
     /// advance the position.
-    fn events(&self, body: &Body) -> Vec<Note> {
-        let (mut events, mut line, mut name) = (Vec::new(), Vec::new(), String::new());
-        for place in body.parts.iter().cloned().flatten() {
-            if self.received[place] != b'\n' {
-                line.push(self.received[place]);
-                continue;
-            }
+    fn events(&self, response: &Message<'_>) -> Vec<Note> {
+        let (mut events, mut name) = (Vec::new(), String::new());
+        for (line, end) in response.lines().into_iter().filter(|(line, _)| line.ends_with(b"\n")) {
             if let Some(named) = line.strip_prefix(b"event:") {
                 name = printable(String::from_utf8_lossy(named).trim());
             } else if let Some(json) = line.strip_prefix(b"data:").filter(|_| name != "position").and_then(json_object)
             {
                 let mut reader = Reader::default();
                 let text = join(vec![name.clone(), reader.object(&json)]);
-                let (_, at) = self.reads[self.reads.partition_point(|(length, _)| *length <= place)];
+                let at = self.arrival(end);
                 events.push(Note { machine: self.machine, at, text, event_keys: Some(reader.keys) });
             }
-            line.clear();
         }
         events
+    }
+
+    /// Returns when the byte at `offset` of the response arrived.
+    pub fn arrival(&self, offset: usize) -> Duration {
+        self.reads[self.reads.partition_point(|(length, _)| *length <= offset)].1
     }
 }
 

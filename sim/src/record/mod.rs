@@ -4,6 +4,7 @@ mod batch;
 mod counters;
 mod decode;
 mod exchange;
+mod message;
 mod readable;
 mod transcript;
 

@@ -4,7 +4,7 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -13,6 +13,7 @@ use matrixkv::text::printable;
 use super::{
     decode::Captured,
     exchange::{Activity, Note},
+    lock,
 };
 
 /// Size limit of a run's transcript. Beyond it, the oldest requests and notes are dropped.
@@ -55,10 +56,6 @@ impl Entries {
         self.kept.push_back(entry);
         self.forgotten + self.kept.len() - 1
     }
-}
-
-fn lock(entries: &Mutex<Entries>) -> MutexGuard<'_, Entries> {
-    entries.lock().expect("no holder panics")
 }
 
 /// The transcript of a run. Cheap to clone; clones share their state.
