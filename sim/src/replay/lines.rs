@@ -21,6 +21,7 @@ use crate::{
     history::{Event, EventType, Function, Operation, Value},
     linear,
     record::{Exchange, quoted},
+    show,
 };
 
 /// Maximum number of bytes shown of a text.
@@ -49,8 +50,7 @@ pub struct Row(u64, Option<usize>, &'static str, Word, Word, Vec<Word>, Option<u
 
 fn cut(mut text: String) -> String {
     if text.len() > TEXT_MAX {
-        let end = (0..=TEXT_MAX).rev().find(|end| text.is_char_boundary(*end)).unwrap_or_default();
-        text.truncate(end);
+        text.truncate(text.floor_char_boundary(TEXT_MAX));
         text.push('…');
     }
     text
@@ -66,13 +66,9 @@ fn named(value: &str) -> String {
 
 /// Returns all messages between nodes.
 pub fn messages(recording: &Recording, words: &mut Words) -> Vec<Message> {
-    let mut message = |at: u64, (from, to), arrives: Option<u64>, fate: &str, (kind, shard, text): Described| {
-        let (fate, kind, text) = (words.of(fate), words.of(kind), words.of(cut(text)));
-        Message(at / 1000, from, to, arrives.map(|at| at / 1000), fate, kind, shard, text)
-    };
     let mut messages = Vec::new();
-    for Framed { at, direction, arrives, frame } in frames(&recording.pieces) {
-        let (described, fate) = match frame {
+    for Framed { at, direction: (from, to), arrives, frame } in frames(&recording.pieces) {
+        let ((kind, shard, text), fate) = match frame {
             Frame::Hello(_) => (("handshake", 0, "hello".to_owned()), None),
             Frame::Refusal(why) => (("handshake", 0, format!("refusal: {why}")), None),
             Frame::Goodbye(goodbye) => {
@@ -84,7 +80,8 @@ pub fn messages(recording: &Recording, words: &mut Words) -> Vec<Message> {
         };
         let fate = fate.copied().unwrap_or(if arrives.is_some() { "arrives" } else { "does not arrive" });
         let arrives = arrives.filter(|_| !matches!(fate, "cut" | "lost" | "held back"));
-        messages.push(message(at, direction, arrives, fate, described));
+        let (fate, kind, text) = (words.of(fate), words.of(kind), words.of(cut(text)));
+        messages.push(Message(at / 1000, from, to, arrives.map(|at| at / 1000), fate, kind, shard, text));
     }
     messages
 }
@@ -156,28 +153,20 @@ fn raft(message: &RaftMessage) -> Described {
 
 /// Returns all trace events except routine ones, such as disk commits, which say nothing about a shard.
 pub fn facts(recording: &Recording, words: &mut Words) -> Vec<Happening> {
-    let is_routine = |fact: &TraceEvent| {
-        matches!(
-            fact,
-            TraceEvent::Disk(DiskEvent::Committed { .. })
-                | TraceEvent::PendingWorkCounts { .. }
-                | TraceEvent::ClusterVersionRequired { .. }
-        )
-    };
-    let shown = recording.facts.iter().filter(|(_, _, fact)| !is_routine(fact));
-    let shown = shown.map(|(at, node, fact)| {
-        let (kind, shard) = kind(fact);
+    let shown = recording.facts.iter().filter_map(|(at, node, fact)| {
+        let (kind, shard) = kind(fact)?;
         let text = match fact {
             TraceEvent::Decision(_, text) => text.clone(),
             fact => format!("{fact:?}"),
         };
-        Happening(at / 1000, Some(*node), words.of(kind), shard, words.of(cut(text)))
+        Some(Happening(at / 1000, Some(*node), words.of(kind), shard, words.of(cut(text))))
     });
     shown.collect()
 }
 
-fn kind(fact: &TraceEvent) -> (&'static str, u64) {
-    match fact {
+/// Returns the kind and the shard (0 for none) of a trace event, or `None` for a routine one.
+fn kind(fact: &TraceEvent) -> Option<(&'static str, u64)> {
+    Some(match fact {
         TraceEvent::ReplicaOpened { shard, .. } => ("opened", shard.0),
         TraceEvent::VoteAboutToPersist { shard, .. } | TraceEvent::Voted { shard, .. } => ("voted", shard.0),
         TraceEvent::TransferringLeader { shard, .. } => ("hands over", shard.0),
@@ -200,13 +189,8 @@ fn kind(fact: &TraceEvent) -> (&'static str, u64) {
         TraceEvent::StoreDownProposed { .. } | TraceEvent::OperatorEnded { .. } | TraceEvent::Decision(..) => {
             ("decision", 0)
         }
-        TraceEvent::ClusterVersionRequired { .. } => ("version", 0),
-        TraceEvent::PendingWorkCounts { .. } => ("under way", 0),
+        TraceEvent::Disk(DiskEvent::Committed { .. }) => return None,
         TraceEvent::Disk(_) => ("disk", 0),
-        TraceEvent::LogPersisted { shard, .. }
-        | TraceEvent::Committed { shard, .. }
-        | TraceEvent::RowChanged { shard, .. } => ("applied", shard.0),
-        TraceEvent::ReadAccepted { shard, .. } | TraceEvent::ReadServed { shard, .. } => ("read", shard.0),
         TraceEvent::OrphanedRangeKept { .. } => ("remnant", 0),
         TraceEvent::RecoveryForced { .. } => ("recovers", 0),
         TraceEvent::WritesResumed { .. } => ("cut", 0),
@@ -215,13 +199,17 @@ fn kind(fact: &TraceEvent) -> (&'static str, u64) {
         | TraceEvent::UserListApplied { .. }
         | TraceEvent::AdminCommandAcknowledged { .. }
         | TraceEvent::PolicyPersisted { .. } => ("users", 0),
-    }
+        TraceEvent::ClusterVersionRequired { .. } | TraceEvent::PendingWorkCounts { .. } => return None,
+        // A recording does not keep the events of single requests.
+        TraceEvent::LogPersisted { .. } | TraceEvent::Committed { .. } | TraceEvent::RowChanged { .. } => return None,
+        TraceEvent::ReadAccepted { .. } | TraceEvent::ReadServed { .. } => return None,
+    })
 }
 
 /// Returns all faults that were injected.
 pub fn faults(faults: &[(std::ops::Range<Duration>, String)], words: &mut Words) -> Vec<Happening> {
     let shown = faults.iter().map(|(span, text)| {
-        let node = text.split(|c: char| !c.is_alphanumeric()).find_map(|word| word.strip_prefix("node")?.parse().ok());
+        let node = show::nodes_in(text).next();
         Happening(span.start.as_micros() as u64, node, words.of("fault"), 0, words.of(text.as_str()))
     });
     shown.collect()

@@ -69,7 +69,7 @@ struct Run<'a> {
     focus: Option<(usize, String)>,
     states: Vec<bands::Away>,
     /// The start, end and description of each fault.
-    faults: Vec<(u128, u128, String)>,
+    faults: Vec<(u64, u64, &'a str)>,
     cuts: Vec<bands::Cut>,
     leaders: Vec<bands::Led>,
 }
@@ -94,8 +94,7 @@ pub fn page(report: &Report, command: String) -> String {
 
 /// Like [`page`], but with a custom title, for a run that its seed alone does not reproduce.
 pub fn titled_page(report: &Report, title: String, command: String) -> String {
-    let recorded = report.recorded.as_ref().expect("a page is drawn of a run that was recorded");
-    Run { title, ..run(report, recorded, command) }.draw()
+    Run { title, command, ..run(report) }.draw()
 }
 
 /// Returns the lines of the user's program, with those relevant to the run's first violation selected.
@@ -114,8 +113,7 @@ pub fn excerpt<'a>(report: &Report, recorded: &'a Recorded) -> Excerpt<'a> {
 ///
 /// If the run was not recorded.
 pub fn picture(report: &Report, from: Duration, until: Duration) -> String {
-    let recorded = report.recorded.as_ref().expect("a picture needs a recorded run");
-    svg::draw(&run(report, recorded, String::new()), from.as_micros() as u64, until.as_micros() as u64)
+    svg::draw(&run(report), from.as_micros() as u64, until.as_micros() as u64)
 }
 
 /// Renders the HTML page for a standalone history and its verdict. `name` says where the history came from.
@@ -171,9 +169,12 @@ impl Run<'_> {
     }
 }
 
-fn run<'a>(report: &'a Report, recorded: &Recorded, command: String) -> Run<'a> {
+/// Collects the data of a recorded run, without a title and a command.
+fn run<'a>(report: &'a Report) -> Run<'a> {
+    let recorded = report.recorded.as_ref().expect("only a recorded run can be drawn");
     let mut words = Words::default();
-    let end = report.simulated.as_micros() as u64;
+    let micros = |time: Duration| time.as_micros() as u64;
+    let end = micros(report.simulated);
     let (knobs, recording) = (&report.knobs, &recorded.recording);
     let messages = lines::messages(recording, &mut words);
     let mut events = lines::facts(recording, &mut words);
@@ -188,22 +189,16 @@ fn run<'a>(report: &'a Report, recorded: &Recorded, command: String) -> Run<'a> 
         machines => (lines::exchanges(exchanges, &mut words), machines.to_vec()),
     };
     let wrong = |violation: &'a crate::check::Violation| Wrong {
-        at: violation.at.as_micros() as u64,
+        at: micros(violation.at),
         letter: violation.invariant.letter(),
         name: violation.invariant.to_string(),
         text: &violation.message,
     };
     Run {
-        title: format!("seed {}", knobs.seed),
         verdict: report.verdict().into(),
-        command,
         violations: report.violations.iter().map(wrong).collect(),
         card: card_of_run(report),
-        faults: recorded
-            .faults
-            .iter()
-            .map(|(span, text)| (span.start.as_micros(), span.end.as_micros(), text.clone()))
-            .collect(),
+        faults: recorded.faults.iter().map(|(span, text)| (micros(span.start), micros(span.end), &**text)).collect(),
         nodes: knobs.nodes,
         clients: asks.iter().map(|ask| ask.0 + 1).max().unwrap_or_default(),
         lanes,
@@ -218,6 +213,7 @@ fn run<'a>(report: &'a Report, recorded: &Recorded, command: String) -> Run<'a> 
         cuts: bands::cuts(recording, end),
         leaders: bands::led(recording, end),
         words: words.into_list(),
+        ..Run::default()
     }
 }
 

@@ -87,12 +87,7 @@ impl Picture<'_> {
     }
 
     fn faults(&mut self) {
-        let span = |(from, until, text): &(u128, u128, String)| Span {
-            class: "fault",
-            from: *from as u64,
-            until: *until as u64,
-            text: text.clone(),
-        };
+        let span = |&(from, until, text): &(u64, u64, &str)| Span { class: "fault", from, until, text: text.into() };
         self.text("", 10.0, self.bottom + 12.0, "faults");
         self.rows(self.run.faults.iter().map(span).collect());
         self.bottom += 8.0;
