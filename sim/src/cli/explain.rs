@@ -3,14 +3,15 @@
 
 use clap::Args;
 use matrixkv::buggify::{self, FaultInjectionSite};
+use matrixkv_checker::card::wrap;
 use matrixkv_sim::{plan::kinds, run::command_line};
 
 const FAULTS: &str = include_str!("../../snapshots/fault-reference.md");
 const KNOBS: &str = include_str!("../../snapshots/knobs.md");
 
-/// The widths of the name column and of a whole line.
+/// The widths of the name column and of the text beside it.
 const NAME_WIDTH: usize = 32;
-const LINE_WIDTH: usize = 110;
+const TEXT_WIDTH: usize = 74;
 
 #[derive(Args)]
 pub struct Explain {
@@ -130,18 +131,10 @@ impl Field {
     }
 }
 
-/// Formats `name` with `text` beside it, wrapped to the line width.
+/// Formats `name` with `text` beside it, wrapped to the width of its column.
 fn row(name: &str, text: &str) -> String {
-    let mut lines = String::new();
-    let mut line = format!("  {name:NAME_WIDTH$} ");
-    for word in without_links(text).split(' ') {
-        if line.len() + word.len() >= LINE_WIDTH {
-            lines += &format!("{line}\n");
-            line = format!("  {:NAME_WIDTH$} ", "");
-        }
-        line += &format!(" {word}");
-    }
-    format!("{lines}{line}\n")
+    let indent = format!("\n  {:NAME_WIDTH$}  ", "");
+    format!("  {name:NAME_WIDTH$}  {}\n", wrap(&without_links(text), TEXT_WIDTH).join(&indent))
 }
 
 /// Turns `[words](../../page)` into `words (page)`.

@@ -47,12 +47,12 @@ impl Plan {
     /// Fills this plan, which must have no faults yet, with faults of `profile` up to its healing.
     pub fn with_drawn_faults(self, knobs: &Knobs, profile: &Profile) -> Self {
         let mut plan = self;
-        let faulty = plan.draw_liveness(knobs, profile.liveness());
+        let faulty = plan.draw_liveness(knobs, profile.liveness);
         let until = plan.liveness.as_ref().map_or(plan.heal_at, |liveness| liveness.from);
         // Some seeds keep only a few kinds. With many faults hardly any shard is stable, so the checks would have to
         // let nearly every request fail.
         let mut sparse = seeded_rng(knobs.seed, "sparse faults");
-        let kept = if sparse.chance(profile.sparse()) { SPARSE_KINDS } else { 1.0 };
+        let kept = if sparse.chance(profile.sparse) { SPARSE_KINDS } else { 1.0 };
         let kinds = Fault::kinds().into_iter().filter(|kind| sparse.chance(kept) && kind.is_possible(knobs));
         let kinds = kinds.filter(|kind| kind.name != InnerCalls::NAME);
         // No voter may be lost before a minority fails permanently, because each group must survive that failure.

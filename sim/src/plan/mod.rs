@@ -72,7 +72,7 @@ pub struct Change {
 }
 
 /// All faults of a run.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
     /// The faults, sorted by time.
     pub faults: Vec<Timed>,
@@ -93,16 +93,7 @@ pub struct Plan {
 impl Plan {
     /// Returns a plan without any fault.
     pub fn empty(length: Duration) -> Self {
-        let (heal_at, end_at) = (length * 3 / 4, length);
-        Self {
-            faults: Vec::new(),
-            changes: Vec::new(),
-            liveness: None,
-            serving: Vec::new(),
-            scripts: None,
-            heal_at,
-            end_at,
-        }
+        Plan { heal_at: length * 3 / 4, end_at: length, ..Plan::default() }
     }
 
     /// Adds a fault at time `at`.

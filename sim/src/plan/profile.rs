@@ -33,10 +33,12 @@ pub struct Profile {
     #[serde(skip)]
     name: String,
     about: String,
+    /// The chance of a liveness phase, in which a minority fails permanently.
     #[serde(default)]
-    liveness: f64,
+    pub(crate) liveness: f64,
+    /// The chance that a seed keeps only a few of the kinds of faults.
     #[serde(default)]
-    sparse: f64,
+    pub(crate) sparse: f64,
     #[serde(default, rename = "lasting-fault")]
     has_lasting_fault: bool,
     /// One of so many consecutive seeds takes the next directed scenario. With 0 none does.
@@ -128,16 +130,6 @@ impl Profile {
     /// Returns how likely a kind of fault is, or `None` if it is never drawn.
     pub fn frequency(&self, kind: &str) -> Option<Frequency> {
         self.faults.get(kind).copied().filter(|frequency| frequency.chance > 0.0)
-    }
-
-    /// Returns the probability of a liveness phase, in which a minority fails permanently.
-    pub fn liveness(&self) -> f64 {
-        self.liveness
-    }
-
-    /// Returns the probability that a seed keeps only a few of the kinds of faults.
-    pub fn sparse(&self) -> f64 {
-        self.sparse
     }
 
     /// Returns whether each seed ends with a [`crate::knobs::LastingFault`].

@@ -111,7 +111,7 @@ impl Sums {
         if self.seeds / profile.directed_every.max(1) >= SEEDS_TO_JUDGE && *profile != Profile::crossed() {
             let never = profile.kinds().filter(|kind| self.counters.faults(kind) == 0);
             complaints.extend(never.map(|kind| format!("the fault {kind} never happened")));
-            if profile.liveness() > 0.0 && self.counters.get(FAULTY_MINORITIES) == 0 {
+            if profile.liveness > 0.0 && self.counters.get(FAULTY_MINORITIES) == 0 {
                 complaints.push("no minority ever failed for good".into());
             }
         }

@@ -8,7 +8,7 @@ use std::{
 
 use madsim::{runtime::Handle, task::NodeId};
 
-use super::{FIRST_CLIENT, World};
+use super::{FIRST_CLIENT, State, World};
 use crate::env::KillKind;
 use matrixkv::env::Platform;
 
@@ -31,17 +31,10 @@ impl ClientLinks {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum MachineState {
-    Up,
-    Paused,
-    Down,
-}
-
 struct Machine {
     name: String,
     id: NodeId,
-    state: MachineState,
+    state: State,
     /// Whether the machine's program has returned. Faults skip such a machine.
     is_done: bool,
 }
@@ -76,7 +69,7 @@ impl World {
             }
         };
         let id = Handle::current().create_node().name(name).init(incarnation).build().id();
-        self.machines().all.push(Machine { name: name.into(), id, state: MachineState::Up, is_done: false });
+        self.machines().all.push(Machine { name: name.into(), id, state: State::Up, is_done: false });
         if !self.machines().links.cuts.is_empty() {
             self.cut_machine(machine, true);
         }
@@ -106,7 +99,7 @@ impl World {
 
     /// Moves `machine` to state `to` if it is in state `from`, and returns its madsim id. The lock is released on
     /// return, because the caller's next madsim call may drop tasks.
-    fn change_machine(&self, machine: usize, from: MachineState, to: MachineState) -> Option<NodeId> {
+    fn change_machine(&self, machine: usize, from: State, to: State) -> Option<NodeId> {
         let machine = &mut self.machines().all[machine];
         if machine.state != from {
             return None;
@@ -123,7 +116,7 @@ impl World {
     fn end_machine(&self, machine: usize) -> bool {
         // Resume first: madsim would drop a paused node's tasks inside the kill call, outside their context.
         self.resume_machine(machine);
-        let Some(id) = self.change_machine(machine, MachineState::Up, MachineState::Down) else { return false };
+        let Some(id) = self.change_machine(machine, State::Up, State::Down) else { return false };
         self.0.net.kill_node(FIRST_MACHINE + machine, KillKind::Process);
         Handle::current().kill(id);
         true
@@ -131,7 +124,7 @@ impl World {
 
     /// Runs the program of a crashed machine again.
     pub fn restart_machine(&self, machine: usize) {
-        if let Some(id) = self.change_machine(machine, MachineState::Down, MachineState::Up) {
+        if let Some(id) = self.change_machine(machine, State::Down, State::Up) {
             Handle::current().restart(id);
         }
     }
@@ -141,13 +134,13 @@ impl World {
         if self.is_machine_done(machine) {
             return false;
         }
-        let id = self.change_machine(machine, MachineState::Up, MachineState::Paused);
+        let id = self.change_machine(machine, State::Up, State::Paused);
         id.map(|id| Handle::current().pause(id)).is_some()
     }
 
     /// Resumes a paused machine.
     pub fn resume_machine(&self, machine: usize) {
-        if let Some(id) = self.change_machine(machine, MachineState::Paused, MachineState::Up) {
+        if let Some(id) = self.change_machine(machine, State::Paused, State::Up) {
             Handle::current().resume(id);
         }
     }

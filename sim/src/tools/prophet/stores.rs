@@ -27,6 +27,7 @@ const FIRST_REPLICA: u64 = 1 << 40;
 const SILENCE: Duration = Duration::from_secs(5);
 
 /// The stores and their shards.
+#[derive(Default)]
 pub struct Stores {
     /// The live stores, each with the token of its data directory.
     pub living: BTreeMap<StoreId, NodeToken>,
@@ -52,14 +53,10 @@ pub fn info(id: StoreId, node: NodeToken) -> StoreInfo {
         client_address: format!("host{}:2", node.0),
         supported_cluster_version: ClusterVersion::NEWEST_SUPPORTED,
         data_dir_version: ClusterVersion::FIRST,
-        labels: vec![],
         disk_capacity_bytes: 1 << 40,
         available_disk_bytes: 1 << 39,
-        shard_count: 0,
-        leader_count: 0,
         heartbeat_interval_ms: STORE_HEARTBEAT_TICKS * super::TICK.as_millis() as u64,
         state: StoreState::Up,
-        heartbeat_age_ms: None,
         ..StoreInfo::default()
     }
 }
@@ -81,14 +78,7 @@ impl Stores {
     /// Creates the stores, and gives each of the newly `created` shards three replicas, as if replication had finished.
     pub fn new(living: BTreeMap<StoreId, NodeToken>, created: Vec<Shard>) -> Stores {
         let stores: Vec<_> = living.keys().copied().collect();
-        let mut all = Stores {
-            living,
-            shards: BTreeMap::new(),
-            led: BTreeSet::new(),
-            unhealthy: BTreeSet::new(),
-            changed: BTreeSet::new(),
-            heartbeats: 0,
-        };
+        let mut all = Stores { living, ..Stores::default() };
         for (n, shard) in created.into_iter().enumerate() {
             let shard = Shard { peers: peers(&stores, n), epoch: Epoch { conf_ver: 5, ..shard.epoch }, ..shard };
             let (id, route) = (shard.id, ShardRoute { shard, leader: None, term: 5 });
