@@ -20,13 +20,11 @@ use crate::{
 
 const POLL_EVERY: Duration = Duration::from_millis(400);
 
-/// The state of a verification.
-enum Seen {
-    Sound,
-    /// The verification must continue, for the given reason.
-    Waits(String),
-    /// A node did not take part or has restarted since, so the verification must start over.
-    Incomplete(String),
+/// Why a verification has not passed yet.
+struct Pending {
+    why: String,
+    /// Whether a node did not take part or has restarted since, so that the verification must start over.
+    must_restart: bool,
 }
 
 /// Verifies the cluster, and returns whether all data was found intact in time. Reports a violation if not.
@@ -46,29 +44,19 @@ pub async fn wait_until_sound(world: &World, limit: Duration) -> Result<(), Stri
         if !elements(&answer["replicas"]["different"]).is_empty() {
             return Err(format!("a verification finds replicas that differ: {called}"));
         }
-        let why = match called.status() {
-            Some(200) => match see(world, &answer, must_begin) {
-                Seen::Sound => match damaged_value(world) {
-                    Some((node, key)) => {
-                        return Err(format!("a verification passes, and {key} is damaged on node{node}"));
-                    }
-                    None => break,
-                },
-                Seen::Waits(why) => {
-                    must_begin = false;
-                    why
-                }
-                Seen::Incomplete(why) => {
-                    must_begin = true;
-                    why
-                }
-            },
-            _ => format!("{call} gets {called}"),
+        let pending = match called.status() {
+            Some(200) => pending(world, &answer, must_begin),
+            _ => Some(Pending { why: format!("{call} gets {called}"), must_restart: must_begin }),
         };
+        let Some(Pending { why, must_restart }) = pending else { break };
+        must_begin = must_restart;
         if world.now() > until {
             return Err(format!("{} after a verification began, {why}", show::time(limit)));
         }
         sleep(POLL_EVERY).await;
+    }
+    if let Some((node, key)) = damaged_value(world) {
+        return Err(format!("a verification passes, and {key} is damaged on node{node}"));
     }
     world.record().count("verifications that found all data sound", 1);
     Ok(())
@@ -87,19 +75,20 @@ pub fn damaged_value(world: &World) -> Option<(usize, String)> {
     })
 }
 
-fn see(world: &World, answer: &Value, has_just_begun: bool) -> Seen {
-    let mut seen = Seen::Sound;
+/// Returns `None` if every store has read all its data and found it intact.
+fn pending(world: &World, answer: &Value, has_just_begun: bool) -> Option<Pending> {
+    let mut waits_for = None;
     for node in (0..world.knobs().nodes).filter(|node| world.state(*node) != State::Gone && world.is_store(*node)) {
         let own = elements(&answer["stores"]).iter().rfind(|store| store["name"] == world.name(node));
         let why = format!("node{node} is {}", own.unwrap_or(&Value::Null));
         match own.and_then(|own| Some((own["state"].as_str()?, own["damaged"].as_u64()?))) {
             Some(("done", 0)) => {}
             // Starting another verification would delay those that the node needs to refill its replicas.
-            Some(("idle", _)) if own.is_some_and(|own| !own["damaged-file"].is_null()) => seen = Seen::Waits(why),
-            Some(("silent", _)) if !has_just_begun => seen = Seen::Waits(why),
-            Some(("done" | "reading", _)) => seen = Seen::Waits(why),
-            _ => return Seen::Incomplete(why),
+            Some(("idle", _)) if own.is_some_and(|own| !own["damaged-file"].is_null()) => waits_for = Some(why),
+            Some(("silent", _)) if !has_just_begun => waits_for = Some(why),
+            Some(("done" | "reading", _)) => waits_for = Some(why),
+            _ => return Some(Pending { why, must_restart: true }),
         }
     }
-    seen
+    waits_for.map(|why| Pending { why, must_restart: false })
 }
