@@ -36,6 +36,8 @@ const FAULTS_ENOUGH: usize = 4;
 /// The name of the history file in a run's directory, written if that directory is kept.
 const HISTORY: &str = "history.jsonl";
 
+const NO_LASTING_FAULT: &str = "real processes cannot have a lasting fault: use `run` or `sweep`";
+
 #[derive(Args)]
 #[command(after_help = "Exit status: 0 passed, 1 violation, 2 no verdict: the run could not begin, a function never \
                         worked, or it was interrupted before any violation. An interrupted run still writes its files.")]
@@ -94,11 +96,12 @@ pub struct Chaos {
 
 /// Runs the `chaos` subcommand. Returns whether the run passed.
 pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
-    if arguments.profile().only_selects_scenarios() {
-        return Err(format!(
-            "the profile {} needs the simulator: use `run`, `sweep` or `hunt`",
-            arguments.profile().name()
-        ));
+    let profile = arguments.profile();
+    if profile.only_selects_scenarios() {
+        return Err(format!("the profile {} needs the simulator: use `run`, `sweep` or `hunt`", profile.name()));
+    }
+    if profile.has_lasting_fault() {
+        return Err(NO_LASTING_FAULT.into());
     }
     let own = std::env::temp_dir().join(format!("matrixkv-chaos-{}", std::process::id()));
     let folder = arguments.dir.clone().unwrap_or(own);
@@ -113,13 +116,20 @@ pub fn chaos(arguments: &Chaos) -> Result<bool, String> {
     if arguments.seconds() < SECONDS_MIN {
         return Err(format!("--seconds: at least {SECONDS_MIN}, since the nodes have to start"));
     }
-    let options = match arguments.other_store() {
-        Some(target) => arguments.foreign(&target.parse()?, folder),
-        None => arguments.own(folder)?,
+    let (seed, length) = (arguments.seed.unwrap_or_else(fresh_seed), Duration::from_secs(arguments.seconds()));
+    let options = if let Some(target) = arguments.other_store() {
+        let target: TargetFile = target.parse()?;
+        let knobs = Knobs::draw_foreign(seed, target.nodes);
+        let plan = Plan::draw(&knobs, length, &profile).without_leaders(target.nodes);
+        Options { knobs, plan, software: Software::Foreign(Arc::new(ForeignStore::new(target, &folder))), folder }
+    } else if let Some(path) = &arguments.plan {
+        let PlanFile { knobs, plan, bug, .. } = PlanFile::read(path)?;
+        arguments.own(knobs, plan, bug, folder)?
+    } else {
+        let knobs = Knobs::draw_real(seed);
+        let plan = Plan::draw(&knobs, length, &profile);
+        arguments.own(knobs, plan, None, folder)?
     };
-    if options.knobs.lasting_fault.is_some() || arguments.profile().has_lasting_fault() {
-        return Err("real processes cannot have a lasting fault: use `run` or `sweep`".into());
-    }
     println!("seed {}", options.knobs.seed);
     let Finished { mut report, no_verdict } = chaos::run(&options)?;
     report.chaos_command = Some(arguments.command(options.knobs.seed));
@@ -159,9 +169,7 @@ impl Chaos {
     fn run_command(&self, folder: PathBuf) -> Result<bool, String> {
         let drawn_from = self.seed.unwrap_or_else(fresh_seed);
         let (knobs, plan) = self.what_for_command(drawn_from)?;
-        let program = self.server.clone().map_or_else(chaos::server, Ok)?;
-        let software = Software::Own(Server { program, old_program: None, bug: None });
-        let options = Options { knobs, plan, software, folder };
+        let options = self.own(knobs, plan, None, folder)?;
         let seed = options.knobs.seed;
         eprintln!("chaos: seed {seed}, {} nodes in {}", options.knobs.nodes, options.folder.display());
         let result = chaos::run_command(&options, &self.command);
@@ -206,9 +214,6 @@ impl Chaos {
         // Use large shards, because a real program may write enough to split small ones into thousands.
         let knobs = Knobs { shard_capacity: 64 << 20, ..Knobs::draw_for_program(seed) };
         let Some(path) = &self.plan else {
-            if self.profile.as_ref().is_some_and(Profile::has_lasting_fault) {
-                return Err("real processes cannot have a lasting fault: use `run` or `sweep`".into());
-            }
             let plan = chaos::plan_for_command(&knobs, Duration::from_secs(self.seconds()), self.profile.as_ref());
             return Ok((knobs, plan));
         };
@@ -218,8 +223,7 @@ impl Chaos {
         let text = matrixkv::text::read_limited(path, PlanFile::BYTES_MAX).map_err(|error| error.to_string());
         let file = text.and_then(|text| PlanFile::parse_for_program(&text, &knobs));
         let file = file.map_err(|why| format!("{}: {why}", path.display()))?;
-        // The real processes are not configured with user accounts.
-        Ok((Knobs { has_users: false, old_builds: false, has_peers: false, ..file.knobs }, file.plan))
+        Ok((file.knobs, file.plan))
     }
 
     /// Returns the target store, unless it is MatrixKV.
@@ -228,8 +232,10 @@ impl Chaos {
     }
 
     /// Builds the options for a run of MatrixKV.
-    fn own(&self, folder: PathBuf) -> Result<Options, String> {
-        let (mut knobs, plan, planned) = self.what()?;
+    fn own(&self, mut knobs: Knobs, plan: Plan, planned: Option<Bug>, folder: PathBuf) -> Result<Options, String> {
+        if knobs.lasting_fault.is_some() {
+            return Err(NO_LASTING_FAULT.into());
+        }
         knobs.old_builds = self.old_server.is_some();
         // The real processes are not configured with user accounts.
         knobs.has_users = false;
@@ -241,29 +247,9 @@ impl Chaos {
         Ok(Options { knobs, plan, software, folder })
     }
 
-    /// Builds the options for a run of another store.
-    fn foreign(&self, target: &TargetFile, folder: PathBuf) -> Options {
-        let knobs = Knobs::draw_foreign(self.seed.unwrap_or_else(fresh_seed), target.nodes);
-        let plan =
-            Plan::draw(&knobs, Duration::from_secs(self.seconds()), &self.profile()).without_leaders(target.nodes);
-        let software = Software::Foreign(Arc::new(ForeignStore::new(target.clone(), &folder)));
-        Options { knobs, plan, software, folder }
-    }
-
     fn profile(&self) -> Profile {
         let usual = if self.other_store().is_some() { Profile::target } else { Profile::chaos };
         self.profile.clone().unwrap_or_else(usual)
-    }
-
-    fn what(&self) -> Result<(Knobs, Plan, Option<Bug>), String> {
-        if let Some(path) = &self.plan {
-            let file = PlanFile::read(path)?;
-            return Ok((file.knobs, file.plan, file.bug));
-        }
-        let seed = self.seed.unwrap_or_else(fresh_seed);
-        let knobs = Knobs::draw_real(seed);
-        let plan = Plan::draw(&knobs, Duration::from_secs(self.seconds()), &self.profile());
-        Ok((knobs, plan, None))
     }
 
     fn write(&self, report: &Report) -> Result<(), String> {
