@@ -174,7 +174,7 @@ pub fn convert(options: &Convert) -> Result<bool, String> {
 /// Marks a passing run of a plan file as undecided if some function never succeeded, as `check` would for its history.
 /// A seed only gets a warning: its faults may leave no time for a success, and it must serve reads and writes at the
 /// end anyway. A sweep applies this check to its totals.
-pub fn deny_hollow_pass(report: &mut run::Report) {
+pub fn require_successes(report: &mut run::Report) {
     let Some(why) = report.counters.never_worked().filter(|_| report.verdict() == run::Verdict::Passed) else { return };
     if report.plan_file.is_some() {
         report.undecided = Some(format!("undecided: {why}, so the run shows too little"));

@@ -218,7 +218,7 @@ fn run_one(arguments: Run) -> Result<bool, String> {
     let mut report = run::run(Options { bug, history, trace, log, ..Options::of_plan(knobs, plan) });
     // The plan file names its bug, so it does not reproduce a run with `--without-bug`.
     report.plan_file = arguments.chosen.plan_file().filter(|_| !arguments.without_bug);
-    histories::deny_hollow_pass(&mut report);
+    histories::require_successes(&mut report);
     if arguments.hash_only {
         println!("{:016x}", report.trace_hash.expect("a simulated run has a trace"));
     } else {

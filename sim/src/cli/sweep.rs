@@ -15,7 +15,7 @@ use matrixkv_sim::{
     plan_file::PlanFile,
     run::{Options, Verdict},
     scenarios::Length,
-    sweep::{Sums, run_seeds},
+    sweep::{Totals, run_seeds},
 };
 
 use super::output::Output;
@@ -53,12 +53,12 @@ pub fn sweep(arguments: &Arguments) -> Result<bool, String> {
     }
     println!("seeds {}..{}, {jobs} at a time, {length} of simulated time each", seeds.start, seeds.end);
     println!("profile {profile}");
-    let sums = run_seeds(seeds, *jobs, |seed| Options::of_profile(seed, length, profile));
+    let totals = run_seeds(seeds, *jobs, |seed| Options::of_profile(seed, length, profile));
     let mut details = Vec::new();
-    if sums.judges_probes(profile, length.longest()) {
-        details.push(sums.describe_probes());
+    if totals.requires_all_probes(profile, length.longest()) {
+        details.push(totals.describe_probes());
     }
-    conclude(arguments, &sums, &details, &sums.complaints(profile, length.longest()))
+    conclude(arguments, &totals, &details, &totals.complaints(profile, length.longest()))
 }
 
 /// Runs the plan at `path` with each seed.
@@ -68,38 +68,39 @@ fn sweep_plan(arguments: &Arguments, path: &Path) -> Result<bool, String> {
     plan.warnings().for_each(|warning| println!("{warning}"));
     let Arguments { seeds, jobs, .. } = arguments;
     println!("seeds {seeds:?} of {}, {jobs} at a time", path.display());
-    let sums = run_seeds(seeds, *jobs, |seed| Options {
+    let totals = run_seeds(seeds, *jobs, |seed| Options {
         bug,
         ..Options::of_plan(Knobs { seed, ..knobs.clone() }, plan.clone())
     });
     // A plan whose faults were all skipped passes too, so its author has to see these counts.
     let kinds: BTreeSet<_> = plan.faults.iter().map(|timed| timed.fault.name()).collect();
-    let count =
-        |kind| format!("fault {kind}: {} injected, {} skipped", sums.counters.faults(kind), sums.counters.skips(kind));
+    let count = |kind| {
+        format!("fault {kind}: {} injected, {} skipped", totals.counters.faults(kind), totals.counters.skips(kind))
+    };
     let details: Vec<_> = kinds.into_iter().map(count).collect();
-    conclude(arguments, &sums, &details, &sums.failures())
+    conclude(arguments, &totals, &details, &totals.failures())
 }
 
 /// Writes the result files and prints the verdict. Without `--verbose`, `details` replace the full list of probes and
 /// counters.
-fn conclude(arguments: &Arguments, sums: &Sums, details: &[String], complaints: &[String]) -> Result<bool, String> {
+fn conclude(arguments: &Arguments, totals: &Totals, details: &[String], complaints: &[String]) -> Result<bool, String> {
     // Write the files first. A signal may have killed the reader of stdout, in which case the next print terminates
     // this process.
-    let written = arguments.output.write(&sums.results);
+    let written = arguments.output.write(&totals.results);
     if arguments.verbose {
-        print!("{}\n{}", sums.describe_probes(), sums.counters);
+        print!("{}\n{}", totals.describe_probes(), totals.counters);
     } else {
         details.iter().for_each(|detail| println!("{detail}"));
     }
-    println!("{}", sums.describe_speed());
+    println!("{}", totals.describe_speed());
     complaints.iter().for_each(|complaint| println!("{complaint}"));
-    let passed = sums.seeds_with(Verdict::Passed).len() as u64;
-    let mut counts = format!("{passed} of {} seeds passed", sums.seeds);
-    if passed == sums.seeds && !complaints.is_empty() {
+    let passed = totals.seeds_with(Verdict::Passed).len() as u64;
+    let mut counts = format!("{passed} of {} seeds passed", totals.seeds);
+    if passed == totals.seeds && !complaints.is_empty() {
         counts += ", but they tested too little";
     }
     if interrupt::is_interrupted() {
-        counts += &format!(", and {} more did not finish", arguments.seeds.end - arguments.seeds.start - sums.seeds);
+        counts += &format!(", and {} more did not finish", arguments.seeds.end - arguments.seeds.start - totals.seeds);
     }
     println!("{}: {counts}", super::verdict(complaints.is_empty()));
     written.map(|()| complaints.is_empty())

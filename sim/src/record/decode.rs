@@ -59,7 +59,7 @@ fn join(mut words: Vec<String>) -> String {
 
 /// A decoded response.
 #[derive(Default)]
-struct Answer {
+struct Response {
     status: Option<u16>,
     text: String,
     json: Map<String, Value>,
@@ -125,13 +125,13 @@ impl Captured {
 
     /// Decodes the response, or returns `None` if its headers are incomplete. If `reads_value` is set, the body of a
     /// successful response is the key's value.
-    fn answer(&self, reads_value: bool, reader: &mut Reader) -> Option<Answer> {
+    fn answer(&self, reads_value: bool, reader: &mut Reader) -> Option<Response> {
         let (status, response) = Message::response(&self.received)?;
-        let mut answer = Answer { status: Some(status), is_whole: response.is_whole, ..Answer::default() };
+        let mut answer = Response { status: Some(status), is_whole: response.is_whole, ..Response::default() };
         if response.header("content-type").is_some_and(|kind| kind.starts_with("text/event-stream")) {
             let text = if self.is_truncated { "its later events were too many to keep" } else { "" };
             let events = if self.is_lost { Vec::new() } else { self.events(&response) };
-            return Some(Answer { text: text.into(), events, is_whole: true, ..answer });
+            return Some(Response { text: text.into(), events, is_whole: true, ..answer });
         }
         let mut words = Vec::from_iter(response.header("etag").map(|tag| header_in_words("version", tag)));
         let bytes = response.body();
@@ -148,7 +148,7 @@ impl Captured {
         if !response.is_whole {
             words.push("...".into());
         }
-        Some(Answer { text: join(words), ..answer })
+        Some(Response { text: join(words), ..answer })
     }
 
     /// Returns the events of a watch, each stamped with the arrival time of its last byte. Omits events that only

@@ -22,7 +22,7 @@ pub struct Framed {
 
 /// One direction of a stream.
 #[derive(Default)]
-struct Lane {
+struct HalfStream {
     direction: (usize, usize),
     /// Bytes of an incomplete frame.
     input: BytesMut,
@@ -34,10 +34,10 @@ struct Lane {
     is_foreign: bool,
     arrived: u64,
     /// Frames in flight, each with the stream offset of its end.
-    under_way: VecDeque<(u64, Framed)>,
+    in_flight: VecDeque<(u64, Framed)>,
 }
 
-impl Lane {
+impl HalfStream {
     fn write(&mut self, at: u64, bytes: &[u8]) {
         if self.is_foreign {
             return;
@@ -53,7 +53,7 @@ impl Lane {
                 self.writes.pop_front();
             }
             let at = self.writes.front().map_or(at, |(_, at)| *at);
-            self.under_way.push_back((self.framed, Framed { at, direction: self.direction, arrives: None, frame }));
+            self.in_flight.push_back((self.framed, Framed { at, direction: self.direction, arrives: None, frame }));
         }
     }
 
@@ -70,8 +70,8 @@ impl Lane {
 
     fn arrive(&mut self, at: u64, bytes: usize, frames: &mut Vec<Framed>) {
         self.arrived += bytes as u64;
-        while self.under_way.front().is_some_and(|(end, _)| *end <= self.arrived) {
-            let (_, framed) = self.under_way.pop_front().expect("just seen");
+        while self.in_flight.front().is_some_and(|(end, _)| *end <= self.arrived) {
+            let (_, framed) = self.in_flight.pop_front().expect("just seen");
             frames.push(Framed { arrives: Some(at), ..framed });
         }
     }
@@ -79,16 +79,16 @@ impl Lane {
 
 /// Returns all frames in `pieces`, in the order in which they were sent.
 pub fn frames(pieces: &[Piece]) -> Vec<Framed> {
-    let (mut lanes, mut frames) = (BTreeMap::<_, Lane>::new(), Vec::new());
+    let (mut halves, mut frames) = (BTreeMap::<_, HalfStream>::new(), Vec::new());
     for Piece { at, stream, direction, moved } in pieces {
-        let lane = lanes.entry(*stream).or_default();
-        lane.direction = *direction;
+        let half = halves.entry(*stream).or_default();
+        half.direction = *direction;
         match moved {
-            Moved::Written(bytes) => lane.write(*at, bytes),
-            Moved::Arrived(bytes) => lane.arrive(*at, *bytes, &mut frames),
+            Moved::Written(bytes) => half.write(*at, bytes),
+            Moved::Arrived(bytes) => half.arrive(*at, *bytes, &mut frames),
         }
     }
-    frames.extend(lanes.into_values().flat_map(|lane| lane.under_way.into_iter().map(|(_, framed)| framed)));
+    frames.extend(halves.into_values().flat_map(|half| half.in_flight.into_iter().map(|(_, framed)| framed)));
     frames.sort_by_key(|framed| framed.at);
     frames
 }

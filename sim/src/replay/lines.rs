@@ -36,15 +36,15 @@ pub struct Message(pub u64, pub usize, pub usize, pub Option<u64>, Word, Word, p
 
 /// A trace event or a fault: time, node (`None` for all), kind, shard (0 for none), text.
 #[derive(Serialize)]
-pub struct Happening(pub u64, Option<usize>, Word, u64, Word);
+pub struct Marker(pub u64, Option<usize>, Word, u64, Word);
 
 /// A client request: lane, start, end (`None` if it never ended), outcome, text, node, and whether it is part of the
 /// linearizability counterexample.
 #[derive(Serialize)]
-pub struct Ask(pub usize, pub u64, pub Option<u64>, pub &'static str, Word, Option<u64>, bool);
+pub struct ClientRequest(pub usize, pub u64, pub Option<u64>, pub &'static str, Word, Option<u64>, bool);
 
-/// A line of a user's program: time, lane (`None` for a fault), kind, text, response, keys, the index of its [`Ask`],
-/// and whether the report shows it.
+/// A line of a user's program: time, lane (`None` for a fault), kind, text, response, keys, the index of its
+/// [`ClientRequest`], and whether the report shows it.
 #[derive(Serialize)]
 pub struct Row(u64, Option<usize>, &'static str, Word, Word, Vec<Word>, Option<usize>, bool);
 
@@ -152,14 +152,14 @@ fn raft(message: &RaftMessage) -> Described {
 }
 
 /// Returns all trace events except routine ones, such as disk commits, which say nothing about a shard.
-pub fn facts(recording: &Recording, words: &mut Words) -> Vec<Happening> {
+pub fn facts(recording: &Recording, words: &mut Words) -> Vec<Marker> {
     let shown = recording.facts.iter().filter_map(|(at, node, fact)| {
         let (kind, shard) = kind(fact)?;
         let text = match fact {
             TraceEvent::Decision(_, text) => text.clone(),
             fact => format!("{fact:?}"),
         };
-        Some(Happening(at / 1000, Some(*node), words.of(kind), shard, words.of(cut(text))))
+        Some(Marker(at / 1000, Some(*node), words.of(kind), shard, words.of(cut(text))))
     });
     shown.collect()
 }
@@ -207,10 +207,10 @@ fn kind(fact: &TraceEvent) -> Option<(&'static str, u64)> {
 }
 
 /// Returns all faults that were injected.
-pub fn faults(faults: &[(std::ops::Range<Duration>, String)], words: &mut Words) -> Vec<Happening> {
+pub fn faults(faults: &[(std::ops::Range<Duration>, String)], words: &mut Words) -> Vec<Marker> {
     let shown = faults.iter().map(|(span, text)| {
         let node = show::nodes_in(text).next();
-        Happening(span.start.as_micros() as u64, node, words.of("fault"), 0, words.of(text.as_str()))
+        Marker(span.start.as_micros() as u64, node, words.of("fault"), 0, words.of(text.as_str()))
     });
     shown.collect()
 }
@@ -223,7 +223,7 @@ pub fn asks(
     verdict: &linear::Verdict,
     lanes: usize,
     words: &mut Words,
-) -> Vec<Ask> {
+) -> Vec<ClientRequest> {
     let suspects: Vec<_> = match verdict {
         linear::Verdict::Violation { shortest, .. } => shortest.iter().map(|one| one.invoke_index).collect(),
         _ => Vec::new(),
@@ -251,17 +251,17 @@ pub fn asks(
         let answered = one.return_time.map(|at| at / 1000).or(gave_up.get(&one.process).copied());
         let lane = (one.process % lanes as u64) as usize;
         let is_suspect = suspects.contains(&one.invoke_index);
-        Ask(lane, one.invoke_time / 1000, answered, one.outcome.name(), words.of(text), one.node, is_suspect)
+        ClientRequest(lane, one.invoke_time / 1000, answered, one.outcome.name(), words.of(text), one.node, is_suspect)
     });
     asked.collect()
 }
 
 /// Returns the requests of a user's program, with one lane per machine.
-pub fn exchanges(exchanges: &[Exchange], words: &mut Words) -> Vec<Ask> {
+pub fn exchanges(exchanges: &[Exchange], words: &mut Words) -> Vec<ClientRequest> {
     let micros = |at: Duration| at.as_micros() as u64;
     let ask = |one: &Exchange| {
         let (text, node) = (words.of(&*one.request), one.node.map(|node| node as u64));
-        Ask(one.machine, micros(one.began), one.ended.map(micros), one.outcome().name(), text, node, false)
+        ClientRequest(one.machine, micros(one.began), one.ended.map(micros), one.outcome().name(), text, node, false)
     };
     exchanges.iter().map(ask).collect()
 }

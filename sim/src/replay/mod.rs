@@ -50,7 +50,7 @@ struct Run<'a> {
     title: String,
     verdict: &'static str,
     command: String,
-    violations: Vec<Wrong<'a>>,
+    violations: Vec<ShownViolation<'a>>,
     /// The picture of the violation.
     card: Option<String>,
     nodes: usize,
@@ -61,8 +61,8 @@ struct Run<'a> {
     missing: usize,
     words: Vec<String>,
     messages: Vec<lines::Message>,
-    events: Vec<lines::Happening>,
-    asks: Vec<lines::Ask>,
+    events: Vec<lines::Marker>,
+    asks: Vec<lines::ClientRequest>,
     /// The lines of a user's program, if the run had one.
     program: Option<Vec<lines::Row>>,
     /// The index of the line that the user should read first, and the reason.
@@ -75,7 +75,7 @@ struct Run<'a> {
 }
 
 #[derive(Serialize)]
-struct Wrong<'a> {
+struct ShownViolation<'a> {
     at: u64,
     letter: &'static str,
     /// The invariant, with its letter.
@@ -126,7 +126,7 @@ pub fn page_of_history(name: &str, mut history: Vec<Event>, verdict: &linear::Ve
     let (text, card) = (verdict.to_string(), card(verdict));
     let wrong = |shortest: &[Operation]| {
         let last = shortest.iter().map(|one| history[one.invoke_index].time).max().unwrap_or_default();
-        Wrong { at: last / 1000, letter: Invariant::Linearizable.letter(), name: "[L]".into(), text: &text }
+        ShownViolation { at: last / 1000, letter: Invariant::Linearizable.letter(), name: "[L]".into(), text: &text }
     };
     let (verdict, violations) = match verdict {
         linear::Verdict::Linearizable { .. } => ("passed", Vec::new()),
@@ -188,7 +188,7 @@ fn run<'a>(report: &'a Report) -> Run<'a> {
         [] => (lines::asks(&recorded.history, &operations, &order, knobs.lanes(), &mut words), lanes::of_run(knobs)),
         machines => (lines::exchanges(exchanges, &mut words), machines.to_vec()),
     };
-    let wrong = |violation: &'a crate::check::Violation| Wrong {
+    let wrong = |violation: &'a crate::check::Violation| ShownViolation {
         at: micros(violation.at),
         letter: violation.invariant.letter(),
         name: violation.invariant.to_string(),

@@ -99,7 +99,7 @@ impl Options {
 }
 
 /// Drives a run, starting from an empty world, and returns the simulated time at which it ended.
-type Course = Box<dyn FnOnce(World) -> LocalBoxFuture<'static, Duration> + Send>;
+type Driver = Box<dyn FnOnce(World) -> LocalBoxFuture<'static, Duration> + Send>;
 
 /// Runs `work` in a world that has no faults and no clients. Returns its result, or `None` if the run ended before
 /// `work` finished, together with the report.
@@ -122,7 +122,7 @@ pub(crate) fn run_course(options: Options, course: impl AsyncFnOnce(World) -> Du
     run_on_thread(options, Box::new(|world| Box::pin(course(world))))
 }
 
-fn run_on_thread(options: Options, course: Course) -> Report {
+fn run_on_thread(options: Options, course: Driver) -> Report {
     panic::install();
     let began = Instant::now();
     let trace = if options.trace.is_some() { Trace::with_text() } else { Trace::new() };
@@ -151,7 +151,7 @@ fn stuck(options: Options, trace: &Trace, began: Instant) -> Report {
     }
 }
 
-fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog) -> Report {
+fn run_here(options: Options, course: Driver, trace: Trace, watchdog: &Watchdog) -> Report {
     let began = Instant::now();
     planted::plant(options.bug);
     threshold::set_overrides(options.knobs.thresholds.clone());
@@ -203,7 +203,7 @@ fn run_here(options: Options, course: Course, trace: Trace, watchdog: &Watchdog)
     Report { undecided, recorded, trace_hash: Some(trace.hash()), wall: began.elapsed(), ..report }
 }
 
-fn simulate(options: &Options, course: Course, record: &Record, trace: &Trace) -> Duration {
+fn simulate(options: &Options, course: Driver, record: &Record, trace: &Trace) -> Duration {
     let runtime = Runtime::with_seed_and_config(options.knobs.seed, madsim::Config::default());
     // Leak the runtime on a panic: dropping its half-broken state would panic again and abort the process.
     let runtime = ManuallyDrop::new(runtime);

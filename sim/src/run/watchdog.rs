@@ -21,7 +21,7 @@ pub(super) fn stuck_after() -> Duration {
 }
 
 /// Number of times that the watchdog polls the thread within its time limit.
-const LOOKS: u32 = 10;
+const POLLS: u32 = 10;
 
 /// Stack size of a run's thread.
 const STACK_BYTES: usize = 16 << 20;
@@ -51,14 +51,14 @@ impl Watchdog {
             work(&watchdog)
         });
         let thread = thread.expect("the system has a thread to spare");
-        let (mut progress, mut looks_asleep) = (None, 0);
-        while ended.recv_timeout(self.limit / LOOKS) == Err(RecvTimeoutError::Timeout) {
+        let (mut progress, mut polls_asleep) = (None, 0);
+        while ended.recv_timeout(self.limit / POLLS) == Err(RecvTimeoutError::Timeout) {
             let watched = self.watched.lock().expect("no holder panics").clone();
             let Some(used) = watched.as_deref().and_then(cpu_time) else { continue };
             let simulated = self.trace.last_at();
             let is_blocked = progress == Some((simulated, used)) && watched.as_deref().is_some_and(is_asleep);
-            looks_asleep = if is_blocked { looks_asleep + 1 } else { 0 };
-            if looks_asleep == LOOKS {
+            polls_asleep = if is_blocked { polls_asleep + 1 } else { 0 };
+            if polls_asleep == POLLS {
                 return None;
             }
             match progress {

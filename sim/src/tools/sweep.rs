@@ -22,18 +22,18 @@ use crate::{
 
 /// Number of seeds from which every kind of fault must have happened. If a profile has directed scenarios, only their
 /// seeds count, because no other run has the long faults.
-const SEEDS_TO_JUDGE: u64 = 100;
+const SEEDS_FOR_ALL_FAULTS: u64 = 100;
 
 /// Number of ordinary seeds from which every probe must have been reached. The rarest probes occur in one seed in a
 /// hundred.
-const SEEDS_TO_REACH_ALL: u64 = 500;
+const SEEDS_FOR_ALL_PROBES: u64 = 500;
 
 /// The probes that need two messages in one turn. The explorer reaches them, and seeds need not.
 const LEFT_TO_THE_EXPLORER: [&str; 1] = ["a confirmed read waits while a snapshot is installed"];
 
 /// The result of a sweep.
 #[derive(Clone, Debug, Default)]
-pub struct Sums {
+pub struct Totals {
     /// Number of seeds run.
     pub seeds: u64,
     /// Machine-readable results, ascending by seed.
@@ -50,31 +50,31 @@ pub struct Sums {
 
 /// Runs the `options` of each seed on `jobs` threads, and prints each result as its run ends. A plan that no built-in
 /// profile can reproduce is saved as a file in the current directory.
-pub fn run_seeds(seeds: &Range<u64>, jobs: usize, options: impl Fn(u64) -> Options + Sync) -> Sums {
+pub fn run_seeds(seeds: &Range<u64>, jobs: usize, options: impl Fn(u64) -> Options + Sync) -> Totals {
     let began = Instant::now();
     // The bar shows only on a terminal.
     let style = ProgressStyle::with_template("{bar:32} {pos}/{len} seeds, {per_sec}, {eta} to go  {msg}");
     let bar = ProgressBar::new(seeds.end - seeds.start).with_style(style.expect("the template is fine"));
-    let sums = Mutex::new(Sums::default());
+    let totals = Mutex::new(Totals::default());
     for_each(seeds, jobs, |seed| {
         let options = options(seed);
         let Some(mut report) = unless_interrupted(|| run(options)) else { return };
         report.keep_plan(Path::new(""));
-        let mut sums = sums.lock().expect("no worker panics");
-        sums.add(&report);
+        let mut totals = totals.lock().expect("no worker panics");
+        totals.add(&report);
         let text = if report.verdict() == Verdict::Passed { report.summary() } else { format!("{report}\n") };
         bar.suspend(|| println!("{text}"));
-        bar.set_message(sums.so_far(report.knobs.seed));
+        bar.set_message(totals.so_far(report.knobs.seed));
         bar.inc(1);
     });
     bar.finish_and_clear();
-    let mut sums = sums.into_inner().expect("no worker panics");
-    sums.results.sort_by_key(|result| result.seed);
-    sums.wall = began.elapsed();
-    sums
+    let mut totals = totals.into_inner().expect("no worker panics");
+    totals.results.sort_by_key(|result| result.seed);
+    totals.wall = began.elapsed();
+    totals
 }
 
-impl Sums {
+impl Totals {
     fn add(&mut self, report: &Report) {
         self.seeds += 1;
         self.results.push(report.into());
@@ -108,14 +108,14 @@ impl Sums {
     /// Returns all reasons why the sweep fails, including gaps in its coverage.
     pub fn complaints(&self, profile: &Profile, length: Duration) -> Vec<String> {
         let mut complaints = self.failures();
-        if self.seeds / profile.directed_every.max(1) >= SEEDS_TO_JUDGE && *profile != Profile::crossed() {
+        if self.seeds / profile.directed_every.max(1) >= SEEDS_FOR_ALL_FAULTS && *profile != Profile::crossed() {
             let never = profile.kinds().filter(|kind| self.counters.faults(kind) == 0);
             complaints.extend(never.map(|kind| format!("the fault {kind} never happened")));
             if profile.liveness > 0.0 && self.counters.get(FAULTY_MINORITIES) == 0 {
                 complaints.push("no minority ever failed for good".into());
             }
         }
-        if self.judges_probes(profile, length) {
+        if self.requires_all_probes(profile, length) {
             for Probe { description, file, line, .. } in probe::all_probes() {
                 if self.counters.reaches(description).runs == 0 && !LEFT_TO_THE_EXPLORER.contains(&description) {
                     complaints.push(format!("no seed reached this probe: {description} ({file}:{line})"));
@@ -130,8 +130,8 @@ impl Sums {
     }
 
     /// Returns whether enough ordinary seeds ran to require that every probe was reached.
-    pub fn judges_probes(&self, profile: &Profile, length: Duration) -> bool {
-        *profile == Profile::all() && length >= LENGTH && self.seeds >= SEEDS_TO_REACH_ALL
+    pub fn requires_all_probes(&self, profile: &Profile, length: Duration) -> bool {
+        *profile == Profile::all() && length >= LENGTH && self.seeds >= SEEDS_FOR_ALL_PROBES
     }
 
     /// Formats a table with one line per probe, the rarest last.
@@ -170,33 +170,33 @@ mod tests {
 
     #[test]
     fn a_long_sweep_without_a_fault_or_with_few_operations_is_not_good() {
-        let mut sums = Sums { seeds: 300, ..Sums::default() };
+        let mut totals = Totals { seeds: 300, ..Totals::default() };
         for kind in Fault::kinds() {
-            sums.counters.fault(kind.name);
+            totals.counters.fault(kind.name);
         }
-        sums.counters.add(FAULTY_MINORITIES, 1);
-        sums.counters.add(DONE, 10);
-        sums.counters.add(REFUSED, 10);
-        assert!(sums.complaints(&Profile::all(), LENGTH).is_empty());
-        sums.counters.add(REFUSED, 1);
-        assert_eq!(sums.complaints(&Profile::all(), LENGTH), ["only 10 of 21 operations were done"]);
+        totals.counters.add(FAULTY_MINORITIES, 1);
+        totals.counters.add(DONE, 10);
+        totals.counters.add(REFUSED, 10);
+        assert!(totals.complaints(&Profile::all(), LENGTH).is_empty());
+        totals.counters.add(REFUSED, 1);
+        assert_eq!(totals.complaints(&Profile::all(), LENGTH), ["only 10 of 21 operations were done"]);
         assert_eq!(
-            Sums { seeds: 300, ..Sums::default() }.complaints(&Profile::all(), LENGTH).len(),
+            Totals { seeds: 300, ..Totals::default() }.complaints(&Profile::all(), LENGTH).len(),
             Profile::all().kinds().count() + 1
         );
     }
 
     #[test]
     fn a_long_sweep_of_ordinary_seeds_must_reach_every_probe() {
-        let mut sums = Sums { seeds: SEEDS_TO_REACH_ALL, ..Sums::default() };
-        Fault::kinds().iter().for_each(|kind| sums.counters.fault(kind.name));
-        sums.counters.add(FAULTY_MINORITIES, 1);
+        let mut totals = Totals { seeds: SEEDS_FOR_ALL_PROBES, ..Totals::default() };
+        Fault::kinds().iter().for_each(|kind| totals.counters.fault(kind.name));
+        totals.counters.add(FAULTY_MINORITIES, 1);
         let probes = probe::all_probes();
         let (last, others) = probes.split_last().expect("the server has probes");
-        others.iter().for_each(|probe| sums.counters.probe(probe.description, 1));
-        let complaints = sums.complaints(&Profile::all(), LENGTH);
+        others.iter().for_each(|probe| totals.counters.probe(probe.description, 1));
+        let complaints = totals.complaints(&Profile::all(), LENGTH);
         assert_matches!(&complaints[..], [only] if only.contains(last.description), "{complaints:?}");
-        sums.counters.probe(last.description, 1);
-        assert_eq!(sums.complaints(&Profile::all(), LENGTH), [""; 0]);
+        totals.counters.probe(last.description, 1);
+        assert_eq!(totals.complaints(&Profile::all(), LENGTH), [""; 0]);
     }
 }

@@ -37,7 +37,7 @@ use matrixkv::{
 };
 use tokio::sync::Notify;
 
-use self::{machines::Machines, witness::Tapped};
+use self::{machines::Machines, witness::MessageChecks};
 use crate::{
     check::{ClusterModel, Intents, Invariant, settings::Settings},
     env::{Clock, Cpu, HostSetup, Net, SimDisk, Trace, WallClock},
@@ -52,7 +52,7 @@ pub use self::{machines::ClientLinks, places::Advertised};
 pub const FIRST_CLIENT: usize = 100;
 
 /// How often a blocked client checks whether it may continue.
-const WAITING_GLANCE: Duration = Duration::from_millis(50);
+const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The lifecycle state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +104,7 @@ struct Node {
     /// healing does not remove the node.
     may_be_refused: bool,
     /// Whether a file was corrupted on disk, which may cause the permanent loss of the store.
-    spoiled: bool,
+    has_corrupt_file: bool,
     /// Whether the last incarnation exited on its own, for example after a disk stall, and should be restarted.
     gave_up: bool,
     starts: u64,
@@ -135,7 +135,7 @@ struct Inner {
     /// Clients skip their think time until this time.
     flooded_until: Mutex<Duration>,
     agenda: Mutex<Agenda>,
-    tapped: Mutex<Tapped>,
+    message_checks: Mutex<MessageChecks>,
     machines: Mutex<Machines>,
     /// How many more think times the clients skip.
     burst_left: AtomicU64,
@@ -192,7 +192,7 @@ impl World {
         World(Arc::new(Inner {
             nodes: Mutex::new((0..knobs.nodes).map(|node| Node::new(&knobs, first + node, &trace)).collect()),
             watcher: client_machine(knobs.clients + READERS),
-            tapped: Mutex::new(Tapped::new(knobs.seed)),
+            message_checks: Mutex::new(MessageChecks::new(knobs.seed)),
             knobs,
             net,
             trace,
@@ -279,7 +279,7 @@ impl World {
             let _ = time::timeout(pause, self.0.rush.notified()).await;
         }
         while self.now() < self.agenda().clients_wait_until {
-            time::sleep(WAITING_GLANCE).await;
+            time::sleep(WAIT_POLL_INTERVAL).await;
         }
     }
 
@@ -497,7 +497,7 @@ impl Node {
             lost_folder: false,
             is_old_copy: false,
             may_be_refused: false,
-            spoiled: false,
+            has_corrupt_file: false,
             gave_up: false,
             starts: 0,
             is_store: false,

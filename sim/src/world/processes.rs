@@ -36,7 +36,7 @@ impl World {
 
     /// Returns whether the files of `node` were corrupted on disk.
     pub fn is_spoiled(&self, node: usize) -> bool {
-        self.nodes()[node].spoiled
+        self.nodes()[node].has_corrupt_file
     }
 
     /// Flips a bit in `file` of a node that is down, within `bytes` if given. Returns whether the node now has a
@@ -45,14 +45,14 @@ impl World {
         let slot = &mut self.nodes()[node];
         assert_eq!(slot.state, State::Down, "node{node} still runs");
         let is_flipped = slot.disk.flip_bit(file, bytes);
-        slot.spoiled |= is_flipped;
+        slot.has_corrupt_file |= is_flipped;
         is_flipped
     }
 
     /// Flips a bit like `spoil`, but on a running node, which may still have the original bytes cached.
     pub fn spoil_running(&self, node: usize, file: &str, bytes: Range<u64>) {
         let slot = &mut self.nodes()[node];
-        slot.spoiled |= slot.disk.flip_bit(file, Some(bytes));
+        slot.has_corrupt_file |= slot.disk.flip_bit(file, Some(bytes));
     }
 
     /// Flips a bit within `bytes` of the large-value file of `node`, which may be running. This corruption does not
@@ -70,12 +70,12 @@ impl World {
         self.nodes()[node].revive();
         let (world, handle) = (self.clone(), Handle::current());
         let machine = handle.create_node().name(Knobs::host(self.0.first + node));
-        let machine = machine.init(move || world.clone().live(node)).build();
+        let machine = machine.init(move || world.clone().run_incarnation(node)).build();
         self.nodes()[node].machine = Some(machine.id());
     }
 
     /// Runs one incarnation of `node` until it exits.
-    async fn live(self, node: usize) {
+    async fn run_incarnation(self, node: usize) {
         gauges::collect(node);
         self.notice_files_given_up(node);
         self.0.record.observer.started(node, self.now());
@@ -104,12 +104,12 @@ impl World {
         if !self.disk(node).has_file(GIVEN_UP) {
             return;
         }
-        let was_spoiled = std::mem::take(&mut self.nodes()[node].spoiled);
-        if !was_spoiled && !self.lost_its_folder(node) {
+        let was_corrupt = std::mem::take(&mut self.nodes()[node].has_corrupt_file);
+        if !was_corrupt && !self.lost_its_folder(node) {
             self.0.record.violation(Invariant::Recovery, self.now(), format!("node{node} gives up sound files"));
         }
         self.nodes()[node].lost_folder = true;
-        self.0.record.count("flipped bits that were noticed", u64::from(was_spoiled));
+        self.0.record.count("flipped bits that were noticed", u64::from(was_corrupt));
         self.0.record.observer.lost_folder(node);
     }
 
@@ -143,25 +143,29 @@ impl World {
             Ok(()) if asked => return,
             Err(NodeError::Disk(_)) if disk_failed => return,
             // After a read error, a node without peers exits and relies on its supervisor to restart it.
-            Err(NodeError::Disk(_) | NodeError::Corrupt { .. }) if is_unreadable && !slot.spoiled => {
+            Err(NodeError::Disk(_) | NodeError::Corrupt { .. }) if is_unreadable && !slot.has_corrupt_file => {
                 slot.gave_up = true;
                 self.0.record.count("restarts after a read error", 1);
                 return;
             }
             // A node whose corruption marker turned replicas into witnesses restarts once more when it removes the
             // marker.
-            Err(NodeError::Corrupt { is_abandoned: false, .. }) if slot.disk.was_unreadable() && !slot.spoiled => {
+            Err(NodeError::Corrupt { is_abandoned: false, .. })
+                if slot.disk.was_unreadable() && !slot.has_corrupt_file =>
+            {
                 slot.gave_up = true;
                 return;
             }
-            Err(NodeError::Corrupt { .. }) if slot.spoiled => {
+            Err(NodeError::Corrupt { .. }) if slot.has_corrupt_file => {
                 slot.gave_up = true;
                 self.event(format!("node{node} starts again, since a file is damaged"));
                 return;
             }
             // A node without peers cannot be refilled. Also, a flipped bit in the last WAL records looks like an
             // incomplete write, although other nodes have already seen those writes.
-            Err(NodeError::Disk(_) | NodeError::DataDirRejected(_) | NodeError::StoreRemoved(_)) if slot.spoiled => {
+            Err(NodeError::Disk(_) | NodeError::DataDirRejected(_) | NodeError::StoreRemoved(_))
+                if slot.has_corrupt_file =>
+            {
                 slot.state = State::Gone;
                 slot.lost_folder = true;
                 self.0.record.count("flipped bits that were noticed", 1);
@@ -362,7 +366,7 @@ impl World {
     /// corrupt.
     pub fn may_have_forgotten(&self, node: usize) -> bool {
         let slot = &self.nodes()[node];
-        slot.is_old_copy || slot.may_be_refused || slot.spoiled
+        slot.is_old_copy || slot.may_be_refused || slot.has_corrupt_file
     }
 
     /// Permanently replaces the data directory of a node that is down with an old copy.

@@ -27,15 +27,15 @@ const AUDIT_EVERY: Duration = Duration::from_secs(4);
 const VOTE_AUDITS: f64 = 0.02;
 
 /// The state for checking and sampling a world's Raft messages.
-pub(super) struct Tapped {
+pub(super) struct MessageChecks {
     wire: Wire,
     rng: Rng,
     next_audit: Duration,
 }
 
-impl Tapped {
+impl MessageChecks {
     pub(super) fn new(seed: u64) -> Self {
-        Tapped { wire: Wire::default(), rng: seeded_rng(seed, "audits"), next_audit: Duration::ZERO }
+        MessageChecks { wire: Wire::default(), rng: seeded_rng(seed, "audits"), next_audit: Duration::ZERO }
     }
 
     fn is_audit_due(&mut self, kept: Kept, now: Duration) -> bool {
@@ -48,11 +48,11 @@ impl Tapped {
 }
 
 /// Observes one node of a world.
-struct Watched(World, usize);
+struct NodeObserver(World, usize);
 
-impl Witness for Watched {
+impl Witness for NodeObserver {
     fn fact(&self, fact: &TraceEvent) {
-        let Watched(ref world, node) = *self;
+        let NodeObserver(ref world, node) = *self;
         world.record().observer.fact(node, world.now(), fact);
         match fact {
             TraceEvent::ReplicaOpened { shard, .. } if *shard != ShardId::METADATA => {
@@ -68,15 +68,15 @@ impl Witness for Watched {
     }
 
     fn message(&self, address: &str, body: &Body) {
-        let Watched(ref world, node) = *self;
+        let NodeObserver(ref world, node) = *self;
         let is_original = |other| address.rsplit_once(':').is_some_and(|(host, _)| host == Knobs::host(other));
         if world.0.first > 0 && (0..world.knobs().nodes).any(is_original) {
             let message = format!("the copy of node{node} sends a message to the original cluster, at {address}");
             world.record().violation(Invariant::Ranges, world.now(), message);
         }
         match body {
-            Body::Raft(message) | Body::MemberRaft { message, .. } => world.tap_raft(node, message),
-            Body::RaftBatch(messages) => messages.iter().for_each(|message| world.tap_raft(node, message)),
+            Body::Raft(message) | Body::MemberRaft { message, .. } => world.check_raft_message(node, message),
+            Body::RaftBatch(messages) => messages.iter().for_each(|message| world.check_raft_message(node, message)),
             _ => {}
         }
     }
@@ -86,12 +86,12 @@ impl World {
     /// Creates the `Platform` for the incarnation of `node` that is starting on the calling machine.
     pub(super) fn server_env(&self, node: usize) -> Platform {
         let setup = self.setup(self.0.first + node, self.disk(node));
-        setup.start_server(self.cpu(node), Arc::new(Watched(self.clone(), node)))
+        setup.start_server(self.cpu(node), Arc::new(NodeObserver(self.clone(), node)))
     }
 
     /// See [`Wire::lost_leaders`].
     pub(crate) fn lost_leaders(&self) -> BTreeSet<(ShardId, u64, usize)> {
-        lock(&self.0.tapped).wire.lost_leaders()
+        lock(&self.0.message_checks).wire.lost_leaders()
     }
 
     /// Checks that every store's build supports `version`, which a request to `node` requires. The request's command
@@ -104,17 +104,17 @@ impl World {
         self.record().violation(Invariant::Versions, self.now(), message);
     }
 
-    fn tap_raft(&self, node: usize, message: &RaftMessage) {
+    fn check_raft_message(&self, node: usize, message: &RaftMessage) {
         // A node with a stale or corrupt data directory may break these rules until it detects the problem.
         if self.may_have_forgotten(node) || self.model().intents.past == Past::Forked {
             return;
         }
-        let sent = lock(&self.0.tapped).wire.send(node, message);
+        let sent = lock(&self.0.message_checks).wire.send(node, message);
         let (invariant, why) = match sent {
             Ok(None) => return,
             Err(why) => (Invariant::Election, why),
             Ok(Some(promise)) => {
-                let is_due = lock(&self.0.tapped).is_audit_due(promise.kept, self.now());
+                let is_due = lock(&self.0.message_checks).is_audit_due(promise.kept, self.now());
                 if !is_due || !self.model().intents.damage.replicas.is_empty() {
                     return;
                 }
