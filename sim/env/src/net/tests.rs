@@ -1,14 +1,10 @@
-use std::{assert_matches, io, net::Ipv4Addr};
+use std::{assert_matches, io};
 
-use madsim::{
-    runtime::{Handle, NodeHandle},
-    task::NodeId,
-    time::timeout,
-};
+use madsim::{runtime::Handle, task::NodeId, time::timeout};
 use matrixkv::{
     env::{
-        Channel, Identity, ListenAddress, NetworkEvent, NetworkLimits, NetworkSetup, PeerIdentityMatch, Platform,
-        PortKind, SharedNodeIdentity, Transport, failures,
+        Channel, Identity, ListenAddress, Listener, NetworkEvent, NetworkLimits, NetworkSetup, PeerIdentityMatch,
+        Platform, PortKind, SharedNodeIdentity, Transport, failures,
     },
     types::{CallId, ClusterId, Incarnation, NodeToken},
     wire::{Body, Request, Response},
@@ -40,9 +36,7 @@ impl World {
     fn new(nodes: usize) -> Self {
         let trace = Trace::with_text();
         let net = Net::new(SEED, trace.clone());
-        let machine = |node: usize| {
-            Handle::current().create_node().ip(Ipv4Addr::new(10, 0, 0, 1 + node as u8).into()).build().id()
-        };
+        let machine = |_| Handle::current().create_node().build().id();
         World { net, trace, machines: (0..nodes).map(machine).collect() }
     }
 
@@ -57,17 +51,13 @@ impl World {
         .start_client(None)
     }
 
-    fn machine(&self, node: usize) -> NodeHandle {
-        Handle::current().get_node(self.machines[node]).unwrap()
-    }
-
     async fn start(&self, node: usize, incarnation: u64) -> TestNode {
         self.start_as(node, Identity { incarnation: Incarnation(incarnation), ..identity(node) }).await
     }
 
     async fn start_as(&self, node: usize, identity: Identity) -> TestNode {
         let world = self.clone();
-        let start = self.machine(node).spawn(async move {
+        let start = Handle::current().get_node(self.machines[node]).unwrap().spawn(async move {
             let env = world.env(node);
             let listen =
                 vec![ListenAddress { address: "0.0.0.0:81".into(), channels: vec![Channel::Raft, Channel::Client] }];
@@ -85,6 +75,20 @@ impl World {
         TestNode { network, events }
     }
 
+    async fn restart(&self, node: usize, incarnation: u64) -> TestNode {
+        Handle::current().restart(self.machines[node]);
+        self.start(node, incarnation).await
+    }
+
+    /// Starts nodes 0 and 1, and connects them with a first request.
+    async fn start_connected(&self) -> (TestNode, TestNode) {
+        let (mut a, mut b) = (self.start(0, 1).await, self.start(1, 1).await);
+        a.ask(1, 1);
+        b.expect(&["asked 1"]).await;
+        a.expect(&["up incarnation-1", "answer 1"]).await;
+        (a, b)
+    }
+
     fn kill(&self, node: usize, kill_kind: KillKind) {
         self.net.kill_node(node, kill_kind);
         Handle::current().kill(self.machines[node]);
@@ -100,13 +104,10 @@ fn identity(node: usize) -> Identity {
     }
 }
 
-fn ask(call: u64) -> Body {
-    Body::Request { call: CallId(call), request: Request::Routes }
-}
-
 impl TestNode {
     fn ask(&self, node: usize, call: u64) {
-        self.network.send(Channel::Client, &format!("node{node}:81"), ask(call));
+        let request = Body::Request { call: CallId(call), request: Request::Routes };
+        self.network.send(Channel::Client, &format!("node{node}:81"), request);
     }
 
     /// Waits for the next event, and returns a short description of it.
@@ -126,18 +127,15 @@ impl TestNode {
                 format!("asked {}", call.0)
             }
             NetworkEvent::Message { body: Body::Response { call, .. }, .. } => format!("answer {}", call.0),
-            NetworkEvent::Message { .. } => "raft".into(),
             NetworkEvent::PeerUp { peer, .. } => format!("up {}", peer.incarnation),
             NetworkEvent::PeerLost { .. } => "lost".into(),
-            NetworkEvent::RequestsNotAccepted { calls } => format!("not taken: {calls:?}"),
             NetworkEvent::PeerGone { .. } => "gone".into(),
             NetworkEvent::DroppedBeforeSending { body: Body::Request { call, .. }, .. } => {
                 format!("dropped {}", call.0)
             }
-            NetworkEvent::DroppedBeforeSending { .. } => "dropped a message that expects no answer".into(),
             NetworkEvent::ContactedByCluster { peer } => format!("contact {}", peer.cluster),
-            NetworkEvent::RaftMessageFromOtherCluster { peer } => format!("a member of {}", peer.cluster),
             NetworkEvent::ConnectionRejected { reason, .. } => format!("refused: {reason}"),
+            other => format!("{other:?}"),
         }
     }
 
@@ -161,13 +159,19 @@ fn story<F: Future<Output = ()>>(nodes: usize, report: impl Fn(World) -> F + Sen
     }
 }
 
+/// Runs a test of byte streams between the environments of nodes 0 and 1. Node 1 listens on port 80.
+fn stream_test(test: impl AsyncFnOnce(Net, Platform, Box<dyn Listener>) + Send + 'static) {
+    run_seed(SEED, || async {
+        let world = World::new(2);
+        let (here, there) = (world.env(0), world.env(1));
+        test(world.net, here, there.listen("node1:80", PortKind::Http).await.unwrap()).await;
+    });
+}
+
 #[test]
 fn a_request_is_answered_by_another_node_and_by_itself() {
     story(2, |world| async move {
-        let (mut a, mut b) = (world.start(0, 1).await, world.start(1, 1).await);
-        a.ask(1, 5);
-        b.expect(&["asked 5"]).await;
-        a.expect(&["up incarnation-1", "answer 5"]).await;
+        let (mut a, _b) = world.start_connected().await;
         a.ask(0, 6);
         a.expect(&["up incarnation-1", "asked 6", "answer 6"]).await;
     });
@@ -230,22 +234,18 @@ fn a_connection_to_the_wrong_node_is_closed_and_its_name_resolved_again() {
 #[test]
 fn a_killed_process_is_noticed_at_once_and_restarts_as_a_new_incarnation() {
     story(2, |world| async move {
-        let (mut a, mut b) = (world.start(0, 1).await, world.start(1, 1).await);
-        a.ask(1, 1);
-        b.expect(&["asked 1"]).await;
-        a.expect(&["up incarnation-1", "answer 1"]).await;
+        let (mut a, _b) = world.start_connected().await;
         let killed = Instant::now();
         world.kill(1, KillKind::Process);
         a.expect(&["lost"]).await;
         assert!(killed.elapsed() < Duration::from_millis(5), "{:?}", killed.elapsed());
         a.expect(&["gone"]).await;
         assert!(killed.elapsed() < Duration::from_millis(40), "{:?}", killed.elapsed());
-        madsim::time::sleep(Duration::from_millis(30)).await;
+        sleep(Duration::from_millis(30)).await;
         a.ask(1, 2);
         a.expect(&["dropped 2"]).await;
-        Handle::current().restart(world.machines[1]);
-        let mut b = world.start(1, 2).await;
-        madsim::time::sleep(Duration::from_millis(30)).await;
+        let mut b = world.restart(1, 2).await;
+        sleep(Duration::from_millis(30)).await;
         a.ask(1, 3);
         b.expect(&["asked 3"]).await;
         a.expect(&["up incarnation-2", "answer 3"]).await;
@@ -255,10 +255,7 @@ fn a_killed_process_is_noticed_at_once_and_restarts_as_a_new_incarnation() {
 #[test]
 fn a_power_cut_is_noticed_after_a_while_or_by_the_next_incarnation() {
     story(2, |world| async move {
-        let (mut a, mut b) = (world.start(0, 1).await, world.start(1, 1).await);
-        a.ask(1, 1);
-        b.expect(&["asked 1"]).await;
-        a.expect(&["up incarnation-1", "answer 1"]).await;
+        let (mut a, _b) = world.start_connected().await;
         let killed = Instant::now();
         world.kill(1, KillKind::Power);
         a.ask(1, 2);
@@ -268,15 +265,13 @@ fn a_power_cut_is_noticed_after_a_while_or_by_the_next_incarnation() {
         a.expect(&["gone"]).await;
         assert!((2000..2040).contains(&lost.elapsed().as_millis()), "{:?}", lost.elapsed());
 
-        Handle::current().restart(world.machines[1]);
-        let mut b = world.start(1, 2).await;
-        madsim::time::sleep(Duration::from_millis(30)).await;
+        let mut b = world.restart(1, 2).await;
+        sleep(Duration::from_millis(30)).await;
         a.ask(1, 3);
         b.expect(&["asked 3"]).await;
         a.expect(&["up incarnation-2", "answer 3"]).await;
         world.kill(1, KillKind::Power);
-        Handle::current().restart(world.machines[1]);
-        let _b = world.start(1, 3).await;
+        let _b = world.restart(1, 3).await;
         let killed = Instant::now();
         a.ask(1, 4);
         a.expect(&["lost"]).await;
@@ -295,7 +290,7 @@ fn dialling_over_a_cut_link_times_out() {
         a.expect(&["dropped 1"]).await;
         assert!(began.elapsed() >= Duration::from_secs(2));
         world.net.mend(1, 0);
-        madsim::time::sleep(Duration::from_secs(1)).await;
+        sleep(Duration::from_secs(1)).await;
         a.ask(1, 2);
         b.expect(&["asked 2"]).await;
         a.expect(&["up incarnation-1", "answer 2"]).await;
@@ -305,10 +300,7 @@ fn dialling_over_a_cut_link_times_out() {
 #[test]
 fn a_link_that_is_cut_for_long_is_given_up() {
     story(2, |world| async move {
-        let (mut a, mut b) = (world.start(0, 1).await, world.start(1, 1).await);
-        a.ask(1, 1);
-        b.expect(&["asked 1"]).await;
-        a.expect(&["up incarnation-1", "answer 1"]).await;
+        let (mut a, mut b) = world.start_connected().await;
         world.net.cut(0, 1);
         a.ask(1, 2);
         let began = Instant::now();
@@ -322,10 +314,7 @@ fn a_link_that_is_cut_for_long_is_given_up() {
 #[test]
 fn a_peer_that_outlives_its_connection_is_not_gone() {
     story(2, |world| async move {
-        let (mut a, mut b) = (world.start(0, 1).await, world.start(1, 1).await);
-        a.ask(1, 1);
-        b.expect(&["asked 1"]).await;
-        a.expect(&["up incarnation-1", "answer 1"]).await;
+        let (mut a, _b) = world.start_connected().await;
         world.net.reset(0, 1);
         a.expect(&["lost", "up incarnation-1", "nothing"]).await;
     });
@@ -348,8 +337,7 @@ fn old_envelopes_pass_a_cut_but_reach_no_later_incarnation() {
         world.net.deliver_old(1, 1.0);
         b.expect(&["asked 1", "nothing"]).await;
         world.kill(1, KillKind::Process);
-        Handle::current().restart(world.machines[1]);
-        let mut b = world.start(1, 2).await;
+        let mut b = world.restart(1, 2).await;
         world.net.deliver_old(1, 1.0);
         b.expect(&["nothing"]).await;
     });
@@ -392,12 +380,9 @@ fn an_address_is_bound_once_and_only_on_its_own_node() {
 
 #[test]
 fn a_stream_carries_bytes_in_order_through_bad_links_and_cuts() {
-    run_seed(SEED, || async {
-        let world = World::new(2);
+    stream_test(async |net, here, mut listener| {
         let late_by = Duration::from_millis(300);
-        world.net.set_default_policy(Policy { loss: 0.1, duplicate: 0.2, late: 0.2, late_by, ..Policy::GOOD });
-        let (here, there) = (world.env(0), world.env(1));
-        let mut listener = there.listen("node1:80", PortKind::Http).await.unwrap();
+        net.set_default_policy(Policy { loss: 0.1, duplicate: 0.2, late: 0.2, late_by, ..Policy::GOOD });
         let sent: Vec<u8> = (0..3_000_000u32).map(|n| (n % 251) as u8).collect();
         let expected = sent.clone();
         let writer = madsim::task::spawn(async move {
@@ -411,12 +396,11 @@ fn a_stream_carries_bytes_in_order_through_bad_links_and_cuts() {
         });
         let (mut stream, from) = listener.accept().await.unwrap();
         assert_eq!(from, "node0");
-        let net = world.net.clone();
         madsim::task::spawn(async move {
             for _ in 0..5 {
-                madsim::time::sleep(Duration::from_millis(700)).await;
+                sleep(Duration::from_millis(700)).await;
                 net.cut(0, 1);
-                madsim::time::sleep(Duration::from_secs(2)).await;
+                sleep(Duration::from_secs(2)).await;
                 net.mend(0, 1);
             }
         });
@@ -430,33 +414,27 @@ fn a_stream_carries_bytes_in_order_through_bad_links_and_cuts() {
 
 #[test]
 fn a_writer_blocks_while_the_peer_does_not_read() {
-    run_seed(SEED, || async {
-        let world = World::new(2);
-        let (here, there) = (world.env(0), world.env(1));
-        let mut listener = there.listen("node1:80", PortKind::Http).await.unwrap();
+    stream_test(async |_, here, mut listener| {
         let mut stream = here.connect("node1:80").await.unwrap();
         let much = vec![1; 3 << 20];
         assert!(timeout(Duration::from_secs(5), stream.write_all(&much)).await.is_err());
         let (other, _) = listener.accept().await.unwrap();
         // Closing a stream with unread bytes sends a reset.
         drop(other);
-        madsim::time::sleep(Duration::from_millis(5)).await;
+        sleep(Duration::from_millis(5)).await;
         assert_eq!(stream.write_all(&much).await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     });
 }
 
 #[test]
 fn a_reset_comes_in_the_midst_of_what_was_written() {
-    run_seed(SEED, || async {
-        let world = World::new(2);
-        let (here, there) = (world.env(0), world.env(1));
-        let mut listener = there.listen("node1:80", PortKind::Http).await.unwrap();
+    stream_test(async |net, here, mut listener| {
         let mut parts = 0;
         for _ in 0..20 {
             let mut stream = here.connect("node1:80").await.unwrap();
             let (mut other, _) = listener.accept().await.unwrap();
             stream.write_all(&[1; 1000]).await.unwrap();
-            world.net.reset(0, 1);
+            net.reset(0, 1);
             let mut received = Vec::new();
             let error = other.read_to_end(&mut received).await.unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
