@@ -18,8 +18,6 @@ mod disk;
 mod host;
 mod net;
 pub mod recording;
-#[cfg(test)]
-mod stack;
 mod time;
 mod trace;
 

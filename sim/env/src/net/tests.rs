@@ -321,6 +321,22 @@ fn a_peer_that_outlives_its_connection_is_not_gone() {
 }
 
 #[test]
+fn a_bad_link_loses_duplicates_and_delays_envelopes() {
+    run_seed(SEED, || async {
+        let world = World::new(2);
+        world.net.harm_envelopes();
+        let (a, _b) = world.start_connected().await;
+        world.net.set_default_policy(Policy { loss: 0.3, duplicate: 0.5, late: 0.5, ..Policy::GOOD });
+        for call in 2..62 {
+            a.ask(1, call);
+            sleep(Duration::from_millis(5)).await;
+        }
+        let counters = world.net.counters();
+        assert!(counters.lost > 5 && counters.duplicated > 5 && counters.late > 5, "{counters:?}");
+    });
+}
+
+#[test]
 fn old_envelopes_pass_a_cut_but_reach_no_later_incarnation() {
     story(2, |world| async move {
         world.net.keep_old_envelopes();
