@@ -48,14 +48,10 @@ thread_local! {
 pub struct HostSetup {
     /// The machine's number: servers count from 0, and clients from 100.
     pub node: usize,
-    /// The run's seed.
-    pub seed: u64,
     /// The machine's disk.
     pub disk: SimDisk,
     /// The network that the machine is on.
     pub net: Net,
-    /// The trace of the run.
-    pub trace: Trace,
 }
 
 impl HostSetup {
@@ -96,8 +92,8 @@ struct Host {
 
 impl Host {
     fn start(setup: HostSetup, cpu: Cpu, witness: Option<Arc<dyn Witness>>) -> Host {
-        let HostSetup { node, seed, disk, net, trace } = setup;
-        assert_eq!(seed, net.seed(), "one seed decides a world");
+        let HostSetup { node, disk, net } = setup;
+        let trace = net.trace();
         let disk = disk.mount();
         let clock = net.start_host(node);
         let losing = net.clone();

@@ -46,7 +46,7 @@ impl World {
         self.0.record.count("shards at the end", self.0.record.observer.model().shards.count() as u64);
         let net = self.0.net.counters();
         self.0.record.count("messages delivered", net.delivered);
-        self.0.record.count("messages lost", net.lost + net.cut);
+        self.0.record.count("messages lost", net.lost);
         self.0.record.count("messages doubled", net.duplicated);
         self.0.record.count("messages late", net.late);
         self.0.record.count("messages held back", net.held);

@@ -452,7 +452,7 @@ impl World {
     }
 
     fn setup(&self, node: usize, disk: SimDisk) -> HostSetup {
-        HostSetup { node, seed: self.0.knobs.seed, disk, net: self.0.net.clone(), trace: self.0.trace.clone() }
+        HostSetup { node, disk, net: self.0.net.clone() }
     }
 }
 

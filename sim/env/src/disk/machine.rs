@@ -163,7 +163,6 @@ impl Machine {
         path: &Path,
         work: impl FnOnce(&mut Names) -> io::Result<T>,
     ) -> io::Result<T> {
-        self.counters.operations += 1;
         if is_due(&mut self.error_in, operation, path) {
             return Err(self.fail(operation, path));
         }
@@ -276,8 +275,6 @@ impl Machine {
             bytes += file.lock().expect("no holder panics").power_loss(&mut self.power_rng);
         }
         self.locks.clear();
-        self.counters.power_losses += 1;
-        self.counters.names_lost += names;
         self.counters.bytes_lost += bytes;
         self.trace.note(self.now(), self.node, "disk loses power, {} bytes and {} names", [bytes, names]);
     }
@@ -287,9 +284,8 @@ impl Machine {
     }
 
     /// Fails if the disk has no room for `bytes` more bytes.
-    pub(super) fn demand_space(&mut self, bytes: u64) -> io::Result<()> {
+    pub(super) fn demand_space(&self, bytes: u64) -> io::Result<()> {
         if bytes > 0 && self.capacity < CAPACITY && self.used() + bytes > self.capacity {
-            self.counters.full += 1;
             return Err(io::Error::new(io::ErrorKind::StorageFull, "no space left on the disk"));
         }
         Ok(())

@@ -67,15 +67,10 @@ const PAUSE_PART: u32 = 4;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are self-explanatory")]
 pub struct DiskCounters {
-    pub operations: u64,
     pub bytes_written: u64,
     pub syncs: u64,
-    pub power_losses: u64,
     pub bytes_lost: u64,
-    pub names_lost: u64,
     pub errors: u64,
-    pub full: u64,
-    pub bits_flipped: u64,
     pub interleavings: u64,
     /// Pages loaded into a small page cache.
     pub pages_read: u64,
@@ -394,7 +389,6 @@ impl SimDisk {
         let Some((_, file)) = found else { return false };
         let place = file.lock().expect("no holder panics").flip_bit(bytes, &mut machine.flip_rng);
         let Some(place) = place else { return false };
-        machine.counters.bits_flipped += 1;
         machine.trace.note(machine.now(), machine.node, "disk flips a bit at {}", [place as u64]);
         true
     }

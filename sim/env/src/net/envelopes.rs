@@ -108,7 +108,7 @@ impl Fabric {
     fn is_on_time(&mut self, now: u64, inbox: u64, direction: (usize, usize), arrival: &Arrival) -> bool {
         let fate = self.links.fate(direction);
         let Fate::Arrives { after, late, again } = fate else {
-            *if fate == Fate::Cut { &mut self.counters.cut } else { &mut self.counters.lost } += 1;
+            self.counters.lost += 1;
             let numbers = [arrival.sender.seq, direction.0 as u64];
             self.trace.note(now, direction.1, "envelope {} of node{} is lost", numbers);
             self.note_fate(arrival, if fate == Fate::Cut { "cut" } else { "lost" });

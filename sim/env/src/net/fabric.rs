@@ -34,8 +34,8 @@ const NOTICE_MAX: Duration = Duration::from_secs(1);
 #[allow(missing_docs, reason = "the names are self-explanatory")]
 pub struct NetCounters {
     pub delivered: u64,
+    /// Envelopes that a bad link or a cut one dropped.
     pub lost: u64,
-    pub cut: u64,
     pub duplicated: u64,
     pub late: u64,
     /// Envelopes that were held back.
@@ -44,8 +44,6 @@ pub struct NetCounters {
     pub old: u64,
     /// Raft messages between replicas of shards.
     pub shard_messages: u64,
-    pub streams: u64,
-    pub streams_broken: u64,
 }
 
 /// A scheduled network event.

@@ -175,8 +175,9 @@ impl Net {
 
     /// Returns the wall clock of `node`'s machine.
     pub fn wall_clock(&self, node: usize) -> WallClock {
-        let mut rng = matrixkv::types::Rng::new(self.seed() ^ (node as u64) << 32);
-        self.with(|fabric, _| fabric.host(node).wall_clock.get_or_insert_with(|| WallClock::new(&mut rng)).clone())
+        let mut fabric = self.0.fabric();
+        let mut rng = Rng::new(fabric.seed ^ (node as u64) << 32);
+        fabric.host(node).wall_clock.get_or_insert_with(|| WallClock::new(&mut rng)).clone()
     }
 
     /// Returns the clock of `node`'s current incarnation, or `None` if it was never started.
@@ -189,8 +190,8 @@ impl Net {
         self.with(|fabric, _| fabric.counters)
     }
 
-    pub(super) fn seed(&self) -> u64 {
-        self.with(|fabric, _| fabric.seed)
+    pub(super) fn trace(&self) -> Trace {
+        self.with(|fabric, _| fabric.trace.clone())
     }
 
     pub(super) fn start_host(&self, node: usize) -> Clock {

@@ -44,7 +44,6 @@ fn recording(trace: &Trace, piece: Piece) {
 impl Fabric {
     pub(super) fn open_connection(&mut self, now: u64, from: usize, to: usize) -> u64 {
         let number = self.id();
-        self.counters.streams += 1;
         self.trace.note(now, from, "opens stream {} to node{}", [number, to as u64]);
         self.connections.insert(number, Connection { ends: [from, to].map(|node| End { node, ..End::default() }) });
         number
@@ -217,7 +216,6 @@ impl Fabric {
     }
 
     fn break_end(&mut self, now: u64, connection: u64, end: usize, why: io::ErrorKind) {
-        self.counters.streams_broken += 1;
         let own = self.end(connection, end);
         own.broken.get_or_insert(why);
         own.parked.clear();

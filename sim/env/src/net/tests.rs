@@ -22,7 +22,6 @@ const SEED: u64 = 7;
 #[derive(Clone)]
 struct World {
     net: Net,
-    trace: Trace,
     machines: Arc<[NodeId]>,
 }
 
@@ -34,21 +33,12 @@ struct TestNode {
 
 impl World {
     fn new(nodes: usize) -> Self {
-        let trace = Trace::with_text();
-        let net = Net::new(SEED, trace.clone());
         let machine = |_| Handle::current().create_node().build().id();
-        World { net, trace, machines: (0..nodes).map(machine).collect() }
+        World { net: Net::new(SEED, Trace::new()), machines: (0..nodes).map(machine).collect() }
     }
 
     fn env(&self, node: usize) -> Platform {
-        HostSetup {
-            node,
-            seed: SEED,
-            disk: SimDisk::new(SEED, node, self.trace.clone()),
-            net: self.net.clone(),
-            trace: self.trace.clone(),
-        }
-        .start_client(None)
+        HostSetup { node, disk: SimDisk::new(SEED, node, self.net.trace()), net: self.net.clone() }.start_client(None)
     }
 
     async fn start(&self, node: usize, incarnation: u64) -> TestNode {
